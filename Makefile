@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo build sbom test cold cuts stops alerts fuzz sim metering vendor exchange attacks upgrade record traces members model chaos \
+.PHONY: help demo build sbom test cold cuts stops alerts fuzz sim metering vendor exchange attacks upgrade record history traces members model chaos \
 	takeover clients homecoming killed-vendor restored-vendor bench proof lint
 
 # Where rustup puts cargo; the shells of services and containers often lack it.
@@ -104,6 +104,11 @@ alerts: ## Each alert fires from the metrics of real nodes, and none in an ordin
 	$(STAGE) "test programs" $(CARGO) test --locked --workspace --no-run --quiet
 	$(STAGE) "alerts" env RUST_TEST_THREADS=$(TEST_THREADS) scripts/test-tools \
 		$(CARGO) test --locked --workspace --test real alerts:: -- --include-ignored
+
+history: ## Measure the history of use of a large cluster: 1,000 features, 100 nodes
+	$(STAGE) "tools" scripts/setup build
+	$(STAGE) "history" $(CARGO) test --locked --release --package leasehold-node --lib \
+		a_day_of_a_large_cluster -- --ignored --nocapture
 
 exchange: ## The leader dies 20 times at each moment of an exchange; note the results
 	$(STAGE) "tools" scripts/setup build

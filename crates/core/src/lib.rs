@@ -8,6 +8,7 @@
 //! | [`steward`] | the leader's allocator: gives units to nodes, takes back those of silent ones |
 //! | [`courier`] | at the leader: when to send a report to the vendor, and what it says |
 //! | [`usage`], [`journal`] | billed usage, and the part of it that the ledger does not have yet |
+//! | [`history`] | how many units were in use, minute by minute |
 //! | [`explain`] | why a site gets no units of a feature |
 //! | [`served_elsewhere`] | sites whose engines can't reach their own nodes |
 //! | [`peaks`] | the most units that were in use at the same time |
@@ -26,6 +27,7 @@ pub mod desk;
 pub mod explain;
 #[cfg(test)]
 mod fuzz;
+pub mod history;
 pub mod id;
 pub mod journal;
 pub mod ledger;

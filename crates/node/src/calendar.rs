@@ -1,5 +1,6 @@
 //! The customer's calendar, which says on which day something was used.
 
+use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use leasehold_core::entitlement::Date;
@@ -7,6 +8,15 @@ use leasehold_core::entitlement::Date;
 /// The calendar of one time zone.
 #[derive(Clone, Debug)]
 pub struct Calendar(TimeZone);
+
+/// A part of the calendar.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Unit {
+    Month,
+    Day,
+    /// So many seconds, an hour at most.
+    Seconds(i64),
+}
 
 /// The calendar of UTC.
 impl Default for Calendar {
@@ -24,6 +34,34 @@ impl Calendar {
     #[must_use]
     pub fn of(time_zone: &str) -> Option<Self> {
         TimeZone::get(time_zone).ok().map(Self)
+    }
+
+    /// The name of the time zone.
+    pub(crate) fn name(&self) -> &str {
+        self.0.iana_name().unwrap_or("UTC")
+    }
+
+    /// The Unix time of a day or a time of this calendar, such as `2026-12-24` or
+    /// `2026-12-24T14:30`.
+    pub(crate) fn unix_s(&self, text: &str) -> Option<i64> {
+        let at: DateTime = text.parse().ok()?;
+        Some(self.0.to_timestamp(at).ok()?.as_second())
+    }
+
+    /// When the minute, hour, day or month began that contains this Unix time. `None`: the time is
+    /// out of range.
+    pub(crate) fn beginning(&self, unit: Unit, unix_s: i64) -> Option<i64> {
+        let at = self.0.to_datetime(Timestamp::from_second(unix_s).ok()?);
+        let began = match unit {
+            Unit::Month => at.date().first_of_month().to_datetime(Time::midnight()),
+            Unit::Day => at.date().to_datetime(Time::midnight()),
+            // Clocks are set forward and back by whole quarters of an hour.
+            Unit::Seconds(length_s) => {
+                let into = i64::from(at.minute()) * 60 + i64::from(at.second());
+                return Some(unix_s - into % length_s);
+            }
+        };
+        Some(self.0.to_timestamp(began).ok()?.as_second())
     }
 
     #[must_use]
@@ -53,6 +91,26 @@ impl Calendar {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn days_and_months_begin_at_midnight_of_the_customer() {
+        let berlin = Calendar::of("Europe/Berlin").unwrap();
+        let at = |text: &str| text.parse::<Timestamp>().unwrap().as_second();
+        let time = at("2026-10-25T13:47:05Z");
+        for (unit, began) in [
+            (Unit::Seconds(60), "2026-10-25T13:47:00Z"),
+            (Unit::Seconds(900), "2026-10-25T13:45:00Z"),
+            (Unit::Seconds(3_600), "2026-10-25T13:00:00Z"),
+            // On this day, summer time ended.
+            (Unit::Day, "2026-10-24T22:00:00Z"),
+            (Unit::Month, "2026-09-30T22:00:00Z"),
+        ] {
+            assert_eq!(berlin.beginning(unit, time), Some(at(began)), "{unit:?}");
+        }
+        assert_eq!(berlin.unix_s("2026-10-25T14:00"), Some(at("2026-10-25T13:00:00Z")));
+        assert_eq!(berlin.unix_s("2026-10-25"), Some(at("2026-10-24T22:00:00Z")));
+        assert_eq!((berlin.unix_s("soon"), berlin.name()), (None, "Europe/Berlin"));
+    }
 
     #[test]
     fn work_belongs_to_the_customers_day_unless_it_spans_midnight_and_is_old() {

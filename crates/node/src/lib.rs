@@ -7,6 +7,7 @@
 //! | [`servers`] | which services each listener serves |
 //! | [`member`] | a member of a cluster, without its listeners |
 //! | [`services`] | gRPC services in front of the actors, for engines, operators and other nodes |
+//! | `survey` | what operators ask all nodes: who holds licenses, and who was denied |
 //! | [`founding`] | founding a cluster |
 //! | [`membership`] | joining a cluster, and changing its members |
 //! | [`announcer`] | what a node reports about itself to the cluster at each start |
@@ -41,6 +42,7 @@ mod retry;
 pub mod servers;
 mod service_manager;
 pub mod services;
+mod survey;
 pub mod testing;
 
 pub use leasehold_consensus::Skip;

@@ -10,14 +10,18 @@ use leasehold_core::ledger::cloud::DAY_MS;
 use leasehold_core::ledger::command::Announcement;
 use leasehold_core::time::{Moment, Timings};
 use leasehold_proto::internal::v1::desk_server::DeskServer;
+use leasehold_proto::internal::v1::history_server::HistoryServer;
 use leasehold_proto::internal::v1::membership_server::MembershipServer;
 use leasehold_proto::internal::v1::steward_server::StewardServer;
+use leasehold_proto::internal::v1::survey_server::SurveyServer;
 use leasehold_storage::Stamped;
 use tokio::sync::Mutex;
 use tonic::service::Routes;
 
+use crate::actors::audit::{AuditInbox, audit_mailbox};
 use crate::actors::desk::handle::{DeskHandle, desk_mailbox};
 use crate::actors::desk::{DeskIdentity, DeskTask};
+use crate::actors::history::{HistoryInbox, history_mailbox};
 use crate::actors::journal::{JournalInbox, journal_mailbox};
 use crate::actors::proposals::{ProposalsTask, proposals};
 use crate::actors::reach::Reach;
@@ -64,6 +68,9 @@ pub struct Tasks {
     /// The mailbox of the journal actor. The node makes that actor, because it opens the
     /// journal's disk. Simulated members run without a journal actor.
     pub journal: JournalInbox,
+    /// The same for the audit trail and the history of use.
+    pub audit: AuditInbox,
+    pub history: HistoryInbox,
 }
 
 impl Member {
@@ -86,14 +93,19 @@ impl Member {
         let (steward, steward_inbox) = steward_mailbox();
         let (desk, desk_inbox) = desk_mailbox();
         let (journal, journal_inbox) = journal_mailbox();
+        let (audit, audit_inbox) = audit_mailbox();
+        let (history, history_inbox) = history_mailbox();
         let reach = Reach {
             node,
+            clock: clock.clone(),
             is_rehearsal,
             consensus: consensus.clone(),
             proposals,
             steward,
             desk: desk.clone(),
             journal,
+            audit,
+            history,
             peers: Peers::new(consensus.clone(), dialer.clone()),
             expulsion: Expulsion::default(),
             observations: Observations::new(identity.desk.site.clone(), Moment(clock.now())),
@@ -104,6 +116,8 @@ impl Member {
             steward: StewardTask::new(steward_inbox, clock, reach.clone()),
             proposals: proposals_task,
             journal: journal_inbox,
+            audit: audit_inbox,
+            history: history_inbox,
         };
         let membership = Membership {
             node,
@@ -131,7 +145,9 @@ impl Member {
         let members = MembershipService { peers: peers.clone(), membership };
         Routes::new(self.consensus.peer_service(certified, record_admission))
             .add_service(StewardServer::new(peers.clone()))
-            .add_service(DeskServer::new(peers))
+            .add_service(DeskServer::new(peers.clone()))
+            .add_service(SurveyServer::new(peers.clone()))
+            .add_service(HistoryServer::new(peers))
             .add_service(MembershipServer::new(members))
     }
 

@@ -1,24 +1,34 @@
 //! The gRPC servers: which services each listener serves.
 
+use std::convert::Infallible;
+
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_core::limits::ENGINE_CALL_BYTES_MAX;
 use leasehold_proto::FILE_DESCRIPTOR_SET;
 use leasehold_proto::v1::admin_server::AdminServer;
+use leasehold_proto::v1::audit_server::AuditServer;
 use leasehold_proto::v1::cloud_server::CloudServer;
+use leasehold_proto::v1::engines_server::EnginesServer;
 use leasehold_proto::v1::failover_server::FailoverServer;
+use leasehold_proto::v1::history_server::HistoryServer;
 use leasehold_proto::v1::licensing_server::LicensingServer;
 use leasehold_proto::v1::usage_server::UsageServer;
-use tonic::codegen::http::Response;
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
 use tonic::service::Routes;
 use tonic::{Code, Status};
 use tonic_health::pb::health_server::{Health, HealthServer};
-use tower::ServiceBuilder;
 use tower::util::MapResponseLayer;
+use tower::{Layer, Service, ServiceBuilder};
 
 use crate::actors::monitor::LICENSING;
+use crate::services::access::Access;
 use crate::services::admin::AdminService;
+use crate::services::admin::audit::AuditService;
 use crate::services::admin::cloud::CloudService;
+use crate::services::admin::engines::EnginesService;
 use crate::services::admin::failover::FailoverService;
+use crate::services::admin::history::HistoryService;
 use crate::services::admin::usage::UsageService;
 use crate::services::licensing::LicensingService;
 use crate::tls::{ChargeCalls, Listener, serve_grpc};
@@ -26,8 +36,15 @@ use crate::tls::{ChargeCalls, Listener, serve_grpc};
 const HEALTH: &str = "grpc.health.v1.Health";
 const REFLECTION: [&str; 2] =
     ["grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection"];
-const ADMIN_SERVICES: [&str; 4] =
-    ["leasehold.v1.Admin", "leasehold.v1.Cloud", "leasehold.v1.Failover", "leasehold.v1.Usage"];
+pub(crate) const ADMIN_SERVICES: [&str; 7] = [
+    "leasehold.v1.Admin",
+    "leasehold.v1.Audit",
+    "leasehold.v1.Cloud",
+    "leasehold.v1.Engines",
+    "leasehold.v1.Failover",
+    "leasehold.v1.History",
+    "leasehold.v1.Usage",
+];
 
 pub(crate) async fn serve_engines<H: Health>(
     listener: Listener,
@@ -42,7 +59,7 @@ pub(crate) async fn serve_engines<H: Health>(
         .add_service(health)
         .add_service(reflection(&services).build_v1()?)
         .add_service(reflection(&services).build_v1alpha()?);
-    serve_with_explanations(listener, routes, stop).await;
+    serve_with_explanations(listener, routes.prepare(), stop).await;
     Ok(())
 }
 
@@ -53,25 +70,43 @@ pub(crate) async fn serve_admin(
 ) -> Result<(), BoxError> {
     let failover = FailoverService { clock: admin.clock.clone(), reach: admin.reach.clone() };
     let usage = UsageService { reach: admin.reach.clone() };
+    let audit = AuditService { reach: admin.reach.clone() };
+    let engines = EnginesService { reach: admin.reach.clone() };
+    let history = HistoryService { reach: admin.reach.clone() };
+    let access = Access {
+        node: admin.reach.node,
+        clock: admin.clock.clone(),
+        audit: admin.reach.audit.clone(),
+    };
+    let on_rejected = access.clone();
+    listener.report_rejections(Box::new(move |peer, why| on_rejected.note_rejected(peer, why)));
     let cloud = CloudService { clock: admin.clock.clone(), reach: admin.reach.clone() };
     let routes = Routes::new(AdminServer::new(admin))
         .add_service(FailoverServer::new(failover))
         .add_service(UsageServer::new(usage))
+        .add_service(AuditServer::new(audit))
+        .add_service(EnginesServer::new(engines))
+        .add_service(HistoryServer::new(history))
         .add_service(CloudServer::new(cloud))
         .add_service(reflection(&ADMIN_SERVICES).build_v1()?)
         .add_service(reflection(&ADMIN_SERVICES).build_v1alpha()?);
-    serve_with_explanations(listener, routes, stop).await;
+    serve_with_explanations(listener, access.layer(routes.prepare()), stop).await;
     Ok(())
 }
 
 /// Serves engines or operators. If they send a malformed request, the response explains their
 /// mistake. Other nodes don't need that ([`serve_peers`]).
-async fn serve_with_explanations(listener: Listener, routes: Routes, stop: CancellationToken) {
+async fn serve_with_explanations<S>(listener: Listener, services: S, stop: CancellationToken)
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+    S: Clone + Send + 'static,
+    S::Future: Send + 'static,
+{
     let service = ServiceBuilder::new()
         // Counts each request's bytes and time against its client's share.
         .layer(ChargeCalls)
         .layer(MapResponseLayer::new(explain_client_errors))
-        .service(routes.prepare());
+        .service(services);
     serve_grpc(listener, service, stop).await;
 }
 

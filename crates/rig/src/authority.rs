@@ -55,6 +55,8 @@ pub struct DevelopmentCertificates {
     /// The id and the name of each node. A node's certificate names the id. It is valid for the
     /// node's own listeners, and for its connections to other nodes.
     pub nodes: Vec<(NodeId, String)>,
+    /// The role and the name of each further client.
+    pub clients: Vec<(Role, String)>,
     /// Hosts in addition to those of the loopback interface.
     pub hosts: Vec<String>,
     pub validity: Validity,
@@ -72,9 +74,9 @@ pub enum CertificatesError {
     Exists { path: PathBuf },
     #[error("{} can't be read: it must come from `leasehold certs dev`", path.display())]
     Read { path: PathBuf, source: io::Error },
-    #[error("two nodes have the name `{name}`: give each its own")]
+    #[error("two certificates have the name `{name}`: give each its own")]
     Twice { name: String },
-    #[error("a node can't be named `{name}`, because that is the name of another file")]
+    #[error("`{name}` can't be the name of a node or client, because another file has it")]
     Reserved { name: String },
     #[error("{} can't be written", path.display())]
     Write { path: PathBuf, source: io::Error },
@@ -117,11 +119,11 @@ pub fn add_development_certificates(
     what: &DevelopmentCertificates,
 ) -> Result<(), CertificatesError> {
     let places = Places { directory, are_separate: !directory.join("ca.pem").exists() };
-    let holders: Vec<&str> = what.nodes.iter().map(|(_, name)| name.as_str()).collect();
+    let holders: Vec<&str> = what.names().collect();
     what.check(&holders, &places)?;
     let authority = Authority::open(&places.of("ca"))?;
-    for (node, name) in &what.nodes {
-        let issued = authority.issue(&what.node(*node, name))?;
+    for (name, subject) in what.subjects() {
+        let issued = authority.issue(&subject)?;
         if places.are_separate {
             places.create(&authority, name)?;
         }
@@ -151,18 +153,14 @@ impl Places<'_> {
 }
 
 fn write(what: &DevelopmentCertificates, places: &Places<'_>) -> Result<(), CertificatesError> {
-    let nodes = what.nodes.iter().map(|(_, name)| name.as_str());
-    let holders: Vec<&str> = OTHERS.into_iter().chain(nodes).collect();
+    let holders: Vec<&str> = OTHERS.into_iter().chain(what.names()).collect();
     what.check(&holders, places)?;
     let authority = Authority::create("Leasehold development authority", what.validity)?;
-    let clients = [("admin", Role::Admin), ("engine", Role::Engine)];
+    let usual = [("admin", Role::Admin), ("engine", Role::Engine)];
+    let usual = usual.map(|(name, role)| (name, what.client(role, name)));
     let mut issued = Vec::new();
-    for (node, name) in &what.nodes {
-        issued.push((name.as_str(), authority.issue(&what.node(*node, name))?));
-    }
-    for (name, role) in clients {
-        let (identity, validity) = (Identity::new(role, name), what.validity);
-        issued.push((name, authority.issue(&Subject { identity, hosts: vec![], validity })?));
+    for (name, subject) in what.subjects().chain(usual) {
+        issued.push((name, authority.issue(&subject)?));
     }
     let separate = if places.are_separate { &holders[..] } else { &holders[..1] };
     separate.iter().try_for_each(|holder| places.create(&authority, holder))?;
@@ -175,12 +173,12 @@ impl DevelopmentCertificates {
     /// leaves no files behind.
     fn check(&self, holders: &[&str], places: &Places<'_>) -> Result<(), CertificatesError> {
         let mut names = BTreeSet::new();
-        for (_, name) in &self.nodes {
-            if OTHERS.contains(&name.as_str()) {
-                return Err(CertificatesError::Reserved { name: name.clone() });
+        for name in self.names() {
+            if OTHERS.contains(&name) {
+                return Err(CertificatesError::Reserved { name: name.to_owned() });
             }
             if !names.insert(name) {
-                return Err(CertificatesError::Twice { name: name.clone() });
+                return Err(CertificatesError::Twice { name: name.to_owned() });
             }
         }
         let files = holders.iter().flat_map(|holder| {
@@ -192,6 +190,24 @@ impl DevelopmentCertificates {
             Some(path) => Err(CertificatesError::Exists { path }),
             None => Ok(()),
         }
+    }
+
+    /// The names of the nodes and the further clients.
+    fn names(&self) -> impl Iterator<Item = &str> {
+        let clients = self.clients.iter().map(|(_, name)| name.as_str());
+        self.nodes.iter().map(|(_, name)| name.as_str()).chain(clients)
+    }
+
+    /// What their certificates contain.
+    fn subjects(&self) -> impl Iterator<Item = (&str, Subject)> {
+        let nodes = self.nodes.iter().map(|(node, name)| (name.as_str(), self.node(*node, name)));
+        let clients = self.clients.iter();
+        nodes.chain(clients.map(|(role, name)| (name.as_str(), self.client(*role, name))))
+    }
+
+    fn client(&self, role: Role, name: &str) -> Subject {
+        let (identity, validity) = (Identity::new(role, name), self.validity);
+        Subject { identity, hosts: Vec::new(), validity }
     }
 
     fn node(&self, node: NodeId, name: &str) -> Subject {
@@ -385,6 +401,7 @@ mod tests {
     fn development() -> DevelopmentCertificates {
         DevelopmentCertificates {
             nodes: vec![(NodeId(1), "east-1".to_owned())],
+            clients: Vec::new(),
             hosts: vec!["license.example.com".to_owned()],
             validity: Validity::days(7),
         }

@@ -11,6 +11,7 @@ use leasehold_core::id::{Incarnation, NodeId, ProcessId};
 use crate::error::{OpenError, StorageError};
 use crate::files;
 use crate::flags::Flag;
+use crate::history::HistoryStore;
 use crate::lock::DirectoryLock;
 use crate::log::LogStore;
 use crate::snapshots::SnapshotStore;
@@ -188,6 +189,14 @@ impl DataDirectory {
     #[must_use]
     pub fn usage_store(&self) -> UsageStore {
         UsageStore::new(&self.path, Arc::clone(&self.lock))
+    }
+
+    /// Opens the history of use.
+    ///
+    /// # Errors
+    /// The disk can't be read or written.
+    pub fn open_history(&self) -> Result<HistoryStore, StorageError> {
+        HistoryStore::open(&self.path, Arc::clone(&self.lock))
     }
 
     /// Opens the store of snapshots.

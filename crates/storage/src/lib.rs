@@ -9,6 +9,7 @@
 //!                  durable-mark   a newer copy of it: written with each sync, never synced itself
 //!                  snapshots/     whole files, the newest two
 //!                  usage/         counted usage that the ledger's totals lack
+//!                  history/       RocksDB: how many units were in use, minute by minute
 //!                  restored       exists from a restore until the node has opened a lease
 //!                  said-*         exists if the last start had the flag `--moved` or `--restored`
 //! ```
@@ -25,6 +26,7 @@ mod directory;
 mod error;
 mod files;
 mod flags;
+mod history;
 mod lock;
 mod log;
 mod snapshots;
@@ -35,6 +37,7 @@ mod usage;
 pub use directory::{DataDirectory, Use};
 pub use error::{OpenError, StorageError};
 pub use flags::Flag;
+pub use history::HistoryStore;
 pub use log::{Entry, Log, LogStore, OnDurable, Purged};
 pub use snapshots::{Snapshot, SnapshotStore};
 pub use stamp::{DirectoryState, Stamped, WrongState};

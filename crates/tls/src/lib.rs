@@ -42,7 +42,7 @@ pub use listener::http::{NO_FREE_CONNECTIONS, serve_grpc, serve_http, was_turned
 pub use listener::server::{ListenerKind, ServerTls};
 pub use listener::turns::runtime;
 pub use listener::visit::VisitLimits;
-pub use listener::{BindError, Incoming, Limits, Listener, raise_open_files_limit};
+pub use listener::{BindError, Incoming, Limits, Listener, OnRejected, raise_open_files_limit};
 
 /// How a listener's connections are protected.
 #[derive(Clone, Debug)]

@@ -34,6 +34,22 @@ pub async fn leasehold_as_engine(cluster: &mut Cluster, id: u64, arguments: &[&s
     run(Command::new(program()).args(arguments).arg("--engines").arg(engines).args(authority)).await
 }
 
+/// Runs `leasehold` with these arguments at the engines' port of node `id`, with the development
+/// certificate `holder`.
+///
+/// # Panics
+/// If the program can't be run.
+pub async fn leasehold_at_engines(
+    cluster: &mut Cluster,
+    id: u64,
+    holder: &str,
+    arguments: &[&str],
+) -> Output {
+    let engines = cluster.layout(id).ports.engines.to_string();
+    let options = cluster.certificate_options(holder);
+    run(Command::new(program()).args(arguments).arg("--engines").arg(engines).args(options)).await
+}
+
 async fn run(command: &mut Command) -> Output {
     let output = command.output().await.expect("the program can be run");
     let text = |bytes| String::from_utf8(bytes).expect("text");

@@ -11,6 +11,7 @@ use leasehold_rig::cluster::Processes;
 use leasehold_rig::layout::{Layout, PlainText, Ports};
 use leasehold_rig::ports::free_address;
 use leasehold_rig::process::{NodeProcess, serve};
+use leasehold_tls::Role;
 
 use crate::namespaces::address;
 use crate::process::program;
@@ -47,6 +48,13 @@ impl Cluster {
     #[must_use]
     pub fn prepare(shape: Shape) -> Self {
         let what = DevelopmentCertificates {
+            clients: [
+                (Role::Viewer, "viewer"),
+                (Role::Operator, "operator"),
+                (Role::Engine, "canary-engine"),
+            ]
+            .map(|(role, name)| (role, name.to_owned()))
+            .into(),
             nodes: (1..=shape.ids).map(|id| (NodeId(id), format!("node-{id}"))).collect(),
             hosts: match shape.wires {
                 Wires::Direct | Wires::Mesh => Vec::new(),

@@ -28,7 +28,7 @@ mod verdict;
 mod wait;
 mod wires;
 
-pub use cli::{Output, leasehold, leasehold_as_engine, order};
+pub use cli::{Output, leasehold, leasehold_as_engine, leasehold_at_engines, order};
 pub use cluster::Cluster;
 pub use command::run;
 pub use disk::Disk;

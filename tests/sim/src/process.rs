@@ -327,7 +327,8 @@ impl World {
             }
             Question::Beat { epoch, seq, heard, since, report } => {
                 let applied = Some(self.processes[process].replica.ledger.checkpoint());
-                let request = BeatRequest { node, epoch, seq, heard, since, applied, report };
+                let request =
+                    BeatRequest { node, epoch, seq, heard, since, applied, report: *report };
                 (leader, PeerQuestion::Beat(Box::new(request)))
             }
             Question::Operate(operation) => {

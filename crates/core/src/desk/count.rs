@@ -71,6 +71,7 @@ impl Desk {
     pub(crate) fn count_features_of(&mut self, catalog: &Catalog) {
         for pool in catalog.pools.values() {
             self.counters.features.entry(pool.feature.clone()).or_default();
+            self.denials.count_for(&pool.feature);
         }
     }
 

@@ -129,6 +129,9 @@ pub struct DeskReport {
     /// Denials since the node's process started, by feature.
     #[serde(default)]
     pub denied: BTreeMap<FeatureId, u64>,
+    /// Callers that went without a license since the node's process started, by feature.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub went_without: BTreeMap<FeatureId, u64>,
     /// Milliseconds of overrun since the node's process started, by pool.
     #[serde(default)]
     pub overrun_ms: BTreeMap<PoolId, u64>,
@@ -337,7 +340,7 @@ pub enum Question {
         seq: u64,
         heard: u64,
         since: u64,
-        report: DeskReport,
+        report: Box<DeskReport>,
     },
     Operate(Operation),
     /// Move a checkout here, because its engine shows the receipt here.

@@ -15,6 +15,7 @@
 //! | `calls/hand_over` | which checkouts leave for other nodes |
 //! | `calls/merging` | when the units of a checkout that moved here join the node's own |
 //! | `queue/waiting`, `queue/denial` | which request is next; when and why one is denied |
+//! | `queue/denied`, `calls/holders`, `outlook` | what operators see of denials and checkouts |
 //! | `lease/renewal`, `lease/tenure` | when the lease is opened and renewed, and when it ends |
 //! | `lease/granting_right` | which units may be granted at this moment |
 //! | `lease/catalog`, `units/directory` | which pools serve this site, and which timings hold |
@@ -32,6 +33,7 @@ mod count;
 mod invariant;
 mod lease;
 pub mod message;
+mod outlook;
 mod queue;
 mod status;
 #[cfg(test)]
@@ -49,6 +51,7 @@ use calls::book::Book;
 use calls::check_in::CheckedIn;
 use calls::claims::Claims;
 use calls::hand_over::Departures;
+pub use calls::holders::{BookPart, HeldCheckout};
 use calls::merging::Merging;
 use count::CountedCheckins;
 use count::Meter;
@@ -57,6 +60,9 @@ use lease::catalog::KnownCatalog;
 use lease::renewal::Lease;
 use lease::wall_clock::WallClockWatch;
 use message::{Answer, Asked, Denial, Effect, Question, Reason, Reply, Ticket};
+pub use outlook::{ExpectedAnswer, Obstacle, Outlook, SetOutlook};
+use queue::denied::DenialLog;
+pub use queue::denied::{Caller, DeniedCheckout};
 use queue::waiting::Queue;
 pub use status::{DeskCounters, DeskStatus, FeatureCounters};
 use units::headroom::Headroom;
@@ -87,6 +93,7 @@ pub struct Desk {
     tills: Tills,
     book: Book,
     queue: Queue,
+    denials: DenialLog,
     claims: Claims,
     departures: Departures,
     merging: Merging,
@@ -112,6 +119,7 @@ impl Desk {
             tills: Tills::default(),
             book: Book::default(),
             queue: Queue::default(),
+            denials: DenialLog::default(),
             claims: Claims::default(),
             departures: Departures::default(),
             merging: Merging::default(),
@@ -145,7 +153,7 @@ impl Desk {
         // The next operation returns free units that this site may no longer grant.
         self.headroom.give_back_soon();
         self.post.forget_supplies();
-        self.refuse_hopeless_waiters();
+        self.refuse_hopeless_waiters(now.steady);
         // A new lease may have had to wait for this catalog: see `Desk::on_opened`.
         self.lease.open_soon(now.steady);
         self.on_tick(now);
@@ -169,7 +177,7 @@ impl Desk {
     /// still renewed.
     pub fn drain(&mut self, now: Now) {
         self.is_draining = true;
-        self.deny_all_waiters(Reason::Draining);
+        self.deny_all_waiters(now.steady, Reason::Draining);
         self.on_tick(now);
     }
 
@@ -190,6 +198,7 @@ impl Desk {
     /// lease, and sends the next operation to the steward.
     pub fn on_tick(&mut self, now: Now) {
         self.peaks.forget_old(now.steady);
+        self.decide_callers(now.steady);
         self.end_overdue_checkouts(now);
         self.give_back_superseded(now);
         self.take_back_exchanged_lines(now);

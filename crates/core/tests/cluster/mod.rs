@@ -238,7 +238,8 @@ impl Cluster {
             }
             Question::Beat { epoch, seq, heard, since, report } => {
                 let applied = Some(self.replica.ledger.checkpoint());
-                let request = BeatRequest { node, epoch, seq, heard, since, applied, report };
+                let request =
+                    BeatRequest { node, epoch, seq, heard, since, applied, report: *report };
                 self.at_steward(|it, now, replica| it.handle_beat(now, replica, request, ticket));
             }
             Question::Operate(operation) => {

@@ -552,7 +552,8 @@ impl World {
             }
             Question::Beat { epoch, seq, heard, since, report } => {
                 let applied = None;
-                let request = BeatRequest { node, epoch, seq, heard, since, applied, report };
+                let request =
+                    BeatRequest { node, epoch, seq, heard, since, applied, report: *report };
                 self.steward.handle_beat(now, &self.replica, request, call);
             }
             Question::Operate(operation) => {

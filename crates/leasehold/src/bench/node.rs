@@ -44,6 +44,7 @@ impl EmbeddedNode {
         checkout_ttl_ms: Option<u64>,
     ) -> anyhow::Result<Self> {
         let what = DevelopmentCertificates {
+            clients: Vec::new(),
             nodes: vec![(NodeId(1), "node".to_owned())],
             hosts: Vec::new(),
             validity: Validity::days(CERTIFICATE_DAYS),

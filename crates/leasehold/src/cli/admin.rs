@@ -10,8 +10,11 @@ use anyhow::Context;
 use clap::Args;
 use clap::builder::BoolishValueParser;
 use leasehold_proto::v1::admin_client::AdminClient;
+use leasehold_proto::v1::audit_client::AuditClient;
 use leasehold_proto::v1::cloud_client::CloudClient;
+use leasehold_proto::v1::engines_client::EnginesClient;
 use leasehold_proto::v1::failover_client::FailoverClient;
+use leasehold_proto::v1::history_client::HistoryClient;
 use leasehold_proto::v1::usage_client::UsageClient;
 use leasehold_tls::{Connector, ConnectorError, LastRefusal, TlsFiles};
 use tonic::transport::{Channel, Endpoint};
@@ -40,7 +43,7 @@ pub(super) struct AdminOptions {
     /// The certificate authority of the node's certificate (PEM).
     #[arg(long, help_heading = CONNECTION, env = "LEASEHOLD_CA", value_name = "FILE")]
     ca: Option<PathBuf>,
-    /// Your certificate with the role `admin` (PEM).
+    /// Your certificate (PEM). Its role `viewer`, `operator` or `admin` decides what you may do.
     #[arg(long, help_heading = CONNECTION, env = "LEASEHOLD_CERT", value_name = "FILE")]
     cert: Option<PathBuf>,
     /// The certificate's key (PEM).
@@ -74,6 +77,8 @@ const CALL_DEADLINE: Duration = Duration::from_secs(10);
 /// after each `START_RETRY`.
 const START_DEADLINE: Duration = Duration::from_secs(5);
 const START_RETRY: Duration = Duration::from_millis(50);
+/// The most rows that a node sends, with some space.
+const HISTORY_BYTES_MAX: usize = 32 << 20;
 /// Time to found a cluster. The founding node waits up to 15 s for an election. Joining may take as
 /// long.
 pub(super) const FOUND_DEADLINE: Duration = Duration::from_secs(20);
@@ -164,6 +169,24 @@ impl AdminTarget {
     #[must_use]
     pub(super) fn usage(&self) -> UsageClient<Channel> {
         UsageClient::new(self.channel.clone())
+    }
+
+    /// Like [`AdminTarget::client`], for what engines hold and are told.
+    #[must_use]
+    pub(super) fn engines(&self) -> EnginesClient<Channel> {
+        EnginesClient::new(self.channel.clone())
+    }
+
+    /// Like [`AdminTarget::client`], for the history of use.
+    #[must_use]
+    pub(super) fn history(&self) -> HistoryClient<Channel> {
+        HistoryClient::new(self.channel.clone()).max_decoding_message_size(HISTORY_BYTES_MAX)
+    }
+
+    /// Like [`AdminTarget::client`], for the audit trail.
+    #[must_use]
+    pub(super) fn audit(&self) -> AuditClient<Channel> {
+        AuditClient::new(self.channel.clone())
     }
 
     /// Like [`AdminTarget::client`], for the connection to the vendor.

@@ -10,6 +10,7 @@ use leasehold_rig::authority::{
 };
 use leasehold_terms::file_text::new_path;
 use leasehold_terms::names::NodeId;
+use leasehold_tls::Role;
 use serde::Serialize;
 
 use super::print::tell;
@@ -29,12 +30,17 @@ pub(super) struct DevOptions {
     out: PathBuf,
     /// A node's id and name. Several are separated by commas, or the option is repeated. Nodes without an
     /// id are numbered from 1, in this order.
-    #[arg(long, value_name = "[ID=]NAME", required = true, value_delimiter = ',')]
+    #[arg(long, value_name = "[ID=]NAME", required_unless_present = "add", value_delimiter = ',')]
     node: Vec<String>,
+    /// A person or program with a role, such as viewer=alice; may be repeated. The roles are viewer, operator,
+    /// admin and engine.
+    #[arg(long, value_name = "ROLE=NAME", value_delimiter = ',', value_parser = client)]
+    client: Vec<(Role, String)>,
     /// A name or address at which nodes are reached, in addition to loopback; may be repeated.
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     host: Vec<String>,
-    /// Adds nodes: their certificates come from the authority that is in DIR already. Give their ids.
+    /// Adds nodes or clients: their certificates come from the authority that is in DIR already. Give
+    /// the ids of nodes.
     #[arg(long, conflicts_with = "separate")]
     add: bool,
     /// Gives each node, the operator and the engine a folder in DIR, without the keys of the
@@ -57,11 +63,13 @@ pub(super) fn run(command: &CertsCommand, output: Output) -> Result<(), Failure>
     let CertsCommand::Dev(options) = command;
     let nodes = numbered(&options.node)?;
     warn_of_shared_ids(&nodes);
-    let names = nodes.iter().map(|(_, name)| name.clone());
+    let clients = options.client.iter().map(|(_, name)| name.clone());
+    let names = nodes.iter().map(|(_, name)| name.clone()).chain(clients);
     let others = if options.add { &[][..] } else { &["ca", "admin", "engine"][..] };
     let names: Vec<String> = others.iter().map(|name| (*name).to_owned()).chain(names).collect();
     let what = DevelopmentCertificates {
         nodes,
+        clients: options.client.clone(),
         hosts: options.host.clone(),
         validity: Validity::days(options.days),
     };
@@ -81,6 +89,13 @@ pub(super) fn run(command: &CertsCommand, output: Output) -> Result<(), Failure>
             options.days
         )
     })
+}
+
+fn client(text: &str) -> Result<(Role, String), String> {
+    let expected = || "expected ROLE=NAME, such as viewer=alice".to_owned();
+    let (role, name) = text.split_once('=').ok_or_else(expected)?;
+    let role = Role::named(role).filter(|role| *role != Role::Peer).ok_or_else(expected)?;
+    Ok((role, name.to_owned()))
 }
 
 /// Two certificates for one node are allowed. But usually, the operator has forgotten an id.

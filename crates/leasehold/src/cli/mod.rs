@@ -5,17 +5,21 @@
 //! same, fields are only added.
 
 mod admin;
+mod audit;
 mod bench;
 mod certs;
 mod cloud;
 mod cluster;
 mod config;
 mod demo;
+mod denials;
 mod engine;
 mod entitlement;
 mod events;
+mod explain;
 mod failing_over;
 mod failover;
+mod history;
 mod leaderless;
 mod node;
 mod print;
@@ -27,10 +31,12 @@ mod set;
 mod shell;
 mod site;
 mod status;
+mod survey;
 #[cfg(test)]
 mod tests;
 mod timespan;
 mod usage;
+mod who;
 
 use std::process::ExitCode;
 
@@ -106,6 +112,16 @@ enum Command {
     Usage(usage::UsageCommand),
     /// Shows what happened in the cluster.
     Events(events::EventsOptions),
+    /// Shows which clients hold licenses.
+    Who(who::WhoOptions),
+    /// Shows the last checkouts that were denied, with the figures of that moment.
+    Denials(denials::DenialsOptions),
+    /// Shows what a checkout would be told now at each site, and why.
+    Explain(explain::ExplainOptions),
+    /// Shows how many units were in use at any time of the last 400 days.
+    History(history::HistoryOptions),
+    /// Shows who changed the cluster, and who tried to.
+    Audit(audit::AuditOptions),
     /// Checks out units, as an engine does, and prints the receipt.
     Checkout(engine::CheckoutArguments),
     /// Renews a checkout, as an engine does.
@@ -159,6 +175,11 @@ async fn perform(Arguments { output, command }: Arguments) -> Result<(), Failure
         Command::Cloud(command) => cloud::run(command, output).await,
         Command::Usage(command) => usage::run(command, output).await,
         Command::Events(options) => events::run(&options, output).await,
+        Command::Who(options) => who::run(&options, output).await,
+        Command::Denials(options) => denials::run(&options, output).await,
+        Command::Explain(options) => explain::run(&options, output).await,
+        Command::History(options) => history::run(&options, output).await,
+        Command::Audit(options) => audit::run(&options, output).await,
         Command::Checkout(arguments) => engine::checkout(arguments, output).await,
         Command::Renew(arguments) => engine::renew(arguments, output).await,
         Command::Checkin(arguments) => engine::checkin(arguments, output).await,

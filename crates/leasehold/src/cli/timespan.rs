@@ -71,6 +71,36 @@ pub(super) fn parse_day(text: &str) -> Result<String, String> {
     Ok(day.to_string())
 }
 
+/// Parses a period. Returns when it begins and ends, as a node reads it. `today` and `yesterday` are
+/// those of this machine.
+pub(super) fn parse_period(text: &str) -> Result<(String, String), String> {
+    let days = |first: Date, next: Result<Date, jiff::Error>| {
+        let next = next.map_err(|_| "this time is too far away".to_owned())?;
+        Ok((first.to_string(), next.to_string()))
+    };
+    let parts: Vec<&str> = text.split('-').collect();
+    if let [year, rest @ ..] = parts.as_slice()
+        && rest.len() < 2
+        && let Ok(year) = year.parse()
+    {
+        let month = rest.first().map(|month| month.parse());
+        if let Ok(first) = Date::new(year, month.clone().unwrap_or(Ok(1)).unwrap_or(0), 1) {
+            let length = if month.is_some() { Span::new().months(1) } else { Span::new().years(1) };
+            return days(first, first.checked_add(length));
+        }
+    }
+    let day: Option<Date> = parse_day(text).ok().and_then(|day| day.parse().ok());
+    let day = day.ok_or("expected today, yesterday, 2026-12-24, 2026-12 or 2026")?;
+    days(day, day.tomorrow())
+}
+
+/// Parses a day or a time, such as `2026-12-24 14:30`. Returns it as a node reads it.
+pub(super) fn parse_civil(text: &str) -> Result<String, String> {
+    let at: DateTime =
+        text.parse().map_err(|_| "expected 2026-12-24 or \"2026-12-24 14:30\"".to_owned())?;
+    Ok(at.to_string())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -84,6 +114,23 @@ mod tests {
         for wrong in ["", "5", "0s", "soon", "-5m", "1 month"] {
             assert!(parse(wrong).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn a_period_ends_where_the_next_one_begins() {
+        for (text, from, until) in [
+            ("2026-11", "2026-11-01", "2026-12-01"),
+            ("2026-12", "2026-12-01", "2027-01-01"),
+            ("2026", "2026-01-01", "2027-01-01"),
+            ("2026-02-28", "2026-02-28", "2026-03-01"),
+        ] {
+            assert_eq!(parse_period(text), Ok((from.to_owned(), until.to_owned())), "{text}");
+        }
+        for wrong in ["", "november", "2026-13", "11/2026", "2026-02-30", "-"] {
+            assert!(parse_period(wrong).is_err(), "{wrong}");
+        }
+        assert_eq!(parse_civil("2026-12-24 14:30").as_deref(), Ok("2026-12-24T14:30:00"));
+        assert!(parse_civil("14:30").is_err());
     }
 
     #[test]

@@ -54,6 +54,7 @@ impl Cluster {
     ) -> anyhow::Result<Self> {
         let names = sites.iter().map(|site| format!("{site}-1"));
         let what = DevelopmentCertificates {
+            clients: Vec::new(),
             nodes: (1..).map(NodeId).zip(names).collect(),
             hosts: Vec::new(),
             validity: Validity::days(CERTIFICATE_DAYS),

@@ -11,12 +11,14 @@
 //! The courier also works only at the leader. It reports to the vendor.
 //!
 //! While an actor handles a message, it does not wait for another actor: the answer of the other
-//! actor comes back as a message. The journal and the monitor are exceptions. They wait for other
+//! actor comes back as a message. The journal, the history and the monitor are exceptions. They wait for other
 //! actors, but no actor waits for them. Desk and steward send requests to each other, so the
 //! handles of both are made first ([`reach`] holds them), and then their tasks.
 
+pub mod audit;
 pub mod courier;
 pub mod desk;
+pub mod history;
 pub mod journal;
 pub mod monitor;
 pub mod proposals;

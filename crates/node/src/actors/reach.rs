@@ -8,21 +8,26 @@
 //!
 //! [`Reach`] holds only handles, so it can be made before the actors that use it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures::future::join_all;
+use leasehold_clock::Clock;
 use leasehold_consensus::{Consensus, ProposeError};
 use leasehold_core::desk::message::{BeatAnswer, OpenAnswer, Operated, Operation, Recall, Reply};
+use leasehold_core::history::Minute;
 use leasehold_core::id::{NodeId, PoolId};
 use leasehold_core::journal::Journal;
 use leasehold_core::ledger::command::{Command, Outcome};
 use leasehold_core::loss::Votes;
 use leasehold_core::steward::message::{BeatRequest, OpenRequest};
+use leasehold_proto::v1;
 use tonic::Status;
 
+use crate::actors::audit::AuditHandle;
 use crate::actors::desk::handle::DeskHandle;
 use crate::actors::desk::peer_calls::PeerCall;
+use crate::actors::history::HistoryHandle;
 use crate::actors::journal::JournalHandle;
 use crate::actors::proposals::ProposalsHandle;
 use crate::actors::steward::handle::StewardHandle;
@@ -31,6 +36,7 @@ use crate::expulsion::Expulsion;
 use crate::observations::Observations;
 use crate::peers::{NodeReports, PeerError, Peers};
 use crate::retry::undone;
+use crate::survey::{denials, holders, outlook};
 
 /// Where the leader is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +50,7 @@ pub enum Leader {
 #[derive(Clone, Debug)]
 pub struct Reach {
     pub(crate) node: NodeId,
+    pub(crate) clock: Clock,
     /// This node is a restored copy, started to rehearse a restore while the original still runs. It
     /// never reports to the vendor, and no other node can join it.
     pub(crate) is_rehearsal: bool,
@@ -52,6 +59,8 @@ pub struct Reach {
     pub(crate) steward: StewardHandle,
     pub(crate) desk: DeskHandle,
     pub(crate) journal: JournalHandle,
+    pub(crate) audit: AuditHandle,
+    pub(crate) history: HistoryHandle,
     pub(crate) peers: Peers,
     pub(crate) expulsion: Expulsion,
     pub(crate) observations: Observations,
@@ -172,17 +181,78 @@ impl Reach {
         answer_or_log(self.peers.recall(node, recalls).await)
     }
 
-    /// Asks all members at the same time, this node included. `None`: the node did not answer.
+    /// All members, and this node.
+    pub(crate) fn members(&self) -> BTreeSet<NodeId> {
+        self.consensus.read(|replica| {
+            let members = replica.ledger.nodes().filter(|(_, node)| !node.removed);
+            members.map(|(node, _)| node).chain([self.node]).collect()
+        })
+    }
+
+    /// Asks all members at the same time, and this node. `None`: the node did not answer.
     pub(crate) async fn ask_members<T, F: Future<Output = Option<T>>>(
         &self,
         ask: impl Fn(NodeId) -> F,
     ) -> BTreeMap<NodeId, Option<T>> {
-        let members: Vec<NodeId> = self.consensus.read(|replica| {
-            let members = replica.ledger.nodes().filter(|(_, node)| !node.removed);
-            members.map(|(node, _)| node).collect()
-        });
+        let members = self.members();
         let answers = join_all(members.iter().map(|node| ask(*node))).await;
         members.into_iter().zip(answers).collect()
+    }
+
+    /// The last changes and refused attempts at a node, which may be this one.
+    pub(crate) async fn audit_of(
+        &self,
+        node: NodeId,
+        request: v1::ListAuditRequest,
+    ) -> Option<Vec<v1::AuditEntry>> {
+        if node == self.node {
+            return self.audit.list(request).await;
+        }
+        answer_or_log(self.peers.audit(node, request).await)
+    }
+
+    /// Which clients hold licenses of a node, which may be this one.
+    pub(crate) async fn holders_of(
+        &self,
+        node: NodeId,
+        request: &v1::ListHoldersRequest,
+    ) -> Option<v1::ListHoldersResponse> {
+        if node == self.node {
+            return holders::of_node(self, request).await;
+        }
+        answer_or_log(self.peers.holders(node, request.clone()).await)
+    }
+
+    /// The last checkouts that a node has denied.
+    pub(crate) async fn denials_of(
+        &self,
+        node: NodeId,
+        request: &v1::ListDenialsRequest,
+    ) -> Option<v1::ListDenialsResponse> {
+        if node == self.node {
+            return denials::of_node(self, request).await;
+        }
+        answer_or_log(self.peers.denials(node, request.clone()).await)
+    }
+
+    /// What a node would tell an engine now.
+    pub(crate) async fn outlook_of(
+        &self,
+        node: NodeId,
+        request: &v1::ExplainRequest,
+    ) -> Option<v1::ExplainResponse> {
+        if node == self.node {
+            return outlook::of_node(self, request).await;
+        }
+        answer_or_log(self.peers.outlook(node, request.clone()).await)
+    }
+
+    /// What the leader has recorded of the current minute.
+    pub(crate) async fn current_history(&self) -> Option<Minute> {
+        match self.last_leader()? {
+            Leader::Here => self.history.current().await,
+            Leader::At(node) => answer_or_log(self.peers.current_history(node).await),
+        }
     }
 
     /// The journal of a node, with everything that it has counted.

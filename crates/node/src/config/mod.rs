@@ -50,6 +50,8 @@ pub struct NodeConfig {
     pub cloud: CloudSettings,
     #[serde(default)]
     pub log: LogConfig,
+    #[serde(default)]
+    pub audit: AuditConfig,
 }
 
 /// Which node this is.
@@ -121,6 +123,16 @@ pub enum LogFormat {
     Json,
 }
 
+/// Where the audit trail is written. Without any place, it goes to the log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct AuditConfig {
+    /// A file that gets a line of JSON for each entry.
+    pub file: Option<PathBuf>,
+    pub journald: bool,
+    pub syslog: bool,
+}
+
 impl NodeConfig {
     /// Reads and validates the file at `path`.
     ///
@@ -162,7 +174,8 @@ impl NodeConfig {
             let TlsFiles { ca, certificate, key, revoked } = tls.files();
             [ca, certificate, key].into_iter().chain(revoked)
         });
-        let mut paths = [self.node.data_dir.clone()].into_iter().chain(files);
+        let others = [self.node.data_dir.clone()].into_iter().chain(self.audit.file.clone());
+        let mut paths = others.chain(files);
         match paths.find(|path| is_meant_for_shells(path, directory)) {
             Some(path) => Err(InvalidConfig::HomeSign { path }),
             None => Ok(()),
@@ -261,6 +274,9 @@ impl NodeConfig {
     fn resolve(&mut self, directory: &Path) {
         self.node.data_dir = directory.join(&self.node.data_dir);
         self.cloud.resolve(directory);
+        if let Some(file) = &mut self.audit.file {
+            *file = directory.join(&file);
+        }
         let listeners = [&mut self.engines, &mut self.admin, &mut self.http];
         for listener in listeners.into_iter().chain(&mut self.peers) {
             listener.resolve(directory);

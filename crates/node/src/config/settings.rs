@@ -5,7 +5,7 @@ use std::path::Path;
 
 use leasehold_core::time::Timings;
 
-use super::{ListenerConfig, LogConfig, NodeConfig, SnapshotPolicy, utc};
+use super::{AuditConfig, ListenerConfig, LogConfig, NodeConfig, SnapshotPolicy, utc};
 use crate::tls::{Limits, ListenerKind};
 
 /// A setting of a node, written as in its configuration file.
@@ -70,6 +70,12 @@ impl NodeConfig {
         log.add("level", Some(lower(&level)), Some(lower(&default.level)));
         log.add("format", Some(lower(&format)), Some(lower(&default.format)));
         all.extend(log.settings);
+        let AuditConfig { file, journald, syslog } = &self.audit;
+        let mut audit = Section::new("audit");
+        audit.add("file", file.as_deref().map(path), None);
+        audit.add("journald", Some(journald), Some(&false));
+        audit.add("syslog", Some(syslog), Some(&false));
+        all.extend(audit.settings);
         all
     }
 

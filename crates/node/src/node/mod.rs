@@ -25,7 +25,7 @@ use self::listeners::Listeners;
 pub use self::listeners::{Certificates, check_files};
 use self::state::{OpenedState, open_state};
 pub use self::stop::{RunError, stay_removed};
-use self::tasks::Stages;
+use self::tasks::{Stages, log_history};
 use crate::actors::monitor::{CHECKS, Monitor, publish_not_serving};
 use crate::config::NodeConfig;
 use crate::http::{Pages, Readiness, Telemetry};
@@ -111,8 +111,11 @@ impl Node {
 
         let mut system = System::new();
         let stages = Stages::of(&mut system);
-        let usage = directory.lock().await.usage_store();
-        stages.run_actors(tasks, member.reach.clone(), usage);
+        let (usage, history) = {
+            let directory = directory.lock().await;
+            (directory.usage_store(), directory.open_history().inspect_err(log_history).ok())
+        };
+        stages.run_actors(tasks, member.reach.clone(), usage, &config, history);
         certificates.follow(&stages.edge);
         let readiness = Readiness::requiring(&CHECKS);
         let pages = Pages { telemetry: telemetry.clone(), readiness: readiness.clone() };

@@ -3,13 +3,16 @@
 
 use leasehold_actor::{Backoff, Stage, System, on_own_thread};
 use leasehold_cloud::CloudSettings;
-use leasehold_storage::UsageStore;
+use leasehold_storage::{HistoryStore, StorageError, UsageStore};
 
+use crate::actors::audit::AuditTask;
 use crate::actors::courier::CourierTask;
+use crate::actors::history::HistoryTask;
 use crate::actors::journal::JournalTask;
 use crate::actors::monitor::{Monitor, publish_not_serving};
 use crate::actors::reach::Reach;
 use crate::announcer::Announcer;
+use crate::config::NodeConfig;
 use crate::member::Tasks;
 use crate::membership::Membership;
 use crate::own_addresses::OwnAddresses;
@@ -36,7 +39,23 @@ impl Stages {
     }
 
     /// Runs the actors that a node can't work without. If one fails, the process ends.
-    pub(super) fn run_actors(&self, tasks: Tasks, reach: Reach, usage: UsageStore) {
+    pub(super) fn run_actors(
+        &self,
+        tasks: Tasks,
+        reach: Reach,
+        usage: UsageStore,
+        config: &NodeConfig,
+        history: Option<HistoryStore>,
+    ) {
+        // Services note what operators do until they have stopped.
+        let audit = AuditTask::new(tasks.audit, &config.audit, &config.node.data_dir);
+        self.journal.spawn("audit", |stop| on_own_thread("audit", audit.run(stop)));
+        let history = history.and_then(|store| {
+            HistoryTask::new(tasks.history, reach.clone(), store).inspect_err(log_history).ok()
+        });
+        if let Some(history) = history {
+            self.journal.spawn("history", |stop| on_own_thread("history", history.run(stop)));
+        }
         let journal = JournalTask::new(tasks.journal, reach, usage);
         self.journal.spawn("journal", |stop| journal.run(stop));
         self.log.spawn("proposals", |stop| tasks.proposals.run(stop));
@@ -75,4 +94,9 @@ impl Stages {
             Ok(())
         });
     }
+}
+
+/// A node works without a history, too.
+pub(super) fn log_history(error: &StorageError) {
+    tracing::error!(%error, "this node keeps no history of use until it starts again");
 }

@@ -9,14 +9,18 @@ use leasehold_consensus::{Consensus, Wire, says_removed};
 use leasehold_core::desk::message::{
     BeatAnswer, HandOver, OpenAnswer, Operated, Operation, Recall,
 };
+use leasehold_core::history::Minute;
 use leasehold_core::id::{Epoch, NodeId, PoolId};
 use leasehold_core::journal::Journal;
 use leasehold_core::ledger::command::{Command, Order, Outcome};
 use leasehold_core::steward::message::{BeatRequest, OpenRequest};
 use leasehold_proto::internal::v1 as wire;
 use leasehold_proto::internal::v1::desk_client::DeskClient;
+use leasehold_proto::internal::v1::history_client::HistoryClient;
 use leasehold_proto::internal::v1::membership_client::MembershipClient;
 use leasehold_proto::internal::v1::steward_client::StewardClient;
+use leasehold_proto::internal::v1::survey_client::SurveyClient;
+use leasehold_proto::v1;
 use tonic::{Request, Status};
 
 use super::connect::Dialer;
@@ -39,6 +43,8 @@ const NODE_REPORTS_DEADLINE: Duration = Duration::from_secs(1);
 const USAGE_DEADLINE: Duration = Duration::from_secs(2);
 /// For [`Peers::is_not_stopping`]: one round trip. A leader that is being stopped waits for it.
 const NOT_STOPPING_DEADLINE: Duration = Duration::from_millis(500);
+/// For what operators ask all nodes. An operator waits, and is told which nodes did not answer.
+const SURVEY_DEADLINE: Duration = Duration::from_secs(4);
 /// For operators' orders. A change of members takes two commits, and an operator waits for it.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(10);
 
@@ -216,6 +222,109 @@ impl Peers {
         self.ask(node, USAGE_DEADLINE, message, send).await
     }
 
+    /// Returns the last changes and refused attempts at a node.
+    ///
+    /// # Errors
+    /// No answer in time, or a refusal.
+    pub async fn audit(
+        &self,
+        node: NodeId,
+        request: v1::ListAuditRequest,
+    ) -> Result<Vec<v1::AuditEntry>, PeerError> {
+        let mut survey = self.survey(node)?;
+        let message = |header| Ok(wire::AuditSurvey { header, request: Some(request) });
+        let send = async |request| Ok(survey.audit(request).await?.into_inner().entries);
+        self.ask(node, SURVEY_DEADLINE, message, send).await
+    }
+
+    /// Returns which clients hold licenses of a node.
+    ///
+    /// # Errors
+    /// No answer in time, or a refusal.
+    pub async fn holders(
+        &self,
+        node: NodeId,
+        request: v1::ListHoldersRequest,
+    ) -> Result<v1::ListHoldersResponse, PeerError> {
+        let mut survey = self.survey(node)?;
+        let message = |header| Ok(wire::HoldersSurvey { header, request: Some(request) });
+        let send = async |request| Ok(survey.holders(request).await?.into_inner());
+        self.ask(node, SURVEY_DEADLINE, message, send).await
+    }
+
+    /// Returns the last checkouts that a node has denied.
+    ///
+    /// # Errors
+    /// No answer in time, or a refusal.
+    pub async fn denials(
+        &self,
+        node: NodeId,
+        request: v1::ListDenialsRequest,
+    ) -> Result<v1::ListDenialsResponse, PeerError> {
+        let mut survey = self.survey(node)?;
+        let message = |header| Ok(wire::DenialsSurvey { header, request: Some(request) });
+        let send = async |request| Ok(survey.denials(request).await?.into_inner());
+        self.ask(node, SURVEY_DEADLINE, message, send).await
+    }
+
+    /// Returns what a node would tell an engine now.
+    ///
+    /// # Errors
+    /// No answer in time, or a refusal.
+    pub async fn outlook(
+        &self,
+        node: NodeId,
+        request: v1::ExplainRequest,
+    ) -> Result<v1::ExplainResponse, PeerError> {
+        let mut survey = self.survey(node)?;
+        let message = |header| Ok(wire::OutlookSurvey { header, request: Some(request) });
+        let send = async |request| Ok(survey.outlook(request).await?.into_inner());
+        self.ask(node, SURVEY_DEADLINE, message, send).await
+    }
+
+    /// Sends the record of a minute to a node.
+    ///
+    /// # Errors
+    /// No answer in time, or a refusal.
+    pub async fn keep_history(
+        &self,
+        node: NodeId,
+        payload: Bytes,
+        is_over: bool,
+    ) -> Result<(), PeerError> {
+        let mut history = self.history(node)?;
+        let message = |header| Ok(wire::KeepRequest { header, payload, is_over });
+        let send = async |request| history.keep(request).await.map(drop);
+        self.ask(node, SURVEY_DEADLINE, message, send).await
+    }
+
+    /// Returns a block of a node's history.
+    ///
+    /// # Errors
+    /// No answer in time, or a refusal.
+    pub async fn fetch_history(
+        &self,
+        node: NodeId,
+        quarters: bool,
+        block: u64,
+    ) -> Result<wire::FetchResponse, PeerError> {
+        let mut history = self.history(node)?;
+        let message = |header| Ok(wire::FetchRequest { header, quarters, block });
+        let send = async |request| Ok(history.fetch(request).await?.into_inner());
+        self.ask(node, SURVEY_DEADLINE, message, send).await
+    }
+
+    /// Returns what the leader has recorded of the current minute.
+    ///
+    /// # Errors
+    /// No answer in time, or a refusal.
+    pub async fn current_history(&self, leader: NodeId) -> Result<Minute, PeerError> {
+        let mut history = self.history(leader)?;
+        let message = |header| Ok(wire::CurrentRequest { header });
+        let send = async |request| decode(&history.current(request).await?.get_ref().payload);
+        self.ask(leader, SURVEY_DEADLINE, message, send).await
+    }
+
     /// Returns what every node last reported to the leader, and how many log entries each node
     /// lacks.
     ///
@@ -305,6 +414,16 @@ impl Peers {
 
     fn desk(&self, node: NodeId) -> Result<DeskClient<Wire>, PeerError> {
         self.channel(node, Lane::Work).map(DeskClient::new)
+    }
+
+    fn survey(&self, node: NodeId) -> Result<SurveyClient<Wire>, PeerError> {
+        let client = self.channel(node, Lane::Work).map(SurveyClient::new)?;
+        Ok(client.max_decoding_message_size(VIEW_BYTES_MAX))
+    }
+
+    fn history(&self, node: NodeId) -> Result<HistoryClient<Wire>, PeerError> {
+        let client = self.channel(node, Lane::Work).map(HistoryClient::new)?;
+        Ok(client.max_decoding_message_size(VIEW_BYTES_MAX))
     }
 
     /// The channel to a node. If the node's address has changed, this makes a new one.

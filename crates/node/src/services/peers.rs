@@ -10,11 +10,15 @@ use leasehold_core::limits::ITEMS_PER_CALL_MAX;
 use leasehold_core::steward::message::{BeatRequest, OpenRequest};
 use leasehold_proto::internal::v1 as wire;
 use leasehold_proto::internal::v1::desk_server::Desk;
+use leasehold_proto::internal::v1::history_server::History;
 use leasehold_proto::internal::v1::steward_server::Steward;
+use leasehold_proto::internal::v1::survey_server::Survey;
+use leasehold_proto::v1;
 use tonic::{Extensions, Request, Response, Status};
 
 use crate::actors::reach::Reach;
 use crate::peers::{decode, encode};
+use crate::survey::{denials, holders, outlook};
 use crate::tls::PeerInfo;
 
 /// The services for other nodes, except Raft's and [membership](crate::services::members). These
@@ -150,6 +154,80 @@ impl Desk for PeerService {
     }
 }
 
+#[tonic::async_trait]
+impl Survey for PeerService {
+    async fn audit(
+        &self,
+        request: Request<wire::AuditSurvey>,
+    ) -> Result<Response<v1::ListAuditResponse>, Status> {
+        self.sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let question = request.into_inner().request.unwrap_or_default();
+        let entries = self.reach.audit.list(question).await.ok_or_else(no_answer)?;
+        Ok(Response::new(v1::ListAuditResponse { entries, silent_nodes: Vec::new() }))
+    }
+
+    async fn holders(
+        &self,
+        request: Request<wire::HoldersSurvey>,
+    ) -> Result<Response<v1::ListHoldersResponse>, Status> {
+        self.sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let question = request.into_inner().request.unwrap_or_default();
+        let answer = holders::of_node(&self.reach, &question).await;
+        answer.map(Response::new).ok_or_else(no_answer)
+    }
+
+    async fn denials(
+        &self,
+        request: Request<wire::DenialsSurvey>,
+    ) -> Result<Response<v1::ListDenialsResponse>, Status> {
+        self.sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let question = request.into_inner().request.unwrap_or_default();
+        let answer = denials::of_node(&self.reach, &question).await;
+        answer.map(Response::new).ok_or_else(no_answer)
+    }
+
+    async fn outlook(
+        &self,
+        request: Request<wire::OutlookSurvey>,
+    ) -> Result<Response<v1::ExplainResponse>, Status> {
+        self.sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let question = request.into_inner().request.unwrap_or_default();
+        let answer = outlook::of_node(&self.reach, &question).await;
+        answer.map(Response::new).ok_or_else(no_answer)
+    }
+}
+
+#[tonic::async_trait]
+impl History for PeerService {
+    async fn keep(
+        &self,
+        request: Request<wire::KeepRequest>,
+    ) -> Result<Response<wire::KeepResponse>, Status> {
+        let from = self.sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let wire::KeepRequest { payload, is_over, .. } = request.into_inner();
+        self.reach.history.keep(from, decode(&payload)?, is_over);
+        Ok(Response::new(wire::KeepResponse {}))
+    }
+
+    async fn fetch(
+        &self,
+        request: Request<wire::FetchRequest>,
+    ) -> Result<Response<wire::FetchResponse>, Status> {
+        self.sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let answer = self.reach.history.fetch(request.into_inner()).await;
+        answer.map(Response::new).ok_or_else(no_answer)
+    }
+
+    async fn current(
+        &self,
+        request: Request<wire::CurrentRequest>,
+    ) -> Result<Response<wire::CurrentResponse>, Status> {
+        self.sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let current = self.reach.history.current().await.ok_or_else(no_answer)?;
+        Ok(Response::new(wire::CurrentResponse { payload: encode(&current)? }))
+    }
+}
+
 /// The identity in the sender's certificate; `None` on plain text.
 pub(crate) fn certificate(extensions: &Extensions) -> Option<PeerCertificate> {
     let identity = extensions.get::<PeerInfo>()?.identity.clone()?;
@@ -167,6 +245,10 @@ fn require_few(receipts: Vec<Bytes>) -> Result<Vec<Bytes>, Status> {
 
 fn unknown() -> Status {
     Status::unavailable("not committed, or it is not known whether it was: ask again")
+}
+
+fn no_answer() -> Status {
+    Status::unavailable("this node is too busy to answer")
 }
 
 fn busy(error: leasehold_actor::AskError) -> Status {

@@ -1,8 +1,8 @@
 //! Who a certificate's holder is and what the holder may do, read from the URIs in the subject
 //! alternative name (SAN).
 //!
-//! * `leasehold://role/<role>` or `leasehold://role/<role>/<name>`: the role `engine`, `admin` or
-//!   `peer`, and the holder's name.
+//! * `leasehold://role/<role>` or `leasehold://role/<role>/<name>`: the role `engine`, `viewer`,
+//!   `operator`, `admin` or `peer`, and the holder's name.
 //! * `leasehold://node/<n>` or `leasehold://cluster/<id>/node/<n>`: the node that the certificate
 //!   was issued to, and its cluster if the certificate is for one cluster only. A peer's
 //!   certificate must name its node.
@@ -23,7 +23,11 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 pub enum Role {
     /// May check units out.
     Engine,
-    /// May operate the cluster.
+    /// May read everything that operators can see.
+    Viewer,
+    /// May also do what operation needs from day to day, such as fencing a node.
+    Operator,
+    /// May also change members, entitlements and settings.
     Admin,
     /// Is a node of the cluster.
     Peer,
@@ -46,18 +50,22 @@ pub struct Identity {
 pub struct MalformedCertificate;
 
 impl Role {
-    const ALL: [Role; 3] = [Role::Engine, Role::Admin, Role::Peer];
+    const ALL: [Role; 5] = [Role::Engine, Role::Viewer, Role::Operator, Role::Admin, Role::Peer];
 
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Role::Engine => "engine",
+            Role::Viewer => "viewer",
+            Role::Operator => "operator",
             Role::Admin => "admin",
             Role::Peer => "peer",
         }
     }
 
-    fn named(text: &str) -> Option<Self> {
+    /// The role with this name.
+    #[must_use]
+    pub fn named(text: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|role| role.as_str() == text)
     }
 }

@@ -40,6 +40,7 @@ use crate::{Connection, Identity, ListenerKind, PeerInfo, Role, Transport};
 use budget::{Budget, Share};
 use handshakes::{Handshakes, Place, Silence};
 use http::turn_away;
+pub use rejections::OnRejected;
 use rejections::{Rejection, Rejections};
 use server::ROLE_REFUSAL;
 use turns::{InTurns, Turns, Urgency};
@@ -217,6 +218,12 @@ impl Listener {
     #[must_use]
     pub fn places(&self) -> Budget {
         self.gate.places.clone()
+    }
+
+    /// Passes rejected connections to `on_rejected`, for each address at most one in a minute. Only
+    /// the first call has an effect.
+    pub fn report_rejections(&self, on_rejected: OnRejected) {
+        let _ = self.gate.rejections.on_logged.set(on_rejected);
     }
 
     /// Starts to accept connections. Must be called on a runtime.

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use rustls::{CertificateError, Error};
@@ -38,10 +38,19 @@ const LOG_WINDOW: Duration = Duration::from_secs(60);
 /// because so many within a minute are an attack.
 const ADDRESSES_MAX: usize = 1_024;
 
-#[derive(Debug)]
+/// Gets each rejection that is logged: the client's address, and why the client was rejected.
+pub type OnRejected = Box<dyn Fn(SocketAddr, &str) + Send + Sync>;
+
 pub(crate) struct Rejections {
     kind: ListenerKind,
     logged: Mutex<HashMap<IpAddr, Logged>>,
+    pub(crate) on_logged: OnceLock<OnRejected>,
+}
+
+impl std::fmt::Debug for Rejections {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Rejections").field("kind", &self.kind).finish_non_exhaustive()
+    }
 }
 
 #[derive(Debug)]
@@ -53,7 +62,7 @@ struct Logged {
 
 impl Rejections {
     pub(crate) fn new(kind: ListenerKind) -> Self {
-        Self { kind, logged: Mutex::default() }
+        Self { kind, logged: Mutex::default(), on_logged: OnceLock::new() }
     }
 
     pub(crate) fn record(&self, peer: SocketAddr, rejection: &Rejection) {
@@ -66,6 +75,9 @@ impl Rejections {
         }
         if let Some(unsaid) = self.may_log(peer.ip()) {
             tracing::warn!(listener, %peer, reason, unsaid, "connection refused: {rejection}");
+            if let Some(on_logged) = self.on_logged.get() {
+                on_logged(peer, &rejection.to_string());
+            }
         }
     }
 

@@ -63,9 +63,10 @@ impl ListenerKind {
         match self {
             // Admins may check units out by hand.
             ListenerKind::Engines => &[Role::Engine, Role::Admin],
-            ListenerKind::Admin => &[Role::Admin],
+            // The service checks for each request which of these roles may send it.
+            ListenerKind::Admin => &[Role::Viewer, Role::Operator, Role::Admin],
             ListenerKind::Peers => &[Role::Peer],
-            ListenerKind::Http => &[Role::Admin, Role::Peer],
+            ListenerKind::Http => &[Role::Viewer, Role::Operator, Role::Admin, Role::Peer],
             // Clusters show no certificate.
             ListenerKind::Exchange => &[],
         }

@@ -24,6 +24,7 @@ mod members;
 mod mixed_versions;
 mod nodejs_engine;
 mod one_node;
+mod operators;
 mod other_tools;
 mod overload;
 mod partitions;

@@ -309,6 +309,7 @@ pub(crate) fn is_there(program: &str) -> bool {
 /// key and its authority.
 fn certificates(directory: &Path) -> (String, String, String) {
     let what = DevelopmentCertificates {
+        clients: Vec::new(),
         nodes: vec![(NodeId(1), "vendor".to_owned())],
         hosts: vec!["localhost".to_owned(), Ipv4Addr::LOCALHOST.to_string()],
         validity: Validity::days(1),

@@ -207,7 +207,8 @@ impl World {
             }
             Question::Beat { epoch, seq, heard, since, report } => {
                 let applied = Some(self.replica.ledger.checkpoint());
-                let request = BeatRequest { node, epoch, seq, heard, since, applied, report };
+                let request =
+                    BeatRequest { node, epoch, seq, heard, since, applied, report: *report };
                 self.steward.handle_beat(now, &self.replica, request, ticket);
             }
             Question::Operate(operation) => {

@@ -105,6 +105,18 @@ impl Book {
         self.records.len()
     }
 
+    /// Reads up to `most` records that begin at `from`. Also returns where to go on, unless these are
+    /// the last ones. A record never changes its place.
+    pub(crate) fn part(
+        &self,
+        from: usize,
+        most: usize,
+    ) -> (impl Iterator<Item = &Checkout>, Option<usize>) {
+        let end = from.saturating_add(most);
+        let records = (from..end).filter_map(|index| self.records.get(index));
+        (records, (end < self.records.capacity()).then_some(end))
+    }
+
     /// How many checkouts have not ended.
     pub(crate) fn running(&self) -> usize {
         self.running

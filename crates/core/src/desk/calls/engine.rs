@@ -9,9 +9,10 @@ use crate::desk::Desk;
 use crate::desk::calls::book::{CheckoutState, Origin};
 use crate::desk::lease::granting_right::GrantingRight;
 use crate::desk::message::{
-    Answer, CheckoutItem, Denial, Effect, Fault, Life, Reason, Ticket, Usage,
+    Answer, CheckoutItem, Denial, Effect, Fault, FeatureUnits, Life, Reason, Ticket, Usage,
 };
 use crate::desk::queue::waiting::{Purpose, Waiter, units_in};
+use crate::entitlement::Date;
 use crate::id::{ClientId, RequestId};
 use crate::limits::{
     ASKERS_PER_REQUEST_MAX, CHECKOUTS_MAX, FEATURES_PER_CHECKOUT_MAX, UNITS_PER_LINE_MAX,
@@ -38,8 +39,9 @@ impl Desk {
     /// queue.
     pub fn handle_checkout(&mut self, now: Now, item: CheckoutItem, ticket: Ticket) {
         self.count_asked(&item.lines);
-        if let Err(denial) = self.try_checkout(now, item, ticket) {
-            self.deny(ticket, denial);
+        if let Err(denial) = self.try_checkout(now, &item, ticket) {
+            self.deny(ticket, denial.clone());
+            self.note_denied(now.steady, item.client, item.lines, denial);
         }
         self.ask_steward(now);
     }
@@ -49,8 +51,13 @@ impl Desk {
         self.deny(ticket, denial);
     }
 
-    fn try_checkout(&mut self, now: Now, item: CheckoutItem, ticket: Ticket) -> Result<(), Denial> {
-        require_valid(&item)?;
+    fn try_checkout(
+        &mut self,
+        now: Now,
+        item: &CheckoutItem,
+        ticket: Ticket,
+    ) -> Result<(), Denial> {
+        require_valid(item)?;
         let right = self.granting_right(now);
         // If the steady clock stood still, the desk can't tell how much of a checkout's lifetime is
         // left. So it can't even repeat an earlier answer.
@@ -62,26 +69,17 @@ impl Desk {
         if self.repeat_answer(item.request, content, ticket)? {
             return Ok(());
         }
-        if self.is_draining {
-            return Err(Reason::Draining.into());
-        }
-        if let GrantingRight::Nothing(reason) = right {
-            return Err(reason.into());
-        }
-        if let Some(denial) = self.catalog.directory.refusal(&item.lines, item.engine_build) {
+        if let Some(denial) = self.refusal_at_once(right, &item.lines, item.engine_build) {
             return Err(denial);
         }
-        if self.is_beyond_quota(&item) {
+        if self.is_beyond_quota(item) {
             return Err(Reason::Quota.into());
         }
-        if self.book.len() >= CHECKOUTS_MAX {
-            return Err(Reason::NotReady.into());
-        }
         let is_alone = right != GrantingRight::Leased;
-        if (is_alone || self.leaves_reserved_units(now, &item))
+        if (is_alone || self.leaves_reserved_units(now, item))
             && let Ok(lines) = self.allocate(now, &item.lines, item.engine_build)
         {
-            let answer = self.grant(now, origin_of(&item, content), lines);
+            let answer = self.grant(now, origin_of(item, content), lines);
             self.answer(ticket, answer);
             return Ok(());
         }
@@ -90,6 +88,23 @@ impl Desk {
             return Err(Reason::CutOff.into());
         }
         self.enqueue(now, item, content, ticket)
+    }
+
+    /// Why the desk would deny any client these units at this moment, even if all of them were free.
+    pub(crate) fn refusal_at_once(
+        &self,
+        right: GrantingRight,
+        lines: &[FeatureUnits],
+        build: Option<Date>,
+    ) -> Option<Denial> {
+        if self.is_draining {
+            return Some(Reason::Draining.into());
+        }
+        if let GrantingRight::Nothing(reason) = right {
+            return Some(reason.into());
+        }
+        let refusal = self.catalog.directory.refusal(lines, build);
+        refusal.or_else(|| (self.book.len() >= CHECKOUTS_MAX).then(|| Reason::NotReady.into()))
     }
 
     /// Whether the request exceeds the client's limit. Units that the client waits for count, too,
@@ -140,7 +155,7 @@ impl Desk {
     fn enqueue(
         &mut self,
         now: Now,
-        item: CheckoutItem,
+        item: &CheckoutItem,
         content: u64,
         ticket: Ticket,
     ) -> Result<(), Denial> {
@@ -149,8 +164,8 @@ impl Desk {
         }
         let wait_ms = item.wait_ms.clamp(DECIDE_MS_MAX, WAIT_MS_MAX).min(self.longest_wait_ms());
         self.queue.push(Waiter {
-            purpose: Purpose::New(origin_of(&item, content)),
-            lines: item.lines,
+            purpose: Purpose::New(origin_of(item, content)),
+            lines: item.lines.clone(),
             engine_build: item.engine_build,
             tickets: vec![ticket],
             since: now.steady,

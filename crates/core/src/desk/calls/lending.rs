@@ -118,6 +118,7 @@ impl Desk {
         let id = self.book.next_id(self.lease.epoch().unwrap_or_default());
         let receipt = self.receipt(id, now.steady, origin.client, &lines);
         self.count_grant(&lines);
+        self.note_served(now.steady, origin.client, &lines);
         self.record_checkout(now, id, origin, lines);
         Answer::Granted { receipt, life: self.catalog.life(now.steady) }
     }
@@ -213,7 +214,7 @@ impl Desk {
         let is_over = self.lease.until().is_some_and(|until| until <= now.steady);
         if right != GrantingRight::Leased && is_over {
             // This node can't grant its units any longer, but other nodes may have free units.
-            self.deny_new_waiters(Reason::CutOff);
+            self.deny_new_waiters(now.steady, Reason::CutOff);
         }
     }
 

@@ -6,6 +6,7 @@ pub(super) mod check_in;
 pub(super) mod claims;
 pub(super) mod engine;
 pub(super) mod hand_over;
+pub(super) mod holders;
 pub(super) mod lending;
 pub(super) mod merging;
 pub(super) mod moving_in;

@@ -281,7 +281,7 @@ impl Desk {
             return;
         }
         if differs {
-            self.deny_all_waiters(Reason::NotReady);
+            self.deny_all_waiters(now.steady, Reason::NotReady);
             self.give_up_all_claims(Reason::NotReady);
         }
         self.on_tick(now);
@@ -311,6 +311,7 @@ impl Desk {
         let report = self.report();
         if let Some((epoch, seq, heard)) = self.lease.tenure.note_sent(now, &timings) {
             let since = self.lease.known_up_to;
+            let report = Box::new(report);
             self.ask(Question::Beat { epoch, seq, heard, since, report });
         }
     }

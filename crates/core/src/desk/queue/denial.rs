@@ -5,7 +5,7 @@ use crate::desk::message::{FeatureUnits, Holdings, Supply};
 use crate::desk::queue::waiting::{Purpose, Waiter, WaiterId};
 use crate::entitlement::Date;
 use crate::id::FeatureId;
-use crate::time::Now;
+use crate::time::{Moment, Now};
 use crate::usage::Counter;
 
 /// A definite "no" to a request.
@@ -101,6 +101,11 @@ impl Reason {
         self.rules().name
     }
 
+    /// Whether another node may give another answer, so that clients ask it at once.
+    pub(crate) fn concerns_one_node(self) -> bool {
+        matches!(self, Self::CutOff | Self::Draining | Self::Quarantined | Self::NotReady)
+    }
+
     /// The usage counter for denials with this reason, if they show demand.
     pub(crate) fn counter(self) -> Option<Counter> {
         self.rules().counter
@@ -147,35 +152,36 @@ impl From<Fault> for Denial {
 
 impl Desk {
     /// Denies one entry of the queue: a request, or the running calls that the entry stands for.
-    pub(crate) fn deny_waiter(&mut self, id: WaiterId, denial: Denial) {
+    pub(crate) fn deny_waiter(&mut self, now: Moment, id: WaiterId, denial: Denial) {
         let Some(waiter) = self.queue.remove(id) else { return };
         match waiter.purpose {
-            Purpose::New(_) => {
+            Purpose::New(origin) => {
                 for ticket in waiter.tickets {
                     self.deny(ticket, denial.clone());
                 }
+                self.note_denied(now, origin.client, waiter.lines, denial);
             }
             Purpose::Cover => self.give_up_covering(&waiter.lines, &denial),
         }
     }
 
     /// Denies requests for new checkouts. Running calls keep waiting for units.
-    pub(crate) fn deny_new_waiters(&mut self, reason: Reason) {
+    pub(crate) fn deny_new_waiters(&mut self, now: Moment, reason: Reason) {
         let new = self.queue.iter().filter(|(_, it)| matches!(it.purpose, Purpose::New(_)));
         for id in new.map(|(id, _)| id).collect::<Vec<_>>() {
-            self.deny_waiter(id, reason.into());
+            self.deny_waiter(now, id, reason.into());
         }
     }
 
-    pub(crate) fn deny_all_waiters(&mut self, reason: Reason) {
+    pub(crate) fn deny_all_waiters(&mut self, now: Moment, reason: Reason) {
         for id in self.queue.iter().map(|(id, _)| id).collect::<Vec<_>>() {
-            self.deny_waiter(id, reason.into());
+            self.deny_waiter(now, id, reason.into());
         }
     }
 
     /// Denies requests that want an answer at once, if it is certain that no units come for them
     /// now.
-    pub(crate) fn deny_certain(&mut self) {
+    pub(crate) fn deny_certain(&mut self, now: Moment) {
         let is_answered = |id: &&WaiterId| {
             self.queue.get(**id).is_some_and(|waiter| self.post.is_answered(waiter.asked_in))
         };
@@ -187,7 +193,7 @@ impl Desk {
             certain.extend(answered.map(|id| (*id, denial.clone())));
         }
         for (id, denial) in certain {
-            self.deny_waiter(id, denial);
+            self.deny_waiter(now, id, denial);
         }
     }
 
@@ -228,7 +234,7 @@ impl Desk {
                 }
                 Some(_) | None => Reason::CutOff.into(),
             };
-            self.deny_waiter(id, denial);
+            self.deny_waiter(now.steady, id, denial);
         }
     }
 
@@ -251,7 +257,7 @@ impl Desk {
     }
 
     /// Denies waiting requests that no pool may serve under a new catalog.
-    pub(crate) fn refuse_hopeless_waiters(&mut self) {
+    pub(crate) fn refuse_hopeless_waiters(&mut self, now: Moment) {
         let hopeless: Vec<(WaiterId, Denial)> = self
             .queue
             .iter()
@@ -264,7 +270,7 @@ impl Desk {
             })
             .collect();
         for (id, denial) in hopeless {
-            self.deny_waiter(id, denial);
+            self.deny_waiter(now, id, denial);
         }
     }
 }

@@ -273,7 +273,8 @@ impl Bench {
                 let (epoch, seq, heard, report) = (*epoch, *seq, *heard, report.clone());
                 let applied = Some(self.replica.ledger.checkpoint());
                 let since = *since;
-                let request = BeatRequest { node, epoch, seq, heard, since, applied, report };
+                let request =
+                    BeatRequest { node, epoch, seq, heard, since, applied, report: *report };
                 self.steward.handle_beat(now, &self.replica, request, 1);
                 let gathered = Now { steady: now.steady + 50, ..now };
                 self.steward.on_tick(gathered, &self.replica);

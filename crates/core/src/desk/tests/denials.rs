@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::bench::*;
+use crate::desk::ExpectedAnswer;
 use crate::desk::message::{Answer, CheckoutItem, Denial, Fault, Reason};
 use crate::id::{AllotmentId, Epoch, NodeId, RequestId};
 use crate::ledger::command::Command;
@@ -24,6 +25,28 @@ fn each_denial_of_a_checkout_says_what_is_wrong() {
         }
         assert_eq!(bench.desk.status().counters.denied[&denial.reason], 1, "{what}");
     }
+}
+
+/// `leasehold explain` shows the outlook.
+#[test]
+fn the_outlook_names_the_denial_that_a_checkout_then_gets() {
+    for (what, mut bench, item, denial) in checkout_rows() {
+        let ([wanted], false) = (&item.lines[..], is_about_the_request(denial.reason)) else {
+            continue;
+        };
+        let now = bench.now();
+        match bench.desk.outlook(now, wanted, item.engine_build).answer {
+            ExpectedAnswer::Denied(expected) => assert_eq!(expected, denial, "{what}"),
+            ExpectedAnswer::DependsOnOthers => {
+                assert!(matches!(denial.reason, Reason::Exhausted | Reason::NotReady), "{what}");
+            }
+            ExpectedAnswer::Granted => panic!("{what}: denied because of {denial:?}"),
+        }
+    }
+}
+
+fn is_about_the_request(reason: Reason) -> bool {
+    matches!(reason, Reason::BadRequest | Reason::RequestReused)
 }
 
 #[test]

@@ -12,6 +12,7 @@ mod lease;
 mod mend;
 mod merging;
 mod operations;
+mod operators;
 mod queue;
 mod reasons;
 mod retimed;

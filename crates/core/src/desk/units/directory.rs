@@ -76,6 +76,17 @@ impl Directory {
         self.open(feature, engine_build).map(|serving| serving.entitled.get()).sum()
     }
 
+    /// The sets with this feature that this site may use, now or at other times, and why they don't
+    /// serve this engine.
+    pub(crate) fn sets_of(
+        &self,
+        feature: &FeatureId,
+        engine_build: Option<Date>,
+    ) -> impl Iterator<Item = (&SetName, PoolId, Option<Obstacle>)> {
+        let servings = self.servings(feature).iter();
+        servings.map(move |it| (&it.name, it.pool, it.obstacle(engine_build)))
+    }
+
     fn open(&self, feature: &FeatureId, build: Option<Date>) -> impl Iterator<Item = &Serving> {
         self.servings(feature).iter().filter(move |serving| serving.obstacle(build).is_none())
     }
@@ -177,7 +188,7 @@ const OUTAGE_CHECK_MS: u64 = 1_000;
 /// Why a set does not serve an engine. If every set with the feature has an obstacle, the engine is
 /// told the last one in this order, because it is the easiest to overcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Obstacle {
+pub enum Obstacle {
     /// The entitlement no longer includes the set, or only for other sites.
     NotEntitled,
     /// The contract starts later.

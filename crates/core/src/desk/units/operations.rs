@@ -212,7 +212,7 @@ impl Desk {
                 self.post.note_supplies(now.steady, &operation.wants, &supplies);
                 self.on_view(now, &view);
                 self.end_claims_without_units(now, &claimed);
-                self.deny_certain();
+                self.deny_certain(now.steady);
             }
             Some(Operated::Unapplied { supplies, view }) => {
                 let Some(operation) = self.post.take_answered() else { return };
@@ -221,7 +221,7 @@ impl Desk {
                     self.post.ask_at_once(now.steady);
                 }
                 self.on_view(now, &view);
-                self.deny_certain();
+                self.deny_certain(now.steady);
             }
         }
         self.on_tick(now);
@@ -259,6 +259,7 @@ impl Desk {
             lives_by: self.catalog.timings_change(),
             running: self.book.running() as u64,
             denied: denied.map(|(feature, it)| (feature.clone(), it.denied)).collect(),
+            went_without: self.went_without(),
             overrun_ms: self.counters.pool_overrun_ms.clone(),
             clock: self.wall_clock.reading(),
             ..DeskReport::default()

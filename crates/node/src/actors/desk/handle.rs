@@ -4,16 +4,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use leasehold_actor::{AskError, Inbox, Mailbox, ReplyTo, mailbox};
-use leasehold_core::desk::DeskStatus;
 use leasehold_core::desk::message::{
-    Answer, AssignedWork, CheckoutItem, Denial, HandOver, Reason, Recall, Usage,
+    Answer, AssignedWork, CheckoutItem, Denial, FeatureUnits, HandOver, Reason, Recall, Usage,
 };
+use leasehold_core::desk::{BookPart, DeniedCheckout, DeskStatus, Outlook};
+use leasehold_core::entitlement::Date;
 use leasehold_core::id::{CheckoutId, ClientId, NodeId, PoolId};
 use leasehold_core::ledger::command::Command;
 use leasehold_core::limits::{ITEMS_UNDER_WAY_MAX, WAIT_MS_MAX};
 use leasehold_core::usage::Tally;
 use tokio::sync::watch;
 
+use super::names::ClientName;
 use crate::tls::{Budget, Share};
 
 /// The most requests that wait until the desk puts them on its agenda. The desk does that between
@@ -32,6 +34,8 @@ const STATUS_DEADLINE: Duration = Duration::from_millis(500);
 pub(crate) enum DeskRequest {
     Items {
         client: ClientId,
+        /// The client's name, for operators. `None`: the items are not from an engine.
+        name: Option<ClientName>,
         items: Vec<Item>,
         /// The client's share of all items under way. It is held until the last item is answered,
         /// even if the caller stops waiting. `None`: the items are not from an engine.
@@ -56,6 +60,22 @@ pub(crate) enum DeskRequest {
     },
     Status {
         reply: ReplyTo<DeskStatus>,
+    },
+    ReadBook {
+        from: usize,
+        reply: ReplyTo<BookPart>,
+    },
+    Denials {
+        reply: ReplyTo<Vec<DeniedCheckout>>,
+    },
+    Names {
+        clients: Vec<ClientId>,
+        reply: ReplyTo<Vec<Option<String>>>,
+    },
+    Outlook {
+        wanted: FeatureUnits,
+        build: Option<Date>,
+        reply: ReplyTo<Outlook>,
     },
 }
 
@@ -97,6 +117,19 @@ pub struct Checkin {
     pub usage: Usage,
 }
 
+/// The client that sends a request.
+#[derive(Clone, Debug)]
+pub struct NamedClient {
+    pub id: ClientId,
+    pub name: Option<ClientName>,
+}
+
+impl From<ClientId> for NamedClient {
+    fn from(id: ClientId) -> Self {
+        Self { id, name: None }
+    }
+}
+
 #[derive(Clone, Debug)]
 pub struct DeskHandle {
     mailbox: Mailbox<DeskRequest>,
@@ -114,7 +147,7 @@ impl DeskHandle {
     /// Overloaded, stopped, or no answer in time.
     pub async fn checkout(
         &self,
-        client: ClientId,
+        client: impl Into<NamedClient>,
         items: Vec<Result<CheckoutItem, Denial>>,
     ) -> Result<Vec<Answer>, AskError> {
         self.ask_for(client, items, Item::Checkout, CHECKOUT_DEADLINE).await
@@ -126,7 +159,7 @@ impl DeskHandle {
     /// Overloaded, stopped, or no answer in time.
     pub async fn renew(
         &self,
-        client: ClientId,
+        client: impl Into<NamedClient>,
         items: Vec<Result<Renewal, Denial>>,
     ) -> Result<Vec<Answer>, AskError> {
         self.ask_for(client, items, Item::Renew, DEADLINE).await
@@ -138,7 +171,7 @@ impl DeskHandle {
     /// Overloaded, stopped, or no answer in time.
     pub async fn checkin(
         &self,
-        client: ClientId,
+        client: impl Into<NamedClient>,
         items: Vec<Result<Checkin, Denial>>,
     ) -> Result<Vec<Answer>, AskError> {
         self.ask_for(client, items, Item::Checkin, DEADLINE).await
@@ -152,7 +185,7 @@ impl DeskHandle {
     pub async fn take_passed_checkins(&self, receipts: Vec<Bytes>) -> Result<Vec<bool>, AskError> {
         let receipts = receipts.into_iter();
         let items = receipts.map(|receipt| Item::PassedCheckin { receipt });
-        let answers = self.ask(ClientId::ANYONE, items, None, DEADLINE);
+        let answers = self.ask(ClientId::ANYONE.into(), items, None, DEADLINE);
         Ok(answers.await?.into_iter().map(|answer| answer == Answer::Accepted).collect())
     }
 
@@ -167,7 +200,7 @@ impl DeskHandle {
     ) -> Result<Vec<HandOver>, AskError> {
         let receipts = receipts.into_iter();
         let items = receipts.map(|receipt| Item::HandOver { receipt, to });
-        let answers = self.ask(ClientId::ANYONE, items, None, DEADLINE);
+        let answers = self.ask(ClientId::ANYONE.into(), items, None, DEADLINE);
         let answer = |answer| match answer {
             Answer::HandOver(answer) => answer,
             Answer::Granted { .. }
@@ -232,25 +265,63 @@ impl DeskHandle {
     /// Sends the items of an engine, if its share of all items under way has room for them.
     async fn ask_for<T>(
         &self,
-        client: ClientId,
+        client: impl Into<NamedClient>,
         items: Vec<Result<T, Denial>>,
         item_of: fn(T) -> Item,
         deadline: Duration,
     ) -> Result<Vec<Answer>, AskError> {
-        let share = self.take_share(client, items.len())?;
+        let client = client.into();
+        let share = self.take_share(client.id, items.len())?;
         let items = items.into_iter().map(|item| item.map_or_else(Item::Malformed, item_of));
         self.ask(client, items, Some(share), deadline).await
     }
 
     async fn ask(
         &self,
-        client: ClientId,
+        NamedClient { id: client, name }: NamedClient,
         items: impl Iterator<Item = Item>,
         share: Option<Share>,
         deadline: Duration,
     ) -> Result<Vec<Answer>, AskError> {
         let items = items.collect();
-        self.mailbox.ask(deadline, |reply| DeskRequest::Items { client, items, share, reply }).await
+        let request = |reply| DeskRequest::Items { client, name, items, share, reply };
+        self.mailbox.ask(deadline, request).await
+    }
+
+    /// Reads the part of the book that begins at `from`.
+    ///
+    /// # Errors
+    /// Overloaded, stopped, or no answer in time.
+    pub async fn read_book(&self, from: usize) -> Result<BookPart, AskError> {
+        self.mailbox.ask(DEADLINE, |reply| DeskRequest::ReadBook { from, reply }).await
+    }
+
+    /// Returns the last denied checkouts, the oldest first.
+    ///
+    /// # Errors
+    /// Overloaded, stopped, or no answer in time.
+    pub async fn denied_checkouts(&self) -> Result<Vec<DeniedCheckout>, AskError> {
+        self.mailbox.ask(DEADLINE, |reply| DeskRequest::Denials { reply }).await
+    }
+
+    /// Returns the names of clients, in order. `None`: the client is not known here any longer.
+    ///
+    /// # Errors
+    /// Overloaded, stopped, or no answer in time.
+    pub async fn names(&self, clients: Vec<ClientId>) -> Result<Vec<Option<String>>, AskError> {
+        self.mailbox.ask(DEADLINE, |reply| DeskRequest::Names { clients, reply }).await
+    }
+
+    /// Returns what a checkout would be told now.
+    ///
+    /// # Errors
+    /// Overloaded, stopped, or no answer in time.
+    pub async fn outlook(
+        &self,
+        wanted: FeatureUnits,
+        build: Option<Date>,
+    ) -> Result<Outlook, AskError> {
+        self.mailbox.ask(DEADLINE, |reply| DeskRequest::Outlook { wanted, build, reply }).await
     }
 
     /// Returns the desk's state at this moment. If the desk is too busy to answer, this is the

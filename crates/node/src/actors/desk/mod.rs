@@ -7,6 +7,7 @@
 mod agenda;
 mod batches;
 pub mod handle;
+mod names;
 pub(crate) mod peer_calls;
 
 use std::future::ready;
@@ -33,8 +34,10 @@ use crate::actors::{now, wake_at};
 use crate::tls::Budget;
 use agenda::Agenda;
 use batches::Batches;
-pub use handle::{Checkin, DeskHandle, DeskInbox, Renewal, desk_mailbox};
+pub use handle::{Checkin, DeskHandle, DeskInbox, NamedClient, Renewal, desk_mailbox};
 use handle::{DeskRequest, Item};
+pub use names::ClientName;
+use names::ClientNames;
 use peer_calls::{PeerCall, PeerCalls};
 
 /// Items that are handled before everything else gets its turn: a tenth of a millisecond's work, and
@@ -67,6 +70,7 @@ pub struct DeskTask {
     others: Handle,
     batches: Batches,
     agenda: Agenda<Work>,
+    names: ClientNames,
     /// Since everything else had its turn.
     handled: usize,
     peer_calls: PeerCalls<(Asked, Bytes)>,
@@ -114,6 +118,7 @@ impl DeskTask {
             others: Handle::current(),
             batches: Batches::default(),
             agenda: Agenda::new(),
+            names: ClientNames::default(),
             handled: 0,
             peer_calls: PeerCalls::new(),
             completions: JoinSet::new(),
@@ -188,7 +193,8 @@ impl DeskTask {
 
     fn handle(&mut self, request: DeskRequest) {
         match request {
-            DeskRequest::Items { client, items, share, reply } => {
+            DeskRequest::Items { client, name, items, share, reply } => {
+                name.into_iter().for_each(|name| self.names.note(client, name));
                 let first = self.batches.open(items.len(), share, reply);
                 for (item, ticket) in items.into_iter().zip(first..) {
                     let is_new = matches!(item, Item::Checkout(_) | Item::Malformed(_));
@@ -205,6 +211,14 @@ impl DeskTask {
             }
             DeskRequest::Retire { reply } => reply.send(self.desk.retire(now(&self.clock))),
             DeskRequest::Status { reply } => reply.send(self.desk.status()),
+            DeskRequest::ReadBook { from, reply } => reply.send(self.desk.read_book(from)),
+            DeskRequest::Denials { reply } => reply.send(self.desk.denied_checkouts()),
+            DeskRequest::Names { clients, reply } => {
+                reply.send(clients.into_iter().map(|client| self.names.get(client)).collect());
+            }
+            DeskRequest::Outlook { wanted, build, reply } => {
+                reply.send(self.desk.outlook(now(&self.clock), &wanted, build));
+            }
             DeskRequest::AssignWork { reports, share, reply } => {
                 let assigned = reports.into_iter().map(|Checkin { by, receipt, usage }| {
                     self.desk.assign_work(by, &receipt, &usage)
@@ -308,7 +322,7 @@ impl DeskTask {
                     let (open, room) = places.usage();
                     ConnectionUse { open: open as u64, room: room as u64 }
                 });
-                let report = DeskReport { connections, ..report };
+                let report = DeskReport { connections, ..*report };
                 let request = BeatRequest { node, epoch, seq, heard, since, applied, report };
                 self.completions.spawn(async move {
                     let answer = reach.beat(request).await;
@@ -416,6 +430,7 @@ impl DeskTask {
             return;
         }
         self.status_due = now.steady + STATUS_MS;
+        self.names.forget_some(|client| self.desk.knows(client));
         let status = self.desk.status();
         debug_assert_eq!(status.discrepancy, None);
         if let Some(discrepancy) = &status.discrepancy

@@ -2,12 +2,15 @@
 //! to the log.
 
 mod advice;
+pub mod audit;
 pub(crate) mod clocks;
 pub mod cloud;
+pub mod engines;
 mod events;
 pub mod failover;
 #[cfg(test)]
 pub(crate) mod fixture;
+pub mod history;
 mod leader;
 mod level;
 mod orders;

@@ -248,6 +248,11 @@ fn sites(ledger: &Ledger, nodes: &[v1::NodeStatus]) -> Vec<v1::SiteStatus> {
     sites.into_values().collect()
 }
 
+/// The pools, with what all nodes have reported.
+pub(crate) fn pools_of(ledger: &Ledger, sources: &Sources) -> Vec<v1::PoolStatus> {
+    pools(ledger, &sources.reports, &Live::of(ledger, &sources.reports))
+}
+
 fn pools(ledger: &Ledger, reports: &NodeReports, reported: &Live<'_>) -> Vec<v1::PoolStatus> {
     let totals = ledger.totals();
     let pools = ledger.pools().iter().map(|(id, pool)| {

@@ -24,9 +24,10 @@ use crate::actors::journal::JournalHandle;
 use crate::actors::reach::Reach;
 use crate::calendar::Calendar;
 use crate::observations::Observations;
+pub(crate) use parse::wire_reason;
 use parse::{
-    bearer_of, checkin, checkin_answer, checkout_answer, checkout_item, client_of, renew_answer,
-    renewal, require_valid,
+    bearer_of, checkin, checkin_answer, checkout_answer, checkout_item, client_of, named_client_of,
+    renew_answer, renewal, require_valid,
 };
 use reports::{Misreported, Reported};
 
@@ -94,11 +95,11 @@ impl Licensing for LicensingService {
         request: Request<v1::CheckoutRequest>,
     ) -> Result<Response<v1::CheckoutResponse>, Status> {
         let began = Instant::now();
-        let client = client_of(request.extensions());
+        let client = named_client_of(request.extensions());
         let request = request.into_inner();
         require_valid(request.items.len(), &request.engine_instance, &request.sdk_version)?;
         self.note_engine(&request.site);
-        let items = request.items.into_iter().map(|item| checkout_item(item, client)).collect();
+        let items = request.items.into_iter().map(|item| checkout_item(item, client.id)).collect();
         let answers = self.desk.checkout(client, items).await.map_err(status_of)?;
         let (now, takes_reports) = (self.now(), self.takes_reports());
         let answers = answers.into_iter();
@@ -112,15 +113,17 @@ impl Licensing for LicensingService {
         request: Request<v1::RenewRequest>,
     ) -> Result<Response<v1::RenewResponse>, Status> {
         let began = Instant::now();
-        let (client, bearer) = (client_of(request.extensions()), bearer_of(request.extensions()));
+        let extensions = request.extensions();
+        let (client, bearer) = (named_client_of(extensions), bearer_of(extensions));
         let request = request.into_inner();
         require_valid(request.items.len(), &request.engine_instance, &request.sdk_version)?;
         self.note_engine(&request.site);
         let reports = request.items.iter().map(|item| (&item.receipt, &item.usage[..]));
         let reports = Reported::all(reports, bearer);
         let items = request.items.into_iter().map(|item| renewal(item, bearer)).collect();
+        let id = client.id;
         let answers = self.desk.renew(client, items).await.map_err(status_of)?;
-        let uncounted = self.uncounted(client, reports).await;
+        let uncounted = self.uncounted(id, reports).await;
         let now = self.now();
         let answers = answers.into_iter().map(|answer| renew_answer(answer, now)).collect();
         self.renew_duration.record(began.elapsed());

@@ -12,12 +12,18 @@ use leasehold_core::time::Moment;
 use leasehold_proto::v1;
 use tonic::{Extensions, Status};
 
-use crate::actors::desk::{Checkin, Renewal};
+use crate::actors::desk::{Checkin, ClientName, NamedClient, Renewal};
 use crate::tls::{PeerInfo, Role};
 
 /// The client that sent a request: the name in its certificate, or else its address.
 pub(crate) fn client_of(extensions: &Extensions) -> ClientId {
     extensions.get::<PeerInfo>().map_or_else(ClientId::default, PeerInfo::client)
+}
+
+/// The client with its name, which only operators see.
+pub(crate) fn named_client_of(extensions: &Extensions) -> NamedClient {
+    let name = extensions.get::<PeerInfo>().map(ClientName::of);
+    NamedClient { id: client_of(extensions), name }
 }
 
 /// The client that presents a receipt. An administrator may present any client's receipt.
@@ -182,7 +188,7 @@ fn denied(denial: Denial) -> v1::Denied {
     }
 }
 
-fn wire_reason(reason: Reason) -> v1::Reason {
+pub(crate) fn wire_reason(reason: Reason) -> v1::Reason {
     match reason {
         Reason::Exhausted => v1::Reason::Exhausted,
         Reason::Quota => v1::Reason::Quota,

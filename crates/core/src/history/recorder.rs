@@ -1,0 +1,278 @@
+//! Makes one record a minute from what all nodes report to the leader.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Place, UseRecord, UsedUnits};
+use crate::desk::message::DeskReport;
+use crate::id::{FeatureId, NodeId, PoolId, ProcessId, SiteName};
+use crate::ledger::{Ledger, Node};
+
+/// The time between two samples. Each report has the peaks since the sample before.
+pub const SAMPLE_MS: u64 = 2_000;
+const SAMPLE_S: u64 = SAMPLE_MS / 1_000;
+const MINUTE_S: u64 = 60;
+/// An older report does not say what is in use now. Nodes report once a second.
+const AGE_MS_MAX: u64 = 5_000;
+
+/// A node's last report, and its age.
+#[derive(Clone, Copy, Debug)]
+pub struct NodeUse<'a> {
+    pub report: &'a DeskReport,
+    pub age_ms: u64,
+}
+
+/// How many callers of each node are in the records. A new leader goes on from here, so no caller
+/// is recorded twice or left out.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Counted(BTreeMap<NodeId, CountedOfNode>);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct CountedOfNode {
+    /// The counts of a node start anew with its process.
+    process: ProcessId,
+    without: BTreeMap<FeatureId, u64>,
+}
+
+/// What the recorder needs to know of the ledger. The ledger is locked while it is read, so it is read
+/// before the reports are added up.
+#[derive(Clone, Debug, Default)]
+pub struct Roster {
+    members: Vec<Member>,
+    features: BTreeMap<PoolId, FeatureId>,
+}
+
+#[derive(Clone, Debug)]
+struct Member {
+    id: NodeId,
+    site: SiteName,
+    /// The process that may have units in use, although it may be isolated. `None`: nothing is in use at
+    /// the node.
+    process: Option<ProcessId>,
+}
+
+/// What was used in one minute.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Minute {
+    /// Counted since 1970.
+    pub number: u64,
+    pub record: UseRecord,
+    /// Until the end of this minute.
+    pub counted: Counted,
+}
+
+#[derive(Debug, Default)]
+pub struct Recorder {
+    minute: Minute,
+}
+
+impl Roster {
+    #[must_use]
+    pub fn of(ledger: &Ledger) -> Self {
+        let members = ledger.nodes().filter(|(_, node)| !node.removed);
+        let member = |(id, node): (NodeId, &Node)| {
+            let live = node.lease.as_ref().filter(|lease| lease.live);
+            Member { id, site: node.site.clone(), process: live.map(|lease| lease.process) }
+        };
+        let features = ledger.pools().iter();
+        Self {
+            members: members.map(member).collect(),
+            features: features.map(|(pool, it)| (*pool, it.terms.feature.clone())).collect(),
+        }
+    }
+}
+
+impl Recorder {
+    /// Goes on after the last minute that is recorded.
+    #[must_use]
+    pub fn after(counted: Counted) -> Self {
+        Self { minute: Minute { counted, ..Minute::default() } }
+    }
+
+    /// Goes on with a minute that another leader has begun to record.
+    #[must_use]
+    pub fn with(minute: Minute) -> Self {
+        Self { minute }
+    }
+
+    /// The minute that is not over yet.
+    #[must_use]
+    pub fn current(&self) -> &Minute {
+        &self.minute
+    }
+
+    /// Adds a sample. If a minute is over, returns it.
+    pub fn sample(
+        &mut self,
+        unix_s: u64,
+        roster: &Roster,
+        reports: &BTreeMap<NodeId, NodeUse<'_>>,
+    ) -> Option<Minute> {
+        let number = unix_s / MINUTE_S;
+        let is_over = number != self.minute.number && !self.minute.record.known_s.is_empty();
+        let over = is_over.then(|| {
+            let next = Self::after(self.minute.counted.clone()).minute;
+            std::mem::replace(&mut self.minute, next)
+        });
+        self.minute.number = number;
+        self.add(roster, reports);
+        over
+    }
+
+    fn add(&mut self, roster: &Roster, reports: &BTreeMap<NodeId, NodeUse<'_>>) {
+        let mut sample = UseRecord::default();
+        let mut sites: BTreeMap<&SiteName, bool> = BTreeMap::new();
+        for Member { id, site, process } in &roster.members {
+            let report = reports.get(id).filter(|it| it.age_ms <= AGE_MS_MAX).map(|it| it.report);
+            *sites.entry(site).or_insert(true) &= process.is_none() || report.is_some();
+            if let (Some(report), Some(process)) = (report, process) {
+                let places = [Some(site.clone()), None];
+                add_report(&mut sample, roster, report, &places);
+                self.count_without(&mut sample, (*id, *process), report, &places);
+            }
+        }
+        let is_complete = sites.values().all(|is_known| *is_known);
+        let known = sites.into_iter().filter(|(_, is_known)| *is_known);
+        let places = known.map(|(site, _)| Some(site.clone()));
+        let places: Vec<Place> = places.chain(is_complete.then_some(None)).collect();
+        let is_known = |place: &Place| places.contains(place);
+        for used in sample.used.values_mut() {
+            for (_, used) in used.iter_mut().filter(|(place, _)| !is_known(place)) {
+                // What callers were told is known, whatever else is not.
+                *used = UsedUnits { without: used.without, ..UsedUnits::default() };
+            }
+            used.retain(|_, used| *used != UsedUnits::default());
+        }
+        sample.used.retain(|_, used| !used.is_empty());
+        sample.known_s = places.into_iter().map(|place| (place, SAMPLE_S)).collect();
+        self.minute.record.add(&sample);
+    }
+
+    /// Adds the callers that went without a license since the last sample.
+    fn count_without(
+        &mut self,
+        sample: &mut UseRecord,
+        (id, process): (NodeId, ProcessId),
+        report: &DeskReport,
+        places: &[Place],
+    ) {
+        let counted = self.minute.counted.0.entry(id).or_default();
+        if counted.process != process {
+            *counted = CountedOfNode { process, ..CountedOfNode::default() };
+        }
+        for (feature, total) in &report.went_without {
+            let before = counted.without.insert(feature.clone(), *total).unwrap_or(0);
+            let without = total.saturating_sub(before);
+            if without > 0 {
+                let more = UsedUnits { without, ..UsedUnits::default() };
+                add_use(sample, feature, places, &more);
+            }
+        }
+    }
+}
+
+fn add_report(sample: &mut UseRecord, roster: &Roster, report: &DeskReport, places: &[Place]) {
+    for (pool, used) in &report.pools {
+        let Some(feature) = roster.features.get(pool) else { continue };
+        let peak = report.peak(*pool);
+        if peak > 0 {
+            let unit_s = used.in_use.saturating_mul(SAMPLE_S);
+            let used = UsedUnits { unit_s, peak, ..UsedUnits::default() };
+            add_use(sample, feature, places, &used);
+        }
+    }
+    for (feature, waiting) in &report.waiting {
+        let used = UsedUnits { waiting: *waiting, ..UsedUnits::default() };
+        add_use(sample, feature, places, &used);
+    }
+}
+
+/// Adds what is used at the same time, so peaks add up.
+fn add_use(sample: &mut UseRecord, feature: &FeatureId, places: &[Place], more: &UsedUnits) {
+    let used = sample.used.entry(feature.clone()).or_default();
+    for place in places {
+        let used = used.entry(place.clone()).or_default();
+        *used = UsedUnits {
+            unit_s: used.unit_s.saturating_add(more.unit_s),
+            peak: used.peak.saturating_add(more.peak),
+            waiting: used.waiting.saturating_add(more.waiting),
+            without: used.without.saturating_add(more.without),
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::desk::message::PoolUse;
+    use crate::ledger::tests::fixture::{FIRST, cluster, freeze, opened, set};
+
+    fn ledger() -> Ledger {
+        let mut ledger = cluster(&[(1, "east"), (2, "west")], vec![set("all", &[("cpa", 9)])]);
+        opened(&mut ledger, 1, 1);
+        opened(&mut ledger, 2, 2);
+        ledger
+    }
+
+    fn report(in_use: u64, went_without: u64) -> DeskReport {
+        DeskReport {
+            pools: BTreeMap::from([(FIRST, PoolUse { in_use, ..PoolUse::default() })]),
+            went_without: BTreeMap::from([("cpa".parse().unwrap(), went_without)]),
+            ..DeskReport::default()
+        }
+    }
+
+    #[test]
+    fn while_a_node_is_silent_its_site_and_the_whole_cluster_are_not_known() {
+        let roster = Roster::of(&ledger());
+        let mut recorder = Recorder::default();
+        let (east, west) = (report(3, 0), report(2, 0));
+        for second in (0..60).step_by(2) {
+            let age_ms = if second < 40 { 100 } else { AGE_MS_MAX + 1 };
+            let reports = BTreeMap::from([
+                (NodeId(1), NodeUse { report: &east, age_ms: 100 }),
+                (NodeId(2), NodeUse { report: &west, age_ms }),
+            ]);
+            assert!(recorder.sample(second, &roster, &reports).is_none());
+        }
+        let Minute { number, record, .. } = recorder.sample(60, &roster, &BTreeMap::new()).unwrap();
+        assert_eq!(number, 0);
+        let [east, west] = ["east", "west"].map(|site| Some(site.parse().unwrap()));
+        let known_s = [(None, 40), (east.clone(), 60), (west.clone(), 40)];
+        assert_eq!(record.known_s, BTreeMap::from(known_s));
+        let used = &record.used["cpa"];
+        let seen = [None, east, west].map(|place| (used[&place].unit_s, used[&place].peak));
+        assert_eq!(seen, [(200, 5), (180, 3), (80, 2)]);
+    }
+
+    #[test]
+    fn each_caller_is_recorded_once_whether_the_leader_or_its_node_starts_again() {
+        let mut ledger = ledger();
+        let mut recorder = Recorder::default();
+        let mut recorded = 0;
+        let mut minute = 0;
+        // The node counts from 0 again after its process has started again.
+        for (callers, leader_restarts, node_restarts) in
+            [(3, false, false), (5, false, false), (6, true, false), (1, false, true)]
+        {
+            if node_restarts {
+                freeze(&mut ledger, 1);
+                opened(&mut ledger, 1, 7);
+            }
+            let report = report(0, callers);
+            let reports = BTreeMap::from([(NodeId(1), NodeUse { report: &report, age_ms: 0 })]);
+            let roster = Roster::of(&ledger);
+            recorder.sample(minute * MINUTE_S, &roster, &reports);
+            minute += 1;
+            let over = recorder.sample(minute * MINUTE_S, &roster, &BTreeMap::new());
+            let Minute { record, counted, .. } = over.unwrap();
+            let used = record.used.get("cpa");
+            recorded += used.map_or(0, |places| places[&None].without);
+            if leader_restarts {
+                recorder = Recorder::after(counted);
+            }
+        }
+        assert_eq!(recorded, 6 + 1);
+    }
+}

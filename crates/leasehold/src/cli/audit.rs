@@ -1,0 +1,115 @@
+//! `leasehold audit`: who changed the cluster, and who tried to.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+use leasehold_proto::v1;
+use serde::Serialize;
+
+use super::admin::AdminOptions;
+use super::print::time;
+use super::survey::tell_silent;
+use super::{Failure, Output};
+use crate::text::{lines, table};
+
+#[derive(Debug, Args)]
+pub(super) struct AuditOptions {
+    /// How many entries to show: the newest ones.
+    #[arg(long, value_name = "NUMBER", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    limit: u32,
+    /// Shows only attempts that were refused or failed.
+    #[arg(long)]
+    refused: bool,
+    #[command(flatten)]
+    connection: AdminOptions,
+}
+
+#[derive(Debug, Serialize)]
+struct Audit {
+    /// The oldest entry first.
+    entries: Vec<Entry>,
+    /// Nodes that did not answer. Their entries are missing.
+    silent_nodes: Vec<u64>,
+}
+
+#[derive(Debug, Serialize)]
+struct Entry {
+    at: Option<String>,
+    /// The node that got the request.
+    node: u64,
+    /// The name in the client's certificate. `null`: it has none, or there is no certificate.
+    who: Option<String>,
+    role: Option<String>,
+    address: String,
+    action: String,
+    parameters: BTreeMap<String, String>,
+    reason: Option<String>,
+    result: String,
+    detail: Option<String>,
+    times: u32,
+}
+
+pub(super) async fn run(options: &AuditOptions, output: Output) -> Result<(), Failure> {
+    let AuditOptions { limit, refused, connection } = options;
+    let target = connection.target()?;
+    let request = v1::ListAuditRequest { limit: *limit, without_done: *refused };
+    let answer = target.answer(target.audit().list_audit(request)).await?;
+    let v1::ListAuditResponse { entries, silent_nodes } = answer;
+    tell_silent(&silent_nodes, "their entries are");
+    let entries = entries.into_iter().map(Entry::from).collect();
+    output.print(&Audit { entries, silent_nodes }, Audit::text)
+}
+
+impl From<v1::AuditEntry> for Entry {
+    fn from(entry: v1::AuditEntry) -> Self {
+        let known = |text: String| Some(text).filter(|text| !text.is_empty());
+        let result = entry.result().as_str_name().trim_start_matches("AUDIT_RESULT_");
+        Self {
+            result: result.to_lowercase(),
+            at: time(entry.unix_ms),
+            node: entry.node_id,
+            who: known(entry.who),
+            role: known(entry.role),
+            address: entry.address,
+            action: entry.action,
+            parameters: entry.parameters.into_iter().collect(),
+            reason: known(entry.reason),
+            detail: known(entry.detail),
+            times: entry.times,
+        }
+    }
+}
+
+const HEADS: [&str; 6] = ["TIME", "NODE", "WHO", "FROM", "ACTION", "RESULT"];
+
+impl Audit {
+    fn text(&self) -> String {
+        if self.entries.is_empty() {
+            return "no change and no refused attempt since the nodes started\n".to_owned();
+        }
+        let mut table = table(&HEADS, &["NODE"]);
+        table.add_rows(self.entries.iter().map(Entry::cells));
+        lines(&table)
+    }
+}
+
+impl Entry {
+    fn cells(&self) -> [String; HEADS.len()] {
+        let role = self.role.as_ref().map(|role| format!(" ({role})")).unwrap_or_default();
+        let who = self.who.clone().unwrap_or_else(|| "no name".to_owned());
+        let parameters = self.parameters.iter().map(|(name, value)| format!(" {name}={value}"));
+        let host = self.address.rsplit_once(':').map_or(&*self.address, |(host, _)| host);
+        let reason =
+            self.reason.as_ref().map(|reason| format!(" \"{reason}\"")).unwrap_or_default();
+        let detail = self.detail.as_ref().map(|detail| format!(": {detail}")).unwrap_or_default();
+        let times = if self.times > 1 { format!(" {} times", self.times) } else { String::new() };
+        [
+            self.at.clone().unwrap_or_else(|| "-".to_owned()),
+            self.node.to_string(),
+            who + &role,
+            host.to_owned(),
+            self.action.clone() + &parameters.collect::<String>() + &reason,
+            self.result.clone() + &times + &detail,
+        ]
+    }
+}

@@ -1,0 +1,198 @@
+//! `leasehold explain`: what a checkout would be told now, and why.
+
+use clap::Args;
+use leasehold_client::Denial;
+use leasehold_proto::v1;
+use leasehold_proto::v1::{Expectation, SetObstacle};
+use serde::Serialize;
+
+use super::admin::AdminOptions;
+use super::leaderless::Picture;
+use super::status::kind;
+use super::survey::tell_silent;
+use super::timespan::words;
+use super::{Failure, Output};
+use crate::text::{lines, reason_name, table};
+
+#[derive(Debug, Args)]
+pub(super) struct ExplainOptions {
+    /// The feature that an engine would ask for.
+    feature: String,
+    /// Only for engines at this site.
+    #[arg(long)]
+    site: Option<String>,
+    /// How many units the engine would ask for.
+    #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
+    units: u64,
+    /// When the engine's software was built, such as 2026-11-25.
+    #[arg(long, value_name = "DAY")]
+    build_date: Option<String>,
+    #[command(flatten)]
+    connection: AdminOptions,
+}
+
+#[derive(Debug, Serialize)]
+struct Explained {
+    sites: Vec<Site>,
+    silent_nodes: Vec<u64>,
+}
+
+#[derive(Debug, Serialize)]
+struct Site {
+    site: String,
+    /// The node that would give this answer. `null`: no node of the site answers.
+    node: Option<u64>,
+    granted: bool,
+    /// Why the checkout would be denied.
+    reason: Option<String>,
+    /// What the reason means.
+    meaning: Option<String>,
+    sets: Vec<Set>,
+    units_waiting: u64,
+    /// When a unit is expected to be free. `null`: not known.
+    expected_in_ms: Option<u64>,
+    /// `calls_end`, `units_released` or `backup_activated`.
+    expectation: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct Set {
+    set: String,
+    set_kind: &'static str,
+    units_entitled: u64,
+    units_in_use: u64,
+    units_free: u64,
+    units_frozen: u64,
+    /// Why the set does not serve the engine, such as `standby`. `null`: it does.
+    obstacle: Option<String>,
+}
+
+pub(super) async fn run(options: &ExplainOptions, output: Output) -> Result<(), Failure> {
+    let ExplainOptions { feature, site, units, build_date, connection } = options;
+    let target = connection.target()?;
+    let picture = Picture::of(&target).await?;
+    let request = v1::ExplainRequest {
+        feature: feature.clone(),
+        site: site.clone().unwrap_or_default(),
+        units: *units,
+        engine_build_date: build_date.clone().unwrap_or_default(),
+    };
+    let answer = target.answer(target.engines().explain(request)).await?;
+    let v1::ExplainResponse { sites, silent_nodes } = answer;
+    tell_silent(&silent_nodes, "what engines would be told there is");
+    let sites = sites.into_iter().map(Site::from).collect();
+    picture.print(output, &Explained { sites, silent_nodes }, Explained::text)
+}
+
+impl From<v1::SiteOutlook> for Site {
+    fn from(outlook: v1::SiteOutlook) -> Self {
+        let reason = Some(outlook.reason()).filter(|it| *it != v1::Reason::Unspecified);
+        let meaning = |reason: v1::Reason| {
+            Denial::from(v1::Denied { reason: reason.into(), ..v1::Denied::default() }).to_string()
+        };
+        let expectation = Some(outlook.expectation()).filter(|it| *it != Expectation::Unspecified);
+        let name =
+            |it: Expectation| it.as_str_name().trim_start_matches("EXPECTATION_").to_lowercase();
+        Self {
+            site: outlook.site,
+            node: Some(outlook.node_id).filter(|node| *node > 0),
+            granted: outlook.granted,
+            reason: reason.map(reason_name),
+            meaning: reason.map(meaning),
+            sets: outlook.sets.into_iter().map(Set::from).collect(),
+            units_waiting: outlook.units_waiting,
+            expected_in_ms: outlook.expected_in_ms,
+            expectation: expectation.map(name),
+        }
+    }
+}
+
+impl From<v1::SetOutlook> for Set {
+    fn from(set: v1::SetOutlook) -> Self {
+        let obstacle = Some(set.obstacle());
+        let obstacle =
+            obstacle.filter(|it| !matches!(it, SetObstacle::None | SetObstacle::Unspecified));
+        let name =
+            |it: SetObstacle| it.as_str_name().trim_start_matches("SET_OBSTACLE_").to_lowercase();
+        Self {
+            set_kind: kind(set.kind()),
+            set: set.set,
+            units_entitled: set.units_entitled,
+            units_in_use: set.units_in_use,
+            units_free: set.units_free,
+            units_frozen: set.units_frozen,
+            obstacle: obstacle.map(name),
+        }
+    }
+}
+
+impl Explained {
+    fn text(&self) -> String {
+        self.sites.iter().map(Site::text).collect::<Vec<_>>().join("\n")
+    }
+}
+
+const HEADS: [&str; 6] = ["SET", "ENTITLED", "IN USE", "FREE", "FROZEN", "SERVES THE ENGINE"];
+
+impl Site {
+    fn text(&self) -> String {
+        let answer = match (&self.reason, &self.meaning) {
+            _ if self.node.is_none() => {
+                "no node answers here, so engines ask other sites".to_owned()
+            }
+            _ if self.granted => "GRANTED".to_owned(),
+            (Some(reason), Some(meaning)) => format!("{reason}: {meaning}"),
+            (Some(_) | None, _) => "not known".to_owned(),
+        };
+        let mut text = format!("{}: {answer}\n", self.site);
+        if let Some(expected) = self.expected() {
+            text += &expected;
+        }
+        if self.units_waiting > 0 {
+            text += &format!("{} units are being waited for at all nodes\n", self.units_waiting);
+        }
+        if self.sets.is_empty() {
+            return text;
+        }
+        let mut table = table(&HEADS, &HEADS[1..5]);
+        table.add_rows(self.sets.iter().map(Set::cells));
+        text + &lines(&table)
+    }
+
+    fn expected(&self) -> Option<String> {
+        let within = words(self.expected_in_ms?);
+        Some(match self.expectation.as_deref()? {
+            "calls_end" => format!("a unit becomes free about every {within}, when a call ends\n"),
+            "units_released" => {
+                format!("the units of a node that is gone become free within {within}\n")
+            }
+            _ => format!("a backup set becomes active in {within}\n"),
+        })
+    }
+}
+
+impl Set {
+    fn cells(&self) -> [String; HEADS.len()] {
+        let serves = match self.obstacle.as_deref() {
+            None => "yes".to_owned(),
+            Some("not_entitled") => "no: not in the entitlement for this site".to_owned(),
+            Some("not_started") => "no: the contract has not begun".to_owned(),
+            Some("contract_ended") => "no: the contract has ended".to_owned(),
+            Some("maintenance_ended") => "no: the engine is newer than the maintenance".to_owned(),
+            Some("standby") => {
+                "no: on standby until an outage or an operator activates it".to_owned()
+            }
+            Some("away_from_home") => "no: for another site while that site is up".to_owned(),
+            Some("site_drained") => "no: an operator has drained this site".to_owned(),
+            Some(other) => format!("no: {other}"),
+        };
+        [
+            self.set.clone(),
+            self.units_entitled.to_string(),
+            self.units_in_use.to_string(),
+            self.units_free.to_string(),
+            self.units_frozen.to_string(),
+            serves,
+        ]
+    }
+}

@@ -1,0 +1,310 @@
+//! `leasehold history`: how many units were in use at any time of the last 400 days.
+
+use clap::{Args, ValueEnum};
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use leasehold_proto::v1;
+use serde::Serialize;
+
+use super::admin::AdminOptions;
+use super::print::{tell, write};
+use super::timespan::{self, words};
+use super::{Failure, Output};
+use crate::text::{lines, table};
+
+#[derive(Debug, Args)]
+pub(super) struct HistoryOptions {
+    /// Shows only this feature.
+    feature: Option<String>,
+    /// The time to show: today, yesterday, a day such as 2026-11-14, a month such as 2026-11, or a year. All
+    /// times are in the time zone of the node's configuration.
+    #[arg(long = "in", value_name = "PERIOD", default_value = "today", value_parser = timespan::parse_period)]
+    period: (String, String),
+    /// Shows the time from this day or time on, such as "2026-11-14 14:30", instead of a period.
+    #[arg(long, value_name = "TIME", value_parser = timespan::parse_civil, conflicts_with = "period")]
+    from: Option<String>,
+    /// Shows the time until this day or time. The default is now.
+    #[arg(long, value_name = "TIME", value_parser = timespan::parse_civil, requires = "from")]
+    until: Option<String>,
+    /// What each row is for. Minutes are kept for 48 hours.
+    #[arg(long, value_enum, default_value_t)]
+    by: By,
+    /// Shows each site in rows of its own.
+    #[arg(long)]
+    sites: bool,
+    /// Prints comma-separated values.
+    #[arg(long)]
+    csv: bool,
+    #[command(flatten)]
+    connection: AdminOptions,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+enum By {
+    /// One row for the whole time.
+    #[default]
+    Period,
+    Month,
+    Day,
+    Hour,
+    Quarter,
+    Minute,
+}
+
+#[derive(Debug, Serialize)]
+struct History {
+    time_zone: String,
+    rows: Vec<Row>,
+}
+
+#[derive(Debug, Serialize)]
+struct Row {
+    from: String,
+    until: String,
+    feature: String,
+    /// `null`: the whole cluster.
+    site: Option<String>,
+    /// For how many seconds of this time the use is known. If it is 0, the next fields are `null`.
+    known_s: u64,
+    /// Units in use, multiplied by the known seconds in which they were in use.
+    unit_seconds: Option<u64>,
+    /// The most units that were in use at the same time, and when.
+    peak: Option<u64>,
+    peak_at: Option<String>,
+    /// The most units that requests waited for at the same time.
+    waiting: Option<u64>,
+    /// Callers that went without a license.
+    went_without: Option<u64>,
+    #[serde(skip)]
+    lasts_s: u64,
+}
+
+pub(super) async fn run(options: &HistoryOptions, output: Output) -> Result<(), Failure> {
+    let HistoryOptions { feature, period, from, until, by, sites, csv, connection } = options;
+    let (from, until) = match from {
+        Some(from) => (from.clone(), until.clone().unwrap_or_default()),
+        None => period.clone(),
+    };
+    let step = match by {
+        By::Period => v1::HistoryStep::Unspecified,
+        By::Month => v1::HistoryStep::Month,
+        By::Day => v1::HistoryStep::Day,
+        By::Hour => v1::HistoryStep::Hour,
+        By::Quarter => v1::HistoryStep::Quarter,
+        By::Minute => v1::HistoryStep::Minute,
+    };
+    let request = v1::ShowHistoryRequest {
+        feature: feature.clone().unwrap_or_default(),
+        from,
+        until,
+        step: step.into(),
+        by_site: *sites,
+    };
+    let target = connection.target()?;
+    let history = History::from(target.answer(target.history().show_history(request)).await?);
+    if *csv {
+        if let Some(gaps) = history.gaps() {
+            tell(&gaps);
+        }
+        return write(&history.csv());
+    }
+    output.print(&history, History::text)
+}
+
+impl From<v1::ShowHistoryResponse> for History {
+    fn from(answer: v1::ShowHistoryResponse) -> Self {
+        let zone = TimeZone::get(&answer.time_zone).unwrap_or(TimeZone::UTC);
+        let at = |unix_s: i64| {
+            let at = Timestamp::from_second(unix_s).unwrap_or_default();
+            zone.to_datetime(at).strftime("%Y-%m-%d %H:%M").to_string()
+        };
+        let rows = answer.rows.into_iter().map(|row| {
+            let used = row.used;
+            Row {
+                from: at(row.from_unix_s),
+                until: at(row.until_unix_s),
+                feature: row.feature,
+                site: Some(row.site).filter(|site| !site.is_empty()),
+                known_s: row.known_s,
+                unit_seconds: used.map(|it| it.unit_s),
+                peak: used.map(|it| it.peak),
+                peak_at: used.filter(|it| it.peak > 0).map(|it| at(it.peak_unix_s)),
+                waiting: used.map(|it| it.waiting),
+                went_without: used.map(|it| it.without),
+                lasts_s: u64::try_from(row.until_unix_s - row.from_unix_s).unwrap_or(0),
+            }
+        });
+        Self { rows: rows.collect(), time_zone: answer.time_zone }
+    }
+}
+
+const HEADS: [&str; 8] =
+    ["FROM", "FEATURE", "SITE", "PEAK", "PEAK AT", "AVERAGE", "WAITING", "WENT WITHOUT"];
+const CSV_HEADS: [&str; 10] = [
+    "from",
+    "until",
+    "feature",
+    "site",
+    "known_seconds",
+    "unit_seconds",
+    "peak",
+    "peak_at",
+    "waiting",
+    "went_without",
+];
+
+impl History {
+    fn text(&self) -> String {
+        if self.rows.is_empty() {
+            return "no feature was in use in this time, as far as it is known\n".to_owned();
+        }
+        let mut table = table(&HEADS, &["PEAK", "AVERAGE", "WAITING", "WENT WITHOUT"]);
+        table.add_rows(self.shown().map(Row::cells));
+        let gaps = self.gaps().map(|gaps| format!("\n{gaps}\n")).unwrap_or_default();
+        lines(&table) + &gaps
+    }
+
+    /// All rows, except for those that only say once more that nothing is known.
+    fn shown(&self) -> impl Iterator<Item = &Row> {
+        let steps = self.rows.chunk_by(|one, next| one.from == next.from);
+        let is_unknown = |step: &[Row]| step.iter().all(|row| row.known_s == 0);
+        let mut was_unknown = false;
+        let shown = steps.filter(move |step| {
+            let is_repeated = was_unknown && is_unknown(step);
+            was_unknown = is_unknown(step);
+            !is_repeated
+        });
+        shown.flatten()
+    }
+
+    /// What is missing in the numbers.
+    fn gaps(&self) -> Option<String> {
+        // Samples are taken every two seconds, and the newest minute is not over.
+        const TOLERATED_S: u64 = 120;
+        let missing = |row: &Row| row.lasts_s.saturating_sub(row.known_s);
+        let most = self.rows.iter().map(missing).max().filter(|it| *it > TOLERATED_S)?;
+        Some(format!(
+            "up to {} of a row's time is not known: the cluster did not exist yet, nodes were down or \
+             isolated, or there was no leader",
+            words(most * 1_000)
+        ))
+    }
+
+    fn csv(&self) -> String {
+        let rows = self.rows.iter().map(|row| row.csv_cells().join(","));
+        std::iter::once(CSV_HEADS.join(",")).chain(rows).map(|line| line + "\n").collect()
+    }
+}
+
+impl Row {
+    fn cells(&self) -> [String; HEADS.len()] {
+        let number = |number: Option<u64>| number.map_or("-".to_owned(), |it| it.to_string());
+        let tenths = self.unit_seconds.and_then(|it| (it * 10).checked_div(self.known_s));
+        [
+            self.from.clone(),
+            self.feature.clone(),
+            self.site.clone().unwrap_or_else(|| "all".to_owned()),
+            number(self.peak),
+            self.peak_at.clone().unwrap_or_else(|| "-".to_owned()),
+            tenths.map_or("-".to_owned(), |it| format!("{}.{}", it / 10, it % 10)),
+            number(self.waiting),
+            number(self.went_without),
+        ]
+    }
+
+    fn csv_cells(&self) -> [String; CSV_HEADS.len()] {
+        let number = |number: Option<u64>| number.map(|it| it.to_string()).unwrap_or_default();
+        [
+            self.from.clone(),
+            self.until.clone(),
+            csv_name(&self.feature),
+            self.site.as_deref().map(csv_name).unwrap_or_default(),
+            self.known_s.to_string(),
+            number(self.unit_seconds),
+            number(self.peak),
+            self.peak_at.clone().unwrap_or_default(),
+            number(self.waiting),
+            number(self.went_without),
+        ]
+    }
+}
+
+/// A name that a spreadsheet leaves as it is. Names have lower-case letters, digits and `-_.` only, so
+/// there is nothing to quote. But spreadsheets take `-a` for a formula, `007` and `1e5` for numbers,
+/// and `mar1` for a day. An apostrophe in front of such a name keeps it as text.
+fn csv_name(name: &str) -> String {
+    const MONTHS: [&str; 12] = [
+        "january",
+        "february",
+        "march",
+        "april",
+        "may",
+        "june",
+        "july",
+        "august",
+        "september",
+        "october",
+        "november",
+        "december",
+    ];
+    let word = name.trim_end_matches(|it: char| !it.is_ascii_lowercase());
+    let is_month = word.len() > 2 && MONTHS.iter().any(|month| month.starts_with(word));
+    let is_text = name.starts_with(|it: char| it.is_ascii_lowercase());
+    if is_text && !is_month && !["true", "false"].contains(&name) {
+        name.to_owned()
+    } else {
+        format!("'{name}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn history() -> History {
+        let row = |site: &str, known_s, used| v1::HistoryRow {
+            from_unix_s: 1_795_608_000, // 2026-11-25T12:00:00Z
+            until_unix_s: 1_795_611_600,
+            feature: "asr.tier1".to_owned(),
+            site: site.to_owned(),
+            known_s,
+            used,
+        };
+        let used = v1::HistoryUse {
+            unit_s: 5_400,
+            peak: 7,
+            peak_unix_s: 1_795_609_800,
+            waiting: 2,
+            without: 1,
+        };
+        let rows = vec![row("east", 3_600, Some(used)), row("mar-1", 0, None)];
+        History::from(v1::ShowHistoryResponse { rows, time_zone: "Europe/Berlin".to_owned() })
+    }
+
+    #[test]
+    fn what_is_not_known_is_empty_and_never_zero() {
+        let text = history().text();
+        let rows: Vec<Vec<&str>> =
+            text.lines().map(|line| line.split_whitespace().collect()).collect();
+        let times = ["2026-11-25", "13:00", "asr.tier1"];
+        let known = ["east", "7", "2026-11-25", "13:30", "1.5", "2", "1"];
+        assert_eq!(rows[1], [&times[..], &known].concat());
+        assert_eq!(rows[2], [&times[..], &["mar-1", "-", "-", "-", "-", "-"]].concat());
+        assert!(text.ends_with("there was no leader\n"), "{text}");
+        let expected = "\
+            from,until,feature,site,known_seconds,unit_seconds,peak,peak_at,waiting,went_without\n\
+            2026-11-25 13:00,2026-11-25 14:00,asr.tier1,east,3600,5400,7,2026-11-25 13:30,2,1\n\
+            2026-11-25 13:00,2026-11-25 14:00,asr.tier1,'mar-1,0,,,,,\n";
+        assert_eq!(history().csv(), expected);
+    }
+
+    #[test]
+    fn names_that_a_spreadsheet_would_change_are_marked_as_text() {
+        for name in ["asr.tier1", "market1", "east-1", "tts.emma", "e5"] {
+            assert_eq!(csv_name(name), name);
+        }
+        for name in ["-a", "007", "1e5", "1.10", "dec24", "mar-1", "may", "true"] {
+            assert_eq!(csv_name(name), format!("'{name}"));
+        }
+    }
+}

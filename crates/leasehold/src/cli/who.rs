@@ -1,0 +1,185 @@
+//! `leasehold who`: which clients hold licenses.
+
+use std::collections::BTreeMap;
+
+use clap::{Args, ValueEnum};
+use leasehold_proto::v1;
+use serde::Serialize;
+
+use super::admin::AdminOptions;
+use super::print::time;
+use super::survey::tell_silent;
+use super::{Failure, Output};
+use crate::text::{lines, table};
+
+#[derive(Debug, Args)]
+pub(super) struct WhoOptions {
+    /// Shows only who holds this feature.
+    feature: Option<String>,
+    /// Shows only what this client holds: the name in its certificate, or its IP address.
+    #[arg(long, value_name = "NAME|ADDRESS")]
+    client: Option<String>,
+    /// Shows only what nodes of this site grant.
+    #[arg(long)]
+    site: Option<String>,
+    /// What each row is for.
+    #[arg(long, value_enum, default_value_t)]
+    by: By,
+    /// How many clients to show: those with the most units.
+    #[arg(long, value_name = "NUMBER", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    limit: u32,
+    /// How many clients to leave out before that, for the next page.
+    #[arg(long, value_name = "NUMBER", default_value_t = 0)]
+    skip: u32,
+    #[command(flatten)]
+    connection: AdminOptions,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+enum By {
+    #[default]
+    Client,
+    Site,
+    Feature,
+}
+
+#[derive(Debug, Serialize)]
+struct Holders {
+    /// The holders with the most units come first.
+    holders: Vec<Holder>,
+    /// How many holders there are on all pages.
+    count: u64,
+    /// The sums of all holders.
+    features: Vec<Feature>,
+    /// Nodes that did not answer. What they grant is missing.
+    silent_nodes: Vec<u64>,
+}
+
+/// What a client holds of one feature at one node.
+#[derive(Debug, Serialize)]
+struct Holder {
+    /// `null`: the node has forgotten the name.
+    client: Option<String>,
+    feature: String,
+    site: String,
+    node: u64,
+    units: u64,
+    checkouts: u64,
+    /// When the node granted the oldest checkout, or took it over from another node.
+    since: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct Feature {
+    feature: String,
+    site: String,
+    node: u64,
+    units: u64,
+    checkouts: u64,
+    clients: u64,
+}
+
+pub(super) async fn run(options: &WhoOptions, output: Output) -> Result<(), Failure> {
+    let WhoOptions { feature, client, site, by, limit, skip, connection } = options;
+    let target = connection.target()?;
+    let request = v1::ListHoldersRequest {
+        feature: feature.clone().unwrap_or_default(),
+        client: client.clone().unwrap_or_default(),
+        site: site.clone().unwrap_or_default(),
+        skip: *skip,
+        limit: *limit,
+    };
+    let holders = Holders::from(target.answer(target.engines().list_holders(request)).await?);
+    tell_silent(&holders.silent_nodes, "what they grant is");
+    output.print(&holders, |holders| match by {
+        By::Client => holders.by_client(u64::from(*skip)),
+        By::Site => holders.sums("SITE", |it| &it.site),
+        By::Feature => holders.sums("FEATURE", |it| &it.feature),
+    })
+}
+
+impl From<v1::ListHoldersResponse> for Holders {
+    fn from(answer: v1::ListHoldersResponse) -> Self {
+        let holder = |it: v1::Holder| Holder {
+            client: Some(it.client).filter(|client| !client.is_empty()),
+            feature: it.feature,
+            site: it.site,
+            node: it.node_id,
+            units: it.units,
+            checkouts: it.checkouts,
+            since: time(it.since_unix_ms),
+        };
+        let feature = |it: v1::HeldFeature| Feature {
+            feature: it.feature,
+            site: it.site,
+            node: it.node_id,
+            units: it.units,
+            checkouts: it.checkouts,
+            clients: it.clients,
+        };
+        Self {
+            holders: answer.holders.into_iter().map(holder).collect(),
+            count: answer.count,
+            features: answer.features.into_iter().map(feature).collect(),
+            silent_nodes: answer.silent_nodes,
+        }
+    }
+}
+
+const HEADS: [&str; 7] = ["CLIENT", "FEATURE", "SITE", "NODE", "UNITS", "CHECKOUTS", "SINCE"];
+
+impl Holders {
+    fn by_client(&self, skipped: u64) -> String {
+        if self.holders.is_empty() {
+            return match self.count {
+                0 => "no client holds a license\n".to_owned(),
+                count => format!("there are only {count} rows\n"),
+            };
+        }
+        let mut table = table(&HEADS, &HEADS[3..6]);
+        table.add_rows(self.holders.iter().map(Holder::cells));
+        let (units, checkouts) = self.totals();
+        let mut text = lines(&table) + &format!("\n{units} units in {checkouts} checkouts");
+        let left = self.count.saturating_sub(skipped + self.holders.len() as u64);
+        if left > 0 {
+            let next = skipped + self.holders.len() as u64;
+            text += &format!("; {left} more rows: add --skip {next}, or use --by feature");
+        }
+        text + "\n"
+    }
+
+    /// The sums by a field of the features.
+    fn sums(&self, head: &str, key: fn(&Feature) -> &String) -> String {
+        let mut sums: BTreeMap<&String, [u64; 2]> = BTreeMap::new();
+        for feature in &self.features {
+            let [units, checkouts] = sums.entry(key(feature)).or_default();
+            *units = units.saturating_add(feature.units);
+            *checkouts += feature.checkouts;
+        }
+        let mut table = table(&[head, "UNITS", "CHECKOUTS"], &["UNITS", "CHECKOUTS"]);
+        table.add_rows(sums.iter().map(|(key, [units, checkouts])| {
+            [(*key).clone(), units.to_string(), checkouts.to_string()]
+        }));
+        lines(&table)
+    }
+
+    fn totals(&self) -> (u64, u64) {
+        let sum =
+            |of: fn(&Feature) -> u64| self.features.iter().map(of).fold(0, u64::saturating_add);
+        (sum(|it| it.units), sum(|it| it.checkouts))
+    }
+}
+
+impl Holder {
+    fn cells(&self) -> [String; HEADS.len()] {
+        [
+            self.client.clone().unwrap_or_else(|| "unknown".to_owned()),
+            self.feature.clone(),
+            self.site.clone(),
+            self.node.to_string(),
+            self.units.to_string(),
+            self.checkouts.to_string(),
+            self.since.clone().unwrap_or_else(|| "-".to_owned()),
+        ]
+    }
+}

@@ -1,0 +1,193 @@
+//! The audit trail: every change that an operator makes at this node, and every refused attempt.
+//!
+//! The actor keeps the last entries and writes each one to the configured places. It has
+//! a thread of its own, so that a slow disk delays no request. A stop writes what is still waiting.
+
+mod kept;
+mod line;
+mod places;
+mod repeats;
+
+use std::path::Path;
+use std::time::Duration;
+
+use leasehold_actor::{BoxError, CancellationToken, Inbox, Mailbox, ReplyTo, mailbox};
+use leasehold_proto::v1;
+use tokio::time::{Instant, sleep_until};
+
+use crate::config::AuditConfig;
+use kept::Kept;
+use places::Places;
+use repeats::Repeats;
+
+/// Entries that wait to be written. A disk that is so slow has failed.
+const MAILBOX_CAPACITY: usize = 1_024;
+/// An operator waits for the answer, which comes from memory.
+const DEADLINE: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+enum AuditRequest {
+    Note(Box<v1::AuditEntry>),
+    List(v1::ListAuditRequest, ReplyTo<Vec<v1::AuditEntry>>),
+}
+
+#[derive(Clone, Debug)]
+pub struct AuditHandle(Mailbox<AuditRequest>);
+
+impl AuditHandle {
+    /// Adds an entry to the trail.
+    pub(crate) fn note(&self, entry: v1::AuditEntry) {
+        if let Err(error) = self.0.try_send(AuditRequest::Note(Box::new(entry))) {
+            tracing::error!(%error, "an entry of the audit trail is lost: check where it is written");
+        }
+    }
+
+    /// The newest entries, the oldest of them first. `None`: the actor does not answer.
+    pub(crate) async fn list(&self, request: v1::ListAuditRequest) -> Option<Vec<v1::AuditEntry>> {
+        self.0.ask(DEADLINE, |reply| AuditRequest::List(request, reply)).await.ok()
+    }
+}
+
+/// The audit trail's mailbox. It is made before the actor, because services need the handle.
+pub struct AuditInbox(Inbox<AuditRequest>);
+
+#[must_use]
+pub fn audit_mailbox() -> (AuditHandle, AuditInbox) {
+    let (mailbox, inbox) = mailbox("audit", MAILBOX_CAPACITY);
+    (AuditHandle(mailbox), AuditInbox(inbox))
+}
+
+pub(crate) struct AuditTask {
+    inbox: Inbox<AuditRequest>,
+    places: Places,
+    repeats: Repeats,
+    kept: Kept,
+}
+
+impl AuditTask {
+    /// `data` is the node's data directory.
+    pub(crate) fn new(AuditInbox(inbox): AuditInbox, config: &AuditConfig, data: &Path) -> Self {
+        let (places, kept) = (Places::of(config), Kept::read(data.join("audit.log")));
+        Self { inbox, places, repeats: Repeats::default(), kept }
+    }
+
+    /// # Errors
+    /// None. This runs until `stop`.
+    pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), BoxError> {
+        loop {
+            let due = self.repeats.next_due();
+            tokio::select! {
+                request = self.inbox.next() => match request {
+                    Some(request) => self.handle(request),
+                    None => break,
+                },
+                () = stop.cancelled() => break,
+                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                    self.write_repeated(Instant::now());
+                }
+            }
+        }
+        while let Some(request) = self.inbox.try_next() {
+            self.handle(request);
+        }
+        for entry in self.repeats.take_all() {
+            self.write(entry);
+        }
+        Ok(())
+    }
+
+    fn handle(&mut self, request: AuditRequest) {
+        match request {
+            AuditRequest::Note(entry) => {
+                // Refusals that became due go first, so that the trail stays in order.
+                self.write_repeated(Instant::now());
+                if let Some(entry) = self.repeats.admit(Instant::now(), *entry) {
+                    self.write(entry);
+                }
+            }
+            AuditRequest::List(request, reply) => reply.send(newest(self.kept.entries(), request)),
+        }
+    }
+
+    fn write_repeated(&mut self, now: Instant) {
+        for entry in self.repeats.take_due(now) {
+            self.write(entry);
+        }
+    }
+
+    fn write(&mut self, entry: v1::AuditEntry) {
+        self.places.write(&entry);
+        self.kept.add(entry);
+    }
+}
+
+/// The newest entries that a request asks for, the oldest of them first.
+pub(crate) fn newest<'a>(
+    entries: impl IntoIterator<Item = &'a v1::AuditEntry, IntoIter: DoubleEndedIterator>,
+    request: v1::ListAuditRequest,
+) -> Vec<v1::AuditEntry> {
+    let v1::ListAuditRequest { limit, without_done } = request;
+    let limit = if limit == 0 { SHOWN } else { limit as usize };
+    let is_shown =
+        |entry: &&v1::AuditEntry| !without_done || entry.result() != v1::AuditResult::Done;
+    let mut shown: Vec<_> =
+        entries.into_iter().rev().filter(is_shown).take(limit).cloned().collect();
+    shown.reverse();
+    shown
+}
+
+/// Entries that are returned if the request names no limit.
+const SHOWN: usize = 100;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(action: &str, result: v1::AuditResult) -> v1::AuditEntry {
+        v1::AuditEntry {
+            who: "mallory".to_owned(),
+            address: "192.0.2.1:50000".to_owned(),
+            action: action.to_owned(),
+            result: result.into(),
+            times: 1,
+            ..v1::AuditEntry::default()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn equal_refusals_make_one_line_a_minute_and_a_stop_writes_what_was_counted() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("trail.log");
+        let config = AuditConfig { file: Some(file.clone()), ..AuditConfig::default() };
+        let (audit, inbox) = audit_mailbox();
+        let stop = CancellationToken::new();
+        let running =
+            tokio::spawn(AuditTask::new(inbox, &config, directory.path()).run(stop.clone()));
+        let request = v1::ListAuditRequest::default();
+        let times = async |audit: &AuditHandle| {
+            let entries = audit.list(request).await.unwrap();
+            entries.iter().map(|it| (it.action.clone(), it.times)).collect::<Vec<_>>()
+        };
+        for _ in 0..1_000 {
+            audit.note(entry("RemoveNode", v1::AuditResult::Refused));
+        }
+        audit.note(entry("FenceNode", v1::AuditResult::Done));
+        audit.note(entry("FenceNode", v1::AuditResult::Done));
+        let [refused, done] = [("RemoveNode".to_owned(), 1), ("FenceNode".to_owned(), 1)];
+        let at_once = [refused.clone(), done.clone(), done];
+        assert_eq!(times(&audit).await, at_once);
+        tokio::time::sleep(repeats::WINDOW + Duration::from_secs(1)).await;
+        let after = [&at_once[..], &[("RemoveNode".to_owned(), 999)]].concat();
+        assert_eq!(times(&audit).await, after);
+        audit.note(entry("RemoveNode", v1::AuditResult::Refused));
+        assert_eq!(times(&audit).await, after, "still the same client, within a minute");
+        stop.cancel();
+        running.await.unwrap().unwrap();
+        let text = std::fs::read_to_string(file).unwrap();
+        let lines: Vec<serde_json::Value> =
+            text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        let written: Vec<_> = lines.iter().map(|line| line["times"].as_u64().unwrap()).collect();
+        assert_eq!(written, [1, 1, 1, 999, 1]);
+        assert_eq!((&lines[0]["who"], &lines[0]["result"]), (&"mallory".into(), &"refused".into()));
+    }
+}

@@ -1,0 +1,269 @@
+//! Checks which operators may send which request, and notes changes in the audit trail.
+//!
+//! [`Access`] is a layer around all services at the operators' port. So no service can forget the
+//! check. Requests that only read are checked, and not noted unless they are refused.
+
+mod methods;
+mod parameters;
+
+use std::convert::Infallible;
+use std::mem::replace;
+use std::net::SocketAddr;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http_body_util::{BodyExt, Full, Limited};
+use leasehold_clock::Clock;
+use leasehold_core::id::{NodeId, Words};
+use leasehold_proto::v1;
+use tonic::body::Body;
+use tonic::codegen::http::{Extensions, Request, Response};
+use tonic::{Code, Status};
+use tower::{Layer, Service};
+
+use crate::actors::audit::AuditHandle;
+use crate::tls::{Identity, PeerInfo, Role};
+use methods::{least_role, name_of};
+use parameters::parameters;
+
+/// The roles of operators, the highest first.
+const ROLES: [Role; 3] = [Role::Admin, Role::Operator, Role::Viewer];
+/// The largest request: the limit of tonic for a message, and the message's header.
+const REQUEST_BYTES_MAX: usize = (4 << 20) + 5;
+
+/// Puts the checks around services.
+#[derive(Clone)]
+pub(crate) struct Access {
+    pub(crate) node: NodeId,
+    pub(crate) clock: Clock,
+    pub(crate) audit: AuditHandle,
+}
+
+#[derive(Clone)]
+pub(crate) struct Checked<S> {
+    services: S,
+    access: Access,
+}
+
+/// A noted request, until its result is known. If the client stops waiting before that, the entry
+/// says so.
+struct Attempt {
+    audit: AuditHandle,
+    entry: v1::AuditEntry,
+}
+
+impl<S> Layer<S> for Access {
+    type Service = Checked<S>;
+
+    fn layer(&self, services: S) -> Checked<S> {
+        Checked { services, access: self.clone() }
+    }
+}
+
+impl<S> Service<Request<Body>> for Checked<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+    S: Clone + Send + 'static,
+    S::Future: Send,
+{
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.services.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        // The clone is not ready yet, so this call takes the service that is.
+        let another = self.services.clone();
+        let mut services = replace(&mut self.services, another);
+        let wanted = least_role(request.uri().path());
+        let peer = request.extensions().get::<PeerInfo>();
+        let role = role_of(peer.and_then(|peer| peer.identity.as_deref()));
+        if wanted == Role::Viewer && role.is_some() {
+            return Box::pin(services.call(request));
+        }
+        let access = self.access.clone();
+        Box::pin(async move {
+            let (head, body) = request.into_parts();
+            let message = match whole(body).await {
+                Ok(message) => message,
+                Err(status) => return Ok(status.into_http()),
+            };
+            let (path, extensions) = (head.uri.path(), &head.extensions);
+            let attempt = access.attempt(path, role, extensions, &message);
+            if role.is_none_or(|role| role < wanted) {
+                let status = refusal(path, role, wanted);
+                attempt.end(Some(&status));
+                return Ok(status.into_http());
+            }
+            let request = Request::from_parts(head, Body::new(Full::new(message)));
+            let response = services.call(request).await?;
+            // An error has its status in the headers, because it has no body.
+            attempt.end(Status::from_header_map(response.headers()).as_ref());
+            Ok(response)
+        })
+    }
+}
+
+impl Access {
+    /// Notes a client that was rejected before it could send a request.
+    pub(crate) fn note_rejected(&self, address: SocketAddr, why: &str) {
+        self.audit.note(v1::AuditEntry {
+            address: address.to_string(),
+            action: "connect".to_owned(),
+            result: v1::AuditResult::Refused.into(),
+            detail: Words::of(why).into(),
+            ..self.entry()
+        });
+    }
+
+    fn attempt(
+        &self,
+        path: &str,
+        role: Option<Role>,
+        extensions: &Extensions,
+        message: &[u8],
+    ) -> Attempt {
+        let peer = extensions.get::<PeerInfo>();
+        let identity = peer.and_then(|peer| peer.identity.as_deref());
+        let mut parameters = parameters(path, message);
+        let entry = v1::AuditEntry {
+            who: Words::of(identity.and_then(|it| it.name.as_deref()).unwrap_or_default()).into(),
+            role: identity.and(role).map_or("", Role::as_str).to_owned(),
+            address: peer.map(|peer| peer.address.to_string()).unwrap_or_default(),
+            action: name_of(path).to_owned(),
+            reason: parameters.remove("reason").unwrap_or_default(),
+            parameters: parameters.into_iter().collect(),
+            result: v1::AuditResult::Unknown.into(),
+            ..self.entry()
+        };
+        Attempt { audit: self.audit.clone(), entry }
+    }
+
+    fn entry(&self) -> v1::AuditEntry {
+        let (node_id, unix_ms) = (self.node.0, self.clock.wall_ms());
+        v1::AuditEntry { node_id, unix_ms, times: 1, ..v1::AuditEntry::default() }
+    }
+}
+
+impl Attempt {
+    /// Notes the result. `None`: the request was successful.
+    fn end(mut self, status: Option<&Status>) {
+        let code = status.map_or(Code::Ok, Status::code);
+        let result = match code {
+            Code::Ok => v1::AuditResult::Done,
+            Code::PermissionDenied
+            | Code::FailedPrecondition
+            | Code::InvalidArgument
+            | Code::NotFound
+            | Code::AlreadyExists
+            | Code::OutOfRange
+            | Code::Unauthenticated
+            | Code::Unimplemented => v1::AuditResult::Refused,
+            Code::Cancelled
+            | Code::Unknown
+            | Code::DeadlineExceeded
+            | Code::ResourceExhausted
+            | Code::Aborted
+            | Code::Internal
+            | Code::Unavailable
+            | Code::DataLoss => v1::AuditResult::Failed,
+        };
+        self.entry.result = result.into();
+        self.entry.detail = Words::of(status.map_or("", Status::message)).into();
+    }
+}
+
+impl Drop for Attempt {
+    fn drop(&mut self) {
+        self.audit.note(std::mem::take(&mut self.entry));
+    }
+}
+
+/// The highest role of a client. A client without a certificate has all rights: the listener accepts
+/// such clients only from this machine, if the configuration allows plain text.
+fn role_of(identity: Option<&Identity>) -> Option<Role> {
+    let Some(identity) = identity else { return Some(Role::Admin) };
+    ROLES.into_iter().find(|role| identity.roles.contains(role))
+}
+
+fn refusal(path: &str, role: Option<Role>, wanted: Role) -> Status {
+    let (name, wanted) = (name_of(path), wanted.as_str());
+    let role = role.map_or("no role for operators", Role::as_str);
+    Status::permission_denied(format!(
+        "{name} needs a certificate with the role {wanted}, and yours has {role}"
+    ))
+}
+
+/// Reads the whole request.
+async fn whole(body: Body) -> Result<Bytes, Status> {
+    let read = Limited::new(body, REQUEST_BYTES_MAX).collect().await;
+    read.map(|read| read.to_bytes()).map_err(|error| match error.downcast::<Status>() {
+        Ok(status) => *status,
+        Err(error) => Status::invalid_argument(format!("the request can't be read: {error}")),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use leasehold_actor::CancellationToken;
+    use tower::{ServiceExt, service_fn};
+
+    use super::*;
+    use crate::actors::audit::{AuditTask, audit_mailbox};
+    use crate::config::AuditConfig;
+
+    #[test]
+    fn the_highest_role_counts_and_other_roles_give_no_right() {
+        let with = |roles: &[Role]| {
+            let roles = roles.iter().copied().collect();
+            role_of(Some(&Identity { roles, ..Identity::default() }))
+        };
+        assert_eq!(role_of(None), Some(Role::Admin));
+        assert_eq!(with(&[Role::Viewer, Role::Operator, Role::Peer]), Some(Role::Operator));
+        assert_eq!(with(&[Role::Engine, Role::Peer]), None);
+    }
+
+    #[tokio::test]
+    async fn a_change_is_noted_with_its_result_even_if_the_client_does_not_wait() {
+        let (audit, inbox) = audit_mailbox();
+        let stop = CancellationToken::new();
+        let home = tempfile::tempdir().unwrap();
+        let task = AuditTask::new(inbox, &AuditConfig::default(), home.path());
+        tokio::spawn(task.run(stop.clone()));
+        let access = Access { node: NodeId(7), clock: Clock::Steady, audit: audit.clone() };
+        let request = |path: &str| {
+            let message = [&[0, 0, 0, 0, 2][..], b"\x08\x02"].concat();
+            Request::builder().uri(path).body(Body::new(Full::from(message))).unwrap()
+        };
+        let answering = access.layer(service_fn(|request: Request<Body>| {
+            let status = if request.uri().path().ends_with("FenceNode") {
+                Status::failed_precondition("fenced already")
+            } else {
+                Status::ok("")
+            };
+            ready(Ok(status.into_http()))
+        }));
+        for name in ["RemoveNode", "FenceNode", "Status"] {
+            let path = format!("/leasehold.v1.Admin/{name}");
+            answering.clone().oneshot(request(&path)).await.unwrap();
+        }
+        let silent = access.layer(service_fn(|_: Request<Body>| pending()));
+        let asked = silent.oneshot(request("/leasehold.v1.Admin/RemoveNode"));
+        let waited = tokio::time::timeout(std::time::Duration::from_millis(1), asked).await;
+        assert!(waited.is_err());
+        let entries = audit.list(v1::ListAuditRequest::default()).await.unwrap();
+        let seen = entries.iter().map(|it| (&*it.action, &*it.parameters["node_id"], it.result()));
+        let expected = [
+            ("RemoveNode", "2", v1::AuditResult::Done),
+            ("FenceNode", "2", v1::AuditResult::Refused),
+            ("RemoveNode", "2", v1::AuditResult::Unknown),
+        ];
+        assert!(seen.eq(expected), "{entries:?}");
+    }
+}

@@ -1,0 +1,30 @@
+//! The audit trail of all nodes, for operators.
+
+use leasehold_proto::v1;
+use leasehold_proto::v1::audit_server::Audit;
+use tonic::{Request, Response, Status};
+
+use crate::actors::audit::newest;
+use crate::actors::reach::Reach;
+
+#[derive(Clone)]
+pub struct AuditService {
+    pub reach: Reach,
+}
+
+#[tonic::async_trait]
+impl Audit for AuditService {
+    async fn list_audit(
+        &self,
+        request: Request<v1::ListAuditRequest>,
+    ) -> Result<Response<v1::ListAuditResponse>, Status> {
+        let request = request.into_inner();
+        let answers = self.reach.ask_members(|node| self.reach.audit_of(node, request)).await;
+        let silent = answers.iter().filter(|(_, entries)| entries.is_none());
+        let silent_nodes = silent.map(|(node, _)| node.0).collect();
+        let mut entries: Vec<_> = answers.into_values().flatten().flatten().collect();
+        entries.sort_by_key(|entry| entry.unix_ms);
+        let entries = newest(&entries, request);
+        Ok(Response::new(v1::ListAuditResponse { entries, silent_nodes }))
+    }
+}

@@ -1,0 +1,23 @@
+//! The history of use, for operators.
+
+use leasehold_proto::v1;
+use leasehold_proto::v1::history_server::History;
+use tonic::{Request, Response, Status};
+
+use crate::actors::reach::Reach;
+
+#[derive(Clone)]
+pub struct HistoryService {
+    pub reach: Reach,
+}
+
+#[tonic::async_trait]
+impl History for HistoryService {
+    async fn show_history(
+        &self,
+        request: Request<v1::ShowHistoryRequest>,
+    ) -> Result<Response<v1::ShowHistoryResponse>, Status> {
+        let current = self.reach.current_history().await;
+        self.reach.history.show(request.into_inner(), current).await.map(Response::new)
+    }
+}
