@@ -737,6 +737,16 @@ fn cost_of_requests_by_number_of_outstanding_checkouts() {
             }) / 512.0
         });
         table.add("tick", None, median_us(201, || world.at_desk(FIRST, Desk::on_tick)));
+        table.add("longest step of `leasehold who`", Some(1_000.0), {
+            median_us(5, || {
+                let (mut from, mut longest) = (Some(0), Duration::ZERO);
+                while let Some(position) = from {
+                    let step = world.at_desk(FIRST, |desk, _| from = desk.read_book(position).next);
+                    longest = longest.max(step);
+                }
+                longest
+            })
+        });
     }
     table.finish();
 }

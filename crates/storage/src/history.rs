@@ -68,6 +68,16 @@ impl HistoryStore {
         Ok(found)
     }
 
+    /// The first key that is not below `from`.
+    ///
+    /// # Errors
+    /// The disk can't be read.
+    pub fn next_key(&self, from: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
+        let next = self.db.iterator(IteratorMode::From(from, Direction::Forward)).next();
+        let next = next.transpose().map_err(|error| self.failed("reading the history", error))?;
+        Ok(next.map(|(key, _)| key.into()))
+    }
+
     /// Stores all values, or none.
     ///
     /// # Errors

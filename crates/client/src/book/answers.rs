@@ -160,7 +160,10 @@ impl Book {
                 asking.last_denial = Some(denial);
             }
             Stage::Lapsed(lapsed) => {
-                lapsed.request_id = request_id;
+                // With the same id, nodes count all attempts as one caller that waits for a unit.
+                if denial.reason != v1::Reason::Exhausted {
+                    lapsed.request_id = request_id;
+                }
                 let since_ms = lapsed.since_ms;
                 self.notices.push(Notice::Lapsed { key, since_ms, denied: Some(denial) });
             }

@@ -11,6 +11,7 @@
 
 use std::collections::BTreeMap;
 
+use super::recorder::SAMPLE_S;
 use super::{Place, UseRecord, UsedUnits};
 use crate::id::FeatureId;
 
@@ -18,8 +19,6 @@ use crate::id::FeatureId;
 pub const SLOTS_MAX: usize = 96;
 
 const VERSION: u8 = 1;
-/// Use is stored as the average number of units, in tenths.
-const TENTHS: u64 = 10;
 
 /// One number for each slot.
 type Column = Vec<u64>;
@@ -30,6 +29,10 @@ pub struct Block {
     known_s: BTreeMap<Place, Column>,
     used: BTreeMap<FeatureId, BTreeMap<Place, [Column; 4]>>,
 }
+
+/// The use of one feature at one place, slot by slot.
+#[derive(Clone, Copy, Debug)]
+pub struct Series<'a>(&'a [Column; 4]);
 
 /// A part of a block that can't be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -76,18 +79,32 @@ impl Block {
         })
     }
 
+    /// For how many seconds of each slot the use at each place is known.
+    pub fn known_s(&self) -> impl Iterator<Item = (&Place, &[u64])> {
+        self.known_s.iter().map(|(place, column)| (place, &column[..]))
+    }
+
+    /// For how many seconds of a slot the use is known, added up over all places.
+    #[must_use]
+    pub fn known_in(&self, slot: usize) -> u64 {
+        self.known_s.values().map(|column| at(column, slot)).fold(0, u64::saturating_add)
+    }
+
+    /// The use of each feature at each place.
+    pub fn series(&self) -> impl Iterator<Item = (&FeatureId, &Place, Series<'_>)> {
+        self.used.iter().flat_map(|(feature, places)| {
+            places.iter().map(move |(place, columns)| (feature, place, Series(columns)))
+        })
+    }
+
     /// The record in a slot. `None`: nothing is known of that time.
     #[must_use]
     pub fn get(&self, slot: usize) -> Option<UseRecord> {
         let known_s = self.known_s.iter().map(|(place, column)| (place.clone(), at(column, slot)));
         let known_s: BTreeMap<Place, u64> = known_s.filter(|(_, known_s)| *known_s > 0).collect();
         let used = self.used.iter().filter_map(|(feature, places)| {
-            let of_places = places.iter().map(|(place, columns)| {
-                let [tenths, peak, waiting, without] = columns.each_ref().map(|it| at(it, slot));
-                let known_s = known_s.get(place).copied().unwrap_or(0);
-                let unit_s = tenths.saturating_mul(known_s) / TENTHS;
-                (place.clone(), UsedUnits { unit_s, peak, waiting, without })
-            });
+            let of_places =
+                places.iter().map(|(place, columns)| (place.clone(), Series(columns).at(slot)));
             let of_places: BTreeMap<Place, UsedUnits> =
                 of_places.filter(|(_, used)| *used != UsedUnits::default()).collect();
             (!of_places.is_empty()).then(|| (feature.clone(), of_places))
@@ -114,12 +131,19 @@ impl Block {
             for (place, UsedUnits { unit_s, peak, waiting, without }) in places {
                 let columns =
                     used.entry(place.clone()).or_insert_with(|| [(); 4].map(|()| empty()));
-                let known_s = record.known_s.get(place).copied().unwrap_or(0);
-                let tenths = unit_s.saturating_mul(TENTHS).checked_div(known_s).unwrap_or(0);
-                let numbers = [tenths, *peak, *waiting, *without];
+                let numbers = [unit_s / SAMPLE_S, *peak, *waiting, *without];
                 columns.iter_mut().zip(numbers).for_each(|(column, number)| column[slot] = number);
             }
         }
+    }
+}
+
+impl Series<'_> {
+    #[must_use]
+    pub fn at(self, slot: usize) -> UsedUnits {
+        // The first column has the sum of the samples, because smaller numbers take less room.
+        let [sampled, peak, waiting, without] = self.0.each_ref().map(|column| at(column, slot));
+        UsedUnits { unit_s: sampled.saturating_mul(SAMPLE_S), peak, waiting, without }
     }
 }
 
@@ -267,6 +291,16 @@ mod tests {
             assert_eq!(block.get(slot), expected, "slot {slot}");
         }
         assert_eq!(block.get(60), None);
+    }
+
+    #[test]
+    fn the_bytes_of_a_block_never_change() {
+        let mut block = Block::new(4);
+        block.set(1, &record(50));
+        assert_eq!(block.pack_known(), b"\x01\0\0\0\x78\x77\0\0\x04east\0\0\x78\x77\0\0");
+        let columns = b"\0\0\xac\x02\xab\x02\0\0\0\0\x64\x63\0\0\0\0\x04\x03\0\0\0\0\x02\x01\0\0";
+        let (_, part) = block.pack_features().next().unwrap();
+        assert_eq!(part, [&b"\x01\0"[..], columns, b"\x04east", columns].concat());
     }
 
     proptest! {

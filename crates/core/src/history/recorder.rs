@@ -11,7 +11,7 @@ use crate::ledger::{Ledger, Node};
 
 /// The time between two samples. Each report has the peaks since the sample before.
 pub const SAMPLE_MS: u64 = 2_000;
-const SAMPLE_S: u64 = SAMPLE_MS / 1_000;
+pub(super) const SAMPLE_S: u64 = SAMPLE_MS / 1_000;
 const MINUTE_S: u64 = 60;
 /// An older report does not say what is in use now. Nodes report once a second.
 const AGE_MS_MAX: u64 = 5_000;
@@ -30,7 +30,7 @@ pub struct Counted(BTreeMap<NodeId, CountedOfNode>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct CountedOfNode {
-    /// The counts of a node start anew with its process.
+    /// The counts of a node start at 0 with each process.
     process: ProcessId,
     without: BTreeMap<FeatureId, u64>,
 }
@@ -84,12 +84,6 @@ impl Roster {
 }
 
 impl Recorder {
-    /// Goes on after the last minute that is recorded.
-    #[must_use]
-    pub fn after(counted: Counted) -> Self {
-        Self { minute: Minute { counted, ..Minute::default() } }
-    }
-
     /// Goes on with a minute that another leader has begun to record.
     #[must_use]
     pub fn with(minute: Minute) -> Self {
@@ -110,9 +104,11 @@ impl Recorder {
         reports: &BTreeMap<NodeId, NodeUse<'_>>,
     ) -> Option<Minute> {
         let number = unix_s / MINUTE_S;
+        // The time of day may step back a little, but a minute that is over does not begin again.
+        let number = if number + 1 == self.minute.number { number + 1 } else { number };
         let is_over = number != self.minute.number && !self.minute.record.known_s.is_empty();
         let over = is_over.then(|| {
-            let next = Self::after(self.minute.counted.clone()).minute;
+            let next = Minute { counted: self.minute.counted.clone(), ..Minute::default() };
             std::mem::replace(&mut self.minute, next)
         });
         self.minute.number = number;
@@ -270,7 +266,7 @@ mod tests {
             let used = record.used.get("cpa");
             recorded += used.map_or(0, |places| places[&None].without);
             if leader_restarts {
-                recorder = Recorder::after(counted);
+                recorder = Recorder::with(Minute { counted, ..Minute::default() });
             }
         }
         assert_eq!(recorded, 6 + 1);

@@ -85,7 +85,7 @@ const HEADS: [&str; 6] = ["TIME", "NODE", "WHO", "FROM", "ACTION", "RESULT"];
 impl Audit {
     fn text(&self) -> String {
         if self.entries.is_empty() {
-            return "no change and no refused attempt since the nodes started\n".to_owned();
+            return "no change and no refused attempt is recorded\n".to_owned();
         }
         let mut table = table(&HEADS, &["NODE"]);
         table.add_rows(self.entries.iter().map(Entry::cells));

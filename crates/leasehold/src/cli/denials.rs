@@ -44,7 +44,7 @@ struct Denied {
     units_in_use: u64,
     units_frozen: u64,
     units_entitled: u64,
-    /// How many times in a row the client was told this.
+    /// How often this request was denied.
     times: u32,
     /// `undecided`, `went_without`, `got_it_later` or `asked_elsewhere`.
     caller: String,

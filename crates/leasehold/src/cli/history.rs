@@ -99,6 +99,7 @@ pub(super) async fn run(options: &HistoryOptions, output: Output) -> Result<(), 
         until,
         step: step.into(),
         by_site: *sites,
+        ..v1::ShowHistoryRequest::default()
     };
     let target = connection.target()?;
     let history = History::from(target.answer(target.history().show_history(request)).await?);
@@ -156,7 +157,7 @@ const CSV_HEADS: [&str; 10] = [
 impl History {
     fn text(&self) -> String {
         if self.rows.is_empty() {
-            return "no feature was in use in this time, as far as it is known\n".to_owned();
+            return "no use of any feature is recorded for this time\n".to_owned();
         }
         let mut table = table(&HEADS, &["PEAK", "AVERAGE", "WAITING", "WENT WITHOUT"]);
         table.add_rows(self.shown().map(Row::cells));

@@ -138,8 +138,8 @@ impl Holders {
         }
         let mut table = table(&HEADS, &HEADS[3..6]);
         table.add_rows(self.holders.iter().map(Holder::cells));
-        let (units, checkouts) = self.totals();
-        let mut text = lines(&table) + &format!("\n{units} units in {checkouts} checkouts");
+        let units = self.features.iter().map(|it| it.units).fold(0, u64::saturating_add);
+        let mut text = lines(&table) + &format!("\nunits in use: {units}");
         let left = self.count.saturating_sub(skipped + self.holders.len() as u64);
         if left > 0 {
             let next = skipped + self.holders.len() as u64;
@@ -161,12 +161,6 @@ impl Holders {
             [(*key).clone(), units.to_string(), checkouts.to_string()]
         }));
         lines(&table)
-    }
-
-    fn totals(&self) -> (u64, u64) {
-        let sum =
-            |of: fn(&Feature) -> u64| self.features.iter().map(of).fold(0, u64::saturating_add);
-        (sum(|it| it.units), sum(|it| it.checkouts))
     }
 }
 

@@ -12,6 +12,9 @@ use leasehold_proto::v1;
 use super::{Answers, limit_of, silent, site_of, unix_ms};
 use crate::actors::reach::Reach;
 
+/// Each node sends all rows up to the end of the page, which are some megabytes with this many.
+pub(crate) const SKIP_MAX: u32 = 100_000;
+
 /// What a client holds of one feature.
 #[derive(Clone, Copy, Debug, Default)]
 struct Held {

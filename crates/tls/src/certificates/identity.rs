@@ -151,7 +151,7 @@ impl fmt::Display for Identity {
         match &self.name {
             // Escaped, because an authority may write any characters here.
             Some(name) => write!(f, "`{}` ({roles})", name.escape_debug()),
-            None => write!(f, "a nameless holder ({roles})"),
+            None => write!(f, "the certificate ({roles})"),
         }
     }
 }

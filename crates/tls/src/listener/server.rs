@@ -244,6 +244,9 @@ impl RoleVerifier {
             return Ok(());
         }
         let wanted: Vec<&str> = self.kind.roles().iter().map(|role| role.as_str()).collect();
+        // The names of engines are in no log.
+        let name = identity.name.clone().filter(|_| !identity.has_any(&[Role::Engine]));
+        let identity = Identity { name, ..identity };
         Err(refuse_role(&format!("{identity} does not have the role {}", wanted.join(" or "))))
     }
 }

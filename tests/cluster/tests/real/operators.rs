@@ -54,11 +54,16 @@ async fn the_name_of_a_client_is_only_in_the_memory_of_its_node() {
         let asked = leasehold_at_engines(&mut cluster, 1, CANARY, &["checkout", units]).await;
         assert_eq!(asked.code, Some(code), "{asked:?}");
     }
+    let at_wrong_port = leasehold(&mut cluster, 1, CANARY, &["status"]).await;
+    assert!(at_wrong_port.stderr.contains("refuses your certificate"), "{at_wrong_port:?}");
+    let mistyped = leasehold(&mut cluster, 1, "viewer", &["who", "asr.teir1"]).await;
+    assert!(mistyped.stderr.contains("no license set has `asr.teir1`"), "{mistyped:?}");
     for question in ["who", "denials"] {
         let answer = order(&mut cluster, 2, &[question]).await;
         assert!(answer.contains(CANARY), "{question}: {answer}");
     }
-    for command in [&["status"][..], &["events"], &["history"], &["audit"], &["usage", "totals"]] {
+    let (usage, report) = (["usage", "totals"], ["cloud", "sample"]);
+    for command in [&["status"][..], &["events"], &["history"], &["audit"], &usage, &report] {
         let answer = order(&mut cluster, 1, command).await;
         assert!(!answer.contains(CANARY), "{command:?}: {answer}");
     }
@@ -93,8 +98,6 @@ fn search(folder: &Path, left_out: &Path) -> (usize, Vec<String>) {
     (searched, found)
 }
 
-/// All engines have the same name. So each denied request is a caller of its own at a node where engines
-/// have calls.
 #[tokio::test(flavor = "multi_thread")]
 async fn holders_history_and_usage_agree_with_the_engines_while_nodes_and_leaders_are_killed() {
     let mut cluster = Cluster::start(Shape::quick(), 3, &ENTITLED).await;
@@ -136,7 +139,6 @@ async fn holders_history_and_usage_agree_with_the_engines_while_nodes_and_leader
             row["went_without"].as_u64(),
             denied?["counted"].as_u64(),
         ];
-        println!("{seen:?}");
         (seen == [8, 8, went_without, went_without].map(Some)).then_some(())
     })
     .await;

@@ -41,7 +41,7 @@ impl Desk {
         self.count_asked(&item.lines);
         if let Err(denial) = self.try_checkout(now, &item, ticket) {
             self.deny(ticket, denial.clone());
-            self.note_denied(now.steady, item.client, item.lines, denial);
+            self.note_denied(now.steady, (item.client, item.request), item.lines, denial);
         }
         self.ask_steward(now);
     }

@@ -118,7 +118,7 @@ impl Desk {
         let id = self.book.next_id(self.lease.epoch().unwrap_or_default());
         let receipt = self.receipt(id, now.steady, origin.client, &lines);
         self.count_grant(&lines);
-        self.note_served(now.steady, origin.client, &lines);
+        self.note_served(now.steady, &origin, &lines);
         self.record_checkout(now, id, origin, lines);
         Answer::Granted { receipt, life: self.catalog.life(now.steady) }
     }

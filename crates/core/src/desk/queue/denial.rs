@@ -159,7 +159,7 @@ impl Desk {
                 for ticket in waiter.tickets {
                     self.deny(ticket, denial.clone());
                 }
-                self.note_denied(now, origin.client, waiter.lines, denial);
+                self.note_denied(now, (origin.client, origin.request), waiter.lines, denial);
             }
             Purpose::Cover => self.give_up_covering(&waiter.lines, &denial),
         }

@@ -1,14 +1,16 @@
 //! The last denied checkouts, for operators, and which of their callers got a license soon after.
 //!
-//! A request does not say which caller it is for. So a client that holds and awaits nothing else
-//! counts as one caller: if it asks again, that is the same caller. For other clients, each denied
-//! request counts as a caller of its own.
+//! Each request id counts as one caller. The caller got its license if the desk grants this id soon
+//! after. Many engines ask again with a new id, so the caller also got it if its client held nothing
+//! at the denial, and gets the feature with its next grant.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::desk::Desk;
+use crate::desk::calls::book::Origin;
 use crate::desk::message::{Denial, FeatureUnits};
-use crate::id::{ClientId, FeatureId};
+use crate::id::{ClientId, FeatureId, RequestId};
 use crate::receipt::ReceiptLine;
 use crate::time::Moment;
 
@@ -21,6 +23,7 @@ const KEPT: usize = 1_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeniedCheckout {
     pub client: ClientId,
+    pub request: RequestId,
     pub lines: Vec<FeatureUnits>,
     /// The newest answer: the reason, with the figures of that moment.
     pub denial: Denial,
@@ -42,113 +45,23 @@ pub enum Caller {
     AskedElsewhere,
 }
 
-/// The last denials of a desk.
+/// The last denials of a desk. They are numbered from 0.
 #[derive(Debug, Default)]
 pub(crate) struct DenialLog {
     kept: VecDeque<DeniedCheckout>,
-    /// How many older ones were forgotten. The denial with the number `forgotten` is the first one
-    /// that is kept.
-    forgotten: u64,
-    /// The number of each client's newest denial.
-    newest: BTreeMap<ClientId, u64>,
-    /// Clients whose newest denial has an undecided caller.
-    undecided: BTreeSet<ClientId>,
+    /// The number of the first denial that is kept.
+    first: u64,
+    /// How many of the kept denials each client has.
+    clients: BTreeMap<ClientId, usize>,
+    /// The denials with undecided callers, by request.
+    undecided: BTreeMap<(ClientId, RequestId), u64>,
+    /// The same denials, by the time of their last answer.
+    by_time: BTreeSet<(Moment, u64)>,
+    /// Those of them whose client has held nothing since.
+    of_idle_clients: BTreeSet<(ClientId, u64)>,
     /// Callers that went without a license since the process started, by feature. Only features of
     /// the cluster have an entry, so that no client can create any.
     without: BTreeMap<FeatureId, u64>,
-}
-
-impl DeniedCheckout {
-    /// The feature that the caller lacked.
-    fn feature(&self) -> Option<&FeatureId> {
-        self.denial.feature.as_ref().or(self.lines.first().map(|line| &line.feature))
-    }
-
-    fn is_repeated_by(&self, next: &Self) -> bool {
-        self.caller == Caller::Undecided
-            && next.caller == Caller::Undecided
-            && self.lines == next.lines
-            && next.first_at.since(self.last_at) < SOON_MS
-    }
-
-    /// The verdict if the caller did not come back.
-    fn verdict(&self) -> Caller {
-        if self.denial.reason.concerns_one_node() {
-            Caller::AskedElsewhere
-        } else {
-            Caller::WentWithout
-        }
-    }
-}
-
-impl DenialLog {
-    pub(crate) fn count_for(&mut self, feature: &FeatureId) {
-        self.without.entry(feature.clone()).or_default();
-    }
-
-    /// Whether one of the kept denials is for this client.
-    pub(crate) fn has(&self, client: ClientId) -> bool {
-        self.newest.contains_key(&client)
-    }
-
-    fn newest_of(&mut self, client: ClientId) -> Option<&mut DeniedCheckout> {
-        let index = self.newest.get(&client)?.checked_sub(self.forgotten)?;
-        self.kept.get_mut(usize::try_from(index).ok()?)
-    }
-
-    fn add(&mut self, denied: DeniedCheckout) {
-        let client = denied.client;
-        if let Some(before) = self.newest_of(client)
-            && before.is_repeated_by(&denied)
-        {
-            before.times = before.times.saturating_add(1);
-            (before.last_at, before.denial) = (denied.last_at, denied.denial);
-            return;
-        }
-        self.decide(client, None);
-        if self.kept.len() >= KEPT {
-            self.forget_oldest();
-        }
-        self.newest.insert(client, self.forgotten + self.kept.len() as u64);
-        match denied.caller {
-            Caller::Undecided => _ = self.undecided.insert(client),
-            Caller::WentWithout => self.count(&denied),
-            Caller::GotItAfter(_) | Caller::AskedElsewhere => {}
-        }
-        self.kept.push_back(denied);
-    }
-
-    fn forget_oldest(&mut self) {
-        let Some(client) = self.kept.front().map(|oldest| oldest.client) else { return };
-        if self.newest.get(&client) == Some(&self.forgotten) {
-            self.decide(client, None);
-            self.newest.remove(&client);
-        }
-        self.kept.pop_front();
-        self.forgotten += 1;
-    }
-
-    /// Decides what became of a client's undecided caller. `got_it_at`: when the caller got its
-    /// license. `None`: it did not come back.
-    fn decide(&mut self, client: ClientId, got_it_at: Option<Moment>) {
-        if !self.undecided.remove(&client) {
-            return;
-        }
-        let Some(denied) = self.newest_of(client) else { return };
-        denied.caller = match got_it_at {
-            Some(at) => Caller::GotItAfter(at.since(denied.first_at)),
-            None => denied.verdict(),
-        };
-        if denied.caller == Caller::WentWithout {
-            let denied = denied.clone();
-            self.count(&denied);
-        }
-    }
-
-    fn count(&mut self, denied: &DeniedCheckout) {
-        let count = denied.feature().and_then(|feature| self.without.get_mut(feature));
-        count.into_iter().for_each(|count| *count += 1);
-    }
 }
 
 impl Desk {
@@ -167,43 +80,124 @@ impl Desk {
     pub(crate) fn note_denied(
         &mut self,
         now: Moment,
-        client: ClientId,
+        (client, request): (ClientId, RequestId),
         lines: Vec<FeatureUnits>,
         denial: Denial,
     ) {
-        let is_one_caller = self.book.units_of(client) == 0 && self.queue.units_of(client) == 0;
+        let is_idle = self.book.units_of(client) == 0 && self.queue.units_of(client) == 0;
         let (first_at, last_at, times, caller) = (now, now, 1, Caller::Undecided);
-        let mut denied = DeniedCheckout { client, lines, denial, first_at, last_at, times, caller };
-        if !is_one_caller {
-            denied.caller = denied.verdict();
-        }
-        self.denials.add(denied);
+        let denied =
+            DeniedCheckout { client, request, lines, denial, first_at, last_at, times, caller };
+        self.denials.add(denied, is_idle);
     }
 
-    /// Notes that a client has got units, perhaps soon after a denial.
-    pub(crate) fn note_served(&mut self, now: Moment, client: ClientId, lines: &[ReceiptLine]) {
+    /// Notes that a request was granted, perhaps soon after a denial.
+    pub(crate) fn note_served(&mut self, now: Moment, origin: &Origin, lines: &[ReceiptLine]) {
+        let log = &mut self.denials;
         // This is nearly always so, and every checkout comes here.
-        if !self.denials.undecided.contains(&client) {
+        if log.undecided.is_empty() {
             return;
         }
-        let Some(lacked) = self.denials.newest_of(client).and_then(|it| it.feature().cloned())
-        else {
-            return;
-        };
+        let of_client = (origin.client, 0)..=(origin.client, u64::MAX);
+        let idle = log.of_idle_clients.extract_if(of_client, |_| true).map(|(_, number)| number);
+        let same_request = log.undecided.get(&(origin.client, origin.request)).copied();
         let pools = self.catalog.pools();
-        let has = |line: &ReceiptLine| pools.get(&line.pool).is_some_and(|it| it.feature == lacked);
-        if lines.iter().any(has) {
-            self.denials.decide(client, Some(now));
+        let granted = || lines.iter().filter_map(|line| Some(&pools.get(&line.pool)?.feature));
+        for number in idle.chain(same_request).collect::<Vec<_>>() {
+            let lacked = log.get(number).and_then(|denied| denied.feature());
+            if lacked.is_some_and(|lacked| granted().any(|feature| feature == lacked)) {
+                log.decide(number, Some(now));
+            }
         }
     }
 
     /// Decides about callers that did not come back in time.
     pub(crate) fn decide_callers(&mut self, now: Moment) {
-        let log = &mut self.denials;
-        for client in log.undecided.iter().copied().collect::<Vec<_>>() {
-            if log.newest_of(client).is_none_or(|it| now.since(it.last_at) >= SOON_MS) {
-                log.decide(client, None);
+        while let Some((at, number)) = self.denials.by_time.first().copied()
+            && now.since(at) >= SOON_MS
+        {
+            self.denials.by_time.pop_first();
+            self.denials.decide(number, None);
+        }
+    }
+}
+
+impl DenialLog {
+    pub(crate) fn count_for(&mut self, feature: &FeatureId) {
+        self.without.entry(feature.clone()).or_default();
+    }
+
+    /// Whether one of the kept denials is for this client.
+    pub(crate) fn has(&self, client: ClientId) -> bool {
+        self.clients.contains_key(&client)
+    }
+
+    fn index_of(&self, number: u64) -> Option<usize> {
+        usize::try_from(number.checked_sub(self.first)?).ok()
+    }
+
+    fn get(&self, number: u64) -> Option<&DeniedCheckout> {
+        self.kept.get(self.index_of(number)?)
+    }
+
+    fn add(&mut self, denied: DeniedCheckout, is_idle: bool) {
+        let request = (denied.client, denied.request);
+        if let Some(number) = self.undecided.get(&request).copied()
+            && let Some(before) = self.index_of(number).and_then(|it| self.kept.get_mut(it))
+        {
+            self.by_time.remove(&(before.last_at, number));
+            self.by_time.insert((denied.last_at, number));
+            let (first_at, times) = (before.first_at, before.times.saturating_add(1));
+            *before = DeniedCheckout { first_at, times, ..denied };
+            return;
+        }
+        if self.kept.len() >= KEPT {
+            self.forget_oldest();
+        }
+        let number = self.first + self.kept.len() as u64;
+        *self.clients.entry(denied.client).or_default() += 1;
+        self.undecided.insert(request, number);
+        self.by_time.insert((denied.last_at, number));
+        self.of_idle_clients.extend(is_idle.then_some((denied.client, number)));
+        self.kept.push_back(denied);
+    }
+
+    fn forget_oldest(&mut self) {
+        self.decide(self.first, None);
+        let Some(oldest) = self.kept.pop_front() else { return };
+        self.first += 1;
+        if let Entry::Occupied(mut denials) = self.clients.entry(oldest.client) {
+            *denials.get_mut() -= 1;
+            if *denials.get() == 0 {
+                denials.remove();
             }
         }
+    }
+
+    /// Decides what became of an undecided caller. `got_it_at`: when the caller got its license.
+    /// `None`: it did not come back.
+    fn decide(&mut self, number: u64, got_it_at: Option<Moment>) {
+        let denied = self.index_of(number).and_then(|index| self.kept.get_mut(index));
+        let Some(denied) = denied.filter(|it| it.caller == Caller::Undecided) else { return };
+        self.undecided.remove(&(denied.client, denied.request));
+        self.by_time.remove(&(denied.last_at, number));
+        self.of_idle_clients.remove(&(denied.client, number));
+        denied.caller = match got_it_at {
+            Some(at) => Caller::GotItAfter(at.since(denied.first_at)),
+            None if denied.denial.reason.concerns_one_node() => Caller::AskedElsewhere,
+            None => Caller::WentWithout,
+        };
+        if denied.caller == Caller::WentWithout
+            && let Some(callers) = denied.feature().and_then(|it| self.without.get_mut(it))
+        {
+            *callers += 1;
+        }
+    }
+}
+
+impl DeniedCheckout {
+    /// The feature that the caller lacked.
+    fn feature(&self) -> Option<&FeatureId> {
+        self.denial.feature.as_ref().or(self.lines.first().map(|line| &line.feature))
     }
 }

@@ -1,7 +1,5 @@
 //! What operators learn: the last denials, who holds units, and what a checkout would be told.
 
-use std::collections::BTreeMap;
-
 use super::bench::*;
 use crate::desk::Caller;
 use crate::desk::message::{CheckoutItem, Reason};
@@ -21,37 +19,59 @@ fn denied(bench: &Bench) -> Vec<(u64, u32, Caller)> {
     denied.map(|it| (it.client.0, it.times, it.caller)).collect()
 }
 
+fn went_without(bench: &mut Bench) -> u64 {
+    bench.desk.status().report.went_without.values().sum()
+}
+
 #[test]
-fn a_caller_that_gets_its_license_soon_after_a_denial_did_not_go_without() {
-    let mut bench = Bench::open(vec![set("all", &[("cpa", 1)])]);
+fn a_request_that_is_granted_soon_after_its_denials_is_one_caller_that_did_not_go_without() {
+    let mut bench = Bench::open(vec![set("all", &[("cpa", 2)])]);
     let held = bench.granted(1, &[("cpa", 1)]);
-    for attempt in 0..3 {
-        for client in [7, 8] {
-            bench.ask(of_client(client, 10 * client + attempt));
+    bench.ask(of_client(7, 2));
+    for _ in 0..3 {
+        for request in [70, 71] {
+            bench.ask(of_client(7, request));
             bench.pass(500);
         }
     }
     let undecided = Caller::Undecided;
-    assert_eq!(denied(&bench), [(7, 3, undecided), (8, 3, undecided)]);
+    assert_eq!(denied(&bench), [(7, 3, undecided), (7, 3, undecided)]);
     assert!(bench.desk.status().report.went_without.is_empty());
     bench.checkin(&held);
-    bench.ask(of_client(7, 79));
+    bench.ask(of_client(7, 70));
     bench.pass(MUCH_LATER_MS);
     // The first denial was three seconds before, because each attempt took half a second.
-    assert_eq!(denied(&bench), [(7, 3, Caller::GotItAfter(3_000)), (8, 3, Caller::WentWithout)]);
-    let without = bench.desk.status().report.went_without;
-    assert_eq!(without, BTreeMap::from([("cpa".parse().unwrap(), 1)]));
+    assert_eq!(denied(&bench), [(7, 3, Caller::GotItAfter(3_000)), (7, 3, Caller::WentWithout)]);
+    assert_eq!(went_without(&mut bench), 1);
 }
 
 #[test]
-fn each_denial_of_a_client_with_running_calls_is_a_caller_of_its_own() {
-    let mut bench = Bench::open(vec![set("all", &[("cpa", 1)])]);
-    bench.ask(of_client(7, 1));
-    for request in 2..4 {
-        bench.ask(of_client(7, request));
+fn only_a_client_that_held_nothing_can_ask_again_with_another_request_id() {
+    let mut bench = Bench::open(vec![set("all", &[("cpa", 3)])]);
+    let held = bench.granted(1, &[("cpa", 2)]);
+    bench.ask(of_client(7, 70));
+    for (client, request) in [(7, 71), (8, 80)] {
+        bench.ask(of_client(client, request));
         bench.pass(500);
     }
-    assert_eq!(denied(&bench), [(7, 1, Caller::WentWithout), (7, 1, Caller::WentWithout)]);
+    bench.checkin(&held);
+    bench.ask(of_client(7, 72));
+    bench.ask(of_client(8, 81));
+    bench.pass(MUCH_LATER_MS);
+    assert_eq!(denied(&bench), [(7, 1, Caller::WentWithout), (8, 1, Caller::GotItAfter(500))]);
+}
+
+/// All engines of a fleet may have one name, and hold nothing.
+#[test]
+fn each_caller_of_a_client_that_never_gets_a_license_is_counted() {
+    const CALLERS: u64 = 1_200;
+    let mut bench = Bench::open(vec![set("all", &[("cpa", 1)])]);
+    for request in 1..=CALLERS {
+        bench.ask(CheckoutItem { client: ClientId(request / 100), ..item(request, &[("cpa", 2)]) });
+    }
+    bench.pass(MUCH_LATER_MS);
+    assert_eq!((went_without(&mut bench), denied(&bench).len()), (CALLERS, 1_000));
+    assert_eq!([1, 2].map(|client| bench.desk.knows(ClientId(client))), [false, true]);
 }
 
 #[test]

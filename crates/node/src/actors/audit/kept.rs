@@ -12,7 +12,7 @@ use super::places::append;
 
 /// How many entries are kept. They take about a megabyte.
 const KEPT: usize = 1_000;
-/// At this size, the file is written anew with only the last entries.
+/// At this size, the file is rewritten with only the last entries.
 const BYTES_MAX: u64 = 8 << 20;
 
 #[derive(Debug)]
@@ -26,10 +26,13 @@ impl Kept {
     /// Reads the entries from before the last stop, if there are any.
     pub(super) fn read(path: PathBuf) -> Self {
         let text = fs::read(&path).unwrap_or_default();
+        // If the machine failed in the middle of a line, the next line must not continue it.
+        let is_cut = text.last().is_some_and(|byte| *byte != b'\n');
+        let bytes = if is_cut { BYTES_MAX } else { text.len() as u64 };
         let lines = text.rsplit(|byte| *byte == b'\n');
         let mut last: VecDeque<_> = lines.filter_map(entry).take(KEPT).collect();
         last.make_contiguous().reverse();
-        Self { path, bytes: text.len() as u64, last }
+        Self { path, bytes, last }
     }
 
     pub(super) fn entries(&self) -> &VecDeque<v1::AuditEntry> {
@@ -46,7 +49,7 @@ impl Kept {
             self.bytes += line.len() as u64 + 1;
             append(&self.path, &line)
         } else {
-            self.write_anew()
+            self.rewrite()
         };
         if let Err(error) = written {
             let path = self.path.display();
@@ -54,11 +57,12 @@ impl Kept {
         }
     }
 
-    fn write_anew(&mut self) -> io::Result<()> {
+    fn rewrite(&mut self) -> io::Result<()> {
         let text: String = self.last.iter().map(|entry| line(entry) + "\n").collect();
         self.bytes = text.len() as u64;
         let new = self.path.with_extension("new");
-        fs::write(&new, text)?;
+        let _ = fs::remove_file(&new);
+        append(&new, text.trim_end())?;
         fs::rename(new, &self.path)
     }
 }
@@ -84,8 +88,9 @@ mod tests {
         assert!(fs::metadata(&path).unwrap().len() < 11_000_000);
         kept.add(entry(2_001));
         // The machine fails while a line is written.
-        append(&path, "{\"time\":").unwrap();
+        fs::write(&path, fs::read_to_string(&path).unwrap() + "{\"time\":").unwrap();
+        Kept::read(path.clone()).add(entry(2_002));
         let read = Kept::read(path);
-        assert!(read.entries().iter().cloned().eq((1_002..=2_001).map(entry)));
+        assert!(read.entries().iter().cloned().eq((1_003..=2_002).map(entry)));
     }
 }

@@ -37,8 +37,11 @@ pub struct AuditHandle(Mailbox<AuditRequest>);
 impl AuditHandle {
     /// Adds an entry to the trail.
     pub(crate) fn note(&self, entry: v1::AuditEntry) {
-        if let Err(error) = self.0.try_send(AuditRequest::Note(Box::new(entry))) {
-            tracing::error!(%error, "an entry of the audit trail is lost: check where it is written");
+        let change = (entry.result() != v1::AuditResult::Refused).then(|| line::line(&entry));
+        let sent = self.0.try_send(AuditRequest::Note(Box::new(entry)));
+        // Refusals that find no room are not logged, because any client could fill the log with them.
+        if let (Err(error), Some(line)) = (sent, change) {
+            tracing::error!(%error, "the audit trail can't take this entry: {line}");
         }
     }
 

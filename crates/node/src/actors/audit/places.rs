@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use leasehold_proto::v1;
 
@@ -15,6 +16,8 @@ const JOURNALD: &str = "/run/systemd/journal/socket";
 const SYSLOG: &str = "/dev/log";
 /// The facility for security messages that only few may read (10), and the severity "notice" (5).
 const SYSLOG_PRIORITY: u8 = 10 * 8 + 5;
+/// A log service that takes no line for so long hangs. The line then goes to the node's log.
+const SEND_DEADLINE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Places(Vec<Place>);
@@ -100,7 +103,9 @@ pub(super) fn append(path: &Path, line: &str) -> io::Result<()> {
 }
 
 fn send(socket: &Path, message: &str) -> io::Result<()> {
-    UnixDatagram::unbound()?.send_to(message.as_bytes(), socket).map(drop)
+    let sender = UnixDatagram::unbound()?;
+    sender.set_write_timeout(Some(SEND_DEADLINE))?;
+    sender.send_to(message.as_bytes(), socket).map(drop)
 }
 
 #[cfg(test)]

@@ -10,9 +10,12 @@ pub(super) const WINDOW: Duration = Duration::from_secs(60);
 /// How many different refusals are told apart at a time. All others count as equal. So there are at
 /// most this many lines a minute, whatever clients do.
 const KINDS_MAX: usize = 100;
+/// The same for one client, so that it can't hide the attempts of others.
+const KINDS_OF_CLIENT_MAX: usize = 10;
 
-/// What makes two refusals equal: the client's name and IP address, the request and the result.
-type Kind = [String; 4];
+/// What makes two refusals equal: the client's name and IP address, and the request with its fields.
+type Kind = (Client, String);
+type Client = [String; 2];
 
 #[derive(Debug, Default)]
 pub(super) struct Repeats {
@@ -29,12 +32,11 @@ struct Repeated {
 impl Repeats {
     /// Returns the entry if it is to be written now. Otherwise it is counted.
     pub(super) fn admit(&mut self, now: Instant, entry: v1::AuditEntry) -> Option<v1::AuditEntry> {
-        if entry.result() == v1::AuditResult::Done {
+        // A request that has failed may have changed something.
+        if entry.result() != v1::AuditResult::Refused {
             return Some(entry);
         }
-        let kind = kind(&entry);
-        let is_known = self.kinds.contains_key(&kind);
-        let kind = if is_known || self.kinds.len() < KINDS_MAX { kind } else { Kind::default() };
+        let kind = self.kind_of(&entry);
         let Some(repeated) = self.kinds.get_mut(&kind) else {
             self.kinds.insert(kind, Repeated { due: now + WINDOW, unwritten: None });
             return Some(entry);
@@ -67,17 +69,38 @@ impl Repeats {
     pub(super) fn take_all(&mut self) -> Vec<v1::AuditEntry> {
         std::mem::take(&mut self.kinds).into_values().filter_map(|it| it.unwritten).collect()
     }
-}
 
-fn kind(entry: &v1::AuditEntry) -> Kind {
-    let host = entry.address.rsplit_once(':').map_or("", |(host, _)| host);
-    let result = entry.result().as_str_name();
-    [entry.who.clone(), host.to_owned(), entry.action.clone(), result.to_owned()]
+    fn kind_of(&self, entry: &v1::AuditEntry) -> Kind {
+        let host = entry.address.rsplit_once(':').map_or("", |(host, _)| host);
+        let client = [entry.who.clone(), host.to_owned()];
+        let parameters: BTreeMap<_, _> = entry.parameters.iter().collect();
+        let of_client = self.kinds.keys().filter(|(known, _)| *known == client).count();
+        let mut kind = (client, format!("{} {parameters:?}", entry.action));
+        if of_client >= KINDS_OF_CLIENT_MAX && !self.kinds.contains_key(&kind) {
+            kind.1.clear();
+        }
+        let has_room = self.kinds.len() < KINDS_MAX || self.kinds.contains_key(&kind);
+        if has_room { kind } else { Kind::default() }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn attempts_on_different_nodes_have_lines_of_their_own_but_one_client_has_only_a_few() {
+        let (mut repeats, now) = (Repeats::default(), Instant::now());
+        let mut is_written = |node: usize, result: v1::AuditResult| {
+            let parameters = [("node_id".to_owned(), node.to_string())].into();
+            let entry = v1::AuditEntry { parameters, result: result.into(), ..Default::default() };
+            repeats.admit(now, entry).is_some()
+        };
+        let refused = v1::AuditResult::Refused;
+        assert_eq!([2, 3, 2].map(|node| is_written(node, refused)), [true, true, false]);
+        assert_eq!((4..1_000).filter(|node| is_written(*node, refused)).count(), 9);
+        assert_eq!([2, 2].map(|node| is_written(node, v1::AuditResult::Unknown)), [true, true]);
+    }
 
     #[test]
     fn no_number_of_different_clients_gets_more_than_a_hundred_lines_a_minute() {

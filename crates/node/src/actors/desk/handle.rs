@@ -29,6 +29,8 @@ const CHECKOUT_DEADLINE: Duration = Duration::from_millis(WAIT_MS_MAX + 1_000);
 const DEADLINE: Duration = Duration::from_secs(5);
 /// If the desk takes longer than this, an operator gets the state that it published last.
 const STATUS_DEADLINE: Duration = Duration::from_millis(500);
+/// The desk looks up this many names in a fraction of a millisecond, and engines wait for it.
+const NAMES_AT_A_TIME: usize = 500;
 
 #[derive(Debug)]
 pub(crate) enum DeskRequest {
@@ -309,7 +311,12 @@ impl DeskHandle {
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
     pub async fn names(&self, clients: Vec<ClientId>) -> Result<Vec<Option<String>>, AskError> {
-        self.mailbox.ask(DEADLINE, |reply| DeskRequest::Names { clients, reply }).await
+        let mut names = Vec::with_capacity(clients.len());
+        for clients in clients.chunks(NAMES_AT_A_TIME).map(<[_]>::to_vec) {
+            let request = |reply| DeskRequest::Names { clients, reply };
+            names.extend(self.mailbox.ask(DEADLINE, request).await?);
+        }
+        Ok(names)
     }
 
     /// Returns what a checkout would be told now.

@@ -4,13 +4,16 @@
 //! ```text
 //! "m" | hour u32 | feature   a part of a block of minutes
 //! "q" | day u32  | feature   a part of a block of quarters
-//! "c"                        how many callers are recorded
+//! "b"                        the minute that the leader has begun to record
 //! "g"                        the minute after which this node lacks records that others may have
 //! ```
 //!
 //! The part without a feature has the times that are known.
 
-use leasehold_core::history::{Block, Counted, Minute, UseRecord};
+use std::ops::Range;
+use std::sync::Arc;
+
+use leasehold_core::history::{Block, Minute, UseRecord};
 use leasehold_core::id::FeatureId;
 use leasehold_storage::{HistoryStore, StorageError};
 
@@ -18,7 +21,7 @@ use crate::peers::{decode, encode};
 
 const MINUTE_S: u64 = 60;
 const MINUTES_PER_QUARTER: u64 = 15;
-const COUNTED: &[u8] = b"c";
+const BEGUN: &[u8] = b"b";
 const GAP: &[u8] = b"g";
 /// How long minutes and quarters are kept.
 const MINUTES_KEPT_S: u64 = 48 * 3_600;
@@ -31,15 +34,18 @@ pub(crate) enum Length {
     Quarter,
 }
 
-/// A record, and when its time began, in seconds since 1970.
+/// A block, and the times of its slots.
 #[derive(Debug)]
 pub(crate) struct Timed {
-    pub(crate) from_s: u64,
-    pub(crate) record: UseRecord,
+    /// When each slot began, in seconds since 1970. `None`: the slot was not asked for.
+    pub(crate) from_s: Vec<Option<u64>>,
+    pub(crate) block: Block,
 }
 
+/// A clone reads the same database, so that another thread can answer a question.
+#[derive(Clone)]
 pub(crate) struct Archive {
-    store: HistoryStore,
+    store: Arc<HistoryStore>,
     /// The newest minute that is kept. 0: there is none.
     newest: u64,
     /// After this minute, records are missing that other nodes may have.
@@ -74,30 +80,35 @@ impl Length {
         self.kept_s() / self.seconds() / self.slots()
     }
 
-    fn key(self, block: u64, feature: &str) -> Vec<u8> {
-        let letter = match self {
+    fn letter(self) -> u8 {
+        match self {
             Self::Minute => b'm',
             Self::Quarter => b'q',
-        };
+        }
+    }
+
+    fn key(self, block: u64, feature: &str) -> Vec<u8> {
         // The number of hours since 1970 fits for half a million years.
         let block = u32::try_from(block).unwrap_or(u32::MAX).to_be_bytes();
-        [&[letter], &block[..], feature.as_bytes()].concat()
+        [&[self.letter()], &block[..], feature.as_bytes()].concat()
+    }
+
+    /// The number of the block in a key. `None`: the key is for something else.
+    fn number_in(self, key: &[u8]) -> Option<u64> {
+        let number = key.strip_prefix(&[self.letter()])?.first_chunk()?;
+        Some(u32::from_be_bytes(*number).into())
     }
 }
 
 impl Archive {
-    pub(crate) fn open(store: HistoryStore, now_s: u64) -> Result<Self, StorageError> {
+    pub(crate) fn open(store: HistoryStore) -> Result<Self, StorageError> {
         let gap = store.get(GAP)?.and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
-        let mut archive = Self { store, newest: 0, gap };
-        let (newest, oldest) = (now_s / MINUTE_S, now_s.saturating_sub(MINUTES_KEPT_S) / MINUTE_S);
-        let slots = Length::Minute.slots();
-        for hour in (oldest / slots..=newest / slots).rev() {
-            let block = archive.block(Length::Minute, hour, Some(&[]))?;
+        let mut archive = Self { store: Arc::new(store), newest: 0, gap };
+        if let Some(hour) = archive.numbers(Length::Minute)?.pop() {
+            let (block, slots) =
+                (archive.block(Length::Minute, hour, &[])?, Length::Minute.slots());
             let known = (0..slots).rev().find(|slot| block.get(as_slot(*slot)).is_some());
-            if let Some(slot) = known {
-                archive.newest = hour * slots + slot;
-                break;
-            }
+            archive.newest = hour * slots + known.unwrap_or(0);
         }
         Ok(archive)
     }
@@ -117,31 +128,30 @@ impl Archive {
         self.store.put(&[(GAP.to_vec(), bytes)])
     }
 
-    pub(crate) fn counted(&self) -> Result<Counted, StorageError> {
-        let counted = self.store.get(COUNTED)?;
-        // After a change of the format, callers of one minute may be recorded twice.
-        Ok(counted.and_then(|bytes| decode(&bytes).ok()).unwrap_or_default())
+    /// The minute with which a new leader goes on. It is empty if none was begun after the last one
+    /// that is over.
+    pub(crate) fn begun(&self) -> Result<Minute, StorageError> {
+        let begun = self.store.get(BEGUN)?;
+        Ok(begun.and_then(|bytes| decode(&bytes).ok()).unwrap_or_default())
     }
 
-    /// Keeps the record of a minute. Two leaders may each have recorded a part of it.
+    pub(crate) fn set_begun(&self, minute: &Minute) -> Result<(), StorageError> {
+        let bytes = encode(minute).map(Vec::from).unwrap_or_default();
+        self.store.put(&[(BEGUN.to_vec(), bytes)])
+    }
+
+    /// Keeps the record of a minute that is over. If two leaders have sent one, the longer one counts.
     pub(crate) fn keep(&mut self, minute: &Minute) -> Result<(), StorageError> {
-        let Minute { number: minute, ref record, ref counted } = *minute;
-        if self.newest + 1 < minute && self.gap.is_none() {
+        let Minute { number, ref record, ref counted } = *minute;
+        if self.newest + 1 < number && self.gap.is_none() {
             self.set_gap(Some(self.newest))?;
         }
-        let mut whole = self.record(Length::Minute, minute)?.unwrap_or_default();
-        whole.add(record);
-        self.put(Length::Minute, minute, &whole)?;
-        if let Ok(counted) = encode(counted) {
-            self.store.put(&[(COUNTED.to_vec(), counted.into())])?;
-        }
-        let (quarter, newest) = (minute / MINUTES_PER_QUARTER, self.newest / MINUTES_PER_QUARTER);
-        if newest > 0 && quarter != newest {
-            self.sum_up(quarter.min(newest))?;
-        }
-        self.newest = self.newest.max(minute);
-        if minute.is_multiple_of(Length::Minute.slots()) {
-            self.forget_old(minute * MINUTE_S)?;
+        self.put(Length::Minute, number, record)?;
+        self.set_begun(&Minute { counted: counted.clone(), ..Minute::default() })?;
+        let before = std::mem::replace(&mut self.newest, number);
+        if before > 0 && number / MINUTES_PER_QUARTER != before / MINUTES_PER_QUARTER {
+            self.sum_up(before / MINUTES_PER_QUARTER)?;
+            self.forget_old()?;
         }
         Ok(())
     }
@@ -150,7 +160,7 @@ impl Archive {
     fn sum_up(&self, quarter: u64) -> Result<(), StorageError> {
         let mut sum = UseRecord::default();
         let first = quarter * MINUTES_PER_QUARTER;
-        let block = self.block(Length::Minute, first / Length::Minute.slots(), None)?;
+        let block = self.block(Length::Minute, first / Length::Minute.slots(), &[])?;
         for minute in first..first + MINUTES_PER_QUARTER {
             let record = block.get(as_slot(minute % Length::Minute.slots()));
             record.iter().for_each(|record| sum.add(record));
@@ -158,15 +168,15 @@ impl Archive {
         self.put(Length::Quarter, quarter, &sum)
     }
 
-    fn record(&self, length: Length, number: u64) -> Result<Option<UseRecord>, StorageError> {
-        let block = self.block(length, number / length.slots(), None)?;
-        Ok(block.get(as_slot(number % length.slots())))
-    }
-
+    /// Stores a record, unless the one in its slot is known for a longer time.
     fn put(&self, length: Length, number: u64, record: &UseRecord) -> Result<(), StorageError> {
-        let mut block = self.block(length, number / length.slots(), None)?;
-        block.set(as_slot(number % length.slots()), record);
-        self.put_block(length, number / length.slots(), &block)
+        let (number, slot) = (number / length.slots(), as_slot(number % length.slots()));
+        let mut block = self.block(length, number, &[])?;
+        if block.known_in(slot) > record.known_s.values().sum() {
+            return Ok(());
+        }
+        block.set(slot, record);
+        self.put_block(length, number, &block)
     }
 
     fn put_block(&self, length: Length, number: u64, block: &Block) -> Result<(), StorageError> {
@@ -176,12 +186,12 @@ impl Archive {
         self.store.put(&features.chain([known]).collect::<Vec<_>>())
     }
 
-    /// Reads a block with all features, or only with some.
+    /// Reads a block with these features, or with all if there are none.
     fn block(
         &self,
         length: Length,
         number: u64,
-        features: Option<&[FeatureId]>,
+        features: &[FeatureId],
     ) -> Result<Block, StorageError> {
         let (known, features) = self.parts(length, number, features)?;
         let parts = features.iter().map(|(feature, part)| (feature.clone(), &part[..]));
@@ -198,16 +208,16 @@ impl Archive {
         &self,
         length: Length,
         number: u64,
-        features: Option<&[FeatureId]>,
+        features: &[FeatureId],
     ) -> Result<(Vec<u8>, Vec<(FeatureId, Vec<u8>)>), StorageError> {
         let prefix = length.key(number, "");
-        let Some(features) = features else {
+        if features.is_empty() {
             let mut parts = self.store.under(&prefix)?.into_iter();
             let known = parts.next().filter(|(key, _)| *key == prefix);
             let feature = |key: &[u8]| std::str::from_utf8(&key[prefix.len()..]).ok()?.parse().ok();
             let features = parts.filter_map(|(key, part)| Some((feature(&key)?, part)));
             return Ok((known.map(|(_, known)| known).unwrap_or_default(), features.collect()));
-        };
+        }
         let part = |feature: &str| self.store.get(&length.key(number, feature));
         let mut parts = Vec::new();
         for feature in features {
@@ -224,12 +234,11 @@ impl Archive {
         number: u64,
         other: &Block,
     ) -> Result<(), StorageError> {
-        let mut block = self.block(length, number, None)?;
+        let mut block = self.block(length, number, &[])?;
         let mut is_changed = false;
         for slot in 0..length.slots() {
-            let (own, other) = (block.get(as_slot(slot)), other.get(as_slot(slot)));
-            if let Some(record) =
-                other.filter(|other| known_s(other) > own.as_ref().map_or(0, known_s))
+            if other.known_in(as_slot(slot)) > block.known_in(as_slot(slot))
+                && let Some(record) = other.get(as_slot(slot))
             {
                 block.set(as_slot(slot), &record);
                 is_changed = true;
@@ -238,53 +247,67 @@ impl Archive {
         if is_changed { self.put_block(length, number, &block) } else { Ok(()) }
     }
 
-    /// The records of a time, the oldest first. Minutes are used as far back as they are kept.
-    pub(crate) fn read(
-        &self,
-        from_s: u64,
-        until_s: u64,
+    /// From when on minutes are kept. Before that, there are only quarters of an hour.
+    pub(crate) fn minutes_from_s(now_s: u64) -> u64 {
+        now_s.saturating_sub(MINUTES_KEPT_S).next_multiple_of(Length::Quarter.seconds())
+    }
+
+    /// The blocks of a time, the oldest first. Minutes are used as far back as they are kept.
+    pub(crate) fn read<'a>(
+        &'a self,
+        asked: Range<u64>,
         now_s: u64,
-        features: Option<&[FeatureId]>,
-        mut see: impl FnMut(Timed),
-    ) -> Result<(), StorageError> {
-        let quarter_s = Length::Quarter.seconds();
-        let minutes_from = now_s.saturating_sub(MINUTES_KEPT_S).next_multiple_of(quarter_s);
-        let parts = [
-            (Length::Quarter, from_s, until_s.min(minutes_from)),
-            (Length::Minute, from_s.max(minutes_from), until_s),
-        ];
-        for (length, from_s, until_s) in parts.into_iter().filter(|(_, from, until)| from < until) {
-            let (length_s, slots) = (length.seconds(), length.slots());
-            let (first, end) = (from_s.div_ceil(length_s), until_s.div_ceil(length_s));
-            for number in first / slots..=end.saturating_sub(1) / slots {
-                let block = self.block(length, number, features)?;
-                for slot in
-                    (0..slots).filter(|slot| (first..end).contains(&(number * slots + slot)))
-                {
-                    if let Some(record) = block.get(as_slot(slot)) {
-                        see(Timed { from_s: (number * slots + slot) * length_s, record });
-                    }
+        features: &'a [FeatureId],
+    ) -> Result<impl Iterator<Item = Result<Timed, StorageError>> + use<'a>, StorageError> {
+        // The newest quarter is not summed up yet, however old it is.
+        let newest_quarter_s = self.newest / MINUTES_PER_QUARTER * Length::Quarter.seconds();
+        let minutes_from = Self::minutes_from_s(now_s).min(newest_quarter_s);
+        let mut blocks = Vec::new();
+        for (length, time) in [
+            (Length::Quarter, asked.start..asked.end.min(minutes_from)),
+            (Length::Minute, asked.start.max(minutes_from)..asked.end),
+        ] {
+            for number in self.numbers(length)? {
+                let slots = number * length.slots()..(number + 1) * length.slots();
+                let began = slots.map(|slot| Some(slot * length.seconds()));
+                let from_s: Vec<_> = began.map(|it| it.filter(|at| time.contains(at))).collect();
+                if from_s.iter().any(Option::is_some) {
+                    blocks.push((length, number, from_s));
                 }
+            }
+        }
+        Ok(blocks.into_iter().map(move |(length, number, from_s)| {
+            Ok(Timed { from_s, block: self.block(length, number, features)? })
+        }))
+    }
+
+    /// The numbers of the blocks that are stored, the oldest first.
+    fn numbers(&self, length: Length) -> Result<Vec<u64>, StorageError> {
+        let mut numbers: Vec<u64> = Vec::new();
+        loop {
+            let from = numbers.last().map_or(0, |last| last + 1);
+            let key = self.store.next_key(&length.key(from, ""))?;
+            match key.and_then(|key| length.number_in(&key)).filter(|number| *number >= from) {
+                Some(number) => numbers.push(number),
+                None => return Ok(numbers),
+            }
+        }
+    }
+
+    /// Deletes the oldest blocks. They are counted, so that a wrong clock can't delete the history.
+    fn forget_old(&self) -> Result<(), StorageError> {
+        for length in [Length::Minute, Length::Quarter] {
+            let numbers = self.numbers(length)?;
+            let surplus = numbers.len().saturating_sub(as_slot(length.blocks_kept()) + 1);
+            if surplus > 0 {
+                self.store.delete(&length.key(0, ""), &length.key(numbers[surplus], ""))?;
             }
         }
         Ok(())
     }
-
-    fn forget_old(&self, now_s: u64) -> Result<(), StorageError> {
-        for length in [Length::Minute, Length::Quarter] {
-            let oldest = now_s.saturating_sub(length.kept_s()) / length.seconds() / length.slots();
-            self.store.delete(&length.key(0, ""), &length.key(oldest, ""))?;
-        }
-        Ok(())
-    }
 }
 
-/// For how long the use is known, added up over all places.
-fn known_s(record: &UseRecord) -> u64 {
-    record.known_s.values().sum()
-}
-
-/// A block has fewer than a hundred slots.
+/// Slots and blocks are counted in hundreds at most.
 fn as_slot(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
@@ -292,12 +315,11 @@ fn as_slot(number: u64) -> usize {
 #[cfg(test)]
 pub(super) mod tests {
     use std::collections::BTreeMap;
-
     use std::time::{Duration, Instant};
 
     use leasehold_core::desk::message::DeskReport;
     use leasehold_core::entitlement::{FeatureLine, LicenseSet};
-    use leasehold_core::history::{NodeUse, Recorder, Roster, UsedUnits};
+    use leasehold_core::history::{Counted, NodeUse, Recorder, Roster, UsedUnits};
     use leasehold_core::id::{Incarnation, NodeId};
     use leasehold_rig::dice::Dice;
     use leasehold_storage::{DataDirectory, Use};
@@ -319,7 +341,7 @@ pub(super) mod tests {
             is_rehearsal: false,
         };
         let store = DataDirectory::open(home.path(), by).unwrap().open_history().unwrap();
-        Archive::open(store, DAY_S + 3_600).unwrap()
+        Archive::open(store).unwrap()
     }
 
     /// A minute of which `known_s` seconds are known. One caller went without a license.
@@ -336,12 +358,15 @@ pub(super) mod tests {
     /// many callers went without.
     fn read(archive: &Archive, now_s: u64) -> Vec<[u64; 4]> {
         let mut seen = Vec::new();
-        let see = |Timed { from_s, record }| {
-            let used = record.used.values().find_map(|places| places.get(&None)).unwrap();
-            let began = (from_s - DAY_S) / MINUTE_S;
-            seen.push([began, record.known_s[&None], used.peak, used.without]);
-        };
-        archive.read(DAY_S, DAY_S + 86_400, now_s, None, see).unwrap();
+        for timed in archive.read(DAY_S..DAY_S + 86_400, now_s, &[]).unwrap() {
+            let Timed { from_s, block } = timed.unwrap();
+            for (slot, from_s) in from_s.into_iter().enumerate() {
+                let Some((from_s, record)) = from_s.zip(block.get(slot)) else { continue };
+                let used = record.used.values().find_map(|places| places.get(&None)).unwrap();
+                let began = (from_s - DAY_S) / MINUTE_S;
+                seen.push([began, record.known_s[&None], used.peak, used.without]);
+            }
+        }
         seen
     }
 
@@ -360,7 +385,33 @@ pub(super) mod tests {
         let minutes = read(&archive, DAY_S + 86_400);
         assert_eq!((minutes.len(), minutes[10]), (24, [17, 60, 17, 1]));
         let quarters = read(&archive, DAY_S + 4 * 86_400);
-        assert_eq!(quarters, [[0, 600, 9, 10], [15, 780, 29, 13]]);
+        assert_eq!(quarters, [[0, 600, 9, 10], [15, 780, 29, 13], [30, 60, 30, 1]]);
+    }
+
+    #[test]
+    fn a_minute_that_two_leaders_send_counts_once() {
+        let home = tempfile::tempdir().unwrap();
+        let mut archive = open(&home);
+        for known_s in [40, 60, 60, 20] {
+            archive.keep(&minute(FIRST, known_s, 5)).unwrap();
+        }
+        assert_eq!(read(&archive, DAY_S + 60), [[0, 60, 5, 1]]);
+    }
+
+    #[test]
+    fn old_blocks_are_deleted_by_their_count_and_not_by_a_clock_that_is_years_ahead() {
+        let home = tempfile::tempdir().unwrap();
+        let mut archive = open(&home);
+        let ahead = FIRST + 1_000 * 1_440;
+        for number in [FIRST, FIRST + 15, ahead, ahead + 15, ahead + 60] {
+            archive.keep(&minute(number, 60, 5)).unwrap();
+        }
+        assert_eq!(read(&archive, ahead * MINUTE_S).len(), 2);
+        for day in 1..500 {
+            archive.keep(&minute(ahead + day * 1_440, 60, 5)).unwrap();
+        }
+        let kept = [Length::Minute, Length::Quarter].map(|it| archive.numbers(it).unwrap().len());
+        assert_eq!(kept, [49, 401]);
     }
 
     #[test]
@@ -375,7 +426,7 @@ pub(super) mod tests {
             }
         }
         let block = FIRST / Length::Minute.slots();
-        let others = other.block(Length::Minute, block, None).unwrap();
+        let others = other.block(Length::Minute, block, &[]).unwrap();
         archive.fill(Length::Minute, block, &others).unwrap();
         let known = read(&archive, DAY_S + 86_400);
         assert_eq!(known, [[0, 60, 60, 1], [1, 60, 60, 1], [2, 60, 60, 1]]);

@@ -16,21 +16,26 @@ use futures::future::join_all;
 use leasehold_actor::{BoxError, CancellationToken, Inbox, Mailbox, ReplyTo, mailbox};
 use leasehold_core::history::{Block, Minute, NodeUse, Recorder, Roster, SAMPLE_MS};
 use leasehold_core::id::NodeId;
+use leasehold_core::time::Moment;
 use leasehold_proto::internal::v1 as wire;
 use leasehold_proto::v1;
 use leasehold_storage::{HistoryStore, StorageError};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
+use tokio::time::MissedTickBehavior;
 use tonic::Status;
 
 use crate::actors::reach::Reach;
 use crate::peers::encode;
+use crate::services::admin::clocks::time_of_day_ms;
 use archive::{Archive, Length};
 
 /// Requests of operators and of other nodes, which ask one after the other.
 const MAILBOX_CAPACITY: usize = 64;
 /// A question about 400 days takes some seconds if there are a thousand features.
 const DEADLINE: Duration = Duration::from_secs(9);
+/// Questions that are answered at the same time. Each takes a thread.
+const QUESTIONS_MAX: usize = 8;
 
 /// The leader sends the minute that is not over yet after each sample, but no more than this on average.
 /// Only large clusters reach it.
@@ -104,14 +109,14 @@ pub(crate) struct HistoryTask {
     archive: Archive,
     /// `None`: this node does not lead.
     recorder: Option<Recorder>,
-    /// The minute that the leader has begun to record. This node goes on with it if it leads next.
-    begun: Option<Minute>,
     /// At the leader: when to send the begun minute again.
     next_sent: Instant,
     /// Blocks that this node lacks or has only in part, and the node to ask for them.
     lacking: VecDeque<(NodeId, Length, u64)>,
     /// Returns a block, or the node that did not answer.
     fetching: JoinSet<Result<(Length, u64, Block), NodeId>>,
+    /// Answers questions on other threads, so that no question delays a sample.
+    answering: JoinSet<()>,
     /// Talks to other nodes, because this actor's thread may be busy with the disk for seconds.
     others: Handle,
 }
@@ -126,21 +131,37 @@ impl HistoryTask {
         reach: Reach,
         store: HistoryStore,
     ) -> Result<Self, StorageError> {
-        let archive = Archive::open(store, now_s(&reach))?;
-        let (recorder, begun, lacking, fetching) = Default::default();
+        let archive = Archive::open(store)?;
+        let (recorder, lacking, fetching, answering) = Default::default();
         let (next_sent, others) = (Instant::now(), Handle::current());
-        Ok(Self { inbox, reach, archive, recorder, begun, next_sent, lacking, fetching, others })
+        Ok(Self {
+            inbox,
+            reach,
+            archive,
+            recorder,
+            next_sent,
+            lacking,
+            fetching,
+            answering,
+            others,
+        })
     }
 
     /// # Errors
     /// None. This runs until `stop`.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), BoxError> {
         let mut samples = tokio::time::interval(Duration::from_millis(SAMPLE_MS));
+        // A sample that was not taken in time is not known, so it is not made up for.
+        samples.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             self.fetch_next();
             tokio::select! {
                 biased;
-                () = stop.cancelled() => return Ok(()),
+                () = stop.cancelled() => {
+                    self.stop_recording();
+                    return Ok(());
+                }
+                Some(_) = self.answering.join_next() => {}
                 _ = samples.tick() => self.sample().await,
                 Some(fetched) = self.fetching.join_next() => {
                     match fetched {
@@ -158,14 +179,13 @@ impl HistoryTask {
 
     fn handle(&mut self, request: HistoryRequest) {
         match request {
-            HistoryRequest::Keep { minute, is_over: false, .. } => self.begun = Some(minute),
-            HistoryRequest::Keep { from, minute, is_over: true } => {
-                self.begun = None;
-                self.keep(&minute, &[from]);
+            HistoryRequest::Keep { minute, is_over: false, .. } => {
+                log_failure(self.archive.set_begun(&minute));
             }
+            HistoryRequest::Keep { from, minute, is_over: true } => self.keep(&minute, &[from]),
             HistoryRequest::Fetch(request, reply) => {
                 let length = if request.quarters { Length::Quarter } else { Length::Minute };
-                let parts = self.archive.parts(length, request.block, None);
+                let parts = self.archive.parts(length, request.block, &[]);
                 reply.send(parts.ok().map(|(known, features)| wire::FetchResponse {
                     known: known.into(),
                     features:
@@ -175,28 +195,38 @@ impl HistoryTask {
             HistoryRequest::Current(reply) => {
                 reply.send(self.recorder.as_ref().map(|recorder| recorder.current().clone()));
             }
-            HistoryRequest::Show { request, current, reply } => {
-                let (calendar, now_s) = (&self.reach.calendar, now_s(&self.reach));
-                reply.send(question::answer(&self.archive, current, calendar, now_s, &request));
+            HistoryRequest::Show { reply, .. } if self.answering.len() >= QUESTIONS_MAX => {
+                let text = "this node is busy with other questions about the history: ask again";
+                reply.send(Err(Status::resource_exhausted(text)));
             }
+            HistoryRequest::Show { request, current, reply } => {
+                let (archive, calendar) = (self.archive.clone(), self.reach.calendar.clone());
+                let now_s = now_s(&self.reach);
+                self.answering.spawn_blocking(move || {
+                    reply.send(question::answer(&archive, current, &calendar, now_s, &request));
+                });
+            }
+        }
+    }
+
+    /// Keeps the minute that is not over, so that this node can go on with it if it leads again.
+    fn stop_recording(&mut self) {
+        if let Some(recorder) = self.recorder.take() {
+            log_failure(self.archive.set_begun(recorder.current()));
         }
     }
 
     /// At the leader, records what is in use now.
     async fn sample(&mut self) {
         let Some(reports) = self.reach.steward.node_reports().await else {
-            self.recorder = None;
-            return;
+            return self.stop_recording();
         };
         let reports: BTreeMap<NodeId, NodeUse<'_>> = reports
             .iter()
             .map(|(node, it)| (*node, NodeUse { report: &it.report, age_ms: it.age_ms }))
             .collect();
         if self.recorder.is_none() {
-            self.recorder = match self.begun.take() {
-                Some(minute) => Some(Recorder::with(minute)),
-                None => self.archive.counted().inspect_err(log_error).ok().map(Recorder::after),
-            };
+            self.recorder = self.archive.begun().inspect_err(log_error).ok().map(Recorder::with);
         }
         let Some(recorder) = &mut self.recorder else { return };
         let now_s = now_s(&self.reach);
@@ -207,6 +237,7 @@ impl HistoryTask {
             let others = self.reach.members().into_iter().filter(|node| *node != self.reach.node);
             self.keep(&minute, &others.take(ASKED_MAX).collect::<Vec<_>>());
         } else if self.next_sent <= Instant::now() {
+            log_failure(self.archive.set_begun(recorder.current()));
             let bytes = send_to_others(&self.reach, &self.others, recorder.current(), false);
             self.next_sent = Instant::now() + Duration::from_millis(bytes / BEGUN_BYTES_PER_MS);
         }
@@ -257,12 +288,12 @@ impl HistoryTask {
     }
 }
 
-/// Sends a minute to all other members. Returns how many bytes that takes.
+/// Sends a minute to all other members. Returns the bytes of all copies, with this node's own.
 fn send_to_others(reach: &Reach, runtime: &Handle, minute: &Minute, is_over: bool) -> u64 {
     let Ok(payload) = encode(minute) else { return 0 };
     let others: Vec<NodeId> =
         reach.members().into_iter().filter(|node| *node != reach.node).collect();
-    let bytes = payload.len().saturating_mul(others.len()) as u64;
+    let bytes = payload.len().saturating_mul(others.len() + 1) as u64;
     let peers = reach.peers.clone();
     runtime.spawn(async move {
         let sent = others.iter().map(|node| peers.keep_history(*node, payload.clone(), is_over));
@@ -273,8 +304,11 @@ fn send_to_others(reach: &Reach, runtime: &Handle, minute: &Minute, is_over: boo
     bytes
 }
 
+/// The cluster's time of day, so that one wrong clock does not move records to another time.
 fn now_s(reach: &Reach) -> u64 {
-    u64::try_from(reach.clock.wall_ms() / 1_000).unwrap_or(0)
+    let now = Moment(reach.clock.now());
+    let agreed = reach.consensus.read(|replica| time_of_day_ms(replica, now));
+    u64::try_from(agreed.unwrap_or_else(|| reach.clock.wall_ms()) / 1_000).unwrap_or(0)
 }
 
 fn log_failure(result: Result<(), StorageError>) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_core::history::{Minute, Place, UsedUnits};
+use leasehold_core::history::{Block, Minute, Place, UsedUnits};
 use leasehold_core::id::FeatureId;
 use leasehold_proto::v1;
 use leasehold_proto::v1::HistoryStep;
@@ -14,19 +14,29 @@ use crate::peers::parsed;
 
 /// The most rows of an answer, with about five megabytes.
 const ROWS_MAX: usize = 100_000;
+/// The most features that a request can name. Each one is looked up in each block.
+const FEATURES_MAX: usize = 1_000;
 
 /// What is asked, in seconds since 1970.
-struct Question<'a> {
-    calendar: &'a Calendar,
-    feature: Option<FeatureId>,
+struct Question {
+    /// Empty: all features.
+    features: Vec<FeatureId>,
     from_s: u64,
     until_s: u64,
-    step: HistoryStep,
+    /// When each step begins.
+    steps: Vec<u64>,
     by_site: bool,
 }
 
-/// What was used in one step, while it is added up.
+/// The answer while it is added up. Each list has an entry for each step.
 #[derive(Default)]
+struct Sums {
+    known_s: BTreeMap<Place, Vec<u64>>,
+    used: BTreeMap<(FeatureId, Place), Vec<Sum>>,
+}
+
+/// What was used in one step.
+#[derive(Clone, Copy, Default)]
 struct Sum {
     used: UsedUnits,
     peak_at_s: u64,
@@ -44,132 +54,173 @@ pub(super) fn answer(
     request: &v1::ShowHistoryRequest,
 ) -> Result<v1::ShowHistoryResponse, Status> {
     let question = Question::of(calendar, now_s, request)?;
-    let mut known_s: BTreeMap<(u64, Place), u64> = BTreeMap::new();
-    let mut sums: BTreeMap<(u64, FeatureId, Place), Sum> = BTreeMap::new();
-    let features = question.feature.as_ref().map(std::slice::from_ref);
-    let Question { from_s, until_s, .. } = question;
-    let mut see = |timed: Timed| {
-        let step = question.step_of(timed.from_s);
-        let record = timed.record;
-        for (place, seconds) in record.known_s.into_iter().filter(|(it, _)| question.asks_for(it)) {
-            *known_s.entry((step, place)).or_default() += seconds;
-        }
-        let is_asked =
-            |feature: &FeatureId| question.feature.as_ref().is_none_or(|it| it == feature);
-        for (feature, places) in record.used.into_iter().filter(|(it, _)| is_asked(it)) {
-            for (place, used) in places.into_iter().filter(|(it, _)| question.asks_for(it)) {
-                let sum = sums.entry((step, feature.clone(), place)).or_default();
-                if used.peak > sum.used.peak {
-                    sum.peak_at_s = timed.from_s;
-                }
-                sum.used.add(&used);
-            }
-        }
-    };
-    let read = archive.read(from_s, until_s, now_s, features, &mut see);
-    read.map_err(|error| Status::unavailable(error.to_string()))?;
-    if let Some(minute) = current.filter(|minute| minute.number > archive.newest()) {
-        let began_s = minute.number * 60;
-        if (from_s..until_s).contains(&began_s) {
-            see(Timed { from_s: began_s, record: minute.record });
-        }
+    let time = question.from_s..question.until_s;
+    let unreadable =
+        |error: leasehold_storage::StorageError| Status::unavailable(error.to_string());
+    let mut sums = Sums::default();
+    for timed in archive.read(time.clone(), now_s, &question.features).map_err(unreadable)? {
+        sums.add(&question, &timed.map_err(unreadable)?)?;
     }
-    let rows = question.rows(&known_s, &sums)?;
+    if let Some(minute) = current.filter(|minute| minute.number != archive.newest()) {
+        let mut block = Block::new(1);
+        block.set(0, &minute.record);
+        let from_s = vec![Some(minute.number * 60).filter(|began| time.contains(began))];
+        sums.add(&question, &Timed { from_s, block })?;
+    }
+    let rows = sums.into_rows(&question)?;
     Ok(v1::ShowHistoryResponse { rows, time_zone: calendar.name().to_owned() })
 }
 
-impl<'a> Question<'a> {
+impl Question {
     fn of(
-        calendar: &'a Calendar,
+        calendar: &Calendar,
         now_s: u64,
         request: &v1::ShowHistoryRequest,
     ) -> Result<Self, Status> {
-        let v1::ShowHistoryRequest { feature, from, until, by_site, .. } = request;
+        let v1::ShowHistoryRequest { feature, more_features, from, until, last_s, .. } = request;
         let time = |field: &str, text: &str| {
-            let seconds = calendar.unix_s(text).and_then(|it| u64::try_from(it).ok());
+            let seconds = calendar.unix_s(text).map(|it| it.max(0).cast_unsigned());
             seconds.ok_or_else(|| {
                 let expected = "expected a day or a time such as 2026-12-24 or 2026-12-24T14:30";
                 Status::invalid_argument(format!("{field} `{text}`: {expected}"))
             })
         };
-        let today = i64::try_from(now_s).ok().and_then(|now| calendar.beginning(Unit::Day, now));
-        let from_s = match &**from {
-            "" => today.and_then(|it| u64::try_from(it).ok()).unwrap_or(now_s),
-            from => time("from", from)?,
+        let unit = unit_of(request.step());
+        let from_s = match (&**from, last_s) {
+            ("", 0) => beginning(calendar, Unit::Day, now_s),
+            ("", _) => beginning(calendar, unit.unwrap_or(MINUTE), now_s.saturating_sub(*last_s)),
+            (from, _) => time("from", from)?,
         };
-        let until_s = if until.is_empty() { now_s } else { time("until", until)?.min(now_s) };
-        let feature = (!feature.is_empty()).then(|| parsed("feature", feature)).transpose()?;
-        Ok(Self { calendar, feature, from_s, until_s, step: request.step(), by_site: *by_site })
+        let until_s = if until.is_empty() { u64::MAX } else { time("until", until)? };
+        // The present second belongs to the time, so that a minute is never empty.
+        let until_s = until_s.min(now_s + 1);
+        if from_s >= until_s {
+            let text = format!("`{from}` is in the future, or not before the end of the time");
+            return Err(Status::invalid_argument(text));
+        }
+        if unit == Some(MINUTE) && from_s < Archive::minutes_from_s(now_s) {
+            let text = "minutes are kept for 48 hours: ask for a later time, or for quarters";
+            return Err(Status::invalid_argument(text));
+        }
+        if more_features.len() > FEATURES_MAX {
+            return Err(Status::invalid_argument(format!("name at most {FEATURES_MAX} features")));
+        }
+        let features = more_features.iter().chain(Some(feature).filter(|it| !it.is_empty()));
+        let features = features.map(|it| parsed("feature", it)).collect::<Result<_, _>>()?;
+        let next = |began: &u64| {
+            let unit = unit?;
+            let next =
+                beginning(calendar, unit, beginning(calendar, unit, *began) + longest_s(unit));
+            Some(next).filter(|next| (began + 1..until_s).contains(next))
+        };
+        let steps = std::iter::successors(Some(from_s), next).take(ROWS_MAX + 1).collect();
+        Ok(Self { features, from_s, until_s, steps, by_site: request.by_site })
     }
 
     fn asks_for(&self, place: &Place) -> bool {
         place.is_some() == self.by_site
     }
+}
 
-    /// When the step began that contains this time.
-    fn step_of(&self, at_s: u64) -> u64 {
-        let unit = match self.step {
-            HistoryStep::Unspecified => return self.from_s,
-            HistoryStep::Minute => Unit::Seconds(60),
-            HistoryStep::Quarter => Unit::Seconds(900),
-            HistoryStep::Hour => Unit::Seconds(3_600),
-            HistoryStep::Day => Unit::Day,
-            HistoryStep::Month => Unit::Month,
-        };
-        let began = i64::try_from(at_s).ok().and_then(|at| self.calendar.beginning(unit, at));
-        began.and_then(|it| u64::try_from(it).ok()).unwrap_or(at_s).max(self.from_s)
+const MINUTE: Unit = Unit::Seconds(60);
+
+/// `None`: the whole time is one step.
+fn unit_of(step: HistoryStep) -> Option<Unit> {
+    match step {
+        HistoryStep::Unspecified => None,
+        HistoryStep::Minute => Some(MINUTE),
+        HistoryStep::Quarter => Some(Unit::Seconds(900)),
+        HistoryStep::Hour => Some(Unit::Seconds(3_600)),
+        HistoryStep::Day => Some(Unit::Day),
+        HistoryStep::Month => Some(Unit::Month),
     }
+}
 
-    /// The beginnings of all steps.
-    fn steps(&self) -> Result<Vec<u64>, Status> {
-        // No step is shorter than a minute, and none is skipped.
-        let minutes = (self.from_s..self.until_s).step_by(60).map(|at| self.step_of(at));
-        let mut steps: Vec<u64> = Vec::new();
-        for step in minutes {
-            if steps.last() != Some(&step) {
-                steps.push(step);
-            }
-            if steps.len() > ROWS_MAX {
-                return Err(too_long());
+/// After this time the next step has begun, even if clocks were set back, and no later one has.
+fn longest_s(unit: Unit) -> u64 {
+    match unit {
+        Unit::Seconds(seconds) => seconds.cast_unsigned(),
+        Unit::Day => 26 * 3_600,
+        Unit::Month => 32 * 86_400,
+    }
+}
+
+fn beginning(calendar: &Calendar, unit: Unit, at_s: u64) -> u64 {
+    calendar.beginning(unit, at_s.cast_signed()).map_or(at_s, |it| it.max(0).cast_unsigned())
+}
+
+impl Sums {
+    fn add(&mut self, question: &Question, Timed { from_s, block }: &Timed) -> Result<(), Status> {
+        let steps = &question.steps;
+        // Each slot that was asked for, when it began, and its step.
+        let slots = from_s.iter().enumerate().filter_map(|(slot, at_s)| {
+            let at_s = (*at_s)?;
+            Some((slot, at_s, steps.partition_point(|began| *began <= at_s).checked_sub(1)?))
+        });
+        let slots: Vec<(usize, u64, usize)> = slots.collect();
+        for (place, known_s) in block.known_s().filter(|(place, _)| question.asks_for(place)) {
+            let sums = self.known_s.entry(place.clone()).or_insert_with(|| vec![0; steps.len()]);
+            for (slot, _, step) in &slots {
+                sums[*step] = sums[*step].saturating_add(known_s[*slot]);
             }
         }
-        Ok(steps)
+        for (feature, place, series) in block.series() {
+            let is_asked = question.features.is_empty() || question.features.contains(feature);
+            let is_used =
+                || slots.iter().any(|(slot, ..)| series.at(*slot) != UsedUnits::default());
+            if !(is_asked && question.asks_for(place) && is_used()) {
+                continue;
+            }
+            let sums = self.series(question, feature, place)?;
+            for (slot, at_s, step) in &slots {
+                let (used, sum) = (series.at(*slot), &mut sums[*step]);
+                if used.peak > sum.used.peak {
+                    sum.peak_at_s = *at_s;
+                }
+                sum.used.add(&used);
+            }
+        }
+        Ok(())
     }
 
-    /// A row for each step, feature and place, also if nothing was used or known.
-    fn rows(
-        &self,
-        known_s: &BTreeMap<(u64, Place), u64>,
-        sums: &BTreeMap<(u64, FeatureId, Place), Sum>,
-    ) -> Result<Vec<v1::HistoryRow>, Status> {
-        let mut series: Vec<(&FeatureId, &Place)> =
-            sums.keys().map(|(_, feature, place)| (feature, place)).collect();
-        if let Some(feature) = &self.feature {
-            series.extend(known_s.keys().map(|(_, place)| (feature, place)));
-            series.extend((!self.by_site).then_some((feature, &None)));
-        }
-        series.sort();
-        series.dedup();
-        let steps = self.steps()?;
-        if steps.len().saturating_mul(series.len()) > ROWS_MAX {
+    /// The sums of a feature at a place.
+    fn series(
+        &mut self,
+        question: &Question,
+        feature: &FeatureId,
+        place: &Place,
+    ) -> Result<&mut [Sum], Status> {
+        let (key, steps) = ((feature.clone(), place.clone()), question.steps.len());
+        if !self.used.contains_key(&key) && (self.used.len() + 1) * steps > ROWS_MAX {
             return Err(too_long());
         }
-        let ends = steps.iter().skip(1).copied().chain([self.until_s]);
-        let rows = steps.iter().zip(ends).flat_map(|(step, end)| {
-            series.iter().map(move |(feature, place)| {
-                let known_s = known_s.get(&(*step, (*place).clone())).copied().unwrap_or(0);
-                let sum = sums.get(&(*step, (*feature).clone(), (*place).clone()));
+        Ok(self.used.entry(key).or_insert_with(|| vec![Sum::default(); steps]))
+    }
+
+    /// A row for each step, feature and place, even if nothing was used or known.
+    fn into_rows(mut self, question: &Question) -> Result<Vec<v1::HistoryRow>, Status> {
+        let whole_cluster = (!question.by_site).then_some(None);
+        for place in self.known_s.keys().cloned().chain(whole_cluster).collect::<Vec<_>>() {
+            for feature in &question.features {
+                self.series(question, feature, &place)?;
+            }
+        }
+        let ends = question.steps.iter().skip(1).chain([&question.until_s]);
+        let mut rows = Vec::new();
+        for (step, (from_s, until_s)) in question.steps.iter().zip(ends).enumerate() {
+            rows.extend(self.used.iter().map(|((feature, place), sums)| {
+                let known_s = self.known_s.get(place).map_or(0, |known_s| known_s[step]);
                 v1::HistoryRow {
-                    from_unix_s: step.cast_signed(),
-                    until_unix_s: end.cast_signed(),
+                    from_unix_s: from_s.cast_signed(),
+                    until_unix_s: until_s.cast_signed(),
                     feature: feature.to_string(),
                     site: place.as_ref().map(ToString::to_string).unwrap_or_default(),
                     known_s,
-                    used: (known_s > 0).then(|| sum.map(wire).unwrap_or_default()),
+                    used: (known_s > 0).then(|| wire(&sums[step])),
                 }
-            })
-        });
-        Ok(rows.collect())
+            }));
+        }
+        Ok(rows)
     }
 }
 
@@ -203,7 +254,7 @@ mod tests {
                 from: from.to_owned(),
                 until: "2026-12-20T03:00".to_owned(),
                 step: step.into(),
-                by_site: false,
+                ..v1::ShowHistoryRequest::default()
             };
             let current = Some(minute(FIRST + 60, 20, 77));
             answer(&archive, current, &Calendar::default(), DAY_S + 86_400, &request)
@@ -215,7 +266,14 @@ mod tests {
         let current_s = (DAY_S + 3_600).cast_signed();
         let current = (20, Some((77, current_s, 1)));
         assert_eq!(seen, [(1_800, Some((29, peak_s, 30))), current, (0, None)]);
-        for (from, step) in [("soon", HistoryStep::Hour), ("2026-01-01", HistoryStep::Minute)] {
+        let months = ask("2026-10-15", HistoryStep::Month).unwrap().rows;
+        assert_eq!(months.iter().map(|row| row.known_s).collect::<Vec<_>>(), [0, 0, 1_820]);
+        for (from, step) in [
+            ("soon", HistoryStep::Hour),
+            ("2026-12-18", HistoryStep::Minute),
+            ("2027-01-01", HistoryStep::Day),
+            ("1970-01-01", HistoryStep::Quarter),
+        ] {
             let refused = ask(from, step).unwrap_err();
             assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{refused}");
         }

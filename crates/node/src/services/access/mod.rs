@@ -134,7 +134,7 @@ impl Access {
             who: Words::of(identity.and_then(|it| it.name.as_deref()).unwrap_or_default()).into(),
             role: identity.and(role).map_or("", Role::as_str).to_owned(),
             address: peer.map(|peer| peer.address.to_string()).unwrap_or_default(),
-            action: name_of(path).to_owned(),
+            action: Words::of(name_of(path)).into(),
             reason: parameters.remove("reason").unwrap_or_default(),
             parameters: parameters.into_iter().collect(),
             result: v1::AuditResult::Unknown.into(),

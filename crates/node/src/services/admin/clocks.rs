@@ -9,14 +9,16 @@ use crate::peers::NodeReports;
 /// Compares the clock readings that the nodes last reported to the leader with the cluster's time
 /// of day. `now` is the time at which this node received the reports.
 pub(crate) fn wrong_clocks(replica: &Replica, now: Moment, all: &NodeReports) -> Vec<WrongClock> {
-    // The ledger's time of day is as old as its last change, so the time since then is added.
-    let passed_ms = i64::try_from(now.since(replica.notes.clock_advanced_at())).unwrap_or(i64::MAX);
-    let time_ms = replica.ledger.wall_ms().saturating_add(passed_ms);
-    if replica.ledger.wall_ms() == 0 {
-        return Vec::new();
-    }
+    let Some(time_ms) = time_of_day_ms(replica, now) else { return Vec::new() };
     let live = all.iter().filter(|(node, _)| replica.ledger.is_live_and_connected(**node));
     wrong(time_ms, live.map(|(node, it)| ClockReading::said(*node, it.age_ms, it.report.clock)))
+}
+
+/// The time of day that most nodes' clocks show, as Unix time. `None`: the cluster has none yet.
+pub(crate) fn time_of_day_ms(replica: &Replica, now: Moment) -> Option<i64> {
+    // The ledger's time of day is as old as its last change, so the time since then is added.
+    let passed_ms = i64::try_from(now.since(replica.notes.clock_advanced_at())).unwrap_or(i64::MAX);
+    Some(replica.ledger.wall_ms()).filter(|ms| *ms != 0).map(|ms| ms.saturating_add(passed_ms))
 }
 
 /// A warning for each clock that is wrong, or may be.
