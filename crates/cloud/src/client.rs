@@ -10,10 +10,12 @@ use reqwest::header::{
     ACCEPT_ENCODING, AGE, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE as TYPE, HeaderMap,
     HeaderValue, LOCATION, RETRY_AFTER, SERVER, VIA,
 };
-use reqwest::{Certificate, Proxy, RequestBuilder, Response, StatusCode, redirect, retry};
+use reqwest::{
+    Certificate, ClientBuilder, Proxy, RequestBuilder, Response, StatusCode, redirect, retry,
+};
 
 use super::password::credentials;
-use super::{CloudSettings, RefusedPassword, Unanswered, Unusable};
+use super::{CloudSettings, Hindrance, RefusedPassword, Unanswered, Unusable};
 
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 /// The longest time for a request and its answer. It is enough for a megabyte each way over a slow
@@ -26,9 +28,9 @@ const PAGE_BYTES_MAX: usize = 16 << 10;
 /// A client for one attempt to reach the vendor. Each attempt needs a new client, which reads the
 /// certificate and password files again, because they may have been renewed.
 pub struct CloudClient {
-    http: reqwest::Client,
+    pub(crate) http: reqwest::Client,
     /// The user and password for the proxy, if it needs some.
-    credentials: Option<HeaderValue>,
+    pub(crate) credentials: Option<HeaderValue>,
     refused: RefusedPassword,
     /// Whether the client trusts the authorities of this machine. If there are none, it can't.
     trusts_machine: bool,
@@ -58,10 +60,19 @@ impl CloudClient {
         refused: &RefusedPassword,
         deadline: Duration,
     ) -> Result<Self, Unusable> {
-        match Self::make(settings, refused, deadline, true) {
+        Self::from_builder(settings, refused, || reqwest::Client::builder().timeout(deadline))
+    }
+
+    /// Adds the settings to what `builder` returns.
+    pub(crate) fn from_builder(
+        settings: &CloudSettings,
+        refused: &RefusedPassword,
+        builder: impl Fn() -> ClientBuilder,
+    ) -> Result<Self, Unusable> {
+        match Self::make(settings, refused, builder(), true) {
             // A container image may have no authorities. HTTP needs none.
             Err(Unusable::Client(_)) if settings.ca_file.is_none() => {
-                Self::make(settings, refused, deadline, false)
+                Self::make(settings, refused, builder(), false)
             }
             made => made,
         }
@@ -71,7 +82,7 @@ impl CloudClient {
     fn make(
         settings: &CloudSettings,
         refused: &RefusedPassword,
-        deadline: Duration,
+        builder: ClientBuilder,
         trusts_machine: bool,
     ) -> Result<Self, Unusable> {
         settings.validate()?;
@@ -79,7 +90,7 @@ impl CloudClient {
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         // A stored answer to an earlier report is useless, and so is an altered one.
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, no-store, no-transform"));
-        let mut builder = reqwest::Client::builder()
+        let mut builder = builder
             // Without `no_proxy`, the client would use the proxy in `HTTP_PROXY`. `no_proxy`
             // removes all proxies, so the one in the settings is added after it.
             .no_proxy()
@@ -89,8 +100,7 @@ impl CloudClient {
             .http1_only()
             .user_agent("leasehold")
             .default_headers(headers)
-            .connect_timeout(CONNECT_DEADLINE)
-            .timeout(deadline);
+            .connect_timeout(CONNECT_DEADLINE);
         if !trusts_machine {
             builder = builder.tls_certs_only([]);
         }
@@ -156,34 +166,40 @@ impl CloudClient {
         expected: &str,
         most: usize,
     ) -> Result<VendorAnswer, Unanswered> {
-        let mut answer = ask(request, expected, most).await;
-        if let Err(Unanswered { step: Step::Tls, words, .. }) = &mut answer
-            && !self.trusts_machine
-        {
-            *words = Words::of(
+        let answer = async { judge(send(request).await?, expected, most).await };
+        answer.await.map_err(|failure| self.note(failure))
+    }
+
+    /// Remembers a refused password, and adds what only this client knows about a failure.
+    pub(crate) fn note(&self, mut failure: Unanswered) -> Unanswered {
+        if failure.step == Step::Tls && !self.trusts_machine {
+            failure.hindrance = Hindrance::NoAuthorities;
+            failure.words = Words::of(
                 "this machine has no certificates of authorities: install ca-certificates, or name a \
                  file with them as [cloud] ca_file",
             );
         }
-        if let (Err(Unanswered { wants_password: true, .. }), Some(sent)) =
-            (&answer, &self.credentials)
-        {
+        if let (Hindrance::Password, Some(sent)) = (&failure.hindrance, &self.credentials) {
             self.refused.note(sent.clone());
         }
-        answer
+        failure
     }
 }
 
-fn at(url: &Url, path: &str) -> String {
+pub(crate) fn at(url: &Url, path: &str) -> String {
     url.as_str().trim_end_matches('/').to_owned() + path
 }
 
-async fn ask(
-    request: RequestBuilder,
+pub(crate) async fn send(request: RequestBuilder) -> Result<Response, Unanswered> {
+    request.send().await.map_err(|error| Unanswered::of(&error))
+}
+
+/// Reads the answer of a License Node, or explains what came in its place.
+pub(crate) async fn judge(
+    response: Response,
     expected: &str,
     most: usize,
 ) -> Result<VendorAnswer, Unanswered> {
-    let response = request.send().await.map_err(|error| Unanswered::of(&error))?;
     // A stored key set is as good as a new one, but a stored reply is to another report. Only a cache
     // that answers by itself gives an age above 0.
     let age = response.headers().get(AGE).and_then(|age| age.to_str().ok()?.parse::<u64>().ok());
@@ -198,7 +214,8 @@ async fn ask(
     let encoding = response.headers().get(CONTENT_ENCODING);
     if encoding.is_some_and(|encoding| encoding != "identity") {
         let words = "a proxy on the way compresses the answer: exempt this URL there";
-        return Err(Unanswered::new(Step::Proxy, words));
+        let seen = "a proxy on the way compresses the answer";
+        return Err(Unanswered::new(Step::Proxy, words).because(Hindrance::Altered, seen));
     }
     match response.status() {
         StatusCode::OK if has_expected_type => read(response, most).await.map(VendorAnswer::Bytes),
@@ -221,7 +238,7 @@ async fn read(mut response: Response, most: usize) -> Result<Vec<u8>, Unanswered
 }
 
 /// Explains an answer that a License Node does not give to a valid request.
-async fn explain(response: Response) -> Unanswered {
+pub(crate) async fn explain(response: Response) -> Unanswered {
     let (status, headers) = (response.status(), response.headers().clone());
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     if status == StatusCode::PROXY_AUTHENTICATION_REQUIRED {
@@ -234,46 +251,60 @@ async fn explain(response: Response) -> Unanswered {
     let is_unavailable = status == StatusCode::SERVICE_UNAVAILABLE
         && !from.is_empty()
         && !headers.contains_key(RETRY_AFTER);
+    let seen = format!("{status}{from}");
     let of_proxy = match status {
-        _ if is_unavailable || (is_gateway && headers.contains_key(VIA)) => {
-            Some(format!("the proxy can't reach the License Node: {status}{from}"))
-        }
-        StatusCode::FORBIDDEN => {
-            Some(format!("{status}{from}: allow this URL in the proxy or filter on the way"))
-        }
-        StatusCode::PAYLOAD_TOO_LARGE => {
-            Some(format!("{status}{from}: allow requests of 1 MiB in the proxy on the way"))
-        }
+        _ if is_unavailable || (is_gateway && headers.contains_key(VIA)) => Some((
+            Hindrance::BeyondProxy,
+            format!("the proxy can't reach the License Node: {seen}"),
+        )),
+        StatusCode::FORBIDDEN => Some((
+            Hindrance::Forbidden,
+            format!("{seen}: allow this URL in the proxy or filter on the way"),
+        )),
+        StatusCode::PAYLOAD_TOO_LARGE => Some((
+            Hindrance::Other,
+            format!("{seen}: allow requests of 1 MiB in the proxy on the way"),
+        )),
         _ => None,
     };
-    if let Some(words) = of_proxy {
+    if let Some((hindrance, words)) = of_proxy {
         let is_too_long = status == StatusCode::PAYLOAD_TOO_LARGE;
-        return Unanswered { is_too_long, ..Unanswered::new(Step::Proxy, &words) };
+        return Unanswered {
+            is_too_long,
+            ..Unanswered::new(Step::Proxy, &words).because(hindrance, &seen)
+        };
     }
     if status.is_redirection() {
         let place = text(LOCATION).unwrap_or("nowhere");
         let words =
             format!("{status}: a redirect to {place} is not followed; captive portal, or old URL?");
-        return Unanswered::new(Step::Answer, &words);
+        let seen = format!("a redirect to {place}");
+        return Unanswered::new(Step::Answer, &words).because(Hindrance::Portal, &seen);
     }
     let seconds = text(RETRY_AFTER).and_then(|value| value.parse::<u64>().ok()).unwrap_or(0);
-    let words = match status {
-        StatusCode::OK => {
+    let failure = explain_status(response, &seen).await;
+    Unanswered { retry_after_ms: seconds.saturating_mul(1_000), ..failure }
+}
+
+/// Explains an answer that is neither a redirect nor a proxy's. `seen` names its status and its sender.
+async fn explain_status(response: Response, seen: &str) -> Unanswered {
+    let failure = |words: &str| Unanswered::new(Step::Answer, words);
+    match response.status() {
+        StatusCode::OK | StatusCode::NETWORK_AUTHENTICATION_REQUIRED => {
             let title = title(response).await;
-            format!("a captive portal, a filter or another service answered{title}")
+            failure(&format!("a captive portal, a filter or another service answered{title}"))
+                .because(Hindrance::Portal, &format!("a web page{title}"))
         }
-        StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
-            format!("{status}: the License Node is busy")
+        status @ (StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) => {
+            failure(&format!("{status}: the License Node is busy")).because(Hindrance::Busy, seen)
         }
         StatusCode::BAD_REQUEST => {
-            "400 Bad Request: the vendor does not know this cluster, or the report was altered"
-                .to_owned()
+            let words =
+                "400 Bad Request: the vendor does not know this cluster, or the report was altered";
+            failure(words).because(Hindrance::Other, seen)
         }
-        _ => format!("{status}{from}: is this the URL of a License Node?"),
-    };
-    Unanswered {
-        retry_after_ms: seconds.saturating_mul(1_000),
-        ..Unanswered::new(Step::Answer, &words)
+        _ => failure(&format!("{seen}: is this the URL of a License Node?"))
+            .because(Hindrance::Other, seen),
     }
 }
 

@@ -8,28 +8,56 @@ use leasehold_terms::names::Words;
 use rustls::CertificateError;
 
 /// An attempt without a usable answer.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Unanswered {
     pub step: Step,
     pub words: Words,
     /// How long the server has asked to wait before the next attempt. 0 if it has not asked.
     pub retry_after_ms: u64,
-    /// Whether a proxy has refused the user and password, or wants some.
-    pub(crate) wants_password: bool,
     /// Whether a proxy has refused the request as too long.
     pub is_too_long: bool,
+    pub hindrance: Hindrance,
+    /// What the node has seen, without the advice in `words`.
+    pub seen: Words,
+}
+
+/// What has kept an attempt from its answer.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Hindrance {
+    /// A proxy has refused the user and password, or wants some.
+    Password,
+    /// A proxy or a filter does not allow the host.
+    Forbidden,
+    /// A proxy can't reach the License Node.
+    BeyondProxy,
+    /// A proxy has changed the answer, or repeats an old one.
+    Altered,
+    Tls(Box<rustls::Error>),
+    /// TLS has failed on a machine that trusts no authority.
+    NoAuthorities,
+    /// A web page or a redirect came in place of the answer.
+    Portal,
+    Busy,
+    /// The connection broke, or there was no answer in time.
+    Broken,
+    Other,
 }
 
 impl Unanswered {
     pub(crate) fn new(step: Step, words: &str) -> Self {
         let words = Words::of(words);
-        Self { step, words, retry_after_ms: 0, wants_password: false, is_too_long: false }
+        let (hindrance, seen) = (Hindrance::Other, words.clone());
+        Self { step, words, retry_after_ms: 0, is_too_long: false, hindrance, seen }
+    }
+
+    pub(crate) fn because(self, hindrance: Hindrance, seen: &str) -> Self {
+        Self { hindrance, seen: Words::of(seen), ..self }
     }
 
     /// A proxy has refused the user and password, or wants some.
     pub(crate) fn without_password() -> Self {
         let words = "the proxy wants a user and a password, or other ones: see [cloud] proxy_user";
-        Self { wants_password: true, ..Self::new(Step::Proxy, words) }
+        Self { hindrance: Hindrance::Password, ..Self::new(Step::Proxy, words) }
     }
 
     /// Explains why a request got no answer.
@@ -43,17 +71,20 @@ impl Unanswered {
                 return Self::without_password();
             }
             let words = "the proxy blocks this host and port: allow them in the proxy";
-            return Self::new(Step::Proxy, words);
+            return Self::new(Step::Proxy, words).because(Hindrance::Forbidden, tunnel);
         }
         if let Some(refusal) = chain(error).find_map(tls_error) {
-            return Self::new(Step::Tls, &format!("{refusal}: {}", advice(refusal)));
+            let failure = Self::new(Step::Tls, &format!("{refusal}: {}", advice(refusal)));
+            return failure
+                .because(Hindrance::Tls(Box::new(refusal.clone())), &refusal.to_string());
         }
         let cause = if error.is_timeout() { "no complete answer in time" } else { &cause };
         if error.is_connect() {
             let words = format!("{cause}: does a firewall block this node?");
-            return Self::new(Step::Connect, &words);
+            return Self::new(Step::Connect, &words).because(Hindrance::Broken, cause);
         }
-        Self::new(Step::Answer, &format!("{cause}: is this the URL of a License Node?"))
+        let words = format!("{cause}: is this the URL of a License Node?");
+        Self::new(Step::Answer, &words).because(Hindrance::Broken, cause)
     }
 }
 

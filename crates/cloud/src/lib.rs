@@ -9,11 +9,13 @@
 mod client;
 mod failure;
 mod password;
+mod probe;
 mod settings;
 #[cfg(test)]
 mod tests;
 
 pub use client::{CloudClient, VendorAnswer};
-pub use failure::Unanswered;
+pub use failure::{Hindrance, Unanswered};
 pub use password::RefusedPassword;
+pub use probe::{CloudProbe, Greeting};
 pub use settings::{CloudSettings, Unusable};

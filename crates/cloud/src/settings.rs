@@ -83,6 +83,18 @@ impl CloudSettings {
         ]
     }
 
+    /// `HOST:PORT` of the proxy, if this node has to use one.
+    #[must_use]
+    pub fn proxy_address(&self) -> Option<&str> {
+        Some(self.proxy.as_ref()?.trim_start_matches("http://").trim_end_matches('/'))
+    }
+
+    /// The user that this node names to the proxy, if there is one.
+    #[must_use]
+    pub fn proxy_user(&self) -> Option<&str> {
+        self.proxy_user.as_deref()
+    }
+
     #[must_use]
     pub fn trusts_only_ca_file(&self) -> bool {
         self.ca_only

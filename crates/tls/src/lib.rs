@@ -32,6 +32,7 @@ pub use certificates::credentials::{Credentials, Current};
 pub use certificates::files::{Files, TlsError, TlsFiles};
 pub use certificates::identity::{Identity, MalformedCertificate, Role};
 pub use connection::{Connection, PeerInfo, Socket};
+pub use connector::diagnosis::{ShownCertificate, TlsFault};
 pub use connector::peer::{NotThePeer, PeerConnectError, PeerConnector};
 pub use connector::watched::{CertificateRefusal, LastRefusal, WatchedConnector, WatchedSocket};
 pub use connector::{ConnectWithin, Connector, ConnectorError, was_never_connected};

@@ -1,5 +1,6 @@
 //! Makes connections to nodes, for engines, admin tools and other nodes.
 
+pub(crate) mod diagnosis;
 pub(crate) mod peer;
 pub(crate) mod watched;
 
@@ -155,13 +156,15 @@ impl Connector {
     }
 
     async fn connect(self, uri: Uri) -> Result<TokioIo<Socket>, ConnectorError> {
-        let (Some(host), Some(port)) = (uri.host(), uri.port_u16()) else {
-            return Err(ConnectorError::BadAddress { uri });
-        };
-        // A URI has brackets around an IPv6 address. Resolvers and certificates use none.
-        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+        let (host, port) = host_and_port(&uri)?;
         let unreachable = |source| ConnectorError::Unreachable { host: host.clone(), port, source };
         let tcp = TcpStream::connect((host.as_str(), port)).await.map_err(unreachable)?;
+        self.secure(tcp, uri).await.map(TokioIo::new)
+    }
+
+    /// Does the TLS handshake on an open connection to `uri`, if this connector uses TLS.
+    async fn secure(self, tcp: TcpStream, uri: Uri) -> Result<Socket, ConnectorError> {
+        let (host, port) = host_and_port(&uri)?;
         let _ = tcp.set_nodelay(true);
         let stream = match self {
             Connector::PlainText => {
@@ -188,8 +191,16 @@ impl Connector {
                 Socket::Tls(Box::new(checked.map_err(failed)?.into()))
             }
         };
-        Ok(TokioIo::new(stream))
+        Ok(stream)
     }
+}
+
+fn host_and_port(uri: &Uri) -> Result<(String, u16), ConnectorError> {
+    let (Some(host), Some(port)) = (uri.host(), uri.port_u16()) else {
+        return Err(ConnectorError::BadAddress { uri: uri.clone() });
+    };
+    // A URI has brackets around an IPv6 address. Resolvers and certificates use none.
+    Ok((host.trim_start_matches('[').trim_end_matches(']').to_owned(), port))
 }
 
 impl ClientSettings {

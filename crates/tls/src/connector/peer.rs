@@ -71,7 +71,7 @@ impl PeerConnector {
     }
 }
 
-fn verify(socket: &Socket, expected: ExpectedPeer) -> Result<(), NotThePeer> {
+pub(super) fn verify(socket: &Socket, expected: ExpectedPeer) -> Result<(), NotThePeer> {
     // Without TLS, there is no certificate to check. Only nodes on the same machine use plain text.
     let Some(der) = socket.certificate() else { return Ok(()) };
     let identity = Identity::of_certificate(der)?;

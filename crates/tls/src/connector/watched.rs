@@ -31,8 +31,8 @@ pub struct LastRefusal(Arc<Mutex<Option<CertificateRefusal>>>);
 /// A connection that records the other side's TLS alert about the certificate.
 #[derive(Debug)]
 pub struct WatchedSocket {
-    socket: Socket,
-    last: LastRefusal,
+    pub(super) socket: Socket,
+    pub(super) last: LastRefusal,
 }
 
 impl Connector {
