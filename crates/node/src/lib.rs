@@ -8,6 +8,7 @@
 //! | [`member`] | a member of a cluster, without its listeners |
 //! | [`services`] | gRPC services in front of the actors, for engines, operators and other nodes |
 //! | `survey` | what operators ask all nodes: who holds licenses, and who was denied |
+//! | `doctor` | network diagnostics: checks the paths to the other nodes and to the vendor |
 //! | [`founding`] | founding a cluster |
 //! | [`membership`] | joining a cluster, and changing its members |
 //! | [`announcer`] | what a node reports about itself to the cluster at each start |
@@ -27,6 +28,7 @@ pub mod actors;
 pub mod announcer;
 pub mod calendar;
 pub mod config;
+mod doctor;
 mod expulsion;
 pub mod founding;
 mod host;

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use leasehold_clock::Clock;
+use leasehold_cloud::RefusedPassword;
 use leasehold_consensus::{Certified, Consensus, Peer};
 use leasehold_core::ledger::cloud::DAY_MS;
 use leasehold_core::ledger::command::Announcement;
@@ -99,6 +100,7 @@ impl Member {
             node,
             clock: clock.clone(),
             is_rehearsal,
+            refused_password: RefusedPassword::default(),
             consensus: consensus.clone(),
             proposals,
             steward,

@@ -8,6 +8,7 @@ use leasehold_proto::FILE_DESCRIPTOR_SET;
 use leasehold_proto::v1::admin_server::AdminServer;
 use leasehold_proto::v1::audit_server::AuditServer;
 use leasehold_proto::v1::cloud_server::CloudServer;
+use leasehold_proto::v1::diagnostics_server::DiagnosticsServer;
 use leasehold_proto::v1::engines_server::EnginesServer;
 use leasehold_proto::v1::failover_server::FailoverServer;
 use leasehold_proto::v1::history_server::HistoryServer;
@@ -30,16 +31,18 @@ use crate::services::admin::engines::EnginesService;
 use crate::services::admin::failover::FailoverService;
 use crate::services::admin::history::HistoryService;
 use crate::services::admin::usage::UsageService;
+use crate::services::doctor::DoctorService;
 use crate::services::licensing::LicensingService;
 use crate::tls::{ChargeCalls, Listener, serve_grpc};
 
 const HEALTH: &str = "grpc.health.v1.Health";
 const REFLECTION: [&str; 2] =
     ["grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection"];
-pub(crate) const ADMIN_SERVICES: [&str; 7] = [
+pub(crate) const ADMIN_SERVICES: [&str; 8] = [
     "leasehold.v1.Admin",
     "leasehold.v1.Audit",
     "leasehold.v1.Cloud",
+    "leasehold.v1.Diagnostics",
     "leasehold.v1.Engines",
     "leasehold.v1.Failover",
     "leasehold.v1.History",
@@ -66,6 +69,7 @@ pub(crate) async fn serve_engines<H: Health>(
 pub(crate) async fn serve_admin(
     listener: Listener,
     admin: AdminService,
+    doctor: DoctorService,
     stop: CancellationToken,
 ) -> Result<(), BoxError> {
     let failover = FailoverService { clock: admin.clock.clone(), reach: admin.reach.clone() };
@@ -88,6 +92,7 @@ pub(crate) async fn serve_admin(
         .add_service(EnginesServer::new(engines))
         .add_service(HistoryServer::new(history))
         .add_service(CloudServer::new(cloud))
+        .add_service(DiagnosticsServer::new(doctor))
         .add_service(reflection(&ADMIN_SERVICES).build_v1()?)
         .add_service(reflection(&ADMIN_SERVICES).build_v1alpha()?);
     serve_with_explanations(listener, access.layer(routes.prepare()), stop).await;

@@ -12,6 +12,7 @@ use clap::builder::BoolishValueParser;
 use leasehold_proto::v1::admin_client::AdminClient;
 use leasehold_proto::v1::audit_client::AuditClient;
 use leasehold_proto::v1::cloud_client::CloudClient;
+use leasehold_proto::v1::diagnostics_client::DiagnosticsClient;
 use leasehold_proto::v1::engines_client::EnginesClient;
 use leasehold_proto::v1::failover_client::FailoverClient;
 use leasehold_proto::v1::history_client::HistoryClient;
@@ -79,6 +80,8 @@ const START_DEADLINE: Duration = Duration::from_secs(5);
 const START_RETRY: Duration = Duration::from_millis(50);
 /// The most rows that a node sends, with some space.
 const HISTORY_BYTES_MAX: usize = 32 << 20;
+/// A run of diagnostics in a cluster of 100 nodes with the longest addresses, with some space.
+const RUN_BYTES_MAX: usize = 16 << 20;
 /// Time to found a cluster. The founding node waits up to 15 s for an election. Joining may take as
 /// long.
 pub(super) const FOUND_DEADLINE: Duration = Duration::from_secs(20);
@@ -187,6 +190,12 @@ impl AdminTarget {
     #[must_use]
     pub(super) fn audit(&self) -> AuditClient<Channel> {
         AuditClient::new(self.channel.clone())
+    }
+
+    /// Like [`AdminTarget::client`], for network diagnostics.
+    #[must_use]
+    pub(super) fn diagnostics(&self) -> DiagnosticsClient<Channel> {
+        DiagnosticsClient::new(self.channel.clone()).max_decoding_message_size(RUN_BYTES_MAX)
     }
 
     /// Like [`AdminTarget::client`], for the connection to the vendor.

@@ -13,6 +13,7 @@ mod cluster;
 mod config;
 mod demo;
 mod denials;
+mod doctor;
 mod engine;
 mod entitlement;
 mod events;
@@ -122,6 +123,8 @@ enum Command {
     History(history::HistoryOptions),
     /// Shows who changed the cluster, and who tried to.
     Audit(audit::AuditOptions),
+    /// Checks the network from a node to the other nodes and to the vendor, and says what to repair.
+    Doctor(doctor::DoctorOptions),
     /// Checks out units, as an engine does, and prints the receipt.
     Checkout(engine::CheckoutArguments),
     /// Renews a checkout, as an engine does.
@@ -180,6 +183,7 @@ async fn perform(Arguments { output, command }: Arguments) -> Result<(), Failure
         Command::Explain(options) => explain::run(&options, output).await,
         Command::History(options) => history::run(&options, output).await,
         Command::Audit(options) => audit::run(&options, output).await,
+        Command::Doctor(options) => doctor::run(&options, output).await,
         Command::Checkout(arguments) => engine::checkout(arguments, output).await,
         Command::Renew(arguments) => engine::renew(arguments, output).await,
         Command::Checkin(arguments) => engine::checkin(arguments, output).await,

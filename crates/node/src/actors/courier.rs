@@ -5,9 +5,7 @@
 
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_clock::Clock;
-use leasehold_cloud::{
-    CloudClient, CloudSettings, RefusedPassword, Unanswered, Unusable, VendorAnswer,
-};
+use leasehold_cloud::{CloudClient, CloudSettings, Unanswered, Unusable, VendorAnswer};
 use leasehold_consensus::Leadership;
 use leasehold_core::courier::Courier;
 use leasehold_core::courier::message::{Effect, VendorCall, VendorCallOutcome};
@@ -25,7 +23,6 @@ pub struct CourierTask {
     clock: Clock,
     reach: Reach,
     settings: CloudSettings,
-    refused_password: RefusedPassword,
     /// The term in which this node leads, and the courier for it.
     leading: Option<(u64, Courier)>,
     completions: JoinSet<Completion>,
@@ -40,9 +37,8 @@ enum Completion {
 impl CourierTask {
     #[must_use]
     pub fn new(clock: Clock, reach: Reach, settings: CloudSettings) -> Self {
-        let refused_password = RefusedPassword::default();
         let (leading, completions) = (None, JoinSet::new());
-        Self { clock, reach, settings, refused_password, leading, completions }
+        Self { clock, reach, settings, leading, completions }
     }
 
     /// # Errors
@@ -98,7 +94,7 @@ impl CourierTask {
                     });
                 }
                 Effect::Call { token, url, vendor_call } => {
-                    let client = CloudClient::new(&self.settings, &self.refused_password);
+                    let client = CloudClient::new(&self.settings, &self.reach.refused_password);
                     self.completions.spawn(async move {
                         let answer = call(client, &url, vendor_call).await;
                         Completion::Answered { term, token, answer }

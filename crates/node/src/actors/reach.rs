@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures::future::join_all;
 use leasehold_clock::Clock;
+use leasehold_cloud::RefusedPassword;
 use leasehold_consensus::{Consensus, ProposeError};
 use leasehold_core::desk::message::{BeatAnswer, OpenAnswer, Operated, Operation, Recall, Reply};
 use leasehold_core::history::Minute;
@@ -54,6 +55,8 @@ pub struct Reach {
     /// This node is a restored copy, started to rehearse a restore while the original still runs. It
     /// never reports to the vendor, and no other node can join it.
     pub(crate) is_rehearsal: bool,
+    /// Shared by reports and diagnostics, so that neither sends a password that the proxy has refused.
+    pub(crate) refused_password: RefusedPassword,
     pub(crate) consensus: Consensus,
     pub(crate) proposals: ProposalsHandle,
     pub(crate) steward: StewardHandle,

@@ -12,11 +12,13 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use super::StartError;
 use super::tasks::Stages;
 use crate::config::{ListenerConfig, NodeConfig, TlsConfig};
+use crate::doctor::{Doctor, DoctorSettings};
 use crate::founding::Founder;
 use crate::http::{self, Pages};
 use crate::member::Member;
 use crate::servers;
 use crate::services::admin::AdminService;
+use crate::services::doctor::DoctorService;
 use crate::services::licensing::LicensingService;
 use crate::services::peers::certificate;
 use crate::tls::{
@@ -30,6 +32,7 @@ pub(super) struct Listeners {
     peers: Option<Listener>,
     http: Listener,
     certificates: Certificates,
+    doctor: DoctorSettings,
 }
 
 /// The certificates of the listeners and of the connections to other nodes. The files are read
@@ -70,7 +73,9 @@ impl Listeners {
         let admin = bind(ListenerKind::Admin, &config.admin)?;
         let peers = config.peers.as_ref().map(|it| bind(ListenerKind::Peers, it)).transpose()?;
         let http = bind(ListenerKind::Http, &config.http)?;
-        let listeners = Self { engines, admin, peers, http, certificates: certificates.clone() };
+        let doctor = DoctorSettings::of(config, connector.clone());
+        let listeners =
+            Self { engines, admin, peers, http, certificates: certificates.clone(), doctor };
         Ok((listeners, certificates, connector))
     }
 
@@ -105,8 +110,9 @@ impl Listeners {
         stages.services.spawn("engines", |stop| {
             on_own_threads("engines", servers::serve_engines(self.engines, licensing, health, stop))
         });
+        let doctor = DoctorService { doctor: Doctor::new(member.reach.clone(), self.doctor) };
         if let Some(listener) = self.peers {
-            let routes = member.peer_services(certificate);
+            let routes = member.peer_services(certificate).add_service(doctor.for_peers());
             stages.services.spawn("peers", |stop| servers::serve_peers(listener, routes, stop));
         }
         let Member { reach, membership, .. } = member.clone();
@@ -114,7 +120,7 @@ impl Listeners {
             let (certificates, stopped) = (self.certificates, stop.clone());
             let admin =
                 AdminService { clock, reach, founder, membership, certificates, stop: stopped };
-            servers::serve_admin(self.admin, admin, stop)
+            servers::serve_admin(self.admin, admin, doctor, stop)
         });
     }
 }

@@ -3,6 +3,7 @@
 
 pub(crate) mod access;
 pub mod admin;
+pub(crate) mod doctor;
 pub mod licensing;
 pub mod members;
 pub mod peers;

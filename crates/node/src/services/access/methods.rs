@@ -3,7 +3,7 @@
 use crate::tls::Role::{self, Admin, Operator, Viewer};
 
 /// One row for each request at the operators' port.
-const METHODS: [(&str, Role); 45] = [
+const METHODS: [(&str, Role); 48] = [
     ("/leasehold.v1.Admin/InitCluster", Admin),
     ("/leasehold.v1.Admin/Status", Viewer),
     ("/leasehold.v1.Admin/ShowLeader", Viewer),
@@ -33,6 +33,9 @@ const METHODS: [(&str, Role); 45] = [
     ("/leasehold.v1.Cloud/SampleReport", Viewer),
     ("/leasehold.v1.Cloud/ExportReport", Operator),
     ("/leasehold.v1.Cloud/ImportReply", Operator),
+    ("/leasehold.v1.Diagnostics/RunDiagnostics", Operator),
+    ("/leasehold.v1.Diagnostics/ListDiagnostics", Viewer),
+    ("/leasehold.v1.Diagnostics/ShowDiagnostics", Viewer),
     ("/leasehold.v1.Engines/ListHolders", Viewer),
     ("/leasehold.v1.Engines/ListDenials", Viewer),
     ("/leasehold.v1.Engines/Explain", Viewer),

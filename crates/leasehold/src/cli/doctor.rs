@@ -1,0 +1,474 @@
+//! `leasehold doctor`: checks the network from nodes to each other and to the vendor, and shows the
+//! runs that a node has kept.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use clap::Args;
+use leasehold_proto::v1;
+use serde::Serialize;
+
+use super::admin::AdminOptions;
+use super::print::time;
+use super::{Failure, Output};
+use crate::text::{lines, table};
+
+#[derive(Debug, Args)]
+pub(super) struct DoctorOptions {
+    /// Checks the paths of every node, and not only those of the node that gets the command.
+    #[arg(long, conflicts_with_all = ["list", "show"])]
+    all: bool,
+    /// Shows every step of every path, with its time.
+    #[arg(long, conflicts_with = "list")]
+    steps: bool,
+    /// Checks nothing, and lists the runs that the node has kept.
+    #[arg(long, conflicts_with = "show")]
+    list: bool,
+    /// Checks nothing, and shows the run with this number, or the newest one.
+    #[arg(long, value_name = "RUN", value_parser = clap::value_parser!(u64).range(1..))]
+    show: Option<Option<u64>>,
+    /// Compares the run of --show with this run, in place of the run before it.
+    #[arg(long, value_name = "RUN", requires = "show", conflicts_with_all = ["all", "list"], value_parser = clap::value_parser!(u64).range(1..))]
+    compare: Option<u64>,
+    #[command(flatten)]
+    connection: AdminOptions,
+}
+
+/// A node ends a run within 15 s, and then writes it to its disk.
+const RUN_DEADLINE: Duration = Duration::from_secs(20);
+/// With more paths, the table has only those that have not passed, so that they fit on a screen.
+const ROWS_MAX: usize = 40;
+
+#[derive(Debug, Serialize)]
+struct Runs {
+    /// The newest run first.
+    runs: Vec<Summary>,
+}
+
+#[derive(Debug, Serialize)]
+struct Summary {
+    run: u64,
+    /// The node that keeps the run.
+    node: u64,
+    at: Option<String>,
+    who: Option<String>,
+    all: bool,
+    passed: u32,
+    warned: u32,
+    failed: u32,
+    /// Nodes that did not answer. Their paths are missing.
+    silent_nodes: Vec<u64>,
+    /// Nodes that run a release without diagnostics. Their paths are missing.
+    older_nodes: Vec<u64>,
+}
+
+#[derive(Debug, Serialize)]
+struct Diagnosis {
+    #[serde(flatten)]
+    summary: Summary,
+    paths: Vec<Path>,
+    /// `null`: the node has no earlier run.
+    compared_with: Option<u64>,
+    changes: Vec<Change>,
+}
+
+#[derive(Debug, Serialize)]
+struct Ends {
+    from_node: u64,
+    /// `null`: the vendor.
+    to_node: Option<u64>,
+    address: String,
+}
+
+#[derive(Debug, Serialize)]
+struct Path {
+    #[serde(flatten)]
+    ends: Ends,
+    result: String,
+    round_trip_us: Option<u64>,
+    steps: Vec<Step>,
+}
+
+#[derive(Debug, Serialize)]
+struct Step {
+    step: String,
+    result: String,
+    took_us: u64,
+    seen: Option<String>,
+    repair: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct Change {
+    #[serde(flatten)]
+    ends: Ends,
+    /// `null`: that run does not have the path.
+    before: Option<String>,
+    now: Option<String>,
+    text: String,
+}
+
+pub(super) async fn run(options: &DoctorOptions, output: Output) -> Result<(), Failure> {
+    let DoctorOptions { all, steps, list, show, compare, connection } = options;
+    let target = connection.target()?;
+    let mut client = target.diagnostics();
+    if *list {
+        let answer = target.answer(client.list_diagnostics(v1::ListDiagnosticsRequest {})).await?;
+        let runs = answer.runs.iter().map(Summary::of).collect();
+        return output.print(&Runs { runs }, Runs::text);
+    }
+    if let Some(number) = show {
+        let (number, compare_with) = (number.unwrap_or(0), compare.unwrap_or(0));
+        let request = v1::ShowDiagnosticsRequest { number, compare_with };
+        let answer = target.answer(client.show_diagnostics(request)).await?;
+        let diagnosis = Diagnosis::of(answer.run, answer.changes, answer.compared_with);
+        return output.print(&diagnosis, |it| it.text(*steps));
+    }
+    let asked = client.run_diagnostics(v1::RunDiagnosticsRequest { all: *all });
+    let answer = target.answer_within(RUN_DEADLINE, asked).await?;
+    let diagnosis = Diagnosis::of(answer.run, answer.changes, answer.compared_with);
+    output.print(&diagnosis, |it| it.text(*steps))?;
+    let Summary { failed, silent_nodes, .. } = &diagnosis.summary;
+    match (failed, silent_nodes.as_slice()) {
+        (0, []) => Ok(()),
+        (0, silent) => Err(Failure::failed(format!("{} did not answer", nodes(silent)))),
+        _ => Err(Failure::failed(format!("{failed} of {} paths failed", diagnosis.paths.len()))),
+    }
+}
+
+impl Summary {
+    fn of(run: &v1::DiagnosticRun) -> Self {
+        Self {
+            run: run.number,
+            node: run.node_id,
+            at: time(run.unix_ms),
+            who: known(run.who.clone()),
+            all: run.all,
+            passed: run.passed,
+            warned: run.warned,
+            failed: run.failed,
+            silent_nodes: run.silent_nodes.clone(),
+            older_nodes: run.older_nodes.clone(),
+        }
+    }
+
+    fn cells(&self) -> [String; 8] {
+        let silent: Vec<String> = self.silent_nodes.iter().map(u64::to_string).collect();
+        [
+            self.run.to_string(),
+            self.at.clone().unwrap_or_else(|| "-".to_owned()),
+            self.who.clone().unwrap_or_else(|| "-".to_owned()),
+            if self.all { "all".to_owned() } else { format!("node {}", self.node) },
+            self.passed.to_string(),
+            self.warned.to_string(),
+            self.failed.to_string(),
+            known(silent.join(",")).unwrap_or_else(|| "-".to_owned()),
+        ]
+    }
+}
+
+impl Runs {
+    fn text(&self) -> String {
+        if self.runs.is_empty() {
+            return "this node has kept no run: start one with `leasehold doctor`\n".to_owned();
+        }
+        let heads = ["RUN", "TIME", "WHO", "FROM", "PASSED", "WARNED", "FAILED", "SILENT NODES"];
+        let mut table = table(&heads, &["RUN", "PASSED", "WARNED", "FAILED"]);
+        table.add_rows(self.runs.iter().map(Summary::cells));
+        lines(&table)
+    }
+}
+
+/// The steps, as the JSON output names them.
+const STEPS: [&str; 7] = ["name", "connection", "proxy", "tls", "answer", "clock", "large_bodies"];
+
+impl Diagnosis {
+    fn of(
+        run: Option<v1::DiagnosticRun>,
+        changes: Vec<v1::DiagnosticChange>,
+        compared_with: u64,
+    ) -> Self {
+        let run = run.unwrap_or_default();
+        Self {
+            summary: Summary::of(&run),
+            paths: run.paths.into_iter().map(Path::from).collect(),
+            compared_with: (compared_with > 0).then_some(compared_with),
+            changes: changes.into_iter().map(Change::from).collect(),
+        }
+    }
+
+    /// The parts of the screen, with an empty line between them.
+    fn text(&self, with_steps: bool) -> String {
+        let mut parts = vec![self.head()];
+        if with_steps {
+            parts.extend(self.paths.iter().map(Path::steps_text));
+        } else {
+            parts.push(self.table());
+        }
+        parts.extend(self.troubles());
+        parts.extend([self.missing(), self.changes_text()]);
+        parts.retain(|part| !part.is_empty());
+        parts.join("\n")
+    }
+
+    fn head(&self) -> String {
+        let Summary { run, node, at, passed, warned, failed, .. } = &self.summary;
+        let at = at.as_ref().map(|at| format!(", {at}")).unwrap_or_default();
+        let counts = match self.paths.len() {
+            0 => "nothing to check, because the node knows no other node and no vendor".to_owned(),
+            _ => format!("{passed} passed, {warned} warned, {failed} failed"),
+        };
+        format!("run {run} of node {node}{at}: {counts}\n")
+    }
+
+    fn table(&self) -> String {
+        let is_short = self.paths.len() <= ROWS_MAX;
+        let shown = self.paths.iter().filter(|path| is_short || path.result != "passed");
+        let rows: Vec<Vec<String>> = shown.map(Path::cells).collect();
+        if rows.is_empty() {
+            return String::new();
+        }
+        let steps = STEPS.map(|step| spoken(step).to_uppercase());
+        let steps = steps.iter().map(String::as_str);
+        let heads: Vec<&str> =
+            ["FROM", "TO", "ADDRESS"].into_iter().chain(steps).chain(["ROUND TRIP"]).collect();
+        let mut table = table(&heads, &["ROUND TRIP"]);
+        table.add_rows(rows);
+        lines(&table)
+    }
+
+    /// What was seen and what repairs it, for the steps that have failed or have a warning. Steps
+    /// with the same texts share them.
+    fn troubles(&self) -> Vec<String> {
+        let mut heads_and_texts: Vec<(String, String)> = Vec::new();
+        for Path { ends, steps, .. } in &self.paths {
+            for step in steps.iter().filter(|step| ["failed", "warned"].contains(&&*step.result)) {
+                let head = format!("{}  {}: {}\n", step.mark(), ends.text(), spoken(&step.step));
+                let texts = match (&step.seen, &step.repair) {
+                    (Some(seen), Some(repair)) => {
+                        labeled("seen", seen) + &labeled("repair", repair)
+                    }
+                    _ => labeled(
+                        "repair",
+                        &format!("Run `leasehold doctor` at node {}.", ends.from_node),
+                    ),
+                };
+                match heads_and_texts.iter_mut().find(|(_, known)| *known == texts) {
+                    Some((heads, _)) => *heads += &head,
+                    None => heads_and_texts.push((head, texts)),
+                }
+            }
+        }
+        heads_and_texts.into_iter().map(|(heads, texts)| heads + &texts).collect()
+    }
+
+    /// Names the nodes whose paths are missing.
+    fn missing(&self) -> String {
+        let Summary { silent_nodes, older_nodes, .. } = &self.summary;
+        let reasons = [
+            (silent_nodes, "no answer. To check from a node that runs, name it with --admin"),
+            (older_nodes, "the release there has no diagnostics"),
+        ];
+        let named = reasons.into_iter().filter(|(missing, _)| !missing.is_empty());
+        let line = |(missing, why): (&Vec<u64>, _)| {
+            format!("not checked from {}: {why}\n", nodes(missing))
+        };
+        named.map(line).collect()
+    }
+
+    fn changes_text(&self) -> String {
+        let Some(other) = self.compared_with else { return String::new() };
+        if self.changes.is_empty() {
+            return format!("compared with run {other}: no change\n");
+        }
+        let mut text = format!("compared with run {other}:\n");
+        for Change { ends, text: change, .. } in &self.changes {
+            // Writing to a string does not fail.
+            let _ = writeln!(text, "  {} {change}", ends.text());
+        }
+        text
+    }
+}
+
+impl Ends {
+    fn new(from_node: u64, to_node: u64, address: String) -> Self {
+        Self { from_node, to_node: (to_node > 0).then_some(to_node), address }
+    }
+
+    fn target(&self) -> String {
+        self.to_node.map_or_else(|| "vendor".to_owned(), |node| format!("node {node}"))
+    }
+
+    fn text(&self) -> String {
+        format!("node {} to {} ({})", self.from_node, self.target(), self.address)
+    }
+}
+
+impl Path {
+    fn cells(&self) -> Vec<String> {
+        let Ends { from_node, address, .. } = &self.ends;
+        let mark = |name| self.steps.iter().find(|it| it.step == name).map_or("-", Step::mark);
+        let marks = STEPS.map(|name| mark(name).to_owned());
+        let round_trip = self.round_trip_us.map_or_else(|| "-".to_owned(), milliseconds);
+        let ends = [format!("node {from_node}"), self.ends.target(), address.clone()];
+        ends.into_iter().chain(marks).chain([round_trip]).collect()
+    }
+
+    fn steps_text(&self) -> String {
+        let mut table = table(&["STEP", "RESULT", "TIME", "SEEN"], &["TIME"]);
+        table.add_rows(self.steps.iter().map(|step| {
+            let took = if step.mark() == "-" { "-".to_owned() } else { milliseconds(step.took_us) };
+            [
+                spoken(&step.step),
+                step.mark().to_owned(),
+                took,
+                step.seen.clone().unwrap_or_default(),
+            ]
+        }));
+        let round_trip = self.round_trip_us.map(|it| format!(", round trip {}", milliseconds(it)));
+        format!("{}{}\n{}", self.ends.text(), round_trip.unwrap_or_default(), lines(&table))
+    }
+}
+
+impl Step {
+    fn mark(&self) -> &'static str {
+        match self.result.as_str() {
+            "passed" => "ok",
+            "warned" => "WARNED",
+            "failed" => "FAILED",
+            _ => "-",
+        }
+    }
+}
+
+impl From<v1::DiagnosticPath> for Path {
+    fn from(path: v1::DiagnosticPath) -> Self {
+        Self {
+            result: result_name(path.result()),
+            round_trip_us: (path.round_trip_us > 0).then_some(path.round_trip_us),
+            steps: path.steps.into_iter().map(Step::from).collect(),
+            ends: Ends::new(path.from_node, path.to_node, path.address),
+        }
+    }
+}
+
+impl From<v1::DiagnosticStep> for Step {
+    fn from(step: v1::DiagnosticStep) -> Self {
+        Self {
+            step: step
+                .kind()
+                .as_str_name()
+                .trim_start_matches("DIAGNOSTIC_STEP_KIND_")
+                .to_lowercase(),
+            result: result_name(step.result()),
+            took_us: step.took_us,
+            seen: known(step.seen),
+            repair: known(step.repair),
+        }
+    }
+}
+
+impl From<v1::DiagnosticChange> for Change {
+    fn from(change: v1::DiagnosticChange) -> Self {
+        let name =
+            |result| (result != v1::DiagnosticResult::Unspecified).then(|| result_name(result));
+        Self {
+            before: name(change.before()),
+            now: name(change.now()),
+            ends: Ends::new(change.from_node, change.to_node, change.address),
+            text: change.text,
+        }
+    }
+}
+
+fn result_name(result: v1::DiagnosticResult) -> String {
+    result.as_str_name().trim_start_matches("DIAGNOSTIC_RESULT_").to_lowercase()
+}
+
+/// The name of a step in a text for people.
+fn spoken(step: &str) -> String {
+    step.replace('_', " ").replace("tls", "TLS")
+}
+
+/// A text behind its label, in lines that fit a terminal.
+fn labeled(label: &str, text: &str) -> String {
+    const WIDTH: usize = 100;
+    let (mut done, mut line) = (String::new(), format!("  {label:7}"));
+    // A command stays on one line, so that it can be copied.
+    let mut is_command = false;
+    let words = text.trim().split(|character| {
+        is_command ^= character == '`';
+        character == ' ' && !is_command
+    });
+    for (index, word) in words.enumerate() {
+        if index > 0 && line.chars().count() + 1 + word.chars().count() > WIDTH {
+            done += &(line + "\n");
+            line = " ".repeat(9);
+        }
+        line += &format!(" {word}");
+    }
+    done + &line + "\n"
+}
+
+fn milliseconds(microseconds: u64) -> String {
+    format!("{}.{} ms", microseconds / 1_000, microseconds % 1_000 / 100)
+}
+
+/// Such as `node 2` or `nodes 2, 3`.
+fn nodes(ids: &[u64]) -> String {
+    let names: Vec<String> = ids.iter().map(u64::to_string).collect();
+    format!("node{} {}", if ids.len() == 1 { "" } else { "s" }, names.join(", "))
+}
+
+fn known(text: String) -> Option<String> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use v1::DiagnosticResult::{Failed, Passed};
+
+    use super::*;
+
+    fn diagnosis(results: &[v1::DiagnosticResult]) -> Diagnosis {
+        let path = |(to_node, result): (u64, &v1::DiagnosticResult)| {
+            let step = v1::DiagnosticStep {
+                kind: v1::DiagnosticStepKind::LargeBodies.into(),
+                result: (*result).into(),
+                took_us: 7,
+                seen: "cut".to_owned(),
+                repair: "Repair it. ".repeat(9),
+            };
+            let (address, result, steps) = ("a:1".to_owned(), step.result, vec![step]);
+            v1::DiagnosticPath {
+                from_node: 1,
+                to_node,
+                address,
+                result,
+                steps,
+                round_trip_us: 1_250,
+            }
+        };
+        let paths = (0..).zip(results).map(path).collect();
+        let run =
+            v1::DiagnosticRun { number: 2, node_id: 1, paths, ..v1::DiagnosticRun::default() };
+        Diagnosis::of(Some(run), Vec::new(), 1)
+    }
+
+    #[test]
+    fn a_large_run_shows_only_failed_paths_and_equal_texts_once() {
+        let results = [[Failed, Passed, Failed].as_slice(), &[Passed; ROWS_MAX]].concat();
+        let text = diagnosis(&results).text(false);
+        assert_eq!(text.matches("1.2 ms").count(), 2, "{text}");
+        let expected = "
+FAILED  node 1 to vendor (a:1): large bodies
+FAILED  node 1 to node 2 (a:1): large bodies
+  seen    cut
+  repair  Repair it. Repair it. Repair it. Repair it. Repair it. Repair it. Repair it. Repair it.
+          Repair it.
+
+compared with run 1: no change
+";
+        assert!(text.ends_with(expected), "{text}");
+    }
+}

@@ -1,0 +1,147 @@
+//! Compares two runs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use leasehold_proto::v1::{
+    DiagnosticChange, DiagnosticPath, DiagnosticResult, DiagnosticRun, DiagnosticStep,
+    DiagnosticStepKind as Kind,
+};
+
+/// What makes a path the same in two runs: its two ends, and the URL if it leads to the vendor.
+type Ends<'a> = (u64, u64, &'a str);
+
+/// The paths that differ between two runs. Times are not compared, because they always differ.
+pub(super) fn changes(before: &DiagnosticRun, now: &DiagnosticRun) -> Vec<DiagnosticChange> {
+    let in_both = &checking_nodes(before) & &checking_nodes(now);
+    let (before, now) = (by_ends(before), by_ends(now));
+    let all: BTreeSet<&Ends<'_>> = before.keys().chain(now.keys()).collect();
+    let compared = all.into_iter().filter(|(from, ..)| in_both.contains(from));
+    compared.filter_map(|ends| change(before.get(ends).copied(), now.get(ends).copied())).collect()
+}
+
+fn checking_nodes(run: &DiagnosticRun) -> BTreeSet<u64> {
+    run.paths.iter().map(|path| path.from_node).chain([run.node_id]).collect()
+}
+
+fn by_ends(run: &DiagnosticRun) -> BTreeMap<Ends<'_>, &DiagnosticPath> {
+    let paths = run.paths.iter().map(|path| {
+        let url = if path.to_node == 0 { path.address.as_str() } else { "" };
+        ((path.from_node, path.to_node, url), path)
+    });
+    paths.collect()
+}
+
+fn change(
+    before: Option<&DiagnosticPath>,
+    now: Option<&DiagnosticPath>,
+) -> Option<DiagnosticChange> {
+    let text = match (before, now) {
+        (Some(before), Some(now)) => difference(before, now)?,
+        (None, Some(now)) => format!("is new, and {}", state(now, ["passes", "fails", "warns"])),
+        (Some(_), None) => "is gone".to_owned(),
+        (None, None) => return None,
+    };
+    let DiagnosticPath { from_node, to_node, address, .. } = now.or(before)?;
+    let result = |path: Option<&DiagnosticPath>| path.map_or(0, |path| path.result);
+    Some(DiagnosticChange {
+        from_node: *from_node,
+        to_node: *to_node,
+        address: address.clone(),
+        before: result(before),
+        now: result(now),
+        text,
+    })
+}
+
+fn difference(before: &DiagnosticPath, now: &DiagnosticPath) -> Option<String> {
+    let is = state(now, ["passes", "fails", "warns"]);
+    let outcome = |step: &DiagnosticStep| (step.kind, step.result);
+    if !troubles(before).map(outcome).eq(troubles(now).map(outcome)) {
+        return Some(format!("{is}, and {} before", state(before, ["passed", "failed", "warned"])));
+    }
+    if before.address != now.address {
+        return Some(format!("{is}, and had the address {} before", before.address));
+    }
+    // A large run may have lost its texts.
+    let differs = |(one, other): (&DiagnosticStep, &DiagnosticStep)| {
+        one.repair != other.repair && !one.repair.is_empty() && !other.repair.is_empty()
+    };
+    troubles(before).zip(troubles(now)).any(differs).then(|| format!("{is}, for another reason"))
+}
+
+/// The steps that have failed or have a warning.
+fn troubles(path: &DiagnosticPath) -> impl Iterator<Item = &DiagnosticStep> {
+    path.steps.iter().filter(|step| is_trouble(step))
+}
+
+pub(super) fn is_trouble(step: &DiagnosticStep) -> bool {
+    matches!(step.result(), DiagnosticResult::Failed | DiagnosticResult::Warned)
+}
+
+/// Such as `fails at “connection”`.
+fn state(path: &DiagnosticPath, [passes, fails, warns]: [&str; 3]) -> String {
+    let steps = troubles(path).map(|step| {
+        let verb = if step.result() == DiagnosticResult::Failed { fails } else { warns };
+        format!("{verb} at “{}”", name(step.kind()))
+    });
+    let steps: Vec<String> = steps.collect();
+    if steps.is_empty() { passes.to_owned() } else { steps.join(", ") }
+}
+
+fn name(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Unspecified => "an unknown step",
+        Kind::Name => "name",
+        Kind::Connection => "connection",
+        Kind::Proxy => "proxy",
+        Kind::Tls => "TLS",
+        Kind::Answer => "answer",
+        Kind::Clock => "clock",
+        Kind::LargeBodies => "large bodies",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A path from, to and at an address. It fails at "connection" if it has a repair.
+    type Row = (u64, u64, &'static str, &'static str);
+
+    fn run(rows: &[Row]) -> DiagnosticRun {
+        let path = |&(from_node, to_node, address, repair): &Row| {
+            let failed = !repair.is_empty();
+            let result = if failed { DiagnosticResult::Failed } else { DiagnosticResult::Passed };
+            let (kind, result, repair) = (Kind::Connection.into(), result.into(), repair.into());
+            let steps = vec![DiagnosticStep { kind, result, repair, ..DiagnosticStep::default() }];
+            let address = address.into();
+            DiagnosticPath { from_node, to_node, address, result, steps, round_trip_us: 0 }
+        };
+        let paths = rows.iter().map(path).collect();
+        DiagnosticRun { node_id: 1, paths, ..DiagnosticRun::default() }
+    }
+
+    #[test]
+    fn each_kind_of_change_has_its_text() {
+        let (good, bad) = ((1, 2, "b:1", ""), (1, 2, "b:1", "open it"));
+        let rows: [(&[Row], &[Row], &[&str]); 7] = [
+            (&[bad], &[bad], &[]),
+            (&[good], &[bad], &["fails at “connection”, and passed before"]),
+            (&[bad], &[good], &["passes, and failed at “connection” before"]),
+            (&[bad], &[(1, 2, "b:1", "start it")], &["fails at “connection”, for another reason"]),
+            (&[good], &[(1, 2, "c:1", "")], &["passes, and had the address b:1 before"]),
+            (
+                &[(1, 0, "http://a", "")],
+                &[(1, 0, "http://b", "")],
+                &["is gone", "is new, and passes"],
+            ),
+            // Node 2 has checked its paths in only one of the runs.
+            (&[good, (2, 1, "a:1", "open it")], &[good], &[]),
+        ];
+        for (before, now, expected) in rows {
+            let found = changes(&run(before), &run(now));
+            let texts: Vec<&str> = found.iter().map(|change| change.text.as_str()).collect();
+            assert_eq!(texts, expected, "{before:?} {now:?}");
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! What the paths to nodes and to the vendor have in common: the steps "name" and "connection", and the
+//! findings about certificates.
+
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
+use std::sync::Arc;
+
+use leasehold_proto::v1::DiagnosticStepKind as Kind;
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+
+use super::trail::{Ended, Finding, STEP_DEADLINE, Target, Trail};
+use crate::tls::{ShownCertificate, TlsFault};
+
+/// How many addresses of a name share the time of the step "connection". Each gets a second or more.
+const ADDRESSES_TIMED: u32 = 3;
+
+/// What a node opens its connection to: the target of the path, or a proxy.
+pub(super) struct Hop {
+    /// Such as `node 2` or `the proxy`.
+    pub(super) name: String,
+    /// `HOST:PORT`.
+    pub(super) address: String,
+    /// How to correct the address, as a part of a sentence.
+    pub(super) correction: String,
+}
+
+/// An open connection.
+pub(super) struct Opened {
+    pub(super) tcp: TcpStream,
+    pub(super) remote: SocketAddr,
+    /// The firewall rule that the connection needs.
+    pub(super) rule: String,
+}
+
+/// The steps "name" and "connection".
+pub(super) async fn open(
+    trail: &mut Trail,
+    hop: &Hop,
+    lookups: &Arc<Semaphore>,
+) -> Result<Opened, Ended> {
+    let addresses = resolve(trail, hop, lookups).await?;
+    let shares = u32::try_from(addresses.len()).unwrap_or(u32::MAX).clamp(1, ADDRESSES_TIMED);
+    let mut first: Option<(bool, Finding)> = None;
+    for remote in addresses {
+        let rule = rule(trail, remote);
+        let error = match trail.within(STEP_DEADLINE / shares, TcpStream::connect(remote)).await {
+            Some(Ok(tcp)) => {
+                match first {
+                    // Nodes try the addresses of another node one after the other, and give up early.
+                    Some((true, finding)) if trail.to != Target::Vendor => {
+                        trail.warn(Kind::Connection, &finding);
+                    }
+                    Some(_) | None => {
+                        trail.pass(Kind::Connection, &format!("connected to {remote}"))
+                    }
+                }
+                return Ok(Opened { tcp, remote, rule });
+            }
+            Some(Err(error)) => error,
+            None => ErrorKind::TimedOut.into(),
+        };
+        // An address that drops packets says more than one without a route, such as one of IPv6.
+        let is_silent = error.kind() == ErrorKind::TimedOut;
+        if first.as_ref().is_none_or(|(was_silent, _)| is_silent && !was_silent) {
+            first = Some((is_silent, not_connected(trail, hop, remote, &error, &rule)));
+        }
+    }
+    let finding = first.map_or_else(|| not_found(trail, hop), |(_, finding)| finding);
+    Err(trail.fail(Kind::Connection, &finding))
+}
+
+/// The host in `HOST:PORT`, without the brackets of an IPv6 address.
+pub(super) fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
+}
+
+async fn resolve(
+    trail: &mut Trail,
+    hop: &Hop,
+    lookups: &Arc<Semaphore>,
+) -> Result<Vec<SocketAddr>, Ended> {
+    let (from, host) = (trail.from, host_of(&hop.address));
+    if let Ok(address) = hop.address.parse() {
+        trail.pass(Kind::Name, &format!("{host} is an IP address"));
+        return Ok(vec![address]);
+    }
+    let finding = match trail.within(STEP_DEADLINE, look_up(&hop.address, lookups)).await {
+        Some(Ok(addresses)) => {
+            let found: Vec<String> = addresses.iter().map(|it| it.ip().to_string()).collect();
+            trail.pass(Kind::Name, &format!("{host} is {}", found.join(", ")));
+            return Ok(addresses);
+        }
+        Some(Err(error)) if !is_temporary(&error) => not_found(trail, hop),
+        Some(Err(_)) | None => Finding::new(
+            format!("no name server answered the question for {host}"),
+            format!(
+                "Check the name servers in /etc/resolv.conf on node {from}. In the firewall, allow \
+                 UDP and TCP from node {from} to its name servers, port 53."
+            ),
+        ),
+    };
+    Err(trail.fail(Kind::Name, &finding))
+}
+
+/// Asks the system's resolver. Nothing can interrupt its thread, so the thread keeps the permit.
+async fn look_up(address: &str, lookups: &Arc<Semaphore>) -> io::Result<Vec<SocketAddr>> {
+    let permit = Arc::clone(lookups).acquire_owned().await.map_err(io::Error::other)?;
+    let address = address.to_owned();
+    let found = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        address.to_socket_addrs().map(Iterator::collect)
+    });
+    found.await?
+}
+
+/// Whether no name server has answered. The standard library keeps only the text of that error,
+/// which is one of these with glibc and with musl.
+fn is_temporary(error: &io::Error) -> bool {
+    let text = error.to_string();
+    text.contains("Temporary failure") || text.contains("Try again")
+}
+
+fn not_found(trail: &Trail, Hop { address, correction, .. }: &Hop) -> Finding {
+    let (from, host) = (trail.from, host_of(address));
+    Finding::new(
+        format!("the name {host} was not found"),
+        format!(
+            "Add {host} to the DNS, or to /etc/hosts on node {from}. If the name is wrong, {correction}."
+        ),
+    )
+}
+
+fn not_connected(
+    trail: &Trail,
+    Hop { name, correction, .. }: &Hop,
+    remote: SocketAddr,
+    error: &io::Error,
+    rule: &str,
+) -> Finding {
+    if error.kind() == ErrorKind::ConnectionRefused {
+        return Finding::new(
+            format!("the port is closed: {remote} refused the connection"),
+            format!(
+                "Check that {name} runs and listens at {remote}. If a firewall rejects the \
+                 connection, {rule}. If the address is wrong, {correction}."
+            ),
+        );
+    }
+    if error.kind() == ErrorKind::TimedOut {
+        return Finding::new(
+            format!("packets are dropped: {remote} did not answer in {}", trail.waited()),
+            format!(
+                "In the firewall, {rule}. If that is allowed, check that the machine of {name} is up."
+            ),
+        );
+    }
+    Finding::new(
+        format!("no connection to {remote}: {error}"),
+        format!(
+            "Check that the machine of {name} is up, and that node {} has a route to it. In the \
+             firewall, {rule}.",
+            trail.from
+        ),
+    )
+}
+
+/// The firewall rule that lets this node connect to `remote`.
+fn rule(trail: &Trail, remote: SocketAddr) -> String {
+    let own = own_address(remote).map(|own| format!(" ({own})")).unwrap_or_default();
+    format!("allow TCP from node {}{own} to {}, port {}", trail.from, remote.ip(), remote.port())
+}
+
+/// The address from which this machine sends to `remote`. Connecting a UDP socket only chooses the
+/// route, and sends nothing.
+fn own_address(remote: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr =
+        if remote.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(remote).ok()?;
+    Some(socket.local_addr().ok()?.ip())
+}
+
+/// What a node has seen of a certificate that it rejects. `error` is the text of the TLS library.
+pub(super) fn rejected(
+    fault: TlsFault,
+    shown: Option<&ShownCertificate>,
+    host: &str,
+    error: &str,
+) -> String {
+    let detail = |of: fn(&ShownCertificate) -> String| shown.map(of).unwrap_or_default();
+    match fault {
+        TlsFault::UnknownAuthority => {
+            let issuer = detail(|it| format!(": “{}”", it.issuer));
+            format!("the certificate comes from an authority that is not trusted{issuer}")
+        }
+        TlsFault::Expired | TlsFault::NotValidYet if shown.is_some_and(|it| it.is_current) => {
+            "an authority in the certificate's chain has expired, or is not valid yet".to_owned()
+        }
+        TlsFault::Expired => {
+            let until = detail(|it| format!(": it was valid until {}", it.valid_until));
+            format!("the certificate has expired{until}")
+        }
+        TlsFault::NotValidYet => {
+            let from = detail(|it| format!(": it is valid from {}", it.valid_from));
+            format!("the certificate is not valid yet{from}")
+        }
+        TlsFault::WrongHost => {
+            let subject = detail(|it| format!(": it belongs to “{}”", it.subject));
+            format!("the certificate is not valid for {host}{subject}")
+        }
+        TlsFault::Revoked => "the certificate was revoked".to_owned(),
+        TlsFault::NotTls => "the other side answered without TLS".to_owned(),
+        TlsFault::Other => format!("the handshake failed: {error}"),
+    }
+}
+
+/// The repair for a connection that opens, and then stalls or breaks during the TLS handshake.
+pub(super) fn handshake_repair(trail: &Trail, rule: &str) -> String {
+    format!(
+        "Check that {} is not stalled, and that all devices on the way have the same MTU. In the \
+         firewall, {rule}, without TLS inspection.",
+        trail.to
+    )
+}
+
+/// The repair for a path that carries small messages, and no large ones.
+pub(super) fn large_bodies_repair(trail: &Trail, rule: &str) -> String {
+    format!(
+        "Give all devices between node {} and {} the same MTU, or let ICMP “packet too big” and \
+         “fragmentation needed” pass. In firewalls and proxies, {rule}, without a limit of size.",
+        trail.from, trail.to
+    )
+}

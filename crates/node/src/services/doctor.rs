@@ -1,0 +1,78 @@
+//! Network diagnostics, for operators and for other nodes.
+
+use leasehold_core::id::Words;
+use leasehold_proto::internal::v1 as wire;
+use leasehold_proto::internal::v1::doctor_server::{self, DoctorServer};
+use leasehold_proto::v1;
+use leasehold_proto::v1::diagnostics_server::Diagnostics;
+use tonic::{Extensions, Request, Response, Status};
+
+use crate::doctor::{Doctor, FILLER_BYTES_MAX};
+use crate::services::peers::PeerService;
+use crate::tls::PeerInfo;
+
+#[derive(Clone)]
+pub(crate) struct DoctorService {
+    pub(crate) doctor: Doctor,
+}
+
+impl DoctorService {
+    pub(crate) fn for_peers(&self) -> DoctorServer<Self> {
+        DoctorServer::new(self.clone())
+    }
+
+    fn require_member(
+        &self,
+        header: Option<&wire::Header>,
+        extensions: &Extensions,
+    ) -> Result<(), Status> {
+        PeerService { reach: self.doctor.reach().clone() }.sender(header, extensions).map(drop)
+    }
+}
+
+#[tonic::async_trait]
+impl Diagnostics for DoctorService {
+    async fn run_diagnostics(
+        &self,
+        request: Request<v1::RunDiagnosticsRequest>,
+    ) -> Result<Response<v1::RunDiagnosticsResponse>, Status> {
+        let identity = request.extensions().get::<PeerInfo>().and_then(|it| it.identity.as_deref());
+        let who = Words::of(identity.and_then(|it| it.name.as_deref()).unwrap_or_default());
+        self.doctor.run(request.get_ref().all, who).await.map(Response::new)
+    }
+
+    async fn list_diagnostics(
+        &self,
+        _request: Request<v1::ListDiagnosticsRequest>,
+    ) -> Result<Response<v1::ListDiagnosticsResponse>, Status> {
+        Ok(Response::new(v1::ListDiagnosticsResponse { runs: self.doctor.list().await? }))
+    }
+
+    async fn show_diagnostics(
+        &self,
+        request: Request<v1::ShowDiagnosticsRequest>,
+    ) -> Result<Response<v1::ShowDiagnosticsResponse>, Status> {
+        self.doctor.show(request.into_inner()).await.map(Response::new)
+    }
+}
+
+#[tonic::async_trait]
+impl doctor_server::Doctor for DoctorService {
+    async fn echo(
+        &self,
+        request: Request<wire::EchoRequest>,
+    ) -> Result<Response<wire::EchoResponse>, Status> {
+        self.require_member(request.get_ref().header.as_ref(), request.extensions())?;
+        let filler = vec![0; request.get_ref().wanted_bytes.min(FILLER_BYTES_MAX) as usize].into();
+        let unix_ms = self.doctor.reach().clock.wall_ms();
+        Ok(Response::new(wire::EchoResponse { unix_ms, filler }))
+    }
+
+    async fn check_paths(
+        &self,
+        request: Request<wire::CheckPathsRequest>,
+    ) -> Result<Response<wire::CheckPathsResponse>, Status> {
+        self.require_member(request.get_ref().header.as_ref(), request.extensions())?;
+        Ok(Response::new(wire::CheckPathsResponse { paths: self.doctor.own_paths().await }))
+    }
+}
