@@ -181,12 +181,8 @@ impl Cluster {
     /// If the program can't be run.
     pub fn start_node_with(&mut self, id: u64, arguments: &[&str]) {
         let layout = self.layout(id);
-        let launcher = match &self.strung {
-            Strung::Direct | Strung::Mesh(_) => {
-                self.launchers.get(&id).cloned().unwrap_or_default()
-            }
-            Strung::Namespaces(namespaces) => namespaces.launcher(id),
-        };
+        let mut launcher = self.in_network_of(id);
+        launcher.extend(self.launchers.get(&id).into_iter().flatten().cloned());
         let mut command = serve(&launcher, &self.program, &layout.config());
         command.args(arguments);
         // Nothing listens at this address. The test fails if a node heeds these variables.

@@ -54,6 +54,16 @@ impl Cluster {
         }
     }
 
+    /// The words in front of a command that run it in the network namespace of node `id`. There are
+    /// none if the nodes share this process's network.
+    #[must_use]
+    pub fn in_network_of(&self, id: u64) -> Vec<String> {
+        match &self.strung {
+            Strung::Direct | Strung::Mesh(_) => Vec::new(),
+            Strung::Namespaces(namespaces) => namespaces.launcher(id),
+        }
+    }
+
     /// From now on, `to` receives nothing that `from` sends.
     ///
     /// # Panics

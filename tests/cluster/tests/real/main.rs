@@ -13,6 +13,7 @@ mod chaos;
 mod connections;
 mod corrections;
 mod dead_node;
+mod doctor;
 mod examples;
 mod exchange;
 mod identity;
