@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo build sbom test cold cuts stops alerts fuzz sim metering vendor exchange attacks upgrade record history traces members model chaos \
+.PHONY: help demo build sbom test cold cuts stops alerts fuzz sim metering vendor exchange attacks upgrade record scale dashboard traces members model chaos \
 	takeover clients homecoming killed-vendor restored-vendor bench proof lint
 
 # Where rustup puts cargo; the shells of services and containers often lack it.
@@ -59,6 +59,7 @@ test: ## Run every test, as CI does
 	$(STAGE) "clients in Python and JavaScript, Prometheus" scripts/test-tools
 	$(STAGE) "manual" scripts/check-manual
 	$(STAGE) "alert rules" scripts/test-tools promtool test rules deploy/prometheus/rules.test.yml
+	$(STAGE) "dashboard in Chromium" tests/dashboard/run
 	$(STAGE) "tests, with $(TEST_SEEDS) seeds of the simulator" \
 		env LEASEHOLD_SIM_SEEDS=$(TEST_SEEDS) RUST_TEST_THREADS=$(TEST_THREADS) scripts/test-tools scripts/tests
 
@@ -105,10 +106,15 @@ alerts: ## Each alert fires from the metrics of real nodes, and none in an ordin
 	$(STAGE) "alerts" env RUST_TEST_THREADS=$(TEST_THREADS) scripts/test-tools \
 		$(CARGO) test --locked --workspace --test real alerts:: -- --include-ignored
 
-history: ## Measure the history of use of a large cluster: 1,000 features, 100 nodes
+scale: ## Measure history and dashboard with 1,000 features on 100 simulated nodes
 	$(STAGE) "tools" scripts/setup build
-	$(STAGE) "history" $(CARGO) test --locked --release --package leasehold-node --lib \
-		a_day_of_a_large_cluster -- --ignored --nocapture
+	$(STAGE) "a large cluster" $(CARGO) test --locked --release --package leasehold-node --lib \
+		scale:: -- --ignored --nocapture
+
+dashboard: ## All pages and twelve incidents in Chromium, as root; screenshots in target/dashboard
+	$(STAGE) "tools" scripts/setup test
+	$(STAGE) "programs" $(BUILD) --workspace --bins
+	$(STAGE) "dashboard" tests/dashboard/run --all
 
 exchange: ## The leader dies 20 times at each moment of an exchange; note the results
 	$(STAGE) "tools" scripts/setup build
@@ -205,7 +211,7 @@ lint: ## Formatting, clippy, crate arrows, shape, docs, dependencies: all withou
 	$(STAGE) "parts of the programs" scripts/sbom
 	$(STAGE) "shell scripts" scripts/check-shell
 	$(STAGE) "C" cc -fsyntax-only -Wall -Wextra -Werror $$(git ls-files "*.c")
-	$(STAGE) "examples" scripts/check-examples
+	$(STAGE) "examples, and the script and tests of the dashboard" scripts/check-examples
 	$(STAGE) "gRPC API" scripts/check-api
 	$(STAGE) "deploy" deploy/check
 	$(STAGE) "clippy" $(CARGO) clippy --locked --workspace --all-targets -- --deny warnings

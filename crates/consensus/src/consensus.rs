@@ -1,7 +1,7 @@
 //! The node's handle to consensus: start, read, observe, stop.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
 use crate::config::Config;
-use crate::disk::Disk;
+use crate::disk::{Disk, Log};
 use crate::error::{FatalError, InitializeError, StartError};
 use crate::log::LogAdapter;
 use crate::machine::{Machine, MachineAdapter};
@@ -46,6 +46,8 @@ pub(crate) struct Inner {
     leadership: watch::Receiver<Leadership>,
     fatal: watch::Receiver<Option<FatalError>>,
     metrics: MetricsReceiver,
+    /// Weak, so that a handle that is left over does not keep the data directory open.
+    log: Weak<dyn Log>,
     pub(crate) majority: Majority,
     /// A peer counts as unreachable if it has answered nothing for this long. The leader counts as
     /// unreachable if no message from it has arrived for this long.
@@ -149,7 +151,7 @@ impl Consensus {
         let (fatal, fatal_seen) = watch::channel(None);
         let watchdog = Watchdog {
             node: config.node,
-            log,
+            log: Arc::clone(&log),
             snapshots: watched_snapshots,
             raft: raft.clone(),
             stall_max: config.disk_stall_max,
@@ -163,6 +165,7 @@ impl Consensus {
         let inner = Inner {
             node: config.node,
             metrics: raft.metrics(),
+            log: Arc::downgrade(&log),
             majority,
             silence_max,
             machine,
@@ -177,6 +180,12 @@ impl Consensus {
         inner.majority.observe(inner.raft.metrics());
         inner.raft.run();
         Ok(Self { inner: Arc::new(inner) })
+    }
+
+    /// The time within which the disk completed 9 of 10 of the last syncs of the log.
+    #[must_use]
+    pub fn usual_sync(&self) -> Option<Duration> {
+        self.inner.log.upgrade()?.usual_sync()
     }
 
     /// Founds a cluster of `members`, which include this node. Call it once in a cluster's life, on

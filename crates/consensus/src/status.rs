@@ -8,7 +8,7 @@ use crate::types::{Membership, Peer};
 use crate::watchdog::Metrics;
 
 /// What operators want to see. Indexes count log entries from 0.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
     pub term: u64,
     /// The last known leader, which may be dead: see

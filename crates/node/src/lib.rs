@@ -41,6 +41,8 @@ mod own_addresses;
 pub mod peers;
 mod random;
 mod retry;
+#[cfg(test)]
+mod scale;
 pub mod servers;
 mod service_manager;
 pub mod services;

@@ -3,12 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
-use leasehold_core::desk::message::DeskReport;
+use leasehold_core::desk::message::{DeskReport, RejectedEngines};
 use leasehold_core::id::{SiteName, Words};
 use leasehold_core::time::Moment;
 
-/// Which sites' engines ask this node, and when its certificate expires. Clones share the state.
+use crate::tls::Rejected;
+
+/// Which engines ask this node or are rejected, and the state of its certificate and disk. Clones share the state.
 #[derive(Clone, Debug)]
 pub(crate) struct Observations {
     inner: Arc<Inner>,
@@ -21,6 +24,8 @@ struct Inner {
     certificate_ends_s: AtomicU64,
     /// Addresses of this node at which it can't be reached, each in a sentence.
     wrong_addresses: Mutex<Vec<Words>>,
+    disk_sync_us: Mutex<Option<u64>>,
+    rejected_engines: Mutex<Vec<RejectedEngines>>,
 }
 
 impl Observations {
@@ -28,8 +33,17 @@ impl Observations {
     /// find a node that has just started.
     pub(crate) fn new(site: SiteName, now: Moment) -> Self {
         let engine_sites = Mutex::new(BTreeMap::from([(site, now)]));
-        let (certificate_ends_s, wrong_addresses) = Default::default();
-        Self { inner: Arc::new(Inner { engine_sites, certificate_ends_s, wrong_addresses }) }
+        let (certificate_ends_s, wrong_addresses, disk_sync_us, rejected_engines) =
+            Default::default();
+        Self {
+            inner: Arc::new(Inner {
+                engine_sites,
+                certificate_ends_s,
+                wrong_addresses,
+                disk_sync_us,
+                rejected_engines,
+            }),
+        }
     }
 
     /// Notes that an engine of `site` asks this node. An engine may name any site, so only those
@@ -56,6 +70,20 @@ impl Observations {
         *self.inner.wrong_addresses.lock().unwrap_or_else(PoisonError::into_inner) = wrong;
     }
 
+    pub(crate) fn set_disk_sync(&self, usual: Option<Duration>) {
+        let us = usual.map(|it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX));
+        *self.inner.disk_sync_us.lock().unwrap_or_else(PoisonError::into_inner) = us;
+    }
+
+    pub(crate) fn set_rejected_engines(&self, rejected: Vec<Rejected>) {
+        let rejected = rejected.into_iter().map(|Rejected { address, reason, why, times }| {
+            let [address, reason, why] = [&address.to_string(), reason, &why].map(Words::of);
+            RejectedEngines { address, reason, why, times }
+        });
+        *self.inner.rejected_engines.lock().unwrap_or_else(PoisonError::into_inner) =
+            rejected.collect();
+    }
+
     /// Adds the observations to a report of the desk.
     pub(crate) fn complete(&self, now: Moment, report: &mut DeskReport) {
         let asked = self.engine_sites();
@@ -64,6 +92,10 @@ impl Observations {
         report.certificate_ends_s = self.inner.certificate_ends_s.load(Ordering::Relaxed);
         let wrong = self.inner.wrong_addresses.lock().unwrap_or_else(PoisonError::into_inner);
         report.wrong_addresses.clone_from(&wrong);
+        report.disk_sync_us =
+            *self.inner.disk_sync_us.lock().unwrap_or_else(PoisonError::into_inner);
+        let rejected = self.inner.rejected_engines.lock().unwrap_or_else(PoisonError::into_inner);
+        report.rejected_engines.clone_from(&rejected);
     }
 
     fn engine_sites(&self) -> MutexGuard<'_, BTreeMap<SiteName, Moment>> {

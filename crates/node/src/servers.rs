@@ -1,13 +1,16 @@
 //! The gRPC servers: which services each listener serves.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_core::limits::ENGINE_CALL_BYTES_MAX;
+use leasehold_dashboard::{Backend, Services, Sessions};
 use leasehold_proto::FILE_DESCRIPTOR_SET;
 use leasehold_proto::v1::admin_server::AdminServer;
 use leasehold_proto::v1::audit_server::AuditServer;
 use leasehold_proto::v1::cloud_server::CloudServer;
+use leasehold_proto::v1::dashboard_server::DashboardServer;
 use leasehold_proto::v1::diagnostics_server::DiagnosticsServer;
 use leasehold_proto::v1::engines_server::EnginesServer;
 use leasehold_proto::v1::failover_server::FailoverServer;
@@ -23,25 +26,27 @@ use tower::util::MapResponseLayer;
 use tower::{Layer, Service, ServiceBuilder};
 
 use crate::actors::monitor::LICENSING;
-use crate::services::access::Access;
+use crate::services::access::{Access, least_role};
 use crate::services::admin::AdminService;
 use crate::services::admin::audit::AuditService;
 use crate::services::admin::cloud::CloudService;
+use crate::services::admin::dashboard::DashboardService;
 use crate::services::admin::engines::EnginesService;
 use crate::services::admin::failover::FailoverService;
 use crate::services::admin::history::HistoryService;
 use crate::services::admin::usage::UsageService;
 use crate::services::doctor::DoctorService;
 use crate::services::licensing::LicensingService;
-use crate::tls::{ChargeCalls, Listener, serve_grpc};
+use crate::tls::{ChargeCalls, Listener, serve_grpc, serve_http};
 
 const HEALTH: &str = "grpc.health.v1.Health";
 const REFLECTION: [&str; 2] =
     ["grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection"];
-pub(crate) const ADMIN_SERVICES: [&str; 8] = [
+pub(crate) const ADMIN_SERVICES: [&str; 9] = [
     "leasehold.v1.Admin",
     "leasehold.v1.Audit",
     "leasehold.v1.Cloud",
+    "leasehold.v1.Dashboard",
     "leasehold.v1.Diagnostics",
     "leasehold.v1.Engines",
     "leasehold.v1.Failover",
@@ -66,37 +71,67 @@ pub(crate) async fn serve_engines<H: Health>(
     Ok(())
 }
 
-pub(crate) async fn serve_admin(
-    listener: Listener,
-    admin: AdminService,
-    doctor: DoctorService,
-    stop: CancellationToken,
-) -> Result<(), BoxError> {
-    let failover = FailoverService { clock: admin.clock.clone(), reach: admin.reach.clone() };
-    let usage = UsageService { reach: admin.reach.clone() };
-    let audit = AuditService { reach: admin.reach.clone() };
-    let engines = EnginesService { reach: admin.reach.clone() };
-    let history = HistoryService { reach: admin.reach.clone() };
-    let access = Access {
-        node: admin.reach.node,
-        clock: admin.clock.clone(),
-        audit: admin.reach.audit.clone(),
-    };
-    let on_rejected = access.clone();
-    listener.report_rejections(Box::new(move |peer, why| on_rejected.note_rejected(peer, why)));
-    let cloud = CloudService { clock: admin.clock.clone(), reach: admin.reach.clone() };
-    let routes = Routes::new(AdminServer::new(admin))
-        .add_service(FailoverServer::new(failover))
-        .add_service(UsageServer::new(usage))
-        .add_service(AuditServer::new(audit))
-        .add_service(EnginesServer::new(engines))
-        .add_service(HistoryServer::new(history))
-        .add_service(CloudServer::new(cloud))
-        .add_service(DiagnosticsServer::new(doctor))
-        .add_service(reflection(&ADMIN_SERVICES).build_v1()?)
-        .add_service(reflection(&ADMIN_SERVICES).build_v1alpha()?);
-    serve_with_explanations(listener, access.layer(routes.prepare()), stop).await;
-    Ok(())
+/// The services for operators, behind the check of roles. Commands and the dashboard use the same ones.
+#[derive(Clone)]
+pub(crate) struct OperatorsApi {
+    services: Services,
+    access: Access,
+    sessions: Sessions,
+}
+
+impl OperatorsApi {
+    pub(crate) fn new(
+        admin: AdminService,
+        dashboard: DashboardService,
+        doctor: DoctorService,
+    ) -> Result<Self, BoxError> {
+        let (clock, reach) = (admin.clock.clone(), admin.reach.clone());
+        let access = Access { node: reach.node, clock: clock.clone(), audit: reach.audit.clone() };
+        let sessions = dashboard.sessions.clone();
+        let failover = FailoverService { clock: clock.clone(), reach: reach.clone() };
+        let routes = Routes::new(AdminServer::new(admin))
+            .add_service(FailoverServer::new(failover))
+            .add_service(UsageServer::new(UsageService { reach: reach.clone() }))
+            .add_service(AuditServer::new(AuditService { reach: reach.clone() }))
+            .add_service(EnginesServer::new(EnginesService { reach: reach.clone() }))
+            .add_service(HistoryServer::new(HistoryService { reach: reach.clone() }))
+            .add_service(CloudServer::new(CloudService { clock, reach }))
+            .add_service(DashboardServer::new(dashboard))
+            .add_service(DiagnosticsServer::new(doctor))
+            .add_service(reflection(&ADMIN_SERVICES).build_v1()?)
+            .add_service(reflection(&ADMIN_SERVICES).build_v1alpha()?);
+        Ok(Self { services: Services::new(access.layer(routes.prepare())), access, sessions })
+    }
+
+    pub(crate) async fn serve(
+        self,
+        listener: Listener,
+        stop: CancellationToken,
+    ) -> Result<(), BoxError> {
+        listener.report_rejections(Box::new(move |peer, why| self.access.note_rejected(peer, why)));
+        serve_with_explanations(listener, self.services, stop).await;
+        Ok(())
+    }
+
+    pub(crate) async fn serve_dashboard(
+        self,
+        listener: Listener,
+        stop: CancellationToken,
+    ) -> Result<(), BoxError> {
+        let Self { services, access, sessions } = self;
+        let pages = leasehold_dashboard::router(Backend {
+            services,
+            least_role,
+            node: access.node.0,
+            audit: Arc::new(move |entry| access.note(entry)),
+            sessions,
+            port: listener.address().port(),
+            is_encrypted: listener.is_encrypted(),
+            stop: stop.clone(),
+        });
+        serve_http(listener, pages, stop).await;
+        Ok(())
+    }
 }
 
 /// Serves engines or operators. If they send a malformed request, the response explains their

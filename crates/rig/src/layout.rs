@@ -52,6 +52,8 @@ pub struct Ports {
     pub admin: SocketAddr,
     pub peers: SocketAddr,
     pub http: SocketAddr,
+    /// `None`: the node serves no dashboard. It is always plain text.
+    pub dashboard: Option<SocketAddr>,
 }
 
 impl Layout {
@@ -82,10 +84,11 @@ impl Layout {
             let _ = writeln!(text, "peer_address = \"{address}\"");
         }
         text.push('\n');
-        let Ports { engines, admin, peers, http } = self.ports;
+        let Ports { engines, admin, peers, http, dashboard } = self.ports;
         let listeners = [("engines", engines), ("admin", admin), ("peers", peers), ("http", http)];
-        for (name, listen) in listeners {
+        for (name, listen) in listeners.into_iter().chain(dashboard.map(|it| ("dashboard", it))) {
             let is_plain = match self.plain_text {
+                _ if name == "dashboard" => true,
                 PlainText::Http => name == "http",
                 PlainText::HttpAndEngines => name == "http" || name == "engines",
                 PlainText::All => true,
@@ -149,7 +152,7 @@ impl Ports {
     pub fn free() -> io::Result<Self> {
         let [engines, admin, peers, http] =
             [free_address()?, free_address()?, free_address()?, free_address()?];
-        Ok(Self { engines, admin, peers, http })
+        Ok(Self { engines, admin, peers, http, dashboard: None })
     }
 
     /// The ports of a node in a network namespace of its own, where `ip` is its address. Its HTTP
@@ -157,6 +160,12 @@ impl Ports {
     #[must_use]
     pub fn of(ip: Ipv4Addr) -> Self {
         let [engines, admin, peers] = [7400, 7401, 7402].map(|port| SocketAddr::from((ip, port)));
-        Self { engines, admin, peers, http: SocketAddr::from(([127, 0, 0, 1], 7403)) }
+        Self {
+            engines,
+            admin,
+            peers,
+            http: SocketAddr::from(([127, 0, 0, 1], 7403)),
+            dashboard: None,
+        }
     }
 }

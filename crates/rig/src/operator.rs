@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::Context;
 use leasehold_proto::v1;
 use leasehold_proto::v1::admin_client::AdminClient;
+use leasehold_proto::v1::dashboard_client::DashboardClient;
 use leasehold_proto::v1::usage_client::UsageClient;
 use leasehold_terms::names::ClusterId;
 use leasehold_tls::{Connector, TlsFiles};
@@ -23,6 +24,7 @@ pub struct Operator {
     address: SocketAddr,
     client: AdminClient<Channel>,
     usage: UsageClient<Channel>,
+    dashboard: DashboardClient<Channel>,
 }
 
 /// Time for a request. A read is answered from memory. A change needs a commit, and at worst an
@@ -41,8 +43,9 @@ impl Operator {
         // The scheme is always `http`: the connector encrypts below tonic.
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
         let channel = endpoint.connect_with_connector_lazy(connector);
+        let dashboard = DashboardClient::new(channel.clone());
         let (client, usage) = (AdminClient::new(channel.clone()), UsageClient::new(channel));
-        Ok(Self { address, client, usage })
+        Ok(Self { address, client, usage, dashboard })
     }
 
     /// Founds a cluster that trusts this key of the vendor. Without `timings`, the node uses those
@@ -61,6 +64,15 @@ impl Operator {
             self.answer(FOUND_DEADLINE, self.client.clone().init_cluster(request)).await?;
         let id = founded.cluster_id[..].try_into().context("the node gave no cluster id")?;
         Ok(ClusterId(id))
+    }
+
+    /// Asks for a link that signs a browser in to the node's dashboard.
+    ///
+    /// # Errors
+    /// If the node has no dashboard or does not answer.
+    pub async fn sign_in_link(&self) -> anyhow::Result<v1::CreateSignInLinkResponse> {
+        let request = v1::CreateSignInLinkRequest {};
+        self.answer(CALL_DEADLINE, self.dashboard.clone().create_sign_in_link(request)).await
     }
 
     /// Adds this node to the cluster of another node, whose peers port is at `via`.

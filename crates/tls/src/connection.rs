@@ -58,6 +58,11 @@ impl Trust {
         self.verified_with.may_be_admin(shown)
     }
 
+    /// Keeps the certificates that a client has shown.
+    pub(crate) fn keep(&self, shown: &[CertificateDer<'static>]) -> ClientCertificate {
+        ClientCertificate { tls: Arc::clone(&self.tls), chain: shown.into() }
+    }
+
     pub(crate) fn config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.verified_with.config)
     }
@@ -70,8 +75,25 @@ pub struct PeerInfo {
     /// From the client's certificate. `None` for plain text, or if the client showed no
     /// certificate.
     pub identity: Option<Arc<Identity>>,
+    /// Only at the operators' port, if it uses TLS.
+    pub certificate: Option<ClientCertificate>,
     pub(crate) client: ClientId,
     pub(crate) visit: Arc<Visit>,
+}
+
+/// A client's certificate, for rights that outlast its connection.
+#[derive(Clone, Debug)]
+pub struct ClientCertificate {
+    tls: Arc<ServerTls>,
+    chain: Arc<[CertificateDer<'static>]>,
+}
+
+impl ClientCertificate {
+    /// Whether the listener would still accept the certificate. It may have expired or been revoked.
+    #[must_use]
+    pub fn is_accepted(&self) -> bool {
+        self.tls.current().trusts(&self.chain)
+    }
 }
 
 impl PeerInfo {

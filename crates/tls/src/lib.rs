@@ -31,7 +31,7 @@ use std::sync::Arc;
 pub use certificates::credentials::{Credentials, Current};
 pub use certificates::files::{Files, TlsError, TlsFiles};
 pub use certificates::identity::{Identity, MalformedCertificate, Role};
-pub use connection::{Connection, PeerInfo, Socket};
+pub use connection::{ClientCertificate, Connection, PeerInfo, Socket};
 pub use connector::diagnosis::{ShownCertificate, TlsFault};
 pub use connector::peer::{NotThePeer, PeerConnectError, PeerConnector};
 pub use connector::watched::{CertificateRefusal, LastRefusal, WatchedConnector, WatchedSocket};
@@ -43,7 +43,10 @@ pub use listener::http::{NO_FREE_CONNECTIONS, serve_grpc, serve_http, was_turned
 pub use listener::server::{ListenerKind, ServerTls};
 pub use listener::turns::runtime;
 pub use listener::visit::VisitLimits;
-pub use listener::{BindError, Incoming, Limits, Listener, OnRejected, raise_open_files_limit};
+pub use listener::{
+    BindError, Incoming, Limits, Listener, OnRejected, RecentRejections, Rejected,
+    raise_open_files_limit,
+};
 
 /// How a listener's connections are protected.
 #[derive(Clone, Debug)]

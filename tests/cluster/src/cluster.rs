@@ -271,7 +271,7 @@ fn fixed_ports(id: u64) -> Ports {
     let ip = Ipv4Addr::new(127, 9, 0, u8::try_from(id).expect("few nodes"));
     let [engines, admin, peers, http] =
         [11_400, 11_401, 11_402, 11_403].map(|port| SocketAddr::from((ip, port)));
-    Ports { engines, admin, peers, http }
+    Ports { engines, admin, peers, http, dashboard: None }
 }
 
 #[expect(clippy::print_stderr, reason = "a failed test says where its logs are")]

@@ -157,6 +157,22 @@ pub struct DeskReport {
     /// runs older software, which does not report them.
     #[serde(default)]
     pub connections: Option<ConnectionUse>,
+    /// Microseconds within which the disk completed 9 of 10 of the last syncs. The node adds this, and the
+    /// next field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_sync_us: Option<u64>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rejected_engines: Vec<RejectedEngines>,
+}
+
+/// Connections of engines from one address that a node has rejected lately.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RejectedEngines {
+    pub address: Words,
+    /// The newest reason, for programs and for people.
+    pub reason: Words,
+    pub why: Words,
+    pub times: u64,
 }
 
 impl DeskReport {

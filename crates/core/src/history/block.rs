@@ -32,7 +32,7 @@ pub struct Block {
 
 /// The use of one feature at one place, slot by slot.
 #[derive(Clone, Copy, Debug)]
-pub struct Series<'a>(&'a [Column; 4]);
+pub struct UseBySlot<'a>(&'a [Column; 4]);
 
 /// A part of a block that can't be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -91,9 +91,9 @@ impl Block {
     }
 
     /// The use of each feature at each place.
-    pub fn series(&self) -> impl Iterator<Item = (&FeatureId, &Place, Series<'_>)> {
+    pub fn series(&self) -> impl Iterator<Item = (&FeatureId, &Place, UseBySlot<'_>)> {
         self.used.iter().flat_map(|(feature, places)| {
-            places.iter().map(move |(place, columns)| (feature, place, Series(columns)))
+            places.iter().map(move |(place, columns)| (feature, place, UseBySlot(columns)))
         })
     }
 
@@ -104,7 +104,7 @@ impl Block {
         let known_s: BTreeMap<Place, u64> = known_s.filter(|(_, known_s)| *known_s > 0).collect();
         let used = self.used.iter().filter_map(|(feature, places)| {
             let of_places =
-                places.iter().map(|(place, columns)| (place.clone(), Series(columns).at(slot)));
+                places.iter().map(|(place, columns)| (place.clone(), UseBySlot(columns).at(slot)));
             let of_places: BTreeMap<Place, UsedUnits> =
                 of_places.filter(|(_, used)| *used != UsedUnits::default()).collect();
             (!of_places.is_empty()).then(|| (feature.clone(), of_places))
@@ -138,7 +138,7 @@ impl Block {
     }
 }
 
-impl Series<'_> {
+impl UseBySlot<'_> {
     #[must_use]
     pub fn at(self, slot: usize) -> UsedUnits {
         // The first column has the sum of the samples, because smaller numbers take less room.

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-pub use block::{Block, Malformed, SLOTS_MAX, Series};
+pub use block::{Block, Malformed, SLOTS_MAX, UseBySlot};
 pub use recorder::{Counted, Minute, NodeUse, Recorder, Roster, SAMPLE_MS};
 
 use crate::id::{FeatureId, SiteName};

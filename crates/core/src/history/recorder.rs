@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Place, UseRecord, UsedUnits};
 use crate::desk::message::DeskReport;
-use crate::id::{FeatureId, NodeId, PoolId, ProcessId, SiteName};
+use crate::id::{Epoch, FeatureId, NodeId, PoolId, ProcessId, SiteName};
 use crate::ledger::{Ledger, Node};
 
 /// The time between two samples. Each report has the peaks since the sample before.
@@ -20,6 +20,8 @@ const AGE_MS_MAX: u64 = 5_000;
 #[derive(Clone, Copy, Debug)]
 pub struct NodeUse<'a> {
     pub report: &'a DeskReport,
+    /// The lease under which the node sent it.
+    pub epoch: Epoch,
     pub age_ms: u64,
 }
 
@@ -41,15 +43,16 @@ struct CountedOfNode {
 pub struct Roster {
     members: Vec<Member>,
     features: BTreeMap<PoolId, FeatureId>,
+    /// The most units of each feature that can be in use.
+    most: BTreeMap<FeatureId, u64>,
 }
 
 #[derive(Clone, Debug)]
 struct Member {
     id: NodeId,
     site: SiteName,
-    /// The process that may have units in use, although it may be isolated. `None`: nothing is in use at
-    /// the node.
-    process: Option<ProcessId>,
+    /// The lease under which units may be in use, and its process. `None`: nothing is in use at the node.
+    lease: Option<(Epoch, ProcessId)>,
 }
 
 /// What was used in one minute.
@@ -73,10 +76,19 @@ impl Roster {
         let members = ledger.nodes().filter(|(_, node)| !node.removed);
         let member = |(id, node): (NodeId, &Node)| {
             let live = node.lease.as_ref().filter(|lease| lease.live);
-            Member { id, site: node.site.clone(), process: live.map(|lease| lease.process) }
+            Member { id, site: node.site.clone(), lease: live.map(|it| (it.epoch, it.process)) }
         };
+        let mut most: BTreeMap<FeatureId, u64> = BTreeMap::new();
+        for pool in ledger.pools().values() {
+            // After a reduction, the reserve is below 0 by what running calls still hold.
+            let units =
+                pool.terms.entitled.get().saturating_add(pool.reserve.min(0).unsigned_abs());
+            let sum = most.entry(pool.terms.feature.clone()).or_default();
+            *sum = sum.saturating_add(units);
+        }
         let features = ledger.pools().iter();
         Self {
+            most,
             members: members.map(member).collect(),
             features: features.map(|(pool, it)| (*pool, it.terms.feature.clone())).collect(),
         }
@@ -119,10 +131,11 @@ impl Recorder {
     fn add(&mut self, roster: &Roster, reports: &BTreeMap<NodeId, NodeUse<'_>>) {
         let mut sample = UseRecord::default();
         let mut sites: BTreeMap<&SiteName, bool> = BTreeMap::new();
-        for Member { id, site, process } in &roster.members {
-            let report = reports.get(id).filter(|it| it.age_ms <= AGE_MS_MAX).map(|it| it.report);
-            *sites.entry(site).or_insert(true) &= process.is_none() || report.is_some();
-            if let (Some(report), Some(process)) = (report, process) {
+        for Member { id, site, lease } in &roster.members {
+            let report = reports.get(id).filter(|it| it.age_ms <= AGE_MS_MAX);
+            let report = report.filter(|it| lease.is_some_and(|(epoch, _)| epoch == it.epoch));
+            *sites.entry(site).or_insert(true) &= lease.is_none() || report.is_some();
+            if let (Some(NodeUse { report, .. }), Some((_, process))) = (report, lease) {
                 let places = [Some(site.clone()), None];
                 add_report(&mut sample, roster, report, &places);
                 self.count_without(&mut sample, (*id, *process), report, &places);
@@ -133,7 +146,10 @@ impl Recorder {
         let places = known.map(|(site, _)| Some(site.clone()));
         let places: Vec<Place> = places.chain(is_complete.then_some(None)).collect();
         let is_known = |place: &Place| places.contains(place);
-        for used in sample.used.values_mut() {
+        for (feature, used) in &mut sample.used {
+            // A unit that has moved is in the peaks of two nodes.
+            let most = roster.most.get(feature).copied().unwrap_or(u64::MAX);
+            used.values_mut().for_each(|used| used.peak = used.peak.min(most));
             for (_, used) in used.iter_mut().filter(|(place, _)| !is_known(place)) {
                 // What callers were told is known, whatever else is not.
                 *used = UsedUnits { without: used.without, ..UsedUnits::default() };
@@ -219,16 +235,36 @@ mod tests {
         }
     }
 
+    /// A report that a node has just sent under its present lease.
+    fn sent<'a>(ledger: &Ledger, node: u64, report: &'a DeskReport) -> NodeUse<'a> {
+        let epoch = ledger.node(NodeId(node)).unwrap().lease.as_ref().unwrap().epoch;
+        NodeUse { report, epoch, age_ms: 0 }
+    }
+
+    #[test]
+    fn a_peak_is_never_above_the_entitlement_and_a_report_of_an_ended_lease_does_not_count() {
+        let (mut ledger, mut recorder, report) = (ledger(), Recorder::default(), report(6, 1));
+        let reports = [1, 2].map(|node| (NodeId(node), sent(&ledger, node, &report))).into();
+        recorder.sample(0, &Roster::of(&ledger), &reports);
+        freeze(&mut ledger, 1);
+        opened(&mut ledger, 1, 7);
+        recorder.sample(2, &Roster::of(&ledger), &reports);
+        let UseRecord { known_s, used } = &recorder.current().record;
+        let used = used["cpa"][&None];
+        assert_eq!((known_s[&None], used.peak, used.without), (2, 9, 2));
+    }
+
     #[test]
     fn while_a_node_is_silent_its_site_and_the_whole_cluster_are_not_known() {
-        let roster = Roster::of(&ledger());
+        let ledger = ledger();
+        let roster = Roster::of(&ledger);
         let mut recorder = Recorder::default();
         let (east, west) = (report(3, 0), report(2, 0));
         for second in (0..60).step_by(2) {
             let age_ms = if second < 40 { 100 } else { AGE_MS_MAX + 1 };
             let reports = BTreeMap::from([
-                (NodeId(1), NodeUse { report: &east, age_ms: 100 }),
-                (NodeId(2), NodeUse { report: &west, age_ms }),
+                (NodeId(1), sent(&ledger, 1, &east)),
+                (NodeId(2), NodeUse { age_ms, ..sent(&ledger, 2, &west) }),
             ]);
             assert!(recorder.sample(second, &roster, &reports).is_none());
         }
@@ -257,7 +293,7 @@ mod tests {
                 opened(&mut ledger, 1, 7);
             }
             let report = report(0, callers);
-            let reports = BTreeMap::from([(NodeId(1), NodeUse { report: &report, age_ms: 0 })]);
+            let reports = BTreeMap::from([(NodeId(1), sent(&ledger, 1, &report))]);
             let roster = Roster::of(&ledger);
             recorder.sample(minute * MINUTE_S, &roster, &reports);
             minute += 1;

@@ -12,6 +12,7 @@ use clap::builder::BoolishValueParser;
 use leasehold_proto::v1::admin_client::AdminClient;
 use leasehold_proto::v1::audit_client::AuditClient;
 use leasehold_proto::v1::cloud_client::CloudClient;
+use leasehold_proto::v1::dashboard_client::DashboardClient;
 use leasehold_proto::v1::diagnostics_client::DiagnosticsClient;
 use leasehold_proto::v1::engines_client::EnginesClient;
 use leasehold_proto::v1::failover_client::FailoverClient;
@@ -184,6 +185,18 @@ impl AdminTarget {
     #[must_use]
     pub(super) fn history(&self) -> HistoryClient<Channel> {
         HistoryClient::new(self.channel.clone()).max_decoding_message_size(HISTORY_BYTES_MAX)
+    }
+
+    /// Like [`AdminTarget::client`], for the node's dashboard.
+    #[must_use]
+    pub(super) fn dashboard(&self) -> DashboardClient<Channel> {
+        DashboardClient::new(self.channel.clone())
+    }
+
+    /// The address of the node that was tried last.
+    #[must_use]
+    pub(super) fn address(&self) -> String {
+        self.address.get()
     }
 
     /// Like [`AdminTarget::client`], for the audit trail.

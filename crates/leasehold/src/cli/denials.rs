@@ -101,7 +101,7 @@ const HEADS: [&str; 8] =
 impl Denials {
     fn text(&self) -> String {
         if self.denials.is_empty() {
-            return "no checkout was denied since the nodes started\n".to_owned();
+            return "the nodes know of no such denial since they started\n".to_owned();
         }
         let mut table = table(&HEADS, &["IN USE", "NODE"]);
         table.add_rows(self.denials.iter().map(Denied::cells));

@@ -119,7 +119,7 @@ pub(super) async fn run(options: &DoctorOptions, output: Output) -> Result<(), F
     }
     if let Some(number) = show {
         let (number, compare_with) = (number.unwrap_or(0), compare.unwrap_or(0));
-        let request = v1::ShowDiagnosticsRequest { number, compare_with };
+        let request = v1::ShowDiagnosticsRequest { number, compare_with, passed_only_from: 0 };
         let answer = target.answer(client.show_diagnostics(request)).await?;
         let diagnosis = Diagnosis::of(answer.run, answer.changes, answer.compared_with);
         return output.print(&diagnosis, |it| it.text(*steps));

@@ -1,7 +1,7 @@
 //! `leasehold explain`: what a checkout would be told now, and why.
 
 use clap::Args;
-use leasehold_client::Denial;
+use leasehold_dashboard::words::{expected, meaning, serves};
 use leasehold_proto::v1;
 use leasehold_proto::v1::{Expectation, SetObstacle};
 use serde::Serialize;
@@ -10,7 +10,6 @@ use super::admin::AdminOptions;
 use super::leaderless::Picture;
 use super::status::kind;
 use super::survey::tell_silent;
-use super::timespan::words;
 use super::{Failure, Output};
 use crate::text::{lines, reason_name, table};
 
@@ -53,6 +52,9 @@ struct Site {
     expected_in_ms: Option<u64>,
     /// `calls_end`, `units_released` or `backup_activated`.
     expectation: Option<String>,
+    /// The same in words.
+    #[serde(skip)]
+    expected: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -65,6 +67,9 @@ struct Set {
     units_frozen: u64,
     /// Why the set does not serve the engine, such as `standby`. `null`: it does.
     obstacle: Option<String>,
+    /// The same in words.
+    #[serde(skip)]
+    serves: &'static str,
 }
 
 pub(super) async fn run(options: &ExplainOptions, output: Output) -> Result<(), Failure> {
@@ -79,7 +84,7 @@ pub(super) async fn run(options: &ExplainOptions, output: Output) -> Result<(), 
     };
     let answer = target.answer(target.engines().explain(request)).await?;
     let v1::ExplainResponse { sites, silent_nodes } = answer;
-    tell_silent(&silent_nodes, "what engines would be told there is");
+    tell_silent(&silent_nodes, "their answers are");
     let sites = sites.into_iter().map(Site::from).collect();
     picture.print(output, &Explained { sites, silent_nodes }, Explained::text)
 }
@@ -87,13 +92,11 @@ pub(super) async fn run(options: &ExplainOptions, output: Output) -> Result<(), 
 impl From<v1::SiteOutlook> for Site {
     fn from(outlook: v1::SiteOutlook) -> Self {
         let reason = Some(outlook.reason()).filter(|it| *it != v1::Reason::Unspecified);
-        let meaning = |reason: v1::Reason| {
-            Denial::from(v1::Denied { reason: reason.into(), ..v1::Denied::default() }).to_string()
-        };
         let expectation = Some(outlook.expectation()).filter(|it| *it != Expectation::Unspecified);
         let name =
             |it: Expectation| it.as_str_name().trim_start_matches("EXPECTATION_").to_lowercase();
         Self {
+            expected: expected(&outlook),
             site: outlook.site,
             node: Some(outlook.node_id).filter(|node| *node > 0),
             granted: outlook.granted,
@@ -116,6 +119,7 @@ impl From<v1::SetOutlook> for Set {
             |it: SetObstacle| it.as_str_name().trim_start_matches("SET_OBSTACLE_").to_lowercase();
         Self {
             set_kind: kind(set.kind()),
+            serves: serves(set.obstacle()),
             set: set.set,
             units_entitled: set.units_entitled,
             units_in_use: set.units_in_use,
@@ -145,8 +149,8 @@ impl Site {
             (Some(_) | None, _) => "not known".to_owned(),
         };
         let mut text = format!("{}: {answer}\n", self.site);
-        if let Some(expected) = self.expected() {
-            text += &expected;
+        if let Some(expected) = &self.expected {
+            text += &format!("{expected}\n");
         }
         if self.units_waiting > 0 {
             text += &format!("{} units are being waited for at all nodes\n", self.units_waiting);
@@ -158,41 +162,17 @@ impl Site {
         table.add_rows(self.sets.iter().map(Set::cells));
         text + &lines(&table)
     }
-
-    fn expected(&self) -> Option<String> {
-        let within = words(self.expected_in_ms?);
-        Some(match self.expectation.as_deref()? {
-            "calls_end" => format!("a unit becomes free about every {within}, when a call ends\n"),
-            "units_released" => {
-                format!("the units of a node that is gone become free within {within}\n")
-            }
-            _ => format!("a backup set becomes active in {within}\n"),
-        })
-    }
 }
 
 impl Set {
     fn cells(&self) -> [String; HEADS.len()] {
-        let serves = match self.obstacle.as_deref() {
-            None => "yes".to_owned(),
-            Some("not_entitled") => "no: not in the entitlement for this site".to_owned(),
-            Some("not_started") => "no: the contract has not begun".to_owned(),
-            Some("contract_ended") => "no: the contract has ended".to_owned(),
-            Some("maintenance_ended") => "no: the engine is newer than the maintenance".to_owned(),
-            Some("standby") => {
-                "no: on standby until an outage or an operator activates it".to_owned()
-            }
-            Some("away_from_home") => "no: for another site while that site is up".to_owned(),
-            Some("site_drained") => "no: an operator has drained this site".to_owned(),
-            Some(other) => format!("no: {other}"),
-        };
         [
             self.set.clone(),
             self.units_entitled.to_string(),
             self.units_in_use.to_string(),
             self.units_free.to_string(),
             self.units_frozen.to_string(),
-            serves,
+            self.serves.to_owned(),
         ]
     }
 }

@@ -61,6 +61,8 @@ struct History {
 struct Row {
     from: String,
     until: String,
+    /// Tells apart the two hours that have the same name when summer time ends.
+    from_unix_s: i64,
     feature: String,
     /// `null`: the whole cluster.
     site: Option<String>,
@@ -123,6 +125,7 @@ impl From<v1::ShowHistoryResponse> for History {
             let used = row.used;
             Row {
                 from: at(row.from_unix_s),
+                from_unix_s: row.from_unix_s,
                 until: at(row.until_unix_s),
                 feature: row.feature,
                 site: Some(row.site).filter(|site| !site.is_empty()),
@@ -141,7 +144,7 @@ impl From<v1::ShowHistoryResponse> for History {
 
 const HEADS: [&str; 8] =
     ["FROM", "FEATURE", "SITE", "PEAK", "PEAK AT", "AVERAGE", "WAITING", "WENT WITHOUT"];
-const CSV_HEADS: [&str; 10] = [
+const CSV_HEADS: [&str; 12] = [
     "from",
     "until",
     "feature",
@@ -152,6 +155,8 @@ const CSV_HEADS: [&str; 10] = [
     "peak_at",
     "waiting",
     "went_without",
+    "time_zone",
+    "from_unix_seconds",
 ];
 
 impl History {
@@ -192,7 +197,7 @@ impl History {
     }
 
     fn csv(&self) -> String {
-        let rows = self.rows.iter().map(|row| row.csv_cells().join(","));
+        let rows = self.rows.iter().map(|row| row.csv_cells(&self.time_zone).join(","));
         std::iter::once(CSV_HEADS.join(",")).chain(rows).map(|line| line + "\n").collect()
     }
 }
@@ -213,7 +218,7 @@ impl Row {
         ]
     }
 
-    fn csv_cells(&self) -> [String; CSV_HEADS.len()] {
+    fn csv_cells(&self, time_zone: &str) -> [String; CSV_HEADS.len()] {
         let number = |number: Option<u64>| number.map(|it| it.to_string()).unwrap_or_default();
         [
             self.from.clone(),
@@ -226,6 +231,8 @@ impl Row {
             self.peak_at.clone().unwrap_or_default(),
             number(self.waiting),
             number(self.went_without),
+            time_zone.to_owned(),
+            self.from_unix_s.to_string(),
         ]
     }
 }
@@ -293,9 +300,11 @@ mod tests {
         assert_eq!(rows[2], [&times[..], &["mar-1", "-", "-", "-", "-", "-"]].concat());
         assert!(text.ends_with("there was no leader\n"), "{text}");
         let expected = "\
-            from,until,feature,site,known_seconds,unit_seconds,peak,peak_at,waiting,went_without\n\
-            2026-11-25 13:00,2026-11-25 14:00,asr.tier1,east,3600,5400,7,2026-11-25 13:30,2,1\n\
-            2026-11-25 13:00,2026-11-25 14:00,asr.tier1,'mar-1,0,,,,,\n";
+            from,until,feature,site,known_seconds,unit_seconds,peak,peak_at,waiting,went_without,\
+            time_zone,from_unix_seconds\n\
+            2026-11-25 13:00,2026-11-25 14:00,asr.tier1,east,3600,5400,7,2026-11-25 13:30,2,1,\
+            Europe/Berlin,1795608000\n\
+            2026-11-25 13:00,2026-11-25 14:00,asr.tier1,'mar-1,0,,,,,,Europe/Berlin,1795608000\n";
         assert_eq!(history().csv(), expected);
     }
 

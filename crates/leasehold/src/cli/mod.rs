@@ -11,6 +11,7 @@ mod certs;
 mod cloud;
 mod cluster;
 mod config;
+mod dashboard;
 mod demo;
 mod denials;
 mod doctor;
@@ -113,6 +114,8 @@ enum Command {
     Usage(usage::UsageCommand),
     /// Shows what happened in the cluster.
     Events(events::EventsOptions),
+    /// Prints a link that signs your browser in to the dashboard of a node.
+    Dashboard(dashboard::DashboardOptions),
     /// Shows which clients hold licenses.
     Who(who::WhoOptions),
     /// Shows the last checkouts that were denied, with the figures of that moment.
@@ -178,6 +181,7 @@ async fn perform(Arguments { output, command }: Arguments) -> Result<(), Failure
         Command::Cloud(command) => cloud::run(command, output).await,
         Command::Usage(command) => usage::run(command, output).await,
         Command::Events(options) => events::run(&options, output).await,
+        Command::Dashboard(options) => dashboard::run(&options, output).await,
         Command::Who(options) => who::run(&options, output).await,
         Command::Denials(options) => denials::run(&options, output).await,
         Command::Explain(options) => explain::run(&options, output).await,

@@ -26,6 +26,8 @@ pub(super) enum NodeCommand {
     Fence(FenceOptions),
     /// Lets a fenced node grant licenses again.
     Unfence(OrderOptions),
+    /// Makes the leader hand its leadership over to another voter. It keeps granting licenses.
+    StepDown(OrderOptions),
     /// Corrects the address at which the other nodes reach a member. The member must answer there
     /// already.
     SetAddress(AddressOptions),
@@ -131,6 +133,16 @@ pub(super) async fn run(command: NodeCommand, output: Output) -> Result<(), Fail
             let was_so = target.answer(target.client().unfence_node(request)).await?.was_so;
             let change = if was_so { "unchanged: it was not fenced" } else { "let in again" };
             changed(output, node, change)
+        }
+        NodeCommand::StepDown(OrderOptions { member, reason }) => {
+            let (node, target) = member.find().await?;
+            let request = v1::StepDownRequest { node_id: node, reason };
+            let was_so = target.answer(target.client().step_down(request)).await?.was_so;
+            changed(
+                output,
+                node,
+                if was_so { "unchanged: it does not lead" } else { "stepped down" },
+            )
         }
         NodeCommand::SetAddress(AddressOptions { order, address }) => {
             let OrderOptions { member, reason } = order;

@@ -9,5 +9,5 @@ pub(super) fn tell_silent(silent_nodes: &[u64], missing: &str) {
         return;
     }
     let nodes: Vec<String> = silent_nodes.iter().map(u64::to_string).collect();
-    tell(&format!("these nodes did not answer, so {missing} missing: {}", nodes.join(", ")));
+    tell(&format!("nodes that did not answer: {}. So {missing} missing", nodes.join(", ")));
 }

@@ -50,7 +50,9 @@ fn every_command_of_the_documentation_is_accepted() {
         "entitlement install example.entitlement --dry-run",
         "entitlement show",
         "events --follow --since 12",
-        "who",
+        "dashboard --url http://localhost:8080",
+        "node step-down east-1 --reason disk",
+        "who --oldest",
         "who tts.emma --site east --by feature --skip 50",
         "denials asr.tier2 --limit 5",
         "explain asr.tier2 --site west --units 2 --build-date 2026-11-25",
@@ -145,6 +147,7 @@ fn example() -> v1::StatusResponse {
         ..v1::NodeStatus::default()
     };
     let pool = v1::PoolStatus {
+        usable_at: Vec::new(),
         pool_id: 7,
         set: "production".to_owned(),
         kind: v1::SetKind::Production.into(),

@@ -1,7 +1,8 @@
 //! Times and durations as people write and read them: `4h`, `1h 30m`, `yesterday`, `14:30`.
 
 use jiff::civil::{Date, DateTime, Time};
-use jiff::{SignedDuration, Span, SpanRelativeTo, Timestamp, ZonedDateTime};
+use jiff::{Span, SpanRelativeTo, Timestamp, ZonedDateTime};
+pub(super) use leasehold_dashboard::words::duration as words;
 
 /// Parses a duration into milliseconds. It must not be zero.
 pub(super) fn parse(text: &str) -> Result<u64, String> {
@@ -17,12 +18,6 @@ pub(super) fn parse_or_zero(text: &str) -> Result<u64, String> {
 
 fn expected() -> String {
     "expected a time such as 30s, 15m or 2h 30m".to_owned()
-}
-
-/// Formats a duration, rounded up to the second.
-pub(super) fn words(ms: u64) -> String {
-    let seconds = i64::try_from(ms.div_ceil(1_000)).unwrap_or(i64::MAX);
-    format!("{:#}", SignedDuration::from_secs(seconds))
 }
 
 /// Parses a moment in the past, such as `2h`, `yesterday`, `14:30` or `2026-12-24 14:30`. Times

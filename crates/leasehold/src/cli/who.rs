@@ -25,7 +25,10 @@ pub(super) struct WhoOptions {
     /// What each row is for.
     #[arg(long, value_enum, default_value_t)]
     by: By,
-    /// How many clients to show: those with the most units.
+    /// Shows the clients with the oldest checkouts first, instead of those with the most units.
+    #[arg(long)]
+    oldest: bool,
+    /// How many clients to show.
     #[arg(long, value_name = "NUMBER", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     limit: u32,
     /// How many clients to leave out before that, for the next page.
@@ -45,7 +48,6 @@ enum By {
 
 #[derive(Debug, Serialize)]
 struct Holders {
-    /// The holders with the most units come first.
     holders: Vec<Holder>,
     /// How many holders there are on all pages.
     count: u64,
@@ -80,7 +82,7 @@ struct Feature {
 }
 
 pub(super) async fn run(options: &WhoOptions, output: Output) -> Result<(), Failure> {
-    let WhoOptions { feature, client, site, by, limit, skip, connection } = options;
+    let WhoOptions { feature, client, site, by, oldest, limit, skip, connection } = options;
     let target = connection.target()?;
     let request = v1::ListHoldersRequest {
         feature: feature.clone().unwrap_or_default(),
@@ -88,6 +90,8 @@ pub(super) async fn run(options: &WhoOptions, output: Output) -> Result<(), Fail
         site: site.clone().unwrap_or_default(),
         skip: *skip,
         limit: *limit,
+        oldest_first: *oldest,
+        without_sums: false,
     };
     let holders = Holders::from(target.answer(target.engines().list_holders(request)).await?);
     tell_silent(&holders.silent_nodes, "what they grant is");

@@ -64,7 +64,7 @@ impl Cluster {
         let mut distance = round_trip.map(Distance::new);
         let (mut nodes, mut operators) = (Vec::new(), Vec::new());
         for ((id, name), site) in what.nodes.into_iter().zip(sites) {
-            let ports = Ports::free()?;
+            let ports = Ports { dashboard: Some(free_address()?), ..Ports::free()? };
             // Other sites use the addresses in `outside`. If sites are far from each other, a proxy
             // there delays the traffic and forwards it to the node's own ports.
             let outside = Addresses { engines: free_address()?, peers: free_address()? };
@@ -98,6 +98,13 @@ impl Cluster {
     #[must_use]
     pub fn nodes(&self) -> &[Layout] {
         &self.nodes
+    }
+
+    /// The operators' API of each node. That of `site` comes first.
+    pub(super) fn operators_from(&self, site: &str) -> Vec<Operator> {
+        let mut operators: Vec<_> = self.nodes.iter().zip(&self.operators).collect();
+        operators.sort_by_key(|(node, _)| node.site != site);
+        operators.into_iter().map(|(_, operator)| operator.clone()).collect()
     }
 
     #[must_use]

@@ -40,7 +40,7 @@ pub(super) fn announcement(plan: &Plan) -> String {
 }
 
 /// Returns commands to try while the nodes keep running.
-pub(super) fn commands(plan: &Plan, cluster: &Cluster) -> String {
+pub(super) fn commands(plan: &Plan, cluster: &Cluster, dashboard: &str) -> String {
     let program = plan.program.display();
     let admin = cluster.certificates("admin");
     let mut text = "The nodes run on:\n\n".to_owned();
@@ -56,12 +56,14 @@ pub(super) fn commands(plan: &Plan, cluster: &Cluster) -> String {
     let [east, west, ..] = cluster.nodes() else { return text };
     let _ = write!(
         text,
-        "\nTo try, in another terminal:\n\n\
+        "\nThe dashboard: {dashboard}\n\n\
+         To try, in another terminal:\n\n\
          export LEASEHOLD_CA={}\n\
          export LEASEHOLD_CERT={}\n\
          export LEASEHOLD_KEY={}\n\
          {program} status --admin {}\n\
          {program} set list --admin {}\n\
+         {program} history --admin {}\n\
          {program} events --follow --admin {}\n\
          {program} checkout asr.tier1 tts.emma=2 --engines {}\n\
          curl http://{}/metrics\n\n\
@@ -71,6 +73,7 @@ pub(super) fn commands(plan: &Plan, cluster: &Cluster) -> String {
         admin.certificate.display(),
         admin.key.display(),
         east.ports.admin,
+        west.ports.admin,
         west.ports.admin,
         east.ports.admin,
         west.ports.engines,

@@ -12,6 +12,7 @@
 mod cluster;
 mod draws;
 mod engines;
+mod entrance;
 mod forming;
 mod guide;
 mod look;
@@ -32,6 +33,7 @@ pub use cluster::Cluster;
 pub use draws::Draw;
 use draws::Draws;
 pub use engines::{CallCounts, CallTally, Engines, GrantedCheckout};
+use entrance::Entrance;
 pub use look::MovedCalls;
 pub use metered::Metered;
 pub use offer::{entitled, sets};
@@ -76,6 +78,9 @@ pub async fn run(
 ) -> anyhow::Result<Ending> {
     screen.note(&guide::announcement(plan))?;
     let mut cluster = Cluster::prepare(plan.program.clone(), &SITES, plan.round_trip).await?;
+    // The demo spares the node of this site if it can, so a page stays live to the end.
+    let entrance = Entrance::open(cluster.operators_from(offer::HOME))?;
+    screen.note(&format!("Watch it in your browser: {}\n", entrance.url))?;
     let mut interrupt = std::pin::pin!(interrupt);
     let summary = tokio::select! {
         biased;
@@ -90,7 +95,7 @@ pub async fn run(
         Ok(summary) => {
             screen.note(&summary.text())?;
             if plan.keep {
-                screen.note(&guide::commands(plan, &cluster))?;
+                screen.note(&guide::commands(plan, &cluster, &entrance.url))?;
                 interrupt.await;
                 screen.note("The nodes are stopped, and their files deleted.")?;
             }

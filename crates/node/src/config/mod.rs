@@ -39,6 +39,8 @@ pub struct NodeConfig {
     pub peers: Option<ListenerConfig>,
     /// Metrics and health for machines (HTTP).
     pub http: ListenerConfig,
+    /// Pages for people (HTTP). `None`: this node serves none.
+    pub dashboard: Option<ListenerConfig>,
     /// Durations that the whole cluster agrees on. These values are used only if this node founds a
     /// cluster.
     #[serde(default)]
@@ -268,6 +270,7 @@ impl NodeConfig {
             (ListenerKind::Http, &self.http),
         ];
         listeners.extend(self.peers.as_ref().map(|peers| (ListenerKind::Peers, peers)));
+        listeners.extend(self.dashboard.as_ref().map(|it| (ListenerKind::Dashboard, it)));
         listeners
     }
 
@@ -278,7 +281,7 @@ impl NodeConfig {
             *file = directory.join(&file);
         }
         let listeners = [&mut self.engines, &mut self.admin, &mut self.http];
-        for listener in listeners.into_iter().chain(&mut self.peers) {
+        for listener in listeners.into_iter().chain(&mut self.peers).chain(&mut self.dashboard) {
             listener.resolve(directory);
         }
     }

@@ -23,7 +23,7 @@ const TEXT_BYTES_MAX: usize = 1 << 20;
 const FORMAT: &[u8] = b"leasehold diagnostics 1\n";
 
 #[derive(Debug)]
-pub(super) struct KeptRuns {
+pub(crate) struct KeptRuns {
     node: NodeId,
     directory: PathBuf,
     /// The runs without their paths, by number. `None`: the folder was not read yet.
@@ -33,13 +33,13 @@ pub(super) struct KeptRuns {
 }
 
 impl KeptRuns {
-    pub(super) fn new(node: NodeId, directory: PathBuf) -> Self {
+    pub(crate) fn new(node: NodeId, directory: PathBuf) -> Self {
         Self { node, directory, summaries: None, newest: 0 }
     }
 
     /// Gives a run its number, keeps it, and compares it with the run before it. The operator gets
     /// the run even if the disk does not take it.
-    pub(super) fn add(&mut self, mut run: DiagnosticRun) -> v1::RunDiagnosticsResponse {
+    pub(crate) fn add(&mut self, mut run: DiagnosticRun) -> v1::RunDiagnosticsResponse {
         let before = self.before(u64::MAX);
         self.newest = self.newest.saturating_add(1);
         run.number = self.newest;
@@ -62,9 +62,9 @@ impl KeptRuns {
         self.summaries().values().rev().cloned().collect()
     }
 
-    pub(super) fn show(
+    pub(crate) fn show(
         &mut self,
-        v1::ShowDiagnosticsRequest { number, compare_with }: v1::ShowDiagnosticsRequest,
+        v1::ShowDiagnosticsRequest { number, compare_with, passed_only_from }: v1::ShowDiagnosticsRequest,
     ) -> Result<v1::ShowDiagnosticsResponse, Status> {
         let node = self.node;
         let missing = |number| {
@@ -81,7 +81,13 @@ impl KeptRuns {
             0 => self.before(run.number),
             other => Some(self.read(other).ok_or_else(|| missing(other))?),
         };
-        Ok(compared(run, other))
+        let mut answer = compared(run, other);
+        if let Some(run) = answer.run.as_mut().filter(|_| passed_only_from != 0) {
+            run.paths.retain(|it| {
+                it.from_node == passed_only_from || it.result() != v1::DiagnosticResult::Passed
+            });
+        }
+        Ok(answer)
     }
 
     /// The newest run with a number below `number`.
@@ -218,7 +224,11 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let open = || KeptRuns::new(NodeId(1), home.path().join("diagnostics"));
         let show = |number, compare_with| {
-            let shown = open().show(v1::ShowDiagnosticsRequest { number, compare_with });
+            let shown = open().show(v1::ShowDiagnosticsRequest {
+                number,
+                compare_with,
+                passed_only_from: 0,
+            });
             shown.map(|it| (it.run.unwrap().number, it.compared_with)).map_err(|it| it.code())
         };
         assert_eq!(show(0, 0), Err(Code::NotFound));

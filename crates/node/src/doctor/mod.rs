@@ -15,7 +15,7 @@
 
 mod changes;
 mod clocks;
-mod kept;
+pub(crate) mod kept;
 mod peer;
 mod shared_work;
 mod steps;

@@ -41,8 +41,8 @@ impl Membership {
 /// operator again.
 fn may_repeat(change: &Change) -> fn(&Status) -> bool {
     match change {
-        // A removed node stays removed, so this order may be repeated even if it was carried out.
-        Change::Remove => is_unavailable,
+        // These orders change nothing the second time, so they may be repeated in any case.
+        Change::Remove | Change::StepDown => is_unavailable,
         // This order is never repeated. The node was off when the operator gave the order, but it
         // may have started since then, and granted units.
         Change::Fence { powered_off: true } => |_| false,

@@ -128,6 +128,7 @@ impl Membership {
                 self.set_address(node, peer_address, order).await?;
             }
             Change::Fence { powered_off } => self.fence(node, powered_off, order).await?,
+            Change::StepDown => return self.step_down(node).await,
             Change::Unfence => {
                 let is_unfenced =
                     |ledger: &Ledger| ledger.node(node).is_some_and(|it| it.fence.is_none());
@@ -136,6 +137,23 @@ impl Membership {
                 }
                 self.commit(by_operator(order, Command::Unfence { node })).await?;
             }
+        }
+        Ok(true)
+    }
+
+    /// Hands the leadership over if `node` is this leader. Returns `false` if it is another member.
+    async fn step_down(&self, node: NodeId) -> Result<bool, MembershipError> {
+        if node != self.node {
+            let is_member = self.reach.members().contains(&node);
+            return is_member
+                .then_some(false)
+                .ok_or_else(|| refused(format!("node {node} is no member")));
+        }
+        self.hand_over_leadership().await;
+        if self.consensus.leadership().borrow().is_leader {
+            return Err(refused(format!(
+                "node {node} still leads, because no other voter took over"
+            )));
         }
         Ok(true)
     }

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use leasehold_actor::{Backoff, BoxError, CancellationToken, Stage, on_own_threads};
+use leasehold_actor::{Backoff, BoxError, CancellationToken, Stage, on_own_thread, on_own_threads};
 use leasehold_clock::Clock;
 use leasehold_cloud::{CloudClient, RefusedPassword};
+use leasehold_dashboard::Sessions;
 use tonic_health::pb::health_server::{Health, HealthServer};
 
 use super::StartError;
@@ -16,14 +17,15 @@ use crate::doctor::{Doctor, DoctorSettings};
 use crate::founding::Founder;
 use crate::http::{self, Pages};
 use crate::member::Member;
-use crate::servers;
+use crate::servers::{self, OperatorsApi};
 use crate::services::admin::AdminService;
+use crate::services::admin::dashboard::DashboardService;
 use crate::services::doctor::DoctorService;
 use crate::services::licensing::LicensingService;
 use crate::services::peers::certificate;
 use crate::tls::{
-    Budget, Connector, Credentials, Files, Limits, Listener, ListenerKind, TlsError, TlsFiles,
-    raise_open_files_limit,
+    Budget, Connector, Credentials, Files, Limits, Listener, ListenerKind, RecentRejections,
+    TlsError, TlsFiles, raise_open_files_limit,
 };
 
 pub(super) struct Listeners {
@@ -31,8 +33,11 @@ pub(super) struct Listeners {
     admin: Listener,
     peers: Option<Listener>,
     http: Listener,
+    dashboard: Option<Listener>,
     certificates: Certificates,
     doctor: DoctorSettings,
+    /// The configuration, as the dashboard shows it.
+    settings: Vec<String>,
 }
 
 /// The certificates of the listeners and of the connections to other nodes. The files are read
@@ -73,15 +78,30 @@ impl Listeners {
         let admin = bind(ListenerKind::Admin, &config.admin)?;
         let peers = config.peers.as_ref().map(|it| bind(ListenerKind::Peers, it)).transpose()?;
         let http = bind(ListenerKind::Http, &config.http)?;
+        let dashboard =
+            config.dashboard.as_ref().map(|it| bind(ListenerKind::Dashboard, it)).transpose()?;
         let doctor = DoctorSettings::of(config, connector.clone());
-        let listeners =
-            Self { engines, admin, peers, http, certificates: certificates.clone(), doctor };
+        let settings = config.settings().iter().map(ToString::to_string).collect();
+        let listeners = Self {
+            engines,
+            admin,
+            peers,
+            http,
+            dashboard,
+            certificates: certificates.clone(),
+            doctor,
+            settings,
+        };
         Ok((listeners, certificates, connector))
     }
 
     /// The places for engines' connections.
     pub(super) fn engines_places(&self) -> Budget {
         self.engines.places()
+    }
+
+    pub(super) fn rejected_engines(&self) -> RecentRejections {
+        self.engines.recent_rejections()
     }
 
     /// Returns the engines' listener, and closes the others.
@@ -116,11 +136,26 @@ impl Listeners {
             stages.services.spawn("peers", |stop| servers::serve_peers(listener, routes, stop));
         }
         let Member { reach, membership, .. } = member.clone();
-        stages.services.spawn("admin", |stop| {
+        let dashboard = DashboardService {
+            listener: self.dashboard.as_ref().map(|it| (it.address(), it.is_encrypted())),
+            sessions: Sessions::default(),
+            settings: self.settings,
+            certificates: self.certificates.clone(),
+        };
+        stages.services.spawn("admin", |stop| async move {
             let (certificates, stopped) = (self.certificates, stop.clone());
             let admin =
                 AdminService { clock, reach, founder, membership, certificates, stop: stopped };
-            servers::serve_admin(self.admin, admin, doctor, stop)
+            let api = OperatorsApi::new(admin, dashboard, doctor)?;
+            let commands = api.clone().serve(self.admin, stop.clone());
+            match self.dashboard {
+                // Pages have one thread of their own, so browsers take one core at most.
+                Some(listener) => {
+                    let pages = on_own_thread("dashboard", api.serve_dashboard(listener, stop));
+                    tokio::try_join!(commands, pages).map(drop)
+                }
+                None => commands.await,
+            }
         });
     }
 }

@@ -128,6 +128,7 @@ impl Node {
             telemetry,
             health,
             certificates: certificates.clone(),
+            rejected_engines: listeners.rejected_engines(),
             data_dir: config.node.data_dir.clone(),
         };
         let announcer = member.announcer(announcement);

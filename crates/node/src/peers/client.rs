@@ -21,6 +21,7 @@ use leasehold_proto::internal::v1::membership_client::MembershipClient;
 use leasehold_proto::internal::v1::steward_client::StewardClient;
 use leasehold_proto::internal::v1::survey_client::SurveyClient;
 use leasehold_proto::v1;
+use tokio::runtime::Handle;
 use tonic::{Request, Status};
 
 use super::connect::Dialer;
@@ -54,6 +55,8 @@ pub struct Peers {
     consensus: Consensus,
     dialer: Dialer,
     channels: Arc<Mutex<Channels>>,
+    /// Runs the connections of [`Lane::Work`], whichever thread sends their first request.
+    runtime: Handle,
 }
 
 /// The channels to other nodes. Each one is kept with its address, so that a changed address is
@@ -109,7 +112,7 @@ impl From<PeerError> for Status {
 impl Peers {
     #[must_use]
     pub fn new(consensus: Consensus, dialer: Dialer) -> Self {
-        Self { consensus, dialer, channels: Arc::default() }
+        Self { consensus, dialer, channels: Arc::default(), runtime: Handle::current() }
     }
 
     /// Asks the leader for a lease of this node.
@@ -233,7 +236,9 @@ impl Peers {
     ) -> Result<Vec<v1::AuditEntry>, PeerError> {
         let mut survey = self.survey(node)?;
         let message = |header| Ok(wire::AuditSurvey { header, request: Some(request) });
-        let send = async |request| Ok(survey.audit(request).await?.into_inner().entries);
+        let send = async |request| {
+            Ok(survey.audit(request).await?.into_inner().response.unwrap_or_default().entries)
+        };
         self.ask(node, SURVEY_DEADLINE, message, send).await
     }
 
@@ -248,7 +253,9 @@ impl Peers {
     ) -> Result<v1::ListHoldersResponse, PeerError> {
         let mut survey = self.survey(node)?;
         let message = |header| Ok(wire::HoldersSurvey { header, request: Some(request) });
-        let send = async |request| Ok(survey.holders(request).await?.into_inner());
+        let send = async |request| {
+            Ok(survey.holders(request).await?.into_inner().response.unwrap_or_default())
+        };
         self.ask(node, SURVEY_DEADLINE, message, send).await
     }
 
@@ -263,7 +270,9 @@ impl Peers {
     ) -> Result<v1::ListDenialsResponse, PeerError> {
         let mut survey = self.survey(node)?;
         let message = |header| Ok(wire::DenialsSurvey { header, request: Some(request) });
-        let send = async |request| Ok(survey.denials(request).await?.into_inner());
+        let send = async |request| {
+            Ok(survey.denials(request).await?.into_inner().response.unwrap_or_default())
+        };
         self.ask(node, SURVEY_DEADLINE, message, send).await
     }
 
@@ -278,7 +287,9 @@ impl Peers {
     ) -> Result<v1::ExplainResponse, PeerError> {
         let mut survey = self.survey(node)?;
         let message = |header| Ok(wire::OutlookSurvey { header, request: Some(request) });
-        let send = async |request| Ok(survey.outlook(request).await?.into_inner());
+        let send = async |request| {
+            Ok(survey.outlook(request).await?.into_inner().response.unwrap_or_default())
+        };
         self.ask(node, SURVEY_DEADLINE, message, send).await
     }
 
@@ -435,6 +446,7 @@ impl Peers {
         {
             return Ok(channel.clone());
         }
+        let _runtime = (lane == Lane::Work).then(|| self.runtime.enter());
         let made = self.dialer.channel(&address, self.consensus.expected(Some(node)));
         let made = made.map_err(|source| PeerError::Address { node, source })?;
         channels.insert((node, lane), (address, made.clone()));

@@ -73,6 +73,8 @@ pub enum Change {
         powered_off: bool,
     },
     Unfence,
+    /// Makes the member hand its leadership over, if it leads.
+    StepDown,
     /// Sets the address at which the other nodes reach the member.
     SetAddress {
         peer_address: Address,
@@ -86,6 +88,7 @@ impl Change {
             Self::Remove => WireChange::Remove(wire::Remove {}),
             Self::Fence { powered_off } => WireChange::Fence(wire::Fence { powered_off }),
             Self::Unfence => WireChange::Unfence(wire::Unfence {}),
+            Self::StepDown => WireChange::StepDown(wire::StepDown {}),
             Self::SetAddress { peer_address } => {
                 let peer_address = peer_address.to_string();
                 WireChange::SetAddress(wire::SetAddress { peer_address })
@@ -101,6 +104,7 @@ impl Change {
             Some(WireChange::Remove(_)) => Self::Remove,
             Some(WireChange::Fence(fence)) => Self::Fence { powered_off: fence.powered_off },
             Some(WireChange::Unfence(_)) => Self::Unfence,
+            Some(WireChange::StepDown(_)) => Self::StepDown,
             Some(WireChange::SetAddress(set)) => {
                 Self::SetAddress { peer_address: parsed("peer_address", &set.peer_address)? }
             }

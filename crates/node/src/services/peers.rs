@@ -159,41 +159,42 @@ impl Survey for PeerService {
     async fn audit(
         &self,
         request: Request<wire::AuditSurvey>,
-    ) -> Result<Response<v1::ListAuditResponse>, Status> {
+    ) -> Result<Response<wire::AuditAnswer>, Status> {
         self.sender(request.get_ref().header.as_ref(), request.extensions())?;
         let question = request.into_inner().request.unwrap_or_default();
         let entries = self.reach.audit.list(question).await.ok_or_else(no_answer)?;
-        Ok(Response::new(v1::ListAuditResponse { entries, silent_nodes: Vec::new() }))
+        let response = Some(v1::ListAuditResponse { entries, silent_nodes: Vec::new() });
+        Ok(Response::new(wire::AuditAnswer { response }))
     }
 
     async fn holders(
         &self,
         request: Request<wire::HoldersSurvey>,
-    ) -> Result<Response<v1::ListHoldersResponse>, Status> {
+    ) -> Result<Response<wire::HoldersAnswer>, Status> {
         self.sender(request.get_ref().header.as_ref(), request.extensions())?;
         let question = request.into_inner().request.unwrap_or_default();
         let answer = holders::of_node(&self.reach, &question).await;
-        answer.map(Response::new).ok_or_else(no_answer)
+        Ok(Response::new(wire::HoldersAnswer { response: Some(answer.ok_or_else(no_answer)?) }))
     }
 
     async fn denials(
         &self,
         request: Request<wire::DenialsSurvey>,
-    ) -> Result<Response<v1::ListDenialsResponse>, Status> {
+    ) -> Result<Response<wire::DenialsAnswer>, Status> {
         self.sender(request.get_ref().header.as_ref(), request.extensions())?;
         let question = request.into_inner().request.unwrap_or_default();
         let answer = denials::of_node(&self.reach, &question).await;
-        answer.map(Response::new).ok_or_else(no_answer)
+        Ok(Response::new(wire::DenialsAnswer { response: Some(answer.ok_or_else(no_answer)?) }))
     }
 
     async fn outlook(
         &self,
         request: Request<wire::OutlookSurvey>,
-    ) -> Result<Response<v1::ExplainResponse>, Status> {
+    ) -> Result<Response<wire::OutlookAnswer>, Status> {
         self.sender(request.get_ref().header.as_ref(), request.extensions())?;
         let question = request.into_inner().request.unwrap_or_default();
         let answer = outlook::of_node(&self.reach, &question).await;
-        answer.map(Response::new).ok_or_else(no_answer)
+        Ok(Response::new(wire::OutlookAnswer { response: Some(answer.ok_or_else(no_answer)?) }))
     }
 }
 

@@ -45,11 +45,15 @@ pub(crate) async fn of_node(
         let (feature, site) = (feature.to_string(), site.clone());
         v1::HeldFeature { feature, site, node_id, ..sum }
     });
-    let features = features.collect();
+    let features = features.filter(|_| !request.without_sums).collect();
 
     let count = held.len() as u64;
     let mut held: Vec<_> = held.into_iter().collect();
-    held.sort_by_key(|(_, held)| Reverse(held.units));
+    if request.oldest_first {
+        held.sort_by_key(|(_, held)| held.since);
+    } else {
+        held.sort_by_key(|(_, held)| Reverse(held.units));
+    }
     held.truncate(end_of_page(request));
     let names =
         reach.desk.names(held.iter().map(|((client, _), _)| *client).collect()).await.ok()?;
@@ -78,7 +82,11 @@ pub(crate) fn joined(
         all.features.extend(answer.features);
         all.count += answer.count;
     }
-    all.holders.sort_by_key(|holder| Reverse(holder.units));
+    if request.oldest_first {
+        all.holders.sort_by_key(|holder| holder.since_unix_ms);
+    } else {
+        all.holders.sort_by_key(|holder| Reverse(holder.units));
+    }
     all.holders.truncate(end_of_page(request));
     all.holders.drain(..all.holders.len().min(request.skip as usize));
     all.features.sort_by(|one, other| {

@@ -3,6 +3,7 @@
 //! While a sync runs, the next writes gather. So a slow sync delays each write, but doesn't limit
 //! how many writes are possible. Completions are called in the order of the writes.
 
+use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -115,12 +116,17 @@ impl Flusher {
     }
 }
 
+/// Heartbeats alone cause a few syncs each second, so these cover half a minute or less.
+const SYNCS_KEPT: usize = 50;
+
 /// The health of the disk: the first failure, how long a sync has been running, and the last write
 /// that was synced.
 #[derive(Debug)]
 pub(super) struct DiskHealth {
     failure: watch::Sender<Option<StorageError>>,
     sync_began: Mutex<Option<Instant>>,
+    /// How long the last syncs took, the newest last.
+    last_syncs: Mutex<VecDeque<Duration>>,
     /// The number of the last write that is on disk.
     synced: AtomicU64,
 }
@@ -128,7 +134,7 @@ pub(super) struct DiskHealth {
 impl DiskHealth {
     pub(super) fn new() -> Self {
         let (failure, synced) = (watch::Sender::new(None), AtomicU64::new(0));
-        Self { failure, sync_began: Mutex::new(None), synced }
+        Self { failure, sync_began: Mutex::new(None), last_syncs: Mutex::default(), synced }
     }
 
     /// Records a failure. Returns the first failure, which may be an earlier one.
@@ -158,7 +164,19 @@ impl DiskHealth {
     }
 
     pub(super) fn end_sync(&self) {
-        *self.sync_began.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        let began = self.sync_began.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let mut last = self.last_syncs.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.len() >= SYNCS_KEPT {
+            last.pop_front();
+        }
+        last.extend(began.map(|began| began.elapsed()));
+    }
+
+    pub(super) fn usual_sync(&self) -> Option<Duration> {
+        let last = self.last_syncs.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut last = Vec::from(last);
+        last.sort_unstable();
+        last.get(last.len().checked_sub(1)? * 9 / 10).copied()
     }
 
     pub(super) fn note_synced(&self, write: u64) {

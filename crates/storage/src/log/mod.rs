@@ -110,6 +110,11 @@ pub trait Log: Debug + Send + Sync + 'static {
 
     /// How long the current sync has been running. Zero if no sync is running.
     fn sync_running_for(&self) -> Duration;
+
+    /// The time within which 9 of 10 of the last syncs were complete. `None`: that is not measured.
+    fn usual_sync(&self) -> Option<Duration> {
+        None
+    }
 }
 
 /// How many writes may wait for the disk before a writer is blocked. Raft keeps far fewer in
@@ -350,6 +355,10 @@ impl Log for LogStore {
 
     fn sync_running_for(&self) -> Duration {
         self.shared.health.sync_running_for()
+    }
+
+    fn usual_sync(&self) -> Option<Duration> {
+        self.shared.health.usual_sync()
     }
 }
 

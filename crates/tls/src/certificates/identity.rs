@@ -63,6 +63,16 @@ impl Role {
         }
     }
 
+    /// The highest role of a client at the operators' port. A client without a certificate has all rights,
+    /// because that port accepts such clients only in plain text from this machine.
+    #[must_use]
+    pub fn of_operator(identity: Option<&Identity>) -> Option<Self> {
+        let Some(identity) = identity else { return Some(Self::Admin) };
+        [Self::Admin, Self::Operator, Self::Viewer]
+            .into_iter()
+            .find(|it| identity.roles.contains(it))
+    }
+
     /// The role with this name.
     #[must_use]
     pub fn named(text: &str) -> Option<Self> {

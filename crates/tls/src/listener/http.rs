@@ -201,7 +201,7 @@ pub fn was_turned_away(status: &Status) -> bool {
 pub(crate) async fn turn_away(stream: Socket, kind: ListenerKind, visit: &Arc<Visit>) {
     let (protocol, answer): (fn(_) -> _, fn() -> _) = match kind {
         ListenerKind::Engines | ListenerKind::Admin | ListenerKind::Peers => (http2, status),
-        ListenerKind::Http | ListenerKind::Exchange => (http1, page),
+        ListenerKind::Http | ListenerKind::Dashboard | ListenerKind::Exchange => (http1, page),
     };
     let answered = Arc::new(Notify::new());
     let asked = Arc::clone(&answered);

@@ -40,7 +40,7 @@ use crate::{Connection, Identity, ListenerKind, PeerInfo, Role, Transport};
 use budget::{Budget, Share};
 use handshakes::{Handshakes, Place, Silence};
 use http::turn_away;
-pub use rejections::OnRejected;
+pub use rejections::{OnRejected, RecentRejections, Rejected};
 use rejections::{Rejection, Rejections};
 use server::ROLE_REFUSAL;
 use turns::{InTurns, Turns, Urgency};
@@ -147,6 +147,8 @@ impl Limits {
             ListenerKind::Peers => (1_024, 256, 4 << 30),
             // A few scrapers and probes.
             ListenerKind::Http => (256, 64, 1 << 20),
+            // A browser opens up to six connections.
+            ListenerKind::Dashboard => (256, 64, 1 << 20),
             ListenerKind::Exchange => (1_024, 256, 64 << 20),
         };
         Self {
@@ -224,6 +226,18 @@ impl Listener {
     /// the first call has an effect.
     pub fn report_rejections(&self, on_rejected: OnRejected) {
         let _ = self.gate.rejections.on_logged.set(on_rejected);
+    }
+
+    /// The clients that this listener has rejected in the last minute.
+    #[must_use]
+    pub fn recent_rejections(&self) -> RecentRejections {
+        RecentRejections(Arc::clone(&self.gate.rejections))
+    }
+
+    /// Whether the listener uses TLS.
+    #[must_use]
+    pub fn is_encrypted(&self) -> bool {
+        matches!(self.gate.transport, Transport::Tls(_))
     }
 
     /// Starts to accept connections. Must be called on a runtime.
@@ -330,7 +344,9 @@ impl Gate {
         };
         let admission = Admission { _place: place, _counted: counted };
         let next_check = Box::pin(tokio::time::sleep(Duration::ZERO));
-        let peer = PeerInfo { address, identity, client, visit };
+        let of_operator = trust.as_ref().filter(|_| self.kind == ListenerKind::Admin);
+        let certificate = of_operator.map(|trust| trust.keep(stream.certificates()));
+        let peer = PeerInfo { address, identity, certificate, client, visit };
         Some(Connection { stream, peer, trust, next_check, _admission: admission })
     }
 

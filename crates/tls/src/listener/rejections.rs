@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use rustls::{CertificateError, Error};
@@ -41,9 +41,38 @@ const ADDRESSES_MAX: usize = 1_024;
 /// Gets each rejection that is logged: the client's address, and why the client was rejected.
 pub type OnRejected = Box<dyn Fn(SocketAddr, &str) + Send + Sync>;
 
+/// Connections from one address that were rejected less than a minute apart.
+#[derive(Clone, Debug)]
+pub struct Rejected {
+    pub address: IpAddr,
+    /// The newest reason, as its label in the metrics and in words.
+    pub reason: &'static str,
+    pub why: String,
+    pub times: u64,
+}
+
+/// Shows whom a listener has rejected.
+#[derive(Clone, Debug)]
+pub struct RecentRejections(pub(super) Arc<Rejections>);
+
+/// A node sends these with each heartbeat, so they are few. The log has all addresses.
+const RECENT_MAX: usize = 4;
+
+impl RecentRejections {
+    /// The last addresses that were rejected within a minute.
+    #[must_use]
+    pub fn list(&self) -> Vec<Rejected> {
+        let recent = self.0.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = recent.iter().filter(|(at, _)| at.elapsed() < LOG_WINDOW);
+        recent.map(|(_, rejected)| rejected.clone()).collect()
+    }
+}
+
 pub(crate) struct Rejections {
     kind: ListenerKind,
     logged: Mutex<HashMap<IpAddr, Logged>>,
+    /// The newest rejection of each of the last addresses, the newest last.
+    recent: Mutex<Vec<(Instant, Rejected)>>,
     pub(crate) on_logged: OnceLock<OnRejected>,
 }
 
@@ -62,7 +91,12 @@ struct Logged {
 
 impl Rejections {
     pub(crate) fn new(kind: ListenerKind) -> Self {
-        Self { kind, logged: Mutex::default(), on_logged: OnceLock::new() }
+        Self {
+            kind,
+            logged: Mutex::default(),
+            recent: Mutex::default(),
+            on_logged: OnceLock::new(),
+        }
     }
 
     pub(crate) fn record(&self, peer: SocketAddr, rejection: &Rejection) {
@@ -73,12 +107,25 @@ impl Rejections {
             tracing::debug!(listener, %peer, "{rejection}");
             return;
         }
+        self.remember(peer.ip(), rejection);
         if let Some(unsaid) = self.may_log(peer.ip()) {
             tracing::warn!(listener, %peer, reason, unsaid, "connection refused: {rejection}");
             if let Some(on_logged) = self.on_logged.get() {
                 on_logged(peer, &rejection.to_string());
             }
         }
+    }
+
+    fn remember(&self, address: IpAddr, rejection: &Rejection) {
+        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        recent.retain(|(at, _)| at.elapsed() < LOG_WINDOW);
+        let before = recent.extract_if(.., |(_, it)| it.address == address).next();
+        let times = before.map_or(0, |(_, it)| it.times) + 1;
+        if recent.len() >= RECENT_MAX {
+            recent.remove(0);
+        }
+        let (reason, why) = (rejection.label(), rejection.to_string());
+        recent.push((Instant::now(), Rejected { address, reason, why, times }));
     }
 
     /// Returns the number of unlogged rejections since the last logged one, or `None` if this one

@@ -26,6 +26,8 @@ pub enum ListenerKind {
     Admin,
     Peers,
     Http,
+    /// People sign in with a link, so a certificate gives no rights here.
+    Dashboard,
     /// A License Node's listener for clusters. Clusters encrypt each message, so the connection
     /// itself may be plain text.
     Exchange,
@@ -54,6 +56,7 @@ impl ListenerKind {
             ListenerKind::Admin => "admin",
             ListenerKind::Peers => "peers",
             ListenerKind::Http => "http",
+            ListenerKind::Dashboard => "dashboard",
             ListenerKind::Exchange => "exchange",
         }
     }
@@ -64,7 +67,9 @@ impl ListenerKind {
             // Admins may check units out by hand.
             ListenerKind::Engines => &[Role::Engine, Role::Admin],
             // The service checks for each request which of these roles may send it.
-            ListenerKind::Admin => &[Role::Viewer, Role::Operator, Role::Admin],
+            ListenerKind::Admin | ListenerKind::Dashboard => {
+                &[Role::Viewer, Role::Operator, Role::Admin]
+            }
             ListenerKind::Peers => &[Role::Peer],
             ListenerKind::Http => &[Role::Viewer, Role::Operator, Role::Admin, Role::Peer],
             // Clusters show no certificate.
@@ -77,7 +82,10 @@ impl ListenerKind {
     pub fn always_wants_certificate(self) -> bool {
         match self {
             ListenerKind::Admin | ListenerKind::Peers => true,
-            ListenerKind::Engines | ListenerKind::Http | ListenerKind::Exchange => false,
+            ListenerKind::Engines
+            | ListenerKind::Http
+            | ListenerKind::Dashboard
+            | ListenerKind::Exchange => false,
         }
     }
 
@@ -86,7 +94,9 @@ impl ListenerKind {
             ListenerKind::Engines | ListenerKind::Admin | ListenerKind::Peers => {
                 vec![b"h2".to_vec()]
             }
-            ListenerKind::Http | ListenerKind::Exchange => vec![b"http/1.1".to_vec()],
+            ListenerKind::Http | ListenerKind::Dashboard | ListenerKind::Exchange => {
+                vec![b"http/1.1".to_vec()]
+            }
         }
     }
 }
@@ -222,7 +232,10 @@ impl RoleVerifier {
             ListenerKind::Admin | ListenerKind::Engines => {
                 material.roots_of_admins().map(verifier).transpose()?
             }
-            ListenerKind::Peers | ListenerKind::Http | ListenerKind::Exchange => None,
+            ListenerKind::Peers
+            | ListenerKind::Http
+            | ListenerKind::Dashboard
+            | ListenerKind::Exchange => None,
         };
         Ok(Self { inner, of_admins, revoked: Arc::clone(&material.revoked), kind })
     }

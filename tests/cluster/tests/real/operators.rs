@@ -56,8 +56,10 @@ async fn the_name_of_a_client_is_only_in_the_memory_of_its_node() {
     }
     let at_wrong_port = leasehold(&mut cluster, 1, CANARY, &["status"]).await;
     assert!(at_wrong_port.stderr.contains("refuses your certificate"), "{at_wrong_port:?}");
-    let mistyped = leasehold(&mut cluster, 1, "viewer", &["who", "asr.teir1"]).await;
-    assert!(mistyped.stderr.contains("no license set has `asr.teir1`"), "{mistyped:?}");
+    for question in ["who", "history"] {
+        let mistyped = leasehold(&mut cluster, 1, "viewer", &[question, "asr.teir1"]).await;
+        assert!(mistyped.stderr.contains("no license set has `asr.teir1`"), "{mistyped:?}");
+    }
     for question in ["who", "denials"] {
         let answer = order(&mut cluster, 2, &[question]).await;
         assert!(answer.contains(CANARY), "{question}: {answer}");

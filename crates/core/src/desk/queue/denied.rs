@@ -11,6 +11,7 @@ use crate::desk::Desk;
 use crate::desk::calls::book::Origin;
 use crate::desk::message::{Denial, FeatureUnits};
 use crate::id::{ClientId, FeatureId, RequestId};
+use crate::limits::FEATURES_PER_CHECKOUT_MAX;
 use crate::receipt::ReceiptLine;
 use crate::time::Moment;
 
@@ -81,9 +82,12 @@ impl Desk {
         &mut self,
         now: Moment,
         (client, request): (ClientId, RequestId),
-        lines: Vec<FeatureUnits>,
+        mut lines: Vec<FeatureUnits>,
         denial: Denial,
     ) {
+        // A request that is denied for its size may have any number of lines.
+        lines.truncate(FEATURES_PER_CHECKOUT_MAX);
+        lines.shrink_to_fit();
         let is_idle = self.book.units_of(client) == 0 && self.queue.units_of(client) == 0;
         let (first_at, last_at, times, caller) = (now, now, 1, Caller::Undecided);
         let denied =

@@ -5,6 +5,7 @@ use crate::desk::Caller;
 use crate::desk::message::{CheckoutItem, Reason};
 use crate::id::ClientId;
 use crate::ledger::tests::fixture::*;
+use crate::limits::FEATURES_PER_CHECKOUT_MAX;
 
 /// Longer than a denied caller has time to come back.
 const MUCH_LATER_MS: u64 = 11_000;
@@ -72,6 +73,13 @@ fn each_caller_of_a_client_that_never_gets_a_license_is_counted() {
     bench.pass(MUCH_LATER_MS);
     assert_eq!((went_without(&mut bench), denied(&bench).len()), (CALLERS, 1_000));
     assert_eq!([1, 2].map(|client| bench.desk.knows(ClientId(client))), [false, true]);
+}
+
+#[test]
+fn a_denied_request_with_too_many_lines_takes_little_memory() {
+    let mut bench = Bench::open(vec![set("all", &[("cpa", 1)])]);
+    bench.ask(item(1, &[("cpa", 1); 1_000]));
+    assert_eq!(bench.desk.denied_checkouts()[0].lines.len(), FEATURES_PER_CHECKOUT_MAX);
 }
 
 #[test]

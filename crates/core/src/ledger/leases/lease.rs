@@ -15,6 +15,12 @@ use crate::limits::{ELAPSED_MS_MAX, PREDECESSORS_MAX};
 const RIVAL_TOLD_AFTER_BEATS: u64 = 2;
 
 impl Lease {
+    /// Whether a second process has asked for a lease while this one was renewed.
+    #[must_use]
+    pub fn is_contested(&self) -> bool {
+        self.live && self.rival.as_ref().is_some_and(|rival| rival.is_told)
+    }
+
     fn new(epoch: Epoch, process: ProcessId) -> Self {
         let (seq, operation, answer) = (0, 0, Vec::new());
         let (live, is_alone, cut_at, rival) = (true, false, 0, None);

@@ -1,4 +1,4 @@
-//! Counts equal refusals, so that a client that tries again and again can't fill a disk.
+//! Counts equal refusals and sign-ins, so that a client that tries again and again can't fill a disk.
 
 use std::collections::BTreeMap;
 
@@ -32,8 +32,9 @@ struct Repeated {
 impl Repeats {
     /// Returns the entry if it is to be written now. Otherwise it is counted.
     pub(super) fn admit(&mut self, now: Instant, entry: v1::AuditEntry) -> Option<v1::AuditEntry> {
-        // A request that has failed may have changed something.
-        if entry.result() != v1::AuditResult::Refused {
+        // A request that has failed may have changed something. Even a viewer can sign in at any rate.
+        let is_sign_in = ["SignIn", "SignOut"].contains(&entry.action.as_str());
+        if entry.result() != v1::AuditResult::Refused && !is_sign_in {
             return Some(entry);
         }
         let kind = self.kind_of(&entry);
@@ -75,7 +76,7 @@ impl Repeats {
         let client = [entry.who.clone(), host.to_owned()];
         let parameters: BTreeMap<_, _> = entry.parameters.iter().collect();
         let of_client = self.kinds.keys().filter(|(known, _)| *known == client).count();
-        let mut kind = (client, format!("{} {parameters:?}", entry.action));
+        let mut kind = (client, format!("{} {parameters:?} {}", entry.action, entry.result));
         if of_client >= KINDS_OF_CLIENT_MAX && !self.kinds.contains_key(&kind) {
             kind.1.clear();
         }
@@ -87,6 +88,14 @@ impl Repeats {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sign_ins_of_one_person_make_one_line_a_minute() {
+        let (mut repeats, now) = (Repeats::default(), Instant::now());
+        let (action, result) = ("SignIn".to_owned(), v1::AuditResult::Done.into());
+        let entry = v1::AuditEntry { action, result, ..v1::AuditEntry::default() };
+        assert_eq!((0..100).filter_map(|_| repeats.admit(now, entry.clone())).count(), 1);
+    }
 
     #[test]
     fn attempts_on_different_nodes_have_lines_of_their_own_but_one_client_has_only_a_few() {

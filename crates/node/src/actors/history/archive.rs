@@ -313,26 +313,21 @@ fn as_slot(number: u64) -> usize {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use std::collections::BTreeMap;
-    use std::time::{Duration, Instant};
 
-    use leasehold_core::desk::message::DeskReport;
-    use leasehold_core::entitlement::{FeatureLine, LicenseSet};
-    use leasehold_core::history::{Counted, NodeUse, Recorder, Roster, UsedUnits};
+    use leasehold_core::history::{Counted, UsedUnits};
     use leasehold_core::id::{Incarnation, NodeId};
-    use leasehold_rig::dice::Dice;
     use leasehold_storage::{DataDirectory, Use};
     use tempfile::TempDir;
 
     use super::*;
-    use crate::services::admin::fixture::{self, cluster};
 
     /// 2026-12-20, midnight.
-    pub(in super::super) const DAY_S: u64 = 1_797_724_800;
-    pub(in super::super) const FIRST: u64 = DAY_S / MINUTE_S;
+    pub(crate) const DAY_S: u64 = 1_797_724_800;
+    pub(crate) const FIRST: u64 = DAY_S / MINUTE_S;
 
-    pub(in super::super) fn open(home: &TempDir) -> Archive {
+    pub(crate) fn open(home: &TempDir) -> Archive {
         let by = Use {
             node: NodeId(1),
             incarnation: Incarnation([1; 16]),
@@ -345,7 +340,7 @@ pub(super) mod tests {
     }
 
     /// A minute of which `known_s` seconds are known. One caller went without a license.
-    pub(in super::super) fn minute(number: u64, known_s: u64, peak: u64) -> Minute {
+    pub(crate) fn minute(number: u64, known_s: u64, peak: u64) -> Minute {
         let used = UsedUnits { unit_s: known_s * peak, peak, waiting: 0, without: 1 };
         let record = UseRecord {
             known_s: BTreeMap::from([(None, known_s)]),
@@ -430,62 +425,5 @@ pub(super) mod tests {
         archive.fill(Length::Minute, block, &others).unwrap();
         let known = read(&archive, DAY_S + 86_400);
         assert_eq!(known, [[0, 60, 60, 1], [1, 60, 60, 1], [2, 60, 60, 1]]);
-    }
-
-    /// 1,000 features are in use at 100 nodes in five sites, with few calls at night.
-    #[test]
-    #[ignore = "measures a release build: make history"]
-    fn a_day_of_a_large_cluster() {
-        let home = tempfile::tempdir().unwrap();
-        let mut archive = open(&home);
-        let sites = ["a", "b", "c", "d", "e"].repeat(20);
-        let mut ledger = cluster(&sites);
-        let sets = (0..50).map(|set| {
-            let feature = |number| format!("engine.voice-{}", 20 * set + number).parse().unwrap();
-            let features = (0..20).map(|it| FeatureLine { feature: feature(it), units: 1_000_000 });
-            let features = features.collect();
-            LicenseSet {
-                features,
-                ..fixture::set(&format!("set-{set}"), "2026-01-01", "2027-01-01", 1)
-            }
-        });
-        fixture::apply(&mut ledger, &fixture::install(1, sets.collect()));
-        let roster = Roster::of(&ledger);
-        let mut reports = vec![DeskReport::default(); sites.len()];
-        let mut recorder = Recorder::default();
-        let mut dice = Dice::new(7);
-        let [mut sampling, mut keeping] = [Duration::ZERO; 2];
-        for half_minute in 0..=2 * 1_440 {
-            let is_day = (8..20).contains(&(half_minute / 120));
-            for report in &mut reports {
-                for (rank, pool) in (1..).zip(ledger.pools().keys()) {
-                    let used = report.pools.entry(*pool).or_default();
-                    let calls = if is_day { 200_000 } else { 20_000 } / rank;
-                    used.in_use = after_half_a_minute(&mut dice, used.in_use, calls);
-                }
-            }
-            let reports = (1..).map(NodeId).zip(&reports);
-            let reports = reports.map(|(id, report)| (id, NodeUse { report, age_ms: 0 })).collect();
-            let began = Instant::now();
-            let over = recorder.sample(DAY_S + 30 * half_minute, &roster, &reports);
-            sampling += began.elapsed();
-            if let Some(minute) = over {
-                let began = Instant::now();
-                archive.keep(&minute).unwrap();
-                keeping += began.elapsed();
-            }
-        }
-        drop(archive);
-        let files = std::fs::read_dir(home.path().join("history")).unwrap();
-        let bytes: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
-        println!("a day of history takes {} kB on the disk of each node", bytes / 1_000);
-        println!("the leader takes {:?} for each sample", sampling / (2 * 1_440));
-        println!("a node takes {:?} to keep a minute", keeping / 1_440);
-    }
-
-    /// A call takes three minutes on average. `calls` is the average number at a time, in thousandths.
-    fn after_half_a_minute(dice: &mut Dice, in_use: u64, calls: u64) -> u64 {
-        let ended = (0..in_use).filter(|_| dice.below(6) == 0).count() as u64;
-        in_use - ended + dice.below(2 * calls / 6 + 1_000) / 1_000
     }
 }

@@ -6,8 +6,8 @@
 //!
 //! This actor waits for others, such as the steward. Nothing but operators waits for it.
 
-mod archive;
-mod question;
+pub(crate) mod archive;
+pub(crate) mod question;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -203,6 +203,8 @@ impl HistoryTask {
                 let (archive, calendar) = (self.archive.clone(), self.reach.calendar.clone());
                 let now_s = now_s(&self.reach);
                 self.answering.spawn_blocking(move || {
+                    // Without a leader, this node's own copy has the minute up to the last sample.
+                    let current = current.or_else(|| archive.begun().ok());
                     reply.send(question::answer(&archive, current, &calendar, now_s, &request));
                 });
             }
@@ -223,7 +225,9 @@ impl HistoryTask {
         };
         let reports: BTreeMap<NodeId, NodeUse<'_>> = reports
             .iter()
-            .map(|(node, it)| (*node, NodeUse { report: &it.report, age_ms: it.age_ms }))
+            .map(|(node, it)| {
+                (*node, NodeUse { report: &it.report, epoch: it.epoch, age_ms: it.age_ms })
+            })
             .collect();
         if self.recorder.is_none() {
             self.recorder = self.archive.begun().inspect_err(log_error).ok().map(Recorder::with);

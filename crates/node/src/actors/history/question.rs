@@ -46,7 +46,7 @@ struct Sum {
 ///
 /// # Errors
 /// `INVALID_ARGUMENT`: a field is malformed, or the answer is too long.
-pub(super) fn answer(
+pub(crate) fn answer(
     archive: &Archive,
     current: Option<Minute>,
     calendar: &Calendar,

@@ -29,6 +29,7 @@ use crate::http::{Readiness, Telemetry};
 use crate::node::Certificates;
 use crate::peers::NodeReports;
 use crate::services::admin::clocks::wrong_clocks;
+use crate::tls::RecentRejections;
 use cluster::ClusterTotals;
 use missing::MissingUnits;
 use publish::PoolPeaks;
@@ -45,6 +46,7 @@ pub struct Monitor {
     pub telemetry: Telemetry,
     pub health: HealthReporter,
     pub certificates: Certificates,
+    pub(crate) rejected_engines: RecentRejections,
     pub data_dir: PathBuf,
 }
 
@@ -153,7 +155,7 @@ impl Monitor {
             let status = self.reach.consensus.status();
             last_leader.note(leader, status.term);
             let desk = self.reach.desk.observe().borrow().clone();
-            self.reach.observations.set_certificate_end(self.certificates.earliest_expiry_s());
+            self.observe();
             self.update_readiness(&desk, leader.is_some());
             self.tell_if_alone(&desk, &mut was_alone);
             self.tell_divergences(&mut differing);
@@ -190,6 +192,14 @@ impl Monitor {
             });
             disk.publish_when_due();
         }
+    }
+
+    /// Notes what the node's next heartbeats tell the leader.
+    fn observe(&self) {
+        let observations = &self.reach.observations;
+        observations.set_certificate_end(self.certificates.earliest_expiry_s());
+        observations.set_disk_sync(self.reach.consensus.usual_sync());
+        observations.set_rejected_engines(self.rejected_engines.list());
     }
 
     /// Logs when this node becomes isolated, and when that ends.

@@ -3,7 +3,7 @@
 use crate::tls::Role::{self, Admin, Operator, Viewer};
 
 /// One row for each request at the operators' port.
-const METHODS: [(&str, Role); 48] = [
+const METHODS: &[(&str, Role)] = &[
     ("/leasehold.v1.Admin/InitCluster", Admin),
     ("/leasehold.v1.Admin/Status", Viewer),
     ("/leasehold.v1.Admin/ShowLeader", Viewer),
@@ -18,6 +18,7 @@ const METHODS: [(&str, Role); 48] = [
     ("/leasehold.v1.Admin/RemoveNode", Admin),
     ("/leasehold.v1.Admin/FenceNode", Operator),
     ("/leasehold.v1.Admin/UnfenceNode", Operator),
+    ("/leasehold.v1.Admin/StepDown", Operator),
     ("/leasehold.v1.Admin/SetNodeAddress", Admin),
     ("/leasehold.v1.Admin/ShowTimings", Viewer),
     ("/leasehold.v1.Admin/SetTimings", Admin),
@@ -33,6 +34,9 @@ const METHODS: [(&str, Role); 48] = [
     ("/leasehold.v1.Cloud/SampleReport", Viewer),
     ("/leasehold.v1.Cloud/ExportReport", Operator),
     ("/leasehold.v1.Cloud/ImportReply", Operator),
+    ("/leasehold.v1.Dashboard/CreateSignInLink", Viewer),
+    ("/leasehold.v1.Dashboard/ShowSettings", Viewer),
+    ("/leasehold.v1.Dashboard/EndSession", Admin),
     ("/leasehold.v1.Diagnostics/RunDiagnostics", Operator),
     ("/leasehold.v1.Diagnostics/ListDiagnostics", Viewer),
     ("/leasehold.v1.Diagnostics/ShowDiagnostics", Viewer),
@@ -55,7 +59,7 @@ const METHODS: [(&str, Role); 48] = [
 ];
 
 /// Requests that are not in the table need the highest role.
-pub(super) fn least_role(path: &str) -> Role {
+pub(crate) fn least_role(path: &str) -> Role {
     METHODS.iter().find(|(known, _)| *known == path).map_or(Admin, |(_, role)| *role)
 }
 

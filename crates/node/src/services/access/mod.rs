@@ -23,12 +23,11 @@ use tonic::{Code, Status};
 use tower::{Layer, Service};
 
 use crate::actors::audit::AuditHandle;
-use crate::tls::{Identity, PeerInfo, Role};
-use methods::{least_role, name_of};
+use crate::tls::{PeerInfo, Role};
+pub(crate) use methods::least_role;
+use methods::name_of;
 use parameters::parameters;
 
-/// The roles of operators, the highest first.
-const ROLES: [Role; 3] = [Role::Admin, Role::Operator, Role::Viewer];
 /// The largest request: the limit of tonic for a message, and the message's header.
 const REQUEST_BYTES_MAX: usize = (4 << 20) + 5;
 
@@ -81,7 +80,7 @@ where
         let mut services = replace(&mut self.services, another);
         let wanted = least_role(request.uri().path());
         let peer = request.extensions().get::<PeerInfo>();
-        let role = role_of(peer.and_then(|peer| peer.identity.as_deref()));
+        let role = Role::of_operator(peer.and_then(|peer| peer.identity.as_deref()));
         if wanted == Role::Viewer && role.is_some() {
             return Box::pin(services.call(request));
         }
@@ -111,13 +110,19 @@ where
 impl Access {
     /// Notes a client that was rejected before it could send a request.
     pub(crate) fn note_rejected(&self, address: SocketAddr, why: &str) {
-        self.audit.note(v1::AuditEntry {
+        self.note(v1::AuditEntry {
             address: address.to_string(),
             action: "connect".to_owned(),
             result: v1::AuditResult::Refused.into(),
             detail: Words::of(why).into(),
-            ..self.entry()
+            ..v1::AuditEntry::default()
         });
+    }
+
+    /// Notes something that is no request of the API, such as a sign-in.
+    pub(crate) fn note(&self, entry: v1::AuditEntry) {
+        let v1::AuditEntry { node_id, unix_ms, times, .. } = self.entry();
+        self.audit.note(v1::AuditEntry { node_id, unix_ms, times, ..entry });
     }
 
     fn attempt(
@@ -183,13 +188,6 @@ impl Drop for Attempt {
     }
 }
 
-/// The highest role of a client. A client without a certificate has all rights: the listener accepts
-/// such clients only from this machine, if the configuration allows plain text.
-fn role_of(identity: Option<&Identity>) -> Option<Role> {
-    let Some(identity) = identity else { return Some(Role::Admin) };
-    ROLES.into_iter().find(|role| identity.roles.contains(role))
-}
-
 fn refusal(path: &str, role: Option<Role>, wanted: Role) -> Status {
     let (name, wanted) = (name_of(path), wanted.as_str());
     let role = role.map_or("no role for operators", Role::as_str);
@@ -217,14 +215,15 @@ mod tests {
     use super::*;
     use crate::actors::audit::{AuditTask, audit_mailbox};
     use crate::config::AuditConfig;
+    use crate::tls::Identity;
 
     #[test]
     fn the_highest_role_counts_and_other_roles_give_no_right() {
         let with = |roles: &[Role]| {
             let roles = roles.iter().copied().collect();
-            role_of(Some(&Identity { roles, ..Identity::default() }))
+            Role::of_operator(Some(&Identity { roles, ..Identity::default() }))
         };
-        assert_eq!(role_of(None), Some(Role::Admin));
+        assert_eq!(Role::of_operator(None), Some(Role::Admin));
         assert_eq!(with(&[Role::Viewer, Role::Operator, Role::Peer]), Some(Role::Operator));
         assert_eq!(with(&[Role::Engine, Role::Peer]), None);
     }

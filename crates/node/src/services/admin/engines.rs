@@ -15,24 +15,22 @@ pub struct EnginesService {
     pub reach: Reach,
 }
 
-impl EnginesService {
-    /// Refuses a mistyped name, because an empty answer would say that no client holds anything.
-    fn require_known(&self, feature: &str, site: &str) -> Result<(), Status> {
-        self.reach.consensus.read(|replica| {
-            let mut features = replica.ledger.pools().values().map(|it| it.terms.feature.as_str());
-            if !feature.is_empty() && !features.any(|known| known == feature) {
-                let feature: FeatureId = parsed("feature", feature)?;
-                let text = format!("no license set has `{feature}`: see `leasehold set list`");
-                return Err(Status::not_found(text));
-            }
-            let mut sites = replica.ledger.nodes().map(|(_, node)| node.site.as_str());
-            if !site.is_empty() && !sites.any(|known| known == site) {
-                let site: SiteName = parsed("site", site)?;
-                return Err(Status::not_found(format!("no node is at the site `{site}`")));
-            }
-            Ok(())
-        })
-    }
+/// Refuses a mistyped name, because an empty answer would say that nothing is in use.
+pub(super) fn require_known(reach: &Reach, feature: &str, site: &str) -> Result<(), Status> {
+    reach.consensus.read(|replica| {
+        let mut features = replica.ledger.pools().values().map(|it| it.terms.feature.as_str());
+        if !feature.is_empty() && !features.any(|known| known == feature) {
+            let feature: FeatureId = parsed("feature", feature)?;
+            let text = format!("no license set has `{feature}`: see `leasehold set list`");
+            return Err(Status::not_found(text));
+        }
+        let mut sites = replica.ledger.nodes().map(|(_, node)| node.site.as_str());
+        if !site.is_empty() && !sites.any(|known| known == site) {
+            let site: SiteName = parsed("site", site)?;
+            return Err(Status::not_found(format!("no node is at the site `{site}`")));
+        }
+        Ok(())
+    })
 }
 
 #[tonic::async_trait]
@@ -48,7 +46,7 @@ impl Engines for EnginesService {
                 format!("at most {most} rows can be skipped: name a feature, client or site");
             return Err(Status::invalid_argument(text));
         }
-        self.require_known(&request.feature, &request.site)?;
+        require_known(&self.reach, &request.feature, &request.site)?;
         let answers = self.reach.ask_members(|node| self.reach.holders_of(node, &request)).await;
         Ok(Response::new(holders::joined(answers, &request)))
     }

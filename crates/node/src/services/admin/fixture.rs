@@ -8,7 +8,7 @@ use leasehold_core::ledger::command::{Command, Founding, Outcome};
 use leasehold_core::ledger::{Ledger, Level};
 use leasehold_core::time::Timings;
 
-const CLUSTER: ClusterId = ClusterId([0x11; 16]);
+pub(crate) const CLUSTER: ClusterId = ClusterId([0x11; 16]);
 
 fn key() -> SigningKey {
     SigningKey::from_bytes(&[7; 32])

@@ -5,6 +5,7 @@ mod advice;
 pub mod audit;
 pub(crate) mod clocks;
 pub mod cloud;
+pub(crate) mod dashboard;
 pub mod engines;
 mod events;
 pub mod failover;
@@ -229,6 +230,16 @@ impl Admin for AdminService {
         let order = order(&request, reason)?;
         let is_new = self.membership.change(NodeId(*node_id), Change::Unfence, order).await?;
         Ok(Response::new(v1::UnfenceNodeResponse { was_so: !is_new }))
+    }
+
+    async fn step_down(
+        &self,
+        request: Request<v1::StepDownRequest>,
+    ) -> Result<Response<v1::StepDownResponse>, Status> {
+        let v1::StepDownRequest { node_id, reason } = request.get_ref();
+        let order = order(&request, reason)?;
+        let is_new = self.membership.change(NodeId(*node_id), Change::StepDown, order).await?;
+        Ok(Response::new(v1::StepDownResponse { was_so: !is_new }))
     }
 
     async fn set_node_address(

@@ -1,13 +1,14 @@
 //! The status of the cluster, as this node knows it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
+use std::hash::Hash;
 
 use leasehold_clock::Clock;
 use leasehold_consensus::{Consensus, Status};
 use leasehold_core::desk::DeskStatus;
-use leasehold_core::desk::message::{DeskReport, PoolUse};
+use leasehold_core::desk::message::{DeskReport, RejectedEngines};
 use leasehold_core::entitlement::{LicenseSet, SetKind};
-use leasehold_core::id::{Address, NodeId, PoolId};
+use leasehold_core::id::{Address, NodeId};
 use leasehold_core::ledger::command::Announcement;
 use leasehold_core::ledger::{
     AllotmentState, Ledger, Node, NotServed, PoolTotals, Replica, SetRecord, SetState,
@@ -57,6 +58,14 @@ impl Sources {
         let Reach { node, is_rehearsal, .. } = *reach;
         Self { node, is_rehearsal, now, leader, raft, reports, behind, alone_until }
     }
+
+    /// What node 1 has when node 2 leads.
+    #[cfg(test)]
+    pub(crate) fn of_follower(reports: NodeReports) -> Self {
+        let (node, leader, now, raft) = (NodeId(1), Some(NodeId(2)), Moment(0), Status::default());
+        let behind = BTreeMap::new();
+        Self { node, is_rehearsal: false, now, leader, raft, reports, behind, alone_until: None }
+    }
 }
 
 pub(crate) fn status(
@@ -65,46 +74,61 @@ pub(crate) fn status(
     certificates: &Certificates,
 ) -> v1::StatusResponse {
     let standing = consensus.standing();
-    consensus.read(|replica| {
-        let ledger = &replica.ledger;
-        let live = Live::of(ledger, &sources.reports);
-        let nodes: Vec<v1::NodeStatus> = ledger
-            .nodes()
-            .map(|(id, node)| node_status(replica, id, node, sources, &live))
-            .collect();
-        v1::StatusResponse {
-            cluster_id: ledger
-                .founding()
-                .map(|founding| founding.cluster.0.to_vec().into())
-                .unwrap_or_default(),
-            answering_node: sources.node.0,
-            format_level: ledger.level().0,
-            leader: sources.leader.map(|leader| leader.0),
-            term: sources.raft.term,
-            applied_index: sources.raft.applied.unwrap_or(0),
-            entitlement_serial: ledger.entitlement_serial().unwrap_or(0),
-            software_version: env!("CARGO_PKG_VERSION").to_owned(),
-            timings: ledger.timings().map(wire_timings),
-            cluster_wide: live.is_complete,
-            figures_age_ms: live.age_ms,
-            sites: sites(ledger, &nodes),
-            nodes,
-            pools: pools(ledger, &sources.reports, &live),
-            warnings: warnings::of(ledger, certificates)
-                .into_iter()
-                .chain(sources.is_rehearsal.then(|| warnings::REHEARSAL.to_owned()))
-                .chain(clocks::warnings(replica, sources.now, &sources.reports))
-                .chain(warnings::certificates_of_others(ledger, sources.node, &sources.reports))
-                .chain(warnings::wrong_addresses(&live.reports))
-                .chain(warnings::sites_served_elsewhere(ledger, &live.reports))
-                .collect(),
-            standing: wire_standing(standing).into(),
-            standing_cluster_id: standing
-                .cluster()
-                .map(|cluster| cluster.0.to_vec().into())
-                .unwrap_or_default(),
-        }
-    })
+    consensus.read(|replica| status_of(replica, standing, sources, certificates))
+}
+
+pub(crate) fn status_of(
+    replica: &Replica,
+    standing: DirectoryState,
+    sources: &Sources,
+    certificates: &Certificates,
+) -> v1::StatusResponse {
+    let ledger = &replica.ledger;
+    let held = held_units(ledger);
+    let live = Live::of(ledger, &sources.reports);
+    let nodes: Vec<v1::NodeStatus> = ledger
+        .nodes()
+        .map(|(id, node)| {
+            let HeldUnits { lent, frozen } = held.get(&id).copied().unwrap_or_default();
+            v1::NodeStatus {
+                units_lent: lent,
+                units_frozen: frozen,
+                ..node_status(replica, id, node, sources, &live)
+            }
+        })
+        .collect();
+    v1::StatusResponse {
+        cluster_id: ledger
+            .founding()
+            .map(|founding| founding.cluster.0.to_vec().into())
+            .unwrap_or_default(),
+        answering_node: sources.node.0,
+        format_level: ledger.level().0,
+        leader: sources.leader.map(|leader| leader.0),
+        term: sources.raft.term,
+        applied_index: sources.raft.applied.unwrap_or(0),
+        entitlement_serial: ledger.entitlement_serial().unwrap_or(0),
+        software_version: env!("CARGO_PKG_VERSION").to_owned(),
+        timings: ledger.timings().map(wire_timings),
+        cluster_wide: live.is_complete,
+        figures_age_ms: live.age_ms,
+        sites: sites(ledger, &nodes),
+        nodes,
+        pools: pools(ledger, &sources.reports, &live),
+        warnings: warnings::of(ledger, certificates)
+            .into_iter()
+            .chain(sources.is_rehearsal.then(|| warnings::REHEARSAL.to_owned()))
+            .chain(clocks::warnings(replica, sources.now, &sources.reports))
+            .chain(warnings::certificates_of_others(ledger, sources.node, &sources.reports))
+            .chain(warnings::wrong_addresses(&live.reports))
+            .chain(warnings::sites_served_elsewhere(ledger, &live.reports))
+            .collect(),
+        standing: wire_standing(standing).into(),
+        standing_cluster_id: standing
+            .cluster()
+            .map(|cluster| cluster.0.to_vec().into())
+            .unwrap_or_default(),
+    }
 }
 
 fn wire_standing(standing: DirectoryState) -> v1::Standing {
@@ -140,15 +164,6 @@ impl<'a> Live<'a> {
         }
         live
     }
-
-    fn used(&self, pool: PoolId) -> PoolUse {
-        let used = self.reports.values().filter_map(|report| report.pools.get(&pool));
-        // Nothing limits the numbers that nodes report, so the sum must not overflow.
-        used.fold(PoolUse::default(), |sum, used| PoolUse {
-            in_use: sum.in_use.saturating_add(used.in_use),
-            free: sum.free.saturating_add(used.free),
-        })
-    }
 }
 
 fn node_status(
@@ -158,12 +173,6 @@ fn node_status(
     sources: &Sources,
     live: &Live<'_>,
 ) -> v1::NodeStatus {
-    let role = match sources.leader {
-        Some(leader) if leader == id => v1::NodeRole::Leader,
-        _ if sources.raft.voters.contains_key(&id) => v1::NodeRole::Voter,
-        _ if sources.raft.learners.contains_key(&id) => v1::NodeRole::Learner,
-        _ => v1::NodeRole::Unspecified,
-    };
     let beat = node.lease.as_ref().and_then(|lease| replica.notes.beat(id, lease.epoch));
     let last_beat_ms_ago = beat.map(|(_, at)| sources.now.since(at));
     let heartbeat_ms = replica.ledger.timings().map_or(0, |timings| timings.heartbeat_ms);
@@ -189,7 +198,6 @@ fn node_status(
         Some(lease) if lease.live => v1::LeaseState::Live,
         Some(_) => v1::LeaseState::Ended,
     };
-    let lent = replica.ledger.view(id).held.iter().map(|held| held.units.get()).sum();
     let report = live.reports.get(&id);
     let announced = node.announced.as_ref();
     let address = |of: fn(&Announcement) -> &Option<Address>| {
@@ -205,23 +213,56 @@ fn node_status(
         name: node.name.to_string(),
         site: node.site.to_string(),
         peer_address: address_of(&sources.raft, id),
-        role: role.into(),
+        role: role_of(id, sources).into(),
         lease: lease.into(),
         epoch: node.lease.as_ref().map_or(0, |lease| lease.epoch.0),
         last_beat_ms_ago,
-        units_lent: lent,
         checkouts: report.map(|report| report.running),
-        units_frozen: frozen(&replica.ledger, id),
+        disk_sync_us: report.and_then(|report| report.disk_sync_us),
+        rejected_engines: report
+            .iter()
+            .flat_map(|it| &it.rejected_engines)
+            .map(wire_rejected)
+            .collect(),
+        is_contested: node.lease.as_ref().is_some_and(|lease| lease.is_contested()),
         entries_behind: sources.behind.get(&id).copied(),
         alone_for_ms: alone_until.map(|until| until.since(sources.now)),
         units_in_use: report.map(|report| total(report.pools.values().map(|pool| pool.in_use))),
+        ..v1::NodeStatus::default()
     }
 }
 
-fn frozen(ledger: &Ledger, node: NodeId) -> u64 {
-    let of_node = ledger.allotments().filter(|(_, allotment)| allotment.node == node);
-    let frozen = of_node.filter(|(_, it)| matches!(it.state, AllotmentState::Frozen(_)));
-    frozen.map(|(_, allotment)| allotment.units.get()).sum()
+fn role_of(id: NodeId, sources: &Sources) -> v1::NodeRole {
+    match sources.leader {
+        Some(leader) if leader == id => v1::NodeRole::Leader,
+        _ if sources.raft.voters.contains_key(&id) => v1::NodeRole::Voter,
+        _ if sources.raft.learners.contains_key(&id) => v1::NodeRole::Learner,
+        _ => v1::NodeRole::Unspecified,
+    }
+}
+
+fn wire_rejected(rejected: &RejectedEngines) -> v1::RejectedEngines {
+    let RejectedEngines { address, reason, why, times } = rejected.clone();
+    v1::RejectedEngines { address: address.into(), reason: reason.into(), why: why.into(), times }
+}
+
+#[derive(Clone, Copy, Default)]
+struct HeldUnits {
+    lent: u64,
+    frozen: u64,
+}
+
+/// The units of each node, over all pools.
+fn held_units(ledger: &Ledger) -> BTreeMap<NodeId, HeldUnits> {
+    let mut held: BTreeMap<NodeId, HeldUnits> = BTreeMap::new();
+    for (_, allotment) in ledger.allotments() {
+        let of_node = held.entry(allotment.node).or_default();
+        match allotment.state {
+            AllotmentState::Live => of_node.lent += allotment.units.get(),
+            AllotmentState::Frozen(_) => of_node.frozen += allotment.units.get(),
+        }
+    }
+    held
 }
 
 fn address_of(raft: &Status, id: NodeId) -> String {
@@ -255,6 +296,12 @@ pub(crate) fn pools_of(ledger: &Ledger, sources: &Sources) -> Vec<v1::PoolStatus
 
 fn pools(ledger: &Ledger, reports: &NodeReports, reported: &Live<'_>) -> Vec<v1::PoolStatus> {
     let totals = ledger.totals();
+    let (live, all) = (reported.reports.values(), reports.values().map(|known| &known.report));
+    let used = live.clone().flat_map(|report| &report.pools);
+    let (in_use, free) = (sums(used.clone(), |it| it.in_use), sums(used, |it| it.free));
+    let waiting = sums(live.flat_map(|report| &report.waiting), |units| *units);
+    let denied = sums(all.clone().flat_map(|report| &report.denied), |times| *times);
+    let overrun_ms = sums(all.flat_map(|report| &report.overrun_ms), |ms| *ms);
     let pools = ledger.pools().iter().map(|(id, pool)| {
         let totals = totals.get(id).copied().unwrap_or_default();
         let PoolTotals { entitled, reserve, live, frozen } = totals;
@@ -262,11 +309,10 @@ fn pools(ledger: &Ledger, reports: &NodeReports, reported: &Live<'_>) -> Vec<v1:
         let feature = &pool.terms.feature;
         let set = ledger.sets().get(&pool.terms.set);
         let not_lending = why_not_lending(ledger.sets().lends(&pool.terms));
-        let PoolUse { in_use, free } = reported.used(*id);
-        let all = reports.values().map(|known| &known.report);
-        let waiting = reported.reports.values().filter_map(|it| it.waiting.get(feature));
-        let denied = all.clone().filter_map(|report| report.denied.get(feature));
-        let overrun_ms = all.filter_map(|report| report.overrun_ms.get(id));
+        let [in_use, free, overrun_ms] =
+            [&in_use, &free, &overrun_ms].map(|sums| sums.get(id).copied().unwrap_or(0));
+        let usable_at = ledger.sites().map(|(site, _)| site);
+        let usable_at = usable_at.filter(|site| ledger.sets().may_draw(&pool.terms, site).is_ok());
         v1::PoolStatus {
             pool_id: id.0,
             set: pool.terms.set.to_string(),
@@ -282,14 +328,28 @@ fn pools(ledger: &Ledger, reports: &NodeReports, reported: &Live<'_>) -> Vec<v1:
             // If reports are missing, the difference would also count what silent nodes have in
             // use.
             free_at_nodes: if reported.is_complete { lent.saturating_sub(in_use) } else { free },
-            waiting: total(waiting.copied()),
-            denied: total(denied.copied()),
-            overrun_ms: total(overrun_ms.copied()),
+            waiting: waiting.get(feature).copied().unwrap_or(0),
+            denied: denied.get(feature).copied().unwrap_or(0),
+            overrun_ms,
             withheld_reason: u32::try_from(i32::from(not_lending)).unwrap_or(0),
             state: wire_state(set).into(),
+            usable_at: usable_at.map(ToString::to_string).collect(),
         }
     });
     pools.collect()
+}
+
+/// Adds up what all nodes report, by pool or by feature.
+fn sums<'a, K: Eq + Hash, V: 'a>(
+    reported: impl Iterator<Item = (&'a K, &'a V)>,
+    number: impl Fn(&V) -> u64,
+) -> HashMap<&'a K, u64> {
+    let mut sums: HashMap<&K, u64> = HashMap::new();
+    for (key, value) in reported {
+        let sum = sums.entry(key).or_default();
+        *sum = sum.saturating_add(number(value));
+    }
+    sums
 }
 
 /// Adds up numbers that nodes report. Nothing limits them, so the sum must not overflow.

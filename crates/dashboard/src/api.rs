@@ -1,0 +1,87 @@
+//! Clients of the operators' API that call it within this process.
+
+use std::convert::Infallible;
+use std::task::{Context, Poll};
+
+use axum::http::{Request, Response};
+use futures::future::BoxFuture;
+use leasehold_proto::v1::admin_client::AdminClient;
+use leasehold_proto::v1::audit_client::AuditClient;
+use leasehold_proto::v1::cloud_client::CloudClient;
+use leasehold_proto::v1::dashboard_client::DashboardClient;
+use leasehold_proto::v1::diagnostics_client::DiagnosticsClient;
+use leasehold_proto::v1::engines_client::EnginesClient;
+use leasehold_proto::v1::failover_client::FailoverClient;
+use leasehold_proto::v1::history_client::HistoryClient;
+use leasehold_proto::v1::usage_client::UsageClient;
+use leasehold_tls::PeerInfo;
+use tonic::body::Body;
+use tower::util::BoxCloneSyncService;
+use tower::{Service, ServiceExt};
+
+/// All gRPC services for operators.
+pub type Services = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+
+/// The largest answer: diagnostics of all paths between a hundred nodes.
+const ANSWER_BYTES_MAX: usize = 64 << 20;
+
+/// The API, as one person uses it.
+#[derive(Clone)]
+pub(crate) struct Api {
+    pub(crate) services: Services,
+    /// The browser's address, and the identity of the person who has signed in.
+    pub(crate) peer: PeerInfo,
+}
+
+impl Api {
+    pub(crate) fn admin(&self) -> AdminClient<Self> {
+        AdminClient::new(self.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+    }
+
+    pub(crate) fn audit(&self) -> AuditClient<Self> {
+        AuditClient::new(self.clone())
+    }
+
+    pub(crate) fn cloud(&self) -> CloudClient<Self> {
+        CloudClient::new(self.clone())
+    }
+
+    pub(crate) fn dashboard(&self) -> DashboardClient<Self> {
+        DashboardClient::new(self.clone())
+    }
+
+    pub(crate) fn diagnostics(&self) -> DiagnosticsClient<Self> {
+        DiagnosticsClient::new(self.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+    }
+
+    pub(crate) fn engines(&self) -> EnginesClient<Self> {
+        EnginesClient::new(self.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+    }
+
+    pub(crate) fn failover(&self) -> FailoverClient<Self> {
+        FailoverClient::new(self.clone())
+    }
+
+    pub(crate) fn history(&self) -> HistoryClient<Self> {
+        HistoryClient::new(self.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+    }
+
+    pub(crate) fn usage(&self) -> UsageClient<Self> {
+        UsageClient::new(self.clone())
+    }
+}
+
+impl Service<Request<Body>> for Api {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        request.extensions_mut().insert(self.peer.clone());
+        Box::pin(self.services.clone().oneshot(request))
+    }
+}

@@ -1,0 +1,245 @@
+//! The changes that pages offer. Each one has a preview and needs a reason. The operators' API then
+//! checks the role, makes the change, and adds it to the audit trail.
+
+pub(crate) mod preview;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use leasehold_proto::v1;
+use tonic::Status;
+
+use crate::api::Api;
+use crate::overview::Overview;
+use crate::pages::Context;
+use crate::query::{Query, url};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Change {
+    Fence {
+        node: u64,
+        powered_off: bool,
+    },
+    Unfence {
+        node: u64,
+    },
+    Remove {
+        node: u64,
+    },
+    StepDown {
+        node: u64,
+    },
+    Drain {
+        site: String,
+    },
+    Resume {
+        site: String,
+    },
+    Activate {
+        set: String,
+    },
+    StandDown {
+        set: String,
+    },
+    /// `file` is the entitlement in Base64.
+    Install {
+        file: String,
+    },
+    AskVendor,
+    EndSession {
+        number: u64,
+    },
+}
+
+/// A change that was made.
+pub(crate) struct Performed {
+    pub(crate) notice: String,
+    /// The page that shows the result.
+    pub(crate) next: &'static str,
+}
+
+/// Makes the change that a posted form describes.
+pub(crate) async fn perform(context: &Context) -> Result<Performed, Status> {
+    let form = &context.query;
+    let change =
+        Change::of(form).ok_or_else(|| Status::invalid_argument("there is no such change"))?;
+    // A person who lacks the role goes on to the API, so that the attempt is in the audit trail.
+    if context.lacks(change.method()).is_none() {
+        if form.text("reason").is_empty() {
+            return Err(Status::invalid_argument("give a reason: it goes into the audit trail"));
+        }
+        let name = change.name_to_type(&context.overview);
+        if let Some(name) = name.filter(|name| name != form.text("confirm")) {
+            return Err(Status::invalid_argument(format!("to confirm this, type the name {name}")));
+        }
+    }
+    Box::pin(change.send(&context.api, form.text("reason").to_owned(), form.number("for_ms")))
+        .await?;
+    Ok(Performed {
+        notice: format!("Done: {}.", change.label(&context.overview)),
+        next: change.next(),
+    })
+}
+
+impl Change {
+    pub(crate) fn activate(set: &str) -> Self {
+        Self::Activate { set: set.to_owned() }
+    }
+
+    /// Reads what [`Change::fields`] wrote.
+    fn of(query: &Query) -> Option<Self> {
+        let (node, name) = (query.number("of"), query.text("of").to_owned());
+        Some(match query.text("what") {
+            "fence" => Self::Fence { node, powered_off: false },
+            "fence-off" => Self::Fence { node, powered_off: true },
+            "unfence" => Self::Unfence { node },
+            "remove" => Self::Remove { node },
+            "step-down" => Self::StepDown { node },
+            "drain" => Self::Drain { site: name },
+            "resume" => Self::Resume { site: name },
+            "activate" => Self::Activate { set: name },
+            "stand-down" => Self::StandDown { set: name },
+            "install" => Self::Install { file: query.text("file").to_owned() },
+            "sync" => Self::AskVendor,
+            "end-session" => Self::EndSession { number: node },
+            _ => return None,
+        })
+    }
+
+    /// The fields that name this change in a URL or a form.
+    pub(crate) fn fields(&self) -> Vec<(String, String)> {
+        let (what, field, value) = match self {
+            Self::Fence { node, powered_off: false } => ("fence", "of", node.to_string()),
+            Self::Fence { node, powered_off: true } => ("fence-off", "of", node.to_string()),
+            Self::Unfence { node } => ("unfence", "of", node.to_string()),
+            Self::Remove { node } => ("remove", "of", node.to_string()),
+            Self::StepDown { node } => ("step-down", "of", node.to_string()),
+            Self::Drain { site } => ("drain", "of", site.clone()),
+            Self::Resume { site } => ("resume", "of", site.clone()),
+            Self::Activate { set } => ("activate", "of", set.clone()),
+            Self::StandDown { set } => ("stand-down", "of", set.clone()),
+            Self::Install { file } => ("install", "file", file.clone()),
+            Self::AskVendor => ("sync", "of", String::new()),
+            Self::EndSession { number } => ("end-session", "of", number.to_string()),
+        };
+        let fields = [("what".to_owned(), what.to_owned()), (field.to_owned(), value)];
+        fields.into_iter().filter(|(_, value)| !value.is_empty()).collect()
+    }
+
+    /// The address of the preview.
+    pub(crate) fn url(&self) -> String {
+        let fields = self.fields();
+        url("/change", &fields.iter().map(|(name, value)| (&**name, &**value)).collect::<Vec<_>>())
+    }
+
+    pub(crate) fn label(&self, overview: &Overview) -> String {
+        let name = |node: &u64| overview.name_of(*node);
+        match self {
+            Self::Fence { node, powered_off: false } => format!("Fence {}", name(node)),
+            Self::Fence { node, powered_off: true } => {
+                format!("Fence {} as powered off", name(node))
+            }
+            Self::Unfence { node } => format!("Unfence {}", name(node)),
+            Self::Remove { node } => format!("Remove {}", name(node)),
+            Self::StepDown { node } => format!("Let {} step down", name(node)),
+            Self::Drain { site } => format!("Drain {site}"),
+            Self::Resume { site } => format!("Resume {site}"),
+            Self::Activate { set } => format!("Activate {set}"),
+            Self::StandDown { set } => format!("Return {set} to standby"),
+            Self::Install { .. } => "Install the entitlement".to_owned(),
+            Self::AskVendor => "Send a report now".to_owned(),
+            Self::EndSession { number } => format!("End session {number}"),
+        }
+    }
+
+    /// The service and method of the API that makes this change.
+    pub(crate) fn method(&self) -> &'static str {
+        match self {
+            Self::Fence { .. } => "Admin/FenceNode",
+            Self::Unfence { .. } => "Admin/UnfenceNode",
+            Self::Remove { .. } => "Admin/RemoveNode",
+            Self::StepDown { .. } => "Admin/StepDown",
+            Self::Drain { .. } => "Failover/DrainSite",
+            Self::Resume { .. } => "Failover/ResumeSite",
+            Self::Activate { .. } => "Failover/ActivateSet",
+            Self::StandDown { .. } => "Failover/StandDownSet",
+            Self::Install { .. } => "Admin/InstallEntitlement",
+            Self::AskVendor => "Cloud/AskVendor",
+            Self::EndSession { .. } => "Dashboard/EndSession",
+        }
+    }
+
+    fn next(&self) -> &'static str {
+        match self {
+            Self::Fence { .. }
+            | Self::Unfence { .. }
+            | Self::Remove { .. }
+            | Self::StepDown { .. }
+            | Self::Drain { .. }
+            | Self::Resume { .. } => "/nodes",
+            Self::Activate { .. } | Self::StandDown { .. } => "/sets",
+            Self::Install { .. } | Self::AskVendor => "/vendor",
+            Self::EndSession { .. } => "/settings",
+        }
+    }
+
+    /// The name that a person must type, because a mistake in this change can't be taken back.
+    fn name_to_type(&self, overview: &Overview) -> Option<String> {
+        let (Self::Remove { node } | Self::Fence { node, powered_off: true }) = self else {
+            return None;
+        };
+        Some(overview.name_of(*node))
+    }
+
+    /// `for_ms` is how long a drain or an activation lasts. 0: until an operator ends it.
+    async fn send(&self, api: &Api, reason: String, for_ms: u64) -> Result<(), Status> {
+        let (mut admin, mut failover) = (api.admin(), api.failover());
+        match self.clone() {
+            Self::Fence { node: node_id, powered_off } => admin
+                .fence_node(v1::FenceNodeRequest { node_id, powered_off, reason })
+                .await
+                .map(drop),
+            Self::Unfence { node: node_id } => {
+                admin.unfence_node(v1::UnfenceNodeRequest { node_id, reason }).await.map(drop)
+            }
+            Self::Remove { node: node_id } => {
+                admin.remove_node(v1::RemoveNodeRequest { node_id, reason }).await.map(drop)
+            }
+            Self::StepDown { node: node_id } => {
+                admin.step_down(v1::StepDownRequest { node_id, reason }).await.map(drop)
+            }
+            Self::Drain { site } => {
+                let request = v1::DrainSiteRequest { site, for_ms, reason, dry_run: false };
+                failover.drain_site(request).await.map(drop)
+            }
+            Self::Resume { site } => {
+                failover.resume_site(v1::ResumeSiteRequest { site, reason }).await.map(drop)
+            }
+            Self::Activate { set } => {
+                let request = v1::ActivateSetRequest { set, for_ms, reason, drill: false };
+                failover.activate_set(request).await.map(drop)
+            }
+            Self::StandDown { set } => {
+                failover.stand_down_set(v1::StandDownSetRequest { set, reason }).await.map(drop)
+            }
+            Self::Install { file } => {
+                let entitlement = decoded(&file)?.into();
+                let request = v1::InstallEntitlementRequest { entitlement, reason, force: false };
+                admin.install_entitlement(request).await.map(drop)
+            }
+            Self::AskVendor => {
+                api.cloud().ask_vendor(v1::AskVendorRequest { reason }).await.map(drop)
+            }
+            Self::EndSession { number } => api
+                .dashboard()
+                .end_session(v1::EndSessionRequest { number, reason })
+                .await
+                .map(drop),
+        }
+    }
+}
+
+fn decoded(file: &str) -> Result<Vec<u8>, Status> {
+    URL_SAFE_NO_PAD
+        .decode(file)
+        .map_err(|_| Status::invalid_argument("the file has not arrived whole"))
+}

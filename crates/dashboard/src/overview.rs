@@ -1,0 +1,252 @@
+//! What every page needs to know of the cluster, and the one sentence that sums it up.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use leasehold_proto::v1::{self, LeaseState};
+use tokio::time::Instant;
+use tonic::Status;
+
+use crate::api::Api;
+use crate::view::{Headline, Tone};
+use crate::words::{count, listed, roughly, time};
+
+pub(crate) struct Overview {
+    pub(crate) status: v1::StatusResponse,
+    /// Present if the cluster has no leader.
+    pub(crate) leaderless: Option<v1::Leaderless>,
+    pub(crate) failover: v1::ShowFailoverResponse,
+    pub(crate) cloud: v1::CloudStatusResponse,
+    pub(crate) features: BTreeMap<String, FeatureUse>,
+    pub(crate) answered: Instant,
+}
+
+/// The units of a feature in all license sets.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FeatureUse {
+    /// Units of the sets that grant now.
+    pub(crate) entitled: u64,
+    pub(crate) in_use: u64,
+    pub(crate) free: u64,
+    pub(crate) frozen: u64,
+    pub(crate) waiting: u64,
+    /// The sites that may use some of the units, but none of the free ones.
+    pub(crate) full_at: Vec<String>,
+    /// Units of backup sets that are not active.
+    pub(crate) on_standby: u64,
+    /// Denials since the nodes started.
+    pub(crate) denied: u64,
+}
+
+impl Overview {
+    pub(crate) async fn ask(api: &Api) -> Result<Self, Status> {
+        let status = api.admin().status(v1::StatusRequest {}).await?.into_inner();
+        let leaderless = match status.leader {
+            Some(_) => None,
+            None => {
+                api.admin().show_leader(v1::ShowLeaderRequest {}).await?.into_inner().leaderless
+            }
+        };
+        // A node that belongs to no cluster refuses these two.
+        let failover = api.failover().show_failover(v1::ShowFailoverRequest {}).await;
+        let cloud = api.cloud().cloud_status(v1::CloudStatusRequest {}).await;
+        Ok(Self {
+            leaderless,
+            failover: failover.map(tonic::Response::into_inner).unwrap_or_default(),
+            cloud: cloud.map(tonic::Response::into_inner).unwrap_or_default(),
+            ..Self::of(status)
+        })
+    }
+
+    pub(crate) fn of(status: v1::StatusResponse) -> Self {
+        let mut features: BTreeMap<String, FeatureUse> = BTreeMap::new();
+        for pool in &status.pools {
+            features.entry(pool.feature.clone()).or_default().add(pool);
+        }
+        for site in status.sites.iter().filter(|site| site.live_nodes > 0 && !site.drained) {
+            let mut has_free: BTreeMap<&str, bool> = BTreeMap::new();
+            for pool in status.pools.iter().filter(|pool| pool.usable_at.contains(&site.name)) {
+                *has_free.entry(&pool.feature).or_default() |= free_of(pool) > 0;
+            }
+            for (feature, _) in has_free.into_iter().filter(|(_, has_free)| !has_free) {
+                features.entry(feature.to_owned()).or_default().full_at.push(site.name.clone());
+            }
+        }
+        let (leaderless, failover, cloud) = Default::default();
+        Self { status, leaderless, failover, cloud, features, answered: Instant::now() }
+    }
+
+    /// The members, without nodes that were removed.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &v1::NodeStatus> {
+        self.status.nodes.iter().filter(|node| node.lease() != LeaseState::Removed)
+    }
+
+    pub(crate) fn node(&self, id: u64) -> Option<&v1::NodeStatus> {
+        // The API lists the nodes in the order of their ids.
+        let nodes = &self.status.nodes;
+        nodes.get(nodes.binary_search_by_key(&id, |node| node.node_id).ok()?)
+    }
+
+    pub(crate) fn name_of(&self, id: u64) -> String {
+        self.node(id).map_or_else(|| format!("node {id}"), |node| node.name.clone())
+    }
+
+    pub(crate) fn headline(&self) -> Headline {
+        let (tone, sentence) = self.health();
+        let leader = self.status.leader.map_or("none".to_owned(), |id| self.name_of(id));
+        let of_picture = self.leaderless.as_ref().map(|it| it.picture_age_ms);
+        let age_ms = of_picture.or(self.status.figures_age_ms).unwrap_or(0);
+        let waited_ms = u64::try_from(self.answered.elapsed().as_millis()).unwrap_or(0);
+        let lacking =
+            if self.status.cluster_wide { "" } else { " They lack nodes that have not reported." };
+        let source = format!(
+            "Answered by {} at {}, with numbers up to {} old.{lacking} Leader: {leader}.",
+            self.name_of(self.status.answering_node),
+            time(Timestamp::now().as_millisecond()),
+            roughly(age_ms.saturating_add(waited_ms)),
+        );
+        Headline { tone, sentence, source }
+    }
+
+    /// Whether calls get licenses.
+    fn health(&self) -> (Tone, String) {
+        if self.leaderless.is_some() {
+            let own = self.node(self.status.answering_node);
+            let text = if own.is_some_and(|node| node.lease() == LeaseState::Alone) {
+                "This node has no leader, so it grants only the license sets with an autonomy."
+            } else {
+                "This node has no leader, so it stops granting licenses. Other nodes may have one."
+            };
+            return (Tone::Bad, text.to_owned());
+        }
+        if let Some(cause) = self.why_nothing_is_granted() {
+            return (Tone::Bad, format!("New calls get no licenses: {cause}."));
+        }
+        let sites = &self.status.sites;
+        let serving = sites.iter().filter(|site| site.live_nodes > 0 && !site.drained).count();
+        let at = match sites.len() {
+            1 => String::new(),
+            all if all == serving => format!(" at all {all} sites"),
+            all => format!(" at {serving} of {}", count(all as u64, "site")),
+        };
+        let lacking = self.features.iter().filter_map(|(name, it)| match &it.full_at[..] {
+            _ if it.is_lacking() => Some(name.clone()),
+            [] => None,
+            sites => Some(format!("{name} at {}", listed(sites))),
+        });
+        match listed(lacking).as_str() {
+            "" if serving == sites.len() => (Tone::Good, format!("Calls get licenses{at}.")),
+            "" => (Tone::Warn, format!("Calls get licenses{at}.")),
+            lacking => (Tone::Bad, format!("Calls get licenses{at}, except for {lacking}.")),
+        }
+    }
+
+    fn why_nothing_is_granted(&self) -> Option<&'static str> {
+        let may_grant = |node: &v1::NodeStatus| {
+            matches!(node.lease(), LeaseState::Live | LeaseState::Silent | LeaseState::Alone)
+        };
+        if self.status.standing() != v1::Standing::Member {
+            Some("this node belongs to no cluster")
+        } else if self.status.entitlement_serial == 0 {
+            Some("no entitlement is installed")
+        } else if self.cloud.contact() == v1::ContactState::Lapsed {
+            Some("the vendor could not be reached for too long")
+        } else if !self.nodes().any(may_grant) {
+            Some("no node has a lease")
+        } else if self.features.values().all(|feature| feature.entitled == 0) {
+            Some("no license set is in force")
+        } else {
+            None
+        }
+    }
+}
+
+fn free_of(pool: &v1::PoolStatus) -> u64 {
+    pool.entitled.saturating_sub(pool.in_use.saturating_add(pool.frozen))
+}
+
+impl FeatureUse {
+    fn add(&mut self, pool: &v1::PoolStatus) {
+        self.in_use = self.in_use.saturating_add(pool.in_use);
+        self.frozen = self.frozen.saturating_add(pool.frozen);
+        (self.waiting, self.denied) = (pool.waiting, pool.denied);
+        match (pool.withheld_reason, pool.state()) {
+            (0, v1::SetState::Active) => {
+                self.entitled += pool.entitled;
+                self.free += free_of(pool);
+            }
+            (0, _) => self.on_standby += pool.entitled,
+            _ => {}
+        }
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.entitled > 0 && self.free == 0
+    }
+
+    /// Whether a new call gets no unit. A feature without any set in force counts once engines have
+    /// asked for it, because the customer may have given it up.
+    fn is_lacking(&self) -> bool {
+        self.is_full() || (self.entitled == 0 && self.denied > 0)
+    }
+
+    /// How much of the feature is not free, in thousandths.
+    pub(crate) fn tightness(&self) -> u64 {
+        ((self.entitled - self.free) * 1_000).checked_div(self.entitled).unwrap_or(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn healthy() -> v1::StatusResponse {
+        let site = v1::SiteStatus { live_nodes: 1, ..v1::SiteStatus::default() };
+        let pool = |state: v1::SetState| v1::PoolStatus {
+            feature: "cpa".to_owned(),
+            entitled: 5,
+            state: state.into(),
+            ..v1::PoolStatus::default()
+        };
+        v1::StatusResponse {
+            standing: v1::Standing::Member.into(),
+            entitlement_serial: 1,
+            nodes: vec![v1::NodeStatus { lease: LeaseState::Live.into(), ..Default::default() }],
+            sites: vec![site; 2],
+            pools: vec![pool(v1::SetState::Active), pool(v1::SetState::Standby)],
+            ..v1::StatusResponse::default()
+        }
+    }
+
+    fn only_the_set_of_west_is_full(status: &mut v1::StatusResponse) {
+        status.sites[0].name = "west".to_owned();
+        let usable_at = vec!["west".to_owned()];
+        status.pools.push(v1::PoolStatus { in_use: 5, usable_at, ..status.pools[0].clone() });
+    }
+
+    #[test]
+    fn the_sentence_is_good_only_if_calls_get_licenses_everywhere() {
+        type Change = fn(&mut v1::StatusResponse);
+        let rows: [(Change, Tone, &str); 8] = [
+            (only_the_set_of_west_is_full, Tone::Bad, "except for cpa at west."),
+            (|_| {}, Tone::Good, "at all 2 sites."),
+            (|it| it.sites[0].live_nodes = 0, Tone::Warn, "at 1 of 2 sites."),
+            (|it| it.sites[0].drained = true, Tone::Warn, "at 1 of 2 sites."),
+            (|it| (it.pools[0].in_use, it.pools[0].frozen) = (3, 2), Tone::Bad, "except for cpa."),
+            (|it| it.pools[0].withheld_reason = 1, Tone::Bad, "no license set is in force."),
+            (|it| it.nodes[0].lease = LeaseState::Fenced.into(), Tone::Bad, "no node has a lease."),
+            (|it| it.entitlement_serial = 0, Tone::Bad, "no entitlement is installed."),
+        ];
+        for (change, tone, end) in rows {
+            let mut status = healthy();
+            change(&mut status);
+            let health = Overview::of(status).health();
+            assert!(health.0 == tone && health.1.ends_with(end), "{health:?}");
+        }
+        let mut lapsed = Overview::of(healthy());
+        lapsed.cloud.contact = v1::ContactState::Lapsed.into();
+        let leaderless =
+            Overview { leaderless: Some(Default::default()), ..Overview::of(healthy()) };
+        assert_eq!([lapsed, leaderless].map(|it| it.health().0), [Tone::Bad; 2]);
+    }
+}

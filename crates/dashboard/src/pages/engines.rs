@@ -1,0 +1,83 @@
+//! Engines: which ones hold licenses, and which ones can't connect.
+
+use leasehold_proto::v1;
+use tonic::Status;
+
+use super::{ASKED_NOW, Context, feature_cell, or_dash};
+use crate::concerns::repair_of;
+use crate::view::{Block, Cell, Field, Input, Page, ROWS_PER_PAGE, Section, Table};
+use crate::words::{ms_since, roughly};
+
+pub(super) async fn page(context: &Context) -> Page {
+    let text = |name| context.query.text(name);
+    let orders = [("", "most units first"), ("oldest", "oldest checkout first")];
+    let orders = orders.map(|(value, label)| (value.to_owned(), label.to_owned())).into();
+    let fields = vec![
+        Field::new("client", "Client name or address", text("client"), Input::Optional),
+        Field::new("feature", "Feature", text("feature"), Input::Optional),
+        Field::new("site", "Site", text("site"), Input::Optional),
+        Field::new("order", "Order", text("order"), Input::Choice(orders)),
+    ];
+    let request = v1::ListHoldersRequest {
+        client: text("client").to_owned(),
+        feature: text("feature").to_owned(),
+        site: text("site").to_owned(),
+        oldest_first: !text("order").is_empty(),
+        ..v1::ListHoldersRequest::default()
+    };
+    let mut blocks = vec![context.question(fields, "Show")];
+    match holders(context, request).await {
+        Ok((answer, table)) => {
+            blocks.extend(context.silent(&answer.silent_nodes));
+            blocks.extend([table, Block::command("who")]);
+        }
+        Err(status) => blocks.push(Block::failure(&status)),
+    }
+    let sections = [
+        Section::new("Who holds licenses", blocks).aged(ASKED_NOW),
+        Section::new("Rejected connections", [rejected(context)])
+            .aged("A row stays for a minute after the last attempt."),
+    ];
+    Page::new("Engines", sections)
+}
+
+/// Asks for the page of holders that the URL names.
+pub(super) async fn holders(
+    context: &Context,
+    request: v1::ListHoldersRequest,
+) -> Result<(v1::ListHoldersResponse, Block), Status> {
+    let page = Table::page("holders", &context.query);
+    let [skip, limit] =
+        [page * ROWS_PER_PAGE, ROWS_PER_PAGE].map(|it| u32::try_from(it).unwrap_or(u32::MAX));
+    let without_sums = request.feature.is_empty();
+    let request = v1::ListHoldersRequest { skip, limit, without_sums, ..request };
+    let answer = context.api.engines().list_holders(request).await?.into_inner();
+    let rows = answer.holders.iter().map(|holder| {
+        [
+            or_dash(&holder.client),
+            feature_cell(&holder.feature),
+            (&holder.site).into(),
+            context.node_cell(holder.node_id),
+            holder.units.into(),
+            holder.checkouts.into(),
+            roughly(ms_since(holder.since_unix_ms)).into(),
+        ]
+    });
+    let heads = ["Client", "Feature", "Site", "Node", "#Units", "#Checkouts", "#Oldest checkout"];
+    let count = usize::try_from(answer.count).unwrap_or(usize::MAX);
+    let table = Table::new("holders", &heads, rows).or("No such client holds a license.");
+    Ok((answer, Block::Table(table.paged(&context.query, page, count))))
+}
+
+fn rejected(context: &Context) -> Block {
+    let rows = context.overview.nodes().flat_map(|node| {
+        node.rejected_engines.iter().map(|it| {
+            let node = context.node_cell(node.node_id);
+            [Cell::from(&it.address), node, it.times.into(), (&it.why).into(), repair_of(it).into()]
+        })
+    });
+    let table = Table::new("rejections", &["From", "Node", "#Times", "Why", "What to do"], rows);
+    Block::Table(
+        table.or("No node has rejected an engine in the last minute.").arranged(&context.query),
+    )
+}

@@ -1,0 +1,84 @@
+//! Settings: the cluster's timings, and this node's certificates, sessions and configuration.
+
+use leasehold_proto::v1;
+
+use super::{Context, or_dash};
+use crate::changes::Change;
+use crate::view::{Block, Cell, Page, Section, Table, Tone};
+use crate::words::{ms_since, roughly, time};
+
+/// `leasehold status` warns from the same day on.
+const CERTIFICATE_SOON_MS: i64 = 14 * 86_400_000;
+
+pub(super) async fn page(context: &Context) -> Page {
+    let mut sections = vec![Section::new("Timings of the cluster", timings(context))];
+    match context.api.dashboard().show_settings(v1::ShowSettingsRequest {}).await {
+        Ok(answer) => {
+            let v1::ShowSettingsResponse { settings, certificates: files, sessions: open } =
+                answer.into_inner();
+            let text = "These settings were read when this node started. To change them, edit its node.toml and restart it.";
+            let configuration = [Block::text(text), Block::Verbatim(settings.join("\n"))];
+            sections.extend([
+                Section::new("Certificates", certificates(&files)),
+                Section::new("Sessions", [sessions(context, &open)]),
+                Section::new("Configuration of this node", configuration),
+            ]);
+        }
+        Err(status) => sections.push(Section::of("This node", Err(status))),
+    }
+    Page::new("Settings", sections)
+}
+
+fn timings(context: &Context) -> [Block; 2] {
+    let rows = context.overview.status.timings.iter().flat_map(|it| {
+        [
+            ("lease_ms", it.lease_ms, "How long a node grants licenses after its last heartbeat"),
+            ("heartbeat_ms", it.heartbeat_ms, "How often a node sends a heartbeat"),
+            ("checkout_ttl_ms", it.checkout_ttl_ms, "How long a checkout lasts without a renewal"),
+            (
+                "clock_drift_ppm",
+                it.clock_drift_ppm,
+                "The largest error of a clock's rate, in millionths",
+            ),
+            ("margin_ms", it.margin_ms, "Time for rounding and scheduling"),
+            ("election_max_ms", it.election_max_ms, "The longest random wait before an election"),
+        ]
+    });
+    let rows = rows.map(|(name, value, meaning)| [name.into(), value.into(), meaning.into()]);
+    let table = Table::new("timings", &["Timing", "#Value", "Meaning"], rows);
+    [Block::Table(table), Block::command("cluster timings")]
+}
+
+fn certificates(files: &[v1::CertificateInUse]) -> [Block; 2] {
+    let rows = files.iter().map(|it| {
+        let ends_ms = it.ends_unix_s.saturating_mul(1_000);
+        let (state, tone) = match (ms_since(ends_ms), ms_since(ends_ms - CERTIFICATE_SOON_MS)) {
+            (1.., _) => ("expired", Tone::Bad),
+            (0, 1..) => ("expires soon", Tone::Warn),
+            (0, 0) => ("valid", Tone::Good),
+        };
+        [Cell::from(state).toned(tone), time(ends_ms).into(), (&it.file).into()]
+    });
+    let table = Table::new("certificates", &["State", "It or its authority expires", "File"], rows);
+    let text = "To renew a certificate, replace its file and its key. The node loads them within seconds, \
+                and this table then shows the new date.";
+    [Block::Table(table.or("This node uses no certificate.")), Block::text(text)]
+}
+
+fn sessions(context: &Context, sessions: &[v1::DashboardSession]) -> Block {
+    let ago = |ms| Cell::sorted(format!("{} ago", roughly(ms)), ms);
+    let rows = sessions.iter().map(|it| {
+        let end = Cell::buttons([context.button(&Change::EndSession { number: it.number })]);
+        [
+            it.number.into(),
+            or_dash(&it.who),
+            (&it.role).into(),
+            (&it.address).into(),
+            ago(it.began_ms_ago),
+            ago(it.used_ms_ago),
+            end,
+        ]
+    });
+    let heads = ["Session", "Who", "Role", "From", "#Signed in", "#Last used", "Change"];
+    Block::Table(Table::new("sessions", &heads, rows).arranged(&context.query))
+}

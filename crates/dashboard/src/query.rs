@@ -1,0 +1,73 @@
+//! The fields of a URL or a form, and URLs with other fields.
+
+use std::collections::BTreeMap;
+
+/// A path and its fields.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Query {
+    pub(crate) path: String,
+    fields: BTreeMap<String, String>,
+}
+
+impl Query {
+    pub(crate) fn parse(path: &str, fields: &[u8]) -> Self {
+        Self {
+            path: path.to_owned(),
+            fields: form_urlencoded::parse(fields).into_owned().collect(),
+        }
+    }
+
+    /// Reads a path with its fields, such as `/feature?name=cpa`.
+    pub(crate) fn of_url(url: &str) -> Self {
+        let (path, fields) = url.split_once('?').unwrap_or((url, ""));
+        Self::parse(path, fields.as_bytes())
+    }
+
+    /// A field without the spaces around it. Empty if it is missing.
+    pub(crate) fn text(&self, name: &str) -> &str {
+        self.fields.get(name).map_or("", |text| text.trim())
+    }
+
+    /// A field that holds a number. 0 if it does not.
+    pub(crate) fn number(&self, name: &str) -> u64 {
+        self.text(name).parse().unwrap_or(0)
+    }
+
+    pub(crate) fn set(&mut self, name: &str, text: String) {
+        self.fields.insert(name.to_owned(), text);
+    }
+
+    /// All fields except some.
+    pub(crate) fn without(&self, left_out: &[&str]) -> Vec<(String, String)> {
+        let fields = self.fields.iter().filter(|(name, _)| !left_out.contains(&name.as_str()));
+        fields.map(|(name, text)| (name.clone(), text.clone())).collect()
+    }
+
+    /// The same URL, with some fields changed.
+    pub(crate) fn with(&self, changed: &[(&str, &str)]) -> String {
+        let mut fields: BTreeMap<&str, &str> =
+            self.fields.iter().map(|(name, text)| (&**name, &**text)).collect();
+        fields.extend(changed.iter().copied());
+        url(&self.path, &fields.into_iter().collect::<Vec<_>>())
+    }
+}
+
+/// A URL with those fields that are not empty.
+pub(crate) fn url(path: &str, fields: &[(&str, &str)]) -> String {
+    let fields = fields.iter().filter(|(_, text)| !text.is_empty());
+    let fields = form_urlencoded::Serializer::new(String::new()).extend_pairs(fields).finish();
+    if fields.is_empty() { path.to_owned() } else { format!("{path}?{fields}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_people_type_stays_one_field() {
+        let typed = "a&page=9#<b> é";
+        let query = Query::of_url(&url("/engines", &[("client", typed), ("page", "2")]));
+        assert_eq!((query.text("client"), query.number("page")), (typed, 2));
+        assert_eq!(query.with(&[("client", ""), ("page", "3")]), "/engines?page=3");
+    }
+}

@@ -1,0 +1,253 @@
+//! Sign-in links and sessions. They exist only in the memory of one node.
+//!
+//! A link and a session stand for the certificate that asked for the link. They end when the node would
+//! reject that certificate. Only hashes of their secrets are kept, so a lookup reveals none by its timing.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use leasehold_proto::v1;
+use leasehold_tls::{ClientCertificate, Identity, Role};
+use sha2::{Digest, Sha256};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+/// Long enough to copy a link from a terminal into a browser.
+pub const LINK_LIFETIME: Duration = Duration::from_secs(60);
+/// A session ends if no page was asked for or was visible for so long.
+const IDLE_MAX: Duration = Duration::from_secs(15 * 60);
+/// One shift of work.
+const AGE_MAX: Duration = Duration::from_secs(8 * 3_600);
+/// Links, and sessions, for one name. The next one replaces the oldest.
+const OF_ONE_NAME_MAX: usize = 16;
+/// Browsers open six connections to a host, and each stream takes one.
+const STREAMS_MAX: usize = 4;
+
+/// The links and sessions of a node. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct Sessions(Arc<Mutex<Known>>);
+
+#[derive(Debug, Default)]
+struct Known {
+    links: BTreeMap<Hash, Entry<Person>>,
+    sessions: BTreeMap<Hash, Entry<Arc<Session>>>,
+    /// How many links and sessions were made.
+    made: u64,
+}
+
+type Hash = [u8; 32];
+
+#[derive(Debug)]
+struct Entry<T> {
+    value: T,
+    number: u64,
+    name: String,
+    began: Instant,
+    used: Instant,
+}
+
+/// The holder of a certificate.
+#[derive(Clone, Debug)]
+pub(crate) struct Person {
+    /// `None`: the operators' port is plain text on loopback.
+    pub(crate) identity: Option<Arc<Identity>>,
+    certificate: Option<ClientCertificate>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Session {
+    pub(crate) person: Person,
+    /// Each form that changes something contains this secret, so no other site can send one.
+    pub(crate) form_token: String,
+    pub(crate) streams: Arc<Semaphore>,
+    /// What the last change did, until the next page shows it.
+    notice: Mutex<Option<String>>,
+    address: IpAddr,
+}
+
+impl Sessions {
+    /// Returns the secret of a new link. `None`: the operating system gave no random bytes.
+    #[must_use]
+    pub fn create_link(
+        &self,
+        identity: Option<Arc<Identity>>,
+        certificate: Option<ClientCertificate>,
+    ) -> Option<String> {
+        let (person, secret) = (Person { identity, certificate }, secret()?);
+        let mut known = self.known();
+        let entry = known.entry(person.name(), person);
+        insert(&mut known.links, &secret, entry);
+        Some(secret)
+    }
+
+    /// The sessions, the oldest first.
+    #[must_use]
+    pub fn list(&self) -> Vec<v1::DashboardSession> {
+        let ms_since = |at: Instant| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let known = self.known();
+        let sessions = known.sessions.values().map(|entry| v1::DashboardSession {
+            number: entry.number,
+            who: entry.name.clone(),
+            role: entry.value.person.role().as_str().to_owned(),
+            address: entry.value.address.to_string(),
+            began_ms_ago: ms_since(entry.began),
+            used_ms_ago: ms_since(entry.used),
+        });
+        let mut sessions: Vec<_> = sessions.collect();
+        sessions.sort_by_key(|session| session.number);
+        sessions
+    }
+
+    /// Ends a session. Returns `false` if there is none with this number.
+    pub fn end(&self, number: u64) -> bool {
+        self.known().sessions.extract_if(.., |_, entry| entry.number == number).count() > 0
+    }
+
+    /// Uses up a link. Returns the new session and its secret. `None`: the link is not valid.
+    pub(crate) fn sign_in(&self, link: &str, address: IpAddr) -> Option<(Arc<Session>, String)> {
+        let person = self.known().links.remove(&hash(link))?.value;
+        let person = Some(person).filter(Person::is_accepted)?;
+        let (streams, notice) = (Arc::new(Semaphore::new(STREAMS_MAX)), Mutex::default());
+        let session = Arc::new(Session { person, form_token: secret()?, streams, notice, address });
+        let (secret, mut known) = (secret()?, self.known());
+        let entry = known.entry(session.person.name(), Arc::clone(&session));
+        insert(&mut known.sessions, &secret, entry);
+        Some((session, secret))
+    }
+
+    /// Finds a session, and notes that it is used.
+    pub(crate) fn find(&self, secret: &str) -> Option<Arc<Session>> {
+        let session = {
+            let mut known = self.known();
+            let entry = known.sessions.get_mut(&hash(secret))?;
+            entry.used = Instant::now();
+            Arc::clone(&entry.value)
+        };
+        if !session.person.is_accepted() {
+            self.sign_out(secret);
+            return None;
+        }
+        Some(session)
+    }
+
+    pub(crate) fn sign_out(&self, secret: &str) {
+        self.known().sessions.remove(&hash(secret));
+    }
+
+    /// The links and sessions that have not expired.
+    fn known(&self) -> MutexGuard<'_, Known> {
+        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        known.links.retain(|_, link| link.began.elapsed() < LINK_LIFETIME);
+        known.sessions.retain(|_, it| it.used.elapsed() < IDLE_MAX && it.began.elapsed() < AGE_MAX);
+        known
+    }
+}
+
+impl Known {
+    fn entry<T>(&mut self, name: String, value: T) -> Entry<T> {
+        self.made += 1;
+        Entry { value, number: self.made, name, began: Instant::now(), used: Instant::now() }
+    }
+}
+
+fn insert<T>(entries: &mut BTreeMap<Hash, Entry<T>>, secret: &str, entry: Entry<T>) {
+    let of_name = || entries.iter().filter(|(_, it)| it.name == entry.name);
+    let oldest = of_name().min_by_key(|(_, it)| it.number).map(|(hash, _)| *hash);
+    if let Some(oldest) = oldest.filter(|_| of_name().count() >= OF_ONE_NAME_MAX) {
+        entries.remove(&oldest);
+    }
+    entries.insert(hash(secret), entry);
+}
+
+impl Person {
+    /// The name in the certificate. Empty if there is none.
+    pub(crate) fn name(&self) -> String {
+        self.identity.as_ref().and_then(|it| it.name.clone()).unwrap_or_default()
+    }
+
+    pub(crate) fn role(&self) -> Role {
+        Role::of_operator(self.identity.as_deref()).unwrap_or(Role::Viewer)
+    }
+
+    fn is_accepted(&self) -> bool {
+        self.certificate.as_ref().is_none_or(ClientCertificate::is_accepted)
+    }
+}
+
+impl Session {
+    pub(crate) fn has_form_token(&self, token: &str) -> bool {
+        hash(token) == hash(&self.form_token)
+    }
+
+    /// Sets what the next page says at its top. Returns what was set before.
+    pub(crate) fn replace_notice(&self, notice: Option<String>) -> Option<String> {
+        std::mem::replace(&mut self.notice.lock().unwrap_or_else(PoisonError::into_inner), notice)
+    }
+}
+
+fn secret() -> Option<String> {
+    let mut bytes = [0; 32];
+    getrandom::fill(&mut bytes).ok()?;
+    Some(URL_SAFE_NO_PAD.encode(bytes))
+}
+
+fn hash(secret: &str) -> Hash {
+    Sha256::digest(secret).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+
+    fn link(sessions: &Sessions, name: &str) -> String {
+        let identity = Identity { name: Some(name.to_owned()), ..Identity::default() };
+        sessions.create_link(Some(Arc::new(identity)), None).unwrap()
+    }
+
+    fn session(sessions: &Sessions, name: &str) -> String {
+        sessions.sign_in(&link(sessions, name), HERE).unwrap().1
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_link_works_once_and_for_a_minute_and_is_no_session() {
+        let sessions = Sessions::default();
+        let [used, late] = [(); 2].map(|()| link(&sessions, "alice"));
+        assert!(sessions.find(&used).is_none());
+        assert!(sessions.sign_in(&used, HERE).is_some());
+        assert!(sessions.sign_in(&used, HERE).is_none());
+        advance(LINK_LIFETIME).await;
+        assert!(sessions.sign_in(&late, HERE).is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_session_ends_when_it_is_idle_and_after_eight_hours_in_any_case() {
+        let sessions = Sessions::default();
+        let [busy, idle] = [(); 2].map(|()| session(&sessions, "alice"));
+        for ten_minutes in 1..=48 {
+            advance(Duration::from_secs(600)).await;
+            assert_eq!(sessions.find(&busy).is_some(), ten_minutes < 48);
+            if ten_minutes == 2 {
+                assert!(sessions.find(&idle).is_none());
+            }
+        }
+    }
+
+    #[test]
+    fn many_sessions_of_one_person_replace_only_that_persons_oldest() {
+        let sessions = Sessions::default();
+        let bob = session(&sessions, "bob");
+        let alice: Vec<String> = (0..100).map(|_| session(&sessions, "alice")).collect();
+        assert_eq!(sessions.list().len(), OF_ONE_NAME_MAX + 1);
+        let found = [&bob, &alice[0], &alice[99]].map(|it| sessions.find(it).is_some());
+        assert_eq!(found, [true, false, true]);
+        assert!(sessions.end(sessions.list()[0].number) && sessions.find(&bob).is_none());
+    }
+}

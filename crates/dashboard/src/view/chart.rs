@@ -1,0 +1,111 @@
+//! Charts of the history of use, as SVG paths. A time that is not known is a gap, and never a zero.
+
+use std::fmt::Write;
+
+use leasehold_proto::v1;
+
+/// Each step is one unit wide, and the plot is this many units high. The browser stretches both.
+const HEIGHT: u64 = 100;
+
+/// The use of one feature over time.
+#[derive(Debug)]
+pub(crate) struct Chart {
+    pub(super) title: String,
+    /// The number at the top of the plot.
+    pub(super) top: u64,
+    /// The entitled units, and the height of their line.
+    pub(super) entitled: Option<(u64, u64)>,
+    pub(super) peak: String,
+    pub(super) average: String,
+    /// Columns of steps that are not known.
+    pub(super) gaps: String,
+    /// Marks on steps in which callers went without a license.
+    pub(super) without: String,
+    /// The text for each step, shown while the pointer is over it.
+    pub(super) steps: Vec<String>,
+    pub(super) from: String,
+    pub(super) until: String,
+}
+
+impl Chart {
+    /// `time` writes a Unix time.
+    pub(crate) fn new(
+        title: String,
+        rows: &[&v1::HistoryRow],
+        entitled: u64,
+        time: impl Fn(i64) -> String,
+    ) -> Self {
+        let peaks = || rows.iter().map(|row| row.used.map(|used| used.peak));
+        let top = peaks().flatten().fold(entitled.max(1), u64::max);
+        // In hundredths, because averages are often below 1.
+        let averages =
+            rows.iter().map(|it| it.used?.unit_s.saturating_mul(100).checked_div(it.known_s));
+        let step = |row: &&v1::HistoryRow| match row.used {
+            None => format!("{}: not known", time(row.from_unix_s)),
+            Some(v1::HistoryUse { peak, without, .. }) => {
+                format!("{}: peak {peak}, went without {without}", time(row.from_unix_s))
+            }
+        };
+        let lacked = rows.iter().map(|row| row.used.is_some_and(|used| used.without > 0));
+        Self {
+            title,
+            top,
+            entitled: (entitled > 0).then(|| (entitled, y(entitled, top))),
+            peak: columns(peaks().map(|peak| Some(y(peak?, top)))),
+            average: columns(averages.map(|it| Some(y(it?, top.saturating_mul(100))))),
+            gaps: columns(peaks().map(|peak| peak.is_none().then_some(0))),
+            without: columns(lacked.map(|lacked| lacked.then_some(HEIGHT - 5))),
+            steps: rows.iter().map(step).collect(),
+            from: rows.first().map(|row| time(row.from_unix_s)).unwrap_or_default(),
+            until: rows.last().map(|row| time(row.until_unix_s)).unwrap_or_default(),
+        }
+    }
+}
+
+/// The path of a small chart of peaks. It is as high as the entitled units, or the highest peak.
+pub(crate) fn sparkline(rows: &[&v1::HistoryRow], entitled: u64) -> String {
+    let peaks = || rows.iter().map(|row| row.used.map(|used| used.peak));
+    let top = peaks().flatten().fold(entitled.max(1), u64::max);
+    // A known zero has a thin line, so that it differs from a gap.
+    columns(peaks().map(|peak| Some(y(peak?, top).min(HEIGHT - 5))))
+}
+
+/// The distance of a value from the top. No value above 0 lies on the bottom.
+fn y(value: u64, top: u64) -> u64 {
+    HEIGHT - value.saturating_mul(HEIGHT).div_ceil(top).min(HEIGHT)
+}
+
+/// A filled path with a column from the bottom to each height. `None` leaves a step empty.
+fn columns(heights: impl Iterator<Item = Option<u64>>) -> String {
+    let heights: Vec<Option<u64>> = heights.collect();
+    let (mut path, mut x, mut is_open) = (String::new(), 0, false);
+    for run in heights.chunk_by(|one, next| one == next) {
+        // Writing to a string does not fail.
+        let _ = match (run[0], is_open) {
+            (Some(y), false) => write!(path, "M{x} {HEIGHT}V{y}h{}", run.len()),
+            (Some(y), true) => write!(path, "V{y}h{}", run.len()),
+            (None, true) => write!(path, "V{HEIGHT}z"),
+            (None, false) => Ok(()),
+        };
+        (x, is_open) = (x + run.len(), run[0].is_some());
+    }
+    if is_open { format!("{path}V{HEIGHT}z") } else { path }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_step_that_is_not_known_is_a_gap_and_a_zero_is_not() {
+        let rows = [Some(10), Some(10), None, Some(0), Some(5)].map(|peak| v1::HistoryRow {
+            known_s: 60,
+            used: peak.map(|peak| v1::HistoryUse { peak, unit_s: 30 * peak, ..Default::default() }),
+            ..v1::HistoryRow::default()
+        });
+        let chart = Chart::new(String::new(), &rows.each_ref(), 20, |_| "t".to_owned());
+        assert_eq!(chart.peak, "M0 100V50h2V100zM3 100V100h1V75h1V100z");
+        assert_eq!(chart.average, "M0 100V75h2V100zM3 100V100h1V87h1V100z");
+        assert_eq!((&*chart.gaps, &*chart.steps[2]), ("M2 100V0h1V100z", "t: not known"));
+    }
+}

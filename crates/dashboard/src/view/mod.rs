@@ -1,0 +1,324 @@
+//! What pages consist of. The templates turn these parts into HTML.
+
+mod chart;
+mod table;
+
+use askama::Template;
+use leasehold_tls::Role;
+use tonic::Status;
+
+pub(crate) use chart::{Chart, sparkline};
+pub(crate) use table::{ROWS_PER_PAGE, Table};
+
+use crate::words::sentence;
+
+#[derive(Debug, Default)]
+pub(crate) struct Page {
+    pub(crate) title: String,
+    pub(crate) sections: Vec<Section>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Section {
+    heading: String,
+    /// How old the numbers are. `None`: as old as the top of the page says.
+    age: Option<String>,
+    blocks: Vec<Block>,
+}
+
+#[derive(Debug)]
+pub(crate) enum Block {
+    Text(String),
+    Concerns(Vec<Concern>),
+    /// Names and their values.
+    Facts(Vec<(&'static str, Cell)>),
+    Table(Table),
+    Chart(Chart),
+    Form(Form),
+    Buttons(Vec<Button>),
+    /// Text that is shown exactly as it is.
+    Verbatim(String),
+    /// The command that shows the same.
+    Command(String),
+}
+
+/// Something that a person should know, and what to do about it.
+#[derive(Clone, Debug)]
+pub(crate) struct Concern {
+    pub(crate) tone: Tone,
+    pub(crate) what: String,
+    pub(crate) advice: String,
+    pub(crate) buttons: Vec<Button>,
+}
+
+/// How good a state is. Each tone has a color and a shape, and goes with a word.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Tone {
+    #[default]
+    Plain,
+    Good,
+    Warn,
+    Bad,
+}
+
+/// A link to a page, or to the preview of a change.
+#[derive(Clone, Debug)]
+pub(crate) struct Button {
+    pub(crate) label: String,
+    pub(crate) href: String,
+    /// The role that the change needs, if the person lacks it.
+    pub(crate) lacks: Option<Role>,
+}
+
+/// A value in a table, or in a list of facts.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Cell {
+    pub(crate) text: String,
+    /// What the cell is sorted by, instead of its text.
+    number: Option<u64>,
+    tone: Tone,
+    href: Option<String>,
+    /// A bar, filled to so many percent.
+    percent: Option<u64>,
+    /// The path of a small chart.
+    sparkline: Option<String>,
+    buttons: Vec<Button>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Form {
+    pub(crate) action: String,
+    /// The session's secret, for a form that is posted. `None`: the form only asks for a page.
+    pub(crate) token: Option<String>,
+    pub(crate) hidden: Vec<(String, String)>,
+    pub(crate) fields: Vec<Field>,
+    pub(crate) submit: String,
+}
+
+#[derive(Debug)]
+pub(crate) struct Field {
+    pub(crate) name: String,
+    pub(crate) label: String,
+    pub(crate) value: String,
+    pub(crate) input: Input,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Input {
+    Optional,
+    Required,
+    File,
+    /// Values and their labels.
+    Choice(Vec<(String, String)>),
+}
+
+/// The part of a page that a stream replaces.
+#[derive(Template)]
+#[template(path = "live.html")]
+pub(crate) struct Live<'a> {
+    /// Whether calls get licenses, and how old that knowledge is. `None` before the sign-in.
+    pub(crate) headline: Option<Headline>,
+    pub(crate) page: &'a Page,
+}
+
+pub(crate) struct Headline {
+    pub(crate) tone: Tone,
+    pub(crate) sentence: String,
+    pub(crate) source: String,
+}
+
+/// A whole document.
+#[derive(Template)]
+#[template(path = "document.html")]
+pub(crate) struct Document<'a> {
+    pub(crate) live: Live<'a>,
+    /// The address of the page's stream. `None`: the page does not change.
+    pub(crate) stream: Option<String>,
+    pub(crate) frame: Option<Frame<'a>>,
+}
+
+/// What surrounds the pages of a person who has signed in.
+pub(crate) struct Frame<'a> {
+    pub(crate) who: String,
+    pub(crate) form_token: &'a str,
+    pub(crate) notice: Option<String>,
+    /// The path and title of each page in the menu.
+    pub(crate) menu: &'a [(&'a str, &'a str)],
+    pub(crate) path: &'a str,
+}
+
+impl Page {
+    pub(crate) fn new(
+        title: impl Into<String>,
+        sections: impl IntoIterator<Item = Section>,
+    ) -> Self {
+        Self { title: title.into(), sections: sections.into_iter().collect() }
+    }
+
+    /// A page that says only what went wrong.
+    pub(crate) fn failure(title: &str, what: &str, advice: &str) -> Self {
+        let concern = Concern::new(Tone::Bad, what, advice);
+        Self::new(title, [Section::new("What happened", [Block::Concerns(vec![concern])])])
+    }
+}
+
+impl Section {
+    pub(crate) fn new(heading: impl Into<String>, blocks: impl IntoIterator<Item = Block>) -> Self {
+        Self { heading: heading.into(), age: None, blocks: blocks.into_iter().collect() }
+    }
+
+    /// A section with the blocks, or with the reason why there are none.
+    pub(crate) fn of(heading: impl Into<String>, blocks: Result<Vec<Block>, Status>) -> Self {
+        Self::new(heading, blocks.unwrap_or_else(|status| vec![Block::failure(&status)]))
+    }
+
+    pub(crate) fn aged(self, age: impl Into<String>) -> Self {
+        Self { age: Some(age.into()), ..self }
+    }
+
+    /// The anchor, which also lets the script keep the section in its place.
+    fn id(&self) -> String {
+        let words = self.heading.split(|it: char| !it.is_ascii_alphanumeric());
+        words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("-").to_lowercase()
+    }
+}
+
+impl Block {
+    pub(crate) fn text(text: impl Into<String>) -> Self {
+        Self::Text(text.into())
+    }
+
+    pub(crate) fn command(arguments: impl AsRef<str>) -> Self {
+        Self::Command(format!("leasehold {}", arguments.as_ref()))
+    }
+
+    pub(crate) fn notice(tone: Tone, what: impl Into<String>) -> Self {
+        Self::Concerns(vec![Concern::new(tone, what, "")])
+    }
+
+    pub(crate) fn failure(status: &Status) -> Self {
+        Self::notice(Tone::Bad, sentence(status.message()))
+    }
+}
+
+impl Concern {
+    pub(crate) fn new(tone: Tone, what: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self { tone, what: what.into(), advice: advice.into(), buttons: Vec::new() }
+    }
+
+    pub(crate) fn with(mut self, buttons: impl IntoIterator<Item = Button>) -> Self {
+        self.buttons.extend(buttons);
+        self
+    }
+}
+
+impl Tone {
+    fn class(self) -> &'static str {
+        match self {
+            Self::Plain => "plain",
+            Self::Good => "good",
+            Self::Warn => "warn",
+            Self::Bad => "bad",
+        }
+    }
+
+    fn word(self) -> &'static str {
+        match self {
+            Self::Plain => "Note",
+            Self::Good => "Good",
+            Self::Warn => "Warning",
+            Self::Bad => "Problem",
+        }
+    }
+}
+
+impl Button {
+    pub(crate) fn link(label: impl Into<String>, href: impl Into<String>) -> Self {
+        Self { label: label.into(), href: href.into(), lacks: None }
+    }
+}
+
+impl Cell {
+    /// A text that is sorted as a number, such as a duration.
+    pub(crate) fn sorted(text: impl Into<String>, number: u64) -> Self {
+        Self { text: text.into(), number: Some(number), ..Self::default() }
+    }
+
+    /// A share, as a bar and in percent.
+    pub(crate) fn share(part: u64, whole: u64) -> Self {
+        let percent = part.saturating_mul(100).checked_div(whole);
+        percent.map_or_else(Self::unknown, |it| Self {
+            percent,
+            ..Self::sorted(format!("{it} %"), it)
+        })
+    }
+
+    pub(crate) fn unknown() -> Self {
+        "–".into()
+    }
+
+    pub(crate) fn buttons(buttons: impl IntoIterator<Item = Button>) -> Self {
+        Self { buttons: buttons.into_iter().collect(), ..Self::default() }
+    }
+
+    pub(crate) fn toned(self, tone: Tone) -> Self {
+        Self { tone, ..self }
+    }
+
+    /// Marks the cell as a warning if its number is not 0.
+    pub(crate) fn warn_if_any(self) -> Self {
+        let tone = if self.number.is_some_and(|it| it > 0) { Tone::Warn } else { Tone::Plain };
+        self.toned(tone)
+    }
+
+    pub(crate) fn linked(self, href: impl Into<String>) -> Self {
+        Self { href: Some(href.into()), ..self }
+    }
+
+    pub(crate) fn with_sparkline(self, path: String) -> Self {
+        Self { sparkline: Some(path), ..self }
+    }
+}
+
+impl From<String> for Cell {
+    fn from(text: String) -> Self {
+        Self { text, ..Self::default() }
+    }
+}
+
+impl From<&String> for Cell {
+    fn from(text: &String) -> Self {
+        text.clone().into()
+    }
+}
+
+impl From<&str> for Cell {
+    fn from(text: &str) -> Self {
+        text.to_owned().into()
+    }
+}
+
+impl From<u64> for Cell {
+    fn from(number: u64) -> Self {
+        Self::sorted(number.to_string(), number)
+    }
+}
+
+/// What is not known is a dash, and never 0.
+impl<T: Into<Cell>> From<Option<T>> for Cell {
+    fn from(value: Option<T>) -> Self {
+        value.map_or_else(Self::unknown, Into::into)
+    }
+}
+
+impl Form {
+    fn has_file(&self) -> bool {
+        self.fields.iter().any(|field| field.input == Input::File)
+    }
+}
+
+impl Field {
+    pub(crate) fn new(name: &str, label: impl Into<String>, value: &str, input: Input) -> Self {
+        Self { name: name.to_owned(), label: label.into(), value: value.to_owned(), input }
+    }
+}

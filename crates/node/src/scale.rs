@@ -1,0 +1,344 @@
+//! Measures history and dashboard with 1,000 features, all of them in use at 100 nodes in five sites.
+//!
+//! The nodes are simulated: their reports and answers are made up once. Everything that the asked node
+//! does with them is real, from decoding their bytes to writing the page to a socket.
+
+#![allow(clippy::print_stdout)] // Figures for people.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full};
+use leasehold_actor::CancellationToken;
+use leasehold_core::desk::message::DeskReport;
+use leasehold_core::entitlement::{FeatureLine, LicenseSet};
+use leasehold_core::history::{NodeUse, Recorder, Roster};
+use leasehold_core::id::NodeId;
+use leasehold_core::ledger::command::{Action, Command};
+use leasehold_core::ledger::{Ledger, Replica};
+use leasehold_core::units::Units;
+use leasehold_dashboard::{Backend, Services, Sessions};
+use leasehold_proto::v1;
+use leasehold_rig::dice::Dice;
+use leasehold_storage::DirectoryState;
+use prost::Message;
+use rustix::time::{ClockId, clock_gettime};
+use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tonic::body::Body;
+use tonic::codegen::http::{HeaderMap, Request, Response};
+
+use crate::actors::history::archive::Archive;
+use crate::actors::history::archive::tests::{DAY_S, open};
+use crate::actors::history::question;
+use crate::calendar::Calendar;
+use crate::doctor::kept::KeptRuns;
+use crate::node::Certificates;
+use crate::peers::{AgedReport, NodeReports, decode, encode};
+use crate::services::access::least_role;
+use crate::services::admin::fixture;
+use crate::services::admin::status::{self, Sources};
+use crate::survey::{Answers, denials, holders};
+use crate::tls::{Limits, Listener, ListenerKind, Transport, serve_http};
+
+const NODES: u64 = 100;
+const FEATURE: &str = "engine.voice-0";
+const PAGES: [&str; 13] = [
+    "/",
+    "/features",
+    "/feature?name=engine.voice-0",
+    "/nodes",
+    "/node?id=1",
+    "/sets",
+    "/engines",
+    "/denials",
+    "/usage",
+    "/events",
+    "/diagnostics",
+    "/vendor",
+    "/settings",
+];
+
+#[tokio::test]
+#[ignore = "measures a release build: make scale"]
+async fn a_day_of_a_large_cluster() {
+    let home = tempfile::tempdir().unwrap();
+    let replica = Replica { ledger: ledger(), ..Replica::default() };
+    let reports = record_a_day(&mut open(&home), &replica.ledger);
+    let files = std::fs::read_dir(home.path().join("history")).unwrap();
+    let bytes: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
+    println!("a day of history takes {} kB on the disk of each node", bytes / 1_000);
+
+    let node = Arc::new(AskedNode::new(replica, &home, reports));
+    let began = cpu();
+    node.history(&v1::ShowHistoryRequest { last_s: 86_400, ..Default::default() });
+    println!("the peaks of all features in that day take {:?}", cpu() - began);
+    let (address, cookie) = serve(node).await;
+    for page in PAGES {
+        let (mut times, mut bytes) = (Vec::new(), 0);
+        for _ in 0..9 {
+            let began = cpu();
+            let answer = exchange(address, &format!("GET {page}"), &cookie, "").await;
+            times.push(cpu() - began);
+            assert!(answer.starts_with("HTTP/1.1 200"), "{page}: {answer}");
+            bytes = answer.len();
+        }
+        times.sort();
+        println!("{page:<30} {:>4} KiB {:>4} ms", bytes.div_ceil(1_024), times[4].as_millis());
+    }
+}
+
+/// The processor time of this thread, which does all the work.
+fn cpu() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap()
+}
+
+/// Each node holds units of each feature.
+fn ledger() -> Ledger {
+    let mut ledger = fixture::cluster(&["a", "b", "c", "d", "e"].repeat(20));
+    let sets = (0..50).map(|set| {
+        let feature = |number| format!("engine.voice-{}", 20 * set + number).parse().unwrap();
+        let features =
+            (0..20).map(|it| FeatureLine { feature: feature(it), units: 30_000 }).collect();
+        LicenseSet {
+            features,
+            ..fixture::set(&format!("set-{set}"), "2026-01-01", "2028-01-01", 1)
+        }
+    });
+    fixture::apply(&mut ledger, &fixture::install(1, sets.collect()));
+    let units = Units::new(300).unwrap();
+    let draws: Vec<Action> =
+        ledger.pools().keys().map(|pool| Action::Draw { pool: *pool, units }).collect();
+    for (node, epoch) in ledger.leases().map(|(node, it)| (node, it.epoch)).collect::<Vec<_>>() {
+        for (operation, actions) in (1..).zip(draws.chunks(500).map(<[_]>::to_vec)) {
+            fixture::apply(&mut ledger, &Command::Operate { node, epoch, operation, actions });
+        }
+    }
+    ledger
+}
+
+/// Records a day with few calls at night. Returns the last reports.
+fn record_a_day(archive: &mut Archive, ledger: &Ledger) -> NodeReports {
+    let (roster, mut recorder, mut dice) = (Roster::of(ledger), Recorder::default(), Dice::new(7));
+    let report = |epoch| AgedReport { epoch, age_ms: 0, report: DeskReport::default() };
+    let mut reports: NodeReports =
+        ledger.leases().map(|(node, it)| (node, report(it.epoch))).collect();
+    let [mut sampling, mut keeping] = [Duration::ZERO; 2];
+    for half_minute in 0..=2 * 1_440 {
+        let is_day = (8..20).contains(&(half_minute / 120));
+        for known in reports.values_mut() {
+            for (rank, pool) in (1..).zip(ledger.pools().keys()) {
+                let used = known.report.pools.entry(*pool).or_default();
+                let calls = if is_day { 200_000 } else { 20_000 } / rank;
+                used.in_use = after_half_a_minute(&mut dice, used.in_use, calls);
+            }
+        }
+        let used = reports
+            .iter()
+            .map(|(id, it)| (*id, NodeUse { report: &it.report, epoch: it.epoch, age_ms: 0 }));
+        let began = cpu();
+        let over = recorder.sample(DAY_S + 30 * half_minute, &roster, &used.collect());
+        sampling += cpu() - began;
+        if let Some(mut minute) = over {
+            // The leader takes 30 samples a minute, and not two, so the stored sums are 15 times as large.
+            minute.record.known_s.values_mut().for_each(|known_s| *known_s *= 15);
+            let used = minute.record.used.values_mut().flat_map(BTreeMap::values_mut);
+            used.for_each(|used| used.unit_s *= 15);
+            let began = cpu();
+            archive.keep(&minute).unwrap();
+            keeping += cpu() - began;
+        }
+    }
+    println!("the leader takes {:?} for each sample", sampling / (2 * 1_440));
+    println!("a node takes {:?} to keep a minute", keeping / 1_440);
+    reports
+}
+
+/// A call takes three minutes on average. `calls` is the average number at a time, in thousandths.
+fn after_half_a_minute(dice: &mut Dice, in_use: u64, calls: u64) -> u64 {
+    let ended = (0..in_use).filter(|_| dice.below(6) == 0).count() as u64;
+    // A sixth of the calls begin in that time. Thousandths are rounded up or down by chance.
+    let begun = (dice.below(calls / 3 + 1) + dice.below(1_000)) / 1_000;
+    in_use - ended + begun
+}
+
+/// A follower, and the bytes that other nodes answer it.
+struct AskedNode {
+    replica: Replica,
+    archive: Archive,
+    runs: Mutex<KeptRuns>,
+    reports: Bytes,
+    holders: Vec<u8>,
+    denials: Vec<u8>,
+    /// Whole answers, by the name of the request.
+    made_up: BTreeMap<&'static str, Bytes>,
+}
+
+impl AskedNode {
+    fn new(replica: Replica, home: &TempDir, reports: NodeReports) -> Self {
+        let [client, feature, site] = ["ivr-1234.east.example", FEATURE, "a"].map(str::to_owned);
+        let holder =
+            v1::Holder { client: client.clone(), feature, site, node_id: 1, ..Default::default() };
+        let holders = v1::ListHoldersResponse {
+            holders: vec![holder; 50],
+            count: 5_000,
+            ..Default::default()
+        };
+        let wanted = vec![v1::WantedUnits { feature: FEATURE.to_owned(), units: 1 }];
+        let denied = v1::DeniedCheckout { client, wanted, node_id: 1, ..Default::default() };
+        let denials =
+            v1::ListDenialsResponse { denials: vec![denied; 100], silent_nodes: Vec::new() };
+        let text = "node 17 at site b has opened a lease with epoch 4711".to_owned();
+        let event = v1::Event {
+            text: text.clone(),
+            kind: "lease.opened".to_owned(),
+            node_id: 1,
+            ..Default::default()
+        };
+        let entry =
+            v1::AuditEntry { action: "RemoveNode".to_owned(), detail: text, ..Default::default() };
+        let mut runs = KeptRuns::new(NodeId(1), home.path().join("diagnostics"));
+        for _ in 0..2 {
+            runs.add(diagnostics());
+        }
+        let sets = status::sets(&replica.ledger);
+        let made_up = [
+            ("Events", framed(&v1::EventsResponse { event: Some(event) }).repeat(1_000).into()),
+            (
+                "ListAudit",
+                framed(&v1::ListAuditResponse { entries: vec![entry; 100], ..Default::default() }),
+            ),
+            ("ListSets", framed(&v1::ListSetsResponse { sets: sets.clone() })),
+            (
+                "ShowEntitlement",
+                framed(&v1::ShowEntitlementResponse { sets, ..Default::default() }),
+            ),
+        ];
+        let (holders, denials) = (holders.encode_to_vec(), denials.encode_to_vec());
+        Self {
+            replica,
+            archive: open(home),
+            runs: Mutex::new(runs),
+            reports: encode(&reports).unwrap(),
+            holders,
+            denials,
+            made_up: made_up.into(),
+        }
+    }
+
+    fn answer(&self, method: &str, request: &[u8]) -> Bytes {
+        match method {
+            "Status" => {
+                let sources = Sources::of_follower(decode(&self.reports).unwrap());
+                let standing = DirectoryState::Member {
+                    cluster: fixture::CLUSTER,
+                    generation: Default::default(),
+                };
+                framed(&status::status_of(
+                    &self.replica,
+                    standing,
+                    &sources,
+                    &Certificates::default(),
+                ))
+            }
+            "ShowHistory" => framed(&self.history(&Message::decode(request).unwrap())),
+            "ShowDiagnostics" => {
+                framed(&self.runs.lock().unwrap().show(Message::decode(request).unwrap()).unwrap())
+            }
+            "ListHolders" => {
+                framed(&holders::joined(of_all(&self.holders), &Message::decode(request).unwrap()))
+            }
+            "ListDenials" => {
+                framed(&denials::joined(of_all(&self.denials), &Message::decode(request).unwrap()))
+            }
+            other => self.made_up.get(other).cloned().unwrap_or_else(|| framed(&())),
+        }
+    }
+
+    fn history(&self, request: &v1::ShowHistoryRequest) -> v1::ShowHistoryResponse {
+        question::answer(&self.archive, None, &Calendar::default(), DAY_S + 86_400, request)
+            .unwrap()
+    }
+}
+
+/// A run in which each node has checked its path to each other node.
+fn diagnostics() -> v1::DiagnosticRun {
+    let result = v1::DiagnosticResult::Passed.into();
+    let step = v1::DiagnosticStep {
+        result,
+        seen: "connected to 192.0.2.17:7402".to_owned(),
+        ..Default::default()
+    };
+    let paths = (0..NODES * NODES).map(|number| v1::DiagnosticPath {
+        from_node: number / NODES + 1,
+        to_node: number % NODES + 1,
+        address: "node-17.b.example:7402".to_owned(),
+        result,
+        steps: vec![step.clone(); 7],
+        ..Default::default()
+    });
+    v1::DiagnosticRun { paths: paths.collect(), ..Default::default() }
+}
+
+fn of_all<T: Message + Default>(answer: &[u8]) -> Answers<T> {
+    (1..=NODES).map(|node| (NodeId(node), T::decode(answer).ok())).collect()
+}
+
+/// A message as gRPC sends it.
+fn framed(message: &impl Message) -> Bytes {
+    let length = u32::try_from(message.encoded_len()).unwrap().to_be_bytes();
+    [&[0][..], &length, &message.encode_to_vec()].concat().into()
+}
+
+/// Serves the dashboard, and signs in. Returns its address and the cookie.
+async fn serve(node: Arc<AskedNode>) -> (SocketAddr, String) {
+    let services = Services::new(tower::service_fn(move |request: Request<Body>| {
+        let node = Arc::clone(&node);
+        async move {
+            let (head, body) = request.into_parts();
+            let request = body.collect().await.unwrap().to_bytes();
+            let answer = node.answer(head.uri.path().rsplit('/').next().unwrap(), &request[5..]);
+            let ok = HeaderMap::from_iter([("grpc-status".parse().unwrap(), 0.into())]);
+            let body = Full::new(answer).with_trailers(std::future::ready(Some(Ok(ok))));
+            Ok::<_, Infallible>(Response::new(Body::new(body)))
+        }
+    }));
+    let (kind, sessions, stop) =
+        (ListenerKind::Dashboard, Sessions::default(), CancellationToken::new());
+    let listener =
+        Listener::bind(kind, ([127, 0, 0, 1], 0).into(), Transport::PlainText, Limits::of(kind))
+            .unwrap();
+    let (address, link) = (listener.address(), sessions.create_link(None, None).unwrap());
+    let audit = Arc::new(drop);
+    let backend = Backend {
+        services,
+        least_role,
+        audit,
+        sessions,
+        node: 1,
+        port: 0,
+        is_encrypted: false,
+        stop: stop.clone(),
+    };
+    tokio::spawn(serve_http(listener, leasehold_dashboard::router(backend), stop));
+    let answer = exchange(address, "POST /sign-in", "", &format!("token={link}")).await;
+    let (_, cookie) = answer.split_once("set-cookie: ").unwrap();
+    (address, cookie.split(';').next().unwrap().to_owned())
+}
+
+async fn exchange(address: SocketAddr, request: &str, cookie: &str, body: &str) -> String {
+    let length = body.len();
+    let request = format!(
+        "{request} HTTP/1.1\r\nhost: node\r\norigin: http://node\r\ncookie: {cookie}\r\n\
+         content-length: {length}\r\nconnection: close\r\n\r\n{body}"
+    );
+    let (mut stream, mut answer) = (TcpStream::connect(address).await.unwrap(), String::new());
+    stream.write_all(request.as_bytes()).await.unwrap();
+    stream.read_to_string(&mut answer).await.unwrap();
+    answer
+}

@@ -1,0 +1,172 @@
+"""Every page, for each role, in light and dark, with and without script, and on a phone's width."""
+
+import itertools
+
+import pytest
+from axe_playwright_python.sync_playwright import Axe
+from cluster import Cluster, license_sets, run
+from playwright.sync_api import expect
+
+# It would add an image and cause a console message if it became markup anywhere.
+TYPED = "<img src=x onerror=console.log(1)>\"'&"
+PAGES = {
+    "overview": ("/", {}),
+    "features": ("/features", {}),
+    "feature": ("/feature", {"name": "asr.tier2"}),
+    "nodes": ("/nodes", {}),
+    "node": ("/node", {"id": 1}),
+    "sets": ("/sets", {"site": "west"}),
+    "engines": ("/engines", {}),
+    "denials": ("/denials", {"feature": "asr.tier2"}),
+    "usage": ("/usage", {"range": "hour"}),
+    "usage-of-feature": ("/usage", {"feature": "asr.tier2", "range": "hour"}),
+    "billed": ("/usage", {"show": "billed"}),
+    "events": ("/events", {}),
+    "diagnostics": ("/diagnostics", {}),
+    "vendor": ("/vendor", {}),
+    "settings": ("/settings", {}),
+    "change": ("/change", {"what": "remove", "of": 2}),
+}
+QUICK = ("operator", "dark", True)
+KINDS = [
+    pytest.param(*kind, marks=[] if kind == QUICK else pytest.mark.full)
+    for kind in itertools.product(["viewer", "operator", "admin"], ["light", "dark"], [True, False])
+]
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    """A node of a cluster in which every page has something to show."""
+    cluster = Cluster(tmp_path_factory.mktemp("pages"), 3)
+    try:
+        cluster.form()
+        cluster.install(license_sets(), customer=TYPED)
+        east, west, central = cluster.nodes
+        give_name(cluster, "typed", "engine", TYPED)
+        cluster.engine(east, "asr.tier1=31", "tts.emma=12")
+        cluster.engine(west, "asr.tier2=6", holder="typed")
+        central.as_engine("checkout", "asr.tier2", holder="typed", check=False)
+        east.command("set", "place", "backup", "--activate", "manual", "--reason", TYPED)
+        east.command("node", "remove", "2", "--reason", TYPED, holder="viewer", check=False)
+        for _ in range(2):
+            east.command("doctor", "--all", check=False)
+        yield east
+    finally:
+        cluster.end()
+
+
+def give_name(cluster, holder, role, name):
+    """Makes a certificate as a company's authority would, which allows any name."""
+    files = cluster.certificates
+    own = ["-keyout", files / f"{holder}-key.pem", "-out", files / f"{holder}.pem"]
+    authority = ["-CA", files / "ca.pem", "-CAkey", files / "ca-key.pem"]
+    key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
+    subject = ["-subj", f"/CN={holder}"]
+    escaped = name.replace('"', '\\"').replace("'", "\\'")
+    role = ["-addext", f"subjectAltName=URI:leasehold://role/{role}/{escaped}"]
+    leaf = ["-addext", "basicConstraints=CA:FALSE"]
+    run("/usr/bin/env", "openssl", "req", "-x509", *own, *authority, *key, *subject, *role, *leaf)
+
+
+def violations(page):
+    found = Axe().run(page).response["violations"]
+    return [(it["id"], [node["html"] for node in it["nodes"][:3]]) for it in found]
+
+
+def is_too_wide(page):
+    return page.evaluate("document.documentElement.scrollWidth > window.innerWidth")
+
+
+@pytest.mark.parametrize(("role", "scheme", "has_script"), KINDS)
+def test_each_page_is_accessible_quiet_and_alone(node, sign_in, role, scheme, has_script):
+    person = sign_in(node, role, color_scheme=scheme, java_script_enabled=has_script)
+    # axe-core is a script itself. So it examines the page in a browser that lacks only ours.
+    examiner = person if has_script else sign_in(node, role, color_scheme=scheme)
+    if not has_script:
+        examiner.context.route(
+            "**/live.js", lambda route: route.fulfill(content_type="text/javascript")
+        )
+    for name, (path, fields) in PAGES.items():
+        assert person.open(path, **fields).status == 200
+        person.sees("with numbers up to", within="#source")
+        expect(person.page.locator("#live img, #live script")).to_have_count(0)
+        if role == "admin" and has_script:
+            person.screenshot(f"{name}-{scheme}")
+        if not has_script:
+            examiner.open(path, **fields)
+        assert violations(examiner.page) == [], name
+    assert (person.messages, person.foreign) == ([], [])
+
+
+def test_no_page_is_wider_than_a_phone(node, sign_in):
+    person = sign_in(node, viewport={"width": 320, "height": 640})
+    for name, (path, fields) in PAGES.items():
+        person.open(path, **fields)
+        person.screenshot(f"{name}-phone")
+        assert not is_too_wide(person.page), name
+
+
+def test_what_people_typed_appears_as_text(node, sign_in):
+    person = sign_in(node, "viewer")
+    for path, fields, within in [
+        ("/", {}, "#needs-you"),
+        ("/engines", {}, "#table-holders"),
+        ("/feature", {"name": "asr.tier2"}, "#who-holds-it"),
+        ("/denials", {}, "#last-denials"),
+        ("/events", {}, "#events"),
+        ("/events", {}, "#audit-trail"),
+        ("/vendor", {}, "#entitlement"),
+        ("/change", {"what": "drain", "of": TYPED}, "h1"),
+    ]:
+        person.open(path, **fields)
+        person.sees(TYPED, within=within)
+    for path in ["/engines", "/denials", "/usage"]:
+        person.open(path, feature=TYPED)
+        expect(person.page.get_by_label("Feature").first).to_have_value(TYPED)
+        # The stream sends the same text again.
+        person.sees_no(person.page.locator("#source").inner_text())
+        expect(person.page.locator("#live img")).to_have_count(0)
+    assert (person.messages, person.foreign) == ([], [])
+
+
+def test_a_change_can_be_made_by_keyboard_and_without_script(node, sign_in):
+    person = sign_in(node, "operator", java_script_enabled=False)
+
+    def tab_to(selector):
+        for _ in range(60):
+            person.page.keyboard.press("Tab")
+            if person.page.locator(f"{selector}:focus").count():
+                return
+        pytest.fail(f"the keyboard does not reach {selector}")
+
+    for change in ["Drain central", "Resume central"]:
+        tab_to(f"a:has-text('{change}')")
+        person.page.keyboard.press("Enter")
+        person.sees("What it will do")
+        tab_to("[name=reason]")
+        person.page.keyboard.type("new switches\n")
+        person.sees(f"Done: {change}", within="#done")
+
+
+def test_a_live_page_keeps_the_focus_and_what_is_typed(node, sign_in):
+    person = sign_in(node, "viewer")
+    person.open("/engines")
+    field = person.page.get_by_label("Client name")
+    field.press_sequentially("iv")
+    node.as_engine("checkout", "asr.tier1", holder="ivr-2")
+    person.sees("ivr-2")
+    person.page.keyboard.type("r-2\n")
+    person.sees_no("ivr-1")
+    expect(field).to_have_value("ivr-2")
+
+
+@pytest.mark.full
+def test_more_tabs_than_a_browser_has_connections_stay_live(node, sign_in):
+    person = sign_in(node, "viewer")
+    tabs = [person.context.new_page() for _ in range(8)]
+    for tab in tabs:
+        tab.goto(person.origin + "/nodes")
+    for tab in tabs:
+        source = tab.locator("#source")
+        expect(source).not_to_have_text(source.inner_text())
+        expect(tab.locator("#stale")).to_be_empty()
