@@ -266,7 +266,7 @@ fn a_guard_that_is_dropped_while_lapsed_reports_overrun_with_the_expired_receipt
 }
 
 #[test]
-fn a_lapsed_session_retries_after_a_denial_with_a_new_request_id() {
+fn a_lapsed_session_keeps_its_request_id_only_while_no_unit_is_free() {
     let (mut book, key) = book_with_license(1);
     book.tick(DEADLINE_MS);
     let first = only_call(&mut book);
@@ -278,9 +278,13 @@ fn a_lapsed_session_retries_after_a_denial_with_a_new_request_id() {
     };
     assert_eq!((denial.reason, *since_ms), (Reason::Exhausted, DEADLINE_MS));
     let (now_ms, second) = next_call(&mut book);
-    assert_ne!(request_id(&first), request_id(&second));
+    assert_eq!(request_id(&first), request_id(&second));
     assert!((125..=260).contains(&(now_ms - DEADLINE_MS)), "{now_ms}");
-    book.on_call_ended(now_ms, second.id, Ok(granted("new")));
+    book.on_call_ended(now_ms, second.id, Ok(checkout_denied(Reason::ReceiptExpired)));
+    book.take_notices();
+    let (now_ms, third) = next_call(&mut book);
+    assert_ne!(request_id(&second), request_id(&third));
+    book.on_call_ended(now_ms, third.id, Ok(granted("new")));
     assert!(matches!(book.take_notices()[..], [Notice::Granted { key: k, .. }] if k == key));
 }
 
