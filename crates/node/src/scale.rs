@@ -22,6 +22,7 @@ use leasehold_core::ledger::command::{Action, Command};
 use leasehold_core::ledger::{Ledger, Replica};
 use leasehold_core::units::Units;
 use leasehold_dashboard::{Backend, Services, Sessions};
+use leasehold_proto::internal::v1::FiguresResponse;
 use leasehold_proto::v1;
 use leasehold_rig::dice::Dice;
 use leasehold_storage::DirectoryState;
@@ -39,7 +40,7 @@ use crate::actors::history::question;
 use crate::calendar::Calendar;
 use crate::doctor::kept::KeptRuns;
 use crate::node::Certificates;
-use crate::peers::{AgedReport, NodeReports, decode, encode};
+use crate::peers::{AgedReport, NodeReports, figures};
 use crate::services::access::least_role;
 use crate::services::admin::fixture;
 use crate::services::admin::status::{self, Sources};
@@ -48,7 +49,7 @@ use crate::tls::{Limits, Listener, ListenerKind, Transport, serve_http};
 
 const NODES: u64 = 100;
 const FEATURE: &str = "engine.voice-0";
-const PAGES: [&str; 13] = [
+const PAGES: [&str; 14] = [
     "/",
     "/features",
     "/feature?name=engine.voice-0",
@@ -60,6 +61,7 @@ const PAGES: [&str; 13] = [
     "/usage",
     "/events",
     "/diagnostics",
+    "/diagnostics?run=1&compare=2",
     "/vendor",
     "/settings",
 ];
@@ -89,7 +91,8 @@ async fn a_day_of_a_large_cluster() {
             bytes = answer.len();
         }
         times.sort();
-        println!("{page:<30} {:>4} KiB {:>4} ms", bytes.div_ceil(1_024), times[4].as_millis());
+        let [median, most] = [times[4], times[8]].map(|time| time.as_millis());
+        println!("{page:<30} {:>4} KiB {median:>4} ms, at most {most} ms", bytes.div_ceil(1_024));
     }
 }
 
@@ -172,7 +175,7 @@ struct AskedNode {
     replica: Replica,
     archive: Archive,
     runs: Mutex<KeptRuns>,
-    reports: Bytes,
+    figures: Bytes,
     holders: Vec<u8>,
     denials: Vec<u8>,
     /// Whole answers, by the name of the request.
@@ -224,7 +227,10 @@ impl AskedNode {
             replica,
             archive: open(home),
             runs: Mutex::new(runs),
-            reports: encode(&reports).unwrap(),
+            figures: figures::pack((reports, BTreeMap::new()), true)
+                .unwrap()
+                .encode_to_vec()
+                .into(),
             holders,
             denials,
             made_up: made_up.into(),
@@ -234,7 +240,8 @@ impl AskedNode {
     fn answer(&self, method: &str, request: &[u8]) -> Bytes {
         match method {
             "Status" => {
-                let sources = Sources::of_follower(decode(&self.reports).unwrap());
+                let response = FiguresResponse::decode(self.figures.clone()).unwrap();
+                let sources = Sources::of_follower(figures::unpack(response).unwrap().0);
                 let standing = DirectoryState::Member {
                     cluster: fixture::CLUSTER,
                     generation: Default::default(),

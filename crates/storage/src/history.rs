@@ -13,7 +13,7 @@ use crate::lock::DirectoryLock;
 
 /// At this size, RocksDB writes a table from memory to disk. Most values replace older ones, so only
 /// a part of it reaches the disk.
-const MEMTABLE_BYTES: usize = 4 << 20;
+const MEMTABLE_BYTES: usize = 2 << 20;
 /// RocksDB's own text log.
 const TEXT_LOG_FILES: usize = 2;
 const TEXT_LOG_BYTES: usize = 1 << 20;

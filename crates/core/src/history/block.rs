@@ -4,13 +4,14 @@
 //! times that are known, and the use of each feature. So a question about one feature reads little.
 //!
 //! ```text
-//! part    = version, then for each place: name, columns
-//! column  = one number for each slot, each as the difference to the one before
-//! numbers = varint; after a 0 follows how many more 0 there are
+//! part = version u8, then for each place: length of the name u8, name, columns
 //! ```
+//!
+//! The whole cluster is the first place, and has an empty name.
 
 use std::collections::BTreeMap;
 
+use super::column::{self, Column};
 use super::recorder::SAMPLE_S;
 use super::{Place, UseRecord, UsedUnits};
 use crate::id::FeatureId;
@@ -20,8 +21,12 @@ pub const SLOTS_MAX: usize = 96;
 
 const VERSION: u8 = 1;
 
-/// One number for each slot.
-type Column = Vec<u64>;
+/// The places to read from a part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Places {
+    WholeCluster,
+    All,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Block {
@@ -53,14 +58,15 @@ impl Block {
     /// A part is malformed.
     pub fn unpack<'a>(
         slots: usize,
+        places: Places,
         known: &[u8],
         features: impl IntoIterator<Item = (FeatureId, &'a [u8])>,
     ) -> Result<Self, Malformed> {
         let mut block = Self::new(slots);
-        let known = unpack_part::<1>(known, block.slots)?.into_iter();
+        let known = unpack_part::<1>(known, block.slots, places)?.into_iter();
         block.known_s = known.map(|(place, [known_s])| (place, known_s)).collect();
         for (feature, part) in features {
-            block.used.insert(feature, unpack_part(part, block.slots)?);
+            block.used.insert(feature, unpack_part(part, block.slots, places)?);
         }
         Ok(block)
     }
@@ -155,9 +161,10 @@ fn pack_part<'a>(places: impl Iterator<Item = (&'a Place, &'a [Column])>) -> Vec
     let mut part = vec![VERSION];
     for (place, columns) in places {
         let name = place.as_ref().map_or("", |site| site.as_str());
-        put(&mut part, name.len() as u64);
+        // The name of a site is far shorter.
+        part.push(u8::try_from(name.len()).unwrap_or(u8::MAX));
         part.extend(name.as_bytes());
-        columns.iter().for_each(|column| put_column(&mut part, column));
+        columns.iter().for_each(|column| column::put(&mut part, column));
     }
     part
 }
@@ -165,6 +172,7 @@ fn pack_part<'a>(places: impl Iterator<Item = (&'a Place, &'a [Column])>) -> Vec
 fn unpack_part<const N: usize>(
     part: &[u8],
     slots: usize,
+    wanted: Places,
 ) -> Result<BTreeMap<Place, [Column; N]>, Malformed> {
     let mut rest = match part {
         [] => return Ok(BTreeMap::new()),
@@ -172,88 +180,20 @@ fn unpack_part<const N: usize>(
         [..] => return Err(Malformed),
     };
     let mut places = BTreeMap::new();
-    while !rest.is_empty() {
-        let length = usize::try_from(take(&mut rest)?).map_err(|_| Malformed)?;
-        let (name, after) = rest.split_at_checked(length).ok_or(Malformed)?;
-        rest = after;
+    while let Some(&length) = rest.split_off_first() {
+        if length > 0 && wanted == Places::WholeCluster {
+            break;
+        }
+        let name = rest.split_off(..usize::from(length)).ok_or(Malformed)?;
         let name = std::str::from_utf8(name).map_err(|_| Malformed)?;
         let place = (!name.is_empty()).then(|| name.parse()).transpose().map_err(|_| Malformed)?;
         let mut columns = [(); N].map(|()| Column::new());
         for column in &mut columns {
-            *column = take_column(&mut rest, slots)?;
+            *column = column::take(&mut rest, slots)?;
         }
         places.insert(place, columns);
     }
     Ok(places)
-}
-
-fn put_column(part: &mut Vec<u8>, column: &Column) {
-    let before = std::iter::once(0).chain(column.iter().copied());
-    let mut zeros = 0;
-    for (before, number) in before.zip(column) {
-        let difference = number.wrapping_sub(before).cast_signed();
-        if difference == 0 {
-            zeros += 1;
-            continue;
-        }
-        put_zeros(part, &mut zeros);
-        // Small differences of either sign become small numbers.
-        put(part, (difference << 1 ^ difference >> 63).cast_unsigned());
-    }
-    put_zeros(part, &mut zeros);
-}
-
-fn put_zeros(part: &mut Vec<u8>, zeros: &mut u64) {
-    if *zeros > 0 {
-        put(part, 0);
-        put(part, *zeros - 1);
-    }
-    *zeros = 0;
-}
-
-fn take_column(rest: &mut &[u8], slots: usize) -> Result<Column, Malformed> {
-    let mut column = Column::with_capacity(slots);
-    let mut last = 0_u64;
-    while column.len() < slots {
-        let number = take(rest)?;
-        let mut times = 1;
-        if number == 0 {
-            times = usize::try_from(take(rest)?).map_err(|_| Malformed)?.saturating_add(1);
-        }
-        if times > slots - column.len() {
-            return Err(Malformed);
-        }
-        let difference = (number >> 1).cast_signed() ^ -(number & 1).cast_signed();
-        last = last.wrapping_add_signed(difference);
-        column.extend(std::iter::repeat_n(last, times));
-    }
-    Ok(column)
-}
-
-/// Writes seven bits in each byte, the lowest first. The highest bit says that more follow.
-fn put(part: &mut Vec<u8>, mut number: u64) {
-    loop {
-        let [low, ..] = number.to_le_bytes();
-        number >>= 7;
-        if number == 0 {
-            part.push(low & 0x7f);
-            return;
-        }
-        part.push(low | 0x80);
-    }
-}
-
-fn take(rest: &mut &[u8]) -> Result<u64, Malformed> {
-    let mut number = 0;
-    for shift in (0..64).step_by(7) {
-        let (byte, after) = rest.split_first().ok_or(Malformed)?;
-        *rest = after;
-        number |= u64::from(byte & 0x7f) << shift;
-        if byte & 0x80 == 0 {
-            return Ok(number);
-        }
-    }
-    Err(Malformed)
 }
 
 #[cfg(test)]
@@ -274,7 +214,7 @@ mod tests {
     fn packed_and_unpacked(block: &Block) -> Block {
         let features: Vec<_> = block.pack_features().map(|(it, part)| (it.clone(), part)).collect();
         let features = features.iter().map(|(feature, part)| (feature.clone(), &part[..]));
-        Block::unpack(block.slots, &block.pack_known(), features).unwrap()
+        Block::unpack(block.slots, Places::All, &block.pack_known(), features).unwrap()
     }
 
     #[test]
@@ -297,25 +237,17 @@ mod tests {
     fn the_bytes_of_a_block_never_change() {
         let mut block = Block::new(4);
         block.set(1, &record(50));
-        assert_eq!(block.pack_known(), b"\x01\0\0\0\x78\x77\0\0\x04east\0\0\x78\x77\0\0");
-        let columns = b"\0\0\xac\x02\xab\x02\0\0\0\0\x64\x63\0\0\0\0\x04\x03\0\0\0\0\x02\x01\0\0";
+        let known = b"\x03\x04\x80\x88\x10\xe0";
+        assert_eq!(block.pack_known(), [&b"\x01\0"[..], known, b"\x04east", known].concat());
+        let columns = b"\x03\x06\x80\x5b\x0b\x58\x03\x04\x81\xd0\xe6\x03\x01\x99\x40\x03\x01\x93";
         let (_, part) = block.pack_features().next().unwrap();
         assert_eq!(part, [&b"\x01\0"[..], columns, b"\x04east", columns].concat());
     }
 
     proptest! {
         #[test]
-        fn any_numbers_are_read_back(column in prop::collection::vec(any::<u64>(), 0..SLOTS_MAX)) {
-            let mut part = Vec::new();
-            put_column(&mut part, &column);
-            let mut rest = &part[..];
-            prop_assert_eq!(take_column(&mut rest, column.len()), Ok(column));
-            prop_assert!(rest.is_empty());
-        }
-
-        #[test]
         fn any_bytes_are_read_or_refused(part in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = unpack_part::<4>(&part, SLOTS_MAX);
+            let _ = unpack_part::<4>(&part, SLOTS_MAX, Places::All);
         }
     }
 }

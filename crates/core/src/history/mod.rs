@@ -7,13 +7,14 @@
 //! nothing is known of its site, and so of the whole cluster.
 
 mod block;
+mod column;
 mod recorder;
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-pub use block::{Block, Malformed, SLOTS_MAX, UseBySlot};
+pub use block::{Block, Malformed, Places, SLOTS_MAX, UseBySlot};
 pub use recorder::{Counted, Minute, NodeUse, Recorder, Roster, SAMPLE_MS};
 
 use crate::id::{FeatureId, SiteName};

@@ -175,7 +175,7 @@ impl AdminTarget {
         UsageClient::new(self.channel.clone())
     }
 
-    /// Like [`AdminTarget::client`], for what engines hold and are told.
+    /// Like [`AdminTarget::client`], for the checkouts and denials of engines.
     #[must_use]
     pub(super) fn engines(&self) -> EnginesClient<Channel> {
         EnginesClient::new(self.channel.clone())

@@ -53,7 +53,7 @@ struct Holders {
     count: u64,
     /// The sums of all holders.
     features: Vec<Feature>,
-    /// Nodes that did not answer. What they grant is missing.
+    /// Nodes that did not answer. Their checkouts are not listed.
     silent_nodes: Vec<u64>,
 }
 

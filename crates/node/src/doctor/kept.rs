@@ -30,11 +30,14 @@ pub(crate) struct KeptRuns {
     summaries: Option<BTreeMap<u64, DiagnosticRun>>,
     /// The highest number that a run has got.
     newest: u64,
+    /// The comparison that was made last. An open page asks for it again and again, and in a large
+    /// cluster two runs are slow to read.
+    compared: Option<v1::ShowDiagnosticsResponse>,
 }
 
 impl KeptRuns {
     pub(crate) fn new(node: NodeId, directory: PathBuf) -> Self {
-        Self { node, directory, summaries: None, newest: 0 }
+        Self { node, directory, summaries: None, newest: 0, compared: None }
     }
 
     /// Gives a run its number, keeps it, and compares it with the run before it. The operator gets
@@ -54,7 +57,8 @@ impl KeptRuns {
                 tracing::warn!(%error, "{directory}: run {} of the diagnostics is not kept", run.number);
             }
         }
-        let v1::ShowDiagnosticsResponse { run, changes, compared_with } = compared(run, before);
+        let v1::ShowDiagnosticsResponse { run, changes, compared_with } =
+            self.compared.insert(compared(run, before)).clone();
         v1::RunDiagnosticsResponse { run, changes, compared_with }
     }
 
@@ -65,6 +69,35 @@ impl KeptRuns {
     pub(crate) fn show(
         &mut self,
         v1::ShowDiagnosticsRequest { number, compare_with, passed_only_from }: v1::ShowDiagnosticsRequest,
+    ) -> Result<v1::ShowDiagnosticsResponse, Status> {
+        let known = self.compared.take().filter(|known| self.is_asked(known, number, compare_with));
+        let compared = known.map_or_else(|| self.compare(number, compare_with), Ok)?;
+        let v1::ShowDiagnosticsResponse { run, changes, compared_with } =
+            self.compared.insert(compared);
+        let run = run.as_mut().map(|run| with_fewer_paths(run, passed_only_from));
+        Ok(v1::ShowDiagnosticsResponse {
+            run,
+            changes: changes.clone(),
+            compared_with: *compared_with,
+        })
+    }
+
+    /// Whether a comparison is of these two runs. 0 stands for the newest run, and the one before it.
+    fn is_asked(&mut self, known: &v1::ShowDiagnosticsResponse, number: u64, other: u64) -> bool {
+        let kept = self.summaries();
+        let or_before = |number, limit| match number {
+            0 => kept.range(..limit).next_back().map_or(0, |(number, _)| *number),
+            number => number,
+        };
+        let number = or_before(number, u64::MAX);
+        let shown = known.run.as_ref().map(|run| (run.number, known.compared_with));
+        kept.contains_key(&number) && shown == Some((number, or_before(other, number)))
+    }
+
+    fn compare(
+        &mut self,
+        number: u64,
+        compare_with: u64,
     ) -> Result<v1::ShowDiagnosticsResponse, Status> {
         let node = self.node;
         let missing = |number| {
@@ -81,13 +114,7 @@ impl KeptRuns {
             0 => self.before(run.number),
             other => Some(self.read(other).ok_or_else(|| missing(other))?),
         };
-        let mut answer = compared(run, other);
-        if let Some(run) = answer.run.as_mut().filter(|_| passed_only_from != 0) {
-            run.paths.retain(|it| {
-                it.from_node == passed_only_from || it.result() != v1::DiagnosticResult::Passed
-            });
-        }
-        Ok(answer)
+        Ok(compared(run, other))
     }
 
     /// The newest run with a number below `number`.
@@ -148,6 +175,19 @@ fn compared(run: DiagnosticRun, other: Option<DiagnosticRun>) -> v1::ShowDiagnos
     let (changes, compared_with) =
         other.map(|other| (changes(&other, &run), other.number)).unwrap_or_default();
     v1::ShowDiagnosticsResponse { run: Some(run), changes, compared_with }
+}
+
+/// A copy of a run, without the paths that work from other nodes than this one. 0: with all paths.
+fn with_fewer_paths(run: &mut DiagnosticRun, passed_only_from: u64) -> DiagnosticRun {
+    // Without its paths, the run is cheap to copy.
+    let all = std::mem::take(&mut run.paths);
+    let paths = all.iter().filter(|path| {
+        [0, path.from_node].contains(&passed_only_from)
+            || path.result() != v1::DiagnosticResult::Passed
+    });
+    let copy = DiagnosticRun { paths: paths.cloned().collect(), ..run.clone() };
+    run.paths = all;
+    copy
 }
 
 fn summary(run: DiagnosticRun) -> DiagnosticRun {
@@ -237,6 +277,18 @@ mod tests {
             assert_eq!(kept.add(DiagnosticRun::default()).compared_with, number - 1);
         }
         assert!(kept.list().iter().map(|run| run.number).eq((6..=25).rev()));
+        // A comparison is reused only for the same two runs.
+        for (asked, expected) in
+            [((0, 0), (25, 24)), ((25, 9), (25, 9)), ((25, 0), (25, 24)), ((24, 24), (24, 24))]
+        {
+            let request = v1::ShowDiagnosticsRequest {
+                number: asked.0,
+                compare_with: asked.1,
+                passed_only_from: 0,
+            };
+            let shown = kept.show(request).unwrap();
+            assert_eq!((shown.run.unwrap().number, shown.compared_with), expected);
+        }
         fs::write(kept.path(25), "damaged").unwrap();
         let added = open().add(DiagnosticRun::default());
         assert_eq!((added.run.unwrap().number, added.compared_with), (26, 24));

@@ -25,7 +25,7 @@ use tokio::runtime::Handle;
 use tonic::{Request, Status};
 
 use super::connect::Dialer;
-use super::{Change, NodeReports, VIEW_BYTES_MAX, decode, encode};
+use super::{Change, NodeReports, VIEW_BYTES_MAX, decode, encode, figures};
 use crate::retry::{is_undone, undone};
 
 /// For requests to the leader's steward: the time of a commit across sites. It can be short,
@@ -346,8 +346,8 @@ impl Peers {
         leader: NodeId,
     ) -> Result<(NodeReports, BTreeMap<NodeId, u64>), PeerError> {
         let mut steward = self.steward(leader, Lane::Work)?;
-        let message = |header| Ok(wire::FiguresRequest { header });
-        let send = async |request| decode(&steward.figures(request).await?.get_ref().payload);
+        let message = |header| Ok(wire::FiguresRequest { header, takes_lists: true });
+        let send = async |request| figures::unpack(steward.figures(request).await?.into_inner());
         self.ask(leader, NODE_REPORTS_DEADLINE, message, send).await
     }
 

@@ -10,6 +10,7 @@
 
 mod client;
 mod connect;
+pub(crate) mod figures;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

@@ -17,7 +17,7 @@ use leasehold_proto::v1;
 use tonic::{Extensions, Request, Response, Status};
 
 use crate::actors::reach::Reach;
-use crate::peers::{decode, encode};
+use crate::peers::{decode, encode, figures};
 use crate::survey::{denials, holders, outlook};
 use crate::tls::PeerInfo;
 
@@ -103,8 +103,8 @@ impl Steward for PeerService {
         self.sender(request.get_ref().header.as_ref(), request.extensions())?;
         let reports = self.reach.steward.node_reports().await;
         let reports = reports.ok_or_else(|| Status::unavailable("not the leader"))?;
-        let payload = encode(&(reports, self.reach.consensus.status().behind()))?;
-        Ok(Response::new(wire::FiguresResponse { payload }))
+        let behind = self.reach.consensus.status().behind();
+        figures::pack((reports, behind), request.get_ref().takes_lists).map(Response::new)
     }
 }
 

@@ -13,7 +13,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use leasehold_core::history::{Block, Minute, UseRecord};
+use leasehold_core::history::{Block, Minute, Places, UseRecord};
 use leasehold_core::id::FeatureId;
 use leasehold_storage::{HistoryStore, StorageError};
 
@@ -106,7 +106,7 @@ impl Archive {
         let mut archive = Self { store: Arc::new(store), newest: 0, gap };
         if let Some(hour) = archive.numbers(Length::Minute)?.pop() {
             let (block, slots) =
-                (archive.block(Length::Minute, hour, &[])?, Length::Minute.slots());
+                (archive.whole_block(Length::Minute, hour)?, Length::Minute.slots());
             let known = (0..slots).rev().find(|slot| block.get(as_slot(*slot)).is_some());
             archive.newest = hour * slots + known.unwrap_or(0);
         }
@@ -160,7 +160,7 @@ impl Archive {
     fn sum_up(&self, quarter: u64) -> Result<(), StorageError> {
         let mut sum = UseRecord::default();
         let first = quarter * MINUTES_PER_QUARTER;
-        let block = self.block(Length::Minute, first / Length::Minute.slots(), &[])?;
+        let block = self.whole_block(Length::Minute, first / Length::Minute.slots())?;
         for minute in first..first + MINUTES_PER_QUARTER {
             let record = block.get(as_slot(minute % Length::Minute.slots()));
             record.iter().for_each(|record| sum.add(record));
@@ -171,7 +171,7 @@ impl Archive {
     /// Stores a record, unless the one in its slot is known for a longer time.
     fn put(&self, length: Length, number: u64, record: &UseRecord) -> Result<(), StorageError> {
         let (number, slot) = (number / length.slots(), as_slot(number % length.slots()));
-        let mut block = self.block(length, number, &[])?;
+        let mut block = self.whole_block(length, number)?;
         if block.known_in(slot) > record.known_s.values().sum() {
             return Ok(());
         }
@@ -186,17 +186,22 @@ impl Archive {
         self.store.put(&features.chain([known]).collect::<Vec<_>>())
     }
 
+    fn whole_block(&self, length: Length, number: u64) -> Result<Block, StorageError> {
+        self.block(length, number, &[], Places::All)
+    }
+
     /// Reads a block with these features, or with all if there are none.
     fn block(
         &self,
         length: Length,
         number: u64,
         features: &[FeatureId],
+        places: Places,
     ) -> Result<Block, StorageError> {
         let (known, features) = self.parts(length, number, features)?;
         let parts = features.iter().map(|(feature, part)| (feature.clone(), &part[..]));
         let slots = as_slot(length.slots());
-        Ok(Block::unpack(slots, &known, parts).unwrap_or_else(|error| {
+        Ok(Block::unpack(slots, places, &known, parts).unwrap_or_else(|error| {
             tracing::warn!(%error, number, "a part of the history of use is skipped");
             Block::new(slots)
         }))
@@ -234,7 +239,7 @@ impl Archive {
         number: u64,
         other: &Block,
     ) -> Result<(), StorageError> {
-        let mut block = self.block(length, number, &[])?;
+        let mut block = self.whole_block(length, number)?;
         let mut is_changed = false;
         for slot in 0..length.slots() {
             if other.known_in(as_slot(slot)) > block.known_in(as_slot(slot))
@@ -258,6 +263,7 @@ impl Archive {
         asked: Range<u64>,
         now_s: u64,
         features: &'a [FeatureId],
+        places: Places,
     ) -> Result<impl Iterator<Item = Result<Timed, StorageError>> + use<'a>, StorageError> {
         // The newest quarter is not summed up yet, however old it is.
         let newest_quarter_s = self.newest / MINUTES_PER_QUARTER * Length::Quarter.seconds();
@@ -277,7 +283,7 @@ impl Archive {
             }
         }
         Ok(blocks.into_iter().map(move |(length, number, from_s)| {
-            Ok(Timed { from_s, block: self.block(length, number, features)? })
+            Ok(Timed { from_s, block: self.block(length, number, features, places)? })
         }))
     }
 
@@ -353,7 +359,7 @@ pub(crate) mod tests {
     /// many callers went without.
     fn read(archive: &Archive, now_s: u64) -> Vec<[u64; 4]> {
         let mut seen = Vec::new();
-        for timed in archive.read(DAY_S..DAY_S + 86_400, now_s, &[]).unwrap() {
+        for timed in archive.read(DAY_S..DAY_S + 86_400, now_s, &[], Places::All).unwrap() {
             let Timed { from_s, block } = timed.unwrap();
             for (slot, from_s) in from_s.into_iter().enumerate() {
                 let Some((from_s, record)) = from_s.zip(block.get(slot)) else { continue };
@@ -421,7 +427,7 @@ pub(crate) mod tests {
             }
         }
         let block = FIRST / Length::Minute.slots();
-        let others = other.block(Length::Minute, block, &[]).unwrap();
+        let others = other.whole_block(Length::Minute, block).unwrap();
         archive.fill(Length::Minute, block, &others).unwrap();
         let known = read(&archive, DAY_S + 86_400);
         assert_eq!(known, [[0, 60, 60, 1], [1, 60, 60, 1], [2, 60, 60, 1]]);

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use leasehold_actor::{BoxError, CancellationToken, Inbox, Mailbox, ReplyTo, mailbox};
-use leasehold_core::history::{Block, Minute, NodeUse, Recorder, Roster, SAMPLE_MS};
+use leasehold_core::history::{Block, Minute, NodeUse, Places, Recorder, Roster, SAMPLE_MS};
 use leasehold_core::id::NodeId;
 use leasehold_core::time::Moment;
 use leasehold_proto::internal::v1 as wire;
@@ -285,7 +285,7 @@ impl HistoryTask {
             let parts = features.iter();
             let parts = parts.filter_map(|(it, part)| Some((it.parse().ok()?, &part[..])));
             let slots = usize::try_from(length.slots()).map_err(|_| from)?;
-            let block = Block::unpack(slots, &known, parts).map_err(|_| from)?;
+            let block = Block::unpack(slots, Places::All, &known, parts).map_err(|_| from)?;
             Ok((length, number, block))
         };
         self.fetching.spawn_on(fetched, &self.others);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_core::history::{Block, Minute, Place, UsedUnits};
+use leasehold_core::history::{Block, Minute, Place, Places, UsedUnits};
 use leasehold_core::id::FeatureId;
 use leasehold_proto::v1;
 use leasehold_proto::v1::HistoryStep;
@@ -19,7 +19,7 @@ const FEATURES_MAX: usize = 1_000;
 
 /// What is asked, in seconds since 1970.
 struct Question {
-    /// Empty: all features.
+    /// Sorted. Empty: all features.
     features: Vec<FeatureId>,
     from_s: u64,
     until_s: u64,
@@ -58,7 +58,10 @@ pub(crate) fn answer(
     let unreadable =
         |error: leasehold_storage::StorageError| Status::unavailable(error.to_string());
     let mut sums = Sums::default();
-    for timed in archive.read(time.clone(), now_s, &question.features).map_err(unreadable)? {
+    let places = if question.by_site { Places::All } else { Places::WholeCluster };
+    for timed in
+        archive.read(time.clone(), now_s, &question.features, places).map_err(unreadable)?
+    {
         sums.add(&question, &timed.map_err(unreadable)?)?;
     }
     if let Some(minute) = current.filter(|minute| minute.number != archive.newest()) {
@@ -106,7 +109,9 @@ impl Question {
             return Err(Status::invalid_argument(format!("name at most {FEATURES_MAX} features")));
         }
         let features = more_features.iter().chain(Some(feature).filter(|it| !it.is_empty()));
-        let features = features.map(|it| parsed("feature", it)).collect::<Result<_, _>>()?;
+        let mut features: Vec<FeatureId> =
+            features.map(|it| parsed("feature", it)).collect::<Result<_, _>>()?;
+        features.sort();
         let next = |began: &u64| {
             let unit = unit?;
             let next =
@@ -165,7 +170,8 @@ impl Sums {
             }
         }
         for (feature, place, series) in block.series() {
-            let is_asked = question.features.is_empty() || question.features.contains(feature);
+            let is_asked =
+                question.features.is_empty() || question.features.binary_search(feature).is_ok();
             let is_used =
                 || slots.iter().any(|(slot, ..)| series.at(*slot) != UsedUnits::default());
             if !(is_asked && question.asks_for(place) && is_used()) {

@@ -1,8 +1,9 @@
 //! The status of the cluster, as this node knows it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::hash::Hash;
 
+use foldhash::HashMap;
 use leasehold_clock::Clock;
 use leasehold_consensus::{Consensus, Status};
 use leasehold_core::desk::DeskStatus;
@@ -344,7 +345,7 @@ fn sums<'a, K: Eq + Hash, V: 'a>(
     reported: impl Iterator<Item = (&'a K, &'a V)>,
     number: impl Fn(&V) -> u64,
 ) -> HashMap<&'a K, u64> {
-    let mut sums: HashMap<&K, u64> = HashMap::new();
+    let mut sums: HashMap<&K, u64> = HashMap::default();
     for (key, value) in reported {
         let sum = sums.entry(key).or_default();
         *sum = sum.saturating_add(number(value));

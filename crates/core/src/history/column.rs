@@ -1,0 +1,138 @@
+//! Packs a series of numbers that change little from one to the next.
+//!
+//! ```text
+//! column = count u8 | if count > 0: order u8, `count` codes, zero bits up to the end of the byte
+//! ```
+//!
+//! Each code has the difference of a number to the one before. After `count` numbers, the last one
+//! repeats. The codes are exponential Golomb codes, whose order fits the column's usual difference.
+
+use super::Malformed;
+
+/// One number for each slot of a block.
+pub(super) type Column = Vec<u64>;
+
+/// Appends a column of at most 255 numbers.
+pub(super) fn put(part: &mut Vec<u8>, column: &[u64]) {
+    let before = std::iter::once(0).chain(column.iter().copied());
+    let mut changes: Vec<u64> = before.zip(column).map(|(before, it)| fold(before, *it)).collect();
+    changes.truncate(changes.iter().rposition(|change| *change != 0).map_or(0, |last| last + 1));
+    let count = u8::try_from(changes.len()).unwrap_or(u8::MAX);
+    part.push(count);
+    if count == 0 {
+        return;
+    }
+    let widths: u32 = changes.iter().map(|change| width((*change).into())).sum();
+    let order = (widths / u32::from(count)).min(u64::BITS - 1);
+    part.push(order.to_le_bytes()[0]);
+    let mut bits = BitWriter { bytes: part, free: 0 };
+    for change in changes {
+        // The zeros before the code say how many bits it has.
+        let code = u128::from(change) + (1 << order);
+        bits.put(0, width(code) - order - 1);
+        bits.put(code, width(code));
+    }
+}
+
+/// Takes a column from the beginning of `rest`.
+pub(super) fn take(rest: &mut &[u8], slots: usize) -> Result<Column, Malformed> {
+    let mut byte = || rest.split_off_first().copied().ok_or(Malformed);
+    let count = usize::from(byte()?);
+    let order = if count > 0 { u32::from(byte()?) } else { 0 };
+    if count > slots || order >= u64::BITS {
+        return Err(Malformed);
+    }
+    let mut bits = BitReader { rest, byte: 0, unread: 0 };
+    let (mut column, mut last) = (Column::with_capacity(slots), 0);
+    for _ in 0..count {
+        let mut further = order;
+        while !bits.take()? {
+            further += 1;
+        }
+        if further > u64::BITS {
+            return Err(Malformed);
+        }
+        let code = (0..further).try_fold(1, |code, _| Ok(code << 1 | u128::from(bits.take()?)))?;
+        last = unfold(last, u64::try_from(code - (1 << order)).map_err(|_| Malformed)?);
+        column.push(last);
+    }
+    column.resize(slots, last);
+    Ok(column)
+}
+
+/// The difference of two numbers. Small differences of either sign become small numbers.
+fn fold(before: u64, number: u64) -> u64 {
+    let difference = number.wrapping_sub(before).cast_signed();
+    (difference << 1 ^ difference >> 63).cast_unsigned()
+}
+
+fn unfold(before: u64, change: u64) -> u64 {
+    before.wrapping_add_signed((change >> 1).cast_signed() ^ -(change & 1).cast_signed())
+}
+
+/// How many bits a number has, without the zeros before it.
+fn width(number: u128) -> u32 {
+    u128::BITS - number.leading_zeros()
+}
+
+/// Fills bytes from their highest bit.
+struct BitWriter<'a> {
+    bytes: &'a mut Vec<u8>,
+    /// The unused bits of the last byte.
+    free: u32,
+}
+
+impl BitWriter<'_> {
+    /// Appends the lowest `width` bits of a number.
+    fn put(&mut self, number: u128, width: u32) {
+        for bit in (0..width).rev() {
+            if self.free == 0 {
+                self.bytes.push(0);
+                self.free = u8::BITS;
+            }
+            self.free -= 1;
+            if let Some(last) = self.bytes.last_mut() {
+                *last |= u8::from(number >> bit & 1 == 1) << self.free;
+            }
+        }
+    }
+}
+
+struct BitReader<'a, 'b> {
+    rest: &'a mut &'b [u8],
+    byte: u8,
+    unread: u32,
+}
+
+impl BitReader<'_, '_> {
+    fn take(&mut self) -> Result<bool, Malformed> {
+        if self.unread == 0 {
+            self.byte = *self.rest.split_off_first().ok_or(Malformed)?;
+            self.unread = u8::BITS;
+        }
+        self.unread -= 1;
+        Ok(self.byte >> self.unread & 1 == 1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::super::SLOTS_MAX;
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn numbers_of_any_size_are_read_back(
+            numbers in prop::collection::vec((any::<u64>(), 0..u64::BITS), 0..=SLOTS_MAX),
+        ) {
+            let column: Column = numbers.iter().map(|(number, shift)| number >> shift).collect();
+            let mut part = Vec::new();
+            put(&mut part, &column);
+            let mut rest = &part[..];
+            prop_assert_eq!(take(&mut rest, column.len()), Ok(column));
+            prop_assert!(rest.is_empty());
+        }
+    }
+}
