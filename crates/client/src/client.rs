@@ -123,11 +123,16 @@ impl Client {
     /// Waits until every check-in was acknowledged, denied or given up. Call this before the
     /// engine's process ends. Guards that still exist are not checked in.
     pub async fn flush(&self) {
+        let _ = self.try_flush().await;
+    }
+
+    /// Like [`Client::flush`]. Returns `false` if the bill may lack some work: a node has refused it since
+    /// the last flush, no node has confirmed it for 30 s, or the client's task has ended.
+    #[must_use]
+    pub async fn try_flush(&self) -> bool {
         let (answer, answered) = oneshot::channel();
-        if self.requests.send(ClientRequest::Flush { answer }).await.is_ok() {
-            // An error means that the task has ended. Then no check-in is in progress.
-            let _ = answered.await;
-        }
+        self.requests.send(ClientRequest::Flush { answer }).await.is_ok()
+            && answered.await == Ok(true)
     }
 
     /// Returns how many licenses are in each state. All counts are zero if the client's task has

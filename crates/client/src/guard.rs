@@ -1,8 +1,9 @@
 //! The guard that an engine holds while it uses licensed features.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use leasehold_clock::Clock;
+use leasehold_clock::{Clock, SharedDeadline};
 use leasehold_proto::v1::Reason;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -36,11 +37,26 @@ pub struct Guard {
     key: Key,
     clock: Clock,
     state: watch::Receiver<GuardState>,
+    probe: Arc<GuardProbe>,
     departures: mpsc::UnboundedSender<Departure>,
     unreported: Arc<Unreported>,
     /// The features of the checkout.
     features: Vec<String>,
-    has_departed: bool,
+}
+
+/// Says whether a guard's license is valid, without a lock and without an allocation. So a thread that
+/// processes audio may ask it.
+#[derive(Debug)]
+pub struct GuardProbe {
+    deadline: SharedDeadline,
+    has_departed: AtomicBool,
+}
+
+/// The client's task tells a guard its state through this.
+#[derive(Debug)]
+pub(crate) struct StateSender {
+    state: watch::Sender<GuardState>,
+    probe: Arc<GuardProbe>,
 }
 
 /// The message that a guard sends when it is checked in or dropped.
@@ -52,16 +68,61 @@ pub(crate) struct Departure {
     pub(crate) answer: Option<oneshot::Sender<Result<(), CheckinError>>>,
 }
 
+impl GuardProbe {
+    /// `false` if the license has lapsed, or if the guard is gone.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        !self.has_departed.load(Ordering::SeqCst) && !self.deadline.has_passed()
+    }
+
+    /// For how long the license stays valid without a renewal. 0: it is not valid.
+    #[must_use]
+    pub fn left_ms(&self) -> u64 {
+        if self.has_departed.load(Ordering::SeqCst) { 0 } else { self.deadline.left_ms() }
+    }
+}
+
+impl StateSender {
+    pub(crate) fn new(clock: Clock, state: GuardState) -> Self {
+        let probe = GuardProbe { deadline: SharedDeadline::new(clock), has_departed: false.into() };
+        let sender = Self { state: watch::Sender::new(state), probe: Arc::new(probe) };
+        sender.send(state);
+        sender
+    }
+
+    pub(crate) fn send(&self, state: GuardState) {
+        self.probe.deadline.set(match state {
+            GuardState::Active { valid_until_ms } => valid_until_ms,
+            GuardState::Lapsed { .. } => 0,
+        });
+        self.state.send_replace(state);
+    }
+}
+
 impl Guard {
     pub(crate) fn new(
         key: Key,
         clock: Clock,
-        state: watch::Receiver<GuardState>,
+        sender: &StateSender,
         departures: mpsc::UnboundedSender<Departure>,
         unreported: Arc<Unreported>,
         features: Vec<String>,
     ) -> Self {
-        Self { key, clock, state, departures, unreported, features, has_departed: false }
+        let (state, probe) = (sender.state.subscribe(), Arc::clone(&sender.probe));
+        Self { key, clock, state, probe, departures, unreported, features }
+    }
+
+    /// Returns whether the license is valid at this moment. This is the quickest way to ask: see
+    /// [`GuardProbe`].
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        self.probe.is_valid()
+    }
+
+    /// Returns a probe for threads that don't have the guard. It does not keep the license.
+    #[must_use]
+    pub fn probe(&self) -> Arc<GuardProbe> {
+        Arc::clone(&self.probe)
     }
 
     /// The guard's number within its client. Observers get the same number.
@@ -157,15 +218,20 @@ impl Guard {
     /// # Errors
     /// If no node acknowledged the check-in. The units then become free after the checkout has
     /// expired.
-    pub async fn checkin(mut self) -> Result<(), CheckinError> {
-        let (answer, answered) = oneshot::channel();
-        self.depart(Some(answer));
-        answered.await.unwrap_or(Err(CheckinError::Stopped))
+    pub async fn checkin(self) -> Result<(), CheckinError> {
+        self.start_checkin().await
     }
 
-    fn depart(&mut self, answer: Option<oneshot::Sender<Result<(), CheckinError>>>) {
-        // `checkin` drops the guard when it ends, and `drop` calls this function again.
-        if std::mem::replace(&mut self.has_departed, true) {
+    /// Like [`Guard::checkin`], but the license ends at once, and not when the future is first polled.
+    pub fn start_checkin(self) -> impl Future<Output = Result<(), CheckinError>> {
+        let (answer, answered) = oneshot::channel();
+        self.depart(Some(answer));
+        async { answered.await.unwrap_or(Err(CheckinError::Stopped)) }
+    }
+
+    fn depart(&self, answer: Option<oneshot::Sender<Result<(), CheckinError>>>) {
+        // `start_checkin` drops the guard when it ends, and `drop` calls this function again.
+        if self.probe.has_departed.swap(true, Ordering::SeqCst) {
             return;
         }
         // An error means that the client's task has ended. The units then become free after the

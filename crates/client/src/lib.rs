@@ -52,7 +52,7 @@ pub use client::{CheckoutOptions, Client, ClientStatus};
 pub use config::{ClientConfig, Deadlines, Endpoint, InvalidConfig, Security, TlsFiles};
 pub use connection::{CallError, Connection, new_request_id};
 pub use error::{CheckinError, CheckoutError, Denial, UnknownFeature};
-pub use guard::{Guard, GuardState};
+pub use guard::{Guard, GuardProbe, GuardState};
 pub use leasehold_proto::v1::Reason;
 pub use observer::{Observer, Use};
 pub use usage::Usage;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use leasehold_clock::Clock;
 use leasehold_proto::v1::CheckoutLine;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tonic::Code;
 
@@ -17,7 +17,7 @@ use crate::book::{
 use crate::client::ClientStatus;
 use crate::connection::{CallError, Connection};
 use crate::error::{CheckinError, CheckoutError};
-use crate::guard::{Departure, Guard, GuardState};
+use crate::guard::{Departure, Guard, GuardState, StateSender};
 use crate::nodes::Nodes;
 use crate::observer::{Observer, Use};
 
@@ -31,7 +31,7 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) enum ClientRequest {
     Checkout { terms: Terms, answer: oneshot::Sender<Result<Guard, CheckoutError>> },
-    Flush { answer: oneshot::Sender<()> },
+    Flush { answer: oneshot::Sender<bool> },
     Status { answer: oneshot::Sender<ClientStatus> },
 }
 
@@ -51,7 +51,9 @@ pub(crate) struct ClientTask {
     calls: JoinSet<Completion>,
     guards: HashMap<Key, GuardEntry>,
     /// The callers of `Client::flush` that wait for an answer.
-    flushes: Vec<oneshot::Sender<()>>,
+    flushes: Vec<oneshot::Sender<bool>>,
+    /// A node has refused some work since the last flush.
+    has_uncounted: bool,
 }
 
 /// Where to report what happens to the checkout of one guard.
@@ -60,7 +62,7 @@ struct GuardEntry {
     /// The caller of `Client::checkout`. `None` after it got its guard.
     answer: Option<oneshot::Sender<Result<Guard, CheckoutError>>>,
     /// Updates the state of the guard. `None` before there is a guard.
-    state: Option<watch::Sender<GuardState>>,
+    state: Option<StateSender>,
     /// The caller of `Guard::checkin`, if there is one.
     checkin: Option<oneshot::Sender<Result<(), CheckinError>>>,
 }
@@ -93,6 +95,7 @@ impl ClientTask {
             calls: JoinSet::new(),
             guards: HashMap::new(),
             flushes: Vec::new(),
+            has_uncounted: false,
         }
     }
 
@@ -109,6 +112,7 @@ impl ClientTask {
                 }
                 Input::Wake => self.book.tick(self.clock.now()),
             }
+            self.flushes.retain(|caller| !caller.is_closed());
             // The end of the client and `Client::flush` wait for the last reports. When all check-ins
             // are done, send these reports at once.
             if (!is_open || !self.flushes.is_empty()) && !self.book.has_endings() {
@@ -186,9 +190,11 @@ impl ClientTask {
                 self.calls.spawn(send(connection, call));
             }
         }
-        if !self.book.has_endings() && !self.book.is_reporting(now_ms) {
+        if !self.flushes.is_empty() && !self.book.has_endings() && !self.book.is_reporting(now_ms) {
+            let is_billed =
+                !std::mem::take(&mut self.has_uncounted) && !self.book.has_open_report();
             for answer in self.flushes.drain(..) {
-                let _ = answer.send(());
+                let _ = answer.send(is_billed);
             }
         }
     }
@@ -205,6 +211,8 @@ impl ClientTask {
                 self.observe(&Use::Extended { guard: key, at_ms, valid_until_ms });
             }
             Notice::Lapsed { key, since_ms, denied } => {
+                let denied = denied.map(|denial| denial.reason);
+                self.set_state(key, GuardState::Lapsed { since_ms, denied });
                 // The first notice has no denial. Later ones say that a node denied a new license.
                 if denied.is_none() {
                     tracing::warn!(
@@ -213,8 +221,6 @@ impl ClientTask {
                     );
                     self.observe(&Use::Lapsed { guard: key, at_ms: since_ms });
                 }
-                let denied = denied.map(|denial| denial.reason);
-                self.set_state(key, GuardState::Lapsed { since_ms, denied });
             }
             Notice::Refused { key, error } => {
                 if let Some(answer) = self.guards.remove(&key).and_then(|entry| entry.answer) {
@@ -224,6 +230,7 @@ impl ClientTask {
             Notice::Ended { key } => self.observe(&Use::Ended { guard: key, at_ms }),
             Notice::CheckedIn { key, result } => self.tell_checked_in(key, result),
             Notice::Uncounted { feature, reason } => {
+                self.has_uncounted = true;
                 tracing::error!(
                     feature,
                     reason,
@@ -244,12 +251,11 @@ impl ClientTask {
         // Only the first license creates a guard. Later ones are for a guard whose license had
         // lapsed.
         if let Some(answer) = answer {
-            let (sender, receiver) = watch::channel(state);
-            entry.state = Some(sender);
+            let sender = entry.state.insert(StateSender::new(self.clock.clone(), state));
             let (clock, departures) = (self.clock.clone(), self.departure_sender.clone());
-            self.observe(&began);
             let unreported = self.book.unreported(key).unwrap_or_default();
-            let guard = Guard::new(key, clock, receiver, departures, unreported, features);
+            let guard = Guard::new(key, clock, sender, departures, unreported, features);
+            self.observe(&began);
             // If the caller no longer waits, `send` returns the guard. Dropping it here checks it
             // in.
             let _ = answer.send(Ok(guard));
@@ -275,7 +281,7 @@ impl ClientTask {
 
     fn set_state(&self, key: Key, state: GuardState) {
         if let Some(sender) = self.guards.get(&key).and_then(|entry| entry.state.as_ref()) {
-            sender.send_replace(state);
+            sender.send(state);
         }
     }
 

@@ -19,12 +19,14 @@
 //! [`BRACKET_NS_MAX`] and the rounding to a millisecond, unless the thread is preempted again and
 //! again while it reads the clocks. Linux only.
 
+mod deadline;
 mod steady;
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
+pub use deadline::SharedDeadline;
 pub use steady::BRACKET_NS_MAX;
 
 /// A source of steady and of wall-clock time, cheap to clone.

@@ -33,6 +33,12 @@ pub(crate) fn reading() -> (u64, i64) {
     (not_before_latest(sample.steady_ms()), sample.wall_ms())
 }
 
+/// `BOOTTIME` alone, in milliseconds. It counts suspends, but NTP may slew it.
+pub(crate) fn boot_ms() -> u64 {
+    let time = clock_gettime(ClockId::Boottime);
+    time.tv_sec.unsigned_abs() * 1_000 + time.tv_nsec.unsigned_abs() / 1_000_000
+}
+
 /// All clocks, read one after another. `BOOTTIME` is read first and last, and `bracket_ns` is the
 /// time between these two reads. `BOOTTIME` continues during a suspend, so `bracket_ns` also shows
 /// a suspend between the reads. `MONOTONIC` would hide it.

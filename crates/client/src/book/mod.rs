@@ -328,7 +328,7 @@ impl Book {
         let receipt = std::mem::take(&mut held.receipt);
         let node = held.node;
         if session.has_numbered_reports {
-            self.reports.add(receipt.clone(), session.take_work());
+            self.reports.add_all(&receipt, session);
         }
         session.stage =
             Stage::Lapsed(Lapsed { since_ms, receipt, node, request_id, next_try_ms: now_ms });
@@ -351,7 +351,7 @@ impl Book {
         session.is_departed = false;
         session.denied.clear();
         if session.has_numbered_reports {
-            self.reports.add(receipt.clone(), session.take_work());
+            self.reports.add_all(&receipt, session);
         }
         session.stage = Stage::Ending(Ending::new(now_ms, receipt, node));
     }

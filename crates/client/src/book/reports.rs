@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use leasehold_proto::v1::{FeatureUsage, ReportItem, ReportResponse};
 use leasehold_terms::limits::ITEMS_PER_CALL_MAX;
 
-use super::session::{Report, Stage};
+use super::session::{Held, Lapsed, Report, Session, Stage};
 use super::{Book, CallId, Items, Notice};
 use crate::router::Target;
 
@@ -93,9 +93,12 @@ impl Book {
         let mut has_calls = false;
         for session in self.sessions.values_mut().filter(|session| session.has_numbered_reports) {
             has_calls = true;
-            if let Stage::Held(held) = &session.stage {
-                let receipt = held.receipt.clone();
-                self.reports.add(receipt, session.take_work());
+            // A call goes on after its license has lapsed, and an expired receipt is enough for a report.
+            if let Stage::Held(Held { receipt, .. }) | Stage::Lapsed(Lapsed { receipt, .. }) =
+                &session.stage
+            {
+                let receipt = receipt.clone();
+                self.reports.add_all(&receipt, session);
             }
         }
         has_calls
@@ -175,8 +178,14 @@ impl Reports {
         self.is_needed = true;
     }
 
-    /// Adds what an engine did under the checkout with this receipt.
-    pub(super) fn add(&mut self, receipt: Vec<u8>, work: Report) {
+    /// Adds all work of a session. One item has room for only so much of it.
+    pub(super) fn add_all(&mut self, receipt: &[u8], session: &mut Session) {
+        while session.has_work() {
+            self.add(receipt.to_vec(), session.take_work());
+        }
+    }
+
+    fn add(&mut self, receipt: Vec<u8>, work: Report) {
         let Report { mut usage, overrun_ms } = work;
         usage.retain(|done: &FeatureUsage| {
             done.recognitions > 0 || done.syntheses > 0 || done.cpa_results > 0

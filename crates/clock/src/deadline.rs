@@ -1,0 +1,87 @@
+//! A deadline that one thread moves, and that any thread can check very quickly.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::{Clock, steady};
+
+/// A time on the steady clock. No function takes a lock or allocates.
+///
+/// A reading of the steady clock takes five readings of the kernel's clocks. While the deadline is far
+/// away, one reading of `BOOTTIME` is enough to see that it has not passed.
+#[derive(Debug)]
+pub struct SharedDeadline {
+    clock: Clock,
+    at_ms: AtomicU64,
+    /// Before this time of `BOOTTIME`, the deadline has certainly not passed.
+    far_until_ms: AtomicU64,
+}
+
+impl SharedDeadline {
+    /// A deadline that has passed.
+    #[must_use]
+    pub fn new(clock: Clock) -> Self {
+        Self { clock, at_ms: AtomicU64::new(0), far_until_ms: AtomicU64::new(0) }
+    }
+
+    /// Moves the deadline. Only one thread may call this.
+    pub fn set(&self, at_ms: u64) {
+        let far_until_ms = match self.clock {
+            Clock::Steady => {
+                let boot_ms = steady::boot_ms();
+                far_until(boot_ms, at_ms.saturating_sub(self.clock.now()))
+            }
+            Clock::Manual(_) | Clock::Simulated(_) => 0,
+        };
+        self.far_until_ms.store(far_until_ms, Ordering::SeqCst);
+        self.at_ms.store(at_ms, Ordering::SeqCst);
+    }
+
+    #[must_use]
+    pub fn has_passed(&self) -> bool {
+        steady::boot_ms() >= self.far_until_ms.load(Ordering::SeqCst) && self.left_ms() == 0
+    }
+
+    /// The time until the deadline. 0: it has passed.
+    #[must_use]
+    pub fn left_ms(&self) -> u64 {
+        match self.at_ms.load(Ordering::SeqCst) {
+            0 => 0,
+            at_ms => at_ms.saturating_sub(self.clock.now()),
+        }
+    }
+}
+
+/// Linux lets NTP slow `BOOTTIME` down by little more than a tenth. So when it has counted three
+/// quarters of a time, that time is not over. Both clocks are rounded to milliseconds.
+fn far_until(boot_ms: u64, left_ms: u64) -> u64 {
+    boot_ms.saturating_add(left_ms / 4 * 3).saturating_sub(2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ManualClock;
+
+    #[test]
+    fn a_deadline_passes_with_its_own_clock() {
+        let manual = ManualClock::at(5, 0);
+        let deadline = SharedDeadline::new(Clock::Manual(manual.clone()));
+        assert!(deadline.has_passed());
+        deadline.set(30_005);
+        manual.advance(29_999);
+        assert_eq!((deadline.has_passed(), deadline.left_ms()), (false, 1));
+        manual.advance(1);
+        assert!(deadline.has_passed());
+    }
+
+    #[test]
+    fn the_quick_check_never_lets_a_deadline_last_longer() {
+        let deadline = SharedDeadline::new(Clock::Steady);
+        deadline.set(Clock::Steady.now() + 60_000);
+        assert!(!deadline.has_passed());
+        let at_ms = Clock::Steady.now() + 20;
+        deadline.set(at_ms);
+        while Clock::Steady.now() < at_ms {}
+        assert!(deadline.has_passed());
+    }
+}
