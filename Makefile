@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo build sbom test cold cuts stops alerts fuzz sim metering vendor exchange attacks upgrade record scale dashboard traces members model chaos \
+.PHONY: help demo build sbom test cold cuts stops alerts fuzz sim metering vendor exchange attacks upgrade record scale dashboard packages sdk ivr traces members model chaos \
 	takeover clients homecoming killed-vendor restored-vendor bench proof lint
 
 # Where rustup puts cargo; the shells of services and containers often lack it.
@@ -47,6 +47,15 @@ build: ## Build the programs as users run them, into target/release
 	$(STAGE) "tools" scripts/setup build
 	$(STAGE) "build" $(BUILD) --release --package leasehold --package leasehold-license-node --bins
 
+packages: ## Build the SDKs for C, Python, Java and Node.js, into target/packages
+	$(STAGE) "tools" scripts/setup sdk
+	$(STAGE) "packages" sdk/package
+
+ivr: ## Hear it work: a phone menu with real speech engines, while a node is killed
+	$(STAGE) "tools" scripts/setup ivr
+	$(STAGE) "programs" $(BUILD) --package leasehold --package leasehold-license-node --package leasehold-python
+	@examples/ivr/run
+
 sbom: ## List what each program of a release is made of, as CycloneDX, in target/release
 	$(STAGE) "tools" scripts/setup build
 	$(STAGE) "parts of the programs" scripts/sbom
@@ -54,14 +63,23 @@ sbom: ## List what each program of a release is made of, as CycloneDX, in target
 test: ## Run every test, as CI does
 	@echo "Tests: warm, some minutes; on a new machine RocksDB and all crates are built first (see README.md)"
 	$(STAGE) "tools" scripts/setup test
-	$(STAGE) "programs" $(BUILD) --workspace --bins
+	$(STAGE) "programs and libraries" $(BUILD) --workspace
 	$(STAGE) "test programs" $(CARGO) test --locked --workspace --no-run --quiet
+	$(STAGE) "SDKs in all languages" tests/conformance/run
 	$(STAGE) "clients in Python and JavaScript, Prometheus" scripts/test-tools
 	$(STAGE) "manual" scripts/check-manual
 	$(STAGE) "alert rules" scripts/test-tools promtool test rules deploy/prometheus/rules.test.yml
 	$(STAGE) "dashboard in Chromium" tests/dashboard/run
 	$(STAGE) "tests, with $(TEST_SEEDS) seeds of the simulator" \
 		env LEASEHOLD_SIM_SEEDS=$(TEST_SEEDS) RUST_TEST_THREADS=$(TEST_THREADS) scripts/test-tools scripts/tests
+
+sdk: packages ## Install each SDK, try it through faults and under memory checkers, and measure it
+	$(STAGE) "tools" scripts/setup sdk-test
+	$(STAGE) "programs and libraries" $(BUILD) --workspace
+	$(STAGE) "test programs" $(CARGO) test --locked --workspace --no-run --quiet
+	$(STAGE) "installed packages" tests/conformance/all
+	$(STAGE) "AddressSanitizer and valgrind" tests/conformance/run --memory
+	$(STAGE) "phone menu" examples/ivr/run
 
 cold: ## Measure a cold start, before and now, in an empty HOME (forty minutes of two cores)
 	@scripts/cold
@@ -210,8 +228,9 @@ lint: ## Formatting, clippy, crate arrows, shape, docs, dependencies: all withou
 	$(STAGE) "dependencies" scripts/check-dependencies
 	$(STAGE) "parts of the programs" scripts/sbom
 	$(STAGE) "shell scripts" scripts/check-shell
-	$(STAGE) "C" cc -fsyntax-only -Wall -Wextra -Werror $$(git ls-files "*.c")
+	$(STAGE) "C" cc -fsyntax-only -Wall -Wextra -Werror $$(git ls-files "tests/cluster/*.c")
 	$(STAGE) "examples, and the script and tests of the dashboard" scripts/check-examples
+	$(STAGE) "SDKs" sdk/check
 	$(STAGE) "gRPC API" scripts/check-api
 	$(STAGE) "deploy" deploy/check
 	$(STAGE) "clippy" $(CARGO) clippy --locked --workspace --all-targets -- --deny warnings

@@ -41,6 +41,7 @@ mod restarts;
 mod restored_vendor;
 mod returning_site;
 mod reverse_proxy;
+mod sdks;
 mod service_manager;
 mod sites;
 mod states;

@@ -1,0 +1,55 @@
+//! Why a function of the SDK has failed.
+
+use leasehold_client::{CheckinError, CheckoutError, Denial};
+
+/// Each language has an error code or an exception for each variant.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SdkError {
+    #[error("denied: {0}")]
+    Denied(Denial),
+    /// No node answered in time.
+    #[error("{0}")]
+    Unavailable(String),
+    /// Too many checkouts of this client wait for an answer.
+    #[error("{0}")]
+    Overloaded(String),
+    /// A mistake in the engine, or in its settings.
+    #[error("{0}")]
+    Invalid(String),
+    #[error("the client is closed")]
+    Closed,
+    #[error("the checkout was canceled")]
+    Canceled,
+    #[error("the client belongs to the process that forked this one: open a new client here")]
+    Forked,
+    /// The operating system refused something, or the SDK has a bug.
+    #[error("{0}")]
+    Internal(String),
+}
+
+impl From<CheckoutError> for SdkError {
+    fn from(error: CheckoutError) -> Self {
+        match error {
+            CheckoutError::Denied(denial) => Self::Denied(denial),
+            CheckoutError::Unavailable { .. } => Self::Unavailable(error.to_string()),
+            CheckoutError::Overloaded { .. } => Self::Overloaded(error.to_string()),
+            CheckoutError::Stopped => Self::Closed,
+        }
+    }
+}
+
+impl From<CheckinError> for SdkError {
+    fn from(error: CheckinError) -> Self {
+        match error {
+            CheckinError::Denied(denial) => Self::Denied(denial),
+            CheckinError::Unavailable { .. } => Self::Unavailable(error.to_string()),
+            CheckinError::Stopped => Self::Closed,
+        }
+    }
+}
+
+impl From<std::io::Error> for SdkError {
+    fn from(error: std::io::Error) -> Self {
+        Self::Internal(format!("the client can't create a thread or a file descriptor: {error}"))
+    }
+}

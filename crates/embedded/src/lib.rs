@@ -1,0 +1,36 @@
+//! The engines' SDK for programs that have no tokio runtime. The libraries for C and Python wrap it.
+//!
+//! It adds no rule about licenses: those are in `leasehold-client`, which it runs on a thread of its
+//! own.
+//!
+//! ```text
+//!  any thread ── EmbeddedClient, License ──▶ thread lh-io: leasehold-client ══▶ nodes
+//!      ▲                                          │
+//!      └───── Pending, or the EventQueue ◀────────┘
+//! ```
+//!
+//! * The thread `lh-io` never runs code of the engine, so a slow engine delays no renewal.
+//! * That thread takes no signal, and the SDK installs no signal handler.
+//! * After `fork`, the child can't use or check in the parent's licenses. It opens a client of its own.
+
+mod client;
+mod error;
+mod events;
+mod license;
+mod log;
+mod process;
+mod settings;
+
+pub use client::{CheckoutTicket, EmbeddedClient, Pending};
+pub use error::SdkError;
+pub use events::{ClientEvent, EventQueue, Severity};
+pub use leasehold_client::{ClientStatus, Deadlines, Denial, Endpoint, Reason, Usage};
+pub use license::License;
+pub use process::{InThisProcess, locked, spawn_without_signals};
+pub use settings::ClientSettings;
+
+/// The name of a reason as the manual has it, such as `EXHAUSTED`.
+#[must_use]
+pub fn reason_name(reason: Reason) -> &'static str {
+    reason.as_str_name().trim_start_matches("REASON_")
+}

@@ -1,0 +1,102 @@
+//! A license that an engine holds. Any thread may use it, also after its check-in.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use leasehold_client::{Guard, GuardProbe, Usage};
+use leasehold_terms::limits::COUNT_PER_REPORT_MAX;
+
+use crate::client::{Pending, Shared};
+use crate::{InThisProcess, SdkError};
+
+/// The client renews the license until it is checked in or dropped, or until the client is closed.
+#[derive(Debug)]
+pub struct License {
+    number: u64,
+    probe: Arc<GuardProbe>,
+    /// The client keeps the guard, so that it can check all licenses in when it is closed.
+    client: InThisProcess<Arc<Shared>>,
+}
+
+impl License {
+    pub(crate) fn new(guard: &Guard, client: Arc<Shared>) -> Self {
+        Self { number: guard.number(), probe: guard.probe(), client: InThisProcess::new(client) }
+    }
+
+    /// The license's number within its client. Events and log lines have the same number.
+    #[must_use]
+    pub fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// Whether the engine may start work with this license. This takes no lock and does not allocate.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        self.client.get().is_ok() && self.probe.is_valid()
+    }
+
+    /// For how long the license stays valid without a renewal. 0: it is not valid.
+    #[must_use]
+    pub fn left_ms(&self) -> u64 {
+        self.client.get().map_or(0, |_| self.probe.left_ms())
+    }
+
+    /// Counts work for the bill.
+    ///
+    /// # Errors
+    /// The work is not counted: the license lacks the feature or is checked in, or a count is too large.
+    pub fn report(&self, feature: &str, usage: Usage) -> Result<(), SdkError> {
+        let most = usage.recognitions.max(usage.syntheses).max(usage.cpa_results);
+        if most > COUNT_PER_REPORT_MAX {
+            let text =
+                format!("the count {most} is out of range: expected 0 to {COUNT_PER_REPORT_MAX}");
+            return Err(SdkError::Invalid(text));
+        }
+        self.with_guard(|guard| guard.report(feature, usage))?
+            .map_err(|error| SdkError::Invalid(error.to_string()))
+    }
+
+    /// From now on, the client has an event for each change of the license's validity.
+    ///
+    /// # Errors
+    /// The license is checked in.
+    pub fn watch(&self) -> Result<(), SdkError> {
+        let events = &self.client.get()?.events;
+        self.with_guard(|_| events.watch(self.number, &self.probe))
+    }
+
+    /// Checks the license in, in the background. A second call does nothing.
+    pub fn checkin(&self) {
+        if let Ok(client) = self.client.get() {
+            let _ = client.with_open(|open| drop(open.guards.remove(&self.number)));
+        }
+    }
+
+    /// Checks the license in. The answer says whether a node has confirmed that within `timeout`. If not,
+    /// the client keeps trying.
+    ///
+    /// # Errors
+    /// The license is checked in already.
+    pub fn confirmed_checkin(&self, timeout: Duration) -> Result<Pending<()>, SdkError> {
+        self.client.get()?.with_open(|open| {
+            let confirmed =
+                open.guards.remove(&self.number).ok_or_else(checked_in)?.start_checkin();
+            Ok(open.run(timeout, "the check-in", async { Ok(confirmed.await?) }))
+        })?
+    }
+
+    fn with_guard<T>(&self, work: impl FnOnce(&Guard) -> T) -> Result<T, SdkError> {
+        let client = self.client.get()?;
+        client.with_open(|open| open.guards.get(&self.number).map(work))?.ok_or_else(checked_in)
+    }
+}
+
+impl Drop for License {
+    fn drop(&mut self) {
+        self.checkin();
+    }
+}
+
+fn checked_in() -> SdkError {
+    SdkError::Invalid("the license is checked in already".to_owned())
+}

@@ -1,0 +1,65 @@
+//! Turns the log lines of a client's thread into events of that client.
+
+use std::cell::OnceCell;
+use std::fmt::{Debug, Write};
+use std::sync::Arc;
+
+use tracing::field::Field;
+use tracing::level_filters::LevelFilter;
+use tracing::span::{Attributes, Id, Record};
+use tracing::{Event, Level, Metadata, Subscriber};
+
+use crate::{EventQueue, Severity};
+
+thread_local! {
+    static QUEUE: OnceCell<Arc<EventQueue>> = const { OnceCell::new() };
+}
+
+/// From now on, what this thread logs goes to `queue`.
+pub(crate) fn to(queue: Arc<EventQueue>) {
+    // A subscriber for each thread would take a lock of `tracing`, which a forked child may find taken.
+    // The library has its own copy of `tracing`, so the global one concerns nobody else.
+    if !tracing::dispatcher::has_been_set() {
+        let _ = tracing::subscriber::set_global_default(ToQueue);
+    }
+    QUEUE.with(|cell| drop(cell.set(queue)));
+}
+
+struct ToQueue;
+
+impl Subscriber for ToQueue {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        metadata.is_event()
+            && *metadata.level() <= Level::INFO
+            && metadata.target().starts_with("leasehold")
+    }
+
+    fn max_level_hint(&self) -> Option<LevelFilter> {
+        Some(LevelFilter::INFO)
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        let (mut message, mut fields) = (String::new(), String::new());
+        event.record(&mut |field: &Field, value: &dyn Debug| {
+            let _ = match field.name() {
+                "message" => write!(message, "{value:?}"),
+                name => write!(fields, " {name}={value:?}"),
+            };
+        });
+        let level = match *event.metadata().level() {
+            Level::ERROR => Severity::Error,
+            Level::WARN => Severity::Warning,
+            _ => Severity::Info,
+        };
+        let _ = QUEUE.try_with(|cell| cell.get().map(|it| it.log(level, message + &fields)));
+    }
+
+    // No span is enabled.
+    fn new_span(&self, _: &Attributes<'_>) -> Id {
+        Id::from_u64(1)
+    }
+    fn record(&self, _: &Id, _: &Record<'_>) {}
+    fn record_follows_from(&self, _: &Id, _: &Id) {}
+    fn enter(&self, _: &Id) {}
+    fn exit(&self, _: &Id) {}
+}

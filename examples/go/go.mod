@@ -1,0 +1,3 @@
+module example/engine
+
+go 1.19

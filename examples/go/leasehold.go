@@ -1,0 +1,149 @@
+// Licenses for a Go engine, through the C library. Copy this file into your engine.
+
+package main
+
+// #cgo pkg-config: leasehold
+// #include <stdlib.h>
+// #include <leasehold.h>
+import "C"
+
+import (
+	"runtime"
+	"sync"
+	"time"
+	"unsafe"
+)
+
+// Error is a failure of the library.
+type Error struct {
+	Status     string // Such as DENIED or UNAVAILABLE.
+	Reason     string // With DENIED: such as EXHAUSTED.
+	RetryAfter time.Duration
+	Text       string
+}
+
+func (e *Error) Error() string { return e.Text }
+
+// Settings are those of a client.
+type Settings struct {
+	Nodes map[string]string // The site of each node, by its host:port.
+	Site  string            // The engine's own site.
+	// PEM files. Without them, connections are not encrypted.
+	CA, Certificate, Key string
+}
+
+// Client is for the whole process. Any goroutine may use it, also after Close.
+type Client struct {
+	handle *C.lh_client
+	closed sync.Once
+}
+
+// License is renewed until Checkin. Any goroutine may use it, also after that.
+type License struct {
+	handle    *C.lh_license
+	checkedIn sync.Once
+}
+
+// Open does not wait: the client connects with its first checkout.
+func Open(settings Settings) (*Client, error) {
+	var texts cTexts
+	defer texts.free()
+	config := C.lh_config_new()
+	defer C.lh_config_free(config)
+	for address, site := range settings.Nodes {
+		C.lh_config_add_node(config, texts.of(address), texts.of(site))
+	}
+	C.lh_config_set_site(config, texts.of(settings.Site))
+	if settings.CA+settings.Certificate+settings.Key != "" {
+		C.lh_config_set_tls(config, texts.of(settings.CA), texts.of(settings.Certificate), texts.of(settings.Key), nil)
+	}
+	var client Client
+	var failure C.lh_error
+	if C.lh_client_open(config, &client.handle, &failure) != C.LH_OK {
+		return nil, errorOf(&failure)
+	}
+	return &client, nil
+}
+
+// Checkout gets the units of each feature, all or none. If they are in use, it waits up to `wait`.
+func (c *Client) Checkout(units map[string]uint64, wait time.Duration) (*License, error) {
+	defer runtime.KeepAlive(c)
+	var texts cTexts
+	defer texts.free()
+	var lines []C.lh_line
+	for feature, count := range units {
+		lines = append(lines, C.lh_line{feature: texts.of(feature), units: C.uint64_t(count)})
+	}
+	// With this, the array has an address even if there is no feature.
+	lines = append(lines, C.lh_line{})
+	var license License
+	var failure C.lh_error
+	if C.lh_checkout(c.handle, &lines[0], C.size_t(len(units)), C.uint32_t(wait.Milliseconds()), &license.handle, &failure) != C.LH_OK {
+		return nil, errorOf(&failure)
+	}
+	return &license, nil
+}
+
+// Close checks all licenses in, and waits up to 5 s until nodes have confirmed that and all work.
+func (c *Client) Close() error {
+	var failure C.lh_error
+	status := C.lh_client_close(c.handle, 5000, &failure)
+	// Other goroutines may still use the client, so the garbage collector frees it.
+	c.closed.Do(func() { runtime.SetFinalizer(c, func(c *Client) { C.lh_client_free(c.handle) }) })
+	if status != C.LH_OK {
+		return errorOf(&failure)
+	}
+	return nil
+}
+
+// IsValid says whether the engine may start work with the license.
+func (l *License) IsValid() bool {
+	defer runtime.KeepAlive(l)
+	return bool(C.lh_license_is_valid(l.handle))
+}
+
+// Report counts work for the vendor's bill.
+func (l *License) Report(feature string, recognitions, syntheses, cpaResults uint64) error {
+	defer runtime.KeepAlive(l)
+	var texts cTexts
+	defer texts.free()
+	var failure C.lh_error
+	if C.lh_license_report(l.handle, texts.of(feature), C.uint64_t(recognitions), C.uint64_t(syntheses), C.uint64_t(cpaResults), &failure) != C.LH_OK {
+		return errorOf(&failure)
+	}
+	return nil
+}
+
+// Checkin returns the units in the background.
+func (l *License) Checkin() {
+	C.lh_license_checkin(l.handle)
+	// Other goroutines may still use the license, so the garbage collector frees it.
+	l.checkedIn.Do(func() { runtime.SetFinalizer(l, func(l *License) { C.lh_license_free(l.handle) }) })
+}
+
+func errorOf(failure *C.lh_error) error {
+	return &Error{
+		Status:     C.GoString(C.lh_status_name(failure.status)),
+		Reason:     C.GoString(C.lh_reason_name(failure.reason)),
+		RetryAfter: time.Duration(failure.retry_after_ms) * time.Millisecond,
+		Text:       C.GoString(&failure.text[0]),
+	}
+}
+
+// cTexts are copies of strings for the C library.
+type cTexts []*C.char
+
+// of returns NULL for an empty string.
+func (t *cTexts) of(text string) *C.char {
+	if text == "" {
+		return nil
+	}
+	*t = append(*t, C.CString(text))
+	return (*t)[len(*t)-1]
+}
+
+func (t *cTexts) free() {
+	for _, text := range *t {
+		C.free(unsafe.Pointer(text))
+	}
+}

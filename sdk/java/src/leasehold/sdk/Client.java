@@ -1,0 +1,231 @@
+package leasehold.sdk;
+
+import java.nio.file.Path;
+import java.time.Duration;
+import java.time.LocalDate;
+import java.util.ArrayList;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
+
+/**
+ * Open one client for the process, and check a license out for each phone call. The client renews
+ * the license, moves it to another node if one fails, and reports the work that the vendor bills.
+ * Any thread may use it.
+ *
+ * <p>If the JVM ends while a client is open, the client reports its work. It checks no license in
+ * then, because other shutdown hooks may still finish calls. A hook that does so must close the
+ * client afterwards, or the bill lacks that work.
+ */
+public final class Client implements AutoCloseable {
+    private static final Duration TIMEOUT = Duration.ofSeconds(5);
+
+    private final long handle;
+    private final Set<License> held = ConcurrentHashMap.newKeySet();
+    private final Thread atExit = new Thread(this::flushAtExit, "leasehold-exit");
+
+    private Client(long handle) {
+        this.handle = handle;
+    }
+
+    /** Begins the settings of a client. */
+    public static Builder builder() {
+        return new Builder();
+    }
+
+    /** Checks out one unit of each feature, all or none. */
+    public License checkout(String... features) throws LeaseholdException {
+        Map<String, Integer> units = new LinkedHashMap<>();
+        for (String feature : features) {
+            units.merge(feature, 1, Integer::sum);
+        }
+        return checkout(units, Duration.ZERO);
+    }
+
+    /**
+     * Checks out the units of each feature, all or none. If they are in use, this waits up to
+     * {@code wait} (at most a minute) for them. An interrupt does not end the wait.
+     */
+    public License checkout(Map<String, Integer> units, Duration wait) throws LeaseholdException {
+        return License.of(ask(units, wait, 0), held);
+    }
+
+    /**
+     * The same without blocking. The client's thread completes the future, so don't block in what
+     * depends on it. If you cancel the future, no unit stays checked out.
+     */
+    public CompletableFuture<License> checkoutAsync(Map<String, Integer> units, Duration wait) {
+        CompletableFuture<License> answer = new CompletableFuture<>();
+        long callback = Native.CALLBACKS.incrementAndGet();
+        Native.ANSWERS.put(callback, (granted, failure) -> complete(answer, granted, failure));
+        try {
+            long ticket = ask(units, wait, callback);
+            answer.whenComplete((license, failure) -> Native.cancel(this, handle, ticket));
+        } catch (LeaseholdException | RuntimeException failure) {
+            Native.ANSWERS.remove(callback);
+            answer.completeExceptionally(failure);
+        }
+        return answer;
+    }
+
+    /** How many checkouts the client has in each state. */
+    public Counts counts() {
+        long[] numbers = new long[4];
+        Native.counts(this, handle, numbers);
+        return new Counts(numbers);
+    }
+
+    /** Reports all work now, and waits until nodes have confirmed that and all check-ins. */
+    public void flush(Duration timeout) throws LeaseholdException {
+        Native.flush(this, handle, Native.milliseconds(timeout));
+    }
+
+    /** Closes the client with a timeout of 5 s. */
+    @Override
+    public void close() throws LeaseholdException {
+        close(TIMEOUT);
+    }
+
+    /**
+     * Checks all licenses in, and waits as {@link #flush} does. The client is closed even if this
+     * throws. A second call does nothing.
+     */
+    public void close(Duration timeout) throws LeaseholdException {
+        int timeoutMs = Native.milliseconds(timeout);
+        try {
+            Runtime.getRuntime().removeShutdownHook(atExit);
+        } catch (IllegalStateException exiting) {
+            // The hook runs already, which does no harm.
+        }
+        try {
+            Native.close(this, handle, timeoutMs);
+        } finally {
+            held.forEach(License::forget);
+        }
+    }
+
+    private long ask(Map<String, Integer> units, Duration wait, long callback)
+            throws LeaseholdException {
+        Map<String, Integer> lines = new LinkedHashMap<>(units);
+        byte[][] features = Native.allBytes(lines.keySet().toArray());
+        long[] numbers = lines.values().stream().mapToLong(Integer::longValue).toArray();
+        return Native.checkout(
+                this, handle, features, numbers, Native.milliseconds(wait), callback);
+    }
+
+    private void complete(CompletableFuture<License> answer, long granted, Exception failure) {
+        if (failure != null) {
+            answer.completeExceptionally(failure);
+            return;
+        }
+        License license = License.of(granted, held);
+        if (!answer.complete(license)) {
+            license.close();
+        }
+    }
+
+    private void runCallbacks() {
+        boolean isOpen = true;
+        while (isOpen) {
+            isOpen = Native.dispatch(this, handle);
+        }
+    }
+
+    private void flushAtExit() {
+        try {
+            flush(TIMEOUT);
+        } catch (LeaseholdException failure) {
+            // Another hook has removed the handlers of the log by now.
+            System.err.println("leasehold: " + failure.getMessage());
+        } catch (IllegalStateException closed) {
+            // Another hook closes the client, which reports the work, too.
+        }
+    }
+
+    /** The settings of a client. {@link #open} checks them. */
+    public static final class Builder {
+        private final List<String> nodes = new ArrayList<>();
+        private String site;
+        private Path ca, certificate, key;
+        private String serverName;
+        private LocalDate buildDate;
+        private boolean learnsNodes = true;
+        private int connectMs, requestMs, checkoutMs;
+
+        private Builder() {}
+
+        /** Adds {@code host:port}. Add 1 to 64 nodes, at least one of each site. */
+        public Builder node(String address, String site) {
+            nodes.add(address);
+            nodes.add(site);
+            return this;
+        }
+
+        /** The engine's own site. The client prefers its nodes. */
+        public Builder site(String site) {
+            this.site = site;
+            return this;
+        }
+
+        /**
+         * PEM files, which the client reads again for each new connection. Without them,
+         * connections are not encrypted. The last two are null if nodes require no certificate.
+         */
+        public Builder tls(Path ca, Path certificate, Path key) {
+            if (ca == null) {
+                throw new IllegalArgumentException("TLS needs the file of the authority (ca)");
+            }
+            this.ca = ca;
+            this.certificate = certificate;
+            this.key = key;
+            return this;
+        }
+
+        /** The name in the nodes' certificates, if it is not the host of their addresses. */
+        public Builder serverName(String serverName) {
+            this.serverName = serverName;
+            return this;
+        }
+
+        /** Licenses whose maintenance ended before this day are not granted. */
+        public Builder buildDate(LocalDate buildDate) {
+            this.buildDate = buildDate;
+            return this;
+        }
+
+        /** Whether the client also uses the other nodes that these nodes name (true). */
+        public Builder learnsNodes(boolean learnsNodes) {
+            this.learnsNodes = learnsNodes;
+            return this;
+        }
+
+        /**
+         * The time to connect (1 s), for one request (2 s), and for all attempts of a checkout
+         * (5 s). Zero stands for the default.
+         */
+        public Builder deadlines(Duration connect, Duration request, Duration checkout) {
+            connectMs = Native.milliseconds(connect);
+            requestMs = Native.milliseconds(request);
+            checkoutMs = Native.milliseconds(checkout);
+            return this;
+        }
+
+        /** Does not wait: the client connects with its first checkout. */
+        public Client open() {
+            byte[][] texts = Native.allBytes(site, ca, certificate, key, serverName, buildDate);
+            byte[][] addresses = Native.allBytes(nodes.toArray());
+            long handle =
+                    Native.open(addresses, texts, learnsNodes, connectMs, requestMs, checkoutMs);
+            Client client = new Client(handle);
+            Handles.register(client, handle, Native::freeClient);
+            Runtime.getRuntime().addShutdownHook(client.atExit);
+            Thread callbacks = new Thread(client::runCallbacks, "leasehold");
+            callbacks.setDaemon(true);
+            callbacks.start();
+            return client;
+        }
+    }
+}

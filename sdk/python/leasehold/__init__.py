@@ -1,0 +1,28 @@
+"""Licenses for speech engines, from a Leasehold cluster.
+
+Open one `Client` for the process, or an `AsyncClient` with asyncio, and check a license out for
+each phone call. The client renews the license, moves it to another node if one fails, and reports
+the work that the vendor bills. It logs to the logger `leasehold`. All times are in seconds.
+"""
+
+from ._asyncio import AsyncClient, AsyncLicense
+from ._base import Counts
+from ._errors import Closed, Denied, Forked, Invalid, LeaseholdError, Overloaded, Unavailable
+from ._native import version as __version__
+from ._threads import Client, License
+
+__all__ = [
+    "AsyncClient",
+    "AsyncLicense",
+    "Client",
+    "Closed",
+    "Counts",
+    "Denied",
+    "Forked",
+    "Invalid",
+    "LeaseholdError",
+    "License",
+    "Overloaded",
+    "Unavailable",
+    "__version__",
+]

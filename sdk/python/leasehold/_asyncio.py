@@ -1,0 +1,84 @@
+"""The client for asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+
+from . import _native
+from ._base import TIMEOUT, BaseClient, BaseLicense, Features, lines, milliseconds
+from ._errors import Invalid, LeaseholdError
+
+
+class AsyncLicense(BaseLicense):
+    """Units that the engine holds. A `with` block checks them in at its end, and does not block."""
+
+    async def checkin_and_wait(self, timeout: float = TIMEOUT) -> None:
+        """Returns the units, and waits until a node has confirmed that."""
+        try:
+            await asyncio.to_thread(self._checkin_and_wait, timeout)
+        except asyncio.CancelledError:
+            self.checkin()
+            raise
+
+    async def __aenter__(self) -> AsyncLicense:  # noqa: PYI034 (Python 3.9 has no `Self`)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.checkin()
+
+
+class AsyncClient(BaseClient):
+    """A client for one event loop: the one that first uses it. Licenses are renewed even while
+    that loop is blocked."""
+
+    async def checkout(self, features: Features, *, wait: float = 0) -> AsyncLicense:
+        """Like `Client.checkout`. If the task is canceled, no unit stays checked out."""
+        loop = self._own_loop()
+        ticket = self._native.start_checkout(lines(features), milliseconds(wait))
+        answer = self._answers[ticket] = loop.create_future()
+        try:
+            return AsyncLicense(await answer, self._held)
+        except asyncio.CancelledError:
+            self._native.cancel(ticket)
+            if answer.done() and not answer.cancelled() and not answer.exception():
+                answer.result().checkin()
+            raise
+        finally:
+            del self._answers[ticket]
+
+    async def flush(self, timeout: float = TIMEOUT) -> None:
+        """Like `Client.flush`."""
+        await asyncio.to_thread(self._native.flush, milliseconds(timeout))
+
+    async def close(self, timeout: float = TIMEOUT) -> None:
+        """Like `Client.close`."""
+        await asyncio.to_thread(self._close, timeout)
+
+    async def __aenter__(self) -> AsyncClient:  # noqa: PYI034 (Python 3.9 has no `Self`)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def _begin(self) -> None:
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._answers: dict[int, asyncio.Future[_native.License]] = {}
+
+    def _own_loop(self) -> asyncio.AbstractEventLoop:
+        loop, descriptor = asyncio.get_running_loop(), self._native.event_fd()
+        if self._loop is None or self._loop.is_closed():
+            self._loop = loop
+            loop.add_reader(descriptor, lambda: self._dispatch() or loop.remove_reader(descriptor))
+        elif self._loop is not loop:
+            raise Invalid("this client belongs to another event loop: open one for each loop")
+        return loop
+
+    def _on_answer(self, ticket: int, answer: _native.License | LeaseholdError) -> None:
+        waiting = self._answers.get(ticket)
+        if waiting is None or waiting.done():
+            if not isinstance(answer, LeaseholdError):
+                answer.checkin()
+        elif isinstance(answer, LeaseholdError):
+            waiting.set_exception(answer)
+        else:
+            waiting.set_result(answer)

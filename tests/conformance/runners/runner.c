@@ -1,0 +1,253 @@
+/* The runner of the C library, with `event-loop` as its argument for that way to run callbacks.
+ * ../README.md lists the commands. */
+#define _POSIX_C_SOURCE 200809L
+#include <assert.h>
+#include <inttypes.h>
+#include <poll.h>
+#include <pthread.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/wait.h>
+#include <time.h>
+#include <unistd.h>
+
+#include "leasehold.h"
+
+enum { WAIT_MS = 60000, CALLS_MAX = 20000, WORDS_MAX = 8 };
+
+typedef struct {
+    char name[16];
+    uint64_t ticket;
+    bool is_answered;
+    lh_license *license;
+    lh_error *error;
+    unsigned changes;
+} call;
+
+static call calls[CALLS_MAX];
+static lh_config *config;
+static lh_client *client;
+static bool uses_event_loop;
+/* For the fields that callbacks write. */
+static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
+static pthread_cond_t answered = PTHREAD_COND_INITIALIZER;
+
+static void print_failure(const lh_error *it) {
+    switch (it->status) {
+    case LH_DENIED:
+        printf("denied %s %" PRIu64 " %s %" PRIu64 " %" PRIu64 " %" PRIu64 "\n",
+               lh_reason_name(it->reason), it->retry_after_ms, it->feature, it->units_in_use,
+               it->units_frozen, it->units_entitled);
+        break;
+    case LH_CLOSED: puts("closed"); break;
+    case LH_CANCELED: puts("canceled"); break;
+    case LH_INVALID: printf("invalid %s\n", it->text); break;
+    case LH_UNAVAILABLE: printf("unavailable %s\n", it->text); break;
+    default: printf("%s %s\n", lh_status_name(it->status), it->text);
+    }
+}
+
+static void on_log(void *user, lh_level level, const char *text) {
+    fprintf(stderr, "%d: %s\n", (int)level, text);
+}
+
+static void on_change(void *user, bool is_valid) {
+    call *it = user;
+    pthread_mutex_lock(&lock);
+    assert(is_valid == (it->changes % 2 == 1));
+    it->changes++;
+    pthread_mutex_unlock(&lock);
+}
+
+static void on_answer(void *user, lh_license *license, const lh_error *error) {
+    call *it = user;
+    pthread_mutex_lock(&lock);
+    assert(!it->is_answered && (license == NULL) != (error == NULL));
+    it->is_answered = true;
+    it->license = license;
+    if (error != NULL) it->error = memcpy(malloc(sizeof *error), error, sizeof *error);
+    pthread_cond_broadcast(&answered);
+    pthread_mutex_unlock(&lock);
+}
+
+static void dispatch(int wait_ms) {
+    struct pollfd events = {lh_client_event_fd(client), POLLIN, 0};
+    if (poll(&events, 1, wait_ms) == 1) lh_client_dispatch(client, 0, NULL);
+}
+
+static call *named(const char *name) {
+    call *it = calls;
+    while (it->name[0] != '\0' && strcmp(it->name, name) != 0) it++;
+    snprintf(it->name, sizeof it->name, "%s", name);
+    return it;
+}
+
+/* Cuts `text` at the first `sign`, and returns what follows. */
+static char *cut(char *text, char sign) {
+    char *rest = strchr(text, sign);
+    if (rest != NULL) *rest++ = '\0';
+    return rest;
+}
+
+static lh_status open_client(char **words, lh_error *error) {
+    lh_config_free(config);
+    config = lh_config_new();
+    for (char *node = words[1], *next; node != NULL; node = next) {
+        next = cut(node, ',');
+        const char *site = cut(node, '@');
+        lh_config_add_node(config, node, site);
+    }
+    lh_config_set_site(config, words[2]);
+    lh_config_set_deadlines(config, 0, atoi(words[3]), atoi(words[4]));
+    if (words[5] != NULL) lh_config_set_tls(config, words[5], words[6], words[7], NULL);
+    lh_config_set_log(config, on_log, NULL);
+    if (uses_event_loop) lh_config_use_event_loop(config);
+    return lh_client_open(config, &client, error);
+}
+
+static lh_status check_out(call *it, char *text, bool blocks, lh_error *error) {
+    lh_line lines[6];
+    size_t count = 0;
+    for (char *line = text, *next; line != NULL; line = next) {
+        next = cut(line, ',');
+        lines[count++] = (lh_line){line, atoi(cut(line, '='))};
+    }
+    it->is_answered = blocks;
+    return blocks ? lh_checkout(client, lines, count, 0, &it->license, error)
+                  : lh_checkout_start(client, lines, count, 0, on_answer, it, &it->ticket, error);
+}
+
+static lh_status answer(call *it, lh_error *error) {
+    while (uses_event_loop && !it->is_answered) dispatch(-1);
+    pthread_mutex_lock(&lock);
+    while (!it->is_answered) pthread_cond_wait(&answered, &lock);
+    pthread_mutex_unlock(&lock);
+    if (it->error == NULL) return lh_license_watch(it->license, on_change, it, error);
+    *error = *it->error;
+    free(it->error);
+    it->error = NULL;
+    return error->status;
+}
+
+static void *make_call(void *unused) {
+    lh_line line = {"asr.tier1", 1};
+    lh_license *license;
+    assert(lh_checkout(client, &line, 1, 0, &license, NULL) == LH_OK);
+    assert(lh_license_report(license, line.feature, 1, 0, 0, NULL) == LH_OK);
+    assert(lh_license_checkin_wait(license, WAIT_MS, NULL) == LH_OK);
+    lh_license_free(license);
+    return NULL;
+}
+
+static void crowd(int size) {
+    pthread_t *threads = calloc(size, sizeof *threads);
+    for (int at = 0; at < size; at++) assert(!pthread_create(&threads[at], NULL, make_call, NULL));
+    for (int at = 0; at < size; at++) pthread_join(threads[at], NULL);
+    free(threads);
+}
+
+static void fork_with(lh_license *license) {
+    lh_line line = {"asr.tier1", 1};
+    int status;
+    if (fork() != 0) {
+        assert(wait(&status) > 0 && status == 0);
+        return;
+    }
+    assert(!lh_license_is_valid(license));
+    assert(lh_license_report(license, line.feature, 1, 0, 0, NULL) == LH_FORKED);
+    lh_license_free(license);
+    assert(lh_checkout(client, &line, 1, 0, &license, NULL) == LH_FORKED);
+    lh_client_free(client);
+    assert(lh_client_open(config, &client, NULL) == LH_OK);
+    assert(lh_checkout(client, &line, 1, 0, &license, NULL) == LH_OK);
+    lh_license_free(license);
+    lh_client_free(client);
+    /* The child can't free what is the parent's, so it must end without a check for leaks. */
+    execlp("true", "true", (char *)NULL);
+    abort();
+}
+
+static int64_t now_ns(void) {
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return (int64_t)now.tv_sec * 1000000000 + now.tv_nsec;
+}
+
+#define IS(command) (strcmp(words[0], command) == 0)
+
+/* Returns whether the command is one that only asks. */
+static bool print_answer(char **words) {
+    if (IS("valid")) {
+        puts(lh_license_is_valid(named(words[1])->license) ? "yes" : "no");
+    } else if (IS("left")) {
+        printf("%" PRIu64 "\n", lh_license_left_ms(named(words[1])->license));
+    } else if (IS("changes")) {
+        pthread_mutex_lock(&lock);
+        unsigned changes = named(words[1])->changes;
+        pthread_mutex_unlock(&lock);
+        printf("valid");
+        for (unsigned at = 0; at < changes; at++) printf(at % 2 == 0 ? " lapsed" : " valid");
+        puts("");
+    } else if (IS("counts")) {
+        lh_counts it;
+        assert(lh_client_counts(client, &it, NULL) == LH_OK);
+        printf("%d %d %d %d\n", (int)it.asking, (int)it.valid, (int)it.lapsed, (int)it.ending);
+    } else if (IS("time-calls")) {
+        int64_t began = now_ns();
+        for (int left = atoi(words[1]); left > 0; left--) make_call(NULL);
+        printf("%" PRId64 "\n", now_ns() - began);
+    } else if (IS("time-valid")) {
+        lh_license *license = named(words[1])->license;
+        int64_t began = now_ns();
+        for (int left = atoi(words[2]); left > 0; left--) assert(lh_license_is_valid(license));
+        printf("%" PRId64 "\n", now_ns() - began);
+    } else {
+        return false;
+    }
+    return true;
+}
+
+static lh_status act(char **words, lh_error *error) {
+    if (IS("open")) return open_client(words, error);
+    if (IS("flush")) return lh_client_flush(client, WAIT_MS, error);
+    if (IS("close")) return lh_client_close(client, WAIT_MS, error);
+    if (IS("crowd")) return crowd(atoi(words[1])), LH_OK;
+    call *it = named(words[1]);
+    if (IS("start")) return check_out(it, words[2], false, error);
+    if (IS("answer")) return answer(it, error);
+    if (IS("checkout")) {
+        lh_status status = check_out(it, words[2], !uses_event_loop, error);
+        return status == LH_OK ? answer(it, error) : status;
+    }
+    if (IS("report")) {
+        return lh_license_report(it->license, words[2], atoi(words[3]), atoi(words[4]),
+                                 atoi(words[5]), error);
+    }
+    if (IS("checkin-wait")) return lh_license_checkin_wait(it->license, WAIT_MS, error);
+    if (IS("checkin")) return lh_license_checkin(it->license), LH_OK;
+    if (IS("cancel")) return lh_checkout_cancel(client, it->ticket), LH_OK;
+    assert(IS("fork"));
+    return fork_with(it->license), LH_OK;
+}
+
+int main(int count, char **arguments) {
+    uses_event_loop = count > 1 && strcmp(arguments[1], "event-loop") == 0;
+    char line[4096];
+    while (fgets(line, sizeof line, stdin) != NULL) {
+        cut(line, '\n');
+        char *words[WORDS_MAX] = {line};
+        for (int at = 1; at < WORDS_MAX && words[at - 1]; at++) words[at] = cut(words[at - 1], ' ');
+        if (uses_event_loop) dispatch(0);
+        lh_error error;
+        if (!print_answer(words)) {
+            if (act(words, &error) != LH_OK) print_failure(&error);
+            else puts(IS("checkout") || IS("answer") ? "granted" : "ok");
+        }
+        fflush(stdout);
+    }
+    lh_client_free(client);
+    for (call *it = calls; it->name[0] != '\0'; it++) lh_license_free(it->license);
+    lh_config_free(config);
+    return 0;
+}

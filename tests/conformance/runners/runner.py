@@ -1,0 +1,161 @@
+"""The runner of the SDK for Python, with `asyncio` as its argument for that client.
+
+../README.md lists the commands.
+"""
+
+import asyncio
+import atexit
+import inspect
+import os
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import leasehold
+
+WAIT = 60
+
+
+def pairs(text, sign):
+    return [pair.split(sign) for pair in text.split(",")]
+
+
+async def done(result):
+    return await result if inspect.isawaitable(result) else result
+
+
+class Engine:
+    """The commands, by their names."""
+
+    def __init__(self, is_async):
+        self.is_async = is_async
+        self.started, self.licenses, self.seen = {}, {}, {}
+
+    def open(self, nodes, site, call_ms, checkout_ms, *files):
+        self.settings = dict(
+            zip(["ca", "certificate", "key"], files),
+            nodes=dict(pairs(nodes, "@")),
+            site=site,
+            request_timeout=int(call_ms) / 1000,
+            checkout_timeout=int(checkout_ms) / 1000,
+        )
+        kind = leasehold.AsyncClient if self.is_async else leasehold.Client
+        self.client = kind(**self.settings)
+
+    def start(self, name, lines):
+        units = {feature: int(units) for feature, units in pairs(lines, "=")}
+        work = self.client.checkout(units) if self.is_async else self.on_thread(units)
+        self.started[name] = asyncio.ensure_future(work)
+
+    async def on_thread(self, units):
+        """A checkout that blocks can't be canceled, so its caller returns the license."""
+        answer = asyncio.ensure_future(asyncio.to_thread(self.client.checkout, units))
+        try:
+            return await asyncio.shield(answer)
+        except asyncio.CancelledError:
+            answer.add_done_callback(lambda _: answer.result().checkin())
+            raise
+
+    async def answer(self, name):
+        self.licenses[name], seen = await self.started.pop(name), ["valid"]
+        self.licenses[name].watch(lambda is_valid: seen.append("valid" if is_valid else "lapsed"))
+        self.seen[name] = seen
+        return "granted"
+
+    def checkout(self, name, lines):
+        self.start(name, lines)
+        return self.answer(name)
+
+    def cancel(self, name):
+        self.started[name].cancel()
+
+    def valid(self, name):
+        return "yes" if self.licenses[name].is_valid() else "no"
+
+    def left(self, name):
+        return round(self.licenses[name].time_left() * 1000)
+
+    def changes(self, name):
+        return " ".join(self.seen[name])
+
+    def report(self, name, feature, *counts):
+        work = zip(["recognitions", "syntheses", "cpa_results"], map(int, counts))
+        self.licenses[name].report(feature, **dict(work))
+
+    def checkin(self, name):
+        self.licenses[name].checkin()
+
+    def checkin_wait(self, name):
+        return self.licenses[name].checkin_and_wait(WAIT)
+
+    def counts(self):
+        return " ".join(map(str, self.client.counts()))
+
+    def flush(self):
+        return self.client.flush(WAIT)
+
+    def close(self):
+        return self.client.close(WAIT)
+
+    async def crowd(self, calls):
+        if self.is_async:
+            await asyncio.gather(*(self.call() for _ in range(int(calls))))
+            return
+        with ThreadPoolExecutor(int(calls)) as threads:
+            list(threads.map(lambda _: asyncio.run(self.call()), range(int(calls))))
+
+    async def call(self):
+        license = await done(self.client.checkout("asr.tier1"))
+        license.report("asr.tier1", recognitions=1)
+        await done(license.checkin_and_wait(WAIT))
+
+    def fork(self, name):
+        if child := os.fork():
+            return None if os.waitpid(child, 0)[1] == 0 else "the child has failed"
+        assert not self.licenses[name].is_valid()
+        self.licenses[name].checkin()
+        try:
+            self.client.counts()
+        except leasehold.Forked:
+            with leasehold.Client(**self.settings) as own, own.checkout("asr.tier1") as license:
+                assert license.is_valid()
+            # This runs the function that closes the parent's client at the exit.
+            atexit._run_exitfuncs()
+            os._exit(0)
+        os._exit(1)
+
+    async def time_calls(self, times):
+        began = time.perf_counter_ns()
+        for _ in range(int(times)):
+            await self.call()
+        return time.perf_counter_ns() - began
+
+    def time_valid(self, name, times):
+        license, began = self.licenses[name], time.perf_counter_ns()
+        for _ in range(int(times)):
+            license.is_valid()
+        return time.perf_counter_ns() - began
+
+
+async def result_of(engine, command, *words):
+    try:
+        result = await done(getattr(engine, command.replace("-", "_"))(*words))
+    except leasehold.Denied as it:
+        units = f"{it.units_in_use} {it.units_frozen} {it.units_entitled}"
+        return f"denied {it.reason} {round(it.retry_after * 1000)} {it.feature} {units}"
+    except leasehold.Closed:
+        return "closed"
+    except asyncio.CancelledError:
+        return "canceled"
+    except leasehold.LeaseholdError as error:
+        return f"{type(error).__name__.lower()} {error}"
+    return "ok" if result is None else result
+
+
+async def main():
+    engine = Engine(sys.argv[1:] == ["asyncio"])
+    while line := await asyncio.to_thread(sys.stdin.readline):
+        print(await result_of(engine, *line.split()), flush=True)
+
+
+asyncio.run(main())

@@ -1,0 +1,79 @@
+//! A process that calls an SDK: one line of input is one command, and gets one line of output.
+
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+
+/// Enough for the start of a JVM on a busy machine, and for a runner under valgrind.
+const ANSWER_WITHIN: Duration = Duration::from_secs(90);
+
+#[derive(Debug)]
+pub struct Runner {
+    process: Child,
+    answers: Receiver<String>,
+}
+
+impl Runner {
+    /// # Errors
+    /// The program can't be started.
+    pub fn start(command: &mut Command) -> Result<Self> {
+        let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut process = spawned.with_context(|| format!("starting {command:?}"))?;
+        let output = BufReader::new(process.stdout.take().context("no pipe")?);
+        let (answer, answers) = mpsc::channel();
+        std::thread::spawn(move || {
+            output.lines().map_while(Result::ok).try_for_each(|it| answer.send(it))
+        });
+        Ok(Self { process, answers })
+    }
+
+    /// # Errors
+    /// The runner has ended, or hangs.
+    pub fn ask(&mut self, command: &str) -> Result<String> {
+        writeln!(self.process.stdin.as_ref().context("the runner has ended")?, "{command}")?;
+        self.answers
+            .recv_timeout(ANSWER_WITHIN)
+            .with_context(|| format!("no answer to `{command}`"))
+    }
+
+    /// Closes the runner's input, and waits for its end.
+    ///
+    /// # Errors
+    /// The runner hangs, or ends with an error.
+    pub fn end(&mut self) -> Result<()> {
+        drop(self.process.stdin.take());
+        match self.answers.recv_timeout(ANSWER_WITHIN) {
+            Ok(line) => bail!("at its end, the runner printed `{line}`"),
+            Err(RecvTimeoutError::Timeout) => bail!("the runner does not end"),
+            Err(RecvTimeoutError::Disconnected) => {}
+        }
+        let status = self.process.wait()?;
+        ensure!(status.success(), "the runner has ended with {status}");
+        Ok(())
+    }
+
+    /// The runner's memory that is in RAM.
+    ///
+    /// # Errors
+    /// The runner has ended.
+    pub fn resident_kib(&self) -> Result<u64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id()))?;
+        let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"));
+        Ok(kib.context("no VmRSS")?.trim().parse()?)
+    }
+
+    pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
+        Ok(kill_process(Pid::from_child(&self.process), signal)?)
+    }
+}
+
+impl Drop for Runner {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
