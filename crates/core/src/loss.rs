@@ -214,7 +214,7 @@ pub fn of(ledger: &Ledger, lost: &Lost, reports: &Reports<'_>) -> BTreeMap<Featu
         let used = |is_lost: bool| {
             let is_there = move |node: &NodeId| lost.contains(ledger, *node) == is_lost;
             let reports = reports.iter().filter(move |(node, _)| is_there(node));
-            reports.filter_map(|(_, report)| report.pools.get(id))
+            reports.map(|(_, report)| report.pools.of(*id))
         };
         // Reported numbers have no limit, so the sums saturate.
         loss.running = used(true).map(|used| used.in_use).fold(loss.running, u64::saturating_add);
@@ -273,7 +273,10 @@ mod tests {
     use crate::ledger::{Away, Placement};
 
     fn report(pool: PoolId, in_use: u64, free: u64) -> DeskReport {
-        DeskReport { pools: [(pool, PoolUse { in_use, free })].into(), ..DeskReport::default() }
+        DeskReport {
+            pools: [(pool, PoolUse { in_use, free })].into_iter().collect(),
+            ..DeskReport::default()
+        }
     }
 
     fn lost_site(name: &str) -> Lost {

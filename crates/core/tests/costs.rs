@@ -21,7 +21,7 @@ use leasehold_core::id::{
     ClientId, ClusterId, Epoch, FeatureId, NodeId, PoolId, RequestId, SiteName,
 };
 use leasehold_core::ledger::command::{Action, Beat, Command, Founding, Outcome};
-use leasehold_core::ledger::{Home, Levels, Placement, Replica, SetState};
+use leasehold_core::ledger::{Home, Levels, NodeView, Placement, Replica, SetState};
 use leasehold_core::limits::ACTIONS_PER_OPERATION_MAX;
 use leasehold_core::steward::Steward;
 use leasehold_core::steward::message::{BeatRequest, Effect as StewardEffect};
@@ -346,7 +346,7 @@ impl Leader<'_> {
         let ledger = &self.world.replica.ledger;
         let (applied, since) = (Some(ledger.checkpoint()), ledger.version());
         let beat = |(node, lease): (NodeId, &leasehold_core::ledger::Lease)| {
-            let report = DeskReport { pools: pools(node), ..DeskReport::default() };
+            let report = DeskReport { pools: pools(node).into(), ..DeskReport::default() };
             let (epoch, heard) = (lease.epoch, seq - 1);
             BeatRequest { node, epoch, seq, heard, since, applied, report }
         };
@@ -737,18 +737,91 @@ fn cost_of_requests_by_number_of_outstanding_checkouts() {
             }) / 512.0
         });
         table.add("tick", None, median_us(201, || world.at_desk(FIRST, Desk::on_tick)));
-        table.add("longest step of `leasehold who`", Some(1_000.0), {
-            median_us(5, || {
-                let (mut from, mut longest) = (Some(0), Duration::ZERO);
-                while let Some(position) = from {
-                    let step = world.at_desk(FIRST, |desk, _| from = desk.read_book(position).next);
-                    longest = longest.max(step);
-                }
-                longest
-            })
-        });
     }
     table.finish();
+}
+
+/// While the desk takes a step, no engine gets an answer. A step of engines has 64 items.
+#[test]
+#[ignore = "measures a release build: make bench"]
+fn longest_steps_of_the_desk() {
+    let head =
+        "| ms of CPU of the desk's longest step | 1,000,000 known requests | 2,000,000".to_owned();
+    let mut table = Table { name: "by steps", head, rows: Vec::new() };
+    for known in [1_000_000, 2_000_000] {
+        let runs: Vec<_> = (0..5).map(|_| steps_with(known)).collect();
+        for (row, (name, _)) in runs[0].iter().enumerate() {
+            let mut runs = runs.iter();
+            table.add(name, Some(10.0), median_us(5, || runs.next().unwrap()[row].1) / 1_000.0);
+        }
+    }
+    table.finish();
+}
+
+/// Takes a desk through all its steps with so many checkouts. Returns the longest one of each kind.
+fn steps_with(known: usize) -> Vec<(&'static str, Duration)> {
+    let (mut world, usage) = (World::new(1, 1, 1, 4_000_000), Usage::default());
+    let mut receipts = Vec::new();
+    let growing = longest(known / 64, |_| {
+        let (lent, took) = world.lend(FIRST, 64, &[0]);
+        receipts.extend(lent);
+        took
+    });
+    let some = |turn: usize| &receipts[turn * 640..][..64];
+    let mut steps = vec![("checkouts, while the tables grow", growing)];
+    steps.push(("renewals", longest(1_000, |turn| world.renew(FIRST, some(turn)))));
+    steps.push((
+        "check-ins",
+        longest(1_000, |turn| {
+            world.at_desk(FIRST, |desk, now| {
+                some(turn)
+                    .iter()
+                    .for_each(|it| desk.handle_checkin(now, ClientId::ANYONE, it, &usage, 0));
+            }) + world.settle()
+        }),
+    ));
+    let mut from = Some(0);
+    let reading = std::iter::from_fn(|| {
+        let position = from?;
+        Some(world.at_desk(FIRST, |desk, _| from = desk.read_book(position).next))
+    });
+    steps.push(("a part of `leasehold who`", reading.max().unwrap()));
+    let catalog = world.replica.ledger.catalog();
+    let view = world.replica.ledger.view(FIRST);
+    steps.push((
+        "status, usage, and a view of the ledger",
+        world.at_desk(FIRST, |desk, now| {
+            drop((desk.status(), desk.take_usage(), desk.take_checked_in()));
+            desk.on_catalog(now, catalog);
+            desk.on_view(now, &view);
+        }),
+    ));
+    steps.push((
+        "tick with a heartbeat",
+        longest(10, |_| {
+            world.now_ms += 1_000;
+            world.at_desk(FIRST, Desk::on_tick) + world.settle()
+        }),
+    ));
+    world.now_ms += 2 * TTL_MS;
+    steps.push((
+        "tick after a pause in which all expired",
+        longest(500, |_| world.at_desk(FIRST, Desk::on_tick)),
+    ));
+    let mut discarded = None;
+    steps.push((
+        "end of the node's lease",
+        world.at_desk(FIRST, |desk, now| {
+            desk.on_view(now, &NodeView { version: u64::MAX, live: false, ..view });
+            discarded = desk.take_discarded();
+        }),
+    ));
+    assert!(discarded.is_some(), "the lease has not ended");
+    steps
+}
+
+fn longest(times: usize, step: impl FnMut(usize) -> Duration) -> Duration {
+    (0..times).map(step).max().unwrap()
 }
 
 /// A hundred nodes have used all features. Each adds its usage to the ledger's totals.

@@ -101,9 +101,12 @@ impl Market {
     fn run(&mut self) -> Result<(), TestCaseError> {
         while self.calls.iter().any(|(_, stage)| !matches!(stage, Stage::Over)) {
             self.start_and_end_calls();
+            self.note_free();
             self.note_shortage();
             self.cluster.pass(TICK_MS);
             self.now += TICK_MS;
+            // A unit that a request has got in this tick was not there for the others.
+            self.note_free();
             self.take_answers()?;
             self.check_idle()?;
             self.check_passed()?;
@@ -132,12 +135,11 @@ impl Market {
         }
     }
 
-    fn note_shortage(&mut self) {
+    fn note_free(&mut self) {
         for feature in 0..FEATURES {
             let pool = PoolId(u32::try_from(feature).unwrap());
-            let at_desk = |(node, desk): (&NodeId, &Desk)| {
-                (node.0, desk.status().report.pools.get(&pool).map_or(0, |it| it.free))
-            };
+            let at_desk =
+                |(node, desk): (&NodeId, &Desk)| (node.0, desk.status().report.pools.of(pool).free);
             let reserve = self.cluster.replica.ledger.reserve(pool).get();
             for (place, free) in self.cluster.desks.iter().map(at_desk).chain([(0, reserve)]) {
                 if free == 0 {
@@ -146,6 +148,11 @@ impl Market {
                     self.free_since.entry((feature, place)).or_insert(self.now);
                 }
             }
+        }
+    }
+
+    fn note_shortage(&mut self) {
+        for feature in 0..FEATURES {
             let is_wanted = |(call, stage): &&(Call, Stage)| {
                 matches!(stage, Stage::Waiting | Stage::Running { .. })
                     && call.features.contains(&feature)
@@ -273,6 +280,21 @@ fn item(ticket: Ticket, call: &Call) -> CheckoutItem {
         wait_ms: call.wait_ms,
         engine_build: None,
     }
+}
+
+/// The reserve has had one unit all the time, and the last two calls both need it. The other idle unit is
+/// at node 3, whose report of a moment ago still has it in use. So one of the calls may be denied.
+#[test]
+fn a_unit_counts_as_idle_for_only_one_request() {
+    let calls = [(1, 0, 1_101), (3, 451, 451), (1, 1_101, 100), (1, 1_101, 100)];
+    let call = |(node, comes_at, lasts_ms)| Call {
+        node,
+        features: vec![0],
+        comes_at,
+        wait_ms: 0,
+        lasts_ms,
+    };
+    Market::new(calls.map(call).into()).run().unwrap();
 }
 
 proptest! {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use leasehold_actor::CancellationToken;
-use leasehold_core::desk::message::DeskReport;
+use leasehold_core::desk::message::{DeskReport, PoolUse};
 use leasehold_core::entitlement::{FeatureLine, LicenseSet};
 use leasehold_core::history::{NodeUse, Recorder, Roster};
 use leasehold_core::id::NodeId;
@@ -135,11 +135,13 @@ fn record_a_day(archive: &mut Archive, ledger: &Ledger) -> NodeReports {
     for half_minute in 0..=2 * 1_440 {
         let is_day = (8..20).contains(&(half_minute / 120));
         for known in reports.values_mut() {
-            for (rank, pool) in (1..).zip(ledger.pools().keys()) {
-                let used = known.report.pools.entry(*pool).or_default();
+            let next = (1..).zip(ledger.pools().keys()).map(|(rank, pool)| {
                 let calls = if is_day { 200_000 } else { 20_000 } / rank;
-                used.in_use = after_half_a_minute(&mut dice, used.in_use, calls);
-            }
+                let in_use =
+                    after_half_a_minute(&mut dice, known.report.pools.of(*pool).in_use, calls);
+                (*pool, PoolUse { in_use, free: 0 })
+            });
+            known.report.pools = next.collect();
         }
         let used = reports
             .iter()

@@ -88,7 +88,7 @@ impl World {
             }
         }
         for (pool, units) in in_use {
-            let lent = status.report.pools.get(&pool).map_or(0, |it| it.in_use);
+            let lent = status.report.pools.of(pool).in_use;
             if lent < units {
                 self.violate(format!(
                     "engines may use {units} units of pool {pool} lent by node {node}, which \
@@ -115,7 +115,7 @@ impl World {
         if !view.live || !is_known || status.epoch != Some(view.newest_epoch) {
             return;
         }
-        for (pool, pool_use) in &status.report.pools {
+        for (pool, pool_use) in status.report.pools.iter() {
             let held = view.held.iter().filter(|held| held.pool == *pool);
             let units: u64 = held.map(|held| held.units.get()).sum();
             if pool_use.in_use > units {
@@ -153,7 +153,7 @@ impl World {
         for machine in self.members() {
             let Some(process) = self.machines[machine].process else { continue };
             let status = self.processes[process].desk.status();
-            for (pool, pool_use) in &status.report.pools {
+            for (pool, pool_use) in status.report.pools.iter() {
                 *lent.entry(*pool).or_default() += pool_use.in_use;
                 *allotted.entry(*pool).or_default() += pool_use.in_use + pool_use.free;
             }

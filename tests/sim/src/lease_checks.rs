@@ -291,7 +291,7 @@ impl World {
             let Some(pool) = ledger.pools().get(&held.pool) else { continue };
             let is_open = ledger.sets().may_draw(&pool.terms, site).is_ok() && pool.reserve >= 0;
             if is_open && it.desk.would_lend_from(now, held.allotment) {
-                let units = status.report.pools.get(&held.pool).map_or(0, |pool| pool.free);
+                let units = status.report.pools.of(held.pool).free;
                 *free.entry(&pool.terms.feature).or_default() += units;
             }
         }

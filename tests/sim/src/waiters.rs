@@ -86,7 +86,7 @@ impl World {
             if self.fit_since(machine).is_err() {
                 continue;
             }
-            for (pool, pool_use) in self.processes[process].desk.status().report.pools {
+            for (&pool, pool_use) in self.processes[process].desk.status().report.pools.iter() {
                 *idle.entry(pool).or_default() += pool_use.free;
             }
         }

@@ -14,6 +14,7 @@ use crate::time::{Moment, Timings};
 use crate::usage::Tally;
 
 pub use super::queue::denial::{Denial, Fault, Reason};
+pub use super::use_by_pool::{PoolUse, UseByPool};
 
 /// Identifies a request whose answer comes later. The caller chooses it.
 pub type Ticket = u64;
@@ -116,7 +117,7 @@ pub enum HandOver {
 /// What a node uses and needs. The node sends a report with every heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeskReport {
-    pub pools: BTreeMap<PoolId, PoolUse>,
+    pub pools: UseByPool,
     /// Units that waiting requests need, by feature.
     pub waiting: BTreeMap<FeatureId, u64>,
     /// The number of the newest change of the timings that the desk knows. The desk promises
@@ -179,7 +180,7 @@ impl DeskReport {
     /// The most units of a pool that were in use at the same time in the last seconds.
     #[must_use]
     pub fn peak(&self, pool: PoolId) -> u64 {
-        let in_use = self.pools.get(&pool).map_or(0, |used| used.in_use);
+        let in_use = self.pools.of(pool).in_use;
         self.peaks.get(&pool).map_or(in_use, |peak| in_use.max(*peak))
     }
 }
@@ -199,13 +200,6 @@ pub struct WallClock {
     pub ms: i64,
     /// How far the wall clock has jumped within the last day, compared with the steady clock.
     pub jumped_ms: i64,
-}
-
-/// A node's units of one pool.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PoolUse {
-    pub in_use: u64,
-    pub free: u64,
 }
 
 /// An [`Operation`] with this number or a higher one is an inquiry: it only asks, and changes

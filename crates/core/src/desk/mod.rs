@@ -39,6 +39,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod units;
+mod use_by_pool;
 
 use std::collections::VecDeque;
 
@@ -92,6 +93,8 @@ pub struct Desk {
     lease: Lease,
     tills: Tills,
     book: Book,
+    /// The book of the last lease, until the caller takes it.
+    discarded: Option<Book>,
     queue: Queue,
     denials: DenialLog,
     claims: Claims,
@@ -118,6 +121,7 @@ impl Desk {
             lease: Lease::default(),
             tills: Tills::default(),
             book: Book::default(),
+            discarded: None,
             queue: Queue::default(),
             denials: DenialLog::default(),
             claims: Claims::default(),
@@ -139,6 +143,17 @@ impl Desk {
     /// The effects to perform, in this order.
     pub fn take_effects(&mut self) -> VecDeque<Effect> {
         std::mem::take(&mut self.effects)
+    }
+
+    /// Like [`Desk::take_effects`], one by one. This keeps the memory for the next ones.
+    pub fn next_effect(&mut self) -> Option<Effect> {
+        self.effects.pop_front()
+    }
+
+    /// The checkouts of a lease that has ended, if they are many. To free a million of them takes tens of milliseconds,
+    /// so the caller drops them where no engine waits for that.
+    pub fn take_discarded(&mut self) -> Option<impl Send + use<>> {
+        self.discarded.take()
     }
 
     /// Applies a new catalog: the pools, license sets, timings and receipt keys of the cluster. A
@@ -192,6 +207,12 @@ impl Desk {
             .into_iter()
             .flatten()
             .fold(self.lease.next_wake(), Moment::min)
+    }
+
+    /// Whether [`Desk::on_tick`] has checkouts to check. It checks only some at a time.
+    #[must_use]
+    pub fn has_due_checkouts(&self, now: Now) -> bool {
+        self.book.next_check().is_some_and(|at| at <= now.steady)
     }
 
     /// Does everything that is due: ends checkouts, serves and denies waiting requests, renews the

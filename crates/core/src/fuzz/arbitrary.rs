@@ -402,7 +402,7 @@ pub(super) fn report() -> impl Strategy<Value = DeskReport> {
         number(),
     )
         .prop_map(|(pools, waiting, running)| DeskReport {
-            pools,
+            pools: pools.into(),
             denied: waiting.clone(),
             waiting,
             running,

@@ -185,7 +185,7 @@ impl Recorder {
 }
 
 fn add_report(sample: &mut UseRecord, roster: &Roster, report: &DeskReport, places: &[Place]) {
-    for (pool, used) in &report.pools {
+    for (pool, used) in report.pools.iter() {
         let Some(feature) = roster.features.get(pool) else { continue };
         let peak = report.peak(*pool);
         if peak > 0 {
@@ -229,7 +229,7 @@ mod tests {
 
     fn report(in_use: u64, went_without: u64) -> DeskReport {
         DeskReport {
-            pools: BTreeMap::from([(FIRST, PoolUse { in_use, ..PoolUse::default() })]),
+            pools: BTreeMap::from([(FIRST, PoolUse { in_use, ..PoolUse::default() })]).into(),
             went_without: BTreeMap::from([("cpa".parse().unwrap(), went_without)]),
             ..DeskReport::default()
         }

@@ -268,6 +268,12 @@ impl Ledger {
         self.pools.keys().filter_map(|id| Some((*id, self.totals_of(*id)?))).collect()
     }
 
+    /// The live and the frozen units of a node, over all pools.
+    #[must_use]
+    pub fn units_of(&self, node: NodeId) -> (u64, u64) {
+        self.allotments.units_of(node)
+    }
+
     /// Where the units of one pool are.
     #[must_use]
     pub fn totals_of(&self, pool: PoolId) -> Option<PoolTotals> {

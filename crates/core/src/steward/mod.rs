@@ -126,7 +126,7 @@ enum Pending {
 impl NodeReport {
     /// Units of a pool that were free at the node.
     fn free(&self, pool: PoolId) -> u64 {
-        self.report.pools.get(&pool).map_or(0, |it| it.free)
+        self.report.pools.of(pool).free
     }
 }
 

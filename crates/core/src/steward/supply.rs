@@ -386,7 +386,7 @@ impl Steward {
                 recall.is_answered = units == 0;
             }
             let known = self.nodes.get_mut(&node);
-            if let Some(pool_use) = known.and_then(|known| known.report.pools.get_mut(pool)) {
+            if let Some(pool_use) = known.and_then(|known| known.report.pools.get_mut(*pool)) {
                 pool_use.free = pool_use.free.min(units);
             }
         }

@@ -733,7 +733,7 @@ impl Stage {
 
     /// Sends a heartbeat of `node` that reports `free` free units of the first pool.
     fn report(&mut self, node: u64, free: u64) {
-        let pools = BTreeMap::from([(FIRST, PoolUse { in_use: 0, free })]);
+        let pools = BTreeMap::from([(FIRST, PoolUse { in_use: 0, free })]).into();
         self.beat_with(node, 1, 0, DeskReport { pools, ..DeskReport::default() });
         self.pass(BEAT_GATHER_MS);
         self.commit_all();

@@ -60,7 +60,7 @@ pub(crate) fn desk(name: &str, now: Moment, status: Option<DeskStatus>) -> Strin
         (Some(epoch), _) => format!("epoch {epoch}, lends not"),
         (None, _) => "no lease".into(),
     };
-    let free: u64 = status.report.pools.values().map(|it| it.free).sum();
+    let free: u64 = status.report.pools.iter().map(|(_, it)| it.free).sum();
     let (running, waiting) = (status.running, status.waiting);
     format!("{name}: {lease}, {running} running, {waiting} waiting, {free} units free")
 }

@@ -25,9 +25,9 @@ pub(crate) fn pack(
         let used = std::mem::take(&mut known.report.pools);
         pools.push(wire::PoolsOfNode {
             node_id: node.0,
-            pool_ids: used.keys().map(|pool| pool.0).collect(),
-            in_use: used.values().map(|used| used.in_use).collect(),
-            free: used.values().map(|used| used.free).collect(),
+            pool_ids: used.iter().map(|(pool, _)| pool.0).collect(),
+            in_use: used.iter().map(|(_, used)| used.in_use).collect(),
+            free: used.iter().map(|(_, used)| used.free).collect(),
         });
     }
     Ok(wire::FiguresResponse { payload: encode(&figures)?, pools })
@@ -55,7 +55,8 @@ mod tests {
     #[test]
     fn nodes_of_older_and_of_this_software_get_the_same_reports() {
         let pools = [(3, 1), (7, 2)].map(|(id, free)| (PoolId(id), PoolUse { in_use: 5, free }));
-        let report = DeskReport { pools: pools.into(), running: 4, ..DeskReport::default() };
+        let report =
+            DeskReport { pools: pools.into_iter().collect(), running: 4, ..DeskReport::default() };
         let known = AgedReport { epoch: Epoch(1), age_ms: 9, report: report.clone() };
         let packed = |takes_lists| {
             pack(([(NodeId(2), known.clone())].into(), BTreeMap::new()), takes_lists).unwrap()

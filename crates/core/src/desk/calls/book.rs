@@ -10,8 +10,8 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use std::hash::BuildHasher;
 
 use foldhash::fast::RandomState;
-use hashbrown::HashTable;
 
+use super::index::Index;
 use crate::id::{AllotmentId, CheckoutId, ClientId, Epoch, RequestId};
 use crate::receipt::{ReceiptLine, ReceiptLines};
 use crate::time::Moment;
@@ -19,6 +19,10 @@ use crate::units::Units;
 
 /// Expiry is checked in steps of this time: late by at most one step, never early.
 pub(crate) const BUCKET_MS: u64 = 64;
+
+/// How many checkouts are checked in one step, which takes about a millisecond. After a pause of the
+/// process, all may be due. The others stay due, so the next step follows at once.
+const DUE_MAX: usize = 1_024;
 
 // With one line, a checkout's record needs no memory outside itself.
 const _: () = assert!(size_of::<Checkout>() <= 104, "a million checkouts must fit into 200 MB");
@@ -69,13 +73,13 @@ struct Holding {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Book {
     records: slab::Slab<Checkout>,
-    by_checkout: HashTable<u32>,
-    by_request: HashTable<u32>,
+    by_checkout: Index,
+    by_request: Index,
     /// Random for each process, so no client can choose ids that collide. No order depends on it.
     hasher: RandomState,
     /// Which checkouts to check at which time, in steps of `BUCKET_MS`. Each checkout has one
     /// entry, whether it runs or has ended.
-    buckets: BTreeMap<u64, Vec<CheckoutId>>,
+    buckets: BTreeMap<u64, VecDeque<CheckoutId>>,
     /// How many checkouts were granted under the current lease. The newest one has this number in
     /// its id.
     granted: u64,
@@ -117,6 +121,11 @@ impl Book {
         (records, (end < self.records.capacity()).then_some(end))
     }
 
+    /// Whether it would take a noticeable time to free the book.
+    pub(crate) fn is_large(&self) -> bool {
+        self.records.capacity() > 16 * DUE_MAX
+    }
+
     /// How many checkouts have not ended.
     pub(crate) fn running(&self) -> usize {
         self.running
@@ -141,8 +150,8 @@ impl Book {
         let hash = self.hasher.hash_one(request);
         let found = self
             .by_request
-            .find(hash, |index| self.records[*index as usize].origin.request == request)?;
-        Some(&self.records[*found as usize])
+            .find(hash, |index| self.records[index as usize].origin.request == request)?;
+        Some(&self.records[found as usize])
     }
 
     /// Notes that `more` further clients were answered with the grant of this request.
@@ -163,13 +172,10 @@ impl Book {
         let Ok(index) = u32::try_from(self.records.insert(checkout)) else { return };
         let records = &self.records;
         let hasher = &self.hasher;
-        self.by_checkout.insert_unique(hasher.hash_one(id), index, |index| {
-            hasher.hash_one(records[*index as usize].id)
-        });
+        self.by_checkout.insert(index, |index| hasher.hash_one(records[index as usize].id));
         if request != RequestId::default() {
-            self.by_request.insert_unique(hasher.hash_one(request), index, |index| {
-                hasher.hash_one(records[*index as usize].origin.request)
-            });
+            let hash_of = |index| hasher.hash_one(records[index as usize].origin.request);
+            self.by_request.insert(index, hash_of);
         }
         self.running += 1;
         let held = self.by_client.entry(client).or_default();
@@ -180,7 +186,7 @@ impl Book {
 
     /// Makes [`Book::due`] return this checkout once `at` has come.
     pub(crate) fn check_at(&mut self, id: CheckoutId, at: Moment) {
-        self.buckets.entry(at.0.div_ceil(BUCKET_MS)).or_default().push(id);
+        self.buckets.entry(at.0.div_ceil(BUCKET_MS)).or_default().push_back(id);
     }
 
     /// When [`Book::due`] or [`Book::take_exchanged`] next has something to return.
@@ -194,11 +200,15 @@ impl Book {
     /// [`Book::check_at`] again.
     pub(crate) fn due(&mut self, now: Moment) -> Vec<CheckoutId> {
         let mut due = Vec::new();
-        while let Some(entry) = self.buckets.first_entry() {
-            if entry.key().saturating_mul(BUCKET_MS) > now.0 {
-                break;
+        while let Some(mut entry) = self.buckets.first_entry()
+            && entry.key().saturating_mul(BUCKET_MS) <= now.0
+            && due.len() < DUE_MAX
+        {
+            let count = entry.get().len().min(DUE_MAX - due.len());
+            due.extend(entry.get_mut().drain(..count));
+            if entry.get().is_empty() {
+                entry.remove();
             }
-            due.append(&mut entry.remove());
         }
         due
     }
@@ -276,14 +286,10 @@ impl Book {
         }
     }
 
-    pub(crate) fn clear(&mut self) {
-        *self = Self::default();
-    }
-
     fn find(&self, id: CheckoutId) -> Option<usize> {
         let hash = self.hasher.hash_one(id);
-        let found = self.by_checkout.find(hash, |index| self.records[*index as usize].id == id)?;
-        Some(*found as usize)
+        let found = self.by_checkout.find(hash, |index| self.records[index as usize].id == id)?;
+        Some(found as usize)
     }
 
     /// Forgets a checkout that has ended, and its request id.
@@ -293,13 +299,9 @@ impl Book {
             return;
         }
         let request = self.records[index].origin.request;
-        let is_it = |found: &u32| *found as usize == index;
-        if let Ok(entry) = self.by_checkout.find_entry(self.hasher.hash_one(id), is_it) {
-            entry.remove();
-        }
-        if let Ok(entry) = self.by_request.find_entry(self.hasher.hash_one(request), is_it) {
-            entry.remove();
-        }
+        let Ok(record) = u32::try_from(index) else { return };
+        self.by_checkout.remove(self.hasher.hash_one(id), record);
+        self.by_request.remove(self.hasher.hash_one(request), record);
         self.records.remove(index);
     }
 }
@@ -373,6 +375,14 @@ mod tests {
         }
         assert_eq!(book.running(), 0);
         assert!(book.records.is_empty() && book.by_request.is_empty());
+    }
+
+    #[test]
+    fn checkouts_that_are_due_together_are_returned_in_small_steps() {
+        let mut book = Book::default();
+        (1..=2_500).for_each(|counter| book.insert(checkout(counter), Moment(counter % 100)));
+        let step = || book.next_check().map(|_| book.due(Moment(1_000)).len());
+        assert_eq!(std::iter::from_fn(step).collect::<Vec<_>>(), [DUE_MAX, DUE_MAX, 452]);
     }
 
     #[test]

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use crate::desk::Desk;
-use crate::desk::calls::book::CheckoutState;
+use crate::desk::calls::book::{BUCKET_MS, CheckoutState};
 use crate::desk::calls::claims::{Checkin, Lessor, Phase};
 use crate::desk::calls::moving_in::CLAIM_MS_MAX;
 use crate::desk::lease::granting_right::GrantingRight;
@@ -147,7 +147,9 @@ impl Desk {
             Some(CheckoutState::Running) => {
                 self.counters.checked_in += 1;
                 if let Some((lines, renewed)) = known.map(|it| (it.lines.clone(), it.renewed)) {
-                    self.count_time(receipt, &lines, renewed, now.steady);
+                    // If very many checkouts are due at once, this one may have expired long ago.
+                    let until = now.steady.min(self.catalog.held_until(renewed) + BUCKET_MS);
+                    self.count_time(receipt, &lines, renewed, until);
                 }
                 self.end_checkout(now, receipt.checkout);
                 self.checked_in.note(receipt.checkout);

@@ -7,6 +7,7 @@ pub(super) mod claims;
 pub(super) mod engine;
 pub(super) mod hand_over;
 pub(super) mod holders;
+mod index;
 pub(super) mod lending;
 pub(super) mod merging;
 pub(super) mod moving_in;

@@ -1,6 +1,7 @@
 //! Opens the desk's lease, renews it with heartbeats, and drops it when the ledger has ended it.
 
 use crate::desk::Desk;
+use crate::desk::calls::book::Book;
 use crate::desk::invariant::Discrepancy;
 use crate::desk::lease::tenure::Tenure;
 use crate::desk::message::{Answer, BeatAnswer, HandOver, OpenAnswer, Opening, Question, Reason};
@@ -231,7 +232,7 @@ impl Desk {
     pub(crate) fn become_closed(&mut self, now: Now) {
         self.lease.become_closed(now.steady);
         self.tills.clear();
-        self.book.clear();
+        self.discarded = Some(std::mem::take(&mut self.book)).filter(Book::is_large);
         self.post.clear();
         self.headroom.clear();
         self.merging.clear();

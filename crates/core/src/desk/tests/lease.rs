@@ -160,7 +160,7 @@ fn after_a_new_epoch_running_calls_come_back_with_their_receipts() {
     let status = bench.desk.status();
     let second = status.epoch.unwrap();
     assert!(second > first);
-    assert_eq!((status.running, status.report.pools.len()), (0, 0));
+    assert_eq!((status.running, status.report.pools.iter().count()), (0, 0));
     let ticket = bench.renew(&receipt, 1);
     let Some(Answer::Renewed { receipt: Some(newer), .. }) = bench.answer(ticket) else {
         panic!("{:?}", bench.answer(ticket));
@@ -424,7 +424,7 @@ fn a_repeated_check_in_is_counted_once() {
         bench.checkin(&receipt);
     }
     assert_eq!(bench.desk.status().counters.checked_in, 1);
-    assert_eq!(bench.desk.status().report.pools[&FIRST].in_use, 0);
+    assert_eq!(bench.desk.status().report.pools.of(FIRST).in_use, 0);
 }
 
 /// A new desk must run its timers at once, even if its clock starts at 0.

@@ -24,9 +24,9 @@ fn the_units_of_a_call_from_another_node_join_the_nodes_own() {
     let newest = (0..4).fold(newest, |receipt, _| renewed_later(&mut bench, &receipt, 9_000));
     let ledger = &bench.replica.ledger;
     assert_eq!((ledger.allotments().count(), ledger.moves().count()), (1, 0), "no extra row");
-    assert_eq!(bench.desk.status().report.pools[&FIRST].in_use, 2);
+    assert_eq!(bench.desk.status().report.pools.of(FIRST).in_use, 2);
     bench.checkin(&newest);
-    assert_eq!(bench.desk.status().report.pools[&FIRST].in_use, 0);
+    assert_eq!(bench.desk.status().report.pools.of(FIRST).in_use, 0);
 }
 
 /// When the merge is answered, the desk drops the queued return of the former allotment.
@@ -41,9 +41,9 @@ fn a_call_that_ends_during_its_merge_returns_its_units_once() {
     bench.operation_answered(&asked);
     bench.pass(3_000);
     let status = bench.desk.status();
-    assert_eq!((status.running, status.report.pools[&FIRST].in_use), (0, 0));
+    assert_eq!((status.running, status.report.pools.of(FIRST).in_use), (0, 0));
     let ledger = &bench.replica.ledger;
-    let free = status.report.pools[&FIRST].free;
+    let free = status.report.pools.of(FIRST).free;
     assert_eq!(ledger.totals()[&FIRST].live.get(), free, "the desk counts all its units");
     assert_eq!(ledger.check(), Ok(()));
 }

@@ -74,7 +74,7 @@ fn a_view_that_contains_an_unanswered_operation_is_ignored() {
     bench.desk.on_view(bench.now(), &view);
     bench.pump();
     assert_eq!(bench.answer(ticket), None);
-    assert!(bench.desk.status().report.pools.is_empty());
+    assert!(bench.desk.status().report.pools.iter().next().is_none());
 }
 
 #[test]
@@ -196,7 +196,7 @@ fn a_second_denial_for_an_exhausted_feature_costs_no_commit() {
 fn recalled_units_go_back_with_the_next_operation_and_are_not_lent_meanwhile() {
     let mut bench = Bench::open(sets(10));
     bench.granted(1, &[("cpa", 1)]);
-    let free = bench.desk.status().report.pools[&FIRST].free;
+    let free = bench.desk.status().report.pools.of(FIRST).free;
     assert!(free > 0);
     bench.is_connected = false;
     let returning = bench.desk.handle_recall(
@@ -208,7 +208,7 @@ fn recalled_units_go_back_with_the_next_operation_and_are_not_lent_meanwhile() {
     let asked = bench.unanswered_operation();
     let allotment = bench.replica.ledger.view(NodeId(1)).held[0].allotment;
     assert_eq!(asked.actions, [Action::Return { allotment, units: some(free) }]);
-    assert_eq!(bench.desk.status().report.pools[&FIRST].free, 0);
+    assert_eq!(bench.desk.status().report.pools.of(FIRST).free, 0);
     let ticket = bench.ask(waiting(5_000, item(2, &[("cpa", 1)])));
     assert_eq!(bench.answer(ticket), None, "recalled units are not granted");
 }
@@ -231,7 +231,7 @@ fn an_overdrawn_pool_lends_nothing_and_returns_its_free_units() {
     bench.replica.ledger.apply(&install(2, sets(3)));
     bench.give_catalog();
     bench.pass(AFTER_HEARTBEAT_MS);
-    assert_eq!(bench.desk.status().report.pools[&FIRST].free, 0);
+    assert_eq!(bench.desk.status().report.pools.of(FIRST).free, 0);
     assert_eq!(bench.replica.ledger.totals()[&FIRST].reserve, -1);
     let ticket = bench.checkout(2, &[("cpa", 1)]);
     assert_eq!(bench.denial(ticket), denial_of(Reason::Exhausted, "cpa", 4, 3));
@@ -284,7 +284,7 @@ fn a_report_has_the_peak_of_units_that_were_in_use_since_the_last_one() {
         bench.checkin(receipt);
     }
     let report = bench.desk.status().report;
-    let in_use = report.pools.get(&FIRST).map_or(0, |used| used.in_use);
+    let in_use = report.pools.of(FIRST).in_use;
     assert_eq!((in_use, report.peak(FIRST)), (0, 10));
     bench.pass(4_000);
     assert_eq!(bench.desk.status().report.peak(FIRST), 0);

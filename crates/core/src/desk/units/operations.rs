@@ -264,12 +264,14 @@ impl Desk {
             clock: self.wall_clock.reading(),
             ..DeskReport::default()
         };
+        let mut pools = BTreeMap::new();
         for (pool, till) in self.tills.iter() {
-            report.pools.insert(pool, PoolUse { in_use: till.used(), free: till.free() });
+            pools.insert(pool, PoolUse { in_use: till.used(), free: till.free() });
         }
         for (pool, units) in self.tills.bound_units() {
-            report.pools.entry(pool).or_default().in_use += units;
+            pools.entry(pool).or_default().in_use += units;
         }
+        report.pools = pools.into();
         let mut peaks = self.peaks.all();
         peaks.retain(|pool, peak| *peak > report.peak(*pool));
         DeskReport { peaks, ..report }

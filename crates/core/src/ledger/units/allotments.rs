@@ -29,6 +29,7 @@ pub(crate) struct Allotments {
     /// The frozen allotments whose lease may still run.
     may_run: BTreeSet<AllotmentId>,
     lent: BTreeMap<PoolId, Lent>,
+    lent_to: BTreeMap<NodeId, Lent>,
     changes: BTreeMap<NodeId, Changes>,
     /// The version from which on `changes` are noted. `None` before the first command.
     noted_since: Option<u64>,
@@ -38,7 +39,7 @@ pub(crate) struct Allotments {
     touched: BTreeSet<AllotmentId>,
 }
 
-/// Allotted units of one pool, by state. The sums are `u128`, because a snapshot may contain any
+/// Allotted units of one pool or of one node, by state. The sums are `u128`, because a snapshot may contain any
 /// numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Lent {
@@ -162,6 +163,12 @@ impl Allotments {
         self.lent.get(&pool).copied().unwrap_or_default()
     }
 
+    /// The live and the frozen units of a node, over all pools.
+    pub(crate) fn units_of(&self, node: NodeId) -> (u64, u64) {
+        let Lent { live, frozen } = self.lent_to.get(&node).copied().unwrap_or_default();
+        (live.try_into().unwrap_or(u64::MAX), frozen.try_into().unwrap_or(u64::MAX))
+    }
+
     /// Allotments of a node that have changed since `version`. `None` if some of these changes are
     /// not remembered.
     pub(crate) fn changed_since(
@@ -182,6 +189,7 @@ impl Allotments {
     fn add_to_indexes(&mut self, id: AllotmentId, allotment: &Allotment) {
         let Allotment { node, pool, units, state, bound, .. } = *allotment;
         *self.lent.entry(pool).or_default().of(state) += u128::from(units.get());
+        *self.lent_to.entry(node).or_default().of(state) += u128::from(units.get());
         match state {
             AllotmentState::Live => {
                 self.live.entry(node).or_default().insert(id);
@@ -202,6 +210,7 @@ impl Allotments {
     fn remove_from_indexes(&mut self, id: AllotmentId, allotment: &Allotment) {
         let Allotment { node, pool, units, state, bound, .. } = *allotment;
         *self.lent.entry(pool).or_default().of(state) -= u128::from(units.get());
+        *self.lent_to.entry(node).or_default().of(state) -= u128::from(units.get());
         match state {
             AllotmentState::Live => {
                 remove_from(&mut self.live, &node, id);
@@ -324,6 +333,7 @@ mod tests {
                     prop_assert_eq!(kept.lent(pool), rebuilt.lent(pool));
                 }
                 for node in (0..3).map(NodeId) {
+                    prop_assert_eq!(kept.units_of(node), rebuilt.units_of(node));
                     let changed = kept.changed_since(node, version - 1).unwrap();
                     let differs = |it: &AllotmentId| kept.get(*it) != before.get(*it);
                     let of_node = |all: &Allotments| -> BTreeSet<AllotmentId> {

@@ -64,7 +64,7 @@ impl ClusterTotals {
 
 /// A node's units of one pool, as the node reports them.
 fn units_of(report: &DeskReport, pool: PoolId) -> PoolUse {
-    report.pools.get(&pool).copied().unwrap_or_default()
+    report.pools.of(pool)
 }
 
 /// Counts the denials at all nodes since this node began to lead.

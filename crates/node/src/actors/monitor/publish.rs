@@ -108,7 +108,7 @@ impl Pools {
             for (state, units) in Self::states(total) {
                 gauge!("leasehold_pool_units", &Self::labels(terms, state)).set(units);
             }
-            let PoolUse { in_use, free } = report.pools.get(id).copied().unwrap_or_default();
+            let PoolUse { in_use, free } = report.pools.of(*id);
             for (state, units) in [("in_use", in_use), ("free", free)] {
                 let labels = Self::labels(terms, state);
                 gauge!("leasehold_node_pool_units", &labels).set(approximate(units));

@@ -11,9 +11,7 @@ use leasehold_core::desk::message::{DeskReport, RejectedEngines};
 use leasehold_core::entitlement::{LicenseSet, SetKind};
 use leasehold_core::id::{Address, NodeId};
 use leasehold_core::ledger::command::Announcement;
-use leasehold_core::ledger::{
-    AllotmentState, Ledger, Node, NotServed, PoolTotals, Replica, SetRecord, SetState,
-};
+use leasehold_core::ledger::{Ledger, Node, NotServed, PoolTotals, Replica, SetRecord, SetState};
 use leasehold_core::time::Moment;
 use leasehold_proto::v1;
 use leasehold_storage::DirectoryState;
@@ -85,12 +83,11 @@ pub(crate) fn status_of(
     certificates: &Certificates,
 ) -> v1::StatusResponse {
     let ledger = &replica.ledger;
-    let held = held_units(ledger);
     let live = Live::of(ledger, &sources.reports);
     let nodes: Vec<v1::NodeStatus> = ledger
         .nodes()
         .map(|(id, node)| {
-            let HeldUnits { lent, frozen } = held.get(&id).copied().unwrap_or_default();
+            let (lent, frozen) = ledger.units_of(id);
             v1::NodeStatus {
                 units_lent: lent,
                 units_frozen: frozen,
@@ -228,7 +225,7 @@ fn node_status(
         is_contested: node.lease.as_ref().is_some_and(|lease| lease.is_contested()),
         entries_behind: sources.behind.get(&id).copied(),
         alone_for_ms: alone_until.map(|until| until.since(sources.now)),
-        units_in_use: report.map(|report| total(report.pools.values().map(|pool| pool.in_use))),
+        units_in_use: report.map(|report| total(report.pools.iter().map(|(_, pool)| pool.in_use))),
         ..v1::NodeStatus::default()
     }
 }
@@ -245,25 +242,6 @@ fn role_of(id: NodeId, sources: &Sources) -> v1::NodeRole {
 fn wire_rejected(rejected: &RejectedEngines) -> v1::RejectedEngines {
     let RejectedEngines { address, reason, why, times } = rejected.clone();
     v1::RejectedEngines { address: address.into(), reason: reason.into(), why: why.into(), times }
-}
-
-#[derive(Clone, Copy, Default)]
-struct HeldUnits {
-    lent: u64,
-    frozen: u64,
-}
-
-/// The units of each node, over all pools.
-fn held_units(ledger: &Ledger) -> BTreeMap<NodeId, HeldUnits> {
-    let mut held: BTreeMap<NodeId, HeldUnits> = BTreeMap::new();
-    for (_, allotment) in ledger.allotments() {
-        let of_node = held.entry(allotment.node).or_default();
-        match allotment.state {
-            AllotmentState::Live => of_node.lent += allotment.units.get(),
-            AllotmentState::Frozen(_) => of_node.frozen += allotment.units.get(),
-        }
-    }
-    held
 }
 
 fn address_of(raft: &Status, id: NodeId) -> String {
@@ -298,7 +276,7 @@ pub(crate) fn pools_of(ledger: &Ledger, sources: &Sources) -> Vec<v1::PoolStatus
 fn pools(ledger: &Ledger, reports: &NodeReports, reported: &Live<'_>) -> Vec<v1::PoolStatus> {
     let totals = ledger.totals();
     let (live, all) = (reported.reports.values(), reports.values().map(|known| &known.report));
-    let used = live.clone().flat_map(|report| &report.pools);
+    let used = live.clone().flat_map(|report| report.pools.iter());
     let (in_use, free) = (sums(used.clone(), |it| it.in_use), sums(used, |it| it.free));
     let waiting = sums(live.flat_map(|report| &report.waiting), |units| *units);
     let denied = sums(all.clone().flat_map(|report| &report.denied), |times| *times);
