@@ -23,6 +23,9 @@ pub struct BenchReport {
     pub seconds_per_run: f64,
     pub connections: usize,
     pub runs: Vec<Run>,
+    /// The latency of one caller, while other clients have 256 requests in progress at the node. `null`
+    /// without an echo, and in plain text.
+    pub beside_crowd: Option<Latency>,
     /// Empty if there was no echo to compare with.
     pub targets: Vec<Target>,
 }
@@ -45,6 +48,9 @@ pub struct Run {
 pub struct Side {
     /// Items that were checked out and checked in. The median of the rounds.
     pub checkouts_per_s: f64,
+    /// The server's processor time for one item's checkout and check-in. The median of the rounds.
+    /// `null` for a running node.
+    pub cpu_us: Option<f64>,
     /// The latency of the checkout requests, over all rounds.
     #[serde(flatten)]
     pub latency: Latency,
@@ -60,12 +66,14 @@ pub struct Target {
 }
 
 /// The lowest throughput for requests with one item, as a fraction of the echo's throughput.
-const SINGLE_LEAST: f64 = 0.8;
+const SINGLE_LEAST: f64 = 0.9;
 /// The lowest throughput for requests with many items, as a fraction of the echo's throughput. This
 /// limit is lower, because licensing costs time for each item, and transport only for each request.
-const BATCHED_LEAST: f64 = 0.4;
+const BATCHED_LEAST: f64 = 0.65;
 /// The highest median latency with one request at a time, as a multiple of the echo's latency.
-const ALONE_P50_MOST: f64 = 1.3;
+const ALONE_P50_MOST: f64 = 1.15;
+/// The highest median latency of one caller beside a crowd.
+const BESIDE_CROWD_MS_MOST: f64 = 0.5;
 
 /// The profile of this build.
 pub(super) const BUILD: &str =
@@ -123,22 +131,37 @@ impl Side {
         let mut calls = Samples::default();
         rounds.iter().for_each(|round| calls.append(round.calls.clone()));
         let checkouts_per_s = median(rounds.iter().map(|round| round.checkouts_per_s));
-        Self { checkouts_per_s, latency: calls.latency() }
+        let cpu_us: Option<Vec<f64>> = rounds.iter().map(|round| round.cpu_us).collect();
+        Self { checkouts_per_s, cpu_us: cpu_us.map(median), latency: calls.latency() }
     }
 }
 
 impl BenchReport {
-    pub(super) fn new(plan: &Plan, endpoint: Option<String>, tls: bool, runs: Vec<Run>) -> Self {
+    pub(super) fn new(
+        plan: &Plan,
+        endpoint: Option<String>,
+        tls: bool,
+        runs: Vec<Run>,
+        beside_crowd: Option<Latency>,
+    ) -> Self {
+        let of_caller =
+            beside_crowd.map(|latency| latency.p50_us / 1_000.0).map(|measured| Target {
+                what: "median latency of one caller beside a crowd of 256, in ms".to_owned(),
+                measured,
+                expected: format!("at most {BESIDE_CROWD_MS_MOST}"),
+                met: measured <= BESIDE_CROWD_MS_MOST,
+            });
         Self {
             build: BUILD,
             endpoint,
             tls,
-            cores: std::thread::available_parallelism().map_or(1, usize::from),
+            cores: super::cores(),
             rounds: plan.rounds,
             seconds_per_run: plan.run.as_secs_f64(),
             connections: plan.connections,
-            targets: runs.iter().filter_map(Run::target).collect(),
+            targets: runs.iter().filter_map(Run::target).chain(of_caller).collect(),
             runs,
+            beside_crowd,
         }
     }
 
@@ -153,7 +176,8 @@ impl BenchReport {
             "build        {}\n\
              measured     {side}, {}\n\
              runs         {} rounds of {} s each, {} connections, {} cores; clients run on them too\n\
-             checkout     each with its check-in; latency is that of the checkout's call\n\n{}",
+             checkout     each with its check-in; latency is that of the checkout's call\n\
+             CPU µs       of the server, for one item; MAX µs is the longest pause that a call has seen\n\n{}",
             self.build,
             if self.tls { "over TLS" } else { "in plain text" },
             self.rounds,
@@ -162,6 +186,11 @@ impl BenchReport {
             self.cores,
             lines(&self.runs()),
         );
+        if let Some(Latency { p50_us, p90_us, p99_us, max_us, .. }) = self.beside_crowd {
+            text += &format!(
+                "\none caller beside a crowd of 256: P50 {p50_us:.0}, P90 {p90_us:.0}, P99 {p99_us:.0}, MAX {max_us:.0} µs\n"
+            );
+        }
         if !self.targets.is_empty() {
             text += &format!("\n{}", lines(&self.targets()));
         }
@@ -173,6 +202,7 @@ impl BenchReport {
             "AT A TIME",
             "ITEMS",
             "CHECKOUTS/S",
+            "CPU µs",
             "P50 µs",
             "P90 µs",
             "P99 µs",
@@ -183,7 +213,7 @@ impl BenchReport {
         let mut table = table(&head, &numbers);
         for run in &self.runs {
             for (name, side) in [("node", Some(&run.node)), ("echo", run.echo.as_ref())] {
-                let Some(Side { checkouts_per_s, latency }) = side else { continue };
+                let Some(Side { checkouts_per_s, cpu_us, latency }) = side else { continue };
                 let Latency { p50_us, p90_us, p99_us, p999_us, max_us } = latency;
                 let whole = |value: &f64| format!("{value:.0}");
                 let durations = [p50_us, p90_us, p99_us, p999_us, max_us].map(whole);
@@ -192,6 +222,7 @@ impl BenchReport {
                     run.concurrency.to_string(),
                     run.items_per_call.to_string(),
                     whole(checkouts_per_s),
+                    cpu_us.map_or("-".to_owned(), |us| format!("{us:.1}")),
                 ];
                 table.add_row([&about[..], &durations].concat());
             }
@@ -200,7 +231,7 @@ impl BenchReport {
     }
 
     fn targets(&self) -> Table {
-        let mut table = table(&["RATIO", "MEASURED", "EXPECTED", "VERDICT"], &["MEASURED"]);
+        let mut table = table(&["GOAL", "MEASURED", "EXPECTED", "VERDICT"], &["MEASURED"]);
         for target in &self.targets {
             table.add_row([
                 target.what.clone(),
