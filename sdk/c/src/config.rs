@@ -84,7 +84,7 @@ extern "C" fn lh_config_set_deadlines(
     let Some(deadlines) = config.map(|config| &mut config.settings.deadlines) else { return };
     for (deadline, ms) in [
         (&mut deadlines.connect_ms, connect_ms),
-        (&mut deadlines.request_ms, request_ms),
+        (&mut deadlines.call_ms, request_ms),
         (&mut deadlines.checkout_ms, checkout_ms),
     ] {
         if ms > 0 {

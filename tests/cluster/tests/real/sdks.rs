@@ -11,6 +11,7 @@ use leasehold_cluster_tests::{Cluster, Shape, pass_time, pass_ttl, until};
 use leasehold_conformance::Runner;
 use leasehold_rig::authority::{Authority, Subject, Validity};
 use leasehold_tls::{Identity, Role};
+use tokio::runtime::Handle;
 
 use crate::renewed_certificates::write_certificate;
 use crate::usage::folded;
@@ -34,7 +35,7 @@ async fn each_sdk_keeps_its_calls_and_its_bill_through_restarts_faults_and_new_c
         (0..CALLS).for_each(|call| {
             expect(&mut runner, &format!("checkout {call} asr.tier1=1"), "granted")
         });
-        tokio::spawn(call_until(&IS_OVER, runner))
+        tokio::task::spawn_blocking(|| call_until(&IS_OVER, runner))
     });
     restart_all(&mut cluster).await;
     let leader = cluster.leader(1).await;
@@ -71,20 +72,18 @@ async fn each_sdk_keeps_its_calls_and_its_bill_through_restarts_faults_and_new_c
 }
 
 /// Returns the number of calls, and of recognitions. No license may lapse.
-async fn call_until(is_over: &AtomicBool, mut runner: Runner) -> (u64, u64) {
+fn call_until(is_over: &AtomicBool, mut runner: Runner) -> (u64, u64) {
     let (mut oldest, mut recognitions) = (0, 0);
     while !is_over.load(Ordering::Relaxed) {
-        tokio::task::block_in_place(|| {
-            for call in oldest..oldest + CALLS {
-                expect(&mut runner, &format!("valid {call}"), "yes");
-                expect(&mut runner, &format!("changes {call}"), "valid");
-                expect(&mut runner, &format!("report {call} asr.tier1 1 0 0"), "ok");
-            }
-            expect(&mut runner, &format!("checkout {} asr.tier1=1", oldest + CALLS), "granted");
-            expect(&mut runner, &format!("checkin {oldest}"), "ok");
-        });
+        for call in oldest..oldest + CALLS {
+            expect(&mut runner, &format!("valid {call}"), "yes");
+            expect(&mut runner, &format!("changes {call}"), "valid");
+            expect(&mut runner, &format!("report {call} asr.tier1 1 0 0"), "ok");
+        }
+        expect(&mut runner, &format!("checkout {} asr.tier1=1", oldest + CALLS), "granted");
+        expect(&mut runner, &format!("checkin {oldest}"), "ok");
         (oldest, recognitions) = (oldest + 1, recognitions + CALLS);
-        pass_time(ROUND).await;
+        Handle::current().block_on(pass_time(ROUND));
     }
     expect(&mut runner, "close", "ok");
     runner.end().unwrap();
