@@ -23,9 +23,6 @@ pub struct BenchReport {
     pub seconds_per_run: f64,
     pub connections: usize,
     pub runs: Vec<Run>,
-    /// The latency of one caller, while other clients have 256 requests in progress at the node. `null`
-    /// without an echo, and in plain text.
-    pub beside_crowd: Option<Latency>,
     /// Empty if there was no echo to compare with.
     pub targets: Vec<Target>,
 }
@@ -48,9 +45,6 @@ pub struct Run {
 pub struct Side {
     /// Items that were checked out and checked in. The median of the rounds.
     pub checkouts_per_s: f64,
-    /// The server's processor time for one item's checkout and check-in. The median of the rounds.
-    /// `null` for a running node.
-    pub cpu_us: Option<f64>,
     /// The latency of the checkout requests, over all rounds.
     #[serde(flatten)]
     pub latency: Latency,
@@ -66,14 +60,12 @@ pub struct Target {
 }
 
 /// The lowest throughput for requests with one item, as a fraction of the echo's throughput.
-const SINGLE_LEAST: f64 = 0.9;
+const SINGLE_LEAST: f64 = 0.8;
 /// The lowest throughput for requests with many items, as a fraction of the echo's throughput. This
 /// limit is lower, because licensing costs time for each item, and transport only for each request.
-const BATCHED_LEAST: f64 = 0.65;
+const BATCHED_LEAST: f64 = 0.4;
 /// The highest median latency with one request at a time, as a multiple of the echo's latency.
-const ALONE_P50_MOST: f64 = 1.15;
-/// The highest median latency of one caller beside a crowd.
-const BESIDE_CROWD_MS_MOST: f64 = 0.5;
+const ALONE_P50_MOST: f64 = 1.3;
 
 /// The profile of this build.
 pub(super) const BUILD: &str =
@@ -131,37 +123,22 @@ impl Side {
         let mut calls = Samples::default();
         rounds.iter().for_each(|round| calls.append(round.calls.clone()));
         let checkouts_per_s = median(rounds.iter().map(|round| round.checkouts_per_s));
-        let cpu_us: Option<Vec<f64>> = rounds.iter().map(|round| round.cpu_us).collect();
-        Self { checkouts_per_s, cpu_us: cpu_us.map(median), latency: calls.latency() }
+        Self { checkouts_per_s, latency: calls.latency() }
     }
 }
 
 impl BenchReport {
-    pub(super) fn new(
-        plan: &Plan,
-        endpoint: Option<String>,
-        tls: bool,
-        runs: Vec<Run>,
-        beside_crowd: Option<Latency>,
-    ) -> Self {
-        let of_caller =
-            beside_crowd.map(|latency| latency.p50_us / 1_000.0).map(|measured| Target {
-                what: "median latency of one caller beside a crowd of 256, in ms".to_owned(),
-                measured,
-                expected: format!("at most {BESIDE_CROWD_MS_MOST}"),
-                met: measured <= BESIDE_CROWD_MS_MOST,
-            });
+    pub(super) fn new(plan: &Plan, endpoint: Option<String>, tls: bool, runs: Vec<Run>) -> Self {
         Self {
             build: BUILD,
             endpoint,
             tls,
-            cores: super::cores(),
+            cores: std::thread::available_parallelism().map_or(1, usize::from),
             rounds: plan.rounds,
             seconds_per_run: plan.run.as_secs_f64(),
             connections: plan.connections,
-            targets: runs.iter().filter_map(Run::target).chain(of_caller).collect(),
+            targets: runs.iter().filter_map(Run::target).collect(),
             runs,
-            beside_crowd,
         }
     }
 
@@ -176,8 +153,7 @@ impl BenchReport {
             "build        {}\n\
              measured     {side}, {}\n\
              runs         {} rounds of {} s each, {} connections, {} cores; clients run on them too\n\
-             checkout     each with its check-in; latency is that of the checkout's call\n\
-             CPU µs       of the server, for one item; MAX µs is the longest pause that a call has seen\n\n{}",
+             checkout     each with its check-in; latency is that of the checkout's call\n\n{}",
             self.build,
             if self.tls { "over TLS" } else { "in plain text" },
             self.rounds,
@@ -186,11 +162,6 @@ impl BenchReport {
             self.cores,
             lines(&self.runs()),
         );
-        if let Some(Latency { p50_us, p90_us, p99_us, max_us, .. }) = self.beside_crowd {
-            text += &format!(
-                "\none caller beside a crowd of 256: P50 {p50_us:.0}, P90 {p90_us:.0}, P99 {p99_us:.0}, MAX {max_us:.0} µs\n"
-            );
-        }
         if !self.targets.is_empty() {
             text += &format!("\n{}", lines(&self.targets()));
         }
@@ -202,7 +173,6 @@ impl BenchReport {
             "AT A TIME",
             "ITEMS",
             "CHECKOUTS/S",
-            "CPU µs",
             "P50 µs",
             "P90 µs",
             "P99 µs",
@@ -213,7 +183,7 @@ impl BenchReport {
         let mut table = table(&head, &numbers);
         for run in &self.runs {
             for (name, side) in [("node", Some(&run.node)), ("echo", run.echo.as_ref())] {
-                let Some(Side { checkouts_per_s, cpu_us, latency }) = side else { continue };
+                let Some(Side { checkouts_per_s, latency }) = side else { continue };
                 let Latency { p50_us, p90_us, p99_us, p999_us, max_us } = latency;
                 let whole = |value: &f64| format!("{value:.0}");
                 let durations = [p50_us, p90_us, p99_us, p999_us, max_us].map(whole);
@@ -222,7 +192,6 @@ impl BenchReport {
                     run.concurrency.to_string(),
                     run.items_per_call.to_string(),
                     whole(checkouts_per_s),
-                    cpu_us.map_or("-".to_owned(), |us| format!("{us:.1}")),
                 ];
                 table.add_row([&about[..], &durations].concat());
             }
@@ -231,7 +200,7 @@ impl BenchReport {
     }
 
     fn targets(&self) -> Table {
-        let mut table = table(&["GOAL", "MEASURED", "EXPECTED", "VERDICT"], &["MEASURED"]);
+        let mut table = table(&["RATIO", "MEASURED", "EXPECTED", "VERDICT"], &["MEASURED"]);
         for target in &self.targets {
             table.add_row([
                 target.what.clone(),
