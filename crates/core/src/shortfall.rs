@@ -56,8 +56,9 @@ pub fn shortfalls(sets: &[LicenseSet], today: Date, days: u64) -> Vec<Shortfall>
     // What earlier shortfalls lack on the same day.
     let mut known: (Date, BTreeMap<Pooled, u64>) = (today, BTreeMap::new());
     let past = past.into_iter().map(|(end, term)| (end, term, today));
-    let future = future.into_iter().filter_map(|(end, term)| Some((end, term, next_day(end)?)));
     let soon = |end: Date| today.days_since_epoch().abs_diff(end.days_since_epoch()) <= days;
+    let future = future.into_iter().filter(|(end, _)| soon(*end));
+    let future = future.filter_map(|(end, term)| Some((end, term, next_day(end)?)));
     let mut shortfalls = Vec::new();
     for (last_day, term, then) in past.chain(future) {
         let (had, has) = (units_on(sets, last_day, term), units_on(sets, then, term));

@@ -59,19 +59,12 @@ impl Overview {
     }
 
     pub(crate) fn of(status: v1::StatusResponse) -> Self {
-        let mut features: BTreeMap<String, FeatureUse> = BTreeMap::new();
-        for pool in &status.pools {
-            features.entry(pool.feature.clone()).or_default().add(pool);
-        }
-        for site in status.sites.iter().filter(|site| site.live_nodes > 0 && !site.drained) {
-            let mut has_free: BTreeMap<&str, bool> = BTreeMap::new();
-            for pool in status.pools.iter().filter(|pool| pool.usable_at.contains(&site.name)) {
-                *has_free.entry(&pool.feature).or_default() |= free_of(pool) > 0;
-            }
-            for (feature, _) in has_free.into_iter().filter(|(_, has_free)| !has_free) {
-                features.entry(feature.to_owned()).or_default().full_at.push(site.name.clone());
-            }
-        }
+        let mut pools: Vec<&v1::PoolStatus> = status.pools.iter().collect();
+        pools.sort_by_key(|pool| &pool.feature);
+        let features = pools.chunk_by(|one, other| one.feature == other.feature);
+        let features =
+            features.map(|pools| (pools[0].feature.clone(), FeatureUse::of(pools, &status.sites)));
+        let features = features.collect();
         let (leaderless, failover, cloud) = Default::default();
         Self { status, leaderless, failover, cloud, features, answered: Instant::now() }
     }
@@ -166,6 +159,17 @@ fn free_of(pool: &v1::PoolStatus) -> u64 {
 }
 
 impl FeatureUse {
+    fn of(pools: &[&v1::PoolStatus], sites: &[v1::SiteStatus]) -> Self {
+        let serving = sites.iter().filter(|site| site.live_nodes > 0 && !site.drained);
+        let full_at = serving.map(|site| &site.name).filter(|site| {
+            let usable = pools.iter().filter(|pool| pool.usable_at.contains(site));
+            usable.map(|pool| free_of(pool)).max() == Some(0)
+        });
+        let mut used = Self { full_at: full_at.cloned().collect(), ..Self::default() };
+        pools.iter().for_each(|pool| used.add(pool));
+        used
+    }
+
     fn add(&mut self, pool: &v1::PoolStatus) {
         self.in_use = self.in_use.saturating_add(pool.in_use);
         self.frozen = self.frozen.saturating_add(pool.frozen);

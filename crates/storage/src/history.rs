@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rocksdb::{DB, Direction, IteratorMode, LogLevel, Options, WriteBatch};
+use rocksdb::{BlockBasedOptions, DB, Direction, IteratorMode, LogLevel, Options, WriteBatch};
 
 use crate::error::StorageError;
 use crate::lock::DirectoryLock;
@@ -14,6 +14,8 @@ use crate::lock::DirectoryLock;
 /// At this size, RocksDB writes a table from memory to disk. Most values replace older ones, so only
 /// a part of it reaches the disk.
 const MEMTABLE_BYTES: usize = 2 << 20;
+/// With these, one lookup in a hundred searches a file in vain.
+const FILTER_BITS_PER_KEY: f64 = 10.0;
 /// RocksDB's own text log.
 const TEXT_LOG_FILES: usize = 2;
 const TEXT_LOG_BYTES: usize = 1 << 20;
@@ -107,6 +109,10 @@ fn open(path: &Path) -> Result<DB, StorageError> {
     let mut options = Options::default();
     options.create_if_missing(true);
     options.set_write_buffer_size(MEMTABLE_BYTES);
+    // Without a filter, each lookup searches all files that are not compacted yet.
+    let mut tables = BlockBasedOptions::default();
+    tables.set_bloom_filter(FILTER_BITS_PER_KEY, false);
+    options.set_block_based_table_factory(&tables);
     options.set_keep_log_file_num(TEXT_LOG_FILES);
     options.set_max_log_file_size(TEXT_LOG_BYTES);
     options.set_log_level(LogLevel::Warn);

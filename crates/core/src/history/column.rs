@@ -42,20 +42,18 @@ pub(super) fn take(rest: &mut &[u8], slots: usize) -> Result<Column, Malformed> 
     if count > slots || order >= u64::BITS {
         return Err(Malformed);
     }
-    let mut bits = BitReader { rest, byte: 0, unread: 0 };
+    let mut bits = BitReader { bytes: rest, position: 0 };
     let (mut column, mut last) = (Column::with_capacity(slots), 0);
     for _ in 0..count {
-        let mut further = order;
-        while !bits.take()? {
-            further += 1;
-        }
+        let further = order + bits.skip_zeros();
         if further > u64::BITS {
             return Err(Malformed);
         }
-        let code = (0..further).try_fold(1, |code, _| Ok(code << 1 | u128::from(bits.take()?)))?;
+        let code = bits.take(further + 1);
         last = unfold(last, u64::try_from(code - (1 << order)).map_err(|_| Malformed)?);
         column.push(last);
     }
+    *rest = rest.get(bits.position.div_ceil(8)..).ok_or(Malformed)?;
     column.resize(slots, last);
     Ok(column)
 }
@@ -98,20 +96,36 @@ impl BitWriter<'_> {
     }
 }
 
-struct BitReader<'a, 'b> {
-    rest: &'a mut &'b [u8],
-    byte: u8,
-    unread: u32,
+/// After the last byte, it reads zeros.
+struct BitReader<'a> {
+    bytes: &'a [u8],
+    /// How many bits were read.
+    position: usize,
 }
 
-impl BitReader<'_, '_> {
-    fn take(&mut self) -> Result<bool, Malformed> {
-        if self.unread == 0 {
-            self.byte = *self.rest.split_off_first().ok_or(Malformed)?;
-            self.unread = u8::BITS;
-        }
-        self.unread -= 1;
-        Ok(self.byte >> self.unread & 1 == 1)
+impl BitReader<'_> {
+    /// Returns how many zeros there were before the next one, or more than any code has.
+    fn skip_zeros(&mut self) -> u32 {
+        let zeros = self.ahead().leading_zeros();
+        self.position += zeros as usize;
+        zeros
+    }
+
+    /// Takes a number of 1 to 65 bits.
+    fn take(&mut self, width: u32) -> u128 {
+        let number = self.ahead() >> (u128::BITS - width);
+        self.position += width as usize;
+        number
+    }
+
+    /// The next 121 bits at least, from the highest bit on.
+    fn ahead(&self) -> u128 {
+        let bytes = self.bytes.get(self.position / 8..).unwrap_or_default();
+        let window = bytes
+            .first_chunk()
+            .copied()
+            .unwrap_or_else(|| std::array::from_fn(|index| bytes.get(index).copied().unwrap_or(0)));
+        u128::from_be_bytes(window) << (self.position % 8)
     }
 }
 
@@ -131,8 +145,9 @@ mod tests {
             let mut part = Vec::new();
             put(&mut part, &column);
             let mut rest = &part[..];
-            prop_assert_eq!(take(&mut rest, column.len()), Ok(column));
+            prop_assert_eq!(take(&mut rest, column.len()), Ok(column.clone()));
             prop_assert!(rest.is_empty());
+            prop_assert_eq!(take(&mut &part[..part.len() - 1], column.len()), Err(Malformed));
         }
     }
 }

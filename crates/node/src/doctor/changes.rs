@@ -1,6 +1,6 @@
 //! Compares two runs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use leasehold_proto::v1::{
     DiagnosticChange, DiagnosticPath, DiagnosticResult, DiagnosticRun, DiagnosticStep,
@@ -13,22 +13,21 @@ type Ends<'a> = (u64, u64, &'a str);
 /// The paths that differ between two runs. Times are not compared, because they always differ.
 pub(super) fn changes(before: &DiagnosticRun, now: &DiagnosticRun) -> Vec<DiagnosticChange> {
     let in_both = &checking_nodes(before) & &checking_nodes(now);
-    let (before, now) = (by_ends(before), by_ends(now));
-    let all: BTreeSet<&Ends<'_>> = before.keys().chain(now.keys()).collect();
-    let compared = all.into_iter().filter(|(from, ..)| in_both.contains(from));
-    compared.filter_map(|ends| change(before.get(ends).copied(), now.get(ends).copied())).collect()
+    let sides = before.paths.iter().map(|path| (ends(path), Some(path), None));
+    let sides = sides.chain(now.paths.iter().map(|path| (ends(path), None, Some(path))));
+    let mut sides: Vec<_> = sides.filter(|((from, ..), ..)| in_both.contains(from)).collect();
+    // The sort is stable, so the earlier side of a path comes first.
+    sides.sort_by_key(|(ends, ..)| *ends);
+    let paths = sides.chunk_by(|one, other| one.0 == other.0);
+    paths.filter_map(|sides| change(sides.first()?.1, sides.last()?.2)).collect()
 }
 
 fn checking_nodes(run: &DiagnosticRun) -> BTreeSet<u64> {
     run.paths.iter().map(|path| path.from_node).chain([run.node_id]).collect()
 }
 
-fn by_ends(run: &DiagnosticRun) -> BTreeMap<Ends<'_>, &DiagnosticPath> {
-    let paths = run.paths.iter().map(|path| {
-        let url = if path.to_node == 0 { path.address.as_str() } else { "" };
-        ((path.from_node, path.to_node, url), path)
-    });
-    paths.collect()
+fn ends(path: &DiagnosticPath) -> Ends<'_> {
+    (path.from_node, path.to_node, if path.to_node == 0 { &path.address } else { "" })
 }
 
 fn change(
@@ -54,19 +53,26 @@ fn change(
 }
 
 fn difference(before: &DiagnosticPath, now: &DiagnosticPath) -> Option<String> {
-    let is = state(now, ["passes", "fails", "warns"]);
+    let is = || state(now, ["passes", "fails", "warns"]);
     let outcome = |step: &DiagnosticStep| (step.kind, step.result);
     if !troubles(before).map(outcome).eq(troubles(now).map(outcome)) {
-        return Some(format!("{is}, and {} before", state(before, ["passed", "failed", "warned"])));
+        return Some(format!(
+            "{}, and {} before",
+            is(),
+            state(before, ["passed", "failed", "warned"])
+        ));
     }
     if before.address != now.address {
-        return Some(format!("{is}, and had the address {} before", before.address));
+        return Some(format!("{}, and had the address {} before", is(), before.address));
     }
     // A large run may have lost its texts.
     let differs = |(one, other): (&DiagnosticStep, &DiagnosticStep)| {
         one.repair != other.repair && !one.repair.is_empty() && !other.repair.is_empty()
     };
-    troubles(before).zip(troubles(now)).any(differs).then(|| format!("{is}, for another reason"))
+    troubles(before)
+        .zip(troubles(now))
+        .any(differs)
+        .then(|| format!("{}, for another reason", is()))
 }
 
 /// The steps that have failed or have a warning.

@@ -14,6 +14,7 @@ use prost::Message as _;
 use tonic::Status;
 
 use super::changes::{changes, is_trouble};
+use super::outline::{outline, summary};
 
 /// How many runs are kept: enough to look back over the attempts at one repair.
 const RUNS_KEPT: usize = 20;
@@ -30,26 +31,24 @@ pub(crate) struct KeptRuns {
     summaries: Option<BTreeMap<u64, DiagnosticRun>>,
     /// The highest number that a run has got.
     newest: u64,
-    /// The comparison that was made last. An open page asks for it again and again, and in a large
-    /// cluster two runs are slow to read.
-    compared: Option<v1::ShowDiagnosticsResponse>,
 }
 
 impl KeptRuns {
     pub(crate) fn new(node: NodeId, directory: PathBuf) -> Self {
-        Self { node, directory, summaries: None, newest: 0, compared: None }
+        Self { node, directory, summaries: None, newest: 0 }
     }
 
     /// Gives a run its number, keeps it, and compares it with the run before it. The operator gets
     /// the run even if the disk does not take it.
     pub(crate) fn add(&mut self, mut run: DiagnosticRun) -> v1::RunDiagnosticsResponse {
-        let before = self.before(u64::MAX);
+        let before = self.before(u64::MAX, |_| false);
         self.newest = self.newest.saturating_add(1);
         run.number = self.newest;
         shorten(&mut run);
         match self.write(&run) {
             Ok(()) => {
-                self.summaries().insert(run.number, summary(run.clone()));
+                self.summaries()
+                    .insert(run.number, DiagnosticRun { paths: Vec::new(), ..run.clone() });
                 self.remove_old();
             }
             Err(error) => {
@@ -57,9 +56,8 @@ impl KeptRuns {
                 tracing::warn!(%error, "{directory}: run {} of the diagnostics is not kept", run.number);
             }
         }
-        let v1::ShowDiagnosticsResponse { run, changes, compared_with } =
-            self.compared.insert(compared(run, before)).clone();
-        v1::RunDiagnosticsResponse { run, changes, compared_with }
+        let (changes, compared_with) = compare(&run, before);
+        v1::RunDiagnosticsResponse { run: Some(run), changes, compared_with }
     }
 
     pub(super) fn list(&mut self) -> Vec<DiagnosticRun> {
@@ -70,35 +68,6 @@ impl KeptRuns {
         &mut self,
         v1::ShowDiagnosticsRequest { number, compare_with, passed_only_from }: v1::ShowDiagnosticsRequest,
     ) -> Result<v1::ShowDiagnosticsResponse, Status> {
-        let known = self.compared.take().filter(|known| self.is_asked(known, number, compare_with));
-        let compared = known.map_or_else(|| self.compare(number, compare_with), Ok)?;
-        let v1::ShowDiagnosticsResponse { run, changes, compared_with } =
-            self.compared.insert(compared);
-        let run = run.as_mut().map(|run| with_fewer_paths(run, passed_only_from));
-        Ok(v1::ShowDiagnosticsResponse {
-            run,
-            changes: changes.clone(),
-            compared_with: *compared_with,
-        })
-    }
-
-    /// Whether a comparison is of these two runs. 0 stands for the newest run, and the one before it.
-    fn is_asked(&mut self, known: &v1::ShowDiagnosticsResponse, number: u64, other: u64) -> bool {
-        let kept = self.summaries();
-        let or_before = |number, limit| match number {
-            0 => kept.range(..limit).next_back().map_or(0, |(number, _)| *number),
-            number => number,
-        };
-        let number = or_before(number, u64::MAX);
-        let shown = known.run.as_ref().map(|run| (run.number, known.compared_with));
-        kept.contains_key(&number) && shown == Some((number, or_before(other, number)))
-    }
-
-    fn compare(
-        &mut self,
-        number: u64,
-        compare_with: u64,
-    ) -> Result<v1::ShowDiagnosticsResponse, Status> {
         let node = self.node;
         let missing = |number| {
             Status::not_found(match number {
@@ -108,26 +77,37 @@ impl KeptRuns {
                 ),
             })
         };
-        let run = if number == 0 { self.before(u64::MAX) } else { self.read(number) };
-        let run = run.ok_or_else(|| missing(number))?;
-        let other = match compare_with {
-            0 => self.before(run.number),
-            other => Some(self.read(other).ok_or_else(|| missing(other))?),
+        let is_shown = |node| [0, node].contains(&passed_only_from);
+        let run = match number {
+            0 => self.before(u64::MAX, is_shown),
+            _ => self.read(number, |bytes| outline(bytes, is_shown)),
         };
-        Ok(compared(run, other))
+        let mut run = run.ok_or_else(|| missing(number))?;
+        // Steps that have passed are not compared.
+        let other = match compare_with {
+            0 => self.before(run.number, |_| false),
+            other => {
+                Some(self.read(other, |it| outline(it, |_| false)).ok_or_else(|| missing(other))?)
+            }
+        };
+        let (changes, compared_with) = compare(&run, other);
+        run.paths.retain(|path| {
+            is_shown(path.from_node) || path.result() != v1::DiagnosticResult::Passed
+        });
+        Ok(v1::ShowDiagnosticsResponse { run: Some(run), changes, compared_with })
     }
 
-    /// The newest run with a number below `number`.
-    fn before(&mut self, number: u64) -> Option<DiagnosticRun> {
+    /// The [`outline`] of the newest run with a number below `number`.
+    fn before(&mut self, number: u64, has_steps: impl Fn(u64) -> bool) -> Option<DiagnosticRun> {
         let earlier: Vec<u64> = self.summaries().range(..number).map(|(it, _)| *it).collect();
-        earlier.into_iter().rev().find_map(|number| self.read(number))
+        earlier.into_iter().rev().find_map(|number| self.read(number, |it| outline(it, &has_steps)))
     }
 
     fn summaries(&mut self) -> &mut BTreeMap<u64, DiagnosticRun> {
         if self.summaries.is_none() {
             let numbers = self.numbers();
             self.newest = numbers.last().copied().unwrap_or(0);
-            let runs = numbers.into_iter().filter_map(|it| Some((it, summary(self.read(it)?))));
+            let runs = numbers.into_iter().filter_map(|it| Some((it, self.read(it, summary)?)));
             self.summaries = Some(runs.collect());
         }
         self.summaries.get_or_insert_default()
@@ -143,9 +123,13 @@ impl KeptRuns {
         numbers
     }
 
-    fn read(&self, number: u64) -> Option<DiagnosticRun> {
+    fn read(
+        &self,
+        number: u64,
+        decode: impl Fn(&[u8]) -> Option<DiagnosticRun>,
+    ) -> Option<DiagnosticRun> {
         let bytes = fs::read(self.path(number)).ok()?;
-        DiagnosticRun::decode(bytes.strip_prefix(FORMAT)?).ok().filter(|run| run.number == number)
+        decode(bytes.strip_prefix(FORMAT)?).filter(|run| run.number == number)
     }
 
     /// The file gets its name only when it is whole, because a part of a run could be read, too.
@@ -171,27 +155,9 @@ impl KeptRuns {
     }
 }
 
-fn compared(run: DiagnosticRun, other: Option<DiagnosticRun>) -> v1::ShowDiagnosticsResponse {
-    let (changes, compared_with) =
-        other.map(|other| (changes(&other, &run), other.number)).unwrap_or_default();
-    v1::ShowDiagnosticsResponse { run: Some(run), changes, compared_with }
-}
-
-/// A copy of a run, without the paths that work from other nodes than this one. 0: with all paths.
-fn with_fewer_paths(run: &mut DiagnosticRun, passed_only_from: u64) -> DiagnosticRun {
-    // Without its paths, the run is cheap to copy.
-    let all = std::mem::take(&mut run.paths);
-    let paths = all.iter().filter(|path| {
-        [0, path.from_node].contains(&passed_only_from)
-            || path.result() != v1::DiagnosticResult::Passed
-    });
-    let copy = DiagnosticRun { paths: paths.cloned().collect(), ..run.clone() };
-    run.paths = all;
-    copy
-}
-
-fn summary(run: DiagnosticRun) -> DiagnosticRun {
-    DiagnosticRun { paths: Vec::new(), ..run }
+/// Returns what has changed since the other run, and its number. 0: there is none.
+fn compare(run: &DiagnosticRun, other: Option<DiagnosticRun>) -> (Vec<v1::DiagnosticChange>, u64) {
+    other.map(|other| (changes(&other, run), other.number)).unwrap_or_default()
 }
 
 /// Removes the texts beyond [`TEXT_BYTES_MAX`]. Those about failures and warnings are kept first.
@@ -277,7 +243,6 @@ mod tests {
             assert_eq!(kept.add(DiagnosticRun::default()).compared_with, number - 1);
         }
         assert!(kept.list().iter().map(|run| run.number).eq((6..=25).rev()));
-        // A comparison is reused only for the same two runs.
         for (asked, expected) in
             [((0, 0), (25, 24)), ((25, 9), (25, 9)), ((25, 0), (25, 24)), ((24, 24), (24, 24))]
         {

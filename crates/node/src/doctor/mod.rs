@@ -16,6 +16,7 @@
 mod changes;
 mod clocks;
 pub(crate) mod kept;
+mod outline;
 mod peer;
 mod shared_work;
 mod steps;

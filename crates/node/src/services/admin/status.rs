@@ -9,7 +9,7 @@ use leasehold_consensus::{Consensus, Status};
 use leasehold_core::desk::DeskStatus;
 use leasehold_core::desk::message::{DeskReport, RejectedEngines};
 use leasehold_core::entitlement::{LicenseSet, SetKind};
-use leasehold_core::id::{Address, NodeId};
+use leasehold_core::id::{Address, NodeId, PoolId};
 use leasehold_core::ledger::command::Announcement;
 use leasehold_core::ledger::{Ledger, Node, NotServed, PoolTotals, Replica, SetRecord, SetState};
 use leasehold_core::time::Moment;
@@ -277,7 +277,9 @@ fn pools(ledger: &Ledger, reports: &NodeReports, reported: &Live<'_>) -> Vec<v1:
     let totals = ledger.totals();
     let (live, all) = (reported.reports.values(), reports.values().map(|known| &known.report));
     let used = live.clone().flat_map(|report| report.pools.iter());
-    let (in_use, free) = (sums(used.clone(), |it| it.in_use), sums(used, |it| it.free));
+    let in_use = sums(used.clone(), |it| it.in_use);
+    // If reports are missing, what is lent and not in use would include what silent nodes have in use.
+    let free = (!reported.is_complete).then(|| sums(used, |it| it.free));
     let waiting = sums(live.flat_map(|report| &report.waiting), |units| *units);
     let denied = sums(all.clone().flat_map(|report| &report.denied), |times| *times);
     let overrun_ms = sums(all.flat_map(|report| &report.overrun_ms), |ms| *ms);
@@ -288,8 +290,8 @@ fn pools(ledger: &Ledger, reports: &NodeReports, reported: &Live<'_>) -> Vec<v1:
         let feature = &pool.terms.feature;
         let set = ledger.sets().get(&pool.terms.set);
         let not_lending = why_not_lending(ledger.sets().lends(&pool.terms));
-        let [in_use, free, overrun_ms] =
-            [&in_use, &free, &overrun_ms].map(|sums| sums.get(id).copied().unwrap_or(0));
+        let of_pool = |sums: &HashMap<&PoolId, u64>| sums.get(id).copied().unwrap_or(0);
+        let (in_use, overrun_ms) = (of_pool(&in_use), of_pool(&overrun_ms));
         let usable_at = ledger.sites().map(|(site, _)| site);
         let usable_at = usable_at.filter(|site| ledger.sets().may_draw(&pool.terms, site).is_ok());
         v1::PoolStatus {
@@ -304,9 +306,7 @@ fn pools(ledger: &Ledger, reports: &NodeReports, reported: &Live<'_>) -> Vec<v1:
             // A report is up to a second older than the ledger, so it may count units that the node
             // has returned since.
             in_use: in_use.min(lent),
-            // If reports are missing, the difference would also count what silent nodes have in
-            // use.
-            free_at_nodes: if reported.is_complete { lent.saturating_sub(in_use) } else { free },
+            free_at_nodes: free.as_ref().map_or(lent.saturating_sub(in_use), of_pool),
             waiting: waiting.get(feature).copied().unwrap_or(0),
             denied: denied.get(feature).copied().unwrap_or(0),
             overrun_ms,
