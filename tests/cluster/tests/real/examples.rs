@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use leasehold_cluster_tests::{Cluster, Shape, Wires, pass_time, pass_ttl, until};
+use leasehold_cluster_tests::{Cluster, Shape, Wires, pass_time, pass_ttl};
 use serde_json::Value;
 
 use crate::overload::{SCARCE, overload};
-use crate::usage::folded;
+use crate::usage::wait_until_billed_once;
 
 pub(crate) const ENTITLED: [(&str, u64); 2] = [("asr.tier1", 20), ("tts.emma", 20)];
 /// How long a call lasts on average. Many last longer than a checkout without a renewal, so some move when
@@ -22,8 +22,6 @@ const LONG_CALL_SECONDS: u64 = 20;
 const ENGINES: u64 = 1_000;
 /// How long a node is frozen. Engines notice within two seconds that it does not answer.
 const FROZEN: Duration = Duration::from_secs(3);
-/// Usage is in the totals by then.
-const SOON: Duration = Duration::from_secs(30);
 
 /// An engine with ten calls, in the language of its folder below `examples`.
 pub(crate) struct Engine {
@@ -229,11 +227,6 @@ async fn keep_calls_and_bill(
     assert!(done > 0 && ended.iter().all(|engine| engine.moved > 0), "{ended:?}");
     let is_overloaded = faults.contains(&Fault::Overloaded);
     assert!(!is_overloaded || ended.iter().any(|engine| engine.was_refused), "{ended:?}");
-    until("the totals have exactly the work of the engines", SOON, async || {
-        let folded = folded(&mut cluster, 1).await;
-        assert!(folded <= done, "{folded} recognitions are counted, but there were {done}");
-        (folded == done).then_some(())
-    })
-    .await;
+    wait_until_billed_once(&mut cluster, done).await;
     println!("{done} recognitions, all counted: {ended:?}");
 }

@@ -7,21 +7,20 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use leasehold_cluster_tests::{Cluster, Shape, pass_time, pass_ttl, until};
+use leasehold_cluster_tests::{Cluster, Shape, pass_time, pass_ttl};
 use leasehold_conformance::Runner;
 use leasehold_rig::authority::{Authority, Subject, Validity};
 use leasehold_tls::{Identity, Role};
 use tokio::runtime::Handle;
 
 use crate::renewed_certificates::write_certificate;
-use crate::usage::folded;
+use crate::usage::wait_until_billed_once;
 
 const RUNNERS: [&str; 7] =
     ["rust", "c", "c-event-loop", "python", "python-asyncio", "java", "node"];
 /// Running calls of each runner. In each round, all of them work, and the oldest one makes room for a new one.
 const CALLS: u64 = 100;
 const ROUND: Duration = Duration::from_millis(500);
-const SOON: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the packages: make sdk"]
@@ -62,12 +61,7 @@ async fn each_sdk_keeps_its_calls_and_its_bill_through_restarts_faults_and_new_c
         println!("{name}: {calls} calls, none lost, {recognitions} recognitions");
         done += recognitions;
     }
-    until("the totals have exactly the work of the engines", SOON, async || {
-        let folded = folded(&mut cluster, 1).await;
-        assert!(folded <= done, "{folded} recognitions are counted, but there were {done}");
-        (folded == done).then_some(())
-    })
-    .await;
+    wait_until_billed_once(&mut cluster, done).await;
     println!("all {done} recognitions are billed once");
 }
 

@@ -220,6 +220,16 @@ pub(crate) async fn folded(cluster: &mut Cluster, node: u64) -> u64 {
     column(cluster, node, 4, |_| true).await
 }
 
+/// Waits until the totals have so many recognitions. They must never have more.
+pub(crate) async fn wait_until_billed_once(cluster: &mut Cluster, done: u64) {
+    until("the totals have exactly the work of the engines", 2 * SOON, async || {
+        let folded = folded(cluster, 1).await;
+        assert!(folded <= done, "{folded} recognitions are counted, but there were {done}");
+        (folded == done).then_some(())
+    })
+    .await;
+}
+
 /// The sum of a column in the rows for recognitions of `usage totals --csv`.
 async fn column(
     cluster: &mut Cluster,
