@@ -17,16 +17,20 @@
 //! * If an actor of [`Stage::spawn`] fails, the process stops, one stage after another.
 //! * An actor of [`Stage::spawn_restarted`] is called an edge actor. An edge actor that fails is
 //!   started again after a wait. For example, a failing courier must never stop licensing.
+//! * An actor may keep its state in a [`Seat`]. Then a caller that finds the seat free does the work
+//!   itself.
 //! * There is no registry and no global state, so several systems can run in one process.
 //!
 //! A mailbox sends its metrics to the recorder that is installed when the mailbox is made. So
 //! install the recorder first.
 
 mod mailbox;
+mod seat;
 mod system;
 mod thread;
 
 pub use mailbox::{AskError, Inbox, Mailbox, ReplyTo, mailbox};
+pub use seat::{CallerPanicked, Seat, Seated};
 pub use system::{Actor, ActorFailed, ActorState, Backoff, BoxError, Stage, System};
 pub use thread::{on_own_thread, on_own_threads};
 /// Each actor gets a token, which is cancelled when the actor has to stop.

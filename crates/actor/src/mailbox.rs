@@ -113,14 +113,39 @@ impl<R> Mailbox<R> {
         deadline: Duration,
         request: impl FnOnce(ReplyTo<A>) -> R,
     ) -> Result<A, AskError> {
+        self.ask_and(deadline, request, || ()).await
+    }
+
+    /// Like [`Mailbox::ask`], and calls `sent` as soon as the request is in the mailbox.
+    ///
+    /// # Errors
+    /// Like [`Mailbox::ask`].
+    pub async fn ask_and<A>(
+        &self,
+        deadline: Duration,
+        request: impl FnOnce(ReplyTo<A>) -> R,
+        sent: impl FnOnce(),
+    ) -> Result<A, AskError> {
         let actor = self.shared.name;
-        let (reply, answer) = oneshot::channel();
+        let (reply, mut answer) = oneshot::channel();
         self.try_send(request(ReplyTo(reply)))?;
+        sent();
+        match answer.try_recv() {
+            Ok(answer) => return Ok(answer),
+            Err(oneshot::error::TryRecvError::Closed) => return Err(AskError::Stopped { actor }),
+            Err(oneshot::error::TryRecvError::Empty) => {}
+        }
         match tokio::time::timeout(deadline, answer).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(_dropped)) => Err(AskError::Stopped { actor }),
             Err(_elapsed) => Err(AskError::TimedOut { actor, deadline_ms: deadline.as_millis() }),
         }
+    }
+
+    /// Whether no request waits.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.sender.capacity() == self.sender.max_capacity()
     }
 
     /// Completes when the actor takes no more requests.

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use futures::future::Either;
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_core::limits::ENGINE_CALL_BYTES_MAX;
 use leasehold_dashboard::{Backend, Services, Sessions};
@@ -63,11 +64,19 @@ pub(crate) async fn serve_engines<H: Health>(
     let licensing =
         LicensingServer::new(licensing).max_decoding_message_size(ENGINE_CALL_BYTES_MAX);
     let services = [LICENSING, HEALTH];
-    let routes = Routes::new(licensing)
-        .add_service(health)
+    let others = Routes::new(health)
         .add_service(reflection(&services).build_v1()?)
-        .add_service(reflection(&services).build_v1alpha()?);
-    serve_with_explanations(listener, routes.prepare(), stop).await;
+        .add_service(reflection(&services).build_v1alpha()?)
+        .prepare();
+    // Requests for licenses don't pass the router, which costs several allocations for each.
+    let routes = tower::service_fn(move |request: Request<Body>| {
+        if request.uri().path().split('/').nth(1) == Some(LICENSING) {
+            Either::Left(licensing.clone().call(request))
+        } else {
+            Either::Right(others.clone().call(request))
+        }
+    });
+    serve_with_explanations(listener, routes, stop).await;
     Ok(())
 }
 

@@ -92,14 +92,18 @@ impl UsageStore {
     ///
     /// # Errors
     /// The file can't be written.
-    pub fn note_checked_in(&mut self, ids: &[[u8; 16]]) -> io::Result<()> {
+    pub fn note_checked_in(&mut self, mut ids: &[[u8; 16]]) -> io::Result<()> {
         fs::create_dir_all(&self.directory)?;
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(false);
         let file = options.open(self.directory.join(CHECKED_IN))?;
-        for id in ids {
-            file.write_all_at(id, (self.next_checked_in * id.len()) as u64)?;
-            self.next_checked_in = (self.next_checked_in + 1) % CHECKED_IN_MAX;
+        while !ids.is_empty() {
+            let (fitting, rest) =
+                ids.split_at(ids.len().min(CHECKED_IN_MAX - self.next_checked_in));
+            let offset = self.next_checked_in * size_of::<[u8; 16]>();
+            file.write_all_at(fitting.as_flattened(), offset as u64)?;
+            (self.next_checked_in, ids) =
+                ((self.next_checked_in + fitting.len()) % CHECKED_IN_MAX, rest);
         }
         Ok(())
     }

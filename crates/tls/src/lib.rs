@@ -41,8 +41,8 @@ pub use listener::calls::ChargeCalls;
 pub use listener::fair_queue::FairQueue;
 pub use listener::http::{NO_FREE_CONNECTIONS, serve_grpc, serve_http, was_turned_away};
 pub use listener::server::{ListenerKind, ServerTls};
-pub use listener::turns::runtime;
 pub use listener::visit::VisitLimits;
+pub use listener::workers::runtime;
 pub use listener::{
     BindError, Incoming, Limits, Listener, OnRejected, RecentRejections, Rejected,
     raise_open_files_limit,

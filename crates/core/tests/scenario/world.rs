@@ -204,7 +204,7 @@ impl World {
         let checked_in = std::mem::take(&mut machine.checked_in);
         machine.desk = Some(Desk::new(config));
         let now = self.now_at(name);
-        self.desk(name).remember_checked_in(now, checked_in);
+        self.desk(name).remember_checked_in(now, checked_in.into_iter().collect());
         self.later(HOP_MS, Event::Catalog { machine: name.into() });
     }
 

@@ -1,29 +1,32 @@
-//! A service that answers engines' requests with prepared messages, and does nothing else.
+//! The limit for any gRPC server on this machine: it answers with prepared messages, on one runtime for
+//! each core, and has none of a node's code for serving, such as limits and turns.
 
-use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::net::SocketAddr;
+use std::sync::Arc;
 
+use hyper::server::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::service::TowerToHyperService;
 use leasehold_client::Endpoint;
 use leasehold_proto::v1;
 use leasehold_proto::v1::licensing_server::{Licensing, LicensingServer};
-use leasehold_tls::{Limits, Listener, ListenerKind, VisitLimits, serve_grpc};
-use tokio::runtime::Runtime;
-use tokio_util::sync::CancellationToken;
-use tonic::service::Routes;
+use leasehold_tls::Transport;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::{Builder, Handle};
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Request, Response, Status};
 
 use super::node::EmbeddedNode;
-use super::{FEATURE, connections, load};
+use super::{FEATURE, connections, cores, load, threads};
 
-/// The server that a node is compared with. It uses the node's certificates and settings.
+/// The server that a node is compared with. It uses the node's certificates, and ends when it is dropped.
 pub(super) struct Echo {
-    endpoint: Endpoint,
-    stop: CancellationToken,
-    server: JoinHandle<()>,
+    address: SocketAddr,
+    _stop: DropGuard,
 }
 
 /// Answers each checkout with the same prepared grant.
-#[derive(Clone)]
 struct EchoService {
     granted: v1::CheckoutAnswer,
 }
@@ -32,38 +35,55 @@ impl Echo {
     /// Starts the echo. Its answer is a copy of a grant that `node` made, so that both servers send
     /// the same bytes.
     pub(super) async fn start(node: &EmbeddedNode) -> anyhow::Result<Self> {
-        let to_node = connections(&node.endpoint(), &node.security(), 1)?;
-        let granted = load::granted_once(&to_node[0], FEATURE).await?;
-        let address = "127.0.0.1:0".parse()?;
-        let transport = node.engines_transport()?;
-        let kind = ListenerKind::Engines;
-        // A listener closes a connection that has no request within `first_request`. A node reports
-        // its requests to the listener, but the echo does not. So the echo gets a limit that is
-        // longer than the benchmark.
-        let visit = VisitLimits { first_request: Duration::from_secs(3_600), ..Default::default() };
-        let limits = Limits { visit, ..Limits::of(kind) };
-        let listener = Listener::bind(kind, address, transport, limits)?;
-        let endpoint =
-            Endpoint { address: listener.address().to_string(), site: node.endpoint().site };
+        let to_node = connections(&node.endpoint(), &node.security(0), 1)?;
+        let service =
+            Arc::new(EchoService { granted: load::granted_once(&to_node[0], FEATURE).await? });
+        let tls = match node.engines_transport()? {
+            Transport::PlainText => None,
+            Transport::Tls(tls) => Some(TlsAcceptor::from(tls.config())),
+        };
         let stop = CancellationToken::new();
-        let routes = Routes::new(LicensingServer::new(EchoService { granted })).prepare();
-        let served = serve_grpc(listener, routes, stop.clone());
-        // The echo runs on its own threads, like a node's listener. The clients run on other
-        // threads.
-        let runtime = Runtime::new()?;
-        let server = thread::spawn(move || runtime.block_on(served));
-        Ok(Self { endpoint, stop, server })
+        let runtimes = (0..cores()).map(|_| start_runtime(stop.clone()));
+        let runtimes = runtimes.collect::<std::io::Result<Vec<Handle>>>()?;
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let address = listener.local_addr()?;
+        tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
+            for runtime in runtimes.iter().cycle() {
+                let stream = listener.accept().await?.0.into_std()?;
+                runtime.spawn(serve(stream, tls.clone(), Arc::clone(&service)));
+            }
+            anyhow::Ok(())
+        }));
+        Ok(Self { address, _stop: stop.drop_guard() })
     }
 
     pub(super) fn endpoint(&self) -> Endpoint {
-        self.endpoint.clone()
+        Endpoint { address: self.address.to_string(), site: String::new() }
     }
+}
 
-    pub(super) fn stop(self) {
-        self.stop.cancel();
-        // An error does not matter here, because all measurements are done.
-        let _ = self.server.join();
-    }
+fn start_runtime(stop: CancellationToken) -> std::io::Result<Handle> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let handle = runtime.handle().clone();
+    let thread = std::thread::Builder::new().name(threads::ECHO.to_owned());
+    thread.spawn(move || runtime.block_on(stop.cancelled()))?;
+    Ok(handle)
+}
+
+async fn serve(
+    stream: std::net::TcpStream,
+    tls: Option<TlsAcceptor>,
+    service: Arc<EchoService>,
+) -> anyhow::Result<()> {
+    stream.set_nodelay(true)?;
+    let stream = TcpStream::from_std(stream)?;
+    let service = TowerToHyperService::new(LicensingServer::from_arc(service));
+    let mut http = http2::Builder::new(TokioExecutor::new());
+    http.max_concurrent_streams(1_024);
+    Ok(match tls {
+        Some(tls) => http.serve_connection(TokioIo::new(tls.accept(stream).await?), service).await,
+        None => http.serve_connection(TokioIo::new(stream), service).await,
+    }?)
 }
 
 #[tonic::async_trait]

@@ -10,6 +10,7 @@ use leasehold_proto::v1::{checkin_answer, checkout_answer};
 use tokio::task::JoinSet;
 
 use super::report::Samples;
+use super::threads::Server;
 use crate::text::reason_name;
 
 /// The number of workers, and the number of items in each of their requests.
@@ -24,6 +25,8 @@ pub struct Load {
 pub(super) struct Measured {
     /// Items that were checked out and checked in again, per second.
     pub(super) checkouts_per_s: f64,
+    /// The server's processor time for a checkout and its check-in.
+    pub(super) cpu_us: Option<f64>,
     /// How long the checkout requests took.
     pub(super) calls: Samples,
 }
@@ -34,6 +37,7 @@ const WAIT_MS: u64 = 2_000;
 impl Load {
     pub(super) async fn measure(
         &self,
+        server: Server,
         connections: &[Connection],
         feature: &str,
         warm_up: Duration,
@@ -47,6 +51,8 @@ impl Load {
             let worker = Worker::new(connection, feature, self.items)?;
             workers.spawn(worker.run(from, until));
         }
+        tokio::time::sleep_until(from.into()).await;
+        let cpu_before = server.cpu();
         let mut cycles = 0;
         let mut calls = Samples::default();
         while let Some(done) = workers.join_next().await {
@@ -55,7 +61,9 @@ impl Load {
             calls.append(its_calls);
         }
         let items = u32::try_from(cycles * self.items).unwrap_or(u32::MAX);
-        Ok(Measured { checkouts_per_s: f64::from(items) / run.as_secs_f64(), calls })
+        let cpu = server.cpu().zip(cpu_before).map(|(after, before)| after.saturating_sub(before));
+        let cpu_us = cpu.map(|cpu| cpu.as_secs_f64() * 1e6 / f64::from(items.max(1)));
+        Ok(Measured { checkouts_per_s: f64::from(items) / run.as_secs_f64(), cpu_us, calls })
     }
 }
 

@@ -2,19 +2,20 @@
 //!
 //! ```text
 //!  workers ══ same client code, same TLS ══▶ a node's engines listener ─▶ service ─▶ desk
-//!        └══ same client code, same TLS ══▶ the echo's listener: a ready-made answer
+//!        └══ same client code, same TLS ══▶ the echo: a ready-made answer
 //! ```
 //!
-//! Both servers run in this process, with the same server settings. Their runs alternate, so that a
+//! Both servers run in this process. Each connection is another client, as in a fleet. The runs alternate, so that a
 //! machine that becomes slower meanwhile slows both. Each round gives the ratio of node to echo,
 //! and the median of these ratios counts. The difference between this median and 1 is the cost of
-//! licensing.
+//! licensing, and of the node's limits for clients.
 
 mod echo;
 mod load;
 mod node;
 mod outstanding;
 mod report;
+mod threads;
 
 use std::time::Duration;
 
@@ -28,6 +29,8 @@ pub use report::{BenchReport, Run, Side, Target};
 use echo::Echo;
 use load::Measured;
 use node::EmbeddedNode;
+use report::Samples;
+use threads::{Server, as_engines};
 
 /// What to measure.
 #[derive(Clone, Debug)]
@@ -54,6 +57,8 @@ pub enum BenchTarget {
 /// How long a load runs before it is measured. Opening connections, filling pools and loading code
 /// are not part of a checkout's cost.
 const WARM_UP: Duration = Duration::from_millis(500);
+/// One caller is measured beside this load, to see whether it has to wait behind others.
+const CROWD: Load = Load { concurrency: 256, items: 1 };
 /// The feature that the embedded node grants.
 const FEATURE: &str = "asr.tier1";
 
@@ -64,13 +69,14 @@ const FEATURE: &str = "asr.tier1";
 pub async fn run(plan: &Plan, mut progress: impl FnMut(&str)) -> anyhow::Result<BenchReport> {
     match &plan.target {
         BenchTarget::Embedded { tls } => {
-            let most = plan.loads.iter().map(|load| load.concurrency * load.items).max();
+            let most =
+                plan.loads.iter().chain([&CROWD]).map(|load| load.concurrency * load.items).max();
             // Ten times the units that are in use at a time, so that the node can always grant.
             let units = 10 * most.context("there is no load to measure")? as u64;
-            let node = EmbeddedNode::start(*tls, units, None).await?;
+            let node = EmbeddedNode::start(*tls, plan.connections, units, None).await?;
             let echo = Echo::start(&node).await?;
             let measured = beside_echo(plan, &node, &echo, &mut progress).await;
-            echo.stop();
+            drop(echo);
             node.stop().await;
             measured
         }
@@ -81,12 +87,14 @@ pub async fn run(plan: &Plan, mut progress: impl FnMut(&str)) -> anyhow::Result<
                 let mut rounds = Vec::new();
                 for round in 1..=plan.rounds {
                     progress(&format!("{load}, round {round} of {}", plan.rounds));
-                    rounds.push(load.measure(&node, feature, WARM_UP, plan.run).await?);
+                    rounds.push(
+                        load.measure(Server::Elsewhere, &node, feature, WARM_UP, plan.run).await?,
+                    );
                 }
                 runs.push(Run::without_echo(load, &rounds));
             }
             let is_encrypted = !matches!(security, Security::Plain);
-            Ok(BenchReport::new(plan, Some(endpoint.address.clone()), is_encrypted, runs))
+            Ok(BenchReport::new(plan, Some(endpoint.address.clone()), is_encrypted, runs, None))
         }
     }
 }
@@ -97,17 +105,19 @@ async fn beside_echo(
     echo: &Echo,
     progress: &mut impl FnMut(&str),
 ) -> anyhow::Result<BenchReport> {
-    let security = node.security();
-    let to_node = connections(&node.endpoint(), &security, plan.connections)?;
-    let to_echo = connections(&echo.endpoint(), &security, plan.connections)?;
+    let fleet: Vec<Security> = (0..plan.connections).map(|engine| node.security(engine)).collect();
+    let on = |server, load| {
+        let endpoint =
+            if matches!(server, Server::Echo) { echo.endpoint() } else { node.endpoint() };
+        measure(server, endpoint, fleet.clone(), load, plan.run)
+    };
     let mut runs = Vec::new();
     for load in &plan.loads {
         // For each round: the result of the node, and the result of the echo.
         let mut rounds: Vec<(Measured, Measured)> = Vec::new();
         for round in 1..=plan.rounds {
             progress(&format!("{load}, round {round} of {}", plan.rounds));
-            let of_node = load.measure(&to_node, FEATURE, WARM_UP, plan.run);
-            let of_echo = load.measure(&to_echo, FEATURE, WARM_UP, plan.run);
+            let (of_node, of_echo) = (on(Server::Node, *load), on(Server::Echo, *load));
             // The first run may change the speed of the machine for the second run. So node and
             // echo take turns to run first.
             rounds.push(if round % 2 == 1 {
@@ -120,7 +130,46 @@ async fn beside_echo(
         }
         runs.push(Run::beside_echo(load, &rounds));
     }
-    Ok(BenchReport::new(plan, None, !matches!(security, Security::Plain), runs))
+    // Without certificates, all connections are one client.
+    let is_encrypted = !matches!(node.security(0), Security::Plain);
+    let mut beside_crowd = Samples::default();
+    for round in (1..=plan.rounds).filter(|_| is_encrypted) {
+        progress(&format!("one caller beside a crowd, round {round} of {}", plan.rounds));
+        let (own, alone) =
+            (vec![node.security(plan.connections)], Load { concurrency: 1, items: 1 });
+        let caller = measure(Server::Node, node.endpoint(), own, alone, plan.run);
+        let (of_caller, of_crowd) = tokio::join!(caller, on(Server::Node, CROWD));
+        beside_crowd.append(of_crowd.and(of_caller)?.calls);
+    }
+    Ok(BenchReport::new(
+        plan,
+        None,
+        is_encrypted,
+        runs,
+        is_encrypted.then(|| beside_crowd.latency()),
+    ))
+}
+
+/// Runs a load with one connection for each engine of `fleet`.
+async fn measure(
+    server: Server,
+    endpoint: Endpoint,
+    fleet: Vec<Security>,
+    load: Load,
+    run: Duration,
+) -> anyhow::Result<Measured> {
+    as_engines(cores().min(load.concurrency), async move {
+        let mut all = Vec::new();
+        for security in &fleet {
+            all.extend(connections(&endpoint, security, 1)?);
+        }
+        load.measure(server, &all, FEATURE, WARM_UP, run).await
+    })
+    .await
+}
+
+fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 fn connections(

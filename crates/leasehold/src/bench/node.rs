@@ -2,18 +2,18 @@
 
 use std::time::{Duration, Instant};
 
-use leasehold_client::{Endpoint, Security};
+use leasehold_client::{Endpoint, Security, TlsFiles};
 use leasehold_node::config::NodeConfig;
 use leasehold_node::http::Telemetry;
 use leasehold_node::{Node, Start};
 use leasehold_proto::v1;
-use leasehold_rig::authority::{DevelopmentCertificates, Validity, engine_security, files_of};
+use leasehold_rig::authority::{DevelopmentCertificates, Validity, files_of};
 use leasehold_rig::cluster::Processes;
 use leasehold_rig::layout::{Layout, PlainText, Ports};
 use leasehold_rig::operator::Operator;
 use leasehold_rig::vendor;
 use leasehold_terms::names::NodeId;
-use leasehold_tls::{Credentials, ListenerKind, Transport};
+use leasehold_tls::{Credentials, ListenerKind, Role, Transport};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -36,15 +36,16 @@ const POLL: Duration = Duration::from_millis(50);
 const CERTIFICATE_DAYS: u32 = 2;
 
 impl EmbeddedNode {
-    /// Starts a node that can grant `units`. `checkout_ttl_ms` replaces the default lifetime of
-    /// checkouts.
+    /// Starts a node that can grant `units`. The engines from 0 to `last_engine` get a certificate
+    /// each. `checkout_ttl_ms` replaces the default lifetime of checkouts.
     pub(super) async fn start(
         tls: bool,
+        last_engine: usize,
         units: u64,
         checkout_ttl_ms: Option<u64>,
     ) -> anyhow::Result<Self> {
         let what = DevelopmentCertificates {
-            clients: Vec::new(),
+            clients: (0..=last_engine).map(|it| (Role::Engine, format!("engine-{it}"))).collect(),
             nodes: vec![(NodeId(1), "node".to_owned())],
             hosts: Vec::new(),
             validity: Validity::days(CERTIFICATE_DAYS),
@@ -78,7 +79,7 @@ impl EmbeddedNode {
 
     /// Waits until the node has granted a unit.
     async fn wait_until_it_grants(&self) -> anyhow::Result<()> {
-        let connection = connections(&self.endpoint(), &self.security(), 1)?.remove(0);
+        let connection = connections(&self.endpoint(), &self.security(0), 1)?.remove(0);
         let began = Instant::now();
         loop {
             match load::granted_once(&connection, FEATURE).await {
@@ -106,11 +107,15 @@ impl EmbeddedNode {
         Endpoint { address: self.config.engines.listen.to_string(), site: "bench".to_owned() }
     }
 
-    /// Returns the security settings for engines that connect to this node. They also fit a server
+    /// Returns the security settings for an engine that connects to this node. They also fit a server
     /// that uses [`EmbeddedNode::engines_transport`], such as the echo.
-    pub(super) fn security(&self) -> Security {
+    pub(super) fn security(&self, engine: usize) -> Security {
         match self.layout.plain_text {
-            PlainText::Http => engine_security(&self.layout.certificates),
+            PlainText::Http => {
+                let files = files_of(&self.layout.certificates, &format!("engine-{engine}"));
+                let identity = Some((files.certificate, files.key));
+                Security::Tls(TlsFiles { ca: files.ca, identity, server_name: None })
+            }
             PlainText::HttpAndEngines | PlainText::All => Security::Plain,
         }
     }

@@ -52,8 +52,8 @@ const LEVELS_FROM: usize = 100;
 pub async fn measure_growth(most: usize, mut progress: impl FnMut(&str)) -> anyhow::Result<Growth> {
     // Many more units than checkouts, so that the node always has free units.
     let units = 2 * most as u64 + 100_000;
-    let node = EmbeddedNode::start(false, units, Some(TTL_MS)).await?;
-    let connection = connections(&node.endpoint(), &node.security(), 1)?.remove(0);
+    let node = EmbeddedNode::start(false, 0, units, Some(TTL_MS)).await?;
+    let connection = connections(&node.endpoint(), &node.security(0), 1)?.remove(0);
     let measured = measure_levels(most, &connection, &mut progress).await;
     node.stop().await;
     measured

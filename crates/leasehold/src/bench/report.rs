@@ -23,6 +23,9 @@ pub struct BenchReport {
     pub seconds_per_run: f64,
     pub connections: usize,
     pub runs: Vec<Run>,
+    /// The latency of one caller, while other clients have 256 requests in progress at the node. `null`
+    /// without an echo, and in plain text.
+    pub beside_crowd: Option<Latency>,
     /// Empty if there was no echo to compare with.
     pub targets: Vec<Target>,
 }
@@ -45,27 +48,46 @@ pub struct Run {
 pub struct Side {
     /// Items that were checked out and checked in. The median of the rounds.
     pub checkouts_per_s: f64,
+    /// The server's processor time for one item's checkout and check-in. The median of the rounds.
+    /// `null` for a running node.
+    pub cpu_us: Option<f64>,
     /// The latency of the checkout requests, over all rounds.
     #[serde(flatten)]
     pub latency: Latency,
 }
 
-/// One target that the node must meet.
+/// One figure, what it must be, and what it should be.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Target {
     pub what: String,
     pub measured: f64,
+    /// The limit. Beyond it, something is wrong with the node or the machine.
     pub expected: String,
     pub met: bool,
+    /// What the project aims for.
+    pub goal: String,
+    pub goal_met: bool,
 }
 
-/// The lowest throughput for requests with one item, as a fraction of the echo's throughput.
-const SINGLE_LEAST: f64 = 0.8;
-/// The lowest throughput for requests with many items, as a fraction of the echo's throughput. This
-/// limit is lower, because licensing costs time for each item, and transport only for each request.
-const BATCHED_LEAST: f64 = 0.4;
-/// The highest median latency with one request at a time, as a multiple of the echo's latency.
-const ALONE_P50_MOST: f64 = 1.3;
+/// The limit and the goal of a figure.
+#[derive(Clone, Copy, Debug)]
+struct Bounds {
+    /// Whether a larger figure is better.
+    is_least: bool,
+    limit: f64,
+    goal: f64,
+}
+
+/// The throughput for requests with one item, as a fraction of the echo's throughput.
+const SINGLE: Bounds = Bounds { is_least: true, limit: 0.55, goal: 0.9 };
+/// The throughput for requests with many items, as a fraction of the echo's throughput. It is lower,
+/// because licensing costs time for each item, and transport only for each request.
+const BATCHED: Bounds = Bounds { is_least: true, limit: 0.3, goal: 0.65 };
+/// The median latency with one request at a time, as a multiple of the echo's latency.
+const ALONE_P50: Bounds = Bounds { is_least: false, limit: 1.7, goal: 1.15 };
+/// The median latency of one caller beside a crowd. It is no ratio, so its limit leaves room for slow
+/// machines.
+const BESIDE_CROWD_MS: Bounds = Bounds { is_least: false, limit: 5.0, goal: 0.5 };
 
 /// The profile of this build.
 pub(super) const BUILD: &str =
@@ -99,22 +121,23 @@ impl Run {
     }
 
     fn target(&self) -> Option<Target> {
-        // `is_least` says whether `bound` is the lowest good value. Otherwise it is the highest.
-        let (name, measured, bound, is_least) = match (self.concurrency, self.items_per_call) {
-            (1, 1) => {
-                ("median latency of one call at a time", self.p50_ratio?, ALONE_P50_MOST, false)
-            }
-            (_, 1) => ("checkouts/s, one item a call", self.throughput_ratio?, SINGLE_LEAST, true),
-            (_, _) => {
-                ("checkouts/s, many items a call", self.throughput_ratio?, BATCHED_LEAST, true)
-            }
+        let (name, measured, bounds) = match (self.concurrency, self.items_per_call) {
+            (1, 1) => ("median latency of one call at a time", self.p50_ratio?, ALONE_P50),
+            (_, 1) => ("checkouts/s, one item a call", self.throughput_ratio?, SINGLE),
+            (_, _) => ("checkouts/s, many items a call", self.throughput_ratio?, BATCHED),
         };
-        Some(Target {
-            what: format!("{name}, by the echo's"),
-            measured,
-            expected: format!("at {} {bound}", if is_least { "least" } else { "most" }),
-            met: if is_least { measured >= bound } else { measured <= bound },
-        })
+        Some(bounds.judge(format!("{name}, by the echo's"), measured))
+    }
+}
+
+impl Bounds {
+    fn judge(self, what: String, measured: f64) -> Target {
+        let [(expected, met), (goal, goal_met)] =
+            [self.limit, self.goal].map(|bound| match self.is_least {
+                true => (format!("at least {bound}"), measured >= bound),
+                false => (format!("at most {bound}"), measured <= bound),
+            });
+        Target { what, measured, expected, met, goal, goal_met }
     }
 }
 
@@ -123,22 +146,34 @@ impl Side {
         let mut calls = Samples::default();
         rounds.iter().for_each(|round| calls.append(round.calls.clone()));
         let checkouts_per_s = median(rounds.iter().map(|round| round.checkouts_per_s));
-        Self { checkouts_per_s, latency: calls.latency() }
+        let cpu_us: Option<Vec<f64>> = rounds.iter().map(|round| round.cpu_us).collect();
+        Self { checkouts_per_s, cpu_us: cpu_us.map(median), latency: calls.latency() }
     }
 }
 
 impl BenchReport {
-    pub(super) fn new(plan: &Plan, endpoint: Option<String>, tls: bool, runs: Vec<Run>) -> Self {
+    pub(super) fn new(
+        plan: &Plan,
+        endpoint: Option<String>,
+        tls: bool,
+        runs: Vec<Run>,
+        beside_crowd: Option<Latency>,
+    ) -> Self {
+        let of_caller = beside_crowd.map(|latency| {
+            let what = "median latency of one caller beside a crowd of 256, in ms";
+            BESIDE_CROWD_MS.judge(what.to_owned(), latency.p50_us / 1_000.0)
+        });
         Self {
             build: BUILD,
             endpoint,
             tls,
-            cores: std::thread::available_parallelism().map_or(1, usize::from),
+            cores: super::cores(),
             rounds: plan.rounds,
             seconds_per_run: plan.run.as_secs_f64(),
             connections: plan.connections,
-            targets: runs.iter().filter_map(Run::target).collect(),
+            targets: runs.iter().filter_map(Run::target).chain(of_caller).collect(),
             runs,
+            beside_crowd,
         }
     }
 
@@ -153,7 +188,8 @@ impl BenchReport {
             "build        {}\n\
              measured     {side}, {}\n\
              runs         {} rounds of {} s each, {} connections, {} cores; clients run on them too\n\
-             checkout     each with its check-in; latency is that of the checkout's call\n\n{}",
+             checkout     each with its check-in; latency is that of the checkout's call\n\
+             CPU µs       of the server, for one item; MAX µs is the longest pause that a call has seen\n\n{}",
             self.build,
             if self.tls { "over TLS" } else { "in plain text" },
             self.rounds,
@@ -162,6 +198,11 @@ impl BenchReport {
             self.cores,
             lines(&self.runs()),
         );
+        if let Some(Latency { p50_us, p90_us, p99_us, max_us, .. }) = self.beside_crowd {
+            text += &format!(
+                "\none caller beside a crowd of 256: P50 {p50_us:.0}, P90 {p90_us:.0}, P99 {p99_us:.0}, MAX {max_us:.0} µs\n"
+            );
+        }
         if !self.targets.is_empty() {
             text += &format!("\n{}", lines(&self.targets()));
         }
@@ -173,6 +214,7 @@ impl BenchReport {
             "AT A TIME",
             "ITEMS",
             "CHECKOUTS/S",
+            "CPU µs",
             "P50 µs",
             "P90 µs",
             "P99 µs",
@@ -183,7 +225,7 @@ impl BenchReport {
         let mut table = table(&head, &numbers);
         for run in &self.runs {
             for (name, side) in [("node", Some(&run.node)), ("echo", run.echo.as_ref())] {
-                let Some(Side { checkouts_per_s, latency }) = side else { continue };
+                let Some(Side { checkouts_per_s, cpu_us, latency }) = side else { continue };
                 let Latency { p50_us, p90_us, p99_us, p999_us, max_us } = latency;
                 let whole = |value: &f64| format!("{value:.0}");
                 let durations = [p50_us, p90_us, p99_us, p999_us, max_us].map(whole);
@@ -192,6 +234,7 @@ impl BenchReport {
                     run.concurrency.to_string(),
                     run.items_per_call.to_string(),
                     whole(checkouts_per_s),
+                    cpu_us.map_or("-".to_owned(), |us| format!("{us:.1}")),
                 ];
                 table.add_row([&about[..], &durations].concat());
             }
@@ -200,13 +243,15 @@ impl BenchReport {
     }
 
     fn targets(&self) -> Table {
-        let mut table = table(&["RATIO", "MEASURED", "EXPECTED", "VERDICT"], &["MEASURED"]);
+        let mut table =
+            table(&["FIGURE", "MEASURED", "EXPECTED", "VERDICT", "GOAL"], &["MEASURED"]);
         for target in &self.targets {
             table.add_row([
                 target.what.clone(),
                 format!("{:.2}", target.measured),
                 target.expected.clone(),
                 if target.met { "pass" } else { "FAIL" }.to_owned(),
+                format!("{}: {}", target.goal, if target.goal_met { "met" } else { "missed" }),
             ]);
         }
         table
@@ -285,6 +330,17 @@ mod tests {
         assert_eq!(latency.p999_us, 999.0);
         assert_eq!(latency.max_us, 1_000.0);
         assert_eq!(Samples::default().latency(), Latency::default());
+    }
+
+    #[test]
+    fn a_figure_between_goal_and_limit_misses_only_the_goal() {
+        let verdict = |bounds: Bounds, measured| {
+            let Target { met, goal_met, .. } = bounds.judge(String::new(), measured);
+            (met, goal_met)
+        };
+        let expected = [(true, true), (true, false), (false, false)];
+        assert_eq!([0.9, 0.7, 0.5].map(|ratio| verdict(SINGLE, ratio)), expected);
+        assert_eq!([1.15, 1.3, 2.0].map(|ratio| verdict(ALONE_P50, ratio)), expected);
     }
 
     #[test]

@@ -13,8 +13,8 @@ use super::{Exit, Failure, Output};
 use crate::bench::{self, BenchReport, BenchTarget, Load, Plan};
 
 /// The command starts a node, and compares it with an echo: a server that only sends prepared
-/// answers. With --endpoint it measures a running node instead. Exit code 1: a ratio missed its
-/// target.
+/// answers. With --endpoint it measures a running node instead. Exit code 1: a figure is
+/// beyond what is expected.
 #[derive(Debug, Args)]
 pub(super) struct BenchOptions {
     /// How long each run is measured.

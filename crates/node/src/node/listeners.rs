@@ -128,7 +128,11 @@ impl Listeners {
         // Engines are served on threads of their own, so that no number of engines can slow down
         // the consensus and the lease.
         stages.services.spawn("engines", |stop| {
-            on_own_threads("engines", servers::serve_engines(self.engines, licensing, health, stop))
+            let listener = self.engines.with_own_threads();
+            on_own_thread(
+                "engines-accept",
+                servers::serve_engines(listener, licensing, health, stop),
+            )
         });
         let doctor = DoctorService { doctor: Doctor::new(member.reach.clone(), self.doctor) };
         if let Some(listener) = self.peers {

@@ -32,7 +32,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Taken {
     total: usize,
-    by_client: HashMap<ClientId, usize>,
+    by_client: HashMap<ClientId, usize, foldhash::fast::RandomState>,
 }
 
 impl Budget {

@@ -83,19 +83,9 @@ impl Handshakes {
 
     /// Waits until a handshake ends. Returns `None` if there is none.
     pub(crate) async fn next_end(&mut self) -> Option<()> {
-        match self.tasks.join_next().await? {
-            Ok((client, number)) => self.forget(client, number),
-            // After a panic, the client and the number are not known. So this removes all
-            // handshakes that have finished.
-            Err(error) if error.is_panic() => {
-                self.under_way.retain(|_, own| {
-                    own.retain(|_, it| !it.task.is_finished());
-                    !own.is_empty()
-                });
-                self.count = self.under_way.values().map(BTreeMap::len).sum();
-            }
-            // The handshake was dropped for another, and its entry is gone already.
-            Err(_) => {}
+        // An error means that the handshake was dropped for another, and its entry is gone already.
+        if let Ok((client, number)) = self.tasks.join_next().await? {
+            self.forget(client, number);
         }
         Some(())
     }
@@ -145,8 +135,10 @@ impl Handshakes {
 }
 
 impl Silence {
-    pub(crate) fn begins(&self) {
-        self.waited().since = Some(Instant::now());
+    /// `has_answered` is asked under the lock, so it can't miss a call of [`Silence::ends`].
+    pub(crate) fn begins_unless(&self, has_answered: impl FnOnce() -> bool) {
+        let mut waited = self.waited();
+        waited.since = (!has_answered()).then(Instant::now);
     }
 
     pub(crate) fn ends(&self) {
@@ -174,7 +166,7 @@ mod tests {
         let mut handshakes = Handshakes::default();
         let [crowd, other, third, fourth] = [1, 2, 3, 4].map(ClientId);
         let (answering, silent) = (Silence::default(), Silence::default());
-        silent.begins();
+        silent.begins_unless(|| false);
         let mut places = Vec::new();
         // The port is the number of the handshake.
         let address =

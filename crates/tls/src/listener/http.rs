@@ -24,7 +24,6 @@ use tonic::{Code, Status};
 use tower::{Service, ServiceExt};
 
 use crate::connection::Socket;
-use crate::listener::turns::Urgency;
 use crate::listener::visit::Visit;
 use crate::{Listener, ListenerKind, PeerInfo};
 
@@ -141,7 +140,7 @@ async fn serve<S, B>(
         });
         let stop = stop.clone();
         let client = Arc::clone(&visit);
-        open.spawn(client.in_turns(Urgency::Usual, async move {
+        client.spawn_connection(&mut open, async move {
             let service = TowerToHyperService::new(with_peer);
             let mut served = pin!(builder.serve_connection(TokioIo::new(connection), service));
             let ended = tokio::select! {
@@ -160,11 +159,12 @@ async fn serve<S, B>(
             if let Err(error) = ended {
                 tracing::debug!(%error, "an HTTP connection ended early");
             }
-        }));
+        });
     }
-    drop(incoming);
+    let workers = incoming.into_workers();
     let ended = async { while open.join_next().await.is_some() {} };
     let _ = tokio::time::timeout(STOP_GRACE, ended).await;
+    workers.stop().await;
 }
 
 /// Starts a task for each gRPC request of a connection. hyper calls this.
@@ -173,11 +173,10 @@ struct ClientExecutor(Arc<Visit>);
 
 impl<F> Executor<F> for ClientExecutor
 where
-    F: Future + Send + 'static,
-    F::Output: Send,
+    F: Future<Output = ()> + Send + 'static,
 {
     fn execute(&self, work: F) {
-        tokio::spawn(self.0.in_turns(Urgency::OnceBegun, work));
+        self.0.spawn_request(work);
     }
 }
 

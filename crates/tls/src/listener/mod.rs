@@ -15,6 +15,7 @@ mod rejections;
 pub(crate) mod server;
 pub(crate) mod turns;
 pub(crate) mod visit;
+pub(crate) mod workers;
 
 use std::cell::RefCell;
 use std::io;
@@ -43,8 +44,9 @@ use http::turn_away;
 pub use rejections::{OnRejected, RecentRejections, Rejected};
 use rejections::{Rejection, Rejections};
 use server::ROLE_REFUSAL;
-use turns::{InTurns, Turns, Urgency};
+use turns::{Turns, Urgency};
 use visit::{Room, Visit, VisitLimits};
+use workers::{WorkerChoice, Workers};
 
 /// How long, and how many bytes, a rejected client may still send before the node closes the
 /// connection. This is enough for a first request, and for the client to read why it was rejected.
@@ -58,6 +60,7 @@ pub struct Listener {
     socket: Arc<TcpListener>,
     address: SocketAddr,
     gate: Gate,
+    has_own_threads: bool,
 }
 
 /// The limits of a listener.
@@ -97,6 +100,7 @@ pub enum BindError {
 #[derive(Debug)]
 pub struct Incoming {
     connections: mpsc::Receiver<Connection>,
+    workers: Workers,
 }
 
 /// The place of an open connection. Dropping it frees the place.
@@ -117,9 +121,6 @@ struct Gate {
     limits: Limits,
     places: Budget,
     room: Room,
-    /// The turns at processors. A handshake waits for the turn of its client's address, because the
-    /// client's name is not known yet.
-    turns: Turns,
     rejections: Arc<Rejections>,
     open: Gauge,
     kind: ListenerKind,
@@ -192,22 +193,23 @@ impl Listener {
         })?;
         let open = metrics::gauge!("leasehold_connections_open", "listener" => listener);
         open.set(0.0);
-        let turns = Turns::new(listener);
-        // Requests of other nodes don't wait for a turn, because a node must follow the Raft log,
-        // whatever else there is to do.
-        let request_turns = (kind != ListenerKind::Peers).then(|| turns.clone());
         let bytes = Budget::new(limits.bytes_max, listener, "bytes");
         let gate = Gate {
             transport,
             limits,
             places: Budget::new(limits.connections_max, listener, "connections"),
-            room: Room { bytes, turns: request_turns, listener },
-            turns,
+            room: Room { bytes, listener },
             rejections: Arc::new(Rejections::new(kind)),
             open,
             kind,
         };
-        Ok(Self { socket: Arc::new(socket), address, gate })
+        Ok(Self { socket: Arc::new(socket), address, gate, has_own_threads: false })
+    }
+
+    /// Gives the listener a thread for each processor. Otherwise it works on the runtime that serves it.
+    #[must_use]
+    pub fn with_own_threads(self) -> Self {
+        Self { has_own_threads: true, ..self }
     }
 
     /// The address that the listener is bound to.
@@ -243,13 +245,13 @@ impl Listener {
     /// Starts to accept connections. Must be called on a runtime.
     #[must_use]
     pub fn incoming(self) -> Incoming {
-        self.gate.turns.begin();
+        let workers = Workers::start(self.gate.kind.as_str(), self.has_own_threads);
         let (sender, connections) = mpsc::channel(HANDED_OVER_MAX);
-        tokio::spawn(self.accept_until_dropped(sender));
-        Incoming { connections }
+        tokio::spawn(self.accept_until_dropped(sender, workers.choice.clone()));
+        Incoming { connections, workers }
     }
 
-    async fn accept_until_dropped(self, sender: mpsc::Sender<Connection>) {
+    async fn accept_until_dropped(self, sender: mpsc::Sender<Connection>, workers: WorkerChoice) {
         let mut handshakes = Handshakes::default();
         loop {
             tokio::select! {
@@ -275,17 +277,18 @@ impl Listener {
                                 continue;
                             }
                         }
-                        let (gate, sender) = (self.gate.clone(), sender.clone());
-                        let silence = Silence::default();
+                        let Ok(stream) = stream.into_std() else { continue };
+                        let (gate, sender, turns) = (self.gate.clone(), sender.clone(), workers.next());
+                        let (silence, own) = (Silence::default(), turns.clone());
                         let opening = async move {
-                            if let Some(connection) = gate.establish(stream, address).await {
+                            if let Some(connection) = gate.establish(stream, address, own).await {
                                 // An error means that the listener is stopping.
                                 let _ = sender.send(connection).await;
                             }
                         };
-                        let turns = Some(self.gate.turns.clone());
-                        let opening = InTurns::new(turns, client, Urgency::OnceBegun, opening);
-                        let opening = opening.telling(silence.clone());
+                        // The client's name is not known yet, so its address takes the turns.
+                        let urgency = Urgency::Handshake(silence.clone());
+                        let opening = turns.spawn_watched(client, urgency, opening);
                         handshakes.begin(client, address, silence, opening);
                     }
                     Err(error) => pause(&error).await,
@@ -300,10 +303,22 @@ impl Incoming {
     pub async fn next(&mut self) -> Option<Connection> {
         self.connections.recv().await
     }
+
+    /// Stops accepting. The workers go on with the connections that they have.
+    pub(crate) fn into_workers(self) -> Workers {
+        self.workers
+    }
 }
 
 impl Gate {
-    async fn establish(&self, stream: TcpStream, address: SocketAddr) -> Option<Connection> {
+    /// Runs on the worker that has `turns`, whose runtime then watches the socket.
+    async fn establish(
+        &self,
+        stream: std::net::TcpStream,
+        address: SocketAddr,
+        turns: Turns,
+    ) -> Option<Connection> {
+        let stream = TcpStream::from_std(stream).ok()?;
         // Requests are small and wait for their answers, so Nagle's algorithm would only delay
         // them.
         let _ = stream.set_nodelay(true);
@@ -335,7 +350,10 @@ impl Gate {
         };
         let name = identity.as_ref().and_then(|identity| identity.name.as_deref());
         let client = name.map_or_else(|| ClientId::at(address.ip()), ClientId::named);
-        let visit = Visit::new(client, self.room.clone(), self.limits.visit, expires);
+        // Requests of other nodes don't wait for a turn, because a node must follow the Raft log,
+        // whatever else there is to do.
+        let turns = (self.kind != ListenerKind::Peers).then_some(turns);
+        let visit = Visit::new(client, self.room.clone(), turns, self.limits.visit, expires);
         let Some(place) = self.places.take(client, 1) else {
             self.rejections.record(address, &Rejection::TooManyConnections);
             // Meanwhile, the connection keeps its place among the handshakes.

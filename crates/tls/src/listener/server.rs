@@ -140,6 +140,12 @@ impl ServerTls {
         self.current.credentials()
     }
 
+    /// The current settings, for a server that does without a [`Listener`](crate::Listener).
+    #[must_use]
+    pub fn config(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.current().config)
+    }
+
     pub(crate) fn current(&self) -> Arc<ServerSettings> {
         self.current.get()
     }

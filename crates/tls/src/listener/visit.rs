@@ -6,16 +6,19 @@ use std::time::{Duration, SystemTime};
 
 use hyper::body::Bytes;
 use leasehold_terms::names::ClientId;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::listener::budget::{Budget, Share, limit_reached};
-use crate::listener::turns::{InTurns, Turns, Urgency};
+use crate::listener::turns::{Turns, Urgency};
 
 /// A connection, for as long as it is open.
 #[derive(Debug)]
 pub(crate) struct Visit {
     client: ClientId,
     room: Room,
+    /// The worker of the connection and its requests. `None`: they wait for no turn.
+    turns: Option<Turns>,
     limits: VisitLimits,
     /// After this time, the client is asked to connect again.
     age: Duration,
@@ -31,8 +34,6 @@ pub(crate) struct Visit {
 #[derive(Clone, Debug)]
 pub(crate) struct Room {
     pub(crate) bytes: Budget,
-    /// At whatever a connection and its calls do; `None` if nobody is to wait.
-    pub(crate) turns: Option<Turns>,
     pub(crate) listener: &'static str,
 }
 
@@ -111,6 +112,7 @@ impl Visit {
     pub(crate) fn new(
         client: ClientId,
         room: Room,
+        turns: Option<Turns>,
         limits: VisitLimits,
         expires: Option<SystemTime>,
     ) -> Arc<Self> {
@@ -123,7 +125,7 @@ impl Visit {
         };
         let age = vary(limits.age);
         let (opened, heard_ms, state) = (state.since, AtomicU64::new(0), Mutex::new(state));
-        Arc::new(Self { client, room, limits, age, expires, opened, heard_ms, state })
+        Arc::new(Self { client, room, turns, limits, age, expires, opened, heard_ms, state })
     }
 
     /// The client has sent something.
@@ -179,9 +181,24 @@ impl Visit {
         Err(reason)
     }
 
-    /// A task for the client, of which each step is done when it is his turn.
-    pub(crate) fn in_turns<F: Future>(&self, urgency: Urgency, work: F) -> InTurns<F> {
-        InTurns::new(self.room.turns.clone(), self.client, urgency, work)
+    /// Starts the task of a request.
+    pub(crate) fn spawn_request(&self, work: impl Future<Output = ()> + Send + 'static) {
+        match &self.turns {
+            Some(turns) => turns.spawn(self.client, Urgency::Request, work),
+            None => drop(tokio::spawn(work)),
+        }
+    }
+
+    /// Starts the task of the connection. It ends when `open` drops it.
+    pub(crate) fn spawn_connection(
+        &self,
+        open: &mut JoinSet<()>,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) {
+        match &self.turns {
+            Some(turns) => open.spawn(turns.spawn_watched(self.client, Urgency::Connection, work)),
+            None => open.spawn(work),
+        };
     }
 
     /// Ends when the connection is too old.
@@ -280,9 +297,8 @@ mod tests {
     /// Otherwise an engine would report the same work again, because the node says that it did nothing.
     #[tokio::test]
     async fn an_answer_has_room_although_the_client_has_used_up_its_share() {
-        let room =
-            Room { bytes: Budget::new(60, "engines", "bytes"), turns: None, listener: "engines" };
-        let visit = Visit::new(ClientId::default(), room, VisitLimits::default(), None);
+        let room = Room { bytes: Budget::new(60, "engines", "bytes"), listener: "engines" };
+        let visit = Visit::new(ClientId::default(), room, None, VisitLimits::default(), None);
         let call = Arc::new(visit.begin(0).unwrap());
         assert!(call.takes(5));
         assert!(!call.takes(6) && call.takes(5), "half of the budget is for other clients");
@@ -294,8 +310,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_connection_ends_that_is_of_no_use_and_none_that_is() {
         let listener = "engines";
-        let room = Room { bytes: Budget::new(10, listener, "bytes"), turns: None, listener };
-        let visit = Visit::new(ClientId::default(), room, VisitLimits::default(), None);
+        let room = Room { bytes: Budget::new(10, listener, "bytes"), listener };
+        let visit = Visit::new(ClientId::default(), room, None, VisitLimits::default(), None);
         let ended = |after_s: u32| {
             let now = Instant::now() + after_s * SECOND;
             visit.look(now).err()

@@ -52,8 +52,8 @@ impl Desk {
     }
 
     /// Learns which checkouts were given back to the process before this one.
-    pub fn remember_checked_in(&mut self, now: Now, before: Vec<CheckoutId>) {
-        self.checked_in.before = before.into_iter().collect();
+    pub fn remember_checked_in(&mut self, now: Now, before: BTreeSet<CheckoutId>) {
+        self.checked_in.before = before;
         self.checked_in.forget_at = self.catalog.held_until(now.steady);
     }
 

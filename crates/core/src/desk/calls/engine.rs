@@ -1,6 +1,5 @@
 //! Handles the requests of engines to check out and to renew.
 
-use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 
 use foldhash::fast::FixedState;
@@ -343,7 +342,6 @@ fn require_valid(item: &CheckoutItem) -> Result<(), Denial> {
     if item.wait_ms > WAIT_MS_MAX {
         return Err(Fault::of("wait_ms", "0 to 60000").into());
     }
-    let mut features = BTreeSet::new();
     for (index, line) in item.lines.iter().enumerate() {
         let of_line = |fault: Fault| {
             let feature = Some(line.feature.clone());
@@ -352,7 +350,7 @@ fn require_valid(item: &CheckoutItem) -> Result<(), Denial> {
         if !(1..=UNITS_PER_LINE_MAX).contains(&line.units) {
             return Err(of_line(Fault::of("units", "1 to 1000000")));
         }
-        if !features.insert(&line.feature) {
+        if item.lines[..index].iter().any(|earlier| earlier.feature == line.feature) {
             return Err(of_line(Fault::of("feature", "another one in each line")));
         }
     }

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use smallvec::SmallVec;
+
 use crate::desk::Desk;
 use crate::desk::calls::book::{Checkout, CheckoutState, Origin};
 use crate::desk::lease::granting_right::GrantingRight;
@@ -21,6 +23,9 @@ const DEPARTING_CHECK_MS: u64 = 1_000;
 
 /// Units of each feature that are reserved for waiting requests.
 type Reserved = BTreeMap<FeatureId, u64>;
+
+/// Units of some pools. Most requests need few, and so no allocation.
+type UnitsByPool = SmallVec<[(PoolId, u64); 4]>;
 
 fn add_reserved(reserved: &mut Reserved, line: &FeatureUnits, times: u64) {
     let units = reserved.entry(line.feature.clone()).or_default();
@@ -77,8 +82,8 @@ impl Desk {
         lines: &[FeatureUnits],
         engine_build: Option<Date>,
         order: PoolOrder,
-    ) -> Result<Vec<(PoolId, u64)>, CannotAllocate> {
-        let mut plan: Vec<(PoolId, u64)> = Vec::with_capacity(lines.len());
+    ) -> Result<UnitsByPool, CannotAllocate> {
+        let mut plan = UnitsByPool::new();
         for line in lines {
             let pools = self.catalog.directory.open_pools(&line.feature, engine_build);
             let may_lend = |pool: &PoolId| {
@@ -92,7 +97,7 @@ impl Desk {
                     (pool, self.free_unless_overdrawn(pool))
                 }
             });
-            let mut free: Vec<(PoolId, u64)> = free.filter(|(_, free)| *free > 0).collect();
+            let mut free: UnitsByPool = free.filter(|(_, free)| *free > 0).collect();
             if order == PoolOrder::LargestFirst {
                 free.sort_by_key(|(_, free)| std::cmp::Reverse(*free));
             }

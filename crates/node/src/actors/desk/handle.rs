@@ -1,9 +1,11 @@
 //! Requests to the desk actor.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use leasehold_actor::{AskError, Inbox, Mailbox, ReplyTo, mailbox};
+use leasehold_actor::{AskError, Inbox, Mailbox, ReplyTo, Seat, mailbox};
 use leasehold_core::desk::message::{
     Answer, AssignedWork, CheckoutItem, Denial, FeatureUnits, HandOver, Reason, Recall, Usage,
 };
@@ -16,6 +18,7 @@ use leasehold_core::usage::Tally;
 use tokio::sync::watch;
 
 use super::names::ClientName;
+use super::workplace::Workplace;
 use crate::tls::{Budget, Share};
 
 /// The most requests that wait until the desk puts them on its agenda. The desk does that between
@@ -29,6 +32,9 @@ const CHECKOUT_DEADLINE: Duration = Duration::from_millis(WAIT_MS_MAX + 1_000);
 const DEADLINE: Duration = Duration::from_secs(5);
 /// If the desk takes longer than this, an operator gets the state that it published last.
 const STATUS_DEADLINE: Duration = Duration::from_millis(500);
+/// How many turns a caller works at most, for itself and for those that came meanwhile. Its thread has
+/// other clients to serve, so the actor's own thread does the rest.
+const CALLER_TURNS_MAX: usize = 3;
 /// The desk looks up this many names in a fraction of a millisecond, and engines wait for it.
 const NAMES_AT_A_TIME: usize = 500;
 
@@ -54,7 +60,7 @@ pub(crate) enum DeskRequest {
     TakeUsage {
         reply: ReplyTo<(Tally, Vec<CheckoutId>)>,
     },
-    RememberCheckedIn(Vec<CheckoutId>),
+    RememberCheckedIn(BTreeSet<CheckoutId>),
     AssignWork {
         reports: Vec<Checkin>,
         share: Share,
@@ -135,6 +141,7 @@ impl From<ClientId> for NamedClient {
 #[derive(Clone, Debug)]
 pub struct DeskHandle {
     mailbox: Mailbox<DeskRequest>,
+    seat: Arc<Seat<Workplace>>,
     /// Limits the items of engines' requests that are under way. The mailbox limits only the number
     /// of requests, and each request may have many items.
     items: Budget,
@@ -219,7 +226,7 @@ impl DeskHandle {
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
     pub async fn recall(&self, recalls: Vec<Recall>) -> Result<Vec<(PoolId, u64)>, AskError> {
-        self.mailbox.ask(DEADLINE, |reply| DeskRequest::Recall { recalls, reply }).await
+        self.ask_own_thread(DEADLINE, |reply| DeskRequest::Recall { recalls, reply }).await
     }
 
     /// Makes the desk stop granting and renewing. Returns the command that ends the node's lease in
@@ -228,7 +235,7 @@ impl DeskHandle {
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
     pub async fn retire(&self) -> Result<Option<Command>, AskError> {
-        self.mailbox.ask(DEADLINE, |reply| DeskRequest::Retire { reply }).await
+        self.ask_own_thread(DEADLINE, |reply| DeskRequest::Retire { reply }).await
     }
 
     /// Returns the usage that the desk has counted since the last call of this function, and the
@@ -237,13 +244,14 @@ impl DeskHandle {
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
     pub async fn take_usage(&self) -> Result<(Tally, Vec<CheckoutId>), AskError> {
-        self.mailbox.ask(DEADLINE, |reply| DeskRequest::TakeUsage { reply }).await
+        self.ask_own_thread(DEADLINE, |reply| DeskRequest::TakeUsage { reply }).await
     }
 
     /// Tells the desk which checkouts were given back to the process before this one.
-    pub fn remember_checked_in(&self, before: Vec<CheckoutId>) {
+    pub fn remember_checked_in(&self, before: BTreeSet<CheckoutId>) {
         // A stopped desk renews nothing anyway.
         let _ = self.mailbox.try_send(DeskRequest::RememberCheckedIn(before));
+        self.seat.ring();
     }
 
     /// Finds out what reports count for. Returns one answer for each, in order.
@@ -256,7 +264,8 @@ impl DeskHandle {
         reports: Vec<Checkin>,
     ) -> Result<Vec<Result<AssignedWork, Reason>>, AskError> {
         let share = self.take_share(client, reports.len())?;
-        self.mailbox.ask(DEADLINE, |reply| DeskRequest::AssignWork { reports, share, reply }).await
+        self.ask_own_thread(DEADLINE, |reply| DeskRequest::AssignWork { reports, share, reply })
+            .await
     }
 
     fn take_share(&self, client: ClientId, items: usize) -> Result<Share, AskError> {
@@ -285,9 +294,30 @@ impl DeskHandle {
         share: Option<Share>,
         deadline: Duration,
     ) -> Result<Vec<Answer>, AskError> {
-        let items = items.collect();
+        // Requests of other nodes arrive on the threads of the log, which must not work for engines.
+        let (items, may_work) = (items.collect(), share.is_some());
         let request = |reply| DeskRequest::Items { client, name, items, share, reply };
-        self.mailbox.ask(deadline, request).await
+        self.mailbox.ask_and(deadline, request, || self.work_or_ring(may_work)).await
+    }
+
+    /// Works the desk on this thread if it is free. If it is taken, whoever has it finds the request.
+    fn work_or_ring(&self, may_work: bool) {
+        for _ in 0..if may_work { CALLER_TURNS_MAX } else { 0 } {
+            match self.seat.try_work(Workplace::work_for_caller) {
+                Some(true) => break,
+                Some(false) if !self.mailbox.is_empty() => {}
+                Some(false) | None => return,
+            }
+        }
+        self.seat.ring();
+    }
+
+    async fn ask_own_thread<A>(
+        &self,
+        deadline: Duration,
+        request: impl FnOnce(ReplyTo<A>) -> DeskRequest,
+    ) -> Result<A, AskError> {
+        self.mailbox.ask_and(deadline, request, || self.seat.ring()).await
     }
 
     /// Reads the part of the book that begins at `from`.
@@ -295,7 +325,7 @@ impl DeskHandle {
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
     pub async fn read_book(&self, from: usize) -> Result<BookPart, AskError> {
-        self.mailbox.ask(DEADLINE, |reply| DeskRequest::ReadBook { from, reply }).await
+        self.ask_own_thread(DEADLINE, |reply| DeskRequest::ReadBook { from, reply }).await
     }
 
     /// Returns the last denied checkouts, the oldest first.
@@ -303,7 +333,7 @@ impl DeskHandle {
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
     pub async fn denied_checkouts(&self) -> Result<Vec<DeniedCheckout>, AskError> {
-        self.mailbox.ask(DEADLINE, |reply| DeskRequest::Denials { reply }).await
+        self.ask_own_thread(DEADLINE, |reply| DeskRequest::Denials { reply }).await
     }
 
     /// Returns the names of clients, in order. `None`: the client is not known here any longer.
@@ -314,7 +344,7 @@ impl DeskHandle {
         let mut names = Vec::with_capacity(clients.len());
         for clients in clients.chunks(NAMES_AT_A_TIME).map(<[_]>::to_vec) {
             let request = |reply| DeskRequest::Names { clients, reply };
-            names.extend(self.mailbox.ask(DEADLINE, request).await?);
+            names.extend(self.ask_own_thread(DEADLINE, request).await?);
         }
         Ok(names)
     }
@@ -328,13 +358,14 @@ impl DeskHandle {
         wanted: FeatureUnits,
         build: Option<Date>,
     ) -> Result<Outlook, AskError> {
-        self.mailbox.ask(DEADLINE, |reply| DeskRequest::Outlook { wanted, build, reply }).await
+        self.ask_own_thread(DEADLINE, |reply| DeskRequest::Outlook { wanted, build, reply }).await
     }
 
     /// Returns the desk's state at this moment. If the desk is too busy to answer, this is the
     /// state that it published last.
     pub async fn status(&self) -> DeskStatus {
-        let status = self.mailbox.ask(STATUS_DEADLINE, |reply| DeskRequest::Status { reply }).await;
+        let status =
+            self.ask_own_thread(STATUS_DEADLINE, |reply| DeskRequest::Status { reply }).await;
         status.unwrap_or_else(|_| self.status.borrow().clone())
     }
 
@@ -349,6 +380,8 @@ impl DeskHandle {
 /// other's handles.
 pub struct DeskInbox {
     pub(crate) inbox: Inbox<DeskRequest>,
+    pub(crate) mailbox: Mailbox<DeskRequest>,
+    pub(crate) seat: Arc<Seat<Workplace>>,
     pub(crate) status: watch::Sender<DeskStatus>,
 }
 
@@ -357,5 +390,7 @@ pub fn desk_mailbox() -> (DeskHandle, DeskInbox) {
     let (mailbox, inbox) = mailbox("desk", MAILBOX_CAPACITY);
     let (status, observed) = watch::channel(DeskStatus::default());
     let items = Budget::new(ITEMS_UNDER_WAY_MAX, "engines", "items");
-    (DeskHandle { mailbox, items, status: observed }, DeskInbox { inbox, status })
+    let seat = Arc::default();
+    let inbox = DeskInbox { inbox, mailbox: mailbox.clone(), seat: Arc::clone(&seat), status };
+    (DeskHandle { mailbox, seat, items, status: observed }, inbox)
 }

@@ -1,0 +1,120 @@
+//! The threads that serve a listener's connections. A connection stays with one of them, with its
+//! handshake and all its requests, so a request is read and answered without a change of thread.
+
+use std::io;
+use std::sync::Arc;
+
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::mpsc;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::listener::turns::{TurnTaker, Turns};
+
+/// Dropping this ends the workers and their tasks.
+#[derive(Debug)]
+pub(crate) struct Workers {
+    pub(crate) choice: WorkerChoice,
+    stop: DropGuard,
+    /// Closes when all workers have ended.
+    ended: mpsc::Receiver<()>,
+}
+
+/// Chooses a worker for each connection.
+#[derive(Clone, Debug)]
+pub(crate) struct WorkerChoice(Arc<[Turns]>);
+
+/// Each runtime has some open files, which the limits of listeners don't count. So many threads answer
+/// far more requests than one desk can.
+const THREADS_MAX: usize = 32;
+
+/// A runtime for listeners that have no threads of their own. It has one thread more than there are
+/// processors, so that a listener never takes all of its threads.
+///
+/// # Errors
+/// If the system gives no threads.
+pub fn runtime() -> io::Result<Runtime> {
+    Builder::new_multi_thread().worker_threads(processors() + 1).enable_all().build()
+}
+
+impl Workers {
+    /// With `has_own_threads`, each processor gets a thread with a runtime of its own. Otherwise the
+    /// workers are tasks of the current runtime.
+    pub(crate) fn start(listener: &'static str, has_own_threads: bool) -> Self {
+        // On a shared runtime, a listener leaves a processor and a thread to the other tasks.
+        let shared = Handle::current().metrics().num_workers().saturating_sub(2).max(1);
+        let (stop, (running, ended)) = (CancellationToken::new(), mpsc::channel(1));
+        let worker = || {
+            let (taker, stop, running) = (TurnTaker::new(listener), stop.clone(), running.clone());
+            (taker.turns(), async move {
+                stop.run_until_cancelled(taker.run()).await;
+                drop(running);
+            })
+        };
+        let on_this_runtime = || {
+            let (turns, work) = worker();
+            tokio::spawn(work);
+            turns
+        };
+        let on_own_thread = || {
+            let (turns, work) = worker();
+            spawn_thread(listener, work).map(|()| turns).unwrap_or_else(|error| {
+                tracing::error!(%error, listener, "a listener got no thread of its own, so it shares others");
+                on_this_runtime()
+            })
+        };
+        let all = match has_own_threads {
+            true => {
+                std::iter::repeat_with(on_own_thread).take(processors().min(THREADS_MAX)).collect()
+            }
+            false => std::iter::repeat_with(on_this_runtime).take(shared).collect(),
+        };
+        Self { choice: WorkerChoice(all), stop: stop.drop_guard(), ended }
+    }
+
+    /// Returns when all tasks have been dropped.
+    pub(crate) async fn stop(mut self) {
+        drop(self.stop);
+        self.ended.recv().await;
+    }
+}
+
+impl WorkerChoice {
+    /// The worker with the fewest connections.
+    pub(crate) fn next(&self) -> Turns {
+        self.0.iter().min_by_key(|turns| turns.load()).unwrap_or(&self.0[0]).clone()
+    }
+}
+
+fn spawn_thread(name: &str, work: impl Future<Output = ()> + Send + 'static) -> io::Result<()> {
+    let (built, is_built) = std::sync::mpsc::channel();
+    std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        match Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => {
+                let _ = built.send(Ok(()));
+                runtime.block_on(work);
+            }
+            Err(error) => drop(built.send(Err(error))),
+        }
+    })?;
+    is_built.recv().map_err(io::Error::other)?
+}
+
+fn processors() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_that_end_at_once_dont_send_the_lasting_ones_to_one_worker() {
+        let choice = WorkerChoice([(); 2].map(|()| TurnTaker::new("engines").turns()).into());
+        let after_a_probe = |_| {
+            drop(choice.next());
+            choice.next()
+        };
+        let lasting: Vec<Turns> = (0..6).map(after_a_probe).collect();
+        assert!(lasting.iter().all(|turns| turns.load() == 1 + 3));
+    }
+}
