@@ -25,8 +25,8 @@ where
 }
 
 /// Like [`on_own_thread`], for an actor that spawns many tasks, such as a listener. The tasks run
-/// on further threads. Of these there is one more than there are processors: all processors can
-/// work for clients, and one thread is still free for other tasks.
+/// on further threads. Of these there is one more than there are processors, so that a listener never
+/// takes all of them.
 ///
 /// # Errors
 /// If the actor fails, or if the threads can't be started.

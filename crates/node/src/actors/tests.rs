@@ -24,7 +24,7 @@ use tokio::sync::Mutex;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::actors::desk::DeskIdentity;
+use crate::actors::desk::{DeskIdentity, DeskTask};
 use crate::actors::journal::{JournalTask, journal_mailbox};
 use crate::calendar::Calendar;
 use crate::member::{Materials, Member};
@@ -64,6 +64,13 @@ async fn lone_member() -> Member {
 
 /// The same, with another clock, or as another version of the software that supports these format levels.
 pub(crate) async fn lone_member_of(clock: Clock, levels: Levels) -> Member {
+    let (member, desk) = lone_member_with_idle_desk(clock, levels).await;
+    tokio::spawn(desk.run(CancellationToken::new()));
+    member
+}
+
+/// The same, but the caller has to run the desk.
+pub(crate) async fn lone_member_with_idle_desk(clock: Clock, levels: Levels) -> (Member, DeskTask) {
     let config = Config {
         levels,
         heartbeat_ms: 50,
@@ -95,8 +102,7 @@ pub(crate) async fn lone_member_of(clock: Clock, levels: Levels) -> Member {
     let (member, tasks) = Member::new(materials);
     tokio::spawn(tasks.proposals.run(CancellationToken::new()));
     tokio::spawn(tasks.steward.run(CancellationToken::new()));
-    tokio::spawn(tasks.desk.run(CancellationToken::new()));
-    member
+    (member, tasks.desk)
 }
 
 async fn found(member: &Member) {

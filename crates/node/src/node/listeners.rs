@@ -125,8 +125,8 @@ impl Listeners {
             })
         });
         let licensing = LicensingService::new(member.reach.clone(), clock.clone());
-        // Engines are served on threads of their own, so that no number of engines can slow down
-        // the consensus and the lease.
+        // Engines are served on threads of their own, so that consensus and the lease get their share of the
+        // processors beside any number of engines.
         stages.services.spawn("engines", |stop| {
             let listener = self.engines.with_own_threads();
             on_own_thread(

@@ -60,7 +60,7 @@ impl Stages {
         self.journal.spawn("journal", |stop| journal.run(stop));
         self.log.spawn("proposals", |stop| tasks.proposals.run(stop));
         self.log.spawn("steward", |stop| tasks.steward.run(stop));
-        // The desk has its own thread, so neither engines nor other nodes can delay the lease.
+        // The desk has its own thread, so the lease waits for one turn of an engine at most.
         self.desk.spawn("desk", |stop| on_own_thread("desk", tasks.desk.run(stop)));
     }
 

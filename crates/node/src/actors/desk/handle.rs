@@ -23,7 +23,7 @@ use crate::tls::{Budget, Share};
 
 /// The most requests that wait until the desk puts them on its agenda. The desk does that between
 /// any two turns of work.
-const MAILBOX_CAPACITY: usize = 8_192;
+pub(super) const MAILBOX_CAPACITY: usize = 8_192;
 /// How long to wait for the answers to checkouts: the longest wait in the desk's queue, and one
 /// more second. An answer that takes longer is a bug.
 const CHECKOUT_DEADLINE: Duration = Duration::from_millis(WAIT_MS_MAX + 1_000);

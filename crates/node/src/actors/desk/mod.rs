@@ -13,6 +13,8 @@ mod batches;
 pub mod handle;
 mod names;
 pub(crate) mod peer_calls;
+#[cfg(test)]
+mod tests;
 mod workplace;
 
 use std::iter::repeat;
@@ -129,13 +131,14 @@ impl DeskTask {
                 let has_due_checkouts = workplace.desk.has_due_checkouts(now(&own.clock));
                 (workplace.wakes_at, workplace.has_work() || has_due_checkouts)
             })?;
+            // Heartbeats travel on this thread. They go on here, even if the next turn is due at once.
+            yield_now().await;
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
                 Some(done) = own.completions.join_next() => completion = Some(done?),
                 changed = applied.changed() => changed?,
-                // Heartbeats travel on this thread, and go on meanwhile.
-                () = yield_now(), if has_work || !mailbox.is_empty() => {}
+                () = std::future::ready(()), if has_work || !mailbox.is_empty() => {}
                 () = seated.rung() => {}
                 () = tokio::time::sleep_until(wake_at(now(&own.clock), wakes_at)) => {}
             }

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::agenda::Agenda;
 use super::batches::Batches;
-use super::handle::{Checkin, DeskRequest, Item, Renewal};
+use super::handle::{Checkin, DeskRequest, Item, MAILBOX_CAPACITY, Renewal};
 use super::names::ClientNames;
 use crate::actors::now;
 
@@ -97,8 +97,10 @@ impl Workplace {
     }
 
     fn work_one_turn(&mut self, takes: fn(&DeskRequest) -> bool) {
-        // All requests go on the agenda first, so that each takes turns with the others.
-        while let Some(request) = self.inbox.try_next() {
+        // All requests go on the agenda first, so that each takes turns with the others. Other threads
+        // may refill the mailbox meanwhile, so this needs an end.
+        for _ in 0..MAILBOX_CAPACITY {
+            let Some(request) = self.inbox.try_next() else { break };
             if takes(&request) { self.handle(request) } else { self.set_aside.push(request) }
         }
         let now = now(&self.clock);
