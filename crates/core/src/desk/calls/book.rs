@@ -12,6 +12,7 @@ use std::hash::BuildHasher;
 use foldhash::fast::RandomState;
 
 use super::index::Index;
+use super::records::Records;
 use crate::id::{AllotmentId, CheckoutId, ClientId, Epoch, RequestId};
 use crate::receipt::{ReceiptLine, ReceiptLines};
 use crate::time::Moment;
@@ -72,7 +73,7 @@ struct Holding {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Book {
-    records: slab::Slab<Checkout>,
+    records: Records<Checkout>,
     by_checkout: Index,
     by_request: Index,
     /// Random for each process, so no client can choose ids that collide. No order depends on it.
@@ -118,12 +119,12 @@ impl Book {
     ) -> (impl Iterator<Item = &Checkout>, Option<usize>) {
         let end = from.saturating_add(most);
         let records = (from..end).filter_map(|index| self.records.get(index));
-        (records, (end < self.records.capacity()).then_some(end))
+        (records, (end < self.records.end()).then_some(end))
     }
 
     /// Whether it would take a noticeable time to free the book.
     pub(crate) fn is_large(&self) -> bool {
-        self.records.capacity() > 16 * DUE_MAX
+        self.records.end() > 16 * DUE_MAX
     }
 
     /// How many checkouts have not ended.
@@ -374,7 +375,7 @@ mod tests {
             assert!(book.get(it.id).is_none() && book.by_request(it.origin.request).is_none());
         }
         assert_eq!(book.running(), 0);
-        assert!(book.records.is_empty() && book.by_request.is_empty());
+        assert!(book.records.len() == 0 && book.by_request.is_empty());
     }
 
     #[test]

@@ -11,3 +11,4 @@ mod index;
 pub(super) mod lending;
 pub(super) mod merging;
 pub(super) mod moving_in;
+mod records;
