@@ -9,6 +9,10 @@ use leasehold_proto::v1::ReportRequest;
 pub(crate) struct Books {
     /// The checkouts that are not checked in, by their newest receipts.
     held: BTreeMap<Vec<u8>, Checkout>,
+    /// The receipt for each node and request id.
+    granted: BTreeMap<(String, Vec<u8>), Vec<u8>>,
+    /// The receipt that has replaced another one.
+    moved: BTreeMap<Vec<u8>, Vec<u8>>,
     receipts: u64,
     /// The engine and the number of each report that was counted.
     reports: BTreeSet<(Vec<u8>, u64)>,
@@ -25,8 +29,20 @@ struct Checkout {
 }
 
 impl Books {
-    /// Returns the receipt.
-    pub(crate) fn grant(&mut self, node: &str, lifetime: Duration) -> Vec<u8> {
+    /// Returns the receipt. A repeated request gets the same checkout, as at a real node.
+    pub(crate) fn check_out(&mut self, node: &str, request: &[u8], lifetime: Duration) -> Vec<u8> {
+        let asked = (node.to_owned(), request.to_vec());
+        if let Some(receipt) = self.granted.get(&asked).cloned()
+            && self.renew(node, &receipt, lifetime).is_some()
+        {
+            return receipt;
+        }
+        let receipt = self.grant(node, lifetime);
+        self.granted.insert(asked, receipt.clone());
+        receipt
+    }
+
+    fn grant(&mut self, node: &str, lifetime: Duration) -> Vec<u8> {
         self.receipts += 1;
         let (receipt, began) = (format!("{node}-{}", self.receipts).into_bytes(), Instant::now());
         self.held.insert(
@@ -43,13 +59,20 @@ impl Books {
         receipt: &[u8],
         lifetime: Duration,
     ) -> Option<Vec<u8>> {
+        // The engine has missed the answer with the new receipt.
+        if let Some(newer) = self.moved.get(receipt).cloned() {
+            let newest = self.renew(node, &newer, lifetime)?;
+            return Some(if newest.is_empty() { newer } else { newest });
+        }
         let checkout = self.held.get_mut(receipt).filter(|it| it.until > Instant::now())?;
         if checkout.node == node {
             checkout.until = Instant::now() + lifetime;
             return Some(Vec::new());
         }
         self.held.remove(receipt);
-        Some(self.grant(node, lifetime))
+        let newer = self.grant(node, lifetime);
+        self.moved.insert(receipt.to_vec(), newer.clone());
+        Some(newer)
     }
 
     pub(crate) fn check_in(&mut self, receipt: &[u8]) {

@@ -186,13 +186,12 @@ impl Licensing for Service {
         &self,
         request: Request<v1::CheckoutRequest>,
     ) -> Answered<v1::CheckoutResponse> {
-        let answers = self.each("checkouts", &request.get_ref().items, |script, books, _| {
+        let answers = self.each("checkouts", &request.get_ref().items, |script, books, item| {
+            let lifetime = Duration::from_millis(script.lifetime_ms);
             let answer = match script.denies {
                 Some(reason) => checkout_answer::Answer::Denied(denied(reason)),
                 None => checkout_answer::Answer::Granted(v1::Granted {
-                    receipt: books
-                        .grant(self.name, Duration::from_millis(script.lifetime_ms))
-                        .into(),
+                    receipt: books.check_out(self.name, &item.request_id, lifetime).into(),
                     valid_for_ms: script.lifetime_ms,
                     takes_reports: true,
                 }),
