@@ -5,7 +5,7 @@
 //!        └── works one turn there, if it is free          └──▶ other threads: all other requests
 //! ```
 //!
-//! Requests are handled in the [`Workplace`], in turns of some items. The actor's own thread gets the
+//! Requests are handled in the `Workplace`, in turns of some items. The actor's own thread gets the
 //! workplace after the current turn, however many engines ask.
 
 mod agenda;
