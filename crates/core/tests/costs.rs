@@ -565,7 +565,7 @@ fn cost_of_a_node_that_becomes_isolated_and_returns() {
         world.apply(Command::Freeze { node: FIRST, epoch, seq, silent_ms });
         table.add("entry that leaves the node alone", None, us(cpu() - began));
         let heard = world.beat(FIRST, epoch, seq + 1);
-        table.add("entry in which it is heard again", None, us(heard));
+        table.add("entry when the node is back", None, us(heard));
         world.now_ms += Timings::default().heartbeat_ms;
         world.at_desk(FIRST, Desk::on_tick);
         world.settle();

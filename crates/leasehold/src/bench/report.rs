@@ -79,12 +79,12 @@ struct Bounds {
 }
 
 /// The throughput for requests with one item, as a fraction of the echo's throughput.
-const SINGLE: Bounds = Bounds { is_least: true, limit: 0.55, goal: 0.9 };
+const SINGLE: Bounds = Bounds { is_least: true, limit: 0.56, goal: 0.9 };
 /// The throughput for requests with many items, as a fraction of the echo's throughput. It is lower,
 /// because licensing costs time for each item, and transport only for each request.
-const BATCHED: Bounds = Bounds { is_least: true, limit: 0.3, goal: 0.65 };
+const BATCHED: Bounds = Bounds { is_least: true, limit: 0.32, goal: 0.65 };
 /// The median latency with one request at a time, as a multiple of the echo's latency.
-const ALONE_P50: Bounds = Bounds { is_least: false, limit: 1.7, goal: 1.15 };
+const ALONE_P50: Bounds = Bounds { is_least: false, limit: 1.35, goal: 1.15 };
 /// The median latency of one caller beside a crowd. It is no ratio, so its limit leaves room for slow
 /// machines.
 const BESIDE_CROWD_MS: Bounds = Bounds { is_least: false, limit: 5.0, goal: 0.5 };
