@@ -1,5 +1,5 @@
-//! What a gRPC call takes of its node: the bytes that it has sent, and the time that it takes for them. They come out of
-//! the share of whoever calls.
+//! Counts the bytes that a gRPC request has sent or announced against its client's share, and limits
+//! the time to send them.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -16,6 +16,7 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 
 use crate::PeerInfo;
+use crate::listener::framing::Framing;
 use crate::listener::visit::{BYTES_PER_SECOND_LEAST, Call};
 
 /// To be laid over a server's services.
@@ -31,6 +32,9 @@ struct Incoming {
     call: Arc<Call>,
     began: Instant,
     received: usize,
+    framing: Framing,
+    /// The bytes that the client's share pays for.
+    charged: usize,
     /// Only while more is waited for.
     patience: Option<Pin<Box<Sleep>>>,
 }
@@ -75,10 +79,7 @@ where
         let Some(call) = peer.and_then(|peer| peer.visit.begin(bytes)).map(Arc::new) else {
             return Box::pin(std::future::ready(Ok(too_much().into_http())));
         };
-        let incoming = |body| {
-            let (call, began) = (Arc::clone(&call), Instant::now());
-            Body::new(Incoming { body, call, began, received: 0, patience: None })
-        };
+        let incoming = |body| Body::new(Incoming::new(body, Arc::clone(&call)));
         let answered = self.0.call(request.map(incoming));
         Box::pin(async move {
             let (head, body) = answered.await?.into_parts();
@@ -93,6 +94,28 @@ where
             }
             Ok(Response::from_parts(head, Body::new(outgoing)))
         })
+    }
+}
+
+impl Incoming {
+    fn new(body: Body, call: Arc<Call>) -> Self {
+        let (began, framing) = (Instant::now(), Framing::default());
+        Self { body, call, began, received: 0, framing, charged: 0, patience: None }
+    }
+
+    /// The bytes received, and the rest of the current message. tonic reserves memory for a whole
+    /// message as soon as it has read the length.
+    fn announced(&self) -> usize {
+        self.received.saturating_add(self.framing.missing())
+    }
+
+    /// Makes the client's share pay for so many bytes in all. Returns false if that is too much.
+    fn charge(&mut self, bytes: usize) -> bool {
+        let has_room = bytes <= self.charged || self.call.takes(bytes - self.charged);
+        if has_room {
+            self.charged = self.charged.max(bytes);
+        }
+        has_room
     }
 }
 
@@ -115,6 +138,11 @@ impl HttpBody for Incoming {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
+        // A length is charged at the poll after it came, so that a service can first reject a message
+        // that is too large.
+        if !this.charge(this.announced()) {
+            return Poll::Ready(Some(Err(too_much())));
+        }
         let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) else {
             let for_bytes = Duration::from_secs((this.received / BYTES_PER_SECOND_LEAST) as u64);
             let until = this.began + BODY_DEADLINE + for_bytes;
@@ -131,7 +159,8 @@ impl HttpBody for Incoming {
             && let Some(data) = frame.data_ref()
         {
             this.received += data.len();
-            if !this.call.takes(data.len()) {
+            this.framing.read(data);
+            if !this.charge(this.received) {
                 return Poll::Ready(Some(Err(too_much())));
             }
         }
@@ -166,4 +195,57 @@ fn too_much() -> Status {
     Status::resource_exhausted(
         "too much of this client is under way: retry later, or at another node",
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use leasehold_terms::names::ClientId;
+    use tonic::Code;
+
+    use super::*;
+    use crate::listener::budget::Budget;
+    use crate::listener::visit::{Room, Visit, VisitLimits};
+
+    /// A body that announces a message, and sends nothing of it.
+    struct Announcement(Option<u32>);
+
+    impl HttpBody for Announcement {
+        type Data = Bytes;
+        type Error = Status;
+
+        fn poll_frame(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+        ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+            let Some(length) = self.0.take() else { return Poll::Pending };
+            let prefix = [&[0][..], &length.to_be_bytes()].concat();
+            Poll::Ready(Some(Ok(Frame::data(prefix.into()))))
+        }
+    }
+
+    fn next(request: &mut Incoming) -> Poll<Option<Result<(), Code>>> {
+        let frame = Pin::new(request).poll_frame(&mut Context::from_waker(Waker::noop()));
+        frame.map_ok(drop).map_err(|status| status.code())
+    }
+
+    /// Otherwise five bytes make the node reserve a megabyte that no limit counts.
+    #[tokio::test]
+    async fn a_client_pays_for_a_message_from_when_it_announces_it() {
+        let listener = "engines";
+        let room = Room { bytes: Budget::new(10_000, listener, "bytes"), listener };
+        let visit = Visit::new(ClientId::default(), room, None, VisitLimits::default(), None);
+        let announce = || {
+            let call = Arc::new(visit.begin(0).unwrap());
+            let mut request = Incoming::new(Body::new(Announcement(Some(1_000))), call);
+            assert_eq!(next(&mut request), Poll::Ready(Some(Ok(()))), "tonic sees each length");
+            request
+        };
+        let mut first = announce();
+        assert_eq!([next(&mut first), next(&mut first)], [Poll::Pending; 2]);
+        assert_eq!(next(&mut announce()), Poll::Ready(Some(Err(Code::ResourceExhausted))));
+        drop(first);
+        assert_eq!(next(&mut announce()), Poll::Pending);
+    }
 }

@@ -218,7 +218,7 @@ const ANSWER_PER_REQUEST: usize = 2;
 const FOR_ANSWER_MAX: usize = 2 << 20;
 
 impl Call {
-    /// More of the request has come. Returns false if that is too much.
+    /// More of the request has come, or was announced. Returns false if that is too much.
     #[must_use]
     pub(crate) fn takes(&self, bytes: usize) -> bool {
         let kept = self.for_answer.load(Ordering::Relaxed);

@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Full};
 use leasehold_clock::Clock;
 use leasehold_core::id::{NodeId, Words};
 use leasehold_proto::v1;
@@ -28,8 +28,10 @@ pub(crate) use methods::least_role;
 use methods::name_of;
 use parameters::parameters;
 
-/// The largest request: the limit of tonic for a message, and the message's header.
-const REQUEST_BYTES_MAX: usize = (4 << 20) + 5;
+/// The limit of tonic for a message.
+const MESSAGE_BYTES_MAX: usize = 4 << 20;
+/// A flag and the length come before a message.
+const PREFIX_BYTES: usize = 5;
 
 /// Puts the checks around services.
 #[derive(Clone)]
@@ -196,13 +198,21 @@ fn refusal(path: &str, role: Option<Role>, wanted: Role) -> Status {
     ))
 }
 
-/// Reads the whole request.
-async fn whole(body: Body) -> Result<Bytes, Status> {
-    let read = Limited::new(body, REQUEST_BYTES_MAX).collect().await;
-    read.map(|read| read.to_bytes()).map_err(|error| match error.downcast::<Status>() {
-        Ok(status) => *status,
-        Err(error) => Status::invalid_argument(format!("the request can't be read: {error}")),
-    })
+/// Reads the whole request. One that announces too much is rejected before it has arrived.
+async fn whole(mut body: Body) -> Result<Bytes, Status> {
+    let mut read = Vec::new();
+    while let Some(frame) = body.frame().await {
+        read.extend_from_slice(&frame?.into_data().unwrap_or_default());
+        let Some(([_, length @ ..], message)) = read.split_first_chunk::<PREFIX_BYTES>() else {
+            continue;
+        };
+        if message.len().max(u32::from_be_bytes(*length) as usize) > MESSAGE_BYTES_MAX {
+            return Err(Status::invalid_argument(format!(
+                "the request is too large: it may have {MESSAGE_BYTES_MAX} bytes at most"
+            )));
+        }
+    }
+    Ok(read.into())
 }
 
 #[cfg(test)]
@@ -226,6 +236,20 @@ mod tests {
         assert_eq!(Role::of_operator(None), Some(Role::Admin));
         assert_eq!(with(&[Role::Viewer, Role::Operator, Role::Peer]), Some(Role::Operator));
         assert_eq!(with(&[Role::Engine, Role::Peer]), None);
+    }
+
+    /// Otherwise the listener would tell the client to retry, because its share is too small for so much.
+    #[tokio::test]
+    async fn a_request_that_announces_too_much_is_rejected_for_good() {
+        let read = async |length: usize, sent: usize| {
+            let prefix = [&[0][..], &u32::try_from(length).unwrap().to_be_bytes()].concat();
+            let body = Body::new(Full::from([prefix, vec![0; sent]].concat()));
+            whole(body).await.map(|read| read.len()).map_err(|status| status.code())
+        };
+        let most = MESSAGE_BYTES_MAX;
+        assert_eq!(read(most, most).await, Ok(PREFIX_BYTES + most));
+        assert_eq!(read(most + 1, 0).await, Err(Code::InvalidArgument));
+        assert_eq!(read(0, most + 1).await, Err(Code::InvalidArgument));
     }
 
     #[tokio::test]
