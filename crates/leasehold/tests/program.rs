@@ -42,6 +42,25 @@ fn a_command_that_fails_has_the_right_exit_code_and_names_the_cause() {
     assert_refused(&["status", "--plain-text", "--admin", "here"], 2, &["`here`", "HOST:PORT"]);
 }
 
+/// Whether a limit is met depends on the machine, so only `make bench` requires that.
+#[test]
+fn bench_measures_node_and_echo_and_its_exit_code_follows_the_limits() {
+    let output = run(&["bench", "--rounds=1", "--seconds=1", "--concurrency=4", "--output=json"]);
+    let error = String::from_utf8_lossy(&output.stderr);
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).expect(&error);
+    for (run, side) in (0..3).flat_map(|run| [(run, "node"), (run, "echo")]) {
+        for figure in ["checkouts_per_s", "cpu_us", "p50_us", "max_us"] {
+            let measured = report["runs"][run][side][figure].as_f64();
+            assert!(measured > Some(0.0), "{figure} of the {side} in run {run}: {report}");
+        }
+    }
+    assert!(report["beside_crowd"]["p50_us"].as_f64() > Some(0.0), "{report}");
+    let targets = report["targets"].as_array().unwrap();
+    assert_eq!(targets.len(), 4, "{report}");
+    let has_missed = targets.iter().any(|target| target["met"] != true);
+    assert_eq!(output.status.code(), Some(has_missed.into()), "{report}");
+}
+
 #[test]
 fn certs_dev_overwrites_no_files() {
     let directory = tempfile::tempdir().unwrap();

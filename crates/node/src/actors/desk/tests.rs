@@ -1,6 +1,7 @@
 //! Who works at the desk. Each test has one thread, and acts within a turn through the desk's clock.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -14,7 +15,7 @@ use leasehold_core::ledger::Levels;
 use tokio::task::{JoinHandle, yield_now};
 
 use super::DeskHandle;
-use crate::actors::tests::lone_member_with_idle_desk;
+use crate::actors::tests::{found_with, lone_member_with_idle_desk};
 
 /// Starts a desk that calls `on_reading` whenever it reads its clock.
 async fn start(
@@ -41,6 +42,33 @@ async fn the_thread_of_an_engine_works_at_a_free_desk_and_that_of_another_node_d
     let (desk, _running) = start(|| ()).await;
     assert_eq!(ask_at_once(&desk), Some(vec![Answer::Denied(Reason::BadRequest.into())]));
     assert!(desk.take_passed_checkins(vec![Bytes::new()]).now_or_never().is_none());
+}
+
+#[tokio::test]
+async fn the_thread_of_an_engine_leaves_other_requests_and_the_news_of_the_ledger_to_the_actor() {
+    let (member, actor) = lone_member_with_idle_desk(Clock::Steady, Levels::OURS).await;
+    // The actor works only where this test lets it.
+    let mut actor = pin!(actor.run(CancellationToken::new()));
+    let desk = &member.desk;
+    beside(&mut actor, desk.denied_checkouts()).await.unwrap();
+
+    let mut denials = pin!(desk.denied_checkouts());
+    assert!(denials.as_mut().now_or_never().is_none());
+    assert!(ask_at_once(desk).is_some());
+    assert!(denials.as_mut().now_or_never().is_none(), "an engine has worked for an operator");
+    beside(&mut actor, denials).await.unwrap();
+
+    assert!(ask_at_once(desk).is_some());
+    found_with(&member, "cpa").await;
+    assert!(ask_at_once(desk).is_none(), "the desk has answered before it saw the news");
+}
+
+/// Lets the actor work until `answer` is there.
+async fn beside<T>(actor: impl Future, answer: impl Future<Output = T>) -> T {
+    tokio::select! {
+        answer = answer => answer,
+        _ = actor => panic!("the actor has ended"),
+    }
 }
 
 #[tokio::test]
