@@ -42,6 +42,10 @@ pub(super) fn steer(ledger: &Ledger, command: &mut CloudCommand, choice: usize) 
         *command = ledger.next_cut(drawn(1));
     } else if let CloudCommand::Settle { next_series, .. } = command {
         let Ok(sealed) = ledger.sealed_report(drawn(2)) else { return };
+        // A damaged ledger may hold a damaged report, to which the vendor sends no reply.
+        if Vendor::try_read(&sealed.bytes).is_none() {
+            return;
+        }
         let verdicts = [
             ReportVerdict::Accepted,
             ReportVerdict::Fork,

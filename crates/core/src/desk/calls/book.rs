@@ -78,8 +78,8 @@ pub(crate) struct Book {
     by_request: Index,
     /// Random for each process, so no client can choose ids that collide. No order depends on it.
     hasher: RandomState,
-    /// Which checkouts to check at which time, in steps of `BUCKET_MS`. Each checkout has one
-    /// entry, whether it runs or has ended.
+    /// Which checkouts to check at which time, in steps of `BUCKET_MS`. Each checkout has at least
+    /// one entry, whether it runs or has ended.
     buckets: BTreeMap<u64, VecDeque<CheckoutId>>,
     /// How many checkouts were granted under the current lease. The newest one has this number in
     /// its id.

@@ -55,8 +55,13 @@ impl Vendor {
 
     /// Decrypts a report.
     pub(crate) fn read(sealed: &[u8]) -> Report {
-        let envelope = OpeningKey::of(&EXCHANGE).open(Message::Report, sealed).unwrap();
-        Report::decode_unverified(&envelope).unwrap()
+        Self::try_read(sealed).unwrap()
+    }
+
+    /// `None` if the report is damaged, or for another key.
+    pub(crate) fn try_read(sealed: &[u8]) -> Option<Report> {
+        let envelope = OpeningKey::of(&EXCHANGE).open(Message::Report, sealed).ok()?;
+        Report::decode_unverified(&envelope).ok()
     }
 
     /// The encrypted reply to an encrypted report.
