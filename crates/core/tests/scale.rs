@@ -214,21 +214,28 @@ fn measure_a_large_cluster() {
             assert_eq!(cluster.renew(node, own), FEATURES);
         }
     }
-    measure_desk(&mut cluster, &kept[..FEATURES]);
-    measure_ledger(&cluster);
+    let mut costs = Costs::default();
+    measure_desk(&mut cluster, &kept[..FEATURES], &mut costs);
+    measure_ledger(&cluster, &mut costs);
 
     cluster.measure_from_here();
     for feature in 0..ROUNDS as usize {
         assert_eq!(cluster.lend(1, 20, &[feature]).len(), 20);
     }
-    costs("a checkout with its part in draws, desk", cluster.desk_cost[&NodeId(1)] / 1_000, 20.0);
+    let checkout = cluster.desk_cost[&NodeId(1)] / 1_000;
+    costs.note("a checkout with its part in draws, desk", checkout, 20.0);
+    assert!(costs.too_high.is_empty(), "{}", costs.too_high.join("\n"));
 }
 
-fn measure_desk(cluster: &mut Cluster, own: &[Vec<u8>]) {
+fn measure_desk(cluster: &mut Cluster, own: &[Vec<u8>], costs: &mut Costs) {
     cluster.measure_from_here();
     cluster.pass(5_000);
     let beats = u32::try_from(5 * NODES).unwrap();
-    costs("a beat with its report and view, steward and all", cluster.ledger_cost / beats, 60.0);
+    costs.note(
+        "a beat with its report and view, steward and all",
+        cluster.ledger_cost / beats,
+        60.0,
+    );
 
     for (what, is_cut) in [("a renewal, desk", false), ("the same while all pools are cut", true)] {
         if is_cut {
@@ -239,7 +246,7 @@ fn measure_desk(cluster: &mut Cluster, own: &[Vec<u8>]) {
         for _ in 0..ROUNDS {
             assert_eq!(cluster.renew(1, own), FEATURES);
         }
-        costs(what, cluster.desk_cost[&NodeId(1)] / (ROUNDS * 1_000), 2.0);
+        costs.note(what, cluster.desk_cost[&NodeId(1)] / (ROUNDS * 1_000), 2.0);
         if is_cut {
             cluster.name_sets_as_before();
             cluster.pass(2_000);
@@ -247,7 +254,7 @@ fn measure_desk(cluster: &mut Cluster, own: &[Vec<u8>]) {
     }
 }
 
-fn measure_ledger(cluster: &Cluster) {
+fn measure_ledger(cluster: &Cluster, costs: &mut Costs) {
     let mut replica = cluster.replica.clone();
     let beats = replica.ledger.leases().map(|(node, lease)| {
         let applied = Some(replica.ledger.checkpoint());
@@ -256,7 +263,11 @@ fn measure_ledger(cluster: &Cluster) {
     let beats = [Command::Beat { beats: beats.collect(), wall_ms: 0, elapsed_ms: 0 }];
     let began = cpu();
     replica.apply(Moment(0), &beats);
-    costs("a beat in an entry of all nodes", (cpu() - began) / u32::try_from(NODES).unwrap(), 20.0);
+    costs.note(
+        "a beat in an entry of all nodes",
+        (cpu() - began) / u32::try_from(NODES).unwrap(),
+        20.0,
+    );
 
     let NodeView { newest_epoch: epoch, operation, .. } = replica.ledger.view(NodeId(1));
     let (mut draws, mut views) = (Duration::ZERO, Duration::ZERO);
@@ -270,8 +281,8 @@ fn measure_ledger(cluster: &Cluster) {
         assert_eq!(replica.ledger.view_since(NodeId(1), since).held.len(), 1);
         (draws, views) = (draws + (drawn - began), views + (cpu() - drawn));
     }
-    costs("a draw", draws / ROUNDS, 20.0);
-    costs("the view after it", views / ROUNDS, 20.0);
+    costs.note("a draw", draws / ROUNDS, 20.0);
+    costs.note("the view after it", views / ROUNDS, 20.0);
 }
 
 /// A node with many calls of two features dies.
@@ -290,9 +301,19 @@ fn measure_large_takeovers() {
     }
 }
 
-/// Prints the cost of one such step, and fails if it is above `most_us` microseconds.
-fn costs(what: &str, each: Duration, most_us: f64) {
-    let us = each.as_secs_f64() * 1e6;
-    println!("scale: {what:<50} {us:>8.2} µs");
-    assert!(us <= most_us, "{what} costs {us:.1} µs, expected {most_us} at most");
+/// Collects the costs that are above their limits, so that one of them does not hide the other figures.
+#[derive(Default)]
+struct Costs {
+    too_high: Vec<String>,
+}
+
+impl Costs {
+    /// Prints the cost of one such step, and compares it with `most_us` microseconds.
+    fn note(&mut self, what: &str, each: Duration, most_us: f64) {
+        let us = each.as_secs_f64() * 1e6;
+        println!("scale: {what:<50} {us:>8.2} µs");
+        if us > most_us {
+            self.too_high.push(format!("{what} costs {us:.1} µs, expected {most_us} at most"));
+        }
+    }
 }
