@@ -39,6 +39,7 @@ pub use connector::{ConnectWithin, Connector, ConnectorError, was_never_connecte
 pub use listener::budget::{Budget, Share};
 pub use listener::calls::ChargeCalls;
 pub use listener::fair_queue::FairQueue;
+pub use listener::framing::Framing;
 pub use listener::http::{NO_FREE_CONNECTIONS, serve_grpc, serve_http, was_turned_away};
 pub use listener::server::{ListenerKind, ServerTls};
 pub use listener::visit::VisitLimits;

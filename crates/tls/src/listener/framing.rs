@@ -2,7 +2,7 @@
 
 /// Follows a request's bytes, in whatever parts they arrive.
 #[derive(Debug, Default)]
-pub(crate) struct Framing {
+pub struct Framing {
     missing: usize,
     /// How many bytes of the next prefix were read.
     prefix_read: usize,
@@ -10,23 +10,25 @@ pub(crate) struct Framing {
     length: u32,
 }
 
-/// A flag, and the length in four bytes, the highest first.
-const PREFIX_BYTES: usize = 5;
-
 impl Framing {
+    /// A prefix has a flag, and the length in four bytes, the highest first.
+    pub const PREFIX_BYTES: usize = 5;
+
     /// The bytes of the current message that were announced and have not arrived.
-    pub(crate) fn missing(&self) -> usize {
+    #[must_use]
+    pub fn missing(&self) -> usize {
         self.missing
     }
 
-    pub(crate) fn read(&mut self, mut part: &[u8]) {
+    /// Follows the next part of the request.
+    pub fn read(&mut self, mut part: &[u8]) {
         loop {
             let of_message = self.missing.min(part.len());
             self.missing -= of_message;
             let Some((&of_prefix, rest)) = part[of_message..].split_first() else { return };
             part = rest;
             self.length = (self.length << u8::BITS) | u32::from(of_prefix);
-            self.prefix_read = (self.prefix_read + 1) % PREFIX_BYTES;
+            self.prefix_read = (self.prefix_read + 1) % Self::PREFIX_BYTES;
             if self.prefix_read == 0 {
                 self.missing = self.length as usize;
             }

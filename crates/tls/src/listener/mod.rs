@@ -9,7 +9,7 @@
 pub(crate) mod budget;
 pub(crate) mod calls;
 pub(crate) mod fair_queue;
-mod framing;
+pub(crate) mod framing;
 mod handshakes;
 pub(crate) mod http;
 mod rejections;

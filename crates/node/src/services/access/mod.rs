@@ -23,15 +23,13 @@ use tonic::{Code, Status};
 use tower::{Layer, Service};
 
 use crate::actors::audit::AuditHandle;
-use crate::tls::{PeerInfo, Role};
+use crate::tls::{Framing, PeerInfo, Role};
 pub(crate) use methods::least_role;
 use methods::name_of;
 use parameters::parameters;
 
 /// The limit of tonic for a message.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
-/// A flag and the length come before a message.
-const PREFIX_BYTES: usize = 5;
 
 /// Puts the checks around services.
 #[derive(Clone)]
@@ -200,13 +198,13 @@ fn refusal(path: &str, role: Option<Role>, wanted: Role) -> Status {
 
 /// Reads the whole request. One that announces too much is rejected before it has arrived.
 async fn whole(mut body: Body) -> Result<Bytes, Status> {
-    let mut read = Vec::new();
+    let (mut read, mut framing) = (Vec::new(), Framing::default());
     while let Some(frame) = body.frame().await {
-        read.extend_from_slice(&frame?.into_data().unwrap_or_default());
-        let Some(([_, length @ ..], message)) = read.split_first_chunk::<PREFIX_BYTES>() else {
-            continue;
-        };
-        if message.len().max(u32::from_be_bytes(*length) as usize) > MESSAGE_BYTES_MAX {
+        let part = frame?.into_data().unwrap_or_default();
+        framing.read(&part);
+        read.extend_from_slice(&part);
+        let announced = read.len().saturating_add(framing.missing());
+        if announced > Framing::PREFIX_BYTES + MESSAGE_BYTES_MAX {
             return Err(Status::invalid_argument(format!(
                 "the request is too large: it may have {MESSAGE_BYTES_MAX} bytes at most"
             )));
@@ -241,15 +239,16 @@ mod tests {
     /// Otherwise the listener would tell the client to retry, because its share is too small for so much.
     #[tokio::test]
     async fn a_request_that_announces_too_much_is_rejected_for_good() {
-        let read = async |length: usize, sent: usize| {
-            let prefix = [&[0][..], &u32::try_from(length).unwrap().to_be_bytes()].concat();
-            let body = Body::new(Full::from([prefix, vec![0; sent]].concat()));
+        let prefix = |length| [&[0][..], &u32::try_from(length).unwrap().to_be_bytes()].concat();
+        let read = async |length: usize, rest: Vec<u8>| {
+            let body = Body::new(Full::from([prefix(length), rest].concat()));
             whole(body).await.map(|read| read.len()).map_err(|status| status.code())
         };
         let most = MESSAGE_BYTES_MAX;
-        assert_eq!(read(most, most).await, Ok(PREFIX_BYTES + most));
-        assert_eq!(read(most + 1, 0).await, Err(Code::InvalidArgument));
-        assert_eq!(read(0, most + 1).await, Err(Code::InvalidArgument));
+        assert_eq!(read(most, vec![0; most]).await, Ok(Framing::PREFIX_BYTES + most));
+        assert_eq!(read(most + 1, Vec::new()).await, Err(Code::InvalidArgument));
+        assert_eq!(read(0, vec![0; most + 1]).await, Err(Code::InvalidArgument));
+        assert_eq!(read(0, prefix(most)).await, Err(Code::InvalidArgument), "a second message");
     }
 
     #[tokio::test]
