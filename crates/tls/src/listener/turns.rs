@@ -316,6 +316,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[cfg(test)]
 mod tests {
     use std::future::pending;
+    use std::sync::atomic::AtomicU64;
 
     use tokio::sync::mpsc;
 
@@ -346,6 +347,17 @@ mod tests {
             [1, 2, 2, 2, 1, 2, 2, 2, 1, 2]
         );
         assert_eq!(order_of(&taker, &[(2, 2, 3 * MS), (3, 3, 3 * MS)]), [3, 2, 3, 2, 3]);
+    }
+
+    #[test]
+    fn a_client_is_at_its_limit_only_if_it_waits_long_for_its_own_work() {
+        let waits = Arc::new(AtomicU64::new(0));
+        let taker =
+            TurnTaker { queue: Arc::default(), waits: Counter::from_arc(Arc::clone(&waits)) };
+        order_of(&taker, &[(1, 1, WAIT_COUNTED), (2, 1, WAIT_COUNTED), (3, 2, WAIT_COUNTED)]);
+        assert_eq!(waits.load(Ordering::Relaxed), 0);
+        order_of(&taker, &[(4, 3, WAIT_COUNTED)]);
+        assert_eq!(waits.load(Ordering::Relaxed), 1);
     }
 
     #[tokio::test]

@@ -12,9 +12,11 @@ use leasehold_clock::{Clock, SimulatedClock};
 use leasehold_core::desk::message::{Answer, Reason};
 use leasehold_core::id::ClientId;
 use leasehold_core::ledger::Levels;
+use tokio::sync::watch;
 use tokio::task::{JoinHandle, yield_now};
 
-use super::DeskHandle;
+use super::{DeskHandle, DeskTask, Workplace};
+use crate::actors::now;
 use crate::actors::tests::{found_with, lone_member_with_idle_desk};
 
 /// Starts a desk that calls `on_reading` whenever it reads its clock.
@@ -61,6 +63,27 @@ async fn the_thread_of_an_engine_leaves_other_requests_and_the_news_of_the_ledge
     assert!(ask_at_once(desk).is_some());
     found_with(&member, "cpa").await;
     assert!(ask_at_once(desk).is_none(), "the desk has answered before it saw the news");
+}
+
+/// Otherwise a checkout that needs more units, or whose wait is over, would wait for the next heartbeat.
+#[tokio::test]
+async fn the_thread_of_an_engine_wakes_the_actor_for_an_earlier_timer_and_for_a_question() {
+    let (member, actor) = lone_member_with_idle_desk(Clock::Steady, Levels::OURS).await;
+    found_with(&member, "cpa").await;
+    let DeskTask { inbox, desk, own } = actor;
+    let (_ledger, applied) = watch::channel(0);
+    let mut workplace = Workplace::new(desk, inbox.inbox, Clock::Steady, applied);
+    workplace.wakes_at = workplace.desk.next_wake();
+    assert!(!workplace.work_for_caller(), "the actor has nothing to do");
+
+    workplace.wakes_at = workplace.desk.next_wake() + 1;
+    assert!(workplace.work_for_caller(), "the actor would wake too late");
+
+    // A desk that learns of its cluster asks for a lease.
+    own.on_applied(&mut workplace.desk);
+    workplace.desk.on_tick(now(&Clock::Steady));
+    workplace.wakes_at = workplace.desk.next_wake();
+    assert!(workplace.work_for_caller(), "the question would not be sent");
 }
 
 /// Lets the actor work until `answer` is there.
