@@ -177,7 +177,7 @@ const RAREST: [&str; 5] = [
 /// a call was lost.
 const POSSIBLE: [&str; 7] = [
     "a free unit went to a running call",
-    "a set stood by again while somebody asked for it",
+    "a backup set went on standby while a request waited for it",
     "call lost",
     "call lost: the engine renewed late",
     "late grant of a request that is asked for again",

@@ -52,112 +52,112 @@ macro_rules! mutations {
 
 mutations! {
     /// Rule 1: the holder of a lease ignores that its clock may be slow.
-    HolderIgnoresDrift = ("no ρ at the node", 39),
+    HolderIgnoresDrift = ("a node ignores that its clock may be slow", 39),
     /// Rule 1: the holder of a lease keeps no margin.
-    HolderKeepsNoMargin = ("no margin", 259),
+    HolderKeepsNoMargin = ("a node keeps no margin before its lease ends", 259),
     /// Rule 1: the holder of a lease counts from its newest heartbeat, even if an older one was
     /// acknowledged.
-    HolderCountsFromAnswer = ("count from receipt instead of send, at the node", 194),
+    HolderCountsFromAnswer = ("a node counts its lease from a later heartbeat", 194),
     /// Rule 1: the holder of a lease keeps granting and renewing after the end of the lease.
-    HolderLendsOn = ("lend and renew past the lease", 3),
+    HolderLendsOn = ("a node grants and renews after its lease has ended", 3),
     /// Rule 2: a process that believes to be the leader acknowledges heartbeats at once.
-    BeatsAcknowledgedFromMemory = ("acknowledge a beat from memory", 0),
+    BeatsAcknowledgedFromMemory = ("a leader confirms uncommitted heartbeats", 0),
     /// Rule 3: the leader ends leases after half of their time.
-    LeaseEndedEarly = ("end a lease after half its time", 1),
+    LeaseEndedEarly = ("the leader ends a lease after half its time", 1),
     /// Rule 3: a freeze does not check that it names the newest heartbeat.
-    FreezeWithoutCompare = ("freeze without compare-and-set", 231),
+    FreezeWithoutCompare = ("a freeze ignores a newer heartbeat", 231),
     /// Rule 3: a leader counts from its election, and not from the heartbeats that it has noted.
-    TimersFromElection = ("timers from the leader's election instead of its own notes", 0),
+    TimersFromElection = ("a leader counts leases from its election", 0),
     /// Rule 4: frozen units are released although checkouts may still use them.
-    ThawAtOnce = ("thaw without waiting for TTL", 0),
+    ThawAtOnce = ("frozen units are released without waiting for TTL", 0),
     /// Rule 5: the engine counts from the answer, and not from when it sent the request.
-    EngineCountsFromAnswer = ("count from receipt instead of send, at the engine", 23),
+    EngineCountsFromAnswer = ("an engine counts its license from the answer", 23),
     /// Rule 5: the engine uses a checkout again if an answer arrives after the deadline.
-    EngineResurrects = ("resurrection of a dead receipt", 135),
+    EngineResurrects = ("a late answer revives an expired license", 135),
     /// Rule 5, ADR 7: the desk grants the units of an expired checkout again after exactly one TTL.
-    DeskHoldsForTtlOnly = ("no ρ in what a desk holds for an engine", 23),
+    DeskHoldsForTtlOnly = ("a node ignores that an engine's clock may be slow", 23),
     /// Rule 5: if ρ is above the 1 % that engines subtract, the desk does not subtract the rest.
-    PromiseIgnoresDrift = ("an engine's 1 % for a larger ρ", 23),
+    PromiseIgnoresDrift = ("a node promises too much time if ρ is above 1 %", 23),
     /// Rule 5: the answer to a repeated request promises a full lifetime again.
-    RetryCountsAnew = ("a retry that counts a full TTL again", 31),
+    RetryCountsAnew = ("a repeated request gets a full TTL again", 31),
     /// Rule 6: a process says that its predecessor has ended, although it still runs.
-    PredecessorDeclaredGone = ("a running predecessor declared gone", 5),
+    PredecessorDeclaredGone = ("a process reports a running predecessor as ended", 5),
     /// Rule 6: the leader does not wait for the end of a lease that may still run.
-    LapseAtOnce = ("no wait for a lease that may still run", 5),
+    LapseAtOnce = ("the leader does not wait for a lease that may still run", 5),
     /// Rule 6: a new process continues the epoch of its predecessor.
-    SameEpochAfterRestart = ("same epoch after restart", 1),
+    SameEpochAfterRestart = ("a restarted node keeps its epoch", 1),
     /// Rule 7: each time a receipt is shown, it moves units.
-    ReclaimedTwice = ("reclaim the same receipt twice", 74),
+    ReclaimedTwice = ("one receipt moves units twice", 74),
     /// Rule 7: units that moved with a checkout may be granted to other engines.
-    ReclaimedUnitsAreFree = ("a reclaimed unit that goes to another engine", 5),
+    ReclaimedUnitsAreFree = ("units that moved with a call go to another engine", 5),
     /// ADR 6: the ledger forgets where a checkout went while engines may still show its old
     /// receipt.
-    TraceForgottenAtOnce = ("a hand-over without a trace", 614),
+    TraceForgottenAtOnce = ("the ledger forgets where a checkout has moved", 614),
     /// ADR 12: the ledger forgets where merged units were while receipts still name that place.
-    FormerPlaceForgottenAtOnce = ("a merge without a trace", 115),
+    FormerPlaceForgottenAtOnce = ("the ledger forgets where merged units were", 115),
     /// Rule 8: a desk keeps granting from a pool that has lost units in a reduction.
-    CutIgnored = ("a shrunk entitlement ignored", 28),
+    CutIgnored = ("a node ignores a reduction", 28),
     /// Heartbeats of a node that receives no answers are committed.
-    DeafBeatsCommitted = ("beats of a deaf node committed", 1030),
+    DeafBeatsCommitted = ("a node that receives no answers keeps its lease", 1030),
     /// Conservation: a desk takes more units than the ledger has allotted to its node.
-    DrawnBeyondReserve = ("draw beyond the reserve", 0),
+    DrawnBeyondReserve = ("a node takes more units than it was allotted", 0),
     /// After a recall, a desk returns units in use, too.
-    UsedUnitsReturned = ("a recall that gives back units in use", 0),
+    UsedUnitsReturned = ("a node returns units in use after a recall", 0),
     /// A desk that gives up its lease returns units in use, too.
-    UsedUnitsClosed = ("a stopping node that gives back units in use", 0),
+    UsedUnitsClosed = ("a stopping node returns units in use", 0),
     /// Changed timings: frozen units are released by the new timings, although earlier promises
     /// were made by the old ones.
-    ThawByNewTimings = ("a thaw that waits for today's TTL", 347),
+    ThawByNewTimings = ("frozen units are released by a changed TTL", 347),
     /// Changed timings: the lease of a silent node ends by the new timings, although its node may
     /// follow the old ones.
-    LeaseEndedByNewTimings = ("a lease that is ended by today's T", 22),
+    LeaseEndedByNewTimings = ("an older lease is ended by a changed T", 22),
     /// Changed timings: a desk ends all checkouts by the new timings.
-    DeskHoldsByNewTimings = ("a checkout that is held for today's TTL", 467),
+    DeskHoldsByNewTimings = ("older checkouts are ended by a changed TTL", 467),
     /// Changed timings: earlier promises count as expired at once.
-    PromisesForgottenAtOnce = ("earlier promises said to be over at once", 194),
+    PromisesForgottenAtOnce = ("the old timings end at once after a change", 194),
     /// ADR 14: a node ignores recalls of its idle units.
-    RecallsIgnored = ("idle units kept where they are", 84),
+    RecallsIgnored = ("a node ignores recalls of idle units", 84),
     /// ADR 14: no node learns how long requests at other nodes have waited.
-    WaitsUntold = ("waiting at one node without regard to the others", 792),
+    WaitsUntold = ("a node ignores requests that wait at other nodes", 792),
     /// Failover: no leader reports the time to the ledger's clock.
-    ClockUntold = ("a ledger's clock that stands still", 37),
+    ClockUntold = ("the ledger's clock stops", 37),
     /// Failover: desks keep granting from a backup set that is not needed any more.
-    DrainingSetLent = ("a draining set lent on", 37),
+    DrainingSetLent = ("a node keeps granting from a draining backup set", 37),
     /// Failover: an outage also activates a backup set after the site has become healthy.
-    ActiveForHealthySite = ("a backup set activated for a site that is up again", 2),
+    ActiveForHealthySite = ("a backup set is activated for a healthy site", 2),
     /// Denials: a desk takes its reasons from the license sets of the first entitlement.
-    DenialsByOldSets = ("denials with the reasons of old license sets", 1),
+    DenialsByOldSets = ("denials give the reasons of old license sets", 1),
     /// Autonomy: the units with an autonomy freeze together with the others when a node is
     /// isolated.
-    LonePromiseEnded = ("a lone node's promises ended with its lease", 23),
+    LonePromiseEnded = ("an isolated node's autonomy ends with its lease", 23),
     /// Autonomy: the ledger shortens a promise before the node has confirmed that it knows.
-    ShortenedUntold = ("a promise shortened before its holder knows", 463),
+    ShortenedUntold = ("an autonomy is shortened before the node knows", 463),
     /// Autonomy: nodes learn the promise that the ledger still waits for, and not the new, shorter
     /// one.
-    WrittenPromiseTold = ("a written promise told to its holder", 23),
+    WrittenPromiseTold = ("a node learns the old autonomy, not the shorter one", 23),
     /// Autonomy: after a node was isolated, its next heartbeat also renews the units that were
     /// frozen.
-    FrozenRenewed = ("a beat that renews what was frozen before it", 614),
+    FrozenRenewed = ("a heartbeat renews units that were frozen", 614),
     /// Replication: a node installs an old snapshot as the newest state.
-    StaleSnapshotRestored = ("an old snapshot installed as the newest", 5),
+    StaleSnapshotRestored = ("an old snapshot is installed as the newest", 5),
     /// Metering: a repeated segment counts again, because the ledger does not check its number.
-    UsageWithoutCursor = ("usage folded without a cursor", 0),
+    UsageWithoutCursor = ("a repeated segment of usage counts again", 0),
     /// Metering: a node sends a segment before it has saved it as sealed.
-    UsageSentUnsaved = ("usage sent before it is saved", 21),
+    UsageSentUnsaved = ("usage is sent before it is saved", 21),
     /// Metering: a new process continues the open segment of its predecessor.
-    UsageContinued = ("an open segment of usage continued by the next process", 0),
+    UsageContinued = ("a new process continues an open segment of usage", 0),
     /// Metering: a node sends refused segments again with new numbers.
-    UsageRenumbered = ("refused usage sent again under new numbers", 1),
+    UsageRenumbered = ("refused usage is sent again under new numbers", 1),
     /// Metering: usage from before a restore is added to the totals that began after it.
-    UsageOfAnotherSeries = ("usage added to whatever totals there are", 2),
+    UsageOfAnotherSeries = ("usage from before a restore joins the new totals", 2),
     /// Metering: the ledger does not look at the numbers of engines' reports.
-    ReportNumbersIgnored = ("engines' reports counted without a look at their numbers", 0),
+    ReportNumbersIgnored = ("the numbers of engines' reports are ignored", 0),
     /// Metering: a node acknowledges a report that is not on its disk yet.
-    ReportAnsweredUnsaved = ("an engine's report acknowledged before it is saved", 0),
+    ReportAnsweredUnsaved = ("an engine's report is confirmed before it is saved", 0),
     /// Metering: an engine gives a report a new number when it sends it again.
-    ReportRenumbered = ("an engine's report repeated under a new number", 0),
+    ReportRenumbered = ("an engine repeats a report under a new number", 0),
     /// Metering: an engine that reports without numbers repeats its work if a renewal was not answered.
-    UnansweredWorkRepeated = ("work without a number repeated after a renewal without an answer", 0),
+    UnansweredWorkRepeated = ("an engine repeats unanswered work without a number", 0),
 }
 
 impl Mutation {

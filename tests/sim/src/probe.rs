@@ -198,7 +198,7 @@ impl World {
                 self.queue.push(self.now + SECOND, Event::Probe(Probe::AskForAll { pass }));
             }
             Stage::Idle { .. } | Stage::Asking(_) if self.count_served() != self.served_then => {
-                self.tally.count("a set stood by again while somebody asked for it");
+                self.tally.count("a backup set went on standby while a request waited for it");
                 self.queue.push(self.now + SECOND, Event::Probe(Probe::AskForAll { pass }));
             }
             Stage::Idle { .. } | Stage::Asking(_) => {

@@ -17,26 +17,26 @@ const FAULT: &str = "fault ";
 /// The rules that the simulator checks. Each text ends with the moments at which the rule is
 /// checked.
 const CHECKS: [&str; 21] = [
-    "units in valid checkouts <= units lent, in true time, after each grant, renewal and commit",
+    "units in valid checkouts <= allotted units, in true time, after each grant, renewal and commit",
     "per pool reserve + live + frozen = entitled units, after every command",
     "only a new entitlement makes a reserve negative, after every command and some heartbeats",
-    "a desk counts all of its units as in use that engines may still use, each time it wakes",
-    "a desk has lent no more than the ledger has allotted to it, in a sample of its events",
-    "no node lends under a lease that the ledger knows to be over, or would do so if asked, at \
+    "a node counts every unit that an engine may still use as in use, each time its desk wakes",
+    "a node has granted no more than the ledger has allotted to it, in a sample of its events",
+    "no node grants under a lease that the ledger knows to be over, or would do so if asked, at \
      each grant and renewal, and each time a lease is over",
-    "no units thaw while the engine of a checkout may still use them, at each thaw",
+    "no frozen units are released while an engine may still use them, at each release",
     "no units are reclaimed twice for one checkout, at each reclaim",
     "epochs, heartbeats, operations and entitlement serials only rise, after every command and \
      some heartbeats",
     "all processes apply each entry with the same outcome and the same digest; their ledgers are \
      equal, in a sample of their steps and at the end",
-    "a node that must know that a pool ended or was cut lends no more from it, at each grant",
+    "a node that must know that a pool ended or was reduced grants no more from it, at each grant",
     "each failed renewal and each lost call has a reason in true time; with one fault at a time no \
      call is lost, unless an autonomy withholds its units and no others are free",
     "every request of an engine is answered in time, and no desk wakes without end, each time a \
      desk wakes",
     "a node that receives no messages loses its lease, every 50 ms",
-    "a desk returns only units that it holds, at each return",
+    "a node returns only units that it holds, at each return",
     "while there is a leader, no request is denied units that have been idle at any healthy node, \
      or in the reserve, for longer than 8 round trips and 0.3 s, at each denial",
     "a request does not overtake one at another node that has waited 2 s more than twice as long, \
@@ -45,7 +45,7 @@ const CHECKS: [&str; 21] = [
      2.5 s, unless operators ordered otherwise, each time the leader is checked",
     "an outage activates a backup set only while its site is down, after every command",
     "the reason of a denial agrees with the license sets in the node's ledger, at each denial",
-    "T + TTL + 2 s and an election after the last fault, nothing is frozen, desks count only units \
+    "T + TTL + 2 s and an election after the last fault, nothing is frozen, nodes count only units \
      that engines use, and every other unit can be drawn from any site that may",
 ];
 
@@ -97,7 +97,7 @@ pub fn metering(begun: Results, summary: &Summary) -> Results {
         checks: METERING_CHECKS.map(str::to_owned).to_vec(),
         violations: summary.failures.len() as u64,
         not_covered: vec![
-            "desks: what they count is shown by the tests of core and by real processes".to_owned(),
+            "how a node counts work: the tests of core and real processes cover that".to_owned(),
         ],
         ..begun
     }
@@ -186,9 +186,7 @@ pub fn mutations(begun: Results, found: &[(Mutation, Option<Report>)]) -> Result
         ],
         mutations,
         not_covered: vec![
-            "rules are removed where machines are joined; what is wrong within one is shown by the \
-             tests of core"
-                .to_owned(),
+            "rules inside one state machine: the tests of core cover them".to_owned(),
         ],
         ..begun
     }

@@ -217,7 +217,7 @@ impl<'a> Head<'a> {
     /// `fill` adds its results.
     fn write(&self, arguments: &str, fill: impl Fn(Results) -> Results) -> Result<()> {
         let Some(file) = self.file else { return Ok(()) };
-        let program = "cargo run -p leasehold-sim --";
+        let program = "cargo run --profile sim -p leasehold-sim --";
         let begun = Results {
             command: format!("{program} {arguments} --results {}", file.display()),
             seconds: self.began.elapsed().as_secs(),
