@@ -20,18 +20,39 @@ use leasehold_core::units::Units;
 /// log n, and for the effect of CPU caches.
 const GROWTH_MAX: f64 = 7.0;
 
-/// Compares the cost at `n` and at four times `n`. Other programs use the same core, so the lowest
-/// of three measurements counts.
+/// How many times the second cost is as high as the first. The machine's speed changes, so the two are
+/// measured in turn, and the median of `PAIRS` ratios counts.
+fn median_ratio<const PAIRS: usize>(mut measure: impl FnMut() -> [Duration; 2]) -> f64 {
+    let mut ratios = [(); PAIRS].map(|()| {
+        let [first, second] = measure();
+        second.div_duration_f64(first)
+    });
+    ratios.sort_by(f64::total_cmp);
+    ratios[PAIRS / 2]
+}
+
+/// Compares the cost at `n` and at four times `n`.
 fn grows_no_faster(what: &str, n: usize, cost: impl Fn(usize) -> Duration) {
-    let least = |n| (0..3).map(|_| cost(n)).min().unwrap();
-    let (once, fourfold) = (least(n), least(4 * n));
-    let growth = fourfold.as_secs_f64() / once.as_secs_f64();
-    println!("{what}: {once:?} for {n}, {fourfold:?} for {}: {growth:.1} times", 4 * n);
-    assert!(
-        growth <= GROWTH_MAX,
-        "{what} costs {growth:.1} times as much for {} as for {n}",
-        4 * n
-    );
+    let growth = median_ratio::<7>(|| [n, 4 * n].map(&cost));
+    let story = format!("{what} costs {growth:.1} times as much for {} as for {n}", 4 * n);
+    println!("{story}");
+    assert!(growth <= GROWTH_MAX, "{story}");
+}
+
+/// The CPU time that node 1 takes to renew these receipts `rounds` times.
+fn cost_of_renewals(cluster: &mut Cluster, receipts: &[Vec<u8>], rounds: u32) -> Duration {
+    cluster.measure_from_here();
+    for _ in 0..rounds {
+        assert_eq!(cluster.renew(1, receipts), receipts.len());
+    }
+    cluster.desk_cost[&NodeId(1)]
+}
+
+/// How many times as much the renewals of its receipts cost in the second cluster as in the first.
+fn ratio_of_renewals(mut clusters: [(Cluster, Vec<Vec<u8>>); 2]) -> f64 {
+    median_ratio::<9>(|| {
+        clusters.each_mut().map(|(cluster, receipts)| cost_of_renewals(cluster, receipts, 5))
+    })
 }
 
 /// The calls of a dead node move to the other node. That node has each line moved in the ledger.
@@ -118,29 +139,24 @@ fn the_cost_of_covered_calls_grows_with_their_number() {
 /// Regression: the desk checked the headroom of all features for every item of a request.
 #[test]
 fn a_renewal_costs_the_same_however_many_features_there_are() {
-    let cost = |features: usize| {
+    let ratio = ratio_of_renewals([5, 500].map(|features| {
         let mut cluster = Cluster::new(1, features, 100);
         for feature in 0..features {
             cluster.lend(1, 1, &[feature]);
         }
         let receipts = cluster.lend(1, 50, &[0]);
         cluster.pass(1_000);
-        cluster.measure_from_here();
-        for _ in 0..40 {
-            assert_eq!(cluster.renew(1, &receipts), receipts.len());
-        }
-        cluster.desk_cost[&NodeId(1)]
-    };
-    let (few, many) = (cost(5), cost(500));
-    println!("2,000 renewals: {few:?} with 5 features, {many:?} with 500");
-    assert!(many < 3 * few, "{many:?} with 500 features, {few:?} with 5");
+        (cluster, receipts)
+    }));
+    println!("renewals with 500 features: {ratio:.1} times as much as with 5");
+    assert!(ratio < 3.0, "renewals cost {ratio:.1} times as much with 500 features as with 5");
 }
 
 /// A set that gets another name leaves pools without entitled units, although their units are in
 /// use. Regression: the desk searched all these pools for free units with each item.
 #[test]
 fn a_renewal_costs_the_same_while_many_pools_have_lost_their_units() {
-    let cost = |is_cut: bool| {
+    let ratio = ratio_of_renewals([false, true].map(|is_cut| {
         const FEATURES: usize = 500;
         let mut cluster = Cluster::new(1, FEATURES, 100);
         let receipts: Vec<Vec<u8>> =
@@ -149,15 +165,10 @@ fn a_renewal_costs_the_same_while_many_pools_have_lost_their_units() {
             cluster.rename_sets();
         }
         cluster.pass(2_000);
-        cluster.measure_from_here();
-        for _ in 0..5 {
-            assert_eq!(cluster.renew(1, &receipts), receipts.len());
-        }
-        cluster.desk_cost[&NodeId(1)]
-    };
-    let (usual, cut) = (cost(false), cost(true));
-    println!("2,500 renewals: {usual:?}, and {cut:?} while 500 pools are overdrawn");
-    assert!(cut < 3 * usual, "{cut:?} while pools are overdrawn, {usual:?} otherwise");
+        (cluster, receipts)
+    }));
+    println!("renewals while 500 pools are overdrawn: {ratio:.1} times as much as otherwise");
+    assert!(ratio < 3.0, "renewals cost {ratio:.1} times as much while pools are overdrawn");
 }
 
 /// The ledger refuses an operation of more than 512 actions. Regression: the desk thought that its
@@ -242,11 +253,9 @@ fn measure_desk(cluster: &mut Cluster, own: &[Vec<u8>], costs: &mut Costs) {
             cluster.rename_sets();
             cluster.pass(2_000);
         }
-        cluster.measure_from_here();
-        for _ in 0..ROUNDS {
-            assert_eq!(cluster.renew(1, own), FEATURES);
-        }
-        costs.note(what, cluster.desk_cost[&NodeId(1)] / (ROUNDS * 1_000), 2.0);
+        // The lowest of three measurements counts, because other programs use the same core.
+        let cost = (0..3).map(|_| cost_of_renewals(cluster, own, ROUNDS)).min().unwrap();
+        costs.note(what, cost / (ROUNDS * 1_000), 2.0);
         if is_cut {
             cluster.name_sets_as_before();
             cluster.pass(2_000);

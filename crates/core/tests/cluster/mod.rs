@@ -60,6 +60,13 @@ pub(crate) fn cpu() -> Duration {
     Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap())
 }
 
+/// Work that is due now must not wait for the next tick.
+fn tick_if_due(desk: &mut Desk, now: Now) {
+    if desk.next_wake() <= now.steady {
+        desk.on_tick(now);
+    }
+}
+
 impl Cluster {
     /// Makes a cluster with the nodes 1 to `nodes`. It has `units` units of each feature.
     pub(crate) fn new(nodes: u64, features: usize, units: u64) -> Self {
@@ -176,10 +183,7 @@ impl Cluster {
         let desk = self.desks.get_mut(&node).unwrap();
         let began = cpu();
         let result = work(desk, now);
-        // Work that is due now must not wait for the next tick.
-        if desk.next_wake() <= now.steady {
-            desk.on_tick(now);
-        }
+        tick_if_due(desk, now);
         *self.desk_cost.entry(node).or_default() += cpu() - began;
         result
     }
@@ -350,11 +354,14 @@ impl Cluster {
         for batch in receipts.chunks(BATCH) {
             let first = self.last_ticket + 1;
             self.last_ticket += batch.len() as u64;
-            for (ticket, receipt) in (first..).zip(batch) {
-                self.at_desk(NodeId(node), |desk, now| {
+            // One measurement for the batch: on some machines, reading the clock takes longer than a
+            // renewal.
+            self.at_desk(NodeId(node), |desk, now| {
+                for (ticket, receipt) in (first..).zip(batch) {
                     desk.handle_renew(now, ClientId::ANYONE, receipt, 1, &Usage::default(), ticket);
-                });
-            }
+                    tick_if_due(desk, now);
+                }
+            });
             self.settle();
             for ticket in (first..).take(batch.len()) {
                 let answer = self.answers.remove(&ticket);
