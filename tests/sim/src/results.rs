@@ -21,7 +21,7 @@ const CHECKS: [&str; 21] = [
     "per pool reserve + live + frozen = entitled units, after every command",
     "only a new entitlement makes a reserve negative, after every command and some heartbeats",
     "a node counts every unit that an engine may still use as in use, each time its desk wakes",
-    "a node has granted no more than the ledger has allotted to it, in a sample of its events",
+    "a node never has more units in use than the ledger allots to it, in a sample of its events",
     "no node grants under a lease that the ledger knows to be over, or would do so if asked, at \
      each grant and renewal, and each time a lease is over",
     "no frozen units are released while an engine may still use them, at each release",
@@ -30,7 +30,8 @@ const CHECKS: [&str; 21] = [
      some heartbeats",
     "all processes apply each entry with the same outcome and the same digest; their ledgers are \
      equal, in a sample of their steps and at the end",
-    "a node that must know that a pool ended or was reduced grants no more from it, at each grant",
+    "if a pool ends or has too many units in use, healthy nodes soon stop granting from it, at \
+     each grant",
     "each failed renewal and each lost call has a reason in true time; with one fault at a time no \
      call is lost, unless an autonomy withholds its units and no others are free",
     "every request of an engine is answered in time, and no desk wakes without end, each time a \
