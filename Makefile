@@ -28,6 +28,8 @@ SECONDS ?= 600
 UPGRADES ?= 10
 # How often `make stops` stops the leader.
 STOPS ?= 50
+# The commit that `make record` records.
+COMMIT ?= HEAD
 
 STAGE := @scripts/stage
 # A shell in which cargo links the cached RocksDB.
@@ -152,10 +154,10 @@ upgrade: ## From the newest release to this version and back, ten times, while e
 	$(STAGE) "programs of the release" scripts/released-programs
 	$(STAGE) "upgrades" scripts/upgrade $(UPGRADES)
 
-record: ## Record this commit as a release whose data and programs every later version must serve
+record: ## Record a commit as a release whose data and programs every later version must serve (COMMIT=HEAD)
 	$(STAGE) "tools" scripts/setup lint
 	$(STAGE) "programs" $(BUILD) --workspace --bins
-	$(STAGE) "release" scripts/record-release
+	$(STAGE) "release" scripts/record-release $(COMMIT)
 
 traces: ## Print a digest of all that the machines do in 1,000 seeds: a pure move does not change it
 	$(STAGE) "tools" scripts/setup build

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
 
 use leasehold_client::{Client, Usage};
 use leasehold_core::entitlement::LicenseSet;
@@ -24,6 +25,9 @@ pub(super) const LICENSE_NODE: SocketAddr =
 const CONTRACT_END: &str = "2099-12-31";
 /// The smallest `snapshots.every_entries` that a node accepts.
 const ENTRIES_PER_SNAPSHOT: u64 = 100;
+/// The units that the history shows as its peak.
+const PEAK_UNITS: u64 = 7;
+const QUARTER_S: u64 = 15 * 60;
 
 pub(super) fn shape() -> Shape {
     Shape { wires: Wires::Fixed, snapshot_every: Some(ENTRIES_PER_SNAPSHOT), ..Shape::standard() }
@@ -53,6 +57,8 @@ pub(super) async fn fill(directory: &Path) -> (Cluster, usize) {
     order(&mut cluster, 1, &["cloud", "sync"]).await;
     work(&mut cluster, &[1, 2, 3], "asr.tier1", 25).await;
     work(&mut cluster, &[1], "cpa", 7).await;
+    order(&mut cluster, 1, &["doctor", "--all"]).await;
+    make_history(&mut cluster).await;
 
     for line in [
         "set place local --home site-3 --away idle --keep 2 --reason placed",
@@ -135,6 +141,36 @@ async fn copy_a_cluster(license_node: &LicenseNode) {
 fn copy_directory(from: &Path, to: &Path) {
     let copied = std::process::Command::new("cp").arg("-r").args([from, to]).status();
     assert!(copied.is_ok_and(|status| status.success()), "{} is copied", from.display());
+}
+
+/// Makes a peak in the history. Then waits for up to 16 minutes, until the nodes have stored both
+/// kinds of records with it: a minute, and a quarter of an hour.
+async fn make_history(cluster: &mut Cluster) {
+    let engine = Client::connect(&cluster.engine_config(&[1], "site-1")).expect("an engine");
+    let license = engine.checkout(&[("asr.tier1", PEAK_UNITS)]).await.expect("a license");
+    let peak_s = until("the history has the peak", PATIENCE, async || {
+        let minutes = minutes_of_history(cluster).await;
+        minutes.iter().find(|minute| minute["peak"] == PEAK_UNITS)?["from_unix_s"].as_u64()
+    })
+    .await;
+    license.checkin().await.expect("a check-in");
+    // A quarter is stored when the first minute after it is over.
+    let stored_s = (peak_s + 1).next_multiple_of(QUARTER_S) + 60;
+    until("the history has a quarter", Duration::from_secs(QUARTER_S + 120), async || {
+        if UNIX_EPOCH.elapsed().ok()?.as_secs() < stored_s {
+            return None;
+        }
+        let minutes = minutes_of_history(cluster).await;
+        let mut known = minutes.iter().filter(|minute| minute["known_s"] != 0);
+        known.any(|minute| minute["from_unix_s"].as_u64() >= Some(stored_s)).then_some(())
+    })
+    .await;
+}
+
+async fn minutes_of_history(cluster: &mut Cluster) -> Vec<Value> {
+    let arguments = ["history", "asr.tier1", "--by", "minute", "--output", "json"];
+    let history: Value = serde_json::from_str(&order(cluster, 1, &arguments).await).expect("JSON");
+    history["rows"].as_array().cloned().unwrap_or_default()
 }
 
 /// At each of these nodes, an engine reports so many recognitions. When this returns, the totals

@@ -27,6 +27,10 @@ const OPERATORS: &[&str] = &[
     "cloud sample",
     "usage totals",
     "events",
+    "cluster level",
+    "history asr.tier1 --from 2026-12-01",
+    "doctor --list",
+    "doctor --show 1",
     "health",
     "checkout asr.tier1 tts.chris=2",
     "renew RECEIPT",
@@ -160,6 +164,8 @@ const FREE: &[&str] = &[
     ".version",
     ".software_version",
     ".versions",
+    ".rows.until",
+    ".rows.known_s",
     "cloud sample.said",
 ];
 
