@@ -166,6 +166,8 @@ const FREE: &[&str] = &[
     ".versions",
     ".rows.until",
     ".rows.known_s",
+    // After two days, only the quarter of an hour is known.
+    ".rows.peak_at",
     "cloud sample.said",
 ];
 
