@@ -1,0 +1,63 @@
+//! Threads for work that may block.
+
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::{Arc, RwLock};
+use std::thread::Builder;
+use std::time::Duration;
+
+use tokio::runtime::{self, Runtime};
+use tokio::sync::oneshot;
+
+/// With a given size, the standard library does not read the environment, which a program that has
+/// loaded an SDK may be changing. This is the library's default.
+const STACK_BYTES: usize = 2 << 20;
+/// Threads in reserve for `spawn_blocking`: one each for a snapshot, the usage journal, the record
+/// of a new lease, and freeing memory.
+const RESERVED_THREADS: usize = 4;
+/// Longer than any process runs. tokio has no setting that keeps idle threads for good.
+const KEEP_IDLE_THREADS: Duration = Duration::from_secs(100 * 365 * 86_400);
+
+/// Builds a runtime whose `spawn_blocking` still works when the system gives no more threads.
+///
+/// # Errors
+/// The system gives no threads.
+pub fn runtime_with_reserve(worker_threads: usize) -> io::Result<Runtime> {
+    let runtime = runtime::Builder::new_multi_thread()
+        .worker_threads(worker_threads)
+        .thread_keep_alive(KEEP_IDLE_THREADS)
+        .enable_all()
+        .build()?;
+    // Each job waits until all are spawned, so tokio starts a thread for each.
+    let gate = Arc::new(RwLock::new(()));
+    let _closed = gate.write();
+    for _ in 0..RESERVED_THREADS {
+        let gate = Arc::clone(&gate);
+        runtime.spawn_blocking(move || drop(gate.read()));
+    }
+    Ok(runtime)
+}
+
+/// Does `work` on a new thread. If `work` panics, so does the caller. The caller limits how many
+/// such threads there are, because one that hangs stays when this future is dropped.
+///
+/// # Errors
+/// The system gives no thread.
+pub async fn on_new_thread<T: Send + 'static>(
+    name: &str,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
+    let (sender, result) = oneshot::channel();
+    // An error of `send` means that the caller has stopped waiting.
+    spawn(name, move || drop(sender.send(catch_unwind(AssertUnwindSafe(work)))))?;
+    Ok(result.await.map_err(io::Error::other)?.unwrap_or_else(|panic| resume_unwind(panic)))
+}
+
+/// Starts a thread that nothing joins.
+pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let started = Builder::new().name(name.to_owned()).stack_size(STACK_BYTES).spawn(work);
+    let explain = |error: io::Error| {
+        io::Error::new(error.kind(), format!("no thread can be started: {error}"))
+    };
+    started.map(drop).map_err(explain)
+}

@@ -1,0 +1,36 @@
+//! Bulkheads between a process and its host. The resolver, standard error or a disk may be dead,
+//! slow or full, and a system call that waits for one of them can't be canceled. So each such call
+//! runs on a thread that does nothing else, and its failure is a value that operators can see.
+//!
+//! | type | what it guards against |
+//! |---|---|
+//! | [`Resolver`] | name servers that are down, slow or wrong |
+//! | [`LineWriter`], [`LogQueue`] | an output that is full, or whose reader stalls |
+//! | [`on_new_thread`] | a disk that hangs |
+//! | [`runtime_with_reserve`] | the limit of threads |
+//! | [`Watchdog`] | a loop of this process that hangs |
+//! | [`DependencyHealth`] | a failure that stays unnoticed |
+//!
+//! tokio's `spawn_blocking` is only for what granting needs, such as the data disk. Any other call
+//! that hangs there would use up the threads in reserve.
+
+mod blocking;
+mod health;
+mod line_writer;
+mod log;
+mod resolver;
+mod watchdog;
+
+pub use blocking::{on_new_thread, runtime_with_reserve};
+pub use health::{DependencyHealth, OperationGuard};
+pub use line_writer::{LineSink, LineWriter};
+pub use log::LogQueue;
+pub use resolver::{ConnectFailure, LookupError, Resolver};
+pub use watchdog::{Silence, Watchdog};
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Takes a lock, even after a panic. No change under this crate's locks can be left half done.
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

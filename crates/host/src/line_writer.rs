@@ -1,0 +1,203 @@
+//! A bounded queue of lines, and a thread that writes them to one output.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Duration;
+
+use crate::blocking::spawn;
+use crate::{DependencyHealth, locked};
+
+/// The most bytes that wait for an output: some thousand lines. They bridge a restart of a log
+/// service, and most times that a full disk takes to be cleaned up.
+const QUEUE_BYTES_MAX: usize = 1 << 20;
+/// The pause after a failed write. A new line ends the pause.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// An output for lines. Its methods may block.
+pub trait LineSink: Send + 'static {
+    /// Tries the output before the first line.
+    ///
+    /// # Errors
+    /// The output can't be used. The writer calls this again.
+    fn check(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// # Errors
+    /// The line was not written, or only in part. The writer calls this again with the same line.
+    fn write(&mut self, line: &[u8]) -> io::Result<()>;
+}
+
+/// Writes lines in order, and never makes its caller wait or fail. While the output fails or hangs,
+/// lines wait in the queue. When the queue is full, new lines are dropped and counted.
+#[derive(Debug)]
+pub struct LineWriter(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    queue: Mutex<Queue>,
+    /// Signals each change of `queue`.
+    changed: Condvar,
+    health: DependencyHealth,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    /// A line stays here until it is written.
+    lines: VecDeque<Arc<[u8]>>,
+    bytes: usize,
+    dropped: u64,
+    is_closed: bool,
+}
+
+impl LineWriter {
+    /// # Errors
+    /// The system gives no thread.
+    pub fn start(name: &'static str, sink: impl LineSink) -> io::Result<Self> {
+        let shared = Arc::new(Shared::default());
+        let of_thread = Arc::clone(&shared);
+        spawn(name, move || of_thread.write_until_closed(name, sink))?;
+        Ok(Self(shared))
+    }
+
+    pub fn write(&self, line: &[u8]) {
+        let mut queue = locked(&self.0.queue);
+        if queue.bytes >= QUEUE_BYTES_MAX {
+            queue.dropped += 1;
+            return;
+        }
+        queue.bytes += line.len();
+        queue.lines.push_back(line.into());
+        self.0.changed.notify_all();
+    }
+
+    /// Blocks until all lines are written, but for `limit` at most. Returns whether they are.
+    pub fn flush(&self, limit: Duration) -> bool {
+        let queue = locked(&self.0.queue);
+        let waited = self.0.changed.wait_timeout_while(queue, limit, |it| !it.lines.is_empty());
+        waited.unwrap_or_else(PoisonError::into_inner).0.lines.is_empty()
+    }
+
+    /// How many lines found no room in the queue.
+    #[must_use]
+    pub fn dropped(&self) -> u64 {
+        locked(&self.0.queue).dropped
+    }
+
+    #[must_use]
+    pub fn health(&self) -> &DependencyHealth {
+        &self.0.health
+    }
+}
+
+impl Drop for LineWriter {
+    fn drop(&mut self) {
+        locked(&self.0.queue).is_closed = true;
+        self.0.changed.notify_all();
+    }
+}
+
+impl Shared {
+    fn write_until_closed(&self, name: &str, mut sink: impl LineSink) {
+        if !self.retry(|| sink.check()) {
+            return;
+        }
+        let mut reported = 0;
+        while let Some(line) = self.next_line() {
+            if !self.retry(|| sink.write(&line)) {
+                return;
+            }
+            let mut queue = locked(&self.queue);
+            queue.lines.pop_front();
+            queue.bytes -= line.len();
+            self.changed.notify_all();
+            if queue.lines.is_empty() && queue.dropped > reported {
+                let lines = queue.dropped - std::mem::replace(&mut reported, queue.dropped);
+                // The message may go to this very queue.
+                drop(queue);
+                tracing::warn!(
+                    output = name,
+                    lines,
+                    "an output took no lines, so some were dropped"
+                );
+            }
+        }
+    }
+
+    /// Waits for a line. `None`: the writer was dropped, and all lines are written.
+    fn next_line(&self) -> Option<Arc<[u8]>> {
+        let is_idle = |queue: &mut Queue| queue.lines.is_empty() && !queue.is_closed;
+        let queue = self.changed.wait_while(locked(&self.queue), is_idle);
+        queue.unwrap_or_else(PoisonError::into_inner).lines.front().cloned()
+    }
+
+    /// Repeats `attempt` until it succeeds. Returns `false` if the writer was dropped before that.
+    fn retry(&self, mut attempt: impl FnMut() -> io::Result<()>) -> bool {
+        loop {
+            let operation = self.health.begin();
+            let result = attempt();
+            self.health.record(&result);
+            drop(operation);
+            if result.is_ok() {
+                return true;
+            }
+            let queue = locked(&self.queue);
+            if queue.is_closed {
+                return false;
+            }
+            drop(self.changed.wait_timeout(queue, RETRY_AFTER));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::{Receiver, Sender, channel};
+
+    use super::*;
+
+    const SOON: Duration = Duration::from_secs(20);
+
+    /// Shows each line that it is given, and then waits to be told the result.
+    struct Scripted(Sender<Vec<u8>>, Receiver<io::Result<()>>);
+
+    impl LineSink for Scripted {
+        fn write(&mut self, line: &[u8]) -> io::Result<()> {
+            let _ = self.0.send(line.to_vec());
+            self.1.recv().unwrap_or(Ok(()))
+        }
+    }
+
+    fn start() -> (LineWriter, Receiver<Vec<u8>>, Sender<io::Result<()>>) {
+        let ((show, attempts), (results, told)) = (channel(), channel());
+        (LineWriter::start("test", Scripted(show, told)).unwrap(), attempts, results)
+    }
+
+    #[test]
+    fn a_stalled_output_blocks_no_caller_and_lines_beyond_the_limit_are_counted() {
+        let (writer, attempts, results) = start();
+        for _ in 0..7 {
+            writer.write(&vec![b'x'; QUEUE_BYTES_MAX / 4]);
+        }
+        assert_eq!(writer.dropped(), 3);
+        assert!(!writer.flush(Duration::ZERO));
+        drop(results);
+        assert!(writer.flush(SOON));
+        assert_eq!(attempts.try_iter().count(), 4);
+    }
+
+    #[test]
+    fn a_line_that_failed_is_written_later_and_the_failure_shows_until_then() {
+        let (writer, attempts, results) = start();
+        writer.write(b"first");
+        writer.write(b"second");
+        results.send(Err(io::ErrorKind::StorageFull.into())).unwrap();
+        assert_eq!(attempts.iter().take(2).collect::<Vec<_>>(), [b"first"; 2]);
+        assert_eq!(writer.health().failure().as_deref(), Some("no storage space"));
+        drop(results);
+        assert!(writer.flush(SOON));
+        assert_eq!(attempts.try_iter().collect::<Vec<_>>(), [b"second"]);
+        assert_eq!((writer.health().failure(), writer.dropped()), (None, 0));
+    }
+}

@@ -1,0 +1,101 @@
+//! A server's log on standard error. Logging never blocks and never fails.
+
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::io::{self, Write};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::{DependencyHealth, LineSink, LineWriter};
+
+/// How long a process that ends waits for its last lines. A reader that works needs milliseconds.
+const FLUSH_DEADLINE: Duration = Duration::from_secs(1);
+
+/// The writer for `tracing_subscriber`, which writes each line in one call; cheap to clone.
+#[derive(Clone, Debug)]
+pub struct LogQueue(Arc<LineWriter>);
+
+impl LogQueue {
+    /// Starts the log's thread, and sends the messages of panics to `tracing`. Rust's own handler
+    /// writes to standard error, so a stalled reader would keep a task from ever failing.
+    ///
+    /// # Errors
+    /// The system gives no thread.
+    pub fn start() -> io::Result<Self> {
+        let writer = LineWriter::start("log", Stream { stream: io::stderr(), written: 0 })?;
+        std::panic::set_hook(Box::new(|panic| {
+            let backtrace = Some(Backtrace::capture())
+                .filter(|backtrace| backtrace.status() == BacktraceStatus::Captured)
+                .map(tracing::field::display);
+            tracing::error!(thread = std::thread::current().name(), backtrace, "{panic}");
+        }));
+        Ok(Self(Arc::new(writer)))
+    }
+
+    /// Blocks until the lines so far are written, but for a second at most. Call this before the
+    /// process ends.
+    pub fn drain(&self) {
+        self.0.flush(FLUSH_DEADLINE);
+    }
+
+    #[must_use]
+    pub fn health(&self) -> &DependencyHealth {
+        self.0.health()
+    }
+
+    /// Updates the counter of dropped lines.
+    pub fn publish_metrics(&self) {
+        metrics::describe_counter!(
+            "leasehold_log_lines_dropped_total",
+            "LogQueue lines that were lost, because standard error took none for too long."
+        );
+        metrics::counter!("leasehold_log_lines_dropped_total").absolute(self.0.dropped());
+    }
+}
+
+impl Write for LogQueue {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.0.write(line);
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+struct Stream<W> {
+    stream: W,
+    /// How much of the current line the stream has taken. A retry continues there.
+    written: usize,
+}
+
+impl<W: Write + Send + 'static> LineSink for Stream<W> {
+    fn write(&mut self, line: &[u8]) -> io::Result<()> {
+        while self.written < line.len() {
+            match self.stream.write(&line[self.written..]) {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(bytes) => self.written += bytes,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        self.written = 0;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Cursor;
+
+    use super::*;
+
+    #[test]
+    fn a_line_that_a_full_disk_cut_is_completed_when_there_is_room() {
+        let mut sink = Stream { stream: Cursor::new([0; 6]), written: 0 };
+        assert!(sink.write(b"0123456789\n").is_err());
+        sink.stream.set_position(0);
+        sink.write(b"0123456789\n").unwrap();
+        assert!(sink.stream.get_ref().starts_with(b"6789\n"));
+    }
+}

@@ -1,0 +1,76 @@
+//! The addresses of one name, and the order in which to try them.
+//!
+//! A name server may answer nonsense, so an answer replaces the one before it only after one of its
+//! addresses has worked. Say that a name has been `A`, and the resolver now answers `B`:
+//!
+//! | what happens | the order from then on |
+//! |---|---|
+//! | nothing yet | `B`, `A` |
+//! | a connection to `B` works: the node has moved | `B` |
+//! | a connection to `B` fails: the answer is wrong | `A`, `B` |
+
+use std::net::SocketAddr;
+
+#[derive(Debug, Default)]
+pub(super) struct Addresses {
+    /// The resolver's last answer.
+    newest: Vec<SocketAddr>,
+    /// The last answer with an address that has worked. Until one has, the first answer.
+    last_good: Vec<SocketAddr>,
+    /// Addresses whose last attempt has failed, the latest failure last.
+    failed: Vec<SocketAddr>,
+    /// The address of the last connection.
+    connected: Option<SocketAddr>,
+}
+
+impl Addresses {
+    pub(super) fn set(&mut self, found: Vec<SocketAddr>) {
+        if self.last_good.is_empty() {
+            self.last_good.clone_from(&found);
+        }
+        self.failed.retain(|address| found.contains(address) || self.last_good.contains(address));
+        self.newest = found;
+    }
+
+    pub(super) fn newest(&self) -> &[SocketAddr] {
+        &self.newest
+    }
+
+    pub(super) fn in_order(&self) -> Vec<SocketAddr> {
+        let earlier = self.last_good.iter().filter(|address| !self.newest.contains(address));
+        let mut all: Vec<SocketAddr> = self.newest.iter().chain(earlier).copied().collect();
+        // The sort is stable, and `None` comes first.
+        all.sort_by_key(|address| self.failed.iter().position(|failed| failed == address));
+        all
+    }
+
+    /// An address of the newest answer, if all of them have failed while an earlier one works.
+    pub(super) fn wrong_answer(&self) -> Option<SocketAddr> {
+        let earlier_works = self.connected.is_some_and(|address| !self.failed.contains(&address));
+        let all_failed = self.newest.iter().all(|address| self.failed.contains(address));
+        self.newest.first().copied().filter(|_| earlier_works && all_failed)
+    }
+
+    /// If the last connection used an address that the newest answer lacks, puts that answer first
+    /// again, and returns `true`.
+    pub(super) fn prefer_unproven_answer(&mut self) -> bool {
+        let is_unproven = self.connected.is_some_and(|address| !self.newest.contains(&address));
+        if is_unproven {
+            self.failed.retain(|address| !self.newest.contains(address));
+        }
+        is_unproven
+    }
+
+    pub(super) fn on_connected(&mut self, address: SocketAddr) {
+        self.failed.retain(|failed| *failed != address);
+        self.connected = Some(address);
+        if self.newest.contains(&address) {
+            self.last_good.clone_from(&self.newest);
+        }
+    }
+
+    pub(super) fn on_failed(&mut self, address: SocketAddr) {
+        self.failed.retain(|failed| *failed != address);
+        self.failed.push(address);
+    }
+}

@@ -1,0 +1,212 @@
+//! A cache in front of the system's resolver, with stale-while-revalidate: a connection uses the
+//! known addresses at once, while a lookup runs in the background.
+//!
+//! `getaddrinfo` can't be canceled, and by default it waits 5 s for each name server that is down
+//! (resolv.conf(5)). That is longer than any caller waits for a connection. So a lookup outlives its
+//! caller, and the next caller gets its answer. Each name has one lookup at a time.
+//!
+//! Addresses never expire, and a failed lookup removes none. TLS proves who is at an address.
+
+mod addresses;
+mod connect;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::blocking::spawn;
+use crate::locked;
+use addresses::Addresses;
+pub use connect::ConnectFailure;
+
+/// A name server that works answers within milliseconds, and a lost packet costs 5 s.
+const SLOW_AFTER: Duration = Duration::from_secs(2);
+/// Retries of a connection come many times a second. They share a lookup for this time.
+const FRESH_FOR: Duration = Duration::from_secs(1);
+
+/// Resolves addresses of the form `HOST:PORT`, and connects to them. Clones share the cache.
+#[derive(Clone)]
+pub struct Resolver {
+    names: Arc<Mutex<HashMap<String, Name>>>,
+    look_up: Arc<LookUp>,
+}
+
+/// Asks the system's resolver. This blocks.
+type LookUp = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
+type Name = watch::Sender<NameState>;
+
+#[derive(Debug, Default)]
+struct NameState {
+    addresses: Addresses,
+    /// When the newest lookup began.
+    began: Option<Instant>,
+    is_in_flight: bool,
+    /// What was wrong with the last lookup that has ended.
+    error: Option<LookupError>,
+}
+
+/// What is wrong with the lookup of a host name.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LookupError {
+    #[error("the resolver is slow to look up {host}: check the name servers in /etc/resolv.conf")]
+    Slow { host: String },
+    #[error("no name server answers for {host}: check the name servers in /etc/resolv.conf")]
+    NoAnswer { host: String },
+    #[error("the resolver finds no address for {host}: {cause}")]
+    NotFound { host: String, cause: String },
+    #[error("the resolver gives {given} for {host}, but only an earlier address works")]
+    WrongAnswer { host: String, given: SocketAddr },
+}
+
+impl Default for Resolver {
+    fn default() -> Self {
+        Self::with(|address| Ok(address.to_socket_addrs()?.collect()))
+    }
+}
+
+impl Resolver {
+    /// Asks `look_up` in place of the system's resolver.
+    pub fn with(
+        look_up: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static,
+    ) -> Self {
+        Self { names: Arc::default(), look_up: Arc::new(look_up) }
+    }
+
+    /// Begins a lookup in the background, unless one is in flight or began within `max_age`.
+    pub fn refresh(&self, address: &str, max_age: Duration) {
+        let name = self.name(address);
+        if address.parse::<SocketAddr>().is_ok() || !name.send_if_modified(|it| it.begin(max_age)) {
+            return;
+        }
+        let (look_up, own, asked) = (Arc::clone(&self.look_up), name.clone(), address.to_owned());
+        let started = spawn("resolver", move || {
+            let found = look_up(&asked);
+            own.send_modify(|state| state.end(&asked, found));
+        });
+        if let Err(error) = started {
+            name.send_modify(|state| state.end(address, Err(error)));
+        }
+    }
+
+    /// Waits for the end of a new lookup, or of the one in flight.
+    ///
+    /// # Errors
+    /// The lookup has found no address.
+    pub async fn look_up(&self, address: &str) -> Result<Vec<SocketAddr>, LookupError> {
+        self.refresh(address, Duration::ZERO);
+        let name = self.name(address);
+        // `name` keeps the channel open.
+        let _ = name.subscribe().wait_for(|state| !state.is_in_flight).await;
+        let state = name.borrow();
+        match &state.error {
+            None | Some(LookupError::Slow { .. }) => Ok(state.addresses.newest().to_vec()),
+            Some(error) => Err(error.clone()),
+        }
+    }
+
+    /// The addresses that a connection would try now, in their order.
+    #[must_use]
+    pub fn known(&self, address: &str) -> Vec<SocketAddr> {
+        self.name(address).borrow().addresses.in_order()
+    }
+
+    /// What is wrong with the lookups of this address, even if known addresses make up for it.
+    #[must_use]
+    pub fn failure(&self, address: &str) -> Option<LookupError> {
+        let (name, host) = (self.name(address), host_of(address));
+        let state = name.borrow();
+        if state.error.is_some() {
+            return state.error.clone();
+        }
+        if state.is_in_flight && state.has_taken(SLOW_AFTER) {
+            return Some(LookupError::Slow { host });
+        }
+        state.addresses.wrong_answer().map(|given| LookupError::WrongAnswer { host, given })
+    }
+
+    /// Returns whether the newest answer differs from the address that was connected last. The next
+    /// connection then tries that answer first, and so shows whether it is right.
+    pub fn prefer_unproven_answer(&self, address: &str) -> bool {
+        let mut is_unproven = false;
+        self.name(address).send_if_modified(|state| {
+            is_unproven = state.addresses.prefer_unproven_answer();
+            false
+        });
+        is_unproven
+    }
+
+    /// The resolver's part in a connection that has timed out: `Some` if it has given no address.
+    #[must_use]
+    pub fn blame(&self, address: &str) -> Option<LookupError> {
+        let slow = || LookupError::Slow { host: host_of(address) };
+        self.known(address).is_empty().then(|| self.failure(address).unwrap_or_else(slow))
+    }
+
+    fn name(&self, address: &str) -> Name {
+        let mut names = locked(&self.names);
+        let name = names.entry(address.to_owned()).or_insert_with(|| {
+            let mut state = NameState::default();
+            if let Ok(literal) = address.parse() {
+                state.addresses.set(vec![literal]);
+            }
+            Name::new(state)
+        });
+        name.clone()
+    }
+}
+
+impl NameState {
+    /// Returns whether a lookup is due. It then counts as in flight.
+    fn begin(&mut self, max_age: Duration) -> bool {
+        let is_due = !self.is_in_flight && (self.began.is_none() || self.has_taken(max_age));
+        if is_due {
+            self.began = Some(Instant::now());
+            self.is_in_flight = true;
+        }
+        is_due
+    }
+
+    fn end(&mut self, address: &str, found: io::Result<Vec<SocketAddr>>) {
+        let host = host_of(address);
+        self.is_in_flight = false;
+        self.error = match found {
+            Ok(found) if found.is_empty() => {
+                Some(LookupError::NotFound { host, cause: "the answer is empty".to_owned() })
+            }
+            Ok(found) => {
+                self.addresses.set(found);
+                self.has_taken(SLOW_AFTER).then_some(LookupError::Slow { host })
+            }
+            Err(error) if is_temporary(&error) => Some(LookupError::NoAnswer { host }),
+            Err(error) => Some(LookupError::NotFound { host, cause: error.to_string() }),
+        };
+    }
+
+    fn has_taken(&self, time: Duration) -> bool {
+        self.began.is_some_and(|began| began.elapsed() >= time)
+    }
+}
+
+/// Whether no name server has answered. The standard library keeps only the text of that error,
+/// which is one of these with glibc and with musl.
+fn is_temporary(error: &io::Error) -> bool {
+    let text = error.to_string();
+    text.contains("Temporary failure") || text.contains("Try again")
+}
+
+fn host_of(address: &str) -> String {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned()
+}
+
+impl std::fmt::Debug for Resolver {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Resolver").finish_non_exhaustive()
+    }
+}
