@@ -143,6 +143,19 @@ tests:
           - { labels: 'ALERTS{alertname="LeaseholdActorRestarted",alertstate="firing",severity="warning",job="leasehold",instance="east",actor="monitor"}', value: 1 }
       - { expr: 'ALERTS{alertstate="firing"}', eval_time: 30m, exp_samples: [] }
 
+  - name: LeaseholdDependencyFailing after two minutes, and not for a short failure
+    interval: 10s
+    input_series:
+      - { series: 'leasehold_dependency_failing{job="leasehold",instance="east",dependency="resolver"}', values: '1x30 0x30' }
+      - { series: 'leasehold_dependency_failing{job="leasehold",instance="east",dependency="log"}', values: '0x10 1x5 0x45' }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 1m50s, exp_samples: [] }
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 4m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="LeaseholdDependencyFailing",alertstate="firing",severity="warning",job="leasehold",instance="east",dependency="resolver"}', value: 1 }
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 6m, exp_samples: [] }
+
   # ---- Consensus ---------------------------------------------------------------------------------
   - name: LeaseholdNoLeader after a minute, and not before
     interval: 10s

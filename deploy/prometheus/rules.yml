@@ -149,6 +149,14 @@ groups:
           runbook: docs/troubleshooting.md#leaseholdactorrestarted
           summary: "{{ $labels.actor }} failed at {{ $labels.instance }} and was started again"
           description: Nodes keep granting licenses. The node's log says why it failed.
+      - alert: LeaseholdDependencyFailing
+        expr: leasehold_dependency_failing == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/troubleshooting.md#leaseholddependencyfailing
+          summary: "{{ $labels.dependency }} fails at {{ $labels.instance }}"
+          description: The node keeps granting licenses. `leasehold status` gives the cause.
 
   - name: leasehold-consensus
     rules:
@@ -267,7 +275,7 @@ groups:
         labels: { severity: critical }
         annotations:
           runbook: docs/troubleshooting.md#leaseholddatafilesdamaged
-          summary: "Files in the data directory of {{ $labels.instance }} were emptied or deleted"
+          summary: "Files in the data directory of {{ $labels.instance }} were emptied, deleted or damaged"
           description: >-
             Find the clean-up job that does this, and exclude the data directory from it. If the node's log says that files were damaged and that the node will not start again,
             remove the node, and let it join with an empty data directory while the other nodes are healthy.

@@ -180,10 +180,10 @@ impl Stage {
         let stage = self.clone();
         self.watch(name, |stop| async move {
             if let Err(failed) = stage.run_once(name, 1, &stop, actor).await {
-                tracing::error!(actor = name, "{}", failed.one_line());
-                // If the channel is full, another actor failed first, and its failure is the one to
-                // report.
-                let _ = stage.report.failures.try_send(failed);
+                let line = failed.one_line();
+                // The report comes first, because the log may be what has failed.
+                stage.report.fail(failed);
+                tracing::error!(actor = name, "{line}");
             }
         })
     }
@@ -234,8 +234,10 @@ impl Stage {
         // decision is made here, and not in the task, which may begin after the stop.
         let starts = !stop.is_cancelled();
         let watcher = self.tasks.spawn(async move {
-            if starts {
-                watcher.await;
+            // The watcher has a task of its own, so that its panic is noticed. The actor would
+            // otherwise run, or stay dead, without supervision.
+            if starts && let Err(error) = tokio::spawn(watcher).await {
+                report.fail(ActorFailed::of(name, Err(error)));
             }
             report.set(name, ActorState::Ended);
         });
@@ -304,6 +306,11 @@ impl Stage {
 }
 
 impl Report {
+    fn fail(&self, failed: ActorFailed) {
+        // If the channel is full, another actor failed first, and its failure is the one to report.
+        let _ = self.failures.try_send(failed);
+    }
+
     fn set(&self, name: &'static str, state: ActorState) {
         self.states.send_modify(|states| {
             states.insert(name, state);

@@ -163,3 +163,14 @@ async fn wait_for<T>(
     let reached = states.wait_for(|states| states.get(actor).and_then(&found).is_some()).await;
     found(&reached.unwrap()[actor]).unwrap()
 }
+
+#[tokio::test]
+async fn a_supervisor_that_dies_ends_the_system() {
+    let mut system = System::new();
+    // The supervisor itself calls this function, outside of the actor's task.
+    let make =
+        |_| -> std::future::Pending<Result<(), leasehold_actor::BoxError>> { panic!("no log") };
+    system.stage("edge").spawn_restarted("courier", Backoff::default(), make);
+    let failed = system.run(std::future::pending(), Duration::from_secs(1)).await.unwrap_err();
+    assert_eq!(failed.to_string(), "courier panicked: no log");
+}

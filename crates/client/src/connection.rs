@@ -9,8 +9,7 @@ use std::time::Duration;
 use leasehold_proto::v1;
 use leasehold_proto::v1::licensing_client::LicensingClient;
 use leasehold_tls::{
-    CertificateRefusal, ConnectWithin, Connector, Files, LastRefusal, was_never_connected,
-    was_turned_away,
+    CertificateRefusal, Connector, Files, LastRefusal, was_never_connected, was_turned_away,
 };
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
@@ -43,6 +42,7 @@ pub struct Connection {
     health: HealthClient<Channel>,
     /// Why the node rejected this engine's certificate on the newest connection, if it did.
     refusal: LastRefusal,
+    connector: Connector,
     sender: SenderInfo,
 }
 
@@ -87,6 +87,19 @@ impl Connection {
     #[must_use]
     pub fn address(&self) -> &str {
         &self.address
+    }
+
+    /// Waits until the resolver has answered for the node's host name, or has given up. A tool that
+    /// sends only one request calls this first, because a slow resolver takes longer than a
+    /// request may.
+    pub async fn wait_for_resolver(&self) {
+        // The next request reports a failure.
+        let _ = self.connector.resolver().look_up(&self.address).await;
+    }
+
+    /// Looks the node's host name up in the background.
+    pub(crate) fn refresh_addresses(&self) {
+        self.connector.resolver().refresh(&self.address, Duration::ZERO);
     }
 
     /// Checks out. The deadline is `call_ms` plus the longest wait among the items.
@@ -232,15 +245,16 @@ impl Dialer {
             .http2_keep_alive_interval(KEEPALIVE)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(true);
-        let (connector, refusal) = self.connector.clone().watched();
         let limit = Duration::from_millis(self.deadlines.connect_ms);
-        let channel = transport.connect_with_connector_lazy(ConnectWithin::new(connector, limit));
+        let (connector, refusal) = self.connector.clone().within(limit).watched();
+        let channel = transport.connect_with_connector_lazy(connector);
         Ok(Connection {
             address: address.to_owned(),
             call_ms: self.deadlines.call_ms,
             client: LicensingClient::new(channel.clone()),
             health: HealthClient::new(channel),
             refusal,
+            connector: self.connector.clone(),
             sender: self.sender.clone(),
         })
     }
@@ -248,7 +262,7 @@ impl Dialer {
 
 fn connector(security: &Security) -> Result<Connector, InvalidConfig> {
     let Security::Tls(TlsFiles { ca, identity, server_name }) = security else {
-        return Ok(Connector::PlainText);
+        return Ok(Connector::plain_text());
     };
     let connector = Connector::tls(
         "engine",

@@ -13,6 +13,9 @@ use crate::connection::{CallError, Connection, Dialer};
 const ASK_EVERY_MS: u64 = 60_000;
 /// How long the client waits after a failed request for the list, before it asks again.
 const ASK_AGAIN_MS: u64 = 5_000;
+/// How often the host names of all nodes are looked up, even of those that get no requests. So
+/// their addresses are known if DNS fails together with the engine's own node.
+const LOOK_UP_EVERY_MS: u64 = 60_000;
 
 pub(crate) struct Nodes {
     /// A connection's index is the index of its node in the router.
@@ -22,6 +25,7 @@ pub(crate) struct Nodes {
     site: String,
     /// When to ask for the list of nodes. `u64::MAX` if the configuration forbids that.
     next_ask_ms: u64,
+    next_lookup_ms: u64,
     list_requests: JoinSet<Result<Vec<EngineNode>, CallError>>,
 }
 
@@ -42,6 +46,7 @@ impl Nodes {
             site: config.site.clone(),
             dialer,
             next_ask_ms: if config.learns_nodes { 0 } else { u64::MAX },
+            next_lookup_ms: 0,
             list_requests: JoinSet::new(),
         })
     }
@@ -50,6 +55,10 @@ impl Nodes {
     /// this function also asks that node for the list.
     pub(crate) fn connection(&mut self, now_ms: u64, node: usize) -> Option<Connection> {
         let connection = self.connections.get(node)?.clone();
+        if self.next_lookup_ms <= now_ms {
+            self.next_lookup_ms = now_ms + LOOK_UP_EVERY_MS;
+            self.connections.iter().for_each(Connection::refresh_addresses);
+        }
         if self.next_ask_ms <= now_ms && self.list_requests.is_empty() {
             self.next_ask_ms = now_ms + ASK_EVERY_MS;
             let asked = connection.clone();
@@ -74,6 +83,7 @@ impl Nodes {
                 }
                 let Ok(connection) = self.dialer.dial(&address) else { continue };
                 tracing::info!(address, site, "the client has found another node of the cluster");
+                connection.refresh_addresses();
                 self.connections.push(connection);
                 self.addresses.insert(address);
                 added.push(NewNode { is_near: !self.site.is_empty() && site == self.site });

@@ -25,7 +25,7 @@ use crate::log::LogAdapter;
 use crate::machine::{Machine, MachineAdapter};
 use crate::peers::{
     Admitted, Certified, ExpectedPeer, Majority, Network, Own, PeerCertificate, RaftService, Route,
-    Transport, server,
+    Transport, Wire, server,
 };
 use crate::status::Status;
 use crate::types::{Peer, Raft};
@@ -47,7 +47,8 @@ pub(crate) struct Inner {
     fatal: watch::Receiver<Option<FatalError>>,
     metrics: MetricsReceiver,
     /// Weak, so that a handle that is left over does not keep the data directory open.
-    log: Weak<dyn Log>,
+    pub(crate) log: Weak<dyn Log>,
+    network: Network,
     pub(crate) majority: Majority,
     /// A peer counts as unreachable if it has answered nothing for this long. The leader counts as
     /// unreachable if no message from it has arrived for this long.
@@ -133,11 +134,10 @@ impl Consensus {
             MachineAdapter::new(Arc::clone(&machine), snapshots, Arc::clone(&log), open.token());
         let majority = Majority::new(election_max);
         let network = Network::new(route.clone(), transport, majority.clone());
-        let channels = network.channels();
         let raft = Raft::build(
             config.node.0,
             raft_config,
-            network,
+            network.clone(),
             LogAdapter::new(Arc::clone(&log), open.token()),
             adapter,
         )
@@ -157,7 +157,7 @@ impl Consensus {
             stall_max: config.disk_stall_max,
             machine: Arc::clone(&machine),
             metrics: raft.metrics(),
-            channels,
+            channels: network.channels(),
             members: BTreeSet::new(),
             leadership,
             fatal,
@@ -166,6 +166,7 @@ impl Consensus {
             node: config.node,
             metrics: raft.metrics(),
             log: Arc::downgrade(&log),
+            network,
             majority,
             silence_max,
             machine,
@@ -180,6 +181,12 @@ impl Consensus {
         inner.majority.observe(inner.raft.metrics());
         inner.raft.run();
         Ok(Self { inner: Arc::new(inner) })
+    }
+
+    /// This node's id.
+    #[must_use]
+    pub fn node(&self) -> NodeId {
+        self.inner.node
     }
 
     /// The time within which the disk completed 9 of 10 of the last syncs of the log.
@@ -321,6 +328,13 @@ impl Consensus {
         let metrics = self.inner.metrics.borrow_watched();
         let peer = metrics.membership_config.membership().get_node(&node.0);
         peer.map(|peer| peer.address.clone())
+    }
+
+    /// The channel that carries Raft's messages to a member, now or after an election.
+    #[must_use]
+    pub fn raft_channel(&self, node: NodeId) -> Option<Wire> {
+        let peer = self.inner.majority.peer(node.0)?;
+        self.inner.network.wire(node.0, &peer).ok()
     }
 
     /// The header of a message to member `to`. `None` if this node or `to` is no member.

@@ -5,6 +5,7 @@
 
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub use leasehold_storage::Log;
 use leasehold_storage::{OnDurable, Snapshot, SnapshotStore, StorageError};
@@ -35,12 +36,20 @@ pub struct Disk {
     pub snapshots: Arc<dyn Snapshots>,
 }
 
+/// The pause before the next attempt to write a snapshot, while no file can be opened.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
 /// Writes run on a separate thread, because they wait for the disk.
 impl Snapshots for SnapshotStore {
     fn save(&self, index: u64, content: Vec<u8>, on_durable: OnDurable) {
         let store = self.clone();
         tokio::task::spawn_blocking(move || {
-            let saved = SnapshotStore::save(&store, index, &content);
+            let mut saved = SnapshotStore::save(&store, index, &content);
+            // openraft would end the node for an error. The log keeps its entries meanwhile.
+            while saved.as_ref().is_err_and(StorageError::is_out_of_files) {
+                std::thread::sleep(RETRY_AFTER);
+                saved = SnapshotStore::save(&store, index, &content);
+            }
             // The store keeps the data directory locked, so it is dropped before the completion.
             drop(store);
             on_durable(saved);

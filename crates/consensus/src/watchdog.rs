@@ -98,8 +98,9 @@ impl Watchdog {
         let cause = cause
             .map(|cause| self.machine.unsupported().map_or(cause, FatalError::UnsupportedLevel));
         if let Some(cause) = cause {
+            // The report comes first, because the log may be what has failed.
+            self.fatal.send_replace(Some(cause.clone()));
             tracing::error!(error = %cause, "consensus has failed on this node, so its process ends");
-            self.fatal.send_replace(Some(cause));
         }
     }
 
@@ -136,7 +137,22 @@ impl Watchdog {
     }
 }
 
+impl Drop for Watchdog {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let reason = "its watchdog has panicked".to_owned();
+            self.fatal.send_replace(Some(FatalError::Core { reason }));
+        }
+    }
+}
+
 impl Consensus {
+    /// Whether a sync of the log has been running for longer than any disk that works needs.
+    #[must_use]
+    pub fn is_disk_stalled(&self) -> bool {
+        self.inner.log.upgrade().is_some_and(|log| log.sync_running_for() > STALL_INTERVAL)
+    }
+
     /// Resolves when the Raft core, which votes and writes the log, responds. If the core has
     /// stopped, this never resolves.
     pub async fn core_responds(&self) {

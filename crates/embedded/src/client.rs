@@ -74,7 +74,7 @@ impl EmbeddedClient {
     pub fn open(settings: &ClientSettings) -> Result<Self, SdkError> {
         let config = settings.config()?;
         let events = Arc::new(EventQueue::new()?);
-        let runtime = Builder::new_current_thread().enable_all().thread_name("lh-dns").build()?;
+        let runtime = Builder::new_current_thread().enable_all().build()?;
         let client = {
             let _entered = runtime.enter();
             Client::connect_with(&config, Clock::Steady, Some(Arc::clone(&events) as _))
@@ -87,8 +87,6 @@ impl EmbeddedClient {
         let handle = spawn_without_signals("lh-io", move || {
             log::to(log_to);
             let _ = runtime.block_on(stopped);
-            // A lookup of a host name may hang, and can't be stopped.
-            runtime.shutdown_background();
         })?;
         Ok(Self(InThisProcess::new(Arc::new(Shared {
             open: Mutex::new(Some(open)),

@@ -100,24 +100,35 @@ enum Command {
 
 fn main() -> ExitCode {
     let mut out = std::io::stdout().lock();
-    match run(&Arguments::parse(), &mut out) {
-        Ok(false) => ExitCode::SUCCESS,
-        Ok(true) => ExitCode::from(3),
-        Err(error) => {
-            // If standard error is closed too, the error can't be reported.
-            let _ = writeln!(std::io::stderr(), "license-node: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    run(&Arguments::parse(), &mut out).unwrap_or_else(|error| fail(&error, &mut std::io::stderr()))
 }
 
-/// Runs the command. Returns true if the program must end with exit code 3.
-fn run(arguments: &Arguments, out: &mut impl Write) -> anyhow::Result<bool> {
+/// Prints an error, and returns its exit code.
+fn fail(error: &anyhow::Error, to: &mut impl Write) -> ExitCode {
+    // If standard error is closed too, the error can't be reported.
+    let _ = to.write_all(format!("license-node: {error:#}\n").as_bytes());
+    ExitCode::FAILURE
+}
+
+/// Runs the command, and returns the exit code.
+fn run(arguments: &Arguments, out: &mut impl Write) -> anyhow::Result<ExitCode> {
     let Arguments { folder, command } = arguments;
     match command {
-        Command::Serve(options) => runtime()?.block_on(serve::serve(folder, options))?,
+        Command::Serve(options) => {
+            let (runtime, mut log) = (runtime()?, serve::start_log()?);
+            let served = runtime.block_on(serve::serve(folder, options, &log));
+            // The last line takes the log's way, too. Otherwise a stalled reader would keep a
+            // failed server from ending.
+            let code = served.map_or_else(|error| fail(&error, &mut log), |()| ExitCode::SUCCESS);
+            log.drain();
+            return Ok(code);
+        }
         Command::Setup(command) => runtime()?.block_on(setup::run(folder, command, out))?,
-        Command::Office(command) => return runtime()?.block_on(office::run(folder, command, out)),
+        Command::Office(command) => {
+            if runtime()?.block_on(office::run(folder, command, out))? {
+                return Ok(ExitCode::from(3));
+            }
+        }
         Command::Completions { shell } => {
             clap_complete::generate(*shell, &mut Arguments::command(), "license-node", out);
         }
@@ -132,7 +143,7 @@ fn run(arguments: &Arguments, out: &mut impl Write) -> anyhow::Result<bool> {
         }
         Command::Show { file, trust } => sign::show(file, trust, out)?,
     }
-    Ok(false)
+    Ok(ExitCode::SUCCESS)
 }
 
 fn runtime() -> anyhow::Result<Runtime> {

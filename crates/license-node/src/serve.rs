@@ -9,6 +9,7 @@ use anyhow::Context;
 use axum::Router;
 use axum::routing::get;
 use clap::Args;
+use leasehold_host::LogQueue;
 use leasehold_tls::{Limits, Listener, ListenerKind, ServerTls, TlsFiles, Transport, serve_http};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::signal::unix::{SignalKind, signal};
@@ -58,8 +59,11 @@ pub(crate) struct ServeOptions {
     behind_proxy: Vec<IpAddr>,
 }
 
-pub(crate) async fn serve(folder: &Folder, options: &ServeOptions) -> anyhow::Result<()> {
-    start_log();
+pub(crate) async fn serve(
+    folder: &Folder,
+    options: &ServeOptions,
+    log: &LogQueue,
+) -> anyhow::Result<()> {
     let stop = CancellationToken::new();
     let store = folder.store().await?;
     let exchange = Exchange {
@@ -72,7 +76,7 @@ pub(crate) async fn serve(folder: &Folder, options: &ServeOptions) -> anyhow::Re
         after_s: i64::from(options.silent_after) * 3_600,
         notice: options.notice_command.clone(),
     };
-    let metrics = options.metrics.map(metrics_page).transpose()?;
+    let metrics = options.metrics.map(|address| metrics_page(address, log.clone())).transpose()?;
     let (transport, via) = options.transport()?;
     let limits = Limits::of(ListenerKind::Exchange);
     let listener = Listener::bind(ListenerKind::Exchange, options.listen, transport, limits)?;
@@ -110,7 +114,7 @@ async fn follow(tls: std::sync::Arc<ServerTls>) {
     tls.credentials().follow(CancellationToken::new()).await;
 }
 
-fn metrics_page(address: SocketAddr) -> anyhow::Result<(Listener, Router)> {
+fn metrics_page(address: SocketAddr, log: LogQueue) -> anyhow::Result<(Listener, Router)> {
     let handle = PrometheusBuilder::new().install_recorder().context("metrics can't be kept")?;
     metrics::describe_counter!(
         "license_node_exchanges_total",
@@ -120,10 +124,16 @@ fn metrics_page(address: SocketAddr) -> anyhow::Result<(Listener, Router)> {
         "license_node_clusters_silent",
         "Clusters without a report for longer than --silent-after says."
     );
+    metrics::describe_gauge!("leasehold_dependency_failing", "1 while the log can't be written.");
     leasehold_tls::describe_metrics();
     let (kind, transport) = (ListenerKind::Http, Transport::PlainText);
     let listener = Listener::bind(kind, address, transport, Limits::of(kind))?;
-    let page = get(move || std::future::ready(handle.render()));
+    let page = get(move || {
+        log.publish_metrics();
+        metrics::gauge!("leasehold_dependency_failing", "dependency" => "log")
+            .set(f64::from(u8::from(log.health().failure().is_some())));
+        std::future::ready(handle.render())
+    });
     Ok((listener, Router::new().route("/metrics", page)))
 }
 
@@ -139,11 +149,14 @@ fn stop_on_signal(stop: CancellationToken) -> anyhow::Result<impl Future<Output 
     })
 }
 
-fn start_log() {
+pub(crate) fn start_log() -> anyhow::Result<LogQueue> {
+    let queue = LogQueue::start().context("the log can't be started")?;
+    let writer = queue.clone();
     let filter = EnvFilter::new("warn,rustls=error,license_node=info,leasehold_tls=info");
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(move || writer.clone())
         .with_ansi(std::io::stderr().is_terminal());
     log.with_target(false).init();
+    Ok(queue)
 }

@@ -3,6 +3,7 @@
 //! | module | what it contains |
 //! |---|---|
 //! | [`node`] | a whole node, from data directory to listeners |
+//! | `liveness` | ends a node in which a loop that granting needs hangs |
 //! | `service_manager` | what the node reports to systemd |
 //! | [`servers`] | which services each listener serves |
 //! | [`member`] | a member of a cluster, without its listeners |
@@ -15,6 +16,7 @@
 //! | [`actors`] | desk, steward, courier and others; [`actors::reach`] finds the leader |
 //! | [`peers`] | connections and requests to the other nodes |
 //! | `observations` | what a node observes in addition to its desk, for its reports |
+//! | `dependencies` | the things around a node that may fail by themselves, such as the resolver |
 //! | `own_addresses` | checks that the addresses that a node announces lead to it |
 //! | `retry` | repeats operators' orders until an election is over |
 //! | [`http`] | metrics and health |
@@ -28,11 +30,13 @@ pub mod actors;
 pub mod announcer;
 pub mod calendar;
 pub mod config;
+mod dependencies;
 mod doctor;
 mod expulsion;
 pub mod founding;
 mod host;
 pub mod http;
+mod liveness;
 pub mod member;
 pub mod membership;
 pub mod node;

@@ -9,12 +9,14 @@ use leasehold_core::desk::message::{DeskReport, RejectedEngines};
 use leasehold_core::id::{SiteName, Words};
 use leasehold_core::time::Moment;
 
+use crate::dependencies::Dependencies;
 use crate::tls::Rejected;
 
 /// Which engines ask this node or are rejected, and the state of its certificate and disk. Clones share the state.
 #[derive(Clone, Debug)]
 pub(crate) struct Observations {
     inner: Arc<Inner>,
+    pub(crate) dependencies: Dependencies,
 }
 
 #[derive(Debug)]
@@ -43,6 +45,7 @@ impl Observations {
                 disk_sync_us,
                 rejected_engines,
             }),
+            dependencies: Dependencies::default(),
         }
     }
 
@@ -96,6 +99,7 @@ impl Observations {
             *self.inner.disk_sync_us.lock().unwrap_or_else(PoisonError::into_inner);
         let rejected = self.inner.rejected_engines.lock().unwrap_or_else(PoisonError::into_inner);
         report.rejected_engines.clone_from(&rejected);
+        report.failing_dependencies = self.dependencies.report();
     }
 
     fn engine_sites(&self) -> MutexGuard<'_, BTreeMap<SiteName, Moment>> {

@@ -2,13 +2,15 @@
 //! other nodes use these addresses. A wrong one would otherwise be noticed only when another node
 //! fails.
 
+use std::convert::Infallible;
+use std::future::ready;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_core::id::Words;
-use tokio::net::TcpStream;
+use leasehold_host::{ConnectFailure, Resolver};
 use tokio::time::timeout;
 use tower::Service;
 
@@ -40,6 +42,8 @@ struct OwnAddress {
     /// Connects as an engine would. `None`: only the port is tried, because a client needs a
     /// certificate there.
     connector: Option<Connector>,
+    /// That of the connector, if there is one.
+    resolver: Resolver,
 }
 
 impl OwnAddresses {
@@ -54,7 +58,8 @@ impl OwnAddresses {
         let addresses = config.own_addresses().into_iter().filter(|(_, it)| !it.ends_with(":0"));
         let addresses = addresses.map(|(key, address)| {
             let connector = engine.clone().filter(|_| key == "engine_address");
-            OwnAddress { key, address, connector }
+            let resolver = connector.as_ref().map(Connector::resolver).cloned().unwrap_or_default();
+            OwnAddress { key, address, connector, resolver }
         });
         Self { observations, addresses: addresses.collect() }
     }
@@ -100,7 +105,10 @@ impl OwnAddress {
         let reason = match timeout(DEADLINE, self.connect()).await {
             Ok(Ok(())) => return None,
             Ok(Err(reason)) => reason,
-            Err(_) => format!("no connection within {} s", DEADLINE.as_secs()),
+            Err(_) => match self.resolver.blame(&self.address) {
+                Some(error) => error.to_string(),
+                None => format!("no connection within {} s", DEADLINE.as_secs()),
+            },
         };
         let Self { key, address, .. } = self;
         Some(Words::of(&format!("{key} {address} can't be reached from this node: {reason}")))
@@ -113,11 +121,17 @@ impl OwnAddress {
             return Err("it stands for all addresses of a machine".to_owned());
         }
         let Some(mut connector) = self.connector.clone() else {
-            return TcpStream::connect(&self.address).await.map(drop).map_err(|it| why(&it));
+            let no_handshake = |_| ready(Ok::<(), Infallible>(()));
+            return match self.resolver.connect(&self.address, no_handshake).await {
+                Ok(()) => Ok(()),
+                Err(ConnectFailure::Lookup(_)) => Err(UNKNOWN_NAME.to_owned()),
+                Err(ConnectFailure::Tcp(error)) => Err(why(&error)),
+            };
         };
         let Ok(uri) = format!("http://{}", self.address).parse() else { return Ok(()) };
         match connector.call(uri).await {
             Err(ConnectorError::Unreachable { source, .. }) => Err(why(&source)),
+            Err(ConnectorError::Lookup(_)) => Err(UNKNOWN_NAME.to_owned()),
             Err(error) if error.is_wrong_host() => {
                 Err("the node's certificate is not valid for this name".to_owned())
             }
@@ -137,15 +151,13 @@ pub(crate) fn advice(wrong: &str) -> &'static str {
     }
 }
 
+const UNKNOWN_NAME: &str = "this machine can't look the name up";
+
 /// The cause in words that an operator can act on.
 fn why(error: &io::Error) -> String {
-    let text = error.to_string();
-    // The standard library has no kind of error for unknown names.
-    if text.starts_with("failed to lookup") {
-        "this machine can't look the name up".to_owned()
-    } else if error.kind() == io::ErrorKind::ConnectionRefused {
+    if error.kind() == io::ErrorKind::ConnectionRefused {
         "nothing listens there".to_owned()
     } else {
-        text
+        error.to_string()
     }
 }

@@ -1,109 +1,130 @@
 //! Reports the node's state to systemd, by the protocol of sd_notify(3): that the node serves, that
 //! it still works, and that it stops. If the node no longer reports that it works, systemd ends and
 //! restarts it.
+//!
+//! The socket is opened once, so a node that can open no more files still reports. It never blocks,
+//! so a systemd that reads nothing delays nothing.
 
-use std::future::pending;
+use std::ffi::OsStr;
+use std::io;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
 use leasehold_actor::{BoxError, CancellationToken};
-use leasehold_consensus::Consensus;
-use leasehold_core::desk::DeskStatus;
-use sd_notify::{NotifyState, notify, watchdog_enabled};
-use tokio::sync::watch;
+use leasehold_host::DependencyHealth;
+use sd_notify::{NotifyState, watchdog_enabled};
+
+use crate::http::Readiness;
+
+/// The longest pause between two attempts. So a failure of the socket shows soon, and so does its end.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 pub(crate) struct ServiceManager {
-    pub(crate) desk: watch::Receiver<DeskStatus>,
-    pub(crate) consensus: Consensus,
+    pub(crate) readiness: Readiness,
+    pub(crate) health: DependencyHealth,
+}
+
+struct NotifySocket {
+    socket: UnixDatagram,
+    address: SocketAddr,
 }
 
 impl ServiceManager {
     /// # Errors
     /// None. This runs until `stop`.
-    pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), BoxError> {
-        tell(NotifyState::Ready);
-        let feeding = async {
-            match watchdog_enabled() {
-                Some(within) => {
-                    let consensus = self.consensus.clone();
-                    let log = || {
-                        let consensus = consensus.clone();
-                        async move { consensus.core_responds().await }
-                    };
-                    feed_watchdog(within, &mut self.desk, log, || tell(NotifyState::Watchdog))
-                        .await;
-                }
-                None => pending().await,
-            }
-        };
-        stop.run_until_cancelled_owned(feeding).await;
-        tell(NotifyState::Stopping);
+    pub(crate) async fn run(self, stop: CancellationToken) -> Result<(), BoxError> {
+        let opened = std::env::var_os("NOTIFY_SOCKET").map(|name| NotifySocket::open(&name));
+        if let Some(Ok(socket)) = &opened {
+            stop.run_until_cancelled(self.report(socket, watchdog_enabled())).await;
+            self.health.record(&socket.send(&NotifyState::Stopping));
+        } else if let Some(failed) = &opened {
+            self.health.record(failed);
+        }
+        stop.cancelled().await;
         Ok(())
     }
-}
 
-/// Feeds systemd's watchdog, which restarts the node after the time `within` without a report. A
-/// report is sent only after both the desk's loop and the log's loop have run. If either loop
-/// hangs, the watchdog gets nothing.
-async fn feed_watchdog<Status, Responded: Future<Output = ()>>(
-    within: Duration,
-    desk: &mut watch::Receiver<Status>,
-    log: impl Fn() -> Responded,
-    feed: impl Fn(),
-) {
-    while desk.changed().await.is_ok() {
-        log().await;
-        feed();
-        tokio::time::sleep(within / 4).await;
-        // A status that the desk published during the pause doesn't prove that the
-        // desk still works.
-        desk.mark_unchanged();
+    /// Reports that the node serves, until that has arrived. Then feeds systemd's watchdog, which
+    /// restarts the node after the time `watchdog` without a report, for as long as no loop hangs.
+    async fn report(&self, socket: &NotifySocket, watchdog: Option<Duration>) {
+        let pause = watchdog.map_or(PAUSE_MAX, |within| PAUSE_MAX.min(within / 4));
+        while !self.notify(socket, &NotifyState::Ready) {
+            tokio::time::sleep(pause).await;
+        }
+        if watchdog.is_none() {
+            return std::future::pending().await;
+        }
+        loop {
+            if self.readiness.hang().is_none() {
+                self.notify(socket, &NotifyState::Watchdog);
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Returns whether the message was sent.
+    fn notify(&self, socket: &NotifySocket, state: &NotifyState<'_>) -> bool {
+        let sent = socket.send(state);
+        self.health.record(&sent);
+        sent.is_ok()
     }
 }
 
-/// Reports a state to the service manager, if there is one.
-fn tell(state: NotifyState<'_>) {
-    if let Err(error) = notify(&[state]) {
-        tracing::warn!(%error, "the node can't report its state to the service manager");
+impl NotifySocket {
+    /// `name` is a path, or `@` and a name in the abstract namespace.
+    fn open(name: &OsStr) -> io::Result<Self> {
+        let address = match name.as_bytes().strip_prefix(b"@") {
+            Some(name) => SocketAddr::from_abstract_name(name)?,
+            None => SocketAddr::from_pathname(name)?,
+        };
+        let socket = UnixDatagram::unbound()?;
+        socket.set_nonblocking(true)?;
+        Ok(Self { socket, address })
+    }
+
+    fn send(&self, state: &NotifyState<'_>) -> io::Result<()> {
+        match self.socket.send_to_addr(format!("{state}\n").as_bytes(), &self.address) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                Err(io::Error::other("the socket in NOTIFY_SOCKET is not read"))
+            }
+            sent => sent.map(drop),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
-
     use super::*;
+    use crate::http::RESPONSIVE;
 
     const SECOND: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
-    async fn the_watchdog_is_fed_only_while_the_loops_of_desk_and_log_run() {
-        let (status, mut desk) = watch::channel(());
-        let (log_runs, fed) = (Cell::new(true), Cell::new(0));
-        let log = || async {
-            while !log_runs.get() {
-                tokio::time::sleep(SECOND).await
-            }
+    async fn the_watchdog_is_fed_only_while_no_loop_hangs_and_a_full_socket_blocks_nothing() {
+        let home = tempfile::tempdir().unwrap();
+        let path = home.path().join("notify");
+        let systemd = UnixDatagram::bind(&path).unwrap();
+        systemd.set_nonblocking(true).unwrap();
+        let (readiness, health) = (Readiness::requiring(&["lending"]), DependencyHealth::default());
+        let manager = ServiceManager { readiness: readiness.clone(), health: health.clone() };
+        let socket = NotifySocket::open(path.as_os_str()).unwrap();
+        let messages_in = async |seconds: u32| {
+            tokio::time::sleep(seconds * SECOND).await;
+            std::iter::from_fn(|| systemd.recv(&mut [0; 64]).ok()).count()
         };
-        let feeding = feed_watchdog(4 * SECOND, &mut desk, log, || fed.set(fed.get() + 1));
         let story = async {
-            // Returns how often the watchdog is fed in a minute in which the desk runs or hangs.
-            let fed_in_a_minute = async |desk_runs: bool| {
-                let before = fed.get();
-                for _ in 0..60 {
-                    if desk_runs {
-                        status.send_replace(());
-                    }
-                    tokio::time::sleep(SECOND).await;
-                }
-                fed.get() - before
-            };
-            assert!(fed_in_a_minute(true).await >= 20);
-            assert!(fed_in_a_minute(false).await <= 1, "fed although the desk hangs");
-            log_runs.set(false);
-            assert!(fed_in_a_minute(true).await <= 1, "fed although the log hangs");
+            assert!(messages_in(5).await >= 5, "a node that is not ready is still alive");
+            readiness.set(RESPONSIVE, false, "desk hangs");
+            assert_eq!(messages_in(60).await, 0);
+            readiness.set(RESPONSIVE, true, "yes");
+            messages_in(10_000).await;
+            assert_eq!(health.failure().unwrap(), "the socket in NOTIFY_SOCKET is not read");
+            assert!(messages_in(2).await > 0 && health.failure().is_none());
         };
         tokio::select! {
-            () = feeding => panic!("feeding ended although the desk's channel is open"),
+            () = manager.report(&socket, Some(4 * SECOND)) => panic!("the reports have ended"),
             () = story => {}
         }
     }

@@ -11,7 +11,7 @@ use leasehold_core::id::{Incarnation, NodeId, ProcessId};
 use crate::error::{OpenError, StorageError};
 use crate::files;
 use crate::flags::Flag;
-use crate::history::HistoryStore;
+use crate::history::HistoryDirectory;
 use crate::lock::DirectoryLock;
 use crate::log::LogStore;
 use crate::snapshots::SnapshotStore;
@@ -191,12 +191,10 @@ impl DataDirectory {
         UsageStore::new(&self.path, Arc::clone(&self.lock))
     }
 
-    /// Opens the history of use.
-    ///
-    /// # Errors
-    /// The disk can't be read or written.
-    pub fn open_history(&self) -> Result<HistoryStore, StorageError> {
-        HistoryStore::open(&self.path, Arc::clone(&self.lock))
+    /// The folder of the history of use. This call doesn't access the disk yet.
+    #[must_use]
+    pub fn history(&self) -> HistoryDirectory {
+        HistoryDirectory::new(&self.path, Arc::clone(&self.lock))
     }
 
     /// Opens the store of snapshots.

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use leasehold_core::id::NodeId;
+use rustix::io::Errno;
 
 use crate::stamp::WrongState;
 
@@ -159,6 +160,14 @@ impl StorageError {
         let full = says_disk_is_full(error.as_ref());
         let kind = if full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
         Self::io(path, doing, io::Error::new(kind, error))
+    }
+
+    /// Whether the process or the machine has too many open files. Then nothing is wrong with the
+    /// disk, and the operation can be retried.
+    #[must_use]
+    pub fn is_out_of_files(&self) -> bool {
+        let Self::Io { source, .. } = self else { return false };
+        matches!(Errno::from_io_error(source), Some(Errno::MFILE | Errno::NFILE))
     }
 
     pub(crate) fn damaged(path: &Path, what: impl Into<String>) -> Self {

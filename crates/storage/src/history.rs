@@ -2,11 +2,14 @@
 //!
 //! Writes are not synced: after a power failure the last minutes may be missing.
 
-use std::fs;
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use rocksdb::{BlockBasedOptions, DB, Direction, IteratorMode, LogLevel, Options, WriteBatch};
+use rocksdb::{
+    BlockBasedOptions, DB, Direction, Env, ErrorKind, IteratorMode, LogLevel, Options, WriteBatch,
+};
 
 use crate::error::StorageError;
 use crate::lock::DirectoryLock;
@@ -19,32 +22,83 @@ const FILTER_BITS_PER_KEY: f64 = 10.0;
 /// RocksDB's own text log.
 const TEXT_LOG_FILES: usize = 2;
 const TEXT_LOG_BYTES: usize = 1 << 20;
+/// Threads in each of RocksDB's two pools, for flushes and for compactions. All databases of a
+/// process share the pools, and each uses one thread of each. So a history whose disk hangs leaves
+/// a thread to the log.
+const BACKGROUND_THREADS: i32 = 2;
+
+/// The folder of the history in a data directory.
+#[derive(Clone, Debug)]
+pub struct HistoryDirectory {
+    path: PathBuf,
+    lock: Arc<DirectoryLock>,
+}
 
 /// Values by their keys, in the order of the keys.
 pub struct HistoryStore {
     db: DB,
     path: PathBuf,
+    /// The first error of any operation.
+    failure: OnceLock<StorageError>,
     _lock: Arc<DirectoryLock>,
 }
 
-impl HistoryStore {
-    /// Opens the history in a data directory. If it can't be read, it is set aside, and a new one
-    /// begins.
-    pub(crate) fn open(data: &Path, lock: Arc<DirectoryLock>) -> Result<Self, StorageError> {
-        let path = data.join("history");
-        let db = open(&path).or_else(|error| {
-            let StorageError::Damaged { what, .. } = error else { return Err(error) };
-            tracing::error!(
-                error = what,
-                "the history of use is damaged: a new one begins, and other nodes fill it"
-            );
-            let aside = data.join("history-damaged");
-            // An older damaged history may be there. If that fails, the next call says so.
-            let _ = fs::remove_dir_all(&aside);
-            let _ = fs::rename(&path, &aside);
-            open(&path)
+impl HistoryDirectory {
+    pub(crate) fn new(data: &Path, lock: Arc<DirectoryLock>) -> Self {
+        Self { path: data.join("history"), lock }
+    }
+
+    /// # Errors
+    /// [`StorageError::Damaged`] if files are damaged or missing. After other errors, such as a
+    /// full disk, a later attempt may succeed.
+    pub fn open(&self) -> Result<HistoryStore, StorageError> {
+        let db = open(&self.path).map_err(|error| {
+            // RocksDB reports a missing file as an I/O error, or as a wrong argument.
+            let is_incomplete = error.as_ref().contains("No such file or directory")
+                || matches!(error.kind(), ErrorKind::InvalidArgument | ErrorKind::NotSupported);
+            if is_incomplete {
+                StorageError::damaged(&self.path, error.into_string())
+            } else {
+                StorageError::rocksdb(&self.path, "opening the history", error)
+            }
         })?;
-        Ok(Self { db, path, _lock: lock })
+        let (path, lock) = (self.path.clone(), Arc::clone(&self.lock));
+        Ok(HistoryStore { db, path, failure: OnceLock::new(), _lock: lock })
+    }
+
+    /// Moves the files of a closed history away, so that a new one can begin. Returns where they are.
+    /// They replace those of an earlier damage.
+    ///
+    /// # Errors
+    /// The files can't be moved.
+    pub fn set_aside(&self) -> Result<PathBuf, StorageError> {
+        // The place is inside the history's folder, because that may be a disk of its own.
+        let aside = self.path.join("damaged");
+        let move_files = || {
+            if aside.exists() {
+                fs::remove_dir_all(&aside)?;
+            }
+            DirBuilder::new().mode(0o700).create(&aside)?;
+            for entry in fs::read_dir(&self.path)? {
+                let entry = entry?;
+                if !entry.file_type()?.is_dir() {
+                    fs::rename(entry.path(), aside.join(entry.file_name()))?;
+                }
+            }
+            Ok(())
+        };
+        move_files()
+            .map_err(|source| StorageError::io(&self.path, "setting the history aside", source))?;
+        Ok(aside)
+    }
+}
+
+impl HistoryStore {
+    /// The first error of any operation. RocksDB rejects all writes after some errors, so the store
+    /// should then be closed, and opened again.
+    #[must_use]
+    pub fn failure(&self) -> Option<&StorageError> {
+        self.failure.get()
     }
 
     /// # Errors
@@ -101,13 +155,20 @@ impl HistoryStore {
     }
 
     fn failed(&self, action: &'static str, error: rocksdb::Error) -> StorageError {
-        StorageError::rocksdb(&self.path, action, error)
+        let error = StorageError::rocksdb(&self.path, action, error);
+        self.failure.get_or_init(|| error.clone());
+        error
     }
 }
 
-fn open(path: &Path) -> Result<DB, StorageError> {
+fn open(path: &Path) -> Result<DB, rocksdb::Error> {
+    let mut shared = Env::new()?;
+    shared.set_background_threads(BACKGROUND_THREADS);
+    shared.set_high_priority_background_threads(BACKGROUND_THREADS);
     let mut options = Options::default();
     options.create_if_missing(true);
+    // RocksDB would start 16 threads to open the files, and abort the process if it got none.
+    options.set_max_file_opening_threads(1);
     options.set_write_buffer_size(MEMTABLE_BYTES);
     // Without a filter, each lookup searches all files that are not compacted yet.
     let mut tables = BlockBasedOptions::default();
@@ -117,5 +178,4 @@ fn open(path: &Path) -> Result<DB, StorageError> {
     options.set_max_log_file_size(TEXT_LOG_BYTES);
     options.set_log_level(LogLevel::Warn);
     DB::open(&options, path)
-        .map_err(|error| StorageError::rocksdb(path, "opening the history", error))
 }

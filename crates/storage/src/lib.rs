@@ -37,7 +37,7 @@ mod usage;
 pub use directory::{DataDirectory, Use};
 pub use error::{OpenError, StorageError};
 pub use flags::Flag;
-pub use history::HistoryStore;
+pub use history::{HistoryDirectory, HistoryStore};
 pub use log::{Entry, Log, LogStore, OnDurable, Purged};
 pub use snapshots::{Snapshot, SnapshotStore};
 pub use stamp::{DirectoryState, Stamped, WrongState};

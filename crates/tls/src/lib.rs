@@ -35,7 +35,7 @@ pub use connection::{ClientCertificate, Connection, PeerInfo, Socket};
 pub use connector::diagnosis::{ShownCertificate, TlsFault};
 pub use connector::peer::{NotThePeer, PeerConnectError, PeerConnector};
 pub use connector::watched::{CertificateRefusal, LastRefusal, WatchedConnector, WatchedSocket};
-pub use connector::{ConnectWithin, Connector, ConnectorError, was_never_connected};
+pub use connector::{Connector, ConnectorError, was_never_connected};
 pub use listener::budget::{Budget, Share};
 pub use listener::calls::ChargeCalls;
 pub use listener::fair_queue::FairQueue;

@@ -714,7 +714,7 @@ async fn plain_text_needs_a_loopback_address_and_a_port_in_use_is_named() {
     assert!(error.contains(&first.address().to_string()) && error.contains("ss -ltnp"), "{error}");
 
     let greeter = Greeter::start(ListenerKind::Engines, Transport::PlainText, None, limits());
-    let said = greeting(connect(greeter.address, Connector::PlainText).await).await;
+    let said = greeting(connect(greeter.address, Connector::plain_text()).await).await;
     assert_eq!(said, Ok("nobody".to_owned()));
 }
 
@@ -735,7 +735,7 @@ async fn the_error_tells_whether_a_certificate_is_for_another_host() {
 async fn the_error_of_a_failed_connection_names_the_address() {
     let listener = Listener::bind(ListenerKind::Admin, LOOPBACK, Transport::PlainText, limits());
     let address = listener.unwrap().address();
-    let error = connect(address, Connector::PlainText).await.unwrap_err();
+    let error = connect(address, Connector::plain_text()).await.unwrap_err();
     assert!(error.contains(&format!("no connection to {address}")), "{error}");
 }
 

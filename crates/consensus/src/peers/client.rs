@@ -41,7 +41,14 @@ pub(crate) struct Network {
 /// The channel to each peer, by node id, and whether the peer answers. Clones share the channels.
 #[derive(Clone, Default)]
 pub(crate) struct Channels {
-    peers: Arc<Mutex<BTreeMap<u64, (Contact, Wire)>>>,
+    peers: Arc<Mutex<BTreeMap<u64, Channel>>>,
+}
+
+struct Channel {
+    peer: Peer,
+    wire: Wire,
+    /// `None` until Raft sends to the peer. Before that, the metrics say nothing about it.
+    contact: Option<Contact>,
 }
 
 impl Network {
@@ -61,30 +68,44 @@ impl Network {
         Ok((contact, client))
     }
 
+    /// The channel to a peer, for requests that are not Raft's.
+    pub(crate) fn wire(&self, target: u64, peer: &Peer) -> Result<Wire, WireError> {
+        self.with_channel(target, peer, |channel| channel.wire.clone())
+    }
+
     fn channel(&self, target: u64, peer: &Peer) -> Result<(Contact, Wire), WireError> {
+        let contact = || Contact::new(NodeId(target), peer.clone(), self.majority.election_max());
+        self.with_channel(target, peer, |channel| {
+            (channel.contact.get_or_insert_with(contact).clone(), channel.wire.clone())
+        })
+    }
+
+    /// Uses the channel to a peer. If the peer's address has changed, this makes a new one.
+    fn with_channel<T>(
+        &self,
+        target: u64,
+        peer: &Peer,
+        read: impl FnOnce(&mut Channel) -> T,
+    ) -> Result<T, WireError> {
         let mut peers = self.channels.lock();
-        if let Some((contact, channel)) = peers.get(&target)
-            && contact.peer() == peer
-        {
-            return Ok((contact.clone(), channel.clone()));
+        if let Some(channel) = peers.get_mut(&target).filter(|channel| channel.peer == *peer) {
+            return Ok(read(channel));
         }
-        let contact = Contact::new(NodeId(target), peer.clone(), self.majority.election_max());
-        let expected = self.route.expected(Some(NodeId(target)));
-        let made = (contact, (self.transport)(expected, peer)?);
-        peers.insert(target, made.clone());
-        Ok(made)
+        let wire = (self.transport)(self.route.expected(Some(NodeId(target))), peer)?;
+        let channel = Channel { peer: peer.clone(), wire, contact: None };
+        Ok(read(peers.entry(target).insert_entry(channel).get_mut()))
     }
 }
 
 impl Channels {
     /// Drops the channel to a node that is no longer a member, so that it isn't reported as silent.
     pub(crate) fn remove(&self, peer: u64) {
-        if let Some((contact, _)) = self.lock().remove(&peer) {
+        if let Some(Channel { contact: Some(contact), .. }) = self.lock().remove(&peer) {
             contact.clear_silence();
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, (Contact, Wire)>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Channel>> {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -164,6 +164,9 @@ pub struct DeskReport {
     pub disk_sync_us: Option<u64>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rejected_engines: Vec<RejectedEngines>,
+    /// Things around the node that fail, such as its resolver, each with the cause. The node adds them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub failing_dependencies: BTreeMap<Words, Words>,
 }
 
 /// Connections of engines from one address that a node has rejected lately.

@@ -23,7 +23,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 
 use super::Failure;
-use super::failing_over::{FailingOver, TRY_DEADLINE, Tried};
+use super::failing_over::{FailingOver, RESOLVER_DEADLINE, TRY_DEADLINE, Tried};
 use super::profile::{Profile, ProfileOption, lacks, typed_or};
 
 /// Where and how to reach a node.
@@ -92,7 +92,7 @@ impl AdminOptions {
         let options = self.with_profile()?;
         let Self { admin, ca, cert, key, plain_text, .. } = &options;
         if *plain_text {
-            return AdminTarget::new(admin, Connector::PlainText);
+            return AdminTarget::new(admin, Connector::plain_text());
         }
         let (Some(ca), Some(certificate), Some(key)) = (ca, cert, key) else {
             return Err(Failure::usage(
@@ -149,10 +149,13 @@ impl AdminTarget {
         // The scheme is always `http`: the connector encrypts below tonic.
         let endpoint = Endpoint::from_shared(format!("http://{first}"))
             .with_context(|| format!("--admin {first} is no address"))?;
-        let is_encrypted = !matches!(connector, Connector::PlainText);
+        let (is_encrypted, resolver) = (connector.is_encrypted(), connector.resolver().clone());
         let (connector, refusal) = connector.watched();
-        let search = TRY_DEADLINE * u32::try_from(addresses.len() - 1).unwrap_or(0);
-        let (connector, address) = FailingOver::new(connector, addresses);
+        let mut search = TRY_DEADLINE * u32::try_from(addresses.len() - 1).unwrap_or(0);
+        if addresses.iter().any(|address| resolver.known(address).is_empty()) {
+            search += RESOLVER_DEADLINE;
+        }
+        let (connector, address) = FailingOver::new(connector, resolver, addresses);
         let channel = endpoint.connect_with_connector_lazy(connector);
         Ok(Self { address, channel, refusal, is_encrypted, search })
     }

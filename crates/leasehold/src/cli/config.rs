@@ -10,8 +10,8 @@ use leasehold_node::config::{DefaultValue, LogConfig, LogLevel, NodeConfig, Sett
 use rustix::fs::Access;
 use serde::Serialize;
 
+use super::log::start_log;
 use super::print::tell;
-use super::serve::start_log;
 use super::{Failure, Output};
 
 #[derive(Debug, Subcommand)]
@@ -55,7 +55,7 @@ pub(super) fn run(command: &ConfigCommand, output: Output) -> Result<(), Failure
     let file = file.as_ref().or(config.as_ref()).context("clap requires a file")?;
     let config = NodeConfig::load(file).map_err(anyhow::Error::from)?;
     // Shows warnings about the files, such as a private key that every user can read.
-    start_log(LogConfig { level: LogLevel::Warn, ..LogConfig::default() });
+    start_log(LogConfig { level: LogLevel::Warn, ..LogConfig::default() }, std::io::stderr);
     let wrong = check_files(&config).map_err(|error| {
         anyhow::Error::from(error).context(format!("{}: a file can't be used", file.display()))
     })?;

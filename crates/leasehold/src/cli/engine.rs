@@ -22,6 +22,7 @@ use serde::Serialize;
 use tonic::Code;
 
 use super::admin::check_address;
+use super::failing_over::RESOLVER_DEADLINE;
 use super::print::tell;
 use super::profile::{Profile, ProfileOption, lacks, typed_or};
 use super::{Failure, Output};
@@ -261,7 +262,13 @@ impl EngineOptions {
             deadlines: Deadlines::default(),
         };
         let mut connections = Connection::to_all(&config).map_err(anyhow::Error::from)?;
-        while connections.len() > 1 {
+        let resolved_by = tokio::time::Instant::now() + RESOLVER_DEADLINE;
+        while let Some(connection) = connections.first() {
+            // After the deadline, the request reports the slow resolver.
+            let _ = tokio::time::timeout_at(resolved_by, connection.wait_for_resolver()).await;
+            if connections.len() == 1 {
+                break;
+            }
             match connections[0].list_nodes().await {
                 Ok(_) => break,
                 Err(error) => tell(&format!("{error}; trying {}", connections[1].address())),

@@ -7,7 +7,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use leasehold_tls::{ConnectWithin, ConnectorError, WatchedConnector, WatchedSocket};
+use leasehold_host::Resolver;
+use leasehold_tls::{ConnectorError, WatchedConnector, WatchedSocket};
+use tokio::time::{Instant, timeout_at};
 use tonic::codegen::http::Uri;
 use tower::Service;
 
@@ -17,12 +19,16 @@ use super::print::tell;
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
 /// The same, if there are other nodes to try.
 pub(super) const TRY_DEADLINE: Duration = Duration::from_secs(2);
+/// How long a command waits for the resolver, in addition to its own deadline. The resolver asks
+/// its second name server after 5 s, and the third after 8 s or more.
+pub(super) const RESOLVER_DEADLINE: Duration = Duration::from_secs(12);
 
 /// Tries one address after the other. A request is sent only after a connection was made, so no
 /// command is carried out by two nodes.
 #[derive(Clone, Debug)]
 pub(super) struct FailingOver {
     connector: WatchedConnector,
+    resolver: Resolver,
     addresses: Arc<[String]>,
     last: Tried,
 }
@@ -32,21 +38,32 @@ pub(super) struct FailingOver {
 pub(super) struct Tried(Arc<Mutex<String>>);
 
 impl FailingOver {
-    /// `addresses` must not be empty.
-    pub(super) fn new(connector: WatchedConnector, addresses: Vec<String>) -> (Self, Tried) {
+    /// `resolver` is that of the connector. `addresses` must not be empty.
+    pub(super) fn new(
+        connector: WatchedConnector,
+        resolver: Resolver,
+        addresses: Vec<String>,
+    ) -> (Self, Tried) {
         let last = Tried(Arc::new(Mutex::new(addresses[0].clone())));
-        (Self { connector, addresses: addresses.into(), last: last.clone() }, last)
+        (Self { connector, resolver, addresses: addresses.into(), last: last.clone() }, last)
     }
 
     async fn connect(self) -> Result<TokioIo<WatchedSocket>, ConnectorError> {
-        let Self { connector, addresses, last } = self;
+        let Self { connector, resolver, addresses, last } = self;
+        // All names are looked up side by side, so a slow resolver costs its time only once.
+        let resolved_by = Instant::now() + RESOLVER_DEADLINE;
+        addresses.iter().for_each(|address| resolver.refresh(address, RESOLVER_DEADLINE));
         let mut addresses = addresses.iter().peekable();
         loop {
             let address = addresses.next().cloned().unwrap_or_default();
             last.set(&address);
+            if resolver.known(&address).is_empty() {
+                // The attempt to connect reports a failure.
+                let _ = timeout_at(resolved_by, resolver.look_up(&address)).await;
+            }
             let limit = if addresses.peek().is_some() { TRY_DEADLINE } else { CONNECT_DEADLINE };
             let uri: Uri = format!("http://{address}").parse().unwrap_or_default();
-            match ConnectWithin::new(connector.clone(), limit).call(uri).await {
+            match connector.clone().within(limit).call(uri).await {
                 Ok(socket) => return Ok(socket),
                 Err(error) => match addresses.peek() {
                     Some(next) => tell(&format!("{error}; trying {next}")),

@@ -23,6 +23,7 @@ mod failing_over;
 mod failover;
 mod history;
 mod leaderless;
+mod log;
 mod node;
 mod print;
 mod profile;

@@ -1,17 +1,18 @@
 //! `leasehold serve`: runs a node.
 
-use std::io::IsTerminal;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Args;
-use leasehold_node::config::{LogConfig, LogFormat, LogLevel, NodeConfig, Setting};
+use leasehold_host::LogQueue;
+use leasehold_node::config::{NodeConfig, Setting};
 use leasehold_node::http::Telemetry;
 use leasehold_node::{Certificates, Node, RunError, Skip, Start, stay_removed};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tracing_subscriber::EnvFilter;
 
 use super::Failure;
+use super::log::start_log;
 
 /// SIGTERM and SIGINT stop the node in order. SIGHUP makes the node read its certificates again.
 #[derive(Debug, Args)]
@@ -48,7 +49,20 @@ pub(super) struct ServeOptions {
 
 pub(super) async fn run(options: &ServeOptions) -> Result<(), Failure> {
     let config = NodeConfig::load(&options.config).map_err(anyhow::Error::from)?;
-    start_log(config.log);
+    let mut log = LogQueue::start().context("the log can't be started")?;
+    let writer = log.clone();
+    start_log(config.log, move || writer.clone());
+    let served = Box::pin(serve(options, config, log.clone())).await.map_err(|failure| {
+        // This line takes the log's way, too. Otherwise a stalled reader would keep a failed
+        // node from ending.
+        let _ = log.write_all(format!("leasehold: {failure}\n").as_bytes());
+        Failure::silent(failure.exit())
+    });
+    log.drain();
+    served
+}
+
+async fn serve(options: &ServeOptions, config: NodeConfig, log: LogQueue) -> Result<(), Failure> {
     log_changes(&options.config, &config);
     // Signal handlers are installed before the node starts. So a signal that arrives during the
     // start is not lost, and stops the node cleanly right after the start.
@@ -63,7 +77,7 @@ pub(super) async fn run(options: &ServeOptions) -> Result<(), Failure> {
         is_rehearsal: rehearsal,
         skip: skip_entry,
     };
-    let telemetry = Telemetry::install().map_err(anyhow::Error::from)?;
+    let telemetry = Telemetry::install().map_err(anyhow::Error::from)?.with_log(log);
     let node = Box::pin(Node::start(config.clone(), start, telemetry))
         .await
         .context("the node can't start")?;
@@ -112,41 +126,4 @@ async fn reload_on(mut hang_up: Signal, certificates: Certificates) {
         tracing::info!("a signal makes the node read its certificates again");
         certificates.reload().await;
     }
-}
-
-pub(super) fn start_log(config: LogConfig) {
-    let level = match config.level {
-        LogLevel::Error => "error",
-        LogLevel::Warn => "warn",
-        LogLevel::Info => "info",
-        LogLevel::Debug => "debug",
-        LogLevel::Trace => "trace",
-    };
-    // At the level `trace`, libraries log everything, too. At other levels, they log only what
-    // `LIBRARIES` allows, because their messages help only to debug the libraries.
-    let filter = EnvFilter::new(match config.level {
-        LogLevel::Trace => level.to_owned(),
-        LogLevel::Error | LogLevel::Warn | LogLevel::Info | LogLevel::Debug => {
-            format!("{},leasehold={level},{}", LIBRARIES, own_crates(level))
-        }
-    });
-    let log = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::stderr().is_terminal());
-    match config.format {
-        LogFormat::Text => log.with_target(false).init(),
-        LogFormat::Json => log.json().flatten_event(true).init(),
-    }
-}
-
-/// The log levels of libraries. Openraft may log only errors, because it warns of each message that
-/// a dead node does not answer, some ten per second. `leasehold_consensus` logs once that the node
-/// is silent. `openraft::progress` may log warnings, because it has only one: a follower has lost
-/// data that it had.
-const LIBRARIES: &str = "warn,openraft=error,openraft::progress=warn,rustls=error";
-
-fn own_crates(level: &str) -> String {
-    let crates = ["actor", "client", "consensus", "core", "node", "storage", "tls"];
-    crates.map(|name| format!("leasehold_{name}={level}")).join(",")
 }

@@ -3,6 +3,11 @@
 //! The [`Courier`] exists only while this node leads and has applied an entry of its own term. No
 //! failure of this actor ever stops granting or voting.
 
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_clock::Clock;
 use leasehold_cloud::{CloudClient, CloudSettings, Unanswered, Unusable, VendorAnswer};
@@ -13,11 +18,17 @@ use leasehold_core::id::{Url, Words};
 use leasehold_core::ledger::cloud::Drawn;
 use leasehold_core::ledger::cloud::command::Step;
 use leasehold_core::ledger::command::Outcome;
+use leasehold_host::on_new_thread;
+use tokio::sync::Mutex;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use crate::actors::reach::Reach;
 use crate::actors::{now, wake_at};
 use crate::random::random;
+
+/// Time to read the certificate authorities and the password for the proxy.
+const FILES_DEADLINE: Duration = Duration::from_secs(10);
 
 pub struct CourierTask {
     clock: Clock,
@@ -26,6 +37,8 @@ pub struct CourierTask {
     /// The term in which this node leads, and the courier for it.
     leading: Option<(u64, Courier)>,
     completions: JoinSet<Completion>,
+    /// Held by the thread that reads the files of the settings, so that there is only one.
+    reading: Arc<Mutex<()>>,
 }
 
 /// The result of an effect, with the term in which the [`Courier`] asked for it.
@@ -38,7 +51,7 @@ impl CourierTask {
     #[must_use]
     pub fn new(clock: Clock, reach: Reach, settings: CloudSettings) -> Self {
         let (leading, completions) = (None, JoinSet::new());
-        Self { clock, reach, settings, leading, completions }
+        Self { clock, reach, settings, leading, completions, reading: Arc::default() }
     }
 
     /// # Errors
@@ -94,14 +107,40 @@ impl CourierTask {
                     });
                 }
                 Effect::Call { token, url, vendor_call } => {
-                    let client = CloudClient::new(&self.settings, &self.reach.refused_password);
+                    let client = self.make_client();
                     self.completions.spawn(async move {
-                        let answer = call(client, &url, vendor_call).await;
+                        let answer = match client.await {
+                            Ok(client) => call(client, &url, vendor_call).await,
+                            Err(error) => {
+                                failed(&url, Step::Connect, Words::of(&error.to_string()), 0)
+                            }
+                        };
                         Completion::Answered { term, token, answer }
                     });
                 }
             }
         }
+    }
+
+    /// Makes the client on a thread of its own, because its files may be on a mount that hangs.
+    fn make_client(
+        &self,
+    ) -> impl Future<Output = io::Result<Result<CloudClient, Unusable>>> + use<> {
+        let (settings, refused) = (self.settings.clone(), self.reach.refused_password.clone());
+        let reading = Arc::clone(&self.reading);
+        let made = async move {
+            let guard = reading.lock_owned().await;
+            let make = move || {
+                let _guard = guard;
+                CloudClient::new(&settings, &refused)
+            };
+            on_new_thread("vendor-files", make).await
+        };
+        timeout(FILES_DEADLINE, made).map(|made| {
+            made.unwrap_or_else(|_| {
+                Err(io::Error::other("the disk with the files of [cloud] does not answer"))
+            })
+        })
     }
 
     fn on_completion(&mut self, completion: Completion) -> Result<(), BoxError> {

@@ -9,6 +9,7 @@ use std::io::{self, Write as _};
 use std::path::PathBuf;
 
 use leasehold_core::id::NodeId;
+use leasehold_host::DependencyHealth;
 use leasehold_proto::v1::{self, DiagnosticRun, DiagnosticStep};
 use prost::Message as _;
 use tonic::Status;
@@ -31,11 +32,13 @@ pub(crate) struct KeptRuns {
     summaries: Option<BTreeMap<u64, DiagnosticRun>>,
     /// The highest number that a run has got.
     newest: u64,
+    /// Whether the last run could be written.
+    pub(super) health: DependencyHealth,
 }
 
 impl KeptRuns {
     pub(crate) fn new(node: NodeId, directory: PathBuf) -> Self {
-        Self { node, directory, summaries: None, newest: 0 }
+        Self { node, directory, summaries: None, newest: 0, health: DependencyHealth::default() }
     }
 
     /// Gives a run its number, keeps it, and compares it with the run before it. The operator gets
@@ -45,7 +48,9 @@ impl KeptRuns {
         self.newest = self.newest.saturating_add(1);
         run.number = self.newest;
         shorten(&mut run);
-        match self.write(&run) {
+        let written = self.write(&run);
+        self.health.record(&written);
+        match written {
             Ok(()) => {
                 self.summaries()
                     .insert(run.number, DiagnosticRun { paths: Vec::new(), ..run.clone() });

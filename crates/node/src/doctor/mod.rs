@@ -23,6 +23,7 @@ mod steps;
 mod trail;
 mod vendor;
 
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,10 +32,11 @@ use futures::StreamExt as _;
 use futures::future::{join, join_all};
 use leasehold_cloud::CloudSettings;
 use leasehold_core::id::{NodeId, Url, Words};
+use leasehold_host::on_new_thread;
 use leasehold_proto::internal::v1 as wire;
 use leasehold_proto::internal::v1::doctor_client::DoctorClient;
 use leasehold_proto::v1::{self, DiagnosticPath, DiagnosticResult, DiagnosticRun};
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
 
@@ -43,6 +45,7 @@ use self::shared_work::SharedWork;
 use self::trail::Trail;
 use crate::actors::reach::Reach;
 use crate::config::NodeConfig;
+use crate::dependencies::Dependency;
 use crate::peers::Dialer;
 use crate::tls::Connector;
 
@@ -59,6 +62,8 @@ pub(crate) const FILLER_BYTES_MAX: u32 = 256 << 10;
 /// The filler that a node sends to all other nodes together, so that a check of a large cluster does
 /// not delay its heartbeats. With 100 nodes, each one gets 41 KiB.
 const FILLER_BYTES_PER_CHECK: u32 = 4 << 20;
+/// Time to read or write the kept runs. With it, a run still ends before the command gives up.
+const DISK_DEADLINE: Duration = Duration::from_secs(4);
 
 /// What diagnostics need of a node's configuration.
 pub(crate) struct DoctorSettings {
@@ -75,12 +80,10 @@ struct Parts {
     reach: Reach,
     connector: Connector,
     cloud: CloudSettings,
-    /// One permit for each thread that waits for a name server.
-    lookups: Arc<Semaphore>,
     kept: Arc<Mutex<KeptRuns>>,
     own_paths: SharedWork<Vec<DiagnosticPath>>,
-    run_of_one: SharedWork<Result<v1::RunDiagnosticsResponse, Status>>,
-    run_of_all: SharedWork<Result<v1::RunDiagnosticsResponse, Status>>,
+    run_of_one: SharedWork<v1::RunDiagnosticsResponse>,
+    run_of_all: SharedWork<v1::RunDiagnosticsResponse>,
 }
 
 /// What a member answers when it is asked for its paths.
@@ -101,12 +104,13 @@ impl DoctorSettings {
 impl Doctor {
     pub(crate) fn new(reach: Reach, settings: DoctorSettings) -> Self {
         let DoctorSettings { connector, cloud, directory } = settings;
+        let kept = KeptRuns::new(reach.node, directory);
+        reach.observations.dependencies.add(Dependency::Diagnostics, &kept.health);
         Self(Arc::new(Parts {
-            kept: Arc::new(Mutex::new(KeptRuns::new(reach.node, directory))),
+            kept: Arc::new(Mutex::new(kept)),
             reach,
             connector,
             cloud,
-            lookups: Arc::new(Semaphore::new(PATHS_AT_ONCE)),
             own_paths: SharedWork::default(),
             run_of_one: SharedWork::default(),
             run_of_all: SharedWork::default(),
@@ -119,16 +123,15 @@ impl Doctor {
 
     /// Checks the paths of this node, or of `all` members, and keeps the run. The run goes on if the
     /// operator stops waiting.
-    pub(crate) async fn run(
-        &self,
-        all: bool,
-        who: Words,
-    ) -> Result<v1::RunDiagnosticsResponse, Status> {
+    pub(crate) async fn run(&self, all: bool, who: Words) -> v1::RunDiagnosticsResponse {
         let doctor = self.clone();
         let work = if all { &self.0.run_of_all } else { &self.0.run_of_one };
         work.join_or_start(async move {
             let run = doctor.gather(all, who).await;
-            doctor.with_kept(|kept| kept.add(run)).await
+            // If the disk hangs, the operator gets the run without a number.
+            let unkept =
+                v1::RunDiagnosticsResponse { run: Some(run.clone()), ..Default::default() };
+            doctor.with_kept(|kept| kept.add(run)).await.unwrap_or(unkept)
         })
         .await
     }
@@ -184,9 +187,17 @@ impl Doctor {
         &self,
         work: impl FnOnce(&mut KeptRuns) -> T + Send + 'static,
     ) -> Result<T, Status> {
-        let mut kept = Arc::clone(&self.0.kept).lock_owned().await;
-        let done = tokio::task::spawn_blocking(move || work(&mut kept)).await;
-        done.map_err(|error| Status::internal(format!("the kept runs can't be used: {error}")))
+        let done = async {
+            let mut kept = Arc::clone(&self.0.kept).lock_owned().await;
+            on_new_thread("doctor", move || {
+                let _operation = kept.health.begin();
+                work(&mut kept)
+            })
+            .await
+        };
+        let done = timeout(DISK_DEADLINE, done).await;
+        let done = done.unwrap_or_else(|_| Err(io::Error::other("their disk does not answer")));
+        done.map_err(|error| Status::unavailable(format!("the kept runs can't be used: {error}")))
     }
 }
 

@@ -20,8 +20,7 @@ use super::steps::{self, Hop, Opened, handshake_repair, host_of, large_bodies_re
 use super::trail::{Ended, Finding, STEP_DEADLINE, Target, Trail};
 use super::{Parts, clocks};
 use crate::tls::{
-    CertificateRefusal, Connector, ConnectorError, LastRefusal, PeerConnectError, ShownCertificate,
-    TlsFault,
+    CertificateRefusal, ConnectorError, LastRefusal, PeerConnectError, ShownCertificate, TlsFault,
 };
 
 /// How many small requests are sent. The quickest one counts, because the first one also waits for
@@ -47,7 +46,9 @@ pub(super) async fn check(
     let mut trail = Trail::new(parts.reach.node, Target::Node(node), address.clone(), ends);
     let correction = format!("correct it with `leasehold node set-address {node} HOST:PORT`");
     let hop = Hop { name: trail.to.to_string(), address, correction };
-    if let Ok(Opened { tcp, remote, rule }) = steps::open(&mut trail, &hop, &parts.lookups).await {
+    if let Ok(Opened { tcp, remote, rule }) =
+        steps::open(&mut trail, &hop, parts.connector.resolver()).await
+    {
         trail.skip(Kind::Proxy, "nodes connect to each other without a proxy");
         let mut check = PeerCheck { parts, trail: &mut trail, node, hop, rule };
         // The trail has the step that has failed.
@@ -82,12 +83,11 @@ impl PeerCheck<'_> {
             self.parts.connector.clone().secure_to_peer(tcp, endpoint.uri().clone(), expected);
         let finding = match self.trail.within(STEP_DEADLINE, secured).await {
             Some(Ok((socket, refusal))) => {
-                match self.parts.connector {
-                    Connector::PlainText => self.trail.skip(Kind::Tls, "the nodes use plain text"),
-                    Connector::Tls(_) => {
-                        let seen = format!("the certificate is that of node {}", self.node);
-                        self.trail.pass(Kind::Tls, &seen);
-                    }
+                if self.parts.connector.is_encrypted() {
+                    let seen = format!("the certificate is that of node {}", self.node);
+                    self.trail.pass(Kind::Tls, &seen);
+                } else {
+                    self.trail.skip(Kind::Tls, "the nodes use plain text");
                 }
                 // The channel gets only this connection, so that it can't hide a break.
                 let mut socket = Some(socket);
@@ -140,6 +140,7 @@ impl PeerCheck<'_> {
             PeerConnectError::Connect(
                 ConnectorError::BadAddress { .. }
                 | ConnectorError::Unreachable { .. }
+                | ConnectorError::Lookup(_)
                 | ConnectorError::Late { .. },
             )
             | PeerConnectError::Another(_) => self.wrong_address(&error.to_string()),

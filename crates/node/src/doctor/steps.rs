@@ -2,12 +2,11 @@
 //! findings about certificates.
 
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
-use std::sync::Arc;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
+use leasehold_host::{LookupError, Resolver};
 use leasehold_proto::v1::DiagnosticStepKind as Kind;
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
 
 use super::trail::{Ended, Finding, STEP_DEADLINE, Target, Trail};
 use crate::tls::{ShownCertificate, TlsFault};
@@ -37,9 +36,9 @@ pub(super) struct Opened {
 pub(super) async fn open(
     trail: &mut Trail,
     hop: &Hop,
-    lookups: &Arc<Semaphore>,
+    resolver: &Resolver,
 ) -> Result<Opened, Ended> {
-    let addresses = resolve(trail, hop, lookups).await?;
+    let addresses = resolve(trail, hop, resolver).await?;
     let shares = u32::try_from(addresses.len()).unwrap_or(u32::MAX).clamp(1, ADDRESSES_TIMED);
     let mut first: Option<(bool, Finding)> = None;
     for remote in addresses {
@@ -47,7 +46,7 @@ pub(super) async fn open(
         let error = match trail.within(STEP_DEADLINE / shares, TcpStream::connect(remote)).await {
             Some(Ok(tcp)) => {
                 match first {
-                    // Nodes try the addresses of another node one after the other, and give up early.
+                    // An address that drops packets delays new connections between nodes.
                     Some((true, finding)) if trail.to != Target::Vendor => {
                         trail.warn(Kind::Connection, &finding);
                     }
@@ -78,47 +77,43 @@ pub(super) fn host_of(address: &str) -> &str {
 async fn resolve(
     trail: &mut Trail,
     hop: &Hop,
-    lookups: &Arc<Semaphore>,
+    resolver: &Resolver,
 ) -> Result<Vec<SocketAddr>, Ended> {
     let (from, host) = (trail.from, host_of(&hop.address));
     if let Ok(address) = hop.address.parse() {
         trail.pass(Kind::Name, &format!("{host} is an IP address"));
         return Ok(vec![address]);
     }
-    let finding = match trail.within(STEP_DEADLINE, look_up(&hop.address, lookups)).await {
+    let finding = match trail.within(STEP_DEADLINE, resolver.look_up(&hop.address)).await {
         Some(Ok(addresses)) => {
-            let found: Vec<String> = addresses.iter().map(|it| it.ip().to_string()).collect();
-            trail.pass(Kind::Name, &format!("{host} is {}", found.join(", ")));
+            trail.pass(Kind::Name, &format!("{host} is {}", listed(&addresses)));
             return Ok(addresses);
         }
-        Some(Err(error)) if !is_temporary(&error) => not_found(trail, hop),
+        Some(Err(LookupError::NotFound { .. })) => not_found(trail, hop),
         Some(Err(_)) | None => Finding::new(
-            format!("no name server answered the question for {host}"),
             format!(
-                "Check the name servers in /etc/resolv.conf on node {from}. In the firewall, allow \
-                 UDP and TCP from node {from} to its name servers, port 53."
+                "the resolver is slow or down: no name server answered the question for {host} in {}",
+                trail.waited()
+            ),
+            format!(
+                "Check the name servers in /etc/resolv.conf on node {from}: each one that is down \
+                 delays a lookup by seconds. In the firewall, allow UDP and TCP from node {from} to \
+                 its name servers, port 53."
             ),
         ),
     };
-    Err(trail.fail(Kind::Name, &finding))
+    // Nodes keep each other's addresses, so the path may still work. Requests to the vendor don't.
+    let known = resolver.known(&hop.address);
+    if known.is_empty() || trail.to == Target::Vendor {
+        return Err(trail.fail(Kind::Name, &finding));
+    }
+    let seen = format!("{}. The node keeps using {}", finding.seen, listed(&known));
+    trail.warn(Kind::Name, &Finding { seen, ..finding });
+    Ok(known)
 }
 
-/// Asks the system's resolver. Nothing can interrupt its thread, so the thread keeps the permit.
-async fn look_up(address: &str, lookups: &Arc<Semaphore>) -> io::Result<Vec<SocketAddr>> {
-    let permit = Arc::clone(lookups).acquire_owned().await.map_err(io::Error::other)?;
-    let address = address.to_owned();
-    let found = tokio::task::spawn_blocking(move || {
-        let _permit = permit;
-        address.to_socket_addrs().map(Iterator::collect)
-    });
-    found.await?
-}
-
-/// Whether no name server has answered. The standard library keeps only the text of that error,
-/// which is one of these with glibc and with musl.
-fn is_temporary(error: &io::Error) -> bool {
-    let text = error.to_string();
-    text.contains("Temporary failure") || text.contains("Try again")
+fn listed(addresses: &[SocketAddr]) -> String {
+    addresses.iter().map(|address| address.ip().to_string()).collect::<Vec<_>>().join(", ")
 }
 
 fn not_found(trail: &Trail, Hop { address, correction, .. }: &Hop) -> Finding {

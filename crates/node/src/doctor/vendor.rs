@@ -66,7 +66,9 @@ async fn check(parts: &Parts, url: &Url, ends: Instant) -> Trail {
             correction: CORRECT_URL.to_owned(),
         },
     };
-    if let Ok(Opened { tcp, rule, .. }) = steps::open(&mut trail, &hop, &parts.lookups).await {
+    if let Ok(Opened { tcp, rule, .. }) =
+        steps::open(&mut trail, &hop, parts.connector.resolver()).await
+    {
         let mut check = VendorCheck { parts, trail: &mut trail, url, server, rule };
         // The trail has the step that has failed.
         let _ = Box::pin(check.follow(tcp)).await;
@@ -93,7 +95,8 @@ impl VendorCheck<'_> {
     async fn probe(&mut self) -> Result<CloudProbe, Ended> {
         let (cloud, refused) =
             (self.parts.cloud.clone(), self.parts.reach.refused_password.clone());
-        let made = tokio::task::spawn_blocking(move || CloudProbe::new(&cloud, &refused));
+        let made =
+            leasehold_host::on_new_thread("doctor", move || CloudProbe::new(&cloud, &refused));
         let seen = match self.trail.within(STEP_DEADLINE, made).await {
             Some(Ok(Ok(probe))) => {
                 self.trail.resume();

@@ -1,12 +1,13 @@
 //! HTTP for machines: `/metrics` for Prometheus, `/livez` and `/readyz` for health checks. There
 //! is no user interface, and no request changes anything.
 //!
-//! `/livez` reports that the process runs and answers. It checks nothing else: a node whose
-//! desk or log failed has ended already, and a restart doesn't help a node that waits for a leader.
+//! `/livez` reports that the process answers, and that no loop hangs that granting needs. It checks
+//! nothing else, because a restart doesn't help a node that waits for a leader.
 //! `/readyz` reports whether engines should use this node. It names the failed checks, and
 //! with `?verbose` every check.
 
 mod readiness;
+mod scrapes;
 mod telemetry;
 #[cfg(test)]
 mod tests;
@@ -21,7 +22,8 @@ use axum::routing::get;
 use tokio_util::sync::CancellationToken;
 
 use crate::tls::{Listener, serve_http};
-pub use readiness::{Check, Readiness, SITE_OPEN};
+pub use readiness::{Check, NEW_CHECKOUTS, RESPONSIVE, Readiness, SITE_OPEN};
+use scrapes::SharedPage;
 pub use telemetry::{InstallError, Telemetry};
 
 /// What `/metrics` and `/readyz` show.
@@ -52,17 +54,25 @@ pub async fn serve(listener: Listener, pages: Pages, stop: CancellationToken) {
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 fn router(pages: Pages) -> Router {
+    let page = SharedPage::default();
     Router::new()
-        .route("/metrics", get(metrics))
-        .route("/livez", get("ok\n"))
+        .route("/metrics", get(move |pages| metrics(pages, page)))
+        .route("/livez", get(livez))
         .route("/readyz", get(readyz))
         .fallback(not_found)
         .with_state(pages)
 }
 
-async fn metrics(State(pages): State<Pages>) -> Response {
+async fn metrics(State(pages): State<Pages>, page: SharedPage) -> Response {
     let format = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
-    (format, pages.telemetry.render()).into_response()
+    (format, page.get(|| pages.telemetry.render()).await).into_response()
+}
+
+async fn livez(State(pages): State<Pages>) -> (StatusCode, String) {
+    match pages.readiness.hang() {
+        None => (StatusCode::OK, "ok\n".to_owned()),
+        Some(hang) => (StatusCode::SERVICE_UNAVAILABLE, format!("{hang}\n")),
+    }
 }
 
 async fn readyz(State(pages): State<Pages>, RawQuery(query): RawQuery) -> Response {

@@ -9,8 +9,13 @@ use tokio::sync::watch;
 /// The check that fails while operators drain the node's site. New engines should go elsewhere, but
 /// the node itself is well: engines with running checkouts renew them here.
 pub const SITE_OPEN: &str = "site_open";
+/// The check that fails while the cluster denies every new checkout. The node stays ready, because
+/// no other node is better, and engines still renew here.
+pub const NEW_CHECKOUTS: &str = "new_checkouts";
+/// The check that fails while a loop hangs that granting needs. Only this one fails `/livez`.
+pub const RESPONSIVE: &str = "responsive";
 
-/// Named checks; cheap to clone. Ready means that all of them pass.
+/// Named checks; cheap to clone. Ready means that all pass, except [`NEW_CHECKOUTS`].
 #[derive(Clone, Debug)]
 pub struct Readiness {
     checks: Arc<watch::Sender<Checks>>,
@@ -48,19 +53,31 @@ impl Readiness {
 
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.checks.borrow().values().all(|check| check.ok)
+        is_ready(&self.checks.borrow())
+    }
+
+    /// Whether the node grants new checkouts.
+    #[must_use]
+    pub fn grants_new(&self) -> bool {
+        all_pass(&self.checks.borrow(), &[])
+    }
+
+    /// What hangs, if the check [`RESPONSIVE`] fails.
+    #[must_use]
+    pub fn hang(&self) -> Option<String> {
+        let checks = self.checks.borrow();
+        checks.get(RESPONSIVE).filter(|check| !check.ok).map(|check| check.detail.clone())
     }
 
     /// Whether the node can serve engines. Unlike readiness, this does not depend on [`SITE_OPEN`].
     #[must_use]
     pub fn can_serve(&self) -> bool {
-        self.checks.borrow().iter().all(|(name, check)| check.ok || *name == SITE_OPEN)
+        all_pass(&self.checks.borrow(), &[SITE_OPEN, NEW_CHECKOUTS])
     }
 
     /// Completes when the node is ready.
     pub async fn ready(&self) {
         let mut changes = self.checks.subscribe();
-        let is_ready = |checks: &Checks| checks.values().all(|check| check.ok);
         // `self` holds the sender, so the channel stays open during the wait.
         let _ = changes.wait_for(is_ready).await;
     }
@@ -74,9 +91,11 @@ impl Readiness {
     /// Whether the node is ready, and a page with the failed checks or, if verbose, all checks.
     pub(super) fn report(&self, is_verbose: bool) -> (bool, String) {
         let checks = self.checks.borrow();
-        let is_ready = checks.values().all(|check| check.ok);
+        let is_ready = is_ready(&checks);
         let mut page = String::new();
-        for (name, check) in checks.iter().filter(|(_, check)| is_verbose || !check.ok) {
+        for (name, check) in
+            checks.iter().filter(|(_, check)| is_verbose || !(check.ok || is_ready))
+        {
             let sign = if check.ok { '+' } else { '-' };
             // Writing to a string does not fail.
             let _ = writeln!(page, "[{sign}] {name}: {}", check.detail);
@@ -84,6 +103,14 @@ impl Readiness {
         page.push_str(if is_ready { "ok\n" } else { "not ready\n" });
         (is_ready, page)
     }
+}
+
+fn is_ready(checks: &Checks) -> bool {
+    all_pass(checks, &[NEW_CHECKOUTS])
+}
+
+fn all_pass(checks: &Checks, except: &[&str]) -> bool {
+    checks.iter().all(|(name, check)| check.ok || except.contains(name))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use leasehold_host::LogQueue;
 use metrics_exporter_prometheus::{
     BuildError, Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder,
 };
@@ -15,6 +16,7 @@ pub struct Telemetry {
     /// The metrics that [`Telemetry::publish_state`] has set last.
     state: Arc<Mutex<Option<PrometheusHandle>>>,
     process: Collector,
+    log: Option<LogQueue>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -35,7 +37,8 @@ impl Telemetry {
         let recorder = recorder()?;
         let handle = recorder.handle();
         metrics::set_global_recorder(recorder).map_err(|_| InstallError::Installed)?;
-        let telemetry = Self { handle, state: Arc::default(), process: Collector::default() };
+        let telemetry =
+            Self { handle, state: Arc::default(), process: Collector::default(), log: None };
         telemetry.process.describe();
         leasehold_actor::describe_metrics();
         crate::tls::describe_metrics();
@@ -44,6 +47,16 @@ impl Telemetry {
             "1 if this node can serve engines, even while its site is drained."
         );
         Ok(telemetry)
+    }
+
+    /// Makes the node report whether this log is written.
+    #[must_use]
+    pub fn with_log(self, log: LogQueue) -> Self {
+        Self { log: Some(log), ..self }
+    }
+
+    pub(crate) fn log(&self) -> Option<&LogQueue> {
+        self.log.as_ref()
     }
 
     /// Replaces all metrics of the node's state with those that `publish` sets and describes. In
@@ -58,6 +71,7 @@ impl Telemetry {
     #[must_use]
     pub fn render(&self) -> String {
         self.process.collect();
+        self.log.iter().for_each(LogQueue::publish_metrics);
         let state = self.state().clone();
         self.handle.render() + &state.map(|state| state.render()).unwrap_or_default()
     }

@@ -60,6 +60,21 @@ async fn readiness_follows_its_checks_and_liveness_does_not() {
 }
 
 #[tokio::test]
+async fn a_loop_that_hangs_fails_both_pages_and_lapsed_contact_fails_neither() {
+    let http = start();
+    ["leader", "storage"].into_iter().for_each(|name| http.readiness.set(name, true, "yes"));
+    http.readiness.set(NEW_CHECKOUTS, false, "lapsed");
+    assert!(http.get("/readyz").await.unwrap().ends_with("\r\n\r\nok\n"));
+    let verbose = http.get("/readyz?verbose").await.unwrap();
+    assert!(verbose.starts_with("HTTP/1.1 200 ") && verbose.contains("[-] new_checkouts: lapsed"));
+    http.readiness.set(RESPONSIVE, false, "desk hangs");
+    for page in ["/livez", "/readyz"] {
+        let answer = http.get(page).await.unwrap();
+        assert!(answer.starts_with("HTTP/1.1 503 ") && answer.contains("desk hangs"), "{answer}");
+    }
+}
+
+#[tokio::test]
 async fn metrics_are_histograms_and_gauges_with_help() {
     let http = start();
     metrics::histogram!("leasehold_actor_handle_duration_seconds", "actor" => "test").record(0.002);

@@ -12,7 +12,9 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 
 use super::StartError;
 use super::tasks::Stages;
+use crate::actors::audit::unusable_outputs;
 use crate::config::{ListenerConfig, NodeConfig, TlsConfig};
+use crate::dependencies::{Dependencies, Dependency};
 use crate::doctor::{Doctor, DoctorSettings};
 use crate::founding::Founder;
 use crate::http::{self, Pages};
@@ -127,17 +129,19 @@ impl Listeners {
         let licensing = LicensingService::new(member.reach.clone(), clock.clone());
         // Engines are served on threads of their own, so that consensus and the lease get their share of the
         // processors beside any number of engines.
+        let watchdog = stages.watchdog.clone();
         stages.services.spawn("engines", |stop| {
-            let listener = self.engines.with_own_threads();
-            on_own_thread(
-                "engines-accept",
-                servers::serve_engines(listener, licensing, health, stop),
-            )
+            let listener = self.engines.with_own_threads(watchdog.clone());
+            let served = servers::serve_engines(listener, licensing, health, stop);
+            on_own_thread("engines-accept", watchdog.watch("engines", served))
         });
         let doctor = DoctorService { doctor: Doctor::new(member.reach.clone(), self.doctor) };
         if let Some(listener) = self.peers {
             let routes = member.peer_services(certificate).add_service(doctor.for_peers());
-            stages.services.spawn("peers", |stop| servers::serve_peers(listener, routes, stop));
+            let watchdog = stages.watchdog.clone();
+            stages.services.spawn("peers", |stop| {
+                watchdog.watch("peers", servers::serve_peers(listener, routes, stop))
+            });
         }
         let Member { reach, membership, .. } = member.clone();
         let dashboard = DashboardService {
@@ -205,6 +209,7 @@ pub fn check_files(config: &NodeConfig) -> Result<Vec<String>, TlsError> {
     if let Err(error) = CloudClient::new(&config.cloud, &RefusedPassword::default()) {
         wrong.insert(error.to_string());
     }
+    wrong.extend(unusable_outputs(&config.audit));
     Ok(wrong.into_iter().collect())
 }
 
@@ -280,16 +285,17 @@ impl Certificates {
     /// Connects as an engine without a certificate does. `None`: the listener accepts no such engine.
     pub(super) fn as_engine(&self, listener: &ListenerConfig) -> Option<Connector> {
         match &self.engines {
-            None => Some(Connector::PlainText),
+            None => Some(Connector::plain_text()),
             Some(_) if listener.wants_certificate() => None,
             Some(credentials) => Connector::without_certificate("own address", credentials).ok(),
         }
     }
 
     /// Watches the files, and loads them when they change.
-    pub(super) fn follow(&self, edge: &Stage) {
+    pub(super) fn follow(&self, edge: &Stage, dependencies: &Dependencies) {
         let retry = Backoff::default();
         for credentials in &self.all {
+            dependencies.add(Dependency::CertificateFiles, credentials.health());
             let credentials = Arc::clone(credentials);
             edge.spawn_restarted("certificates", retry, move |stop| {
                 follow(Arc::clone(&credentials), stop)
@@ -305,7 +311,7 @@ impl Certificates {
                 let open = |files| Credentials::of_node(files, config.node.id());
                 Connector::with("peer client", &self.find_or_open(tls.files(), open)?)
             }
-            None => Ok(Connector::PlainText),
+            None => Ok(Connector::plain_text()),
         }
     }
 

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use leasehold_actor::System;
 use leasehold_consensus::Skip;
+use leasehold_host::Watchdog;
 use leasehold_storage::{DataDirectory, OpenError};
 use tokio::sync::Mutex;
 use tonic_health::server::health_reporter;
@@ -25,10 +26,12 @@ use self::listeners::Listeners;
 pub use self::listeners::{Certificates, check_files};
 use self::state::{OpenedState, open_state};
 pub use self::stop::{RunError, stay_removed};
-use self::tasks::{Stages, log_history};
-use crate::actors::monitor::{CHECKS, Monitor, publish_not_serving};
+use self::tasks::Stages;
+use crate::actors::monitor::{CHECKS, DependencyMonitor, Monitor, publish_not_serving};
 use crate::config::NodeConfig;
+use crate::dependencies::Dependency;
 use crate::http::{Pages, Readiness, Telemetry};
+use crate::liveness;
 use crate::member::Member;
 use crate::own_addresses::OwnAddresses;
 use crate::peers::Dialer;
@@ -53,6 +56,8 @@ pub enum StartError {
     RestoredAmongOthers { members: Vec<u64> },
     #[error("the operating system gave no random bytes")]
     Random(#[from] getrandom::Error),
+    #[error("the node has too few threads: raise their limit (TasksMax=, ulimit -u)")]
+    Threads(#[source] std::io::Error),
 }
 
 /// The flags that the operator gives for this one start.
@@ -73,6 +78,7 @@ pub struct Start {
 /// A started node.
 pub struct Node {
     system: System,
+    watchdog: Watchdog,
     member: Member,
     certificates: Certificates,
     /// Kept until everything has stopped, because it holds the lock of the data directory.
@@ -102,7 +108,7 @@ impl Node {
     ) -> Result<Self, StartError> {
         // Binding comes before anything is written: if a port is in use, the disk stays as it is.
         let (listeners, certificates, connector) = Listeners::bind(&config)?;
-        let dialer = Dialer::Network(connector);
+        let dialer = Dialer::Network(connector.clone());
         let opened = open_state(&config, start, dialer).await?;
         let OpenedState { materials, directory, announcement } = opened;
         let clock = materials.clock.clone();
@@ -113,11 +119,18 @@ impl Node {
         let stages = Stages::of(&mut system);
         let (usage, history) = {
             let directory = directory.lock().await;
-            (directory.usage_store(), directory.open_history().inspect_err(log_history).ok())
+            (directory.usage_store(), directory.history())
         };
-        stages.run_actors(tasks, member.reach.clone(), usage, &config, history);
-        certificates.follow(&stages.edge);
+        stages
+            .run_actors(tasks, member.reach.clone(), usage, &config, history)
+            .map_err(StartError::Threads)?;
+        let dependencies = member.reach.observations.dependencies.clone();
+        certificates.follow(&stages.edge, &dependencies);
+        let log = telemetry.log().cloned();
+        log.iter().for_each(|log| dependencies.add(Dependency::Log, log.health()));
         let readiness = Readiness::requiring(&CHECKS);
+        liveness::start(&stages.watchdog, member.consensus.clone(), readiness.clone(), log)
+            .map_err(StartError::Threads)?;
         let pages = Pages { telemetry: telemetry.clone(), readiness: readiness.clone() };
         let (health, health_service) = health_reporter();
         publish_not_serving(&health).await;
@@ -126,7 +139,7 @@ impl Node {
             reach: member.reach.clone(),
             readiness,
             telemetry,
-            health,
+            dependencies: DependencyMonitor::new(dependencies, connector),
             certificates: certificates.clone(),
             rejected_engines: listeners.rejected_engines(),
             data_dir: config.node.data_dir.clone(),
@@ -136,10 +149,10 @@ impl Node {
         let as_engine = certificates.as_engine(&config.engines);
         let own_addresses = OwnAddresses::of(&config, member.reach.observations.clone(), as_engine);
         let membership = member.membership.clone();
-        stages.run_upkeep(monitor, announcer, membership, cloud, own_addresses);
+        stages.run_upkeep(monitor, health, announcer, membership, cloud, own_addresses);
         let founder = member.founder(config.timings);
         listeners.serve(&stages, &member, founder, clock, pages, health_service);
-        Ok(Self { system, member, certificates, directory })
+        Ok(Self { system, watchdog: stages.watchdog, member, certificates, directory })
     }
 
     /// The certificates in use.

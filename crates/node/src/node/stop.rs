@@ -20,6 +20,9 @@ const STOP_DEADLINE: Duration = Duration::from_secs(20);
 /// How long to wait for the commit that ends the lease. A node that can't reach a majority must not
 /// delay its stop for longer.
 const CLOSE_DEADLINE: Duration = Duration::from_millis(1_500);
+/// How long to wait until the log is closed and a snapshot is written. All that the node has
+/// acknowledged is on the disk before that.
+const DISK_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Why a node has ended.
 #[derive(Debug, thiserror::Error)]
@@ -54,12 +57,14 @@ impl Node {
                     }
                 }
             };
-            self.system.run(end, STOP_DEADLINE).await
+            self.watchdog.watch("supervisor", self.system.run(end, STOP_DEADLINE)).await
         };
         // When the consensus fails, an actor that uses it may end first, with an error of its own.
         // The failure of the consensus is the cause, so this function returns that.
         let failed = failed.or_else(|| self.member.consensus.failure().map(RunError::from));
-        self.member.consensus.shutdown().await;
+        if tokio::time::timeout(DISK_DEADLINE, self.member.consensus.shutdown()).await.is_err() {
+            tracing::error!("this node could not close its log in time, and ends without that");
+        }
         drop(self.directory);
         failed.map_or_else(|| ended.map_err(RunError::from), Err)
     }

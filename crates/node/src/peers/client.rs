@@ -52,7 +52,7 @@ const CHANGE_DEADLINE: Duration = Duration::from_secs(10);
 /// Connections to every other node of the cluster; cheap to clone.
 #[derive(Clone)]
 pub struct Peers {
-    consensus: Consensus,
+    pub(super) consensus: Consensus,
     dialer: Dialer,
     channels: Arc<Mutex<Channels>>,
     /// Runs the connections of [`Lane::Work`], whichever thread sends their first request.
@@ -66,7 +66,7 @@ type Channels = BTreeMap<(NodeId, Lane), (String, Wire)>;
 /// Selects one of the two connections to a node. If one connection is slow or breaks, requests on
 /// the other one are not affected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Lane {
+pub(super) enum Lane {
     /// Only for opening and renewing leases, so that no other request delays them. Only the desk
     /// may use this lane: a connection runs on the thread that sends its first request, and the
     /// desk has a thread of its own.
@@ -438,7 +438,7 @@ impl Peers {
     }
 
     /// The channel to a node. If the node's address has changed, this makes a new one.
-    fn channel(&self, node: NodeId, lane: Lane) -> Result<Wire, PeerError> {
+    pub(super) fn channel(&self, node: NodeId, lane: Lane) -> Result<Wire, PeerError> {
         let address = self.consensus.address(node).ok_or(PeerError::Unknown { node })?;
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((known, channel)) = channels.get(&(node, lane))

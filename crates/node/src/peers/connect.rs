@@ -5,13 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leasehold_consensus::{ExpectedPeer, Transport, Wire, WireError, wire};
+use tokio::time::timeout;
 use tonic::codegen::StdError;
 use tonic::transport::{Endpoint, Error};
 
-use crate::tls::{ConnectWithin, Connector, PeerConnector};
+use crate::tls::{Connector, PeerConnector};
 
 /// How long to wait for a connection and its TLS handshake. That is enough between any two sites.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
+/// With its first name server down, the resolver answers after 5 s.
+const RESOLVER_DEADLINE: Duration = Duration::from_secs(6);
 /// The interval of pings, and also the wait for each reply. So a broken connection is noticed
 /// within about 10 s, and replaced.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
@@ -43,8 +46,8 @@ impl Dialer {
     pub fn channel(&self, address: &str, expected: ExpectedPeer) -> Result<Wire, Error> {
         match self {
             Self::Network(connector) => {
-                let connector = PeerConnector::logging(connector.clone(), expected);
-                let connector = ConnectWithin::new(connector, CONNECT_DEADLINE);
+                let connector =
+                    PeerConnector::logging(connector.clone().within(CONNECT_DEADLINE), expected);
                 Ok(wire(endpoint(address)?.connect_with_connector_lazy(connector)))
             }
             Self::InProcess(dial) => Ok(dial(address)),
@@ -68,8 +71,16 @@ impl Dialer {
                 let endpoint = endpoint(&address())
                     .map_err(|_| DialError::NoAddress { address: address() })?
                     .timeout(request_timeout);
-                let connector = PeerConnector::not_logging(connector.clone(), expected);
-                let connector = ConnectWithin::new(connector, CONNECT_DEADLINE);
+                // This connection has only one attempt, so it waits for a slow resolver. The
+                // attempt reports a failure.
+                if connector.resolver().known(&address()).is_empty() {
+                    let _ =
+                        timeout(RESOLVER_DEADLINE, connector.resolver().look_up(&address())).await;
+                }
+                let connector = PeerConnector::not_logging(
+                    connector.clone().within(CONNECT_DEADLINE),
+                    expected,
+                );
                 let connected = endpoint.connect_with_connector(connector).await;
                 connected
                     .map(wire)

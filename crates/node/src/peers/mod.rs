@@ -11,6 +11,7 @@
 mod client;
 mod connect;
 pub(crate) mod figures;
+mod standby;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

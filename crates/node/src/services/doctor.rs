@@ -38,7 +38,7 @@ impl Diagnostics for DoctorService {
     ) -> Result<Response<v1::RunDiagnosticsResponse>, Status> {
         let identity = request.extensions().get::<PeerInfo>().and_then(|it| it.identity.as_deref());
         let who = Words::of(identity.and_then(|it| it.name.as_deref()).unwrap_or_default());
-        self.doctor.run(request.get_ref().all, who).await.map(Response::new)
+        Ok(Response::new(self.doctor.run(request.get_ref().all, who).await))
     }
 
     async fn list_diagnostics(

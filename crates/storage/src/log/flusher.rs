@@ -108,6 +108,8 @@ impl Flusher {
         }
         match durable.save(&self.directory) {
             Ok(()) => durable,
+            // An older tail is still true, and the mark, whose file is open, has the newest one.
+            Err(error) if error.is_out_of_files() => saved,
             Err(error) => {
                 self.health.fail(error);
                 saved

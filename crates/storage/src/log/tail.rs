@@ -6,9 +6,9 @@
 //! leader. So the log numbers its writes, and this file holds the number of a write that was
 //! synced. If RocksDB recovers fewer writes, the node doesn't start.
 //!
-//! The file may be [`INTERVAL`] behind the log, but never ahead. Later records in the log show
-//! which writes were synced since then: see [`WriteNumbers`]. Only the very last sync has no later
-//! record.
+//! The file may be [`INTERVAL`] behind the log, or more while no file can be opened, but never
+//! ahead. Later records in the log show which writes
+//! were synced since then: see [`WriteNumbers`]. Only the very last sync has no later record.
 //!
 //! For this last sync, there is a second file, the mark. It is written with each sync of the log,
 //! but never synced itself. While the machine runs, the mark has the number of the very last

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use leasehold_host::{DependencyHealth, on_new_thread};
 use leasehold_terms::names::NodeId;
-use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use x509_parser::time::ASN1Time;
 
@@ -35,6 +35,7 @@ pub struct Credentials {
     last_attempt: Mutex<LastAttempt>,
     /// Whether a thread is reading the files.
     is_reading: AtomicBool,
+    health: DependencyHealth,
 }
 
 /// A configuration that is made from [`Credentials`], and made again when the files change.
@@ -101,12 +102,19 @@ impl Credentials {
             uses: Mutex::default(),
             last_attempt: Mutex::new(LastAttempt { contents: Some(contents), is_refused: false }),
             is_reading: AtomicBool::new(false),
+            health: DependencyHealth::default(),
         }))
     }
 
     #[must_use]
     pub fn files(&self) -> &Files {
         &self.files
+    }
+
+    /// Fails while the files hang, can't be read or are rejected.
+    #[must_use]
+    pub fn health(&self) -> &DependencyHealth {
+        &self.health
     }
 
     /// Returns the earliest expiry in the holder's chain of trust, as Unix time. The chain includes
@@ -151,6 +159,7 @@ impl Credentials {
             }
             Err(error) => (None, Err(error)),
         };
+        self.health.record(&renewed);
         // If these contents were tried before, an error has been returned for them already.
         let is_known = tried.contents == contents;
         *tried = LastAttempt { contents, is_refused: renewed.is_err() };
@@ -200,26 +209,31 @@ impl Credentials {
     /// mount that hangs delays the caller by a second at most. If a thread is reading them already,
     /// this returns at once.
     pub async fn refresh(self: &Arc<Self>) {
+        self.refresh_within(READ_DEADLINE).await;
+    }
+
+    /// Like [`Credentials::refresh`], and waits for `deadline` at most.
+    pub(crate) async fn refresh_within(self: &Arc<Self>, deadline: Duration) {
         if self.is_reading.swap(true, Ordering::Relaxed) {
             return;
         }
-        let (done, read) = oneshot::channel();
         let reader = Arc::clone(self);
-        let started =
-            std::thread::Builder::new().name("certificates".to_owned()).spawn(move || {
-                reader.reload_and_log();
-                reader.is_reading.store(false, Ordering::Relaxed);
-                // An error means that the caller no longer waits.
-                let _ = done.send(());
-            });
-        if let Err(error) = started {
-            self.is_reading.store(false, Ordering::Relaxed);
-            tracing::error!(%error, "the old certificates stay in use, because no thread can be started to read the files");
-        } else if tokio::time::timeout(READ_DEADLINE, read).await.is_err() {
-            tracing::error!(
+        let read = on_new_thread("certificates", move || {
+            let reading = reader.health.begin();
+            reader.reload_and_log();
+            drop(reading);
+            reader.is_reading.store(false, Ordering::Relaxed);
+        });
+        match tokio::time::timeout(deadline, read).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => {
+                self.is_reading.store(false, Ordering::Relaxed);
+                tracing::error!(%error, "the old certificates stay in use, because the files can't be read");
+            }
+            Err(_) => tracing::error!(
                 files = ?self.files,
                 "the old certificates stay in use, because the disk with the files does not answer"
-            );
+            ),
         }
     }
 

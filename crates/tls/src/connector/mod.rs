@@ -15,6 +15,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use leasehold_host::{ConnectFailure, LookupError, Resolver};
 use rustls::client::WebPkiServerVerifier;
 use rustls::pki_types::{InvalidDnsNameError, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
@@ -33,21 +34,27 @@ use crate::certificates::revoked::Revoked;
 use crate::connection::Socket;
 use crate::provider;
 
+/// How long a connection waits for the certificate files, before it uses their last contents. This
+/// leaves most of an SDK's second for the connection, even if the files are on a mount that hangs.
+const READ_DEADLINE: Duration = Duration::from_millis(250);
+
 /// Makes connections, for [`tonic::transport::Endpoint::connect_with_connector`]. Cheap to clone.
 ///
 /// The endpoint's address begins with `http://` even with TLS, because the connector encrypts, and
 /// not tonic.
 #[derive(Clone, Debug)]
-pub enum Connector {
-    /// Not encrypted. Connects only to loopback addresses.
-    PlainText,
-    /// Each connection uses the files' current contents.
-    Tls(ClientTls),
+pub struct Connector {
+    /// `None`: not encrypted. The connector then connects only to loopback addresses.
+    tls: Option<ClientTls>,
+    resolver: Resolver,
+    /// The time for a connection with its handshake. `None`: the caller limits it.
+    limit: Option<Duration>,
 }
 
-/// The certificate that a client shows, and the authorities that it trusts.
+/// The certificate that a client shows, and the authorities that it trusts. Each connection uses
+/// the files' current contents.
 #[derive(Clone, Debug)]
-pub struct ClientTls {
+struct ClientTls {
     current: Arc<Current<ClientSettings>>,
     /// The name expected in the other side's certificate. By default, the host of the address.
     name: Option<ServerName<'static>>,
@@ -66,6 +73,8 @@ pub enum ConnectorError {
     BadAddress { uri: Uri },
     #[error("{host} is not this machine, and plain text is for loopback only: use certificates")]
     PlainTextBeyondLoopback { host: String },
+    #[error("no connection, because {0}")]
+    Lookup(LookupError),
     #[error("no connection to {host}:{port}: does the node run, and is this its port?")]
     Unreachable { host: String, port: u16, source: io::Error },
     #[error(
@@ -103,6 +112,12 @@ impl ConnectorError {
 }
 
 impl Connector {
+    /// Connects without encryption, and only to loopback addresses.
+    #[must_use]
+    pub fn plain_text() -> Self {
+        Self { tls: None, resolver: Resolver::default(), limit: None }
+    }
+
     /// Uses certificates from files. `label` names the purpose in logs and metrics.
     ///
     /// # Errors
@@ -140,7 +155,8 @@ impl Connector {
             let config = Arc::new(client_config(material, own)?);
             Ok(ClientSettings { config, revoked: Arc::clone(&material.revoked) })
         });
-        Ok(Self::Tls(ClientTls { current: Arc::new(current?), name: None }))
+        let tls = Some(ClientTls { current: Arc::new(current?), name: None });
+        Ok(Self { tls, ..Self::plain_text() })
     }
 
     /// Expects this name in the other side's certificate, whatever the host in the address is.
@@ -149,42 +165,73 @@ impl Connector {
     /// If the name is not a valid host name.
     pub fn expecting(self, name: &str) -> Result<Self, InvalidDnsNameError> {
         let name = Some(ServerName::try_from(name.to_owned())?);
-        Ok(match self {
-            Self::PlainText => self,
-            Self::Tls(tls) => Self::Tls(ClientTls { name, ..tls }),
-        })
+        Ok(Self { tls: self.tls.map(|tls| ClientTls { name, ..tls }), ..self })
+    }
+
+    /// Gives up on a connection that takes longer than `limit`. The error proves that the other side
+    /// has not received the request.
+    ///
+    /// tonic wraps each error of a channel's connector in `tonic::ConnectError`, and
+    /// [`was_never_connected`] looks for that. A timeout by `Endpoint::connect_timeout` lies outside
+    /// the wrapper. It is a plain I/O error, and proves nothing.
+    #[must_use]
+    pub fn within(self, limit: Duration) -> Self {
+        Self { limit: Some(limit), ..self }
+    }
+
+    #[must_use]
+    pub fn is_encrypted(&self) -> bool {
+        self.tls.is_some()
+    }
+
+    /// The cache of addresses, which all clones of this connector share.
+    #[must_use]
+    pub fn resolver(&self) -> &Resolver {
+        &self.resolver
     }
 
     async fn connect(self, uri: Uri) -> Result<TokioIo<Socket>, ConnectorError> {
         let (host, port) = host_and_port(&uri)?;
-        let unreachable = |source| ConnectorError::Unreachable { host: host.clone(), port, source };
-        let tcp = TcpStream::connect((host.as_str(), port)).await.map_err(unreachable)?;
-        self.secure(tcp, uri).await.map(TokioIo::new)
+        let address = format!("{}:{port}", uri.host().unwrap_or_default());
+        let limit = self.limit.unwrap_or(Duration::MAX);
+        let connecting = self.resolver.connect(&address, |tcp| self.secure(tcp, uri.clone()));
+        match tokio::time::timeout(limit, connecting).await {
+            Ok(Ok(socket)) => Ok(TokioIo::new(socket)),
+            Ok(Err(ConnectFailure::Lookup(error))) => Err(ConnectorError::Lookup(error)),
+            Ok(Err(ConnectFailure::Tcp(source))) => {
+                Err(ConnectorError::Unreachable { host, port, source })
+            }
+            Ok(Err(ConnectFailure::Handshake(error))) => Err(error),
+            Err(_) => Err(match self.resolver.blame(&address) {
+                Some(error) => ConnectorError::Lookup(error),
+                None => ConnectorError::Late { uri: uri.clone(), limit },
+            }),
+        }
     }
 
     /// Does the TLS handshake on an open connection to `uri`, if this connector uses TLS.
-    async fn secure(self, tcp: TcpStream, uri: Uri) -> Result<Socket, ConnectorError> {
+    async fn secure(&self, tcp: TcpStream, uri: Uri) -> Result<Socket, ConnectorError> {
         let (host, port) = host_and_port(&uri)?;
         let _ = tcp.set_nodelay(true);
-        let stream = match self {
-            Connector::PlainText => {
+        let stream = match &self.tls {
+            None => {
                 if !tcp.peer_addr().is_ok_and(|address: SocketAddr| address.ip().is_loopback()) {
                     return Err(ConnectorError::PlainTextBeyondLoopback { host });
                 }
                 Socket::Plain(tcp)
             }
-            Connector::Tls(ClientTls { current, name }) => {
+            Some(ClientTls { current, name }) => {
                 let Ok(host_name) = ServerName::try_from(host.clone()) else {
                     return Err(ConnectorError::BadAddress { uri });
                 };
                 let credentials = current.credentials();
-                credentials.refresh().await;
+                credentials.refresh_within(READ_DEADLINE).await;
                 if let Some((certificate, until)) = credentials.expired() {
                     return Err(ConnectorError::Expired { certificate, until });
                 }
                 let calling = current.get();
                 let connector = TlsConnector::from(Arc::clone(&calling.config));
-                let handshake = connector.connect(name.unwrap_or(host_name), tcp);
+                let handshake = connector.connect(name.clone().unwrap_or(host_name), tcp);
                 let failed = |source| ConnectorError::Handshake { host, port, source };
                 let checked =
                     Box::pin(handshake).await.and_then(|stream| calling.reject_revoked(stream));
@@ -261,46 +308,6 @@ fn verify_own(material: &Material, own: &Own) -> Result<(), TlsError> {
     verified.map(drop).map_err(|error| material.explain("client", error))
 }
 
-/// Gives up on a connection that takes longer than the limit, with [`ConnectorError::Late`]. This
-/// error proves that the other side has not received the request.
-///
-/// tonic wraps each error of a channel's connector in `tonic::ConnectError`, and
-/// [`was_never_connected`] looks for that. A timeout by `Endpoint::connect_timeout` lies outside
-/// the wrapper. It is a plain I/O error, and proves nothing.
-#[derive(Clone, Debug)]
-pub struct ConnectWithin<Inner> {
-    connector: Inner,
-    limit: Duration,
-}
-
-impl<Inner> ConnectWithin<Inner> {
-    #[must_use]
-    pub fn new(connector: Inner, limit: Duration) -> Self {
-        Self { connector, limit }
-    }
-}
-
-impl<Inner> Service<Uri> for ConnectWithin<Inner>
-where
-    Inner: Service<Uri, Error: From<ConnectorError>, Future: Send + 'static>,
-{
-    type Response = Inner::Response;
-    type Error = Inner::Error;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>> + Send>>;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.connector.poll_ready(cx)
-    }
-
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        let (connecting, limit) = (self.connector.call(uri.clone()), self.limit);
-        Box::pin(async move {
-            let connected = tokio::time::timeout(limit, connecting).await;
-            connected.unwrap_or_else(|_| Err(ConnectorError::Late { uri, limit }.into()))
-        })
-    }
-}
-
 /// Whether a request failed because no connection was made. Then no node has received it.
 #[must_use]
 pub fn was_never_connected(status: &Status) -> bool {
@@ -310,8 +317,6 @@ pub fn was_never_connected(status: &Status) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use hyper_util::rt::TokioIo;
-    use tokio::net::TcpStream;
     use tonic::transport::Endpoint;
     use tonic_health::pb::HealthCheckRequest;
     use tonic_health::pb::health_client::HealthClient;
@@ -319,16 +324,32 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn a_machine_that_drops_packets_is_blamed_for_the_timeout() {
+        // Linux drops new connections while a listener's backlog is full.
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let full = socket.listen(0).unwrap();
+        let address = full.local_addr().unwrap();
+        let _waiting = TcpStream::connect(address).await.unwrap();
+        let mut connector = Connector::plain_text().within(Duration::from_millis(10));
+        let late = connector.call(format!("http://{address}").parse().unwrap()).await.unwrap_err();
+        assert!(late.to_string().contains(&format!("no connection to {address} within 10ms")));
+    }
+
+    #[tokio::test]
     async fn a_request_that_never_got_a_connection_was_certainly_not_sent() {
-        type Never = Result<TokioIo<TcpStream>, ConnectorError>;
-        let silent = tower::service_fn(|_: Uri| std::future::pending::<Never>());
-        let connector = ConnectWithin::new(silent, Duration::from_millis(10));
+        let (_answer, answers) = std::sync::mpsc::channel();
+        let answers = std::sync::Mutex::new(answers);
+        let resolver =
+            Resolver::with(move |_| answers.lock().unwrap().recv().map_err(io::Error::other));
+        let connector = Connector { resolver, ..Connector::plain_text() };
+        let connector = connector.within(Duration::from_millis(10));
         let endpoint = Endpoint::from_static("http://node-1:7400");
         let mut client = HealthClient::new(endpoint.connect_with_connector_lazy(connector));
         let failed = client.check(HealthCheckRequest::default()).await.unwrap_err();
         assert!(was_never_connected(&failed), "{failed:?}");
         let causes = std::iter::successors(failed.source(), |cause| (*cause).source());
         let cause = causes.last().unwrap().to_string();
-        assert!(cause.contains("no connection to node-1:7400 within 10ms"), "{cause}");
+        assert!(cause.contains("the resolver is slow to look up node-1"), "{cause}");
     }
 }

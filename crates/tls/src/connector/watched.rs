@@ -6,6 +6,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 use std::{fmt, io};
 
 use hyper_util::rt::TokioIo;
@@ -43,6 +44,14 @@ impl Connector {
     pub fn watched(self) -> (WatchedConnector, LastRefusal) {
         let last = LastRefusal::default();
         (WatchedConnector { connector: self, last: last.clone() }, last)
+    }
+}
+
+impl WatchedConnector {
+    /// Like [`Connector::within`].
+    #[must_use]
+    pub fn within(self, limit: Duration) -> Self {
+        Self { connector: self.connector.within(limit), ..self }
     }
 }
 

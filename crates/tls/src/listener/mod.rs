@@ -25,6 +25,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use leasehold_host::Watchdog;
 use leasehold_terms::names::ClientId;
 use metrics::Gauge;
 use rustix::process::{Resource, getrlimit, setrlimit};
@@ -61,7 +62,8 @@ pub struct Listener {
     socket: Arc<TcpListener>,
     address: SocketAddr,
     gate: Gate,
-    has_own_threads: bool,
+    /// Watches the listener's own threads. `None`: it has none.
+    own_threads: Option<Watchdog>,
 }
 
 /// The limits of a listener.
@@ -204,13 +206,13 @@ impl Listener {
             open,
             kind,
         };
-        Ok(Self { socket: Arc::new(socket), address, gate, has_own_threads: false })
+        Ok(Self { socket: Arc::new(socket), address, gate, own_threads: None })
     }
 
     /// Gives the listener a thread for each processor. Otherwise it works on the runtime that serves it.
     #[must_use]
-    pub fn with_own_threads(self) -> Self {
-        Self { has_own_threads: true, ..self }
+    pub fn with_own_threads(self, watchdog: Watchdog) -> Self {
+        Self { own_threads: Some(watchdog), ..self }
     }
 
     /// The address that the listener is bound to.
@@ -246,7 +248,7 @@ impl Listener {
     /// Starts to accept connections. Must be called on a runtime.
     #[must_use]
     pub fn incoming(self) -> Incoming {
-        let workers = Workers::start(self.gate.kind.as_str(), self.has_own_threads);
+        let workers = Workers::start(self.gate.kind.as_str(), self.own_threads.as_ref());
         let (sender, connections) = mpsc::channel(HANDED_OVER_MAX);
         tokio::spawn(self.accept_until_dropped(sender, workers.choice.clone()));
         Incoming { connections, workers }

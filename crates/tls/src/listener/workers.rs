@@ -4,6 +4,7 @@
 use std::io;
 use std::sync::Arc;
 
+use leasehold_host::{Watchdog, runtime_with_reserve};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -33,13 +34,13 @@ const THREADS_MAX: usize = 32;
 /// # Errors
 /// If the system gives no threads.
 pub fn runtime() -> io::Result<Runtime> {
-    Builder::new_multi_thread().worker_threads(processors() + 1).enable_all().build()
+    runtime_with_reserve(processors() + 1)
 }
 
 impl Workers {
-    /// With `has_own_threads`, each processor gets a thread with a runtime of its own. Otherwise the
-    /// workers are tasks of the current runtime.
-    pub(crate) fn start(listener: &'static str, has_own_threads: bool) -> Self {
+    /// With `own_threads`, each processor gets a thread with a runtime of its own, which that
+    /// watchdog watches. Otherwise the workers are tasks of the current runtime.
+    pub(crate) fn start(listener: &'static str, own_threads: Option<&Watchdog>) -> Self {
         // On a shared runtime, a listener leaves a processor and a thread to the other tasks.
         let shared = Handle::current().metrics().num_workers().saturating_sub(2).max(1);
         let (stop, (running, ended)) = (CancellationToken::new(), mpsc::channel(1));
@@ -55,18 +56,19 @@ impl Workers {
             tokio::spawn(work);
             turns
         };
-        let on_own_thread = || {
+        let on_own_thread = |watchdog: &Watchdog| {
             let (turns, work) = worker();
+            let work = watchdog.clone().watch(listener, work);
             spawn_thread(listener, work).map(|()| turns).unwrap_or_else(|error| {
                 tracing::error!(%error, listener, "a listener got no thread of its own, so it shares others");
                 on_this_runtime()
             })
         };
-        let all = match has_own_threads {
-            true => {
-                std::iter::repeat_with(on_own_thread).take(processors().min(THREADS_MAX)).collect()
+        let all = match own_threads {
+            Some(watchdog) => {
+                (0..processors().min(THREADS_MAX)).map(|_| on_own_thread(watchdog)).collect()
             }
-            false => std::iter::repeat_with(on_this_runtime).take(shared).collect(),
+            None => std::iter::repeat_with(on_this_runtime).take(shared).collect(),
         };
         Self { choice: WorkerChoice(all), stop: stop.drop_guard(), ended }
     }

@@ -16,6 +16,7 @@ mod dead_node;
 mod doctor;
 mod examples;
 mod exchange;
+mod hangs;
 mod identity;
 mod impostors;
 mod killed_vendor;

@@ -1,69 +1,50 @@
-//! The last entries of the audit trail, in memory and in the node's data directory. So a restart of the
-//! node loses none of them.
+//! The last entries of the audit trail, in the node's data directory. So a restart of the node loses
+//! none of them.
 
 use std::collections::VecDeque;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use leasehold_host::LineSink;
 use leasehold_proto::v1;
 
 use super::line::{entry, line};
-use super::places::append;
+use super::outputs::append;
 
 /// How many entries are kept. They take about a megabyte.
-const KEPT: usize = 1_000;
+pub(super) const KEPT: usize = 1_000;
 /// At this size, the file is rewritten with only the last entries.
 const BYTES_MAX: u64 = 8 << 20;
+const OWNER_ONLY: u32 = 0o600;
 
-#[derive(Debug)]
-pub(super) struct Kept {
-    path: PathBuf,
-    bytes: u64,
-    last: VecDeque<v1::AuditEntry>,
+/// The file with the entries.
+pub(super) struct KeptFile(pub(super) PathBuf);
+
+/// Reads the last entries in the file, the oldest first. Lines that are not whole are skipped.
+pub(super) fn read(path: &Path) -> io::Result<VecDeque<v1::AuditEntry>> {
+    let text = fs::read(path)?;
+    let lines = text.rsplit(|byte| *byte == b'\n');
+    let mut last: VecDeque<_> = lines.filter_map(entry).take(KEPT).collect();
+    last.make_contiguous().reverse();
+    Ok(last)
 }
 
-impl Kept {
-    /// Reads the entries from before the last stop, if there are any.
-    pub(super) fn read(path: PathBuf) -> Self {
-        let text = fs::read(&path).unwrap_or_default();
-        // If the machine failed in the middle of a line, the next line must not continue it.
-        let is_cut = text.last().is_some_and(|byte| *byte != b'\n');
-        let bytes = if is_cut { BYTES_MAX } else { text.len() as u64 };
-        let lines = text.rsplit(|byte| *byte == b'\n');
-        let mut last: VecDeque<_> = lines.filter_map(entry).take(KEPT).collect();
-        last.make_contiguous().reverse();
-        Self { path, bytes, last }
-    }
-
-    pub(super) fn entries(&self) -> &VecDeque<v1::AuditEntry> {
-        &self.last
-    }
-
-    pub(super) fn add(&mut self, entry: v1::AuditEntry) {
-        let line = line(&entry);
-        if self.last.len() >= KEPT {
-            self.last.pop_front();
+impl LineSink for KeptFile {
+    fn write(&mut self, line: &[u8]) -> io::Result<()> {
+        if fs::metadata(&self.0).is_ok_and(|file| file.len() >= BYTES_MAX) {
+            self.shorten()?;
         }
-        self.last.push_back(entry);
-        let written = if self.bytes < BYTES_MAX {
-            self.bytes += line.len() as u64 + 1;
-            append(&self.path, &line)
-        } else {
-            self.rewrite()
-        };
-        if let Err(error) = written {
-            let path = self.path.display();
-            tracing::warn!(%error, "{path}: `leasehold audit` lacks an entry after the next start");
-        }
+        append(&self.0, OWNER_ONLY, line)
     }
+}
 
-    fn rewrite(&mut self) -> io::Result<()> {
-        let text: String = self.last.iter().map(|entry| line(entry) + "\n").collect();
-        self.bytes = text.len() as u64;
-        let new = self.path.with_extension("new");
+impl KeptFile {
+    fn shorten(&self) -> io::Result<()> {
+        let lines: Vec<String> = read(&self.0)?.iter().map(line).collect();
+        let new = self.0.with_extension("new");
         let _ = fs::remove_file(&new);
-        append(&new, text.trim_end())?;
-        fs::rename(new, &self.path)
+        append(&new, OWNER_ONLY, lines.join("\n").as_bytes())?;
+        fs::rename(new, &self.0)
     }
 }
 
@@ -81,16 +62,15 @@ mod tests {
             result: v1::AuditResult::Done.into(),
             ..v1::AuditEntry::default()
         };
+        let add = |number| KeptFile(path.clone()).write(line(&entry(number)).as_bytes()).unwrap();
         let text: String = (0..2_000).map(|number| line(&entry(number)) + "\n").collect();
         fs::write(&path, text).unwrap();
-        let mut kept = Kept::read(path.clone());
-        kept.add(entry(2_000));
+        add(2_000);
         assert!(fs::metadata(&path).unwrap().len() < 11_000_000);
-        kept.add(entry(2_001));
+        add(2_001);
         // The machine fails while a line is written.
         fs::write(&path, fs::read_to_string(&path).unwrap() + "{\"time\":").unwrap();
-        Kept::read(path.clone()).add(entry(2_002));
-        let read = Kept::read(path);
-        assert!(read.entries().iter().cloned().eq((1_003..=2_002).map(entry)));
+        add(2_002);
+        assert!(read(&path).unwrap().into_iter().eq((1_003..=2_002).map(entry)));
     }
 }

@@ -1,29 +1,35 @@
 //! The audit trail: every change that an operator makes at this node, and every refused attempt.
 //!
-//! The actor keeps the last entries and writes each one to the configured places. It has
-//! a thread of its own, so that a slow disk delays no request. A stop writes what is still waiting.
+//! The actor keeps the last entries in memory, and queues each one for the data directory and for
+//! the configured outputs. It never waits for any of them, except for a moment when it stops.
 
 mod kept;
 mod line;
-mod places;
+mod outputs;
 mod repeats;
 
+use std::collections::VecDeque;
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
 use leasehold_actor::{BoxError, CancellationToken, Inbox, Mailbox, ReplyTo, mailbox};
+use leasehold_host::LineWriter;
 use leasehold_proto::v1;
 use tokio::time::{Instant, sleep_until};
 
 use crate::config::AuditConfig;
-use kept::Kept;
-use places::Places;
+use crate::dependencies::{Dependencies, Dependency};
+use kept::{KEPT, KeptFile};
+pub(crate) use outputs::unusable_outputs;
 use repeats::Repeats;
 
-/// Entries that wait to be written. A disk that is so slow has failed.
+/// Entries that wait for the actor, which only queues them.
 const MAILBOX_CAPACITY: usize = 1_024;
 /// An operator waits for the answer, which comes from memory.
 const DEADLINE: Duration = Duration::from_secs(2);
+/// How long a stop waits for each output. One that works needs milliseconds.
+const FLUSH_DEADLINE: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 enum AuditRequest {
@@ -62,16 +68,36 @@ pub fn audit_mailbox() -> (AuditHandle, AuditInbox) {
 
 pub(crate) struct AuditTask {
     inbox: Inbox<AuditRequest>,
-    places: Places,
+    /// The configured outputs.
+    outputs: Vec<(Dependency, LineWriter)>,
+    /// Writes to the data directory.
+    store: LineWriter,
     repeats: Repeats,
-    kept: Kept,
+    /// The last entries, the oldest first.
+    kept: VecDeque<v1::AuditEntry>,
 }
 
 impl AuditTask {
-    /// `data` is the node's data directory.
-    pub(crate) fn new(AuditInbox(inbox): AuditInbox, config: &AuditConfig, data: &Path) -> Self {
-        let (places, kept) = (Places::of(config), Kept::read(data.join("audit.log")));
-        Self { inbox, places, repeats: Repeats::default(), kept }
+    /// `data` is the node's data directory. Each output is tried at once, in the background.
+    ///
+    /// # Errors
+    /// The system gives no thread.
+    pub(crate) fn new(
+        AuditInbox(inbox): AuditInbox,
+        config: &AuditConfig,
+        data: &Path,
+        dependencies: &Dependencies,
+    ) -> io::Result<Self> {
+        let path = data.join("audit.log");
+        let kept = kept::read(&path).unwrap_or_default();
+        let store = LineWriter::start(Dependency::AuditStore.name(), KeptFile(path))?;
+        let outputs = outputs::start(config)?;
+        let task = Self { inbox, outputs, store, repeats: Repeats::default(), kept };
+        for (dependency, writer) in task.writers() {
+            dependencies.add(dependency, writer.health());
+            count_dropped(dependency, writer);
+        }
+        Ok(task)
     }
 
     /// # Errors
@@ -96,6 +122,14 @@ impl AuditTask {
         for entry in self.repeats.take_all() {
             self.write(entry);
         }
+        for (dependency, writer) in self.writers() {
+            if !writer.flush(FLUSH_DEADLINE) {
+                tracing::warn!(
+                    output = dependency.name(),
+                    "entries of the audit trail were not written"
+                );
+            }
+        }
         Ok(())
     }
 
@@ -108,7 +142,7 @@ impl AuditTask {
                     self.write(entry);
                 }
             }
-            AuditRequest::List(request, reply) => reply.send(newest(self.kept.entries(), request)),
+            AuditRequest::List(request, reply) => reply.send(newest(&self.kept, request)),
         }
     }
 
@@ -119,9 +153,34 @@ impl AuditTask {
     }
 
     fn write(&mut self, entry: v1::AuditEntry) {
-        self.places.write(&entry);
-        self.kept.add(entry);
+        let line = line::line(&entry);
+        // If no output works, or none is configured, the node's log stands in.
+        if self.outputs.iter().all(|(_, writer)| writer.health().failure().is_some()) {
+            if entry.result() == v1::AuditResult::Done {
+                tracing::info!("audit: {line}");
+            } else {
+                tracing::warn!("audit: {line}");
+            }
+        }
+        for (dependency, writer) in self.writers() {
+            writer.write(line.as_bytes());
+            count_dropped(dependency, writer);
+        }
+        if self.kept.len() >= KEPT {
+            self.kept.pop_front();
+        }
+        self.kept.push_back(entry);
     }
+
+    fn writers(&self) -> impl Iterator<Item = (Dependency, &LineWriter)> {
+        let outputs = self.outputs.iter().map(|(dependency, writer)| (*dependency, writer));
+        outputs.chain([(Dependency::AuditStore, &self.store)])
+    }
+}
+
+fn count_dropped(dependency: Dependency, writer: &LineWriter) {
+    metrics::counter!("leasehold_audit_entries_dropped_total", "dependency" => dependency.name())
+        .absolute(writer.dropped());
 }
 
 /// The newest entries that a request asks for, the oldest of them first.
@@ -157,6 +216,27 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn an_output_that_fails_is_reported_before_any_entry_and_gets_its_entries_later() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("missing/trail.log");
+        let config = AuditConfig { file: Some(file.clone()), ..AuditConfig::default() };
+        let ((_, inbox), dependencies) = (audit_mailbox(), Dependencies::default());
+        let mut task = AuditTask::new(inbox, &config, directory.path(), &dependencies).unwrap();
+        let reported = async {
+            while !dependencies.failing().contains_key(&Dependency::AuditFile) {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(10 * DEADLINE, reported).await.unwrap();
+        task.write(entry("FenceNode", v1::AuditResult::Done));
+        std::fs::create_dir(directory.path().join("missing")).unwrap();
+        task.write(entry("RemoveNode", v1::AuditResult::Done));
+        assert!(task.writers().all(|(_, writer)| writer.flush(10 * DEADLINE)));
+        assert_eq!(std::fs::read_to_string(file).unwrap().lines().count(), 2);
+        assert!(dependencies.failing().is_empty());
+    }
+
     #[tokio::test(start_paused = true)]
     async fn equal_refusals_make_one_line_a_minute_and_a_stop_writes_what_was_counted() {
         let directory = tempfile::tempdir().unwrap();
@@ -164,8 +244,8 @@ mod tests {
         let config = AuditConfig { file: Some(file.clone()), ..AuditConfig::default() };
         let (audit, inbox) = audit_mailbox();
         let stop = CancellationToken::new();
-        let running =
-            tokio::spawn(AuditTask::new(inbox, &config, directory.path()).run(stop.clone()));
+        let task = AuditTask::new(inbox, &config, directory.path(), &Dependencies::default());
+        let running = tokio::spawn(task.unwrap().run(stop.clone()));
         let request = v1::ListAuditRequest::default();
         let times = async |audit: &AuditHandle| {
             let entries = audit.list(request).await.unwrap();

@@ -113,6 +113,17 @@ impl Archive {
         Ok(archive)
     }
 
+    /// An archive that has read nothing yet, and so takes its store for empty.
+    #[cfg(test)]
+    pub(crate) fn unread(store: HistoryStore) -> Self {
+        Self { store: Arc::new(store), newest: 0, gap: None }
+    }
+
+    /// The first error of any operation, also of a clone.
+    pub(crate) fn failure(&self) -> Option<StorageError> {
+        self.store.failure().cloned()
+    }
+
     pub(crate) fn newest(&self) -> u64 {
         self.newest
     }
@@ -334,6 +345,10 @@ pub(crate) mod tests {
     pub(crate) const FIRST: u64 = DAY_S / MINUTE_S;
 
     pub(crate) fn open(home: &TempDir) -> Archive {
+        Archive::open(directory(home).open().unwrap()).unwrap()
+    }
+
+    pub(crate) fn directory(home: &TempDir) -> leasehold_storage::HistoryDirectory {
         let by = Use {
             node: NodeId(1),
             incarnation: Incarnation([1; 16]),
@@ -341,8 +356,7 @@ pub(crate) mod tests {
             was_restored: false,
             is_rehearsal: false,
         };
-        let store = DataDirectory::open(home.path(), by).unwrap().open_history().unwrap();
-        Archive::open(store).unwrap()
+        DataDirectory::open(home.path(), by).unwrap().history()
     }
 
     /// A minute of which `known_s` seconds are known. One caller went without a license.

@@ -4,10 +4,12 @@
 //! A node that was down gets the records that it lacks from others, block by block. If that fails, it tries
 //! again a minute later.
 //!
-//! This actor waits for others, such as the steward. Nothing but operators waits for it.
+//! This actor waits for others, such as the steward. Nothing but operators waits for it. While
+//! its disk fails, it keeps recording for the other nodes.
 
 pub(crate) mod archive;
 pub(crate) mod question;
+mod recovery;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -17,18 +19,21 @@ use leasehold_actor::{BoxError, CancellationToken, Inbox, Mailbox, ReplyTo, mail
 use leasehold_core::history::{Block, Minute, NodeUse, Places, Recorder, Roster, SAMPLE_MS};
 use leasehold_core::id::NodeId;
 use leasehold_core::time::Moment;
+use leasehold_host::on_new_thread;
 use leasehold_proto::internal::v1 as wire;
 use leasehold_proto::v1;
-use leasehold_storage::{HistoryStore, StorageError};
+use leasehold_storage::HistoryDirectory;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 use tonic::Status;
 
 use crate::actors::reach::Reach;
+use crate::dependencies::Dependency;
 use crate::peers::encode;
 use crate::services::admin::clocks::time_of_day_ms;
-use archive::{Archive, Length};
+use archive::Length;
+use recovery::RecoveringArchive;
 
 /// Requests of operators and of other nodes, which ask one after the other.
 const MAILBOX_CAPACITY: usize = 64;
@@ -106,7 +111,7 @@ pub fn history_mailbox() -> (HistoryHandle, HistoryInbox) {
 pub(crate) struct HistoryTask {
     inbox: Inbox<HistoryRequest>,
     reach: Reach,
-    archive: Archive,
+    archive: RecoveringArchive,
     /// `None`: this node does not lead.
     recorder: Option<Recorder>,
     /// At the leader: when to send the begun minute again.
@@ -123,28 +128,16 @@ pub(crate) struct HistoryTask {
 
 impl HistoryTask {
     /// To be made in the runtime that does the node's other work.
-    ///
-    /// # Errors
-    /// The disk can't be read.
     pub(crate) fn new(
         HistoryInbox(inbox): HistoryInbox,
         reach: Reach,
-        store: HistoryStore,
-    ) -> Result<Self, StorageError> {
-        let archive = Archive::open(store)?;
+        directory: HistoryDirectory,
+    ) -> Self {
+        let health = reach.observations.dependencies.track(Dependency::History);
+        let archive = RecoveringArchive::new(directory, health);
         let (recorder, lacking, fetching, answering) = Default::default();
         let (next_sent, others) = (Instant::now(), Handle::current());
-        Ok(Self {
-            inbox,
-            reach,
-            archive,
-            recorder,
-            next_sent,
-            lacking,
-            fetching,
-            answering,
-            others,
-        })
+        Self { inbox, reach, archive, recorder, next_sent, lacking, fetching, answering, others }
     }
 
     /// # Errors
@@ -154,6 +147,12 @@ impl HistoryTask {
         // A sample that was not taken in time is not known, so it is not made up for.
         samples.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
+            // A question in flight keeps the database open.
+            if self.answering.is_empty() && self.archive.recover() {
+                // These blocks were for the gap of the history that was open before.
+                self.lacking.clear();
+                self.fetching = JoinSet::new();
+            }
             self.fetch_next();
             tokio::select! {
                 biased;
@@ -165,9 +164,7 @@ impl HistoryTask {
                 _ = samples.tick() => self.sample().await,
                 Some(fetched) = self.fetching.join_next() => {
                     match fetched {
-                        Ok(Ok((length, number, block))) => {
-                            log_failure(self.fill(length, number, &block));
-                        }
+                        Ok(Ok((length, number, block))) => self.fill(length, number, &block),
                         Ok(Err(silent)) => self.lacking.retain(|(node, ..)| *node != silent),
                         Err(_is_stopping) => {}
                     }
@@ -180,13 +177,13 @@ impl HistoryTask {
     fn handle(&mut self, request: HistoryRequest) {
         match request {
             HistoryRequest::Keep { minute, is_over: false, .. } => {
-                log_failure(self.archive.set_begun(&minute));
+                self.archive.with(|archive| archive.set_begun(&minute));
             }
             HistoryRequest::Keep { from, minute, is_over: true } => self.keep(&minute, &[from]),
             HistoryRequest::Fetch(request, reply) => {
                 let length = if request.quarters { Length::Quarter } else { Length::Minute };
-                let parts = self.archive.parts(length, request.block, &[]);
-                reply.send(parts.ok().map(|(known, features)| wire::FetchResponse {
+                let parts = self.archive.with(|archive| archive.parts(length, request.block, &[]));
+                reply.send(parts.map(|(known, features)| wire::FetchResponse {
                     known: known.into(),
                     features:
                         features.into_iter().map(|(it, part)| (it.into(), part.into())).collect(),
@@ -199,22 +196,39 @@ impl HistoryTask {
                 let text = "this node is busy with other questions about the history: ask again";
                 reply.send(Err(Status::resource_exhausted(text)));
             }
-            HistoryRequest::Show { request, current, reply } => {
-                let (archive, calendar) = (self.archive.clone(), self.reach.calendar.clone());
-                let now_s = now_s(&self.reach);
-                self.answering.spawn_blocking(move || {
-                    // Without a leader, this node's own copy has the minute up to the last sample.
-                    let current = current.or_else(|| archive.begun().ok());
-                    reply.send(question::answer(&archive, current, &calendar, now_s, &request));
-                });
-            }
+            HistoryRequest::Show { request, current, reply } => self.show(request, current, reply),
         }
+    }
+
+    fn show(
+        &mut self,
+        request: v1::ShowHistoryRequest,
+        current: Option<Minute>,
+        reply: ReplyTo<Result<v1::ShowHistoryResponse, Status>>,
+    ) {
+        let unavailable = |cause: String| {
+            Status::unavailable(format!(
+                "this node can't read its history, so ask another one: {cause}"
+            ))
+        };
+        let Some(archive) = self.archive.get().cloned() else {
+            return reply.send(Err(unavailable(self.archive.health.failure().unwrap_or_default())));
+        };
+        let (calendar, now_s) = (self.reach.calendar.clone(), now_s(&self.reach));
+        let answer = on_new_thread("history-read", move || {
+            // Without a leader, this node's own copy has the minute up to the last sample.
+            let current = current.or_else(|| archive.begun().ok());
+            question::answer(&archive, current, &calendar, now_s, &request)
+        });
+        self.answering.spawn(async move {
+            reply.send(answer.await.unwrap_or_else(|error| Err(unavailable(error.to_string()))));
+        });
     }
 
     /// Keeps the minute that is not over, so that this node can go on with it if it leads again.
     fn stop_recording(&mut self) {
         if let Some(recorder) = self.recorder.take() {
-            log_failure(self.archive.set_begun(recorder.current()));
+            self.archive.with(|archive| archive.set_begun(recorder.current()));
         }
     }
 
@@ -229,10 +243,9 @@ impl HistoryTask {
                 (*node, NodeUse { report: &it.report, epoch: it.epoch, age_ms: it.age_ms })
             })
             .collect();
-        if self.recorder.is_none() {
-            self.recorder = self.archive.begun().inspect_err(log_error).ok().map(Recorder::with);
-        }
-        let Some(recorder) = &mut self.recorder else { return };
+        let recorder = self.recorder.get_or_insert_with(|| {
+            Recorder::with(self.archive.with(|archive| archive.begun()).unwrap_or_default())
+        });
         let now_s = now_s(&self.reach);
         let roster = self.reach.consensus.read(|replica| Roster::of(&replica.ledger));
         if let Some(minute) = recorder.sample(now_s, &roster, &reports) {
@@ -241,7 +254,7 @@ impl HistoryTask {
             let others = self.reach.members().into_iter().filter(|node| *node != self.reach.node);
             self.keep(&minute, &others.take(ASKED_MAX).collect::<Vec<_>>());
         } else if self.next_sent <= Instant::now() {
-            log_failure(self.archive.set_begun(recorder.current()));
+            self.archive.with(|archive| archive.set_begun(recorder.current()));
             let bytes = send_to_others(&self.reach, &self.others, recorder.current(), false);
             self.next_sent = Instant::now() + Duration::from_millis(bytes / BEGUN_BYTES_PER_MS);
         }
@@ -249,8 +262,8 @@ impl HistoryTask {
 
     /// Keeps a minute. If records before it are missing, asks these nodes for their blocks.
     fn keep(&mut self, minute: &Minute, from: &[NodeId]) {
-        log_failure(self.archive.keep(minute));
-        let Some(gap) = self.archive.gap().filter(|_| self.lacking.is_empty()) else { return };
+        let gap = self.archive.with(|archive| archive.keep(minute).map(|()| archive.gap()));
+        let Some(gap) = gap.flatten().filter(|_| self.lacking.is_empty()) else { return };
         for length in [Length::Minute, Length::Quarter] {
             let number = |minute: u64| minute * 60 / length.seconds() / length.slots();
             let newest = number(minute.number);
@@ -264,9 +277,11 @@ impl HistoryTask {
     }
 
     /// Adds another node's block. After the last one, nothing is missing.
-    fn fill(&mut self, length: Length, number: u64, block: &Block) -> Result<(), StorageError> {
-        self.archive.fill(length, number, block)?;
-        if self.lacking.is_empty() { self.archive.set_gap(None) } else { Ok(()) }
+    fn fill(&mut self, length: Length, number: u64, block: &Block) {
+        self.archive.with(|archive| {
+            archive.fill(length, number, block)?;
+            if self.lacking.is_empty() { archive.set_gap(None) } else { Ok(()) }
+        });
     }
 
     /// Fetches one block at a time, so that no node is busy with it.
@@ -313,12 +328,4 @@ fn now_s(reach: &Reach) -> u64 {
     let now = Moment(reach.clock.now());
     let agreed = reach.consensus.read(|replica| time_of_day_ms(replica, now));
     u64::try_from(agreed.unwrap_or_else(|| reach.clock.wall_ms()) / 1_000).unwrap_or(0)
-}
-
-fn log_failure(result: Result<(), StorageError>) {
-    let _ = result.inspect_err(log_error);
-}
-
-fn log_error(error: &StorageError) {
-    tracing::error!(%error, "the history of use lacks a minute at this node");
 }

@@ -55,8 +55,10 @@ pub(crate) fn answer(
 ) -> Result<v1::ShowHistoryResponse, Status> {
     let question = Question::of(calendar, now_s, request)?;
     let time = question.from_s..question.until_s;
-    let unreadable =
-        |error: leasehold_storage::StorageError| Status::unavailable(error.to_string());
+    // The error's own text advises what to do about a node's log. `status` shows the cause.
+    let unreadable = |_: leasehold_storage::StorageError| {
+        Status::unavailable("this node can't read its history: ask another node")
+    };
     let mut sums = Sums::default();
     let places = if question.by_site { Places::All } else { Places::WholeCluster };
     for timed in

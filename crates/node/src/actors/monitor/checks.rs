@@ -1,21 +1,22 @@
 //! The checks of `/readyz`: whether engines should use this node, and if not, why. The gRPC
 //! health, for load balancers, probes and engines, follows these checks.
 
+use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_core::desk::DeskStatus;
 use leasehold_core::entitlement::Date;
 use leasehold_core::ledger::event::Override;
-use leasehold_core::ledger::{Drain, Ledger};
+use leasehold_core::ledger::{Contract, Drain, Ledger};
 use leasehold_core::time::Moment;
 use leasehold_storage::DirectoryState;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use super::Monitor;
-use crate::http::{Readiness, SITE_OPEN};
+use crate::http::{NEW_CHECKOUTS, Readiness, SITE_OPEN};
 
 /// The names of the checks.
-pub const CHECKS: [&str; 6] =
-    ["founded", "leader_known", "entitled", "lending", "certificate", SITE_OPEN];
+pub const CHECKS: [&str; 7] =
+    ["founded", "leader_known", "entitled", "lending", "certificate", SITE_OPEN, NEW_CHECKOUTS];
 
 impl Monitor {
     pub(super) fn update_readiness(&self, desk: &DeskStatus, has_leader: bool) {
@@ -52,6 +53,22 @@ impl Monitor {
         });
         set("certificate", expired.is_none(), &expired.unwrap_or_default());
         set(SITE_OPEN, drained.is_none(), &drained.unwrap_or_default());
+        let denial = self.reach.consensus.read(|replica| why_all_are_denied(&replica.ledger));
+        set(NEW_CHECKOUTS, denial.is_none(), denial.unwrap_or_default());
+    }
+}
+
+/// Why the cluster denies every new checkout, if it does although it has an entitlement.
+fn why_all_are_denied(ledger: &Ledger) -> Option<&'static str> {
+    let is_running = ledger.sets().iter().any(|(_, set)| set.contract == Contract::Running);
+    if ledger.has_lapsed() {
+        Some(
+            "the vendor could not be reached for too long (CONTACT_LAPSED): see `leasehold cloud status`",
+        )
+    } else if ledger.installed().is_some() && !is_running {
+        Some("no license set has a running contract: see `leasehold set list`")
+    } else {
+        None
     }
 }
 
@@ -121,10 +138,30 @@ pub const LICENSING: &str = "leasehold.v1.Licensing";
 /// The name under which a node reports whether it grants new checkouts.
 const CHECKOUT: &str = "leasehold.v1.Licensing/Checkout";
 
-/// Sets the health by the readiness checks. A node of a drained site keeps serving, except for new
-/// checkouts. A load balancer that dropped the node would cut off running calls, which renew there.
-pub(super) async fn publish_health(health: &HealthReporter, readiness: &Readiness) {
-    set(health, readiness.can_serve(), readiness.is_ready()).await;
+/// Makes the health follow the readiness checks, until `stop`.
+///
+/// # Errors
+/// None.
+pub async fn follow_readiness(
+    health: HealthReporter,
+    readiness: Readiness,
+    stop: CancellationToken,
+) -> Result<(), BoxError> {
+    let mut checks = readiness.observe();
+    loop {
+        publish_health(&health, &readiness).await;
+        if stop.run_until_cancelled(checks.changed()).await.is_none() {
+            // Engines and load balancers must learn of a stop before the services end.
+            publish_not_serving(&health).await;
+            return Ok(());
+        }
+    }
+}
+
+/// A node of a drained site keeps serving, except for new checkouts. A load balancer that dropped
+/// the node would cut off running calls, which renew there.
+async fn publish_health(health: &HealthReporter, readiness: &Readiness) {
+    set(health, readiness.can_serve(), readiness.grants_new()).await;
 }
 
 /// Reports that the node serves nothing: it is starting or being stopped.
@@ -148,7 +185,7 @@ mod tests {
     use tonic_health::server::HealthService;
 
     use super::{minute, *};
-    use crate::http::SITE_OPEN;
+    use crate::http::RESPONSIVE;
 
     #[test]
     fn the_end_of_a_drain_is_shown_with_its_minute() {
@@ -156,17 +193,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_of_a_drained_site_serves_running_calls_and_takes_no_new_ones() {
+    async fn a_node_that_grants_nothing_new_still_serves_running_calls_unless_it_hangs() {
         let (health, readiness) = (HealthReporter::new(), Readiness::requiring(&["lending"]));
         let service = HealthService::from_health_reporter(health.clone());
         let steps = [
-            ("starting", false, true, [false; 3]),
-            ("ready", true, true, [true; 3]),
-            ("drained", true, false, [true, true, false]),
+            ("starting", Some("lending"), [false; 3]),
+            ("ready", None, [true; 3]),
+            ("drained", Some(SITE_OPEN), [true, true, false]),
+            ("contact has lapsed", Some(NEW_CHECKOUTS), [true, true, false]),
+            ("a loop hangs", Some(RESPONSIVE), [false; 3]),
         ];
-        for (step, is_lending, is_open, expected) in steps {
-            readiness.set("lending", is_lending, "");
-            readiness.set(SITE_OPEN, is_open, "");
+        for (step, failing, expected) in steps {
+            for check in ["lending", SITE_OPEN, NEW_CHECKOUTS, RESPONSIVE] {
+                readiness.set(check, failing != Some(check), "");
+            }
             publish_health(&health, &readiness).await;
             for (name, expected) in ["", LICENSING, CHECKOUT].into_iter().zip(expected) {
                 let request = Request::new(HealthCheckRequest { service: name.to_owned() });

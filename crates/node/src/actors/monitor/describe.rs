@@ -10,6 +10,18 @@ pub(super) fn all() {
     contact_and_sites();
     engines();
     cluster();
+    dependencies();
+}
+
+fn dependencies() {
+    describe_gauge!(
+        "leasehold_dependency_failing",
+        "1 while something fails that granting does not need, such as the resolver or the log."
+    );
+    describe_counter!(
+        "leasehold_audit_entries_dropped_total",
+        "Entries of the audit trail that an output lost, because it took none for too long."
+    );
 }
 
 fn cluster() {

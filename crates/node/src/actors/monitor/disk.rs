@@ -4,7 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use metrics::gauge;
+use leasehold_host::on_new_thread;
+use metrics::{Gauge, gauge};
 use tokio::task::JoinHandle;
 
 use super::publish::approximate;
@@ -16,38 +17,55 @@ const EVERY: Duration = Duration::from_secs(15);
 pub(super) struct Disk {
     data_dir: PathBuf,
     due: Instant,
-    /// The check in progress. It has a thread of its own, so a disk that hangs doesn't delay the
-    /// other metrics. The next check begins only after this one has ended, so there is never a
-    /// second thread.
-    check: Option<JoinHandle<()>>,
+    /// These are separate, because only the size includes folders that may be other disks. If one
+    /// of those hangs, the free space is still known.
+    size: Measurement,
+    available: Measurement,
 }
+
+/// The measurement in progress. It has a thread of its own, so a disk that hangs doesn't delay the
+/// other metrics. The next one begins only after this one has ended, so there is never a second
+/// thread.
+#[derive(Default)]
+struct Measurement(Option<JoinHandle<()>>);
 
 impl Disk {
     pub(super) fn new(data_dir: PathBuf) -> Self {
-        Self { data_dir, due: Instant::now(), check: None }
+        let (size, available) = Default::default();
+        Self { data_dir, due: Instant::now(), size, available }
     }
 
     pub(super) fn publish_when_due(&mut self) {
-        let is_checking = self.check.as_ref().is_some_and(|check| !check.is_finished());
-        if is_checking || Instant::now() < self.due {
+        if Instant::now() < self.due {
             return;
         }
         self.due = Instant::now() + EVERY;
-        let data_dir = self.data_dir.clone();
-        self.check = Some(tokio::task::spawn_blocking(move || match measure(&data_dir) {
-            Ok((used, available)) => {
-                gauge!("leasehold_db_total_size_in_bytes").set(approximate(used));
-                gauge!("leasehold_disk_available_bytes").set(approximate(available));
+        self.size.start(&self.data_dir, size_of, || gauge!("leasehold_db_total_size_in_bytes"));
+        self.available
+            .start(&self.data_dir, available, || gauge!("leasehold_disk_available_bytes"));
+    }
+}
+
+impl Measurement {
+    /// `gauge` is made only for a result, because a new gauge shows 0.
+    fn start(&mut self, path: &Path, measure: fn(&Path) -> io::Result<u64>, gauge: fn() -> Gauge) {
+        if self.0.as_ref().is_some_and(|task| !task.is_finished()) {
+            return;
+        }
+        let path = path.to_owned();
+        self.0 = Some(tokio::spawn(async move {
+            match on_new_thread("disk-size", move || measure(&path)).await.flatten() {
+                Ok(bytes) => gauge().set(approximate(bytes)),
+                Err(error) => tracing::debug!(%error, "the data directory can't be measured"),
             }
-            Err(error) => tracing::debug!(%error, "the data directory can't be measured"),
         }));
     }
 }
 
-/// Returns the size of the data directory, and the free space on its disk, in bytes.
-fn measure(data_dir: &Path) -> io::Result<(u64, u64)> {
-    let disk = rustix::fs::statvfs(data_dir)?;
-    Ok((size_of(data_dir)?, disk.f_bavail.saturating_mul(disk.f_frsize)))
+/// The free space on the disk of a directory, in bytes.
+fn available(directory: &Path) -> io::Result<u64> {
+    let disk = rustix::fs::statvfs(directory)?;
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
 fn size_of(directory: &Path) -> io::Result<u64> {
@@ -71,8 +89,10 @@ mod tests {
         std::fs::create_dir(home.path().join("log")).unwrap();
         std::fs::write(home.path().join("stamp"), [0; 10]).unwrap();
         std::fs::write(home.path().join("log").join("1"), [0; 90]).unwrap();
-        let (used, available) = measure(home.path()).unwrap();
-        assert_eq!(used, 100);
-        assert!(available > 0, "this test has just written files to the disk");
+        assert_eq!(size_of(home.path()).unwrap(), 100);
+        assert!(
+            available(home.path()).unwrap() > 0,
+            "this test has just written files to the disk"
+        );
     }
 }

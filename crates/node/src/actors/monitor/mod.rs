@@ -1,8 +1,9 @@
-//! The monitor: once a second, it turns the state of the other actors into readiness, gRPC health
-//! and metrics. It decides nothing, and is restarted if it fails.
+//! The monitor: once a second, it turns the state of the other actors into readiness and
+//! metrics. It decides nothing, and is restarted if it fails.
 
 mod checks;
 mod cluster;
+mod dependencies;
 mod describe;
 mod disk;
 mod missing;
@@ -21,7 +22,6 @@ use leasehold_core::ledger::Divergence;
 use leasehold_core::time::Moment;
 use metrics::counter;
 use tokio::sync::watch;
-use tonic_health::server::HealthReporter;
 
 use super::now;
 use crate::actors::reach::Reach;
@@ -34,7 +34,8 @@ use cluster::ClusterTotals;
 use missing::MissingUnits;
 use publish::PoolPeaks;
 
-pub use checks::{CHECKS, LICENSING, publish_not_serving};
+pub use checks::{CHECKS, LICENSING, follow_readiness, publish_not_serving};
+pub(crate) use dependencies::DependencyMonitor;
 
 const EVERY: Duration = Duration::from_secs(1);
 
@@ -44,7 +45,7 @@ pub struct Monitor {
     pub reach: Reach,
     pub readiness: Readiness,
     pub telemetry: Telemetry,
-    pub health: HealthReporter,
+    pub(crate) dependencies: DependencyMonitor,
     pub certificates: Certificates,
     pub(crate) rejected_engines: RecentRejections,
     pub data_dir: PathBuf,
@@ -134,7 +135,7 @@ impl Catalogs {
 impl Monitor {
     /// # Errors
     /// None. This runs until `stop`.
-    pub async fn run(self, stop: CancellationToken) -> Result<(), BoxError> {
+    pub async fn run(mut self, stop: CancellationToken) -> Result<(), BoxError> {
         describe::all();
         let mut disk = disk::Disk::new(self.data_dir.clone());
         let mut ticks = tokio::time::interval(EVERY);
@@ -159,7 +160,8 @@ impl Monitor {
             self.update_readiness(&desk, leader.is_some());
             self.tell_if_alone(&desk, &mut was_alone);
             self.tell_divergences(&mut differing);
-            checks::publish_health(&self.health, &self.readiness).await;
+            self.dependencies.probe(&self.reach.consensus).await;
+            self.dependencies.publish();
             check.run_when_due(&self.reach.consensus);
             let pools = self.reach.consensus.read(|replica| publish::Pools::of(&replica.ledger));
             let is_leader = leader == Some(self.reach.node);

@@ -256,7 +256,8 @@ mod tests {
         let (audit, inbox) = audit_mailbox();
         let stop = CancellationToken::new();
         let home = tempfile::tempdir().unwrap();
-        let task = AuditTask::new(inbox, &AuditConfig::default(), home.path());
+        let task = AuditTask::new(inbox, &AuditConfig::default(), home.path(), &Default::default())
+            .unwrap();
         tokio::spawn(task.run(stop.clone()));
         let access = Access { node: NodeId(7), clock: Clock::Steady, audit: audit.clone() };
         let request = |path: &str| {

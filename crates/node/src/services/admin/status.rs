@@ -17,6 +17,7 @@ use leasehold_proto::v1;
 use leasehold_storage::DirectoryState;
 
 use crate::actors::reach::Reach;
+use crate::dependencies::{self, Failures};
 use crate::node::Certificates;
 use crate::peers::{AgedReport, NodeReports};
 use crate::services::admin::clocks;
@@ -39,6 +40,8 @@ pub(crate) struct Sources {
     behind: BTreeMap<NodeId, u64>,
     /// Until when this node may grant licenses while it is isolated. `None` if it is not isolated.
     alone_until: Option<Moment>,
+    /// This node's own. They are known even if it has no lease, and so no report.
+    failing_dependencies: Failures,
 }
 
 impl Sources {
@@ -55,7 +58,18 @@ impl Sources {
         reports.extend(epoch.map(|epoch| (reach.node, AgedReport { epoch, age_ms: 0, report })));
         let (leader, raft) = (reach.leading_node().await, reach.consensus.status());
         let Reach { node, is_rehearsal, .. } = *reach;
-        Self { node, is_rehearsal, now, leader, raft, reports, behind, alone_until }
+        let failing_dependencies = reach.observations.dependencies.report();
+        Self {
+            node,
+            is_rehearsal,
+            now,
+            leader,
+            raft,
+            reports,
+            behind,
+            alone_until,
+            failing_dependencies,
+        }
     }
 
     /// What node 1 has when node 2 leads.
@@ -63,7 +77,17 @@ impl Sources {
     pub(crate) fn of_follower(reports: NodeReports) -> Self {
         let (node, leader, now, raft) = (NodeId(1), Some(NodeId(2)), Moment(0), Status::default());
         let behind = BTreeMap::new();
-        Self { node, is_rehearsal: false, now, leader, raft, reports, behind, alone_until: None }
+        Self {
+            node,
+            is_rehearsal: false,
+            now,
+            leader,
+            raft,
+            reports,
+            behind,
+            alone_until: None,
+            failing_dependencies: Failures::new(),
+        }
     }
 }
 
@@ -118,6 +142,8 @@ pub(crate) fn status_of(
             .chain(sources.is_rehearsal.then(|| warnings::REHEARSAL.to_owned()))
             .chain(clocks::warnings(replica, sources.now, &sources.reports))
             .chain(warnings::certificates_of_others(ledger, sources.node, &sources.reports))
+            .chain(dependencies::warnings(sources.node, &sources.failing_dependencies))
+            .chain(warnings::dependencies_of_others(sources.node, &live.reports))
             .chain(warnings::wrong_addresses(&live.reports))
             .chain(warnings::sites_served_elsewhere(ledger, &live.reports))
             .collect(),

@@ -13,6 +13,7 @@ use leasehold_core::ledger::{Ledger, Overridden, SetState, Term};
 use leasehold_core::served_elsewhere;
 use leasehold_core::shortfall::{Shortfall, shortfalls};
 
+use crate::dependencies;
 use crate::node::Certificates;
 use crate::own_addresses::advice;
 use crate::peers::NodeReports;
@@ -76,6 +77,17 @@ fn expires_soon(until_s: u64, now_s: u64) -> Option<String> {
 
 fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+}
+
+/// Warnings about the things that fail around other nodes than `answering`, by their last reports.
+pub(crate) fn dependencies_of_others(
+    answering: NodeId,
+    reports: &BTreeMap<NodeId, &DeskReport>,
+) -> Vec<String> {
+    let others = reports.iter().filter(|(node, _)| **node != answering);
+    others
+        .flat_map(|(node, report)| dependencies::warnings(*node, &report.failing_dependencies))
+        .collect()
 }
 
 /// Warnings about addresses that nodes announce, but can't reach themselves.

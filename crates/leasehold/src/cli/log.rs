@@ -1,0 +1,50 @@
+//! The level and the format of a node's log.
+
+use std::io::IsTerminal;
+
+use leasehold_node::config::{LogConfig, LogFormat, LogLevel};
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::MakeWriter;
+
+/// Sends the log to `writer`, which stands for standard error.
+pub(super) fn start_log<W>(config: LogConfig, writer: W)
+where
+    W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
+{
+    let level = match config.level {
+        LogLevel::Error => "error",
+        LogLevel::Warn => "warn",
+        LogLevel::Info => "info",
+        LogLevel::Debug => "debug",
+        LogLevel::Trace => "trace",
+    };
+    // At the level `trace`, libraries log everything, too. At other levels, they log only what
+    // `LIBRARIES` allows, because their messages help only to debug the libraries.
+    let filter = EnvFilter::new(match config.level {
+        LogLevel::Trace => level.to_owned(),
+        LogLevel::Error | LogLevel::Warn | LogLevel::Info | LogLevel::Debug => {
+            format!("{},leasehold={level},{}", LIBRARIES, own_crates(level))
+        }
+    });
+    let log = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(writer)
+        // The subscriber would report a failed write with `eprintln!`, which then panics.
+        .log_internal_errors(false)
+        .with_ansi(std::io::stderr().is_terminal());
+    match config.format {
+        LogFormat::Text => log.with_target(false).init(),
+        LogFormat::Json => log.json().flatten_event(true).init(),
+    }
+}
+
+/// The log levels of libraries. Openraft may log only errors, because it warns of each message that
+/// a dead node does not answer, some ten per second. `leasehold_consensus` logs once that the node
+/// is silent. `openraft::progress` may log warnings, because it has only one: a follower has lost
+/// data that it had.
+const LIBRARIES: &str = "warn,openraft=error,openraft::progress=warn,rustls=error";
+
+fn own_crates(level: &str) -> String {
+    let crates = ["actor", "client", "consensus", "core", "host", "node", "storage", "tls"];
+    crates.map(|name| format!("leasehold_{name}={level}")).join(",")
+}

@@ -1,0 +1,221 @@
+//! The configured outputs of the audit trail: a file, journald and syslog. Each has a queue and a
+//! thread of its own, so one that is full or hangs delays no other.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::net::UnixDatagram;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use leasehold_host::{LineSink, LineWriter};
+use rustix::io::Errno;
+
+use crate::config::AuditConfig;
+use crate::dependencies::Dependency;
+
+const JOURNALD: &str = "/run/systemd/journal/socket";
+const SYSLOG: &str = "/dev/log";
+/// The facility for security messages that only few may read (10), and the severity "notice" (5).
+const SYSLOG_PRIORITY: u8 = 10 * 8 + 5;
+/// A log service that takes no line for so long hangs.
+const SEND_DEADLINE: Duration = Duration::from_secs(1);
+/// The group may read the file, so that a log shipper can.
+const FILE_MODE: u32 = 0o640;
+
+struct Output {
+    kind: Kind,
+    path: PathBuf,
+    /// Whether the current line has failed before, and is in the node's log.
+    is_logged: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    File,
+    Journald,
+    Syslog,
+}
+
+/// Starts a writer for each configured output.
+///
+/// # Errors
+/// The system gives no thread.
+pub(super) fn start(config: &AuditConfig) -> io::Result<Vec<(Dependency, LineWriter)>> {
+    let start = |(dependency, output): (Dependency, Output)| {
+        Ok((dependency, LineWriter::start(dependency.name(), output)?))
+    };
+    configured(config).map(start).collect()
+}
+
+/// Says which of the configured outputs this user can't write to. Writes nothing.
+pub(crate) fn unusable_outputs(config: &AuditConfig) -> impl Iterator<Item = String> {
+    configured(config).filter_map(|(_, mut output)| {
+        let error = match output.kind {
+            Kind::File => output.explain(may_append(&output.path)).err(),
+            Kind::Journald | Kind::Syslog => output.check().err(),
+        };
+        Some(format!("the audit trail can't be written to {}", error?))
+    })
+}
+
+fn configured(config: &AuditConfig) -> impl Iterator<Item = (Dependency, Output)> + use<> {
+    let AuditConfig { file, journald, syslog } = config;
+    let outputs = [
+        file.clone().map(|file| (Dependency::AuditFile, Kind::File, file)),
+        journald.then(|| (Dependency::Journald, Kind::Journald, JOURNALD.into())),
+        syslog.then(|| (Dependency::Syslog, Kind::Syslog, SYSLOG.into())),
+    ];
+    let outputs = outputs.into_iter().flatten();
+    outputs.map(|(dependency, kind, path)| (dependency, Output { kind, path, is_logged: false }))
+}
+
+impl LineSink for Output {
+    fn check(&mut self) -> io::Result<()> {
+        self.explain(match self.kind {
+            Kind::File => open(&self.path, FILE_MODE).map(drop),
+            Kind::Journald | Kind::Syslog => {
+                UnixDatagram::unbound().and_then(|socket| socket.connect(&self.path))
+            }
+        })
+    }
+
+    fn write(&mut self, line: &[u8]) -> io::Result<()> {
+        let text = String::from_utf8_lossy(line);
+        let written = match self.kind {
+            Kind::File => append(&self.path, FILE_MODE, line),
+            Kind::Journald => {
+                let fields = "SYSLOG_IDENTIFIER=leasehold\nPRIORITY=5";
+                send(&self.path, &format!("{fields}\nMESSAGE=audit: {text}\n"))
+            }
+            Kind::Syslog => {
+                let process = std::process::id();
+                send(&self.path, &format!("<{SYSLOG_PRIORITY}>leasehold[{process}]: audit: {text}"))
+            }
+        };
+        if written.is_err() && !self.is_logged {
+            tracing::warn!(failed = %self.path.display(), "audit: {text}");
+        }
+        // A line that is too long for a socket would fail for ever, and hold up all others.
+        let is_too_long = |error: &io::Error| Errno::from_io_error(error) == Some(Errno::MSGSIZE);
+        let written =
+            written.or_else(|error| if is_too_long(&error) { Ok(()) } else { Err(error) });
+        self.is_logged = written.is_err();
+        self.explain(written)
+    }
+}
+
+impl Output {
+    /// Adds the path to an error.
+    fn explain(&self, result: io::Result<()>) -> io::Result<()> {
+        result.map_err(|error| io::Error::other(format!("{}: {error}", self.path.display())))
+    }
+}
+
+/// Appends a whole line or nothing. Opens the file for each line, so that other programs may rename
+/// it at any time.
+pub(super) fn append(path: &Path, mode: u32, line: &[u8]) -> io::Result<()> {
+    let mut file = open(path, mode)?;
+    let before = file.metadata()?;
+    // A pipe or a terminal can be neither synced nor truncated.
+    if !before.is_file() {
+        return file.write_all(&[line, b"\n"].concat());
+    }
+    let separator: &[u8] = if ends_with_cut_line(path, before.len()) { b"\n" } else { b"" };
+    let written =
+        file.write_all(&[separator, line, b"\n"].concat()).and_then(|()| file.sync_data());
+    if written.is_err() {
+        // If this fails, too, the next line begins with a separator.
+        let _ = file.set_len(before.len());
+    }
+    written
+}
+
+fn open(path: &Path, mode: u32) -> io::Result<File> {
+    OpenOptions::new().append(true).create(true).mode(mode).open(path)
+}
+
+/// Whether the last line of a file has no end, as after a power cut.
+fn ends_with_cut_line(path: &Path, length: u64) -> bool {
+    let Some(last) = length.checked_sub(1) else { return false };
+    let mut byte = [0];
+    File::open(path).and_then(|file| file.read_exact_at(&mut byte, last)).is_ok() && byte != [b'\n']
+}
+
+/// Checks that the file can be written, or else that its folder lets it be created.
+fn may_append(path: &Path) -> io::Result<()> {
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+    let existing = if path.exists() { path } else { folder.unwrap_or(Path::new(".")) };
+    if path.is_dir() {
+        return Err(Errno::ISDIR.into());
+    }
+    Ok(rustix::fs::access(existing, rustix::fs::Access::WRITE_OK)?)
+}
+
+fn send(socket: &Path, message: &str) -> io::Result<()> {
+    let sender = UnixDatagram::unbound()?;
+    sender.set_write_timeout(Some(SEND_DEADLINE))?;
+    match sender.send_to(message.as_bytes(), socket) {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            Err(io::Error::other("the log service reads no messages"))
+        }
+        sent => sent.map(drop),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use leasehold_proto::v1;
+
+    use super::super::line::line;
+    use super::*;
+
+    #[test]
+    fn a_line_reaches_a_socket_as_one_datagram_and_a_missing_socket_is_reported() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("log");
+        let line = line(&v1::AuditEntry {
+            who: "alice\nMESSAGE=forged".to_owned(),
+            result: v1::AuditResult::Done.into(),
+            ..v1::AuditEntry::default()
+        });
+        let mut output = Output { kind: Kind::Journald, path: path.clone(), is_logged: false };
+        assert!(output.check().is_err() && output.write(line.as_bytes()).is_err());
+        let log = UnixDatagram::bind(&path).unwrap();
+        for kind in [Kind::Journald, Kind::Syslog] {
+            output.kind = kind;
+            output.check().unwrap();
+            output.write(line.as_bytes()).unwrap();
+            let mut received = [0; 4_096];
+            let length = log.recv(&mut received).unwrap();
+            let text = std::str::from_utf8(&received[..length]).unwrap();
+            assert!(text.contains("\"result\":\"done\""), "{text}");
+            let lines = if kind == Kind::Journald { 3 } else { 1 };
+            assert_eq!(text.lines().count(), lines, "what people type adds no line: {text}");
+        }
+    }
+
+    #[test]
+    fn an_entry_never_continues_a_cut_line() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), "{\"time\":").unwrap();
+        for line in ["{}", "[]"] {
+            append(file.path(), FILE_MODE, line.as_bytes()).unwrap();
+        }
+        assert_eq!(std::fs::read_to_string(file.path()).unwrap(), "{\"time\":\n{}\n[]\n");
+    }
+
+    #[test]
+    fn the_check_of_a_configuration_names_a_file_that_cannot_be_written_and_creates_none() {
+        let home = tempfile::tempdir().unwrap();
+        let unusable = |file: &str| {
+            let config =
+                AuditConfig { file: Some(home.path().join(file)), ..AuditConfig::default() };
+            unusable_outputs(&config).collect::<String>()
+        };
+        assert_eq!(unusable("audit.log"), "");
+        assert!(unusable("missing/audit.log").contains("missing/audit.log: No such file"));
+        assert!(unusable(".").contains("Is a directory"));
+        assert_eq!(home.path().read_dir().unwrap().count(), 0);
+    }
+}

@@ -1,0 +1,108 @@
+//! Probes the dependencies that no actor uses regularly, and publishes the state of all.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::time::Duration;
+
+use leasehold_consensus::Consensus;
+use leasehold_host::{DependencyHealth, on_new_thread};
+use metrics::gauge;
+use tokio::time::Instant;
+use tower::Service;
+
+use crate::dependencies::{Dependencies, Dependency};
+use crate::tls::Connector;
+
+/// How often each name is looked up, at most.
+const LOOKUP_EVERY: Duration = Duration::from_secs(5);
+/// In a large cluster, names are looked up less often, so that a node asks for two in a second.
+const LOOKUP_SPACING: Duration = Duration::from_millis(500);
+/// How often the node starts a thread, and tries addresses that have changed.
+const PROBE_EVERY: Duration = Duration::from_secs(5);
+/// For the connection to a changed address. It ends before the next probe.
+const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
+
+#[derive(Clone)]
+pub(crate) struct DependencyMonitor {
+    dependencies: Dependencies,
+    connector: Connector,
+    names: DependencyHealth,
+    open_files: DependencyHealth,
+    threads: DependencyHealth,
+    probe_due: Instant,
+    /// The dependencies whose failure was logged.
+    logged: BTreeSet<Dependency>,
+}
+
+impl DependencyMonitor {
+    /// `connector` is the one to other nodes.
+    pub(crate) fn new(dependencies: Dependencies, connector: Connector) -> Self {
+        Self {
+            names: dependencies.track(Dependency::Resolver),
+            open_files: dependencies.track(Dependency::OpenFiles),
+            threads: dependencies.track(Dependency::Threads),
+            dependencies,
+            connector: connector.within(CONNECT_DEADLINE),
+            probe_due: Instant::now(),
+            logged: BTreeSet::new(),
+        }
+    }
+
+    pub(super) async fn probe(&mut self, consensus: &Consensus) {
+        let status = consensus.status();
+        let members = status.voters.iter().chain(&status.learners);
+        let others = members.filter(|(node, _)| **node != consensus.node());
+        let addresses: Vec<&str> = others.map(|(_, peer)| peer.address.as_str()).collect();
+        self.look_up(&addresses);
+        self.open_files.record(&File::open("/dev/null"));
+        if self.probe_due <= Instant::now() {
+            self.probe_due = Instant::now() + PROBE_EVERY;
+            addresses.iter().for_each(|address| self.try_if_changed(address));
+            self.threads.record(&on_new_thread("probe", || ()).await);
+        }
+    }
+
+    /// Keeps the addresses of the other nodes fresh, so that they are known when DNS fails.
+    fn look_up(&self, addresses: &[&str]) {
+        let resolver = self.connector.resolver();
+        let count = u32::try_from(addresses.len()).unwrap_or(u32::MAX);
+        for address in addresses {
+            resolver.refresh(address, LOOKUP_EVERY.max(LOOKUP_SPACING * count));
+        }
+        let failure = addresses.iter().find_map(|address| resolver.failure(address));
+        self.names.set_failure(failure.map(|error| error.to_string()));
+    }
+
+    /// Connects in the background if a name has got a new address. Open connections would not notice
+    /// that it is wrong. The resolver remembers the result.
+    fn try_if_changed(&self, address: &str) {
+        if self.connector.resolver().prefer_unproven_answer(address)
+            && let Ok(uri) = format!("http://{address}").parse()
+        {
+            tokio::spawn(self.connector.clone().call(uri));
+        }
+    }
+
+    /// Sets the metric, and logs when a failure begins or ends.
+    pub(super) fn publish(&mut self) {
+        let failing = self.dependencies.failing();
+        for dependency in Dependency::ALL {
+            let (name, cause) = (dependency.name(), failing.get(&dependency));
+            gauge!("leasehold_dependency_failing", "dependency" => name)
+                .set(f64::from(u8::from(cause.is_some())));
+            match cause {
+                Some(cause) if self.logged.insert(dependency) => {
+                    tracing::warn!(
+                        dependency = name,
+                        "this node {}: {cause}",
+                        dependency.symptom()
+                    );
+                }
+                None if self.logged.remove(&dependency) => {
+                    tracing::info!(dependency = name, "a dependency of this node works again");
+                }
+                Some(_) | None => {}
+            }
+        }
+    }
+}

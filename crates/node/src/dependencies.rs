@@ -1,0 +1,146 @@
+//! The things around a node that granting does not need. Each fails by itself, and its failure
+//! shows in `leasehold status` and in the metric `leasehold_dependency_failing`.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use leasehold_core::id::{NodeId, Words};
+use leasehold_host::DependencyHealth;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Dependency {
+    Resolver,
+    Log,
+    AuditFile,
+    AuditStore,
+    Syslog,
+    Journald,
+    ServiceManager,
+    History,
+    Diagnostics,
+    CertificateFiles,
+    OpenFiles,
+    Threads,
+}
+
+/// The cause of each failure, by [`Dependency::name`]. Nodes send this to the leader, so it may have
+/// names that only a newer version knows.
+pub(crate) type Failures = BTreeMap<Words, Words>;
+
+/// The health of a node's dependencies. Clones share the list.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Dependencies(Arc<Mutex<Vec<(Dependency, DependencyHealth)>>>);
+
+impl Dependency {
+    pub(crate) const ALL: [Self; 12] = [
+        Self::Resolver,
+        Self::Log,
+        Self::AuditFile,
+        Self::AuditStore,
+        Self::Syslog,
+        Self::Journald,
+        Self::ServiceManager,
+        Self::History,
+        Self::Diagnostics,
+        Self::CertificateFiles,
+        Self::OpenFiles,
+        Self::Threads,
+    ];
+
+    /// The value of the label `dependency`.
+    pub(crate) fn name(self) -> &'static str {
+        self.texts().0
+    }
+
+    /// What the node can't do while this fails, such as `can't write its log`.
+    pub(crate) fn symptom(self) -> &'static str {
+        self.texts().1
+    }
+
+    fn texts(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Resolver => ("resolver", "can't rely on DNS"),
+            Self::Log => ("log", "can't write its log to standard error"),
+            Self::AuditFile => ("audit_file", "can't write the audit trail to its file"),
+            Self::AuditStore => {
+                ("audit_store", "can't store the audit trail in its data directory")
+            }
+            Self::Syslog => ("syslog", "can't send the audit trail to syslog"),
+            Self::Journald => ("journald", "can't send the audit trail to journald"),
+            Self::ServiceManager => ("service_manager", "can't notify systemd"),
+            Self::History => ("history", "can't store the history of use"),
+            Self::Diagnostics => ("diagnostics", "can't store the runs of `leasehold doctor`"),
+            Self::CertificateFiles => ("certificate_files", "can't reload its certificates"),
+            Self::OpenFiles => ("open_files", "can't open files or connections"),
+            Self::Threads => ("threads", "can't start threads"),
+        }
+    }
+}
+
+impl Dependencies {
+    /// Returns the health that the user of a dependency keeps up to date.
+    pub(crate) fn track(&self, dependency: Dependency) -> DependencyHealth {
+        let health = DependencyHealth::default();
+        self.add(dependency, &health);
+        health
+    }
+
+    /// Adds a health that exists already. A dependency may have several.
+    pub(crate) fn add(&self, dependency: Dependency, health: &DependencyHealth) {
+        self.list().push((dependency, health.clone()));
+    }
+
+    /// The dependencies that fail now, each with its cause.
+    pub(crate) fn failing(&self) -> BTreeMap<Dependency, String> {
+        let list = self.list();
+        list.iter()
+            .filter_map(|(dependency, health)| Some((*dependency, health.failure()?)))
+            .collect()
+    }
+
+    /// The same, for other nodes.
+    pub(crate) fn report(&self) -> Failures {
+        let failing = self.failing().into_iter();
+        failing
+            .map(|(dependency, cause)| (Words::of(dependency.name()), Words::of(&cause)))
+            .collect()
+    }
+
+    fn list(&self) -> MutexGuard<'_, Vec<(Dependency, DependencyHealth)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A warning for each failure at `node`.
+pub(crate) fn warnings(node: NodeId, failures: &Failures) -> impl Iterator<Item = String> {
+    failures.iter().map(move |(name, cause)| {
+        let known = Dependency::ALL.into_iter().find(|known| known.name() == name.as_str());
+        let symptom = known.map_or("has a dependency that fails", Dependency::symptom);
+        format!("node {node} {symptom} ({name}): {cause}")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_is_a_warning_with_its_node_and_cause_until_it_ends() {
+        let dependencies = Dependencies::default();
+        let log = dependencies.track(Dependency::Log);
+        let shown = || warnings(NodeId(2), &dependencies.report()).collect::<Vec<_>>();
+        log.set_failure(Some("No space left on device".to_owned()));
+        let full = "node 2 can't write its log to standard error (log): No space left on device";
+        assert_eq!(shown(), [full]);
+        log.set_failure(None);
+        assert_eq!(shown(), [""; 0]);
+    }
+
+    #[test]
+    fn the_runbook_has_a_row_for_each_dependency() {
+        let runbook = include_str!("../../../docs/troubleshooting.md");
+        for name in Dependency::ALL.map(Dependency::name) {
+            assert!(runbook.contains(&format!("`{name}`")), "{name}");
+        }
+    }
+}
