@@ -6,6 +6,7 @@ use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
+use sqlx::{Connection as _, SqliteConnection};
 use tempfile::TempDir;
 
 /// A License Node with installation 1, which has 200 units of `asr.tier1` from 2026 to 2030.
@@ -178,6 +179,19 @@ fn a_backup_is_restored_whole_also_after_a_kill_and_never_under_a_running_server
     fs::write(office.path("garbage"), "garbage").unwrap();
     assert!(office.refusal(&["restore", "garbage"]).contains("garbage is no backup"));
     assert!(office.orders().contains("lost"));
+}
+
+#[tokio::test]
+async fn a_database_that_another_program_has_open_is_not_replaced() {
+    let office = Office::open();
+    office.run(&["backup", "backup.db"]);
+    let database = office.path("office/license-node.db");
+    let mut other = SqliteConnection::connect(database.to_str().unwrap()).await.unwrap();
+    sqlx::query("SELECT * FROM orders").fetch_all(&mut other).await.unwrap();
+    assert!(office.refusal(&["restore", "backup.db"]).contains("open in another program"));
+    assert!(!office.path("office/license-node.db.restoring").exists());
+    other.close().await.unwrap();
+    office.run(&["restore", "backup.db"]);
 }
 
 /// Returns the database that a restore has kept.

@@ -73,7 +73,7 @@ pub(crate) async fn restore(path: &Path, from: &Path) -> anyhow::Result<Restored
     let owner = folder.metadata()?;
     chown(&fresh, Some(owner.uid()), Some(owner.gid()))
         .with_context(|| format!("{} can't be given to its user", fresh.display()))?;
-    let former = set_aside(path).await?;
+    let former = set_aside(path).await.inspect_err(|_| remove_with_side_files(&fresh))?;
     fs::rename(&fresh, path).with_context(|| format!("{} can't be replaced", path.display()))?;
     file::sync_folder(path)?;
     Ok(Restored { former, newest_order, without_code })
@@ -150,12 +150,18 @@ async fn set_aside(path: &Path) -> anyhow::Result<Option<PathBuf>> {
     if !path.exists() {
         return Ok(None);
     }
-    if identity::check(path).is_ok()
-        && let Ok(database) = open_copy(path).await
-    {
+    if identity::check(path).is_ok() {
         // This writes the write-ahead log back. If the database is damaged, the log is kept beside
         // it.
-        let _ = database.close().await;
+        match open_copy(path).await {
+            Ok(database) => drop(database.close().await),
+            // Programs other than this one don't lock the folder.
+            Err(error) if is_busy(&error) => bail!(
+                "{} is open in another program, such as sqlite3: close it there, then try again",
+                path.display()
+            ),
+            Err(_) => {}
+        }
     }
     let at = Timestamp::now().strftime("%Y-%m-%dT%H-%M-%S");
     let names = (1..).map(|number| sibling(path, &format!(".before-{at}-{number}")));
@@ -171,6 +177,13 @@ async fn set_aside(path: &Path) -> anyhow::Result<Option<PathBuf>> {
         .or_else(|_| fs::rename(path, &former))
         .with_context(|| format!("{} can't be kept", path.display()))?;
     Ok(Some(former))
+}
+
+/// Whether SQLite has failed because another program has locked the database.
+fn is_busy(error: &anyhow::Error) -> bool {
+    const SQLITE_BUSY: &str = "5";
+    let error = error.downcast_ref().and_then(sqlx::Error::as_database_error);
+    error.and_then(|error| error.code()).is_some_and(|code| code == SQLITE_BUSY)
 }
 
 /// Opens a database without a write-ahead log, so that it is one file.

@@ -3,6 +3,10 @@
 //!
 //! Each database has a number in its first page, and each backup gets another one. A file beside the
 //! database holds the number of the database that was last in use.
+//!
+//! While this process has a database open, only SQLite may open its file. Closing any descriptor of a
+//! file drops all POSIX locks that the process has on it. Other programs would then take the database
+//! for unused, and delete its write-ahead log.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -17,15 +21,15 @@ use crate::{file, keys};
 /// Where SQLite keeps the number that `PRAGMA user_version` sets: bytes 60 to 63 of the file.
 const NUMBER_AT: usize = 60;
 
-/// Refuses a database with the write-ahead log of another one.
-pub(super) fn check(path: &Path) -> anyhow::Result<()> {
+/// Refuses a database with the write-ahead log of another one. Returns the number in the database's
+/// file, if it has one. Call this only before SQLite opens the database.
+pub(super) fn check(path: &Path) -> anyhow::Result<Option<u32>> {
     let log = sibling(path, "-wal");
     let has_log = log.metadata().is_ok_and(|log| log.len() > 0);
-    let noted = std::fs::read_to_string(noted_at(path)).ok();
-    let noted = noted.and_then(|text| text.trim().parse::<u32>().ok());
-    let is_same = noted.is_none_or(|noted| number(path).is_none_or(|number| number == noted));
+    let number = number(path);
+    let is_same = noted(path).zip(number).is_none_or(|(noted, number)| number == noted);
     if !has_log || is_same {
-        return Ok(());
+        return Ok(number.filter(|number| *number != 0));
     }
     bail!(
         "{} was replaced by a copy, and {} belongs to the database before: copy with `license-node \
@@ -36,19 +40,27 @@ pub(super) fn check(path: &Path) -> anyhow::Result<()> {
     );
 }
 
-/// Notes the number of the database in use. A database without a number gets one first.
-pub(super) async fn note(path: &Path, pool: &SqlitePool) -> anyhow::Result<()> {
-    if number(path).is_none_or(|number| number == 0) {
-        sqlx::query(AssertSqlSafe(set_number()?)).execute(pool).await?;
-        // Until the write-ahead log is written back, the file has no number.
-        sqlx::query("PRAGMA wal_checkpoint(TRUNCATE)").execute(pool).await?;
+/// Notes the number of the database in use, which [`check`] has `found`. A database without a number
+/// gets one first.
+pub(super) async fn note(path: &Path, found: Option<u32>, pool: &SqlitePool) -> anyhow::Result<()> {
+    let number = match found {
+        Some(number) => Some(number),
+        None => give_number(pool).await?,
+    };
+    match number.filter(|number| noted(path) != Some(*number)) {
+        Some(number) => file::replace(&noted_at(path), format!("{number}\n").as_bytes()),
+        None => Ok(()),
     }
-    let Some(number) = number(path).filter(|number| *number != 0) else { return Ok(()) };
-    let noted = std::fs::read_to_string(noted_at(path)).unwrap_or_default();
-    if noted.trim() == number.to_string() {
-        return Ok(());
-    }
-    file::replace(&noted_at(path), format!("{number}\n").as_bytes())
+}
+
+/// Returns the new number, or `None` if another program keeps it from reaching the database's file.
+async fn give_number(pool: &SqlitePool) -> anyhow::Result<Option<u32>> {
+    sqlx::query(AssertSqlSafe(set_number()?)).execute(pool).await?;
+    // Until the write-ahead log is written back, the file has no number.
+    let is_busy: bool =
+        sqlx::query_scalar("PRAGMA wal_checkpoint(TRUNCATE)").fetch_one(pool).await?;
+    let number = sqlx::query_scalar("PRAGMA user_version").fetch_one(pool).await?;
+    Ok((!is_busy).then_some(number))
 }
 
 /// Gives a copy a number of its own.
@@ -71,6 +83,10 @@ fn number(path: &Path) -> Option<u32> {
     head[NUMBER_AT..].try_into().ok().map(u32::from_be_bytes)
 }
 
+fn noted(path: &Path) -> Option<u32> {
+    std::fs::read_to_string(noted_at(path)).ok()?.trim().parse().ok()
+}
+
 fn noted_at(path: &Path) -> PathBuf {
     path.with_extension("identity")
 }
@@ -80,4 +96,36 @@ pub(super) fn sibling(path: &Path, ending: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(ending);
     name.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::store::Store;
+
+    /// Without the lock, a query with `sqlite3` deletes the write-ahead log of a running server.
+    #[tokio::test]
+    async fn a_new_or_existing_database_stays_locked_while_it_is_open_and_backed_up() {
+        let home = tempfile::tempdir().unwrap();
+        let path = home.path().canonicalize().unwrap().join("test.db");
+        let store = Store::create(&path).await.unwrap();
+        assert!(is_locked(&path));
+        store.close().await;
+        assert_eq!(noted(&path), Some(number(&path).unwrap()));
+        let store = Store::open(&path).await.unwrap();
+        store.back_up(&home.path().join("backup.db")).await.unwrap();
+        assert!(is_locked(&path));
+    }
+
+    /// Whether this process has a POSIX lock on the file.
+    fn is_locked(path: &Path) -> bool {
+        let open = fs::read_dir("/proc/self/fd").unwrap().flatten();
+        let mut of_file = open.filter(|it| fs::read_link(it.path()).is_ok_and(|to| to == path));
+        of_file.any(|it| {
+            let about = Path::new("/proc/self/fdinfo").join(it.file_name());
+            fs::read_to_string(about).unwrap().contains("POSIX")
+        })
+    }
 }

@@ -76,7 +76,7 @@ impl Store {
     }
 
     async fn connect(path: &Path, is_new: bool, in_use: File) -> anyhow::Result<Self> {
-        identity::check(path)?;
+        let number = identity::check(path)?;
         let options = SqliteConnectOptions::new()
             .filename(path)
             .create_if_missing(is_new)
@@ -88,7 +88,7 @@ impl Store {
         let pool = pool.await.with_context(|| format!("{} can't be opened", path.display()))?;
         let migrated = migrations().run(&pool).await;
         migrated.with_context(|| format!("{} is no database of this program", path.display()))?;
-        identity::note(path, &pool).await?;
+        identity::note(path, number, &pool).await?;
         Ok(Self { pool, path: path.to_owned(), _in_use: Arc::new(in_use) })
     }
 
