@@ -106,11 +106,9 @@ impl CloudClient {
         }
         if let Some(path) = &settings.ca_file {
             let unreadable = |source| Unusable::Unreadable { path: path.clone(), source };
-            let pem = fs::read(path).map_err(unreadable)?;
-            let authorities = Certificate::from_pem_bundle(&pem)?;
-            if authorities.is_empty() {
-                return Err(Unusable::NoCertificates { path: path.clone() });
-            }
+            let found = leasehold_tls::certificates(path, &fs::read(path).map_err(unreadable)?)?;
+            let authorities = found.iter().map(|der| Certificate::from_der(der));
+            let authorities = authorities.collect::<Result<Vec<_>, _>>()?;
             builder = match settings.ca_only {
                 true => builder.tls_certs_only(authorities),
                 false => builder.tls_certs_merge(authorities),

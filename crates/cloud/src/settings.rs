@@ -14,7 +14,7 @@ pub struct CloudSettings {
     pub(crate) proxy_user: Option<String>,
     /// The file with the password of `proxy_user`.
     pub(crate) proxy_password_file: Option<PathBuf>,
-    /// A PEM file of certificate authorities to trust in addition to those of the machine. An
+    /// A file of certificate authorities to trust in addition to those of the machine. An
     /// example is the authority of a site that inspects TLS, or the vendor's authority.
     pub(crate) ca_file: Option<PathBuf>,
     /// Trust only the authorities in `ca_file`.
@@ -38,8 +38,8 @@ pub enum Unusable {
     RefusedPassword { path: PathBuf },
     #[error("cloud.proxy_user or the password in {} can't be sent to a proxy", path.display())]
     Password { path: PathBuf },
-    #[error("{} contains no certificate in PEM format", path.display())]
-    NoCertificates { path: PathBuf },
+    #[error(transparent)]
+    Authorities(#[from] leasehold_tls::TlsError),
     #[error("the HTTP client can't be made from the settings in [cloud]")]
     Client(#[from] reqwest::Error),
 }

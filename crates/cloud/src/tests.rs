@@ -216,6 +216,6 @@ fn each_wrong_setting_is_refused() {
     let no_pem = CloudSettings { ca_file: Some("Cargo.toml".into()), ..CloudSettings::default() };
     assert!(matches!(
         CloudClient::new(&no_pem, &RefusedPassword::default()),
-        Err(Unusable::NoCertificates { .. })
+        Err(Unusable::Authorities(leasehold_tls::TlsError::NotPem { .. }))
     ));
 }

@@ -31,6 +31,7 @@ use std::sync::Arc;
 pub use certificates::credentials::{Credentials, Current};
 pub use certificates::files::{Files, TlsError, TlsFiles};
 pub use certificates::identity::{Identity, MalformedCertificate, Role};
+pub use certificates::pem::certificates;
 pub use connection::{ClientCertificate, Connection, PeerInfo, Socket};
 pub use connector::diagnosis::{ShownCertificate, TlsFault};
 pub use connector::peer::{NotThePeer, PeerConnectError, PeerConnector};

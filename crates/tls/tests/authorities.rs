@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use leasehold_tls::{ListenerKind, ServerTls, TlsFiles};
+use leasehold_tls::{ListenerKind, ServerTls, TlsFiles, certificates};
 use tempfile::TempDir;
 
 use self::common::{Greeter, greeted, limits};
@@ -317,12 +317,11 @@ fn certificate_files_are_read_in_each_usual_form_or_the_error_names_the_form() {
         ["ca.cer", "east-1.cer", "east-1.der"].map(|name| authority.path(name));
     assert_eq!(opened(TlsFiles { ca, certificate, key, revoked: None }), Ok(()));
     let pem = authority.read("east-1.pem");
-    let utf_16 = pem.encode_utf16().flat_map(u16::to_le_bytes);
     let forms = [
         ("text", authority.read("text.pem").into_bytes()),
         ("line ends of Windows", pem.replace('\n', "\r\n").into_bytes()),
         ("a byte order mark", [b"\xEF\xBB\xBF", pem.as_bytes()].concat()),
-        ("UTF-16", [0xFF, 0xFE].into_iter().chain(utf_16).collect()),
+        ("UTF-16", utf_16(&format!("\u{FEFF}{pem}"))),
         ("spaces after and empty lines", pem.replace('\n', "  \n\n").into_bytes()),
     ];
     for (form, contents) in forms {
@@ -349,4 +348,80 @@ fn certificate_files_are_read_in_each_usual_form_or_the_error_names_the_form() {
     }
     let error = opened(TlsFiles { key: node.certificate.clone(), ..node }).unwrap_err();
     assert!(error.contains("holds no private key, but a certificate"), "{error}");
+}
+
+#[tokio::test]
+async fn a_revocation_list_counts_whatever_stands_before_it_in_the_file() {
+    let authority = Authority::new(&FORMS[2]);
+    let node = authority.issue("east-1", NODE);
+    let admin = authority.issue("alice", ADMIN);
+    authority.issue("bob", ADMIN);
+    let [[old_pem, old_der], [pem, der]] = ["bob", "alice"].map(|name| {
+        authority.revoke(name);
+        authority.openssl("crl -in revoked.pem -outform DER -out revoked.crl");
+        ["revoked.pem", "revoked.crl"].map(|file| std::fs::read(authority.path(file)).unwrap())
+    });
+    let text = authority.openssl("crl -in revoked.pem -text -issuer -lastupdate -crlnumber");
+    let other = authority.openssl("x509 -in bob.pem -noout -fingerprint -sha256");
+    let rows: [(&str, &[u8], &[u8]); 8] = [
+        ("DER, DER", &old_der, &der),
+        ("PEM, DER", &old_pem, &der),
+        ("DER, PEM", &old_der, &pem),
+        ("DER, a fingerprint", &der, other.as_bytes()),
+        ("a fingerprint, DER", other.as_bytes(), &der),
+        ("PEM without a line end, PEM", old_pem.trim_ascii_end(), &pem),
+        ("PEM, UTF-16", &old_pem, &utf_16(&text)),
+        ("UTF-16, DER", &utf_16("\u{FEFF}# Отозванные\r\n"), &der),
+    ];
+    for (form, first, second) in rows {
+        let file = authority.path("both");
+        std::fs::write(&file, [first, second].concat()).unwrap();
+        let files = TlsFiles { revoked: Some(file), ..node.clone() };
+        files.check_revoked().expect(form);
+        let operators = Greeter::tls(ListenerKind::Admin, files, limits());
+        let refused = greeted(operators.address, &admin).await.expect_err(form);
+        assert!(refused.contains("CertificateRevoked"), "{form}: {refused}");
+    }
+}
+
+#[test]
+fn each_certificate_in_a_file_is_found_or_the_error_names_what_is_not_understood() {
+    let authority = Authority::new(&FORMS[2]);
+    authority.issue("east-1", NODE);
+    authority.openssl("x509 -in ca.pem -outform DER -out ca.cer");
+    authority.openssl("pkcs12 -export -in east-1.pem -inkey east-1.key -passout pass:x -out a.pfx");
+    let bags = authority.openssl("pkcs12 -in a.pfx -passin pass:x -nodes");
+    let (pem, der) = (authority.read("ca.pem"), std::fs::read(authority.path("ca.cer")).unwrap());
+    let each_line = |before: &str| pem.lines().map(|it| format!("{before}{it}\n")).collect();
+    let parameters = authority.openssl("ecparam -name prime256v1");
+    let second_parts: [(Vec<u8>, Result<usize, &str>); 15] = [
+        ([&der[..], &der, b"\n"].concat(), Ok(3)),
+        (bags.into(), Ok(2)),
+        (parameters.into(), Ok(1)),
+        (utf_16(&pem), Ok(2)),
+        (pem.replace('\n', "\r").into(), Ok(2)),
+        (String::into_bytes(each_line("    ")), Ok(2)),
+        (String::into_bytes(each_line("# ")), Ok(1)),
+        (String::into_bytes(each_line("> ")), Err("is not a line of its own")),
+        (format!("# no line end{pem}").into(), Err("is not a line of its own")),
+        ([b"# no line end", &der[..]].concat(), Err("neither text nor DER")),
+        (vec![0; 512], Err("neither text nor DER")),
+        (der[..100].to_vec(), Err("block 2 of ca is damaged: it is DER, and is cut short")),
+        ([&pem[..93], &pem].concat().into(), Err("`-----END …-----` is missing")),
+        (authority.openssl("crl2pkcs7 -nocrl -certfile ca.pem").into(), Err("it has PKCS #7")),
+        (authority.openssl("x509 -in ca.pem -trustout").into(), Err("with trust settings")),
+    ];
+    for (row, (second, expected)) in second_parts.into_iter().enumerate() {
+        match (certificates("ca".as_ref(), &[pem.as_bytes(), &second].concat()), expected) {
+            (Ok(found), Ok(expected)) => assert_eq!(found.len(), expected, "row {row}"),
+            (Err(error), Err(cause)) => {
+                assert!(error.to_string().contains(cause), "{row}: {error}")
+            }
+            (found, expected) => panic!("row {row}: {found:?}, expected {expected:?}"),
+        }
+    }
+}
+
+fn utf_16(text: &str) -> Vec<u8> {
+    text.encode_utf16().flat_map(u16::to_le_bytes).collect()
 }

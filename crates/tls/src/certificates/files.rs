@@ -24,8 +24,8 @@ pub struct TlsFiles {
     pub certificate: PathBuf,
     /// The certificate's key.
     pub key: PathBuf,
-    /// Revoked certificates. This is either one revocation list in DER, or a text with any number
-    /// of revocation lists in PEM and of lines with the SHA-256 fingerprint of a certificate.
+    /// Revoked certificates. The file has any number of revocation lists in PEM or DER, and of lines
+    /// with the SHA-256 fingerprint of a certificate.
     #[serde(default)]
     pub revoked: Option<PathBuf>,
 }
@@ -77,6 +77,8 @@ pub enum TlsError {
     AnotherFile { file: PathBuf, expected: &'static str, found: &'static str },
     #[error("block {block} of {} is damaged: {reason}; get the file again", file.display())]
     DamagedPem { file: PathBuf, block: usize, reason: &'static str },
+    #[error("line {line} of {} is not understood: it has {found}", file.display())]
+    UnknownPart { file: PathBuf, line: usize, found: &'static str },
     #[error(
         "{0} is encrypted, and no one can enter its password here: write the key without a \
          password, with `openssl pkey -in {0} -out NEW-FILE`",
@@ -84,11 +86,11 @@ pub enum TlsError {
     )]
     EncryptedKey { file: PathBuf },
     #[error(
-        "{} has a line with an invalid fingerprint: expected a line as \
+        "{} has a line with an invalid fingerprint, line {line}: expected a line of its own, as \
          `openssl x509 -noout -fingerprint -sha256 -in CERTIFICATE` prints it",
         file.display()
     )]
-    NoFingerprint { file: PathBuf },
+    NoFingerprint { file: PathBuf, line: usize },
     #[error("{} holds a block that is no valid certificate: get the file again", file.display())]
     NotACertificate { file: PathBuf },
     #[error(
@@ -165,7 +167,10 @@ impl Files {
     pub(crate) fn read_at_start(&self) -> Result<(Contents, Option<TlsError>), TlsError> {
         let Some(file) = &self.revoked else { return Ok((self.read()?, None)) };
         let found = read(file).and_then(|lists| Revoked::parse(file, &lists).map(|_| lists));
-        let copy = || read(self.revoked_copy.as_deref()?).ok();
+        let copy = || {
+            let lists = read(self.revoked_copy.as_deref()?).ok()?;
+            Revoked::parse(file, &lists).is_ok().then_some(lists)
+        };
         let (revoked, error) = match found {
             Ok(lists) => (lists, None),
             Err(error) => match copy() {

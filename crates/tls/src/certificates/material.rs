@@ -13,7 +13,7 @@ use x509_parser::time::ASN1Time;
 
 use crate::certificates::authorities;
 use crate::certificates::files::{Contents, Files, TlsError};
-use crate::certificates::pem::{certificates, private_key};
+use crate::certificates::pem::{certificates, private_key, warn_of_lists};
 use crate::certificates::revoked::Revoked;
 use crate::{Identity, Role};
 
@@ -44,6 +44,9 @@ impl Material {
         node: Option<NodeId>,
     ) -> Result<Self, TlsError> {
         let authorities = certificates(&files.ca, &contents.ca)?;
+        if contents.revoked.as_ref() != Some(&contents.ca) {
+            warn_of_lists(&files.ca, &contents.ca);
+        }
         let mut roots = RootCertStore::empty();
         for authority in &authorities {
             let refused = |source| TlsError::Refused { file: files.ca.clone(), source };

@@ -6,5 +6,6 @@ pub(crate) mod credentials;
 pub(crate) mod files;
 pub(crate) mod identity;
 pub(crate) mod material;
+mod parts;
 pub(crate) mod pem;
 pub(crate) mod revoked;

@@ -8,7 +8,6 @@
 use std::collections::HashSet;
 use std::path::Path;
 
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use sha2::{Digest, Sha256};
 use x509_parser::error::X509Error;
@@ -18,7 +17,8 @@ use x509_parser::time::ASN1Time;
 
 use crate::certificates::files::TlsError;
 use crate::certificates::material::in_utc;
-use crate::certificates::pem::{as_ascii, damaged};
+use crate::certificates::parts::{Part, is_comment, split};
+use crate::certificates::pem::no_such_thing;
 
 #[derive(Debug, Default)]
 pub(crate) struct Revoked {
@@ -42,39 +42,38 @@ struct RevocationList {
 const CERTIFICATE_ISSUER: &str = "2.5.29.29";
 
 impl Revoked {
-    /// Parses revocation lists in PEM and lines with fingerprints, in any order, or one list in
-    /// DER.
+    /// Parses revocation lists in PEM or DER and lines with fingerprints, in any order.
     pub(crate) fn parse(file: &Path, contents: &[u8]) -> Result<Self, TlsError> {
-        let clean = as_ascii(contents);
-        let mut lists = Vec::new();
-        for block in CertificateRevocationListDer::pem_slice_iter(&clean) {
-            lists.push(block.map_err(|error| damaged(file, lists.len() + 1, &error))?);
+        const EXPECTED: &str = "revocation list";
+        let parts = split(file, contents, EXPECTED)?;
+        let mut revoked = Self::default();
+        for part in &parts {
+            match part {
+                Part::List(der) => {
+                    let number = revoked.lists.len() + 1;
+                    revoked.lists.push(RevocationList::parse(file, number, der.clone())?);
+                }
+                Part::Text(line, text) => {
+                    let found = fingerprint_in(text);
+                    if (found.is_none() && is_meant_as_fingerprint(text)) || hides_fingerprint(text)
+                    {
+                        return Err(TlsError::NoFingerprint { file: file.to_owned(), line: *line });
+                    }
+                    revoked.fingerprints.extend(found);
+                }
+                Part::Certificate(_)
+                | Part::Key(_)
+                | Part::EncryptedKey
+                | Part::Request
+                | Part::Unused => {}
+            }
         }
-        let text = String::from_utf8_lossy(&clean);
-        let bare = text.lines().filter_map(fingerprint);
-        // Every line that mentions a fingerprint must hold a valid one. Skipping a line would leave
-        // a revoked certificate in use.
-        let named = text.lines().filter(|line| line.to_lowercase().contains("fingerprint"));
-        let named = named.map(|line| {
-            let (kind, digits) = line.split_once('=')?;
-            fingerprint(digits).filter(|_| kind.trim().to_lowercase().starts_with("sha256"))
-        });
-        let Some(named) = named.collect::<Option<HashSet<_>>>() else {
-            return Err(TlsError::NoFingerprint { file: file.to_owned() });
-        };
-        let fingerprints: HashSet<_> = named.into_iter().chain(bare).collect();
-        warn_of_others(file, &text);
-        let has_only_comments = text.lines().any(|line| line.trim_start().starts_with('#'))
-            && text
-                .lines()
-                .all(|line| line.trim().is_empty() || line.trim_start().starts_with('#'));
-        // Otherwise the whole file must be one list in DER. `RevocationList::parse` verifies that.
-        if lists.is_empty() && fingerprints.is_empty() && !has_only_comments {
-            lists.push(contents.to_vec().into());
+        if revoked.lists.is_empty() && revoked.fingerprints.is_empty() && !has_only_comments(&parts)
+        {
+            return Err(no_such_thing(file, &parts, EXPECTED));
         }
-        let lists = (1..).zip(lists).map(|(number, der)| RevocationList::parse(file, number, der));
-        let lists = lists.collect::<Result<_, _>>()?;
-        Ok(Self { lists, fingerprints, authorities: Vec::new() })
+        warn_of_certificates(file, &parts);
+        Ok(revoked)
     }
 
     /// Sets the authorities that the holder trusts. Logs a warning for each list that none of them has
@@ -133,7 +132,8 @@ impl RevocationList {
         der: CertificateRevocationListDer<'static>,
     ) -> Result<Self, TlsError> {
         let Ok((_, list)) = CertificateRevocationList::from_der(&der) else {
-            return Err(TlsError::NotPem { file: file.to_owned(), expected: "revocation list" });
+            let reason = "it is no valid revocation list";
+            return Err(TlsError::DamagedPem { file: file.to_owned(), block: number, reason });
         };
         if let Some(until) = list.next_update().filter(|until| *until < ASN1Time::now()) {
             tracing::warn!(
@@ -182,21 +182,68 @@ pub(crate) fn may_match(verified: &Result<(), X509Error>) -> bool {
     !matches!(verified, Err(X509Error::SignatureVerificationError))
 }
 
-/// Logs a warning for what people take for the name of a revoked certificate, but is none.
-fn warn_of_others(file: &Path, text: &str) {
-    let is_digit = |byte: u8| byte.is_ascii_hexdigit() || byte == b':';
-    // Lines of digits are indented in the text that openssl prints beside a list.
-    let is_other = |line: &str| {
-        line.contains("BEGIN CERTIFICATE")
-            || (line.contains(':') && line.bytes().all(is_digit) && fingerprint(line).is_none())
-    };
-    if let Some((number, _)) = (1..).zip(text.lines()).find(|(_, line)| is_other(line.trim_end())) {
+/// Whether a file says that nothing is revoked. An empty one doesn't, because an export may have failed.
+fn has_only_comments(parts: &[Part]) -> bool {
+    let is_blank = |part: &&Part| matches!(part, Part::Text(_, text) if text.trim().is_empty());
+    let mut others = parts.iter().filter(|part| !is_blank(part)).peekable();
+    others.peek().is_some()
+        && others.all(|it| matches!(it, Part::Text(_, text) if is_comment(text)))
+}
+
+/// Logs a warning if the file has certificates. This is no error, because some people keep an
+/// authority and its lists in one file.
+fn warn_of_certificates(file: &Path, parts: &[Part]) {
+    if parts.iter().any(|part| matches!(part, Part::Certificate(_))) {
         tracing::warn!(
-            file = %file.display(), line = number,
-            "this line revokes no certificate: write the fingerprint as `openssl x509 -noout -fingerprint \
-             -sha256 -in CERTIFICATE` prints it"
+            file = %file.display(),
+            "a certificate in this file is not revoked by being there: write its fingerprint as \
+             `openssl x509 -noout -fingerprint -sha256 -in CERTIFICATE` prints it"
         );
     }
+}
+
+/// How openssl begins a line with a fingerprint. Its versions differ in capital letters.
+const NAMED: &str = "sha256 fingerprint=";
+
+/// Returns the fingerprint in a line. It may have a name before it, and a comment after it.
+fn fingerprint_in(line: &str) -> Option<[u8; 32]> {
+    let line = before_comment(line).to_lowercase();
+    let is_name = |name: &str| name.trim().starts_with("sha256") && name.contains("fingerprint");
+    match line.split_once('=') {
+        Some((name, digits)) => fingerprint(digits).filter(|_| is_name(name)),
+        None => fingerprint(&line),
+    }
+}
+
+/// Whether a person has probably written this line to revoke a certificate. Skipping it would leave
+/// that certificate in use.
+fn is_meant_as_fingerprint(line: &str) -> bool {
+    /// As many digits as the shortest fingerprint has, which is MD5's.
+    const DIGITS_MIN: usize = 32;
+    /// How openssl begins lines with names and numbers of a list or an authority, unless it indents them.
+    const OF_OPENSSL: [&str; 3] = ["issuer", "subject", "crlnumber"];
+    let line = before_comment(line).to_lowercase();
+    if line.starts_with([' ', '\t']) || OF_OPENSSL.iter().any(|name| line.starts_with(name)) {
+        return line.contains("fingerprint=");
+    }
+    let numbers = line.split(|it: char| !it.is_ascii_hexdigit() && !": -".contains(it));
+    let mut digits = numbers.map(|number| number.bytes().filter(u8::is_ascii_hexdigit).count());
+    let is_hex =
+        line.contains(':') && line.trim().chars().all(|it| it.is_ascii_hexdigit() || it == ':');
+    line.contains("fingerprint") || is_hex || digits.any(|digits| digits >= DIGITS_MIN)
+}
+
+/// Whether a fingerprint was appended to a comment that had no line end. A fingerprint directly after
+/// `#` was taken out on purpose.
+fn hides_fingerprint(line: &str) -> bool {
+    let comment = line[before_comment(line).len()..].to_lowercase();
+    let comment = comment.trim_start_matches(['#', ' ', '\t']);
+    let mut names = comment.match_indices(NAMED);
+    names.any(|(at, _)| at > 0 && fingerprint_in(&comment[at..]).is_some())
+}
+
+fn before_comment(line: &str) -> &str {
+    line.split_once('#').map_or(line, |(before, _)| before)
 }
 
 /// Parses a fingerprint as `openssl x509 -fingerprint -sha256` prints it: 32 bytes, with or without
@@ -225,10 +272,31 @@ mod tests {
         assert_eq!(parse(bare.as_bytes()).unwrap().fingerprints, HashSet::from([[11; 32]]));
         assert!(parse(b"# none\n\n").unwrap().fingerprints.is_empty());
         assert!(parse(b"").is_err(), "an export may have failed");
-        for wrong in ["SHA1 Fingerprint=0A:0B", "sha256 fingerprint 0a", "Fingerprint=12"] {
+        let digits = ["0C"; 32].join(":");
+        for wrong in [
+            "SHA1 Fingerprint=0A:0B",
+            "sha256 fingerprint 0a",
+            "Fingerprint=12",
+            &digits[3..],
+            &digits.replace(':', " "),
+            &format!("laptop: {digits}"),
+            &format!("{}  admin.pem", digits.replace(':', "")),
+            &format!("# no line end{good}"),
+        ] {
             let refused = parse(format!("{good}{wrong}").as_bytes());
-            assert!(matches!(refused, Err(TlsError::NoFingerprint { .. })), "{wrong}");
+            assert!(matches!(refused, Err(TlsError::NoFingerprint { line: 2, .. })), "{wrong}");
         }
+    }
+
+    #[test]
+    fn a_comment_may_mention_follow_or_take_out_a_fingerprint() {
+        let [first, second, third] = ["0A", "0B", "0C"].map(|byte| [byte; 32].join(":"));
+        let text = format!(
+            "# Fingerprints of stolen certificates\n{first} # Ada's laptop\n\
+             SHA256 Fingerprint={second}  # lost\n# sha256 Fingerprint={third}\n"
+        );
+        let revoked = Revoked::parse(Path::new("revoked"), text.as_bytes()).unwrap();
+        assert_eq!(revoked.fingerprints, HashSet::from([[10; 32], [11; 32]]));
     }
 
     #[test]
