@@ -1,8 +1,8 @@
 //! Reads files, and writes them completely or not at all.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Read as _, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use anyhow::{Context, bail};
@@ -65,19 +65,51 @@ pub(crate) fn replace_envelope(path: &Path, envelope: &[u8]) -> anyhow::Result<(
     replace(path, envelope)
 }
 
-/// Replaces or creates a file in one step.
+/// Replaces or creates a file in one step. The umask decides who may read it.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+    replace_with_mode(path, bytes, 0o666)
+}
+
+/// Like [`replace`], but the file has at most the permissions `mode`.
+pub(crate) fn replace_with_mode(path: &Path, bytes: &[u8], mode: u32) -> anyhow::Result<()> {
     let name = path.file_name().with_context(|| format!("{} names no file", path.display()))?;
     let mut temporary_name = name.to_owned();
     temporary_name.push(format!(".{}.tmp", std::process::id()));
     let temporary = path.with_file_name(temporary_name);
-    let written = File::create(&temporary)
+    let written = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(mode)
+        .open(&temporary)
         .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))
         .and_then(|()| fs::rename(&temporary, path));
     written.with_context(|| {
         remove(&temporary);
         format!("cannot write {}", path.display())
     })
+}
+
+/// Makes a folder if it is missing. Only this user may enter it.
+pub(crate) fn make_private_folder(path: &Path) -> anyhow::Result<()> {
+    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
+    made.with_context(|| format!("cannot make the folder {}", path.display()))
+}
+
+/// Takes other users' access away from a file or folder, if it exists. Only its owner can do that, so a
+/// failure only causes a warning. This doesn't open the file, so it drops no lock of SQLite.
+pub(crate) fn close_to_others(path: &Path) {
+    const OTHERS: u32 = 0o077;
+    let mode = fs::metadata(path).map_or(0, |about| about.permissions().mode());
+    if mode & OTHERS != 0
+        && let Err(error) = fs::set_permissions(path, Permissions::from_mode(mode & !OTHERS))
+    {
+        tracing::warn!(
+            path = %path.display(), %error,
+            "other users may read this, and this user can't close it to them: give it to the user of the \
+             License Node, or make sure that only this user can reach it"
+        );
+    }
 }
 
 /// Makes sure that the name of a new or renamed file outlasts a power failure.

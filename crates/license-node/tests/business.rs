@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::Write as _;
-use std::os::unix::fs::{MetadataExt as _, chown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
@@ -239,4 +239,27 @@ fn new_keys_belong_to_the_owner_of_their_folder() {
     for name in ["exchange-2.seed", "issuer.private.pem", "key-set.json"] {
         assert_eq!(fs::metadata(keys.join(name)).unwrap().uid(), owner, "{name}");
     }
+}
+
+/// The folder itself may be open to all, for example if it is a volume.
+#[test]
+fn other_users_can_read_neither_new_files_nor_those_of_an_earlier_release() {
+    let office = Office(tempfile::tempdir().unwrap());
+    let at = |name: &str| office.path("office").join(name);
+    let assert_private = |names: &[&str]| {
+        for name in names {
+            assert_eq!(fs::metadata(at(name)).unwrap().mode() & 0o077, 0, "{name}");
+        }
+    };
+    fs::create_dir(at("")).unwrap();
+    office.run(&["init"]);
+    assert_private(&["keys", "license-node.db", "license-node.identity"]);
+    drop(office.serve());
+    let names = ["keys", "license-node.db", "license-node.db-wal", "license-node.identity"];
+    assert_private(&names);
+    for name in names {
+        fs::set_permissions(at(name), fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    let _server = office.serve();
+    assert_private(&names);
 }

@@ -54,6 +54,6 @@ mod survey;
 pub mod testing;
 
 pub use leasehold_consensus::Skip;
-pub use leasehold_storage::{Kept, read_usage};
+pub use leasehold_storage::{Kept, create_files_for_owner_only, read_usage};
 use leasehold_tls as tls;
 pub use node::{Certificates, Node, RunError, Start, StartError, check_files, stay_removed};

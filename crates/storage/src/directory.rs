@@ -14,6 +14,7 @@ use crate::flags::Flag;
 use crate::history::HistoryDirectory;
 use crate::lock::DirectoryLock;
 use crate::log::LogStore;
+use crate::owner_only::close_to_others;
 use crate::snapshots::SnapshotStore;
 use crate::stamp::{DirectoryState, Found, Stamp, Stamped};
 use crate::succession;
@@ -64,6 +65,7 @@ impl DataDirectory {
     pub fn open(path: &Path, by: Use) -> Result<Self, OpenError> {
         create(path)?;
         let lock = Arc::new(DirectoryLock::acquire(path)?);
+        close_to_others(path);
         let found = Stamp::read(path)?;
         // A flag that an earlier start already had was only left in the start command, and is
         // ignored. In a copy of the directory, that earlier start was one of the original, so the
@@ -249,10 +251,7 @@ impl Stamped for DataDirectory {
 fn create(path: &Path) -> Result<(), OpenError> {
     let io_error = |source| OpenError::io(path, "creating it", source);
     match fs::metadata(path) {
-        Ok(metadata) if metadata.is_dir() => {
-            close_to_others(path, &metadata.permissions());
-            Ok(())
-        }
+        Ok(metadata) if metadata.is_dir() => Ok(()),
         Ok(_) => Err(OpenError::NotADirectory { path: path.to_owned() }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             fs::create_dir_all(path).map_err(io_error)?;
@@ -265,22 +264,6 @@ fn create(path: &Path) -> Result<(), OpenError> {
 
 /// Only the owner may read the directory, because it holds the key that authenticates receipts.
 const OWNER_ONLY: u32 = 0o700;
-const OTHERS: u32 = 0o077;
-
-/// Takes other users' access away. On some volumes, only the volume's owner can do that. So a
-/// failure only causes a warning.
-fn close_to_others(path: &Path, permissions: &Permissions) {
-    let mode = permissions.mode();
-    if mode & OTHERS == 0 {
-        return;
-    }
-    if let Err(error) = fs::set_permissions(path, Permissions::from_mode(mode & !OTHERS)) {
-        tracing::warn!(
-            path = %path.display(), %error,
-            "other users can read the data directory with the receipt key: run `chmod 700` on it"
-        );
-    }
-}
 
 fn check_stamp(path: &Path, found: Found, by: Use) -> Result<Stamp, OpenError> {
     let Found { stamp, is_original } = found;
@@ -322,6 +305,34 @@ mod tests {
         for path in [made, found] {
             drop(DataDirectory::open(&path, node(1)).unwrap());
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, OWNER_ONLY);
+        }
+    }
+
+    #[test]
+    fn a_start_closes_what_the_node_has_left_open_and_nothing_of_the_operator() {
+        let home = tempfile::tempdir().unwrap();
+        let at = |name: &str| home.path().join(name);
+        drop(DataDirectory::open(home.path(), node(1)).unwrap());
+        fs::create_dir(at("log")).unwrap();
+        fs::create_dir(at("diagnostics")).unwrap();
+        std::os::unix::fs::symlink(at("audit.jsonl"), at("log/link")).unwrap();
+        let rows = [
+            ("log", 0o2775, 0o2700),
+            ("log/000004.log", 0o664, 0o600),
+            ("diagnostics/1.run", 0o644, 0o600),
+            ("audit.log", 0o640, 0o600),
+            ("revoked_etc_lists.pem", 0o644, 0o600),
+            ("audit.jsonl", 0o640, 0o640),
+        ];
+        for (name, before, _) in rows {
+            if !at(name).exists() {
+                fs::write(at(name), "").unwrap();
+            }
+            fs::set_permissions(at(name), Permissions::from_mode(before)).unwrap();
+        }
+        drop(DataDirectory::open(home.path(), node(1)).unwrap());
+        for (name, _, after) in rows {
+            assert_eq!(at(name).metadata().unwrap().permissions().mode() & 0o7777, after, "{name}");
         }
     }
 

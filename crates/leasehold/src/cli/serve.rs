@@ -48,6 +48,7 @@ pub(super) struct ServeOptions {
 }
 
 pub(super) async fn run(options: &ServeOptions) -> Result<(), Failure> {
+    leasehold_node::create_files_for_owner_only();
     let config = NodeConfig::load(&options.config).map_err(anyhow::Error::from)?;
     let mut log = LogQueue::start().context("the log can't be started")?;
     let writer = log.clone();

@@ -7,14 +7,12 @@ mod placing;
 mod reports;
 pub(crate) mod setup;
 
-use std::fs;
 use std::io::Write;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
-use anyhow::Context;
 use clap::{Args, Subcommand};
 
+use crate::file;
 use crate::store::Store;
 pub(crate) use listing::Listing;
 
@@ -44,8 +42,7 @@ impl Folder {
     /// Makes the folder if it is missing. Only the system account that runs this program may enter
     /// it, because it holds customers' data and keys.
     fn make(&self) -> anyhow::Result<()> {
-        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
-        made.with_context(|| format!("cannot make the folder {}", self.dir.display()))
+        file::make_private_folder(&self.dir)
     }
 
     pub(crate) async fn store(&self) -> anyhow::Result<Store> {

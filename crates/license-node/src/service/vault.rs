@@ -44,8 +44,7 @@ const SIGNERS: [(&str, KeyUse); 2] = [(ISSUER, KeyUse::Entitlement), (REPLIER, K
 impl Vault {
     /// Makes all keys, and the first key set.
     pub(crate) fn create(folder: &Path, root: Option<&Path>) -> anyhow::Result<()> {
-        fs::create_dir_all(folder)
-            .with_context(|| format!("cannot make the folder {}", folder.display()))?;
+        file::make_private_folder(folder)?;
         let root = match root {
             Some(root) => keys::read_private(root)?,
             None => keys::make(folder, ROOT)?,
@@ -106,6 +105,7 @@ impl Vault {
     /// Reads all keys except the root key.
     pub(crate) fn load(folder: &Path) -> anyhow::Result<Self> {
         let (key_set, envelope) = read_key_set(folder)?;
+        file::close_to_others(folder);
         rename_new_keys(folder, &key_set)?;
         let signer = |name: &str, used_for| {
             let path = private_path(folder, name);

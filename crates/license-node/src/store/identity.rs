@@ -48,7 +48,9 @@ pub(super) async fn note(path: &Path, found: Option<u32>, pool: &SqlitePool) -> 
         None => give_number(pool).await?,
     };
     match number.filter(|number| noted(path) != Some(*number)) {
-        Some(number) => file::replace(&noted_at(path), format!("{number}\n").as_bytes()),
+        Some(number) => {
+            file::replace_with_mode(&noted_at(path), format!("{number}\n").as_bytes(), 0o600)
+        }
         None => Ok(()),
     }
 }
@@ -87,7 +89,7 @@ fn noted(path: &Path) -> Option<u32> {
     std::fs::read_to_string(noted_at(path)).ok()?.trim().parse().ok()
 }
 
-fn noted_at(path: &Path) -> PathBuf {
+pub(super) fn noted_at(path: &Path) -> PathBuf {
     path.with_extension("identity")
 }
 

@@ -64,7 +64,10 @@ impl Store {
         if path.exists() {
             bail!("{} exists already: choose another --dir", path.display());
         }
-        Self::connect(path, true, share(path)?).await
+        let in_use = share(path)?;
+        // SQLite accepts an empty file, and gives its own files the permissions of the database.
+        file::write_new(path, b"", 0o600)?;
+        Self::connect(path, in_use).await
     }
 
     /// Opens the database and brings its tables up to date.
@@ -72,14 +75,14 @@ impl Store {
         if !path.exists() {
             bail!("{} does not exist: run `license-node init` first", path.display());
         }
-        Self::connect(path, false, share(path)?).await
+        close_to_others(path);
+        Self::connect(path, share(path)?).await
     }
 
-    async fn connect(path: &Path, is_new: bool, in_use: File) -> anyhow::Result<Self> {
+    async fn connect(path: &Path, in_use: File) -> anyhow::Result<Self> {
         let number = identity::check(path)?;
         let options = SqliteConnectOptions::new()
             .filename(path)
-            .create_if_missing(is_new)
             .journal_mode(SqliteJournalMode::Wal)
             .synchronous(SqliteSynchronous::Full)
             .foreign_keys(true)
@@ -102,6 +105,17 @@ impl Store {
         let begun = self.pool.begin_with("BEGIN IMMEDIATE").await;
         begun.with_context(|| format!("{} can't be written", self.path.display()))
     }
+}
+
+/// Takes other users' access away from the database, from the files next to it, and from the databases
+/// that restores have kept. An earlier release may have left them open.
+fn close_to_others(path: &Path) {
+    let name = path.file_name().unwrap_or_default().as_encoded_bytes();
+    let entries = std::fs::read_dir(path.with_file_name(".")).into_iter().flatten().flatten();
+    for entry in entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(name)) {
+        file::close_to_others(&entry.path());
+    }
+    file::close_to_others(&identity::noted_at(path));
 }
 
 /// Announces that the database at `path` is in use, with a lock on its folder that lasts until the

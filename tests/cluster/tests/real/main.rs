@@ -33,6 +33,7 @@ mod partitions;
 mod paused_node;
 mod planned_stops;
 mod pool;
+mod private_files;
 mod prometheus;
 mod readme;
 mod released;

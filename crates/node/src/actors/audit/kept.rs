@@ -15,7 +15,6 @@ use super::outputs::append;
 pub(super) const KEPT: usize = 1_000;
 /// At this size, the file is rewritten with only the last entries.
 const BYTES_MAX: u64 = 8 << 20;
-const OWNER_ONLY: u32 = 0o600;
 
 /// The file with the entries.
 pub(super) struct KeptFile(pub(super) PathBuf);
@@ -34,7 +33,7 @@ impl LineSink for KeptFile {
         if fs::metadata(&self.0).is_ok_and(|file| file.len() >= BYTES_MAX) {
             self.shorten()?;
         }
-        append(&self.0, OWNER_ONLY, line)
+        append(&self.0, line)
     }
 }
 
@@ -43,7 +42,7 @@ impl KeptFile {
         let lines: Vec<String> = read(&self.0)?.iter().map(line).collect();
         let new = self.0.with_extension("new");
         let _ = fs::remove_file(&new);
-        append(&new, OWNER_ONLY, lines.join("\n").as_bytes())?;
+        append(&new, lines.join("\n").as_bytes())?;
         fs::rename(new, &self.0)
     }
 }

@@ -1,9 +1,9 @@
 //! The configured outputs of the audit trail: a file, journald and syslog. Each has a queue and a
 //! thread of its own, so one that is full or hangs delays no other.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,8 +20,6 @@ const SYSLOG: &str = "/dev/log";
 const SYSLOG_PRIORITY: u8 = 10 * 8 + 5;
 /// A log service that takes no line for so long hangs.
 const SEND_DEADLINE: Duration = Duration::from_secs(1);
-/// The group may read the file, so that a log shipper can.
-const FILE_MODE: u32 = 0o640;
 
 struct Output {
     kind: Kind,
@@ -73,7 +71,7 @@ fn configured(config: &AuditConfig) -> impl Iterator<Item = (Dependency, Output)
 impl LineSink for Output {
     fn check(&mut self) -> io::Result<()> {
         self.explain(match self.kind {
-            Kind::File => open(&self.path, FILE_MODE).map(drop),
+            Kind::File => create_for_group(&self.path).and_then(|()| open(&self.path)).map(drop),
             Kind::Journald | Kind::Syslog => {
                 UnixDatagram::unbound().and_then(|socket| socket.connect(&self.path))
             }
@@ -83,7 +81,7 @@ impl LineSink for Output {
     fn write(&mut self, line: &[u8]) -> io::Result<()> {
         let text = String::from_utf8_lossy(line);
         let written = match self.kind {
-            Kind::File => append(&self.path, FILE_MODE, line),
+            Kind::File => create_for_group(&self.path).and_then(|()| append(&self.path, line)),
             Kind::Journald => {
                 let fields = "SYSLOG_IDENTIFIER=leasehold\nPRIORITY=5";
                 send(&self.path, &format!("{fields}\nMESSAGE=audit: {text}\n"))
@@ -114,8 +112,8 @@ impl Output {
 
 /// Appends a whole line or nothing. Opens the file for each line, so that other programs may rename
 /// it at any time.
-pub(super) fn append(path: &Path, mode: u32, line: &[u8]) -> io::Result<()> {
-    let mut file = open(path, mode)?;
+pub(super) fn append(path: &Path, line: &[u8]) -> io::Result<()> {
+    let mut file = open(path)?;
     let before = file.metadata()?;
     // A pipe or a terminal can be neither synced nor truncated.
     if !before.is_file() {
@@ -131,8 +129,18 @@ pub(super) fn append(path: &Path, mode: u32, line: &[u8]) -> io::Result<()> {
     written
 }
 
-fn open(path: &Path, mode: u32) -> io::Result<File> {
-    OpenOptions::new().append(true).create(true).mode(mode).open(path)
+/// Creates the operator's file if it is missing. Its group may read it, for example to collect logs,
+/// although the node's umask leaves the group out.
+fn create_for_group(path: &Path) -> io::Result<()> {
+    if !path.try_exists()? {
+        // Some file systems have no permissions.
+        let _ = open(path)?.set_permissions(Permissions::from_mode(0o640));
+    }
+    Ok(())
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    OpenOptions::new().append(true).create(true).mode(0o600).open(path)
 }
 
 /// Whether the last line of a file has no end, as after a power cut.
@@ -200,7 +208,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "{\"time\":").unwrap();
         for line in ["{}", "[]"] {
-            append(file.path(), FILE_MODE, line.as_bytes()).unwrap();
+            append(file.path(), line.as_bytes()).unwrap();
         }
         assert_eq!(std::fs::read_to_string(file.path()).unwrap(), "{\"time\":\n{}\n[]\n");
     }
