@@ -605,6 +605,26 @@ tests:
                 After that, no engine and no other node can connect to it. `leasehold status` at that node names the
                 file. Replace it: the node uses the new certificate within seconds.
 
+  - name: LeaseholdCertificateExpires for a certificate of a day in its last six hours, and for its authority as always
+    interval: 1m
+    input_series:
+      # Seven hours are left.
+      - { series: 'leasehold_member_certificate_not_after_seconds{job="leasehold",instance="east",member="1",member_site="east"}', values: '25200x120' }
+      - { series: 'leasehold_member_certificate_warn_from_seconds{job="leasehold",instance="east",member="1",member_site="east"}', values: '3600x120' }
+      # The certificate is new, and its authority has less than two weeks left.
+      - { series: 'leasehold_member_certificate_not_after_seconds{job="leasehold",instance="east",member="2",member_site="east"}', values: '86400x120' }
+      - { series: 'leasehold_member_certificate_warn_from_seconds{job="leasehold",instance="east",member="2",member_site="east"}', values: '0x120' }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 59m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="LeaseholdCertificateExpires",alertstate="firing",severity="warning",job="leasehold",member="2",member_site="east"}', value: 1 }
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 70m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="LeaseholdCertificateExpires",alertstate="firing",severity="warning",job="leasehold",member="1",member_site="east"}', value: 1 }
+          - { labels: 'ALERTS{alertname="LeaseholdCertificateExpires",alertstate="firing",severity="warning",job="leasehold",member="2",member_site="east"}', value: 1 }
+
   # ---- Engines -----------------------------------------------------------------------------------
   - name: LeaseholdEnginesElsewhere once that lasts
     interval: 10s

@@ -498,10 +498,12 @@ groups:
           description: The node's log names the addresses, each once a minute.
       - alert: LeaseholdCertificateExpires
         # Each node reports its certificates to the others. So this also tells of a node that Prometheus
-        # can't read, and once for each node.
+        # can't read, and once for each node. A short-lived certificate counts when a quarter of its lifetime
+        # is left. Nodes of older releases lack that metric, so 14 days apply to all their certificates.
         expr: >-
           min by (job, member, member_site) (leasehold_member_certificate_not_after_seconds) - time()
           < 14 * 86400
+          unless min by (job, member, member_site) (leasehold_member_certificate_warn_from_seconds) > time()
         for: 5m
         labels: { severity: warning }
         annotations:

@@ -6,7 +6,7 @@ import shutil
 import subprocess
 
 import pytest
-from cluster import PORTS, ROOT, Node, in_days, license_sets
+from cluster import PORTS, PROGRAMS, ROOT, Node, in_days, license_sets
 from playwright.sync_api import expect
 
 full = pytest.mark.full
@@ -152,7 +152,10 @@ def test_a_certificate_expires_soon_and_is_replaced(one_node, sign_in):
     def replace_certificate(days):
         for file in one_node.certificates.glob(f"{node.name}*"):
             file.unlink()
-        one_node.certify("--add", "--node", f"1={node.name}", "--days", days)
+        # The certificate was issued 60 days ago. A short-lived one would cause no warning yet.
+        issue = ["faketime", "-f", "-60d", PROGRAMS / "leasehold", "certs", "dev", "--add"]
+        holder = ["--host", one_node.hosts, "--node", f"1={node.name}", "--days", str(60 + days)]
+        subprocess.run([*issue, "--out", one_node.certificates, *holder], check=True)
 
     person = sign_in(node, "viewer")
     replace_certificate(5)

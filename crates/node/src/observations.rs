@@ -1,13 +1,13 @@
 //! What a node observes in addition to its desk, for its reports to the leader.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use leasehold_core::desk::message::{DeskReport, RejectedEngines};
 use leasehold_core::id::{SiteName, Words};
 use leasehold_core::time::Moment;
+use leasehold_terms::certificate::CertificateExpiry;
 
 use crate::dependencies::Dependencies;
 use crate::tls::Rejected;
@@ -23,7 +23,8 @@ pub(crate) struct Observations {
 struct Inner {
     /// When an engine of a site last asked this node.
     engine_sites: Mutex<BTreeMap<SiteName, Moment>>,
-    certificate_ends_s: AtomicU64,
+    /// The earliest expiry as Unix time, and the most urgent certificate.
+    certificates: Mutex<(u64, Option<CertificateExpiry>)>,
     /// Addresses of this node at which it can't be reached, each in a sentence.
     wrong_addresses: Mutex<Vec<Words>>,
     disk_sync_us: Mutex<Option<u64>>,
@@ -35,12 +36,11 @@ impl Observations {
     /// find a node that has just started.
     pub(crate) fn new(site: SiteName, now: Moment) -> Self {
         let engine_sites = Mutex::new(BTreeMap::from([(site, now)]));
-        let (certificate_ends_s, wrong_addresses, disk_sync_us, rejected_engines) =
-            Default::default();
+        let (certificates, wrong_addresses, disk_sync_us, rejected_engines) = Default::default();
         Self {
             inner: Arc::new(Inner {
                 engine_sites,
-                certificate_ends_s,
+                certificates,
                 wrong_addresses,
                 disk_sync_us,
                 rejected_engines,
@@ -64,9 +64,9 @@ impl Observations {
         }
     }
 
-    /// Sets when the first of the node's certificates expires, as Unix time.
-    pub(crate) fn set_certificate_end(&self, ends_s: u64) {
-        self.inner.certificate_ends_s.store(ends_s, Ordering::Relaxed);
+    /// Sets when the first of the node's certificates expires, and which one is the most urgent.
+    pub(crate) fn set_certificates(&self, first: (u64, Option<CertificateExpiry>)) {
+        *self.inner.certificates.lock().unwrap_or_else(PoisonError::into_inner) = first;
     }
 
     pub(crate) fn set_wrong_addresses(&self, wrong: Vec<Words>) {
@@ -92,7 +92,8 @@ impl Observations {
         let asked = self.engine_sites();
         report.engine_sites =
             asked.iter().map(|(site, at)| (site.clone(), now.since(*at))).collect();
-        report.certificate_ends_s = self.inner.certificate_ends_s.load(Ordering::Relaxed);
+        (report.certificate_ends_s, report.urgent_certificate) =
+            *self.inner.certificates.lock().unwrap_or_else(PoisonError::into_inner);
         let wrong = self.inner.wrong_addresses.lock().unwrap_or_else(PoisonError::into_inner);
         report.wrong_addresses.clone_from(&wrong);
         report.disk_sync_us =

@@ -1,6 +1,10 @@
 //! Checks the certificates of nodes that connect to each other. The caller's certificate must name
 //! the node that sends the request. The server's certificate must name the node that the request is
 //! for. If a certificate names a cluster, both nodes must belong to this cluster.
+//!
+//! Also says when operators are warned that a certificate expires.
+
+use serde::{Deserialize, Serialize};
 
 use crate::names::{ClusterId, NodeId};
 
@@ -50,5 +54,70 @@ impl PeerCertificate {
             }
             (Some(_) | None, Some(_) | None) => Ok(certified),
         }
+    }
+}
+
+/// When a certificate expires, and when the warning about that begins. Both are Unix times.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CertificateExpiry {
+    pub ends_s: u64,
+    pub warn_from_s: u64,
+}
+
+/// The longest warning. It leaves people enough time to get a certificate.
+const WARNING_MAX_S: u64 = 14 * 86_400;
+/// The warning lasts for at most this part of a lifetime. step-ca and cert-manager renew a certificate
+/// when a third is left, so they have failed if only a quarter is.
+const WARNING_PART: u64 = 4;
+
+impl CertificateExpiry {
+    /// For a certificate that is valid from `begins_s` to `ends_s`.
+    #[must_use]
+    pub fn of(begins_s: u64, ends_s: u64) -> Self {
+        let warning_s = WARNING_MAX_S.min(ends_s.saturating_sub(begins_s) / WARNING_PART);
+        Self { ends_s, warn_from_s: ends_s - warning_s }
+    }
+
+    #[must_use]
+    pub fn is_due(self, now_s: u64) -> bool {
+        self.warn_from_s <= now_s
+    }
+
+    /// Of the certificates whose warning has begun, returns the one that expires first. If there is
+    /// none, returns the one whose warning begins first. So a certificate for a day, which is renewed in
+    /// time, doesn't hide that its authority expires next week.
+    pub fn most_urgent(all: impl IntoIterator<Item = Self>, now_s: u64) -> Option<Self> {
+        all.into_iter().min_by_key(|it| (it.warn_from_s.max(now_s), it.ends_s))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR_S: u64 = 3_600;
+    const DAY_S: u64 = 24 * HOUR_S;
+
+    #[test]
+    fn a_warning_lasts_for_a_quarter_of_the_lifetime_and_at_most_two_weeks() {
+        for (lifetime_s, warning_s) in [
+            (DAY_S, 6 * HOUR_S),
+            (28 * DAY_S, 7 * DAY_S),
+            (90 * DAY_S, 14 * DAY_S),
+            (3_650 * DAY_S, 14 * DAY_S),
+        ] {
+            let expiry = CertificateExpiry::of(DAY_S, DAY_S + lifetime_s);
+            let from_s = expiry.ends_s - warning_s;
+            assert!(!expiry.is_due(from_s - 1) && expiry.is_due(from_s), "{lifetime_s}");
+        }
+    }
+
+    #[test]
+    fn a_fresh_certificate_for_a_day_does_not_hide_that_its_authority_expires() {
+        let authority = CertificateExpiry::of(0, 365 * DAY_S);
+        let own = CertificateExpiry::of(360 * DAY_S, 361 * DAY_S);
+        let most_urgent = |now_s| CertificateExpiry::most_urgent([own, authority], now_s);
+        assert_eq!(most_urgent(360 * DAY_S), Some(authority));
+        assert_eq!(most_urgent(361 * DAY_S - HOUR_S), Some(own));
     }
 }

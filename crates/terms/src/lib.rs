@@ -5,7 +5,7 @@
 //! | [`names`] | names of clusters, nodes, sites, license sets and features |
 //! | [`limits`] | limits on what may be asked for |
 //! | [`promises`] | what every SDK does, and nodes rely on |
-//! | [`certificate`] | what the certificate of a node must say |
+//! | [`certificate`] | what the certificate of a node must say, and when to warn of its expiry |
 //! | [`file_text`] | text files and paths as people write them |
 //! | [`date`] | the days that contracts are written in |
 //! | [`entitlement`] | the vendor-signed document that says what a cluster may grant |

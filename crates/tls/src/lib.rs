@@ -78,6 +78,10 @@ pub fn describe_metrics() {
         "leasehold_tls_certificate_not_after_seconds",
         "Unix time at which the first certificate in the chain of trust expires, by use."
     );
+    metrics::describe_gauge!(
+        "leasehold_tls_certificate_warn_from_seconds",
+        "Unix time from which a certificate in the chain of trust is close to its expiry, by use."
+    );
     metrics::describe_counter!(
         "leasehold_tls_reloads_total",
         "Changed certificate files that were used or refused, by use and outcome."

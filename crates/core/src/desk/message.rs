@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use leasehold_terms::certificate::CertificateExpiry;
 use serde::{Deserialize, Serialize};
 
 use crate::entitlement::Date;
@@ -150,6 +151,10 @@ pub struct DeskReport {
     /// older software, which does not report it.
     #[serde(default)]
     pub certificate_ends_s: u64,
+    /// The certificate of the node that operators are warned of, now or next. `None`: it has none, or
+    /// runs older software. Read it with [`DeskReport::certificate_to_renew`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub urgent_certificate: Option<CertificateExpiry>,
     /// Addresses that the node announces but at which it can't be reached, each in a sentence. The node
     /// adds them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -180,6 +185,14 @@ pub struct RejectedEngines {
 }
 
 impl DeskReport {
+    /// The certificate of the node that operators are warned of, now or next. Older software reports
+    /// no lifetime, so its certificates count as long-lived.
+    #[must_use]
+    pub fn certificate_to_renew(&self) -> Option<CertificateExpiry> {
+        let ends_s = self.certificate_ends_s;
+        self.urgent_certificate.or_else(|| (ends_s > 0).then(|| CertificateExpiry::of(0, ends_s)))
+    }
+
     /// The most units of a pool that were in use at the same time in the last seconds.
     #[must_use]
     pub fn peak(&self, pool: PoolId) -> u64 {

@@ -7,9 +7,6 @@ use crate::changes::Change;
 use crate::view::{Block, Cell, Page, Section, Table, Tone};
 use crate::words::{ms_since, roughly, time};
 
-/// `leasehold status` warns from the same day on.
-const CERTIFICATE_SOON_MS: i64 = 14 * 86_400_000;
-
 pub(super) async fn page(context: &Context) -> Page {
     let mut sections = vec![Section::new("Timings of the cluster", timings(context))];
     match context.api.dashboard().show_settings(v1::ShowSettingsRequest {}).await {
@@ -52,7 +49,8 @@ fn timings(context: &Context) -> [Block; 2] {
 fn certificates(files: &[v1::CertificateInUse]) -> [Block; 2] {
     let rows = files.iter().map(|it| {
         let ends_ms = it.ends_unix_s.saturating_mul(1_000);
-        let (state, tone) = match (ms_since(ends_ms), ms_since(ends_ms - CERTIFICATE_SOON_MS)) {
+        let warn_from_ms = it.warn_from_unix_s.saturating_mul(1_000);
+        let (state, tone) = match (ms_since(ends_ms), ms_since(warn_from_ms)) {
             (1.., _) => ("expired", Tone::Bad),
             (0, 1..) => ("expires soon", Tone::Warn),
             (0, 0) => ("valid", Tone::Good),

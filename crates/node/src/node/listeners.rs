@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use leasehold_actor::{Backoff, BoxError, CancellationToken, Stage, on_own_thread, on_own_threads};
 use leasehold_clock::Clock;
 use leasehold_cloud::{CloudClient, RefusedPassword};
 use leasehold_dashboard::Sessions;
+use leasehold_terms::certificate::CertificateExpiry;
 use tonic_health::pb::health_server::{Health, HealthServer};
 
 use super::StartError;
@@ -262,18 +264,20 @@ impl Certificates {
         }
     }
 
-    /// Each certificate file, with the earliest expiry in the certificate's chain of trust, as Unix
-    /// time.
-    pub(crate) fn expiries(&self) -> impl Iterator<Item = (PathBuf, u64)> {
+    /// Each certificate file, and when the certificates in its chain of trust expire.
+    pub(crate) fn expiries(&self) -> impl Iterator<Item = (PathBuf, Vec<CertificateExpiry>)> {
         self.all.iter().filter_map(|credentials| {
             let (certificate, _) = credentials.files().own.clone()?;
-            Some((certificate, credentials.earliest_expiry_s()))
+            Some((certificate, credentials.expiries()))
         })
     }
 
-    /// The earliest expiry among the certificates, as Unix time. 0: this node uses none.
-    pub(crate) fn earliest_expiry_s(&self) -> u64 {
-        self.expiries().map(|(_, until_s)| until_s).min().unwrap_or(0)
+    /// Of all certificates of this node: the earliest expiry as Unix time, or 0 if it uses none, and the
+    /// one that operators are warned of, now or next.
+    pub(crate) fn first_expiries(&self) -> (u64, Option<CertificateExpiry>) {
+        let all = || self.expiries().flat_map(|(_, chain)| chain);
+        let now_s = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
+        (all().map(|it| it.ends_s).min().unwrap_or(0), CertificateExpiry::most_urgent(all(), now_s))
     }
 
     /// If engines can't connect because the certificate that they see has expired, returns its file

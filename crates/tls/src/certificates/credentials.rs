@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use leasehold_host::{DependencyHealth, on_new_thread};
+use leasehold_terms::certificate::CertificateExpiry;
 use leasehold_terms::names::NodeId;
 use tokio_util::sync::CancellationToken;
 use x509_parser::time::ASN1Time;
@@ -29,8 +30,7 @@ pub struct Credentials {
     node: Option<NodeId>,
     /// Unix time at which the holder's own certificate expires.
     own_until_s: AtomicI64,
-    /// The earliest expiry in the holder's chain of trust, as Unix time.
-    earliest_expiry_s: AtomicI64,
+    expiries: ArcSwap<Vec<CertificateExpiry>>,
     uses: Mutex<Vec<Use>>,
     last_attempt: Mutex<LastAttempt>,
     /// Whether a thread is reading the files.
@@ -96,7 +96,7 @@ impl Credentials {
         files.keep_revoked(&contents);
         Ok(Arc::new(Self {
             own_until_s: AtomicI64::new(own_until_s(&material)),
-            earliest_expiry_s: AtomicI64::new(material.earliest_expiry_unix_s),
+            expiries: ArcSwap::from_pointee(material.expiries),
             files,
             node,
             uses: Mutex::default(),
@@ -117,11 +117,11 @@ impl Credentials {
         &self.health
     }
 
-    /// Returns the earliest expiry in the holder's chain of trust, as Unix time. The chain includes
-    /// the holder's own certificate.
+    /// Returns when the certificates in the holder's chain of trust expire. The chain includes the
+    /// holder's own certificate.
     #[must_use]
-    pub fn earliest_expiry_s(&self) -> u64 {
-        self.earliest_expiry_s.load(Ordering::Relaxed).unsigned_abs()
+    pub fn expiries(&self) -> Vec<CertificateExpiry> {
+        self.expiries.load().to_vec()
     }
 
     /// Makes a configuration from the files, now and whenever they change.
@@ -184,7 +184,7 @@ impl Credentials {
         material.warn_of_authorities();
         uses.iter().for_each(|it| set_end_metric(it.label, &material));
         self.own_until_s.store(own_until_s(&material), Ordering::Relaxed);
-        self.earliest_expiry_s.store(material.earliest_expiry_unix_s, Ordering::Relaxed);
+        self.expiries.store(Arc::new(material.expiries));
         self.files.keep_revoked(contents);
         Ok(())
     }
@@ -295,6 +295,11 @@ fn own_until_s(material: &Material) -> i64 {
 
 fn set_end_metric(label: &'static str, material: &Material) {
     #[allow(clippy::cast_precision_loss, reason = "seconds of this millennium fit into 2^53")]
+    let earliest = |time_s: fn(&CertificateExpiry) -> u64| {
+        material.expiries.iter().map(time_s).min().unwrap_or(u64::MAX) as f64
+    };
     metrics::gauge!("leasehold_tls_certificate_not_after_seconds", "use" => label)
-        .set(material.earliest_expiry_unix_s as f64);
+        .set(earliest(|it| it.ends_s));
+    metrics::gauge!("leasehold_tls_certificate_warn_from_seconds", "use" => label)
+        .set(earliest(|it| it.warn_from_s));
 }

@@ -4,6 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use leasehold_terms::certificate::CertificateExpiry;
 use leasehold_terms::names::NodeId;
 use rustls::RootCertStore;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -23,8 +24,8 @@ pub(crate) struct Material {
     authorities: Vec<CertificateDer<'static>>,
     pub(crate) own: Option<Own>,
     pub(crate) revoked: Arc<Revoked>,
-    /// The earliest expiry in the holder's chain of trust, as Unix time.
-    pub(crate) earliest_expiry_unix_s: i64,
+    /// When the certificates in the holder's chain of trust expire.
+    pub(crate) expiries: Vec<CertificateExpiry>,
 }
 
 /// The certificate and key with which the holder identifies itself.
@@ -73,9 +74,9 @@ impl Material {
         };
         // Without a certificate of its own, the holder depends only on the authorities.
         let shown = own.as_ref().map_or(&authorities[..], |own| &own.chain);
-        let earliest_expiry_unix_s = earliest_expiry(shown, &authorities);
+        let expiries = expiries(shown, &authorities);
         let (files, revoked) = (files.clone(), Arc::new(revoked));
-        Ok(Self { files, roots, authorities, own, revoked, earliest_expiry_unix_s })
+        Ok(Self { files, roots, authorities, own, revoked, expiries })
     }
 
     /// Returns the authorities that may make administrators, or `None` if all of them may.
@@ -215,23 +216,29 @@ fn require_node(file: &Path, own: &CertificateDer<'_>, node: NodeId) -> Result<(
     Err(TlsError::NotThisNode { file: file.to_owned(), holder, node })
 }
 
-/// Returns when the first of the shown certificates or their authorities expires. If several
-/// authorities have the same name, the one that expires last counts. Certificates that have expired
-/// already are ignored, because the holder does not depend on them.
-fn earliest_expiry(shown: &[CertificateDer<'_>], authorities: &[CertificateDer<'_>]) -> i64 {
+/// Returns when the shown certificates and their authorities expire. If several authorities have the
+/// same name, the one that expires last counts. Certificates that have expired already are ignored,
+/// because the holder does not depend on them.
+fn expiries(
+    shown: &[CertificateDer<'_>],
+    authorities: &[CertificateDer<'_>],
+) -> Vec<CertificateExpiry> {
     let now = ASN1Time::now();
-    // Returns the end, the subject and the issuer of a certificate, or `None` if it has expired.
+    let unix_s = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
+    // Returns the expiry, the subject and the issuer of a certificate, or `None` if it has expired.
     let parsed = |der: &CertificateDer<'_>| {
         let (_, it) = X509Certificate::from_der(der).ok()?;
-        let (not_after, subject) = (it.validity().not_after, it.subject().as_raw().to_vec());
-        (not_after >= now).then(|| (not_after.timestamp(), subject, it.issuer().as_raw().to_vec()))
+        let (not_before, not_after) = (it.validity().not_before, it.validity().not_after);
+        let expiry = CertificateExpiry::of(unix_s(not_before), unix_s(not_after));
+        let [subject, issuer] = [it.subject(), it.issuer()].map(|name| name.as_raw().to_vec());
+        (not_after >= now).then_some((expiry, subject, issuer))
     };
     let authorities: Vec<_> = authorities.iter().filter_map(parsed).collect();
-    let mut first = i64::MAX;
-    for (not_after, _, issuer) in shown.iter().filter_map(parsed) {
+    let mut expiries = Vec::new();
+    for (expiry, _, issuer) in shown.iter().filter_map(parsed) {
         let issuers = authorities.iter().filter(|(_, subject, _)| *subject == issuer);
-        let issuer = issuers.map(|(not_after, ..)| *not_after).max().unwrap_or(i64::MAX);
-        first = first.min(not_after).min(issuer);
+        expiries.push(expiry);
+        expiries.extend(issuers.map(|(expiry, ..)| *expiry).max_by_key(|it| it.ends_s));
     }
-    first
+    expiries
 }

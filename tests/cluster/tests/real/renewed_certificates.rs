@@ -4,7 +4,7 @@
 //! it.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::{
@@ -35,11 +35,6 @@ async fn renewed_certificates_close_no_connection_and_invalid_ones_do_not_replac
     engines.add(CALLS / habits.calls, &cluster.engine_config(&[1], ""), habits);
     let record = engines.record().clone();
     until_running(&record, CALLS, SOON).await;
-    until("a node warns that another node's certificate expires", SOON, async || {
-        let warnings = cluster.status(1).await.warnings;
-        warnings.iter().any(|it| it.contains("a certificate of node 2")).then_some(())
-    })
-    .await;
 
     let renewed = Authority::create("Renewed", Validity::days(30)).unwrap();
     let trusts_renewed =
@@ -91,6 +86,27 @@ async fn renewed_certificates_close_no_connection_and_invalid_ones_do_not_replac
     assert_clean(&record, &ENTITLED);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_warns_of_another_nodes_certificate_for_a_day_only_in_its_last_hours() {
+    const HOUR: Duration = Duration::from_secs(3_600);
+    let mut cluster = Cluster::start(Shape::quick(), 2, &ENTITLED).await;
+    let authority = Authority::create("Renewed", Validity::days(30)).unwrap();
+    cluster.trust(&authority);
+    cluster.process(1).hang_up();
+    for (hours_left, expected) in [(5, 1), (23, 0)] {
+        let until_then = SystemTime::now() + hours_left * HOUR;
+        let validity = Validity { from: until_then - 24 * HOUR, until: until_then };
+        write_valid_for(&cluster, 2, &authority, validity);
+        cluster.process(2).hang_up();
+        until(&format!("{expected} warnings with {hours_left} h left"), SOON, async || {
+            let warnings = cluster.status(1).await.warnings;
+            let of_node = warnings.iter().filter(|it| it.contains("a certificate of node 2"));
+            (of_node.count() == expected).then_some(())
+        })
+        .await;
+    }
+}
+
 /// Whether a client with this TLS configuration gets an answer from an engines' port.
 async fn greets(engines: SocketAddr, tls: &ClientTlsConfig) -> bool {
     let endpoint = Endpoint::from_shared(format!("https://{engines}")).unwrap();
@@ -109,11 +125,15 @@ async fn refused(http: SocketAddr, use_: &str) -> u64 {
 
 /// Replaces the certificate of node `id` by one of this authority.
 pub(crate) fn write_certificate(cluster: &Cluster, id: u64, authority: &Authority) {
+    write_valid_for(cluster, id, authority, Validity::days(30));
+}
+
+fn write_valid_for(cluster: &Cluster, id: u64, authority: &Authority, validity: Validity) {
     let name = format!("node-{id}");
     let subject = Subject {
         identity: Identity::of_node(NodeId(id), &name),
         hosts: vec!["127.0.0.1".to_owned()],
-        validity: Validity::days(30),
+        validity,
     };
     let issued = authority.issue(&subject).unwrap();
     let certs = cluster.path("certs");

@@ -154,6 +154,10 @@ fn leases_and_pools() {
         "leasehold_member_certificate_not_after_seconds",
         "The earliest expiry among a node's certificates, as Unix time."
     );
+    describe_gauge!(
+        "leasehold_member_certificate_warn_from_seconds",
+        "Unix time from which one of a node's certificates is close to its expiry."
+    );
     describe_gauge!("leasehold_pool_units", "Units of each pool, by state.");
     describe_gauge!(
         "leasehold_node_pool_units",

@@ -199,7 +199,7 @@ impl Monitor {
     /// Notes what the node's next heartbeats tell the leader.
     fn observe(&self) {
         let observations = &self.reach.observations;
-        observations.set_certificate_end(self.certificates.earliest_expiry_s());
+        observations.set_certificates(self.certificates.first_expiries());
         observations.set_disk_sync(self.reach.consensus.usual_sync());
         observations.set_rejected_engines(self.rejected_engines.list());
     }

@@ -251,11 +251,13 @@ pub(super) fn sites(ledger: &Ledger, reports: &NodeReports) {
 /// can't report, so its last report counts.
 pub(super) fn certificates(ledger: &Ledger, reports: &NodeReports) {
     for (node, known) in reports {
-        let ends_s = known.report.certificate_ends_s;
-        if let Some(member) = ledger.node(*node).filter(|it| !it.removed && ends_s > 0) {
+        let member = ledger.node(*node).filter(|it| !it.removed);
+        if let Some((member, urgent)) = member.zip(known.report.certificate_to_renew()) {
             let labels = member_labels(*node, &member.site);
             gauge!("leasehold_member_certificate_not_after_seconds", &labels)
-                .set(approximate(ends_s));
+                .set(approximate(known.report.certificate_ends_s));
+            gauge!("leasehold_member_certificate_warn_from_seconds", &labels)
+                .set(approximate(urgent.warn_from_s));
         }
     }
 }

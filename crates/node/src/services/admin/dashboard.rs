@@ -48,11 +48,13 @@ impl Dashboard for DashboardService {
         &self,
         _request: Request<v1::ShowSettingsRequest>,
     ) -> Result<Response<v1::ShowSettingsResponse>, Status> {
-        let certificates =
-            self.certificates.expiries().map(|(file, ends_s)| v1::CertificateInUse {
-                file: file.display().to_string(),
-                ends_unix_s: i64::try_from(ends_s).unwrap_or(i64::MAX),
-            });
+        let signed =
+            |time_s: Option<u64>| time_s.and_then(|it| it.try_into().ok()).unwrap_or(i64::MAX);
+        let certificates = self.certificates.expiries().map(|(file, chain)| v1::CertificateInUse {
+            file: file.display().to_string(),
+            ends_unix_s: signed(chain.iter().map(|it| it.ends_s).min()),
+            warn_from_unix_s: signed(chain.iter().map(|it| it.warn_from_s).min()),
+        });
         Ok(Response::new(v1::ShowSettingsResponse {
             settings: self.settings.clone(),
             certificates: certificates.collect(),

@@ -12,16 +12,15 @@ use leasehold_core::ledger::event::Override;
 use leasehold_core::ledger::{Ledger, Overridden, SetState, Term};
 use leasehold_core::served_elsewhere;
 use leasehold_core::shortfall::{Shortfall, shortfalls};
+use leasehold_terms::certificate::CertificateExpiry;
 
 use crate::dependencies;
 use crate::node::Certificates;
 use crate::own_addresses::advice;
 use crate::peers::NodeReports;
 
-/// Warnings begin this many days before a certificate expires, or before a set's contract or
-/// maintenance ends. People renew contracts, so they need more time than the programs that renew
-/// certificates.
-const CERTIFICATE_DAYS: u64 = 14;
+/// Warnings begin this many days before a set's contract or maintenance ends. People need so long to
+/// renew a contract.
 pub(crate) const SET_DAYS: u64 = 30;
 
 pub(crate) const REHEARSAL: &str = "this cluster is a rehearsal of a restore: it never reports to the \
@@ -39,8 +38,8 @@ pub(crate) fn of(ledger: &Ledger, certificates: &Certificates) -> Vec<String> {
     warnings.extend(shared_addresses(ledger));
     warnings.extend(contact(ledger));
     warnings.extend(overrides(ledger));
-    for (file, until_s) in certificates.expiries() {
-        if let Some(expires) = expires_soon(until_s, now_s()) {
+    for (file, chain) in certificates.expiries() {
+        if let Some(expires) = expires_soon(chain, now_s()) {
             let file = file.display();
             warnings.push(format!("{file}, or what issued it, {expires}: renew it"));
         }
@@ -55,24 +54,28 @@ pub(crate) fn certificates_of_others(
     answering: NodeId,
     reports: &NodeReports,
 ) -> Vec<String> {
-    let others = reports.iter().filter(|(node, known)| {
+    let others = reports.iter().filter(|(node, _)| {
         let is_member = ledger.node(**node).is_some_and(|member| !member.removed);
-        is_member && **node != answering && known.report.certificate_ends_s > 0
+        is_member && **node != answering
     });
     let ending = others.filter_map(|(node, known)| {
-        let expires = expires_soon(known.report.certificate_ends_s, now_s())?;
+        let expires = expires_soon(known.report.certificate_to_renew(), now_s())?;
         Some(format!("a certificate of node {node}, or what issued it, {expires}: renew it there"))
     });
     ending.collect()
 }
 
-/// Says when a certificate expires, such as `expires on 2026-12-31`, if that is soon.
-fn expires_soon(until_s: u64, now_s: u64) -> Option<String> {
-    let is_soon = until_s.saturating_sub(now_s) / 86_400 <= CERTIFICATE_DAYS;
-    let until_ms = i64::try_from(until_s.saturating_mul(1_000)).ok();
-    let on = until_ms.and_then(Date::of_unix_ms).map(|day| format!(" on {day}"));
-    let expires = if until_s < now_s { "has expired" } else { "expires" };
-    is_soon.then(|| expires.to_owned() + &on.unwrap_or_default())
+/// Says when the most urgent of these certificates expires, such as `expires on 2026-12-31`, if that is
+/// soon. Within a day of the expiry, it also says the time.
+fn expires_soon(all: impl IntoIterator<Item = CertificateExpiry>, now_s: u64) -> Option<String> {
+    const DAY_S: u64 = 86_400;
+    let ends_s = CertificateExpiry::most_urgent(all, now_s).filter(|it| it.is_due(now_s))?.ends_s;
+    let ends_ms = i64::try_from(ends_s.saturating_mul(1_000)).ok();
+    let on = ends_ms.and_then(Date::of_unix_ms).map(|day| format!(" on {day}")).unwrap_or_default();
+    let (hour, minute) = (ends_s % DAY_S / 3_600, ends_s % 3_600 / 60);
+    let at = (ends_s.abs_diff(now_s) < DAY_S).then(|| format!(" at {hour:02}:{minute:02} UTC"));
+    let expires = if ends_s < now_s { "has expired" } else { "expires" };
+    Some(format!("{expires}{on}{}", at.unwrap_or_default()))
 }
 
 fn now_s() -> u64 {
@@ -267,4 +270,28 @@ fn ordered_by(word: &Override) -> String {
     let since = day.map(|day| format!(" since {day}")).unwrap_or_default();
     let reason = if reason.as_str().is_empty() { "" } else { ": " }.to_owned() + reason.as_str();
     format!(", by {by}{since}{reason}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_for_a_day_is_warned_of_late_unless_its_node_reports_no_lifetime() {
+        const HOUR_S: u64 = 3_600;
+        let (begins_s, ends_s) = (2_400 * HOUR_S + 300, 2_424 * HOUR_S + 300);
+        let older = DeskReport { certificate_ends_s: ends_s, ..DeskReport::default() };
+        let urgent_certificate = Some(CertificateExpiry::of(begins_s, ends_s));
+        let newer = DeskReport { urgent_certificate, ..older.clone() };
+        for (report, hours, expected) in [
+            (&newer, 17, None),
+            (&newer, 18, Some("expires on 1970-04-12 at 00:05 UTC")),
+            (&newer, 50, Some("has expired on 1970-04-12")),
+            (&older, 0, Some("expires on 1970-04-12")),
+            (&DeskReport::default(), 0, None),
+        ] {
+            let warning = expires_soon(report.certificate_to_renew(), begins_s + hours * HOUR_S);
+            assert_eq!(warning.as_deref(), expected, "after {hours} h");
+        }
+    }
 }

@@ -88,7 +88,7 @@ fn renew_certificate(cluster: &mut Cluster, authority: &Authority, good_for: Dur
     let subject = Subject {
         identity: Identity::of_node(NodeId(1), "node-1"),
         hosts: vec!["127.0.0.1".to_owned()],
-        validity: Validity { from: now - DAY, until: now + good_for },
+        validity: Validity { from: now - 60 * DAY, until: now + good_for },
     };
     let issued = authority.issue(&subject).unwrap();
     let certs = cluster.path("certs");
