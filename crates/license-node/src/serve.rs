@@ -10,7 +10,9 @@ use axum::Router;
 use axum::routing::get;
 use clap::Args;
 use leasehold_host::LogQueue;
-use leasehold_tls::{Limits, Listener, ListenerKind, ServerTls, TlsFiles, Transport, serve_http};
+use leasehold_tls::{
+    Limits, Listener, ListenerKind, OpenFiles, ServerTls, TlsFiles, Transport, serve_http,
+};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -76,9 +78,14 @@ pub(crate) async fn serve(
         after_s: i64::from(options.silent_after) * 3_600,
         notice: options.notice_command.clone(),
     };
-    let metrics = options.metrics.map(|address| metrics_page(address, log.clone())).transpose()?;
+    let usual = [ListenerKind::Exchange, ListenerKind::Http].map(Limits::of);
+    let open_files = OpenFiles::divide(usual, FILES_KEPT);
+    let [limits, metrics_limits] = usual.map(|limits| open_files.fit(limits));
+    let metrics = options
+        .metrics
+        .map(|address| metrics_page(address, metrics_limits, log.clone()))
+        .transpose()?;
     let (transport, via) = options.transport()?;
-    let limits = Limits::of(ListenerKind::Exchange);
     let listener = Listener::bind(ListenerKind::Exchange, options.listen, transport, limits)?;
     tracing::info!(address = %listener.address(), via, "the License Node is listening for clusters");
     let watch = tokio::spawn(watch.run(stop.clone()));
@@ -114,7 +121,14 @@ async fn follow(tls: std::sync::Arc<ServerTls>) {
     tls.credentials().follow(CancellationToken::new()).await;
 }
 
-fn metrics_page(address: SocketAddr, log: LogQueue) -> anyhow::Result<(Listener, Router)> {
+/// Open files that connections can't take: for the database, certificates and the notice command.
+const FILES_KEPT: usize = 64;
+
+fn metrics_page(
+    address: SocketAddr,
+    limits: Limits,
+    log: LogQueue,
+) -> anyhow::Result<(Listener, Router)> {
     let handle = PrometheusBuilder::new().install_recorder().context("metrics can't be kept")?;
     metrics::describe_counter!(
         "license_node_exchanges_total",
@@ -127,7 +141,7 @@ fn metrics_page(address: SocketAddr, log: LogQueue) -> anyhow::Result<(Listener,
     metrics::describe_gauge!("leasehold_dependency_failing", "1 while the log can't be written.");
     leasehold_tls::describe_metrics();
     let (kind, transport) = (ListenerKind::Http, Transport::PlainText);
-    let listener = Listener::bind(kind, address, transport, Limits::of(kind))?;
+    let listener = Listener::bind(kind, address, transport, limits)?;
     let page = get(move || {
         log.publish_metrics();
         metrics::gauge!("leasehold_dependency_failing", "dependency" => "log")

@@ -1,11 +1,14 @@
 //! Tests of the vendor's office: orders, backups, restores and key rotations, also after a kill.
 
 use std::fs;
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
+use std::time::Duration;
 
+use rustix::fs::{CWD, Mode, mkfifoat};
 use sqlx::{Connection as _, SqliteConnection};
 use tempfile::TempDir;
 
@@ -83,7 +86,10 @@ impl Office {
     }
 
     fn serve(&self) -> Server {
-        let mut command = self.command(&["serve", "--listen", "127.0.0.1:0"]);
+        self.start(self.command(&["serve", "--listen", "127.0.0.1:0"]))
+    }
+
+    fn start(&self, mut command: Command) -> Server {
         let log = fs::File::create(self.path("log")).expect("a file");
         let server = Server(command.stderr(log).spawn().expect("the program starts"));
         let log = || fs::read_to_string(self.path("log")).expect("the log");
@@ -262,4 +268,50 @@ fn other_users_can_read_neither_new_files_nor_those_of_an_earlier_release() {
     }
     let _server = office.serve();
     assert_private(&names);
+}
+
+#[test]
+fn an_export_that_waits_for_its_keys_does_not_block_the_database() {
+    let office = Office::open();
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let path = office.path("office/license-node.db");
+        let mut database = SqliteConnection::connect(path.to_str().unwrap()).await.unwrap();
+        let enrolled = sqlx::query("UPDATE installations SET cluster = $1").bind("11".repeat(16));
+        enrolled.execute(&mut database).await.unwrap();
+        database.close().await.unwrap();
+    });
+    // Reading a pipe waits, like reading from a mount that hangs.
+    let keys = office.path("office/keys/key-set.json");
+    let key_set = fs::read(&keys).unwrap();
+    fs::remove_file(&keys).unwrap();
+    mkfifoat(CWD, &keys, Mode::RWXU).unwrap();
+    let mut export = office.command(&["export", "1", "--out", "entitlement"]).spawn().unwrap();
+    // This returns when the export has opened the pipe.
+    let mut pipe = fs::File::create(&keys).unwrap();
+    office.run(&units("meanwhile", "+1"));
+    pipe.write_all(&key_set).unwrap();
+    drop(pipe);
+    assert!(export.wait().unwrap().success());
+}
+
+#[test]
+fn scrapers_that_stall_leave_open_files_for_clusters() {
+    let office = Office::open();
+    let free = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let [listen, metrics] = [free(), free()].map(|it| it.local_addr().unwrap());
+    let program = env!("CARGO_BIN_EXE_license-node");
+    let line = format!("ulimit -n 128; exec {program} serve --listen {listen} --metrics {metrics}");
+    let mut command = Command::new("/bin/sh");
+    command.args(["-c", &line]).env("LICENSE_NODE_DIR", office.path("office"));
+    let _server = office.start(command);
+    let _stalled: Vec<_> = (0..140).map(|_| TcpStream::connect(metrics).unwrap()).collect();
+    let mut cluster = TcpStream::connect(listen).unwrap();
+    // The server closes a stalled connection only after 10 s.
+    cluster.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    cluster.write_all(b"GET /v1/keys HTTP/1.0\r\n\r\n").unwrap();
+    let mut answer = String::new();
+    cluster.read_to_string(&mut answer).unwrap();
+    assert!(answer.contains(" 200 OK"), "{answer}");
+    let log = fs::read_to_string(office.path("log")).unwrap();
+    assert!(log.contains("accepts fewer connections") && !log.contains("can't accept"), "{log}");
 }

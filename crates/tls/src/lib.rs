@@ -42,13 +42,11 @@ pub use listener::calls::ChargeCalls;
 pub use listener::fair_queue::FairQueue;
 pub use listener::framing::Framing;
 pub use listener::http::{NO_FREE_CONNECTIONS, serve_grpc, serve_http, was_turned_away};
+pub use listener::open_files::{OpenFiles, raise_open_files_limit};
 pub use listener::server::{ListenerKind, ServerTls};
 pub use listener::visit::VisitLimits;
 pub use listener::workers::runtime;
-pub use listener::{
-    BindError, Incoming, Limits, Listener, OnRejected, RecentRejections, Rejected,
-    raise_open_files_limit,
-};
+pub use listener::{BindError, Incoming, Limits, Listener, OnRejected, RecentRejections, Rejected};
 
 /// How a listener's connections are protected.
 #[derive(Clone, Debug)]

@@ -308,6 +308,8 @@ pub(super) async fn export(
         format!("no cluster runs installation {} yet: an entitlement names one", installation.id)
     })?;
     let entitlement = sales::entitlement(&mut transaction, &installation, cluster).await?;
+    // Ends the transaction first, because a disk that hangs must not block clusters' reports.
+    transaction.rollback().await?;
     let envelope = Vault::load(&folder.keys())?.issue(&entitlement)?;
     file::replace_envelope(&options.out, envelope.as_bytes())?;
     writeln!(out, "entitlement {} in {}", entitlement.serial, options.out.display())?;

@@ -7,7 +7,10 @@
 use std::process::Stdio;
 use std::time::Duration;
 
+use anyhow::{Context, bail, ensure};
+use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::Command;
+use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use crate::store::clusters::{self, Cluster};
@@ -45,6 +48,7 @@ impl Watch {
     /// Looks for silent clusters until `stop`. A notice command that runs then may finish.
     pub(crate) async fn run(self, stop: CancellationToken) {
         let mut interval = tokio::time::interval(LOOK_EVERY);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 biased;
@@ -86,6 +90,8 @@ impl Watch {
     async fn tell(&self, silent: &Silent, is_logged: bool) -> anyhow::Result<()> {
         let job = format!("notice {}", silent.cluster.id);
         let mut transaction = self.store.begin().await?;
+        // Commands that hang can make one look last for longer than an absence.
+        jobs::note_presence(&mut transaction).await?;
         let is_ours = jobs::take(&mut transaction, &job, NOTICE_EVERY_S).await?;
         transaction.commit().await?;
         if is_ours && !is_logged {
@@ -105,19 +111,35 @@ impl Watch {
         let Some(notice) = &self.notice else { return true };
         let Silent { cluster, installation, silent_days, .. } = silent;
         let mut command = Command::new("/bin/sh");
-        command.args(["-c", notice]).stdin(Stdio::null()).kill_on_drop(true);
+        command.args(["-c", notice]).stdin(Stdio::null());
         command.env("CLUSTER", cluster.id.to_string());
         command.env("CUSTOMER", &installation.customer);
         command.env("CONTACT", &installation.contact);
         command.env("SILENT_DAYS", silent_days.to_string());
         command.env("NOTICE", format!("{}-{}", cluster.id, cluster.last_contact_at));
-        let ended = tokio::time::timeout(NOTICE_DEADLINE, command.status()).await;
-        let has_succeeded = matches!(&ended, Ok(Ok(status)) if status.success());
-        if !has_succeeded {
-            tracing::error!(notice, cluster = %cluster.id, "the notice command failed, and will run again: check the command");
+        let ended = run_within(NOTICE_DEADLINE, command).await;
+        if let Err(error) = &ended {
+            tracing::error!(notice, cluster = %cluster.id, error = format!("{error:#}"), "the notice command failed, and will run again: check the command");
         }
-        has_succeeded
+        ended.is_ok()
     }
+}
+
+/// Runs a command. At the deadline, it is killed with all processes that it has started. Otherwise each
+/// attempt would leave some behind, until the system has no more.
+async fn run_within(deadline: Duration, mut command: Command) -> anyhow::Result<()> {
+    let child = command.process_group(0).kill_on_drop(true).spawn();
+    let mut child = child.context("it can't be started")?;
+    let Ok(status) = tokio::time::timeout(deadline, child.wait()).await else {
+        if let Some(group) = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+            // An error means that the processes have ended meanwhile.
+            let _ = kill_process_group(group, Signal::KILL);
+        }
+        bail!("it has not ended within {deadline:?}, and was killed");
+    };
+    let status = status?;
+    ensure!(status.success(), "it has ended with {status}");
+    Ok(())
 }
 
 impl Silent {
@@ -213,6 +235,21 @@ mod tests {
             watch.look(&stop).await.unwrap();
             assert!(told().starts_with("Bank 1111") && told().lines().count() == 1, "{}", told());
         }
+    }
+
+    #[tokio::test]
+    async fn a_command_that_hangs_is_killed_with_the_processes_that_it_has_started() {
+        use std::io::Read as _;
+        let (mut output, writer) = std::io::pipe().unwrap();
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", "(echo a; sleep 30; echo survived) & wait"]).stdout(writer);
+        let running = tokio::spawn(run_within(NOTICE_DEADLINE, command));
+        let started = move || output.read_exact(&mut [0; 2]).map(|()| output);
+        let output = tokio::task::spawn_blocking(started).await.unwrap().unwrap();
+        tokio::time::pause();
+        assert!(running.await.unwrap().unwrap_err().to_string().contains("was killed"));
+        // The pipe ends with the last process that has it.
+        assert_eq!(std::io::read_to_string(output).unwrap(), "");
     }
 
     #[tokio::test]

@@ -57,6 +57,9 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// SQLite allows one writer at a time. Waiting in this pool's queue is better than SQLite's
 /// retries.
 const CONNECTIONS: u32 = 1;
+/// How long to wait in that queue. With `BUSY_TIMEOUT`, it is well below the deadline of a request. So
+/// while another program blocks the database, clusters are told to retry, and are not rejected.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Store {
     /// Creates the database, which must not exist yet.
@@ -87,7 +90,15 @@ impl Store {
             .synchronous(SqliteSynchronous::Full)
             .foreign_keys(true)
             .busy_timeout(BUSY_TIMEOUT);
-        let pool = SqlitePoolOptions::new().max_connections(CONNECTIONS).connect_with(options);
+        // The connection is never replaced. A new one needs a thread and three files, which the system
+        // may not have then. A request that is canceled during the pool's test would close it, too.
+        let pool = SqlitePoolOptions::new()
+            .max_connections(CONNECTIONS)
+            .acquire_timeout(QUEUE_TIMEOUT)
+            .idle_timeout(None)
+            .max_lifetime(None)
+            .test_before_acquire(false)
+            .connect_with(options);
         let pool = pool.await.with_context(|| format!("{} can't be opened", path.display()))?;
         let migrated = migrations().run(&pool).await;
         migrated.with_context(|| format!("{} is no database of this program", path.display()))?;
@@ -160,4 +171,28 @@ pub(crate) fn signed(number: u64) -> i64 {
 
 pub(crate) fn unsigned(number: i64) -> u64 {
     u64::try_from(number).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_connection_outlasts_idle_times_and_canceled_requests() {
+        let home = tempfile::tempdir().unwrap();
+        let store = Store::create(&home.path().join("test.db")).await.unwrap();
+        let options = store.pool.options();
+        assert_eq!((options.get_idle_timeout(), options.get_max_lifetime()), (None, None));
+        // Only this connection has the table.
+        sqlx::query("CREATE TEMP TABLE mark (it)").execute(&store.pool).await.unwrap();
+        for _ in 0..20 {
+            while store.pool.num_idle() == 0 {
+                tokio::task::yield_now().await;
+            }
+            drop(Box::pin(store.begin()).as_mut().poll(&mut Context::from_waker(Waker::noop())));
+            sqlx::query("SELECT * FROM mark").execute(&store.pool).await.unwrap();
+        }
+    }
 }

@@ -28,8 +28,8 @@ use crate::services::doctor::DoctorService;
 use crate::services::licensing::LicensingService;
 use crate::services::peers::certificate;
 use crate::tls::{
-    Budget, Connector, Credentials, Files, Limits, Listener, ListenerKind, RecentRejections,
-    TlsError, TlsFiles, raise_open_files_limit,
+    Budget, Connector, Credentials, Files, Listener, ListenerKind, OpenFiles, RecentRejections,
+    TlsError, TlsFiles,
 };
 
 pub(super) struct Listeners {
@@ -64,7 +64,9 @@ impl Listeners {
         // The connector comes first, because it also checks whether other nodes would accept the
         // certificate. Listeners with the same files then get the certificate that was checked.
         let connector = certificates.peer_connector(config)?;
-        let listener_limits = ListenerLimits::of(config);
+        let configured =
+            config.listeners().into_iter().map(|(kind, listener)| listener.limits(kind));
+        let open_files = OpenFiles::divide(configured, FILES_KEPT);
         let mut bind = |kind, listener: &ListenerConfig| {
             let transport = listener.transport(kind, |files| {
                 let credentials = certificates.find_or_open(files, Credentials::open)?;
@@ -73,7 +75,7 @@ impl Listeners {
                 }
                 Ok(credentials)
             })?;
-            let limits = listener_limits.fit(listener.limits(kind));
+            let limits = open_files.fit(listener.limits(kind));
             let bound = Listener::bind(kind, listener.listen, transport, limits)?;
             tracing::info!(listener = kind.as_str(), address = %bound.address(), "this node is listening");
             Ok::<_, StartError>(bound)
@@ -215,46 +217,8 @@ pub fn check_files(config: &NodeConfig) -> Result<Vec<String>, TlsError> {
     Ok(wrong.into_iter().collect())
 }
 
-/// Limits the connections of the listeners, because each connection needs an open file, and the
-/// operating system limits the open files of a process. Some files are kept for the log, because a
-/// node that can't write its log ends.
-struct ListenerLimits {
-    /// Open files that all listeners need to reach their configured limits.
-    wanted: usize,
-    /// Open files that the listeners may have together.
-    files: usize,
-}
-
-/// Files kept for the log, snapshots and connections to other nodes.
+/// Open files that the listeners leave to the log, snapshots and connections to other nodes.
 const FILES_KEPT: usize = 1_024;
-
-impl ListenerLimits {
-    fn of(config: &NodeConfig) -> Self {
-        let listeners = config.listeners().into_iter();
-        let wanted = listeners.map(|(kind, listener)| listener.limits(kind).files()).sum();
-        let most = raise_open_files_limit().and_then(|most| usize::try_from(most).ok());
-        // If the process may open very few files, the log gets half of them.
-        let files = most.map_or(wanted, |most| most - FILES_KEPT.min(most / 2));
-        if files < wanted {
-            tracing::warn!(
-                most,
-                wanted = wanted + FILES_KEPT,
-                "the limit of open files is too low for connections_max, so the listeners accept \
-                 fewer connections: raise it (LimitNOFILE=, ulimit -n), or lower connections_max"
-            );
-        }
-        Self { wanted, files }
-    }
-
-    /// Lowers the limits of a listener if there are too few files for all. The limits of all
-    /// listeners are lowered in the same proportion.
-    fn fit(&self, limits: Limits) -> Limits {
-        let share = |of: usize| of.min((of * self.files / self.wanted).max(1));
-        let (connections_max, handshakes_max) =
-            (share(limits.connections_max), share(limits.handshakes_max));
-        Limits { connections_max, handshakes_max, ..limits }
-    }
-}
 
 impl Certificates {
     /// Reads all files again. If new files can't be used, the old certificates stay in use.

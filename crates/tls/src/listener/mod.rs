@@ -12,6 +12,7 @@ pub(crate) mod fair_queue;
 pub(crate) mod framing;
 mod handshakes;
 pub(crate) mod http;
+pub(crate) mod open_files;
 mod rejections;
 pub(crate) mod server;
 pub(crate) mod turns;
@@ -28,7 +29,6 @@ use std::time::{Duration, SystemTime};
 use leasehold_host::Watchdog;
 use leasehold_terms::names::ClientId;
 use metrics::Gauge;
-use rustix::process::{Resource, getrlimit, setrlimit};
 use rustls::ServerConfig;
 use rustls::server::Acceptor;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -442,19 +442,4 @@ async fn pause(error: &io::Error) {
     }
     tracing::error!(%error, "this process can't accept connections: check its limit of open files");
     tokio::time::sleep(ACCEPT_PAUSE).await;
-}
-
-/// Raises this process's limit of open files as far as the system allows, and returns the new
-/// limit. `None` means that there is no limit. This is safe, because the usual limit of 1,024 only
-/// protects programs that use `select`.
-#[must_use]
-pub fn raise_open_files_limit() -> Option<u64> {
-    let mut limit = getrlimit(Resource::Nofile);
-    if limit.current != limit.maximum {
-        limit.current = limit.maximum;
-        if let Err(error) = setrlimit(Resource::Nofile, limit) {
-            tracing::warn!(%error, "this process can't raise its limit of open files");
-        }
-    }
-    getrlimit(Resource::Nofile).current
 }
