@@ -112,6 +112,9 @@ const CLAIM_MS: u64 = 1_000;
 const ACTIVATES_AFTER_MS_MAX: u64 = 5_000;
 /// One day: the longest duration allowed, so that no sum overflows.
 const DURATION_MS_MAX: u64 = 86_400_000;
+/// How long a restored node assumes that a lost checkout lasts, unless its operator says otherwise.
+/// The timings may have been raised after the backup, and the manual advises 60 s for long links.
+pub const LOST_CHECKOUT_TTL_MS: u64 = 60_000;
 
 impl Timings {
     /// How long after sending a heartbeat a node may grant licenses, if the heartbeat is
@@ -146,6 +149,14 @@ impl Timings {
     #[must_use]
     pub fn thaw_after_ms(&self) -> u64 {
         self.stretch(self.checkout_ttl_ms).saturating_add(self.margin_ms)
+    }
+
+    /// How long after a restore every lost checkout has ended, if these are the timings in the
+    /// backup, and checkouts have lasted for up to `longest_ttl_ms` since.
+    #[must_use]
+    pub fn restored_after_ms(&self, longest_ttl_ms: u64) -> u64 {
+        let checkout_ttl_ms = self.checkout_ttl_ms.max(longest_ttl_ms);
+        Timings { checkout_ttl_ms, ..*self }.thaw_after_ms()
     }
 
     /// How long a site must be down before backup sets are activated for it. That is some seconds,

@@ -89,7 +89,7 @@ impl Member {
             directory,
         } = materials;
         let node = identity.desk.node;
-        let restored = identity.was_restored.then_some(identity.process);
+        let restored = identity.lost_checkout_ttl_ms.map(|_| identity.process);
         let (proposals, proposals_task) = proposals(consensus.clone());
         let (steward, steward_inbox) = steward_mailbox();
         let (desk, desk_inbox) = desk_mailbox();

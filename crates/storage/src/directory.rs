@@ -15,6 +15,7 @@ use crate::history::HistoryDirectory;
 use crate::lock::DirectoryLock;
 use crate::log::LogStore;
 use crate::owner_only::close_to_others;
+use crate::restored::{self, RESTORED};
 use crate::snapshots::SnapshotStore;
 use crate::stamp::{DirectoryState, Found, Stamp, Stamped};
 use crate::succession;
@@ -39,9 +40,6 @@ pub struct Use {
     pub is_rehearsal: bool,
 }
 
-/// This file exists from a restore until the node has opened a lease. The node opens one only after
-/// everything that was granted since the backup has ended.
-const RESTORED: &str = "restored";
 /// This file exists in a copy that was restored as a rehearsal.
 const REHEARSAL: &str = "rehearsal";
 
@@ -119,28 +117,32 @@ impl DataDirectory {
     /// Records that the directory was restored, as the operator has confirmed. If this isn't
     /// called, the next start behaves as if the current one had not happened.
     ///
+    /// `longest_checkout_ms`: how long a checkout that was granted after the backup may last.
+    /// Returns the longest such time that any start has given since the restore.
+    ///
     /// # Errors
     /// The directory can't be written.
-    pub fn confirm_restored(&mut self) -> Result<(), OpenError> {
-        if self.restore_is_unrecorded {
-            if self.is_rehearsal {
-                files::replace(&self.path.join(REHEARSAL), &[b"never reports to the vendor\n"])
-                    .map_err(|source| {
-                        OpenError::io(&self.path, "recording the rehearsal", source)
-                    })?;
-            }
-            // The file `restored` must be on disk before the new stamp. Once the stamp is new, the
-            // next start needs no flag, and only this file shows that the directory was restored.
-            files::replace(
-                &self.path.join(RESTORED),
-                &[b"waits until what it has forgotten is over\n"],
-            )
+    pub fn confirm_restored(
+        &mut self,
+        longest_checkout_ms: Option<u64>,
+    ) -> Result<Option<u64>, OpenError> {
+        if !self.is_restored() {
+            return Ok(None);
+        }
+        if self.restore_is_unrecorded && self.is_rehearsal {
+            files::replace(&self.path.join(REHEARSAL), &[b"never reports to the vendor\n"])
+                .map_err(|source| OpenError::io(&self.path, "recording the rehearsal", source))?;
+        }
+        // The file `restored` must be on disk before the new stamp. Once the stamp is new, the
+        // next start needs no flag, and only this file shows that the directory was restored.
+        let longest_ms = restored::record(&self.path, longest_checkout_ms)
             .map_err(|source| OpenError::io(&self.path, "recording the restore", source))?;
+        if self.restore_is_unrecorded {
             Flag::Restored.remember(&self.path)?;
             self.stamp.write(&self.path)?;
             self.restore_is_unrecorded = false;
         }
-        Ok(())
+        Ok(longest_ms)
     }
 
     #[must_use]
@@ -221,7 +223,7 @@ impl Stamped for DataDirectory {
         if standing == self.stamp.standing {
             return Ok(());
         }
-        self.confirm_restored()?;
+        self.confirm_restored(None)?;
         let stamp = Stamp { standing, ..self.stamp.clone() };
         stamp.write(&self.path)?;
         self.stamp = stamp;
@@ -386,7 +388,7 @@ mod tests {
         assert!(!copy.join(RESTORED).exists(), "`confirm_restored` was not called");
         assert!(matches!(DataDirectory::open(&copy, node(1)), Err(OpenError::Copied { .. })));
         let mut confirmed = DataDirectory::open(&copy, restored).unwrap();
-        confirmed.confirm_restored().unwrap();
+        confirmed.confirm_restored(None).unwrap();
         drop(confirmed);
         let again = DataDirectory::open(&copy, node(1)).unwrap();
         assert!(again.is_restored());
@@ -409,7 +411,7 @@ mod tests {
         let rehearsal = Use { was_restored: true, is_rehearsal: true, ..node(1) };
         let mut started = DataDirectory::open(&copy, rehearsal).unwrap();
         assert!(started.is_rehearsal());
-        started.confirm_restored().unwrap();
+        started.confirm_restored(None).unwrap();
         drop(started);
         assert!(DataDirectory::open(&copy, node(1)).unwrap().is_rehearsal());
         for not_a_copy in [path, home.path().join("empty")] {
@@ -454,7 +456,7 @@ mod tests {
         let restore = || {
             let mut opened = DataDirectory::open(home.path(), restored).unwrap();
             assert_eq!((opened.is_restored(), opened.ignored_flag()), (true, None));
-            opened.confirm_restored().unwrap();
+            opened.confirm_restored(None).unwrap();
             opened.record_opened(ProcessId([1; 16])).unwrap();
         };
         restore();

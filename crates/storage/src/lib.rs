@@ -30,6 +30,7 @@ mod history;
 mod lock;
 mod log;
 mod owner_only;
+mod restored;
 mod snapshots;
 mod stamp;
 mod succession;

@@ -269,7 +269,8 @@ impl Process {
             desk: DeskConfig { node, site: peer.site.clone(), units_max: None },
             process,
             gone: directory.succeed(number),
-            was_restored,
+            // No history changes the timings, so those in the backup are enough.
+            lost_checkout_ttl_ms: was_restored.then_some(0),
             record_opened: Arc::new(move |process| {
                 recorder.record_opened(process);
                 Box::pin(ready(()))

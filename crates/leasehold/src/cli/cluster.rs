@@ -151,7 +151,8 @@ async fn retime(options: &RetimeOptions, output: Output) -> Result<(), Failure> 
         // `shown`.
         let (after, reason) = (shown.change, options.reason.clone());
         let request = v1::SetTimingsRequest { timings, after, reason };
-        target.answer(target.client().set_timings(request)).await?;
+        let answer = target.answer(target.client().set_timings(request)).await?;
+        answer.warnings.iter().for_each(|warning| tell(warning));
         shown = target.answer(target.client().show_timings(v1::ShowTimingsRequest {})).await?;
     }
     picture.print(output, &ClusterTimings::from(shown), timings_text)

@@ -26,10 +26,15 @@ pub(super) struct ServeOptions {
     #[arg(long)]
     moved: bool,
     /// Confirms that the data directory of a cluster of one node was set back to an earlier state,
-    /// for example from a backup. The node then grants nothing for 31 s, until every unit that it
-    /// granted after that state is free again.
+    /// for example from a backup. The node then grants nothing for 61 s by default, until every
+    /// unit that it granted after that state is free again.
     #[arg(long, conflicts_with = "moved")]
     restored: bool,
+    /// With `--restored`: the longest lifetime that checkouts have had since the backup, such as
+    /// `2m`. The default is 60s. The node waits for this time, or for `checkout_ttl_ms` in the
+    /// backup if that is longer.
+    #[arg(long, value_name = "TIME", requires = "restored", value_parser = checkout_lifetime)]
+    longest_checkout: Option<u64>,
     /// With `--restored`: rehearses a restore while the original still runs elsewhere. The copy never
     /// reports to the vendor, so its work is not billed. Keep your engines away from it, because it
     /// grants the same units as the original. This applies to the copy for good.
@@ -75,6 +80,7 @@ async fn serve(options: &ServeOptions, config: NodeConfig, log: LogQueue) -> Res
     let start = Start {
         was_moved: moved,
         was_restored: restored,
+        longest_checkout_ms: options.longest_checkout,
         is_rehearsal: rehearsal,
         skip: skip_entry,
     };
@@ -100,6 +106,16 @@ async fn serve(options: &ServeOptions, config: NodeConfig, log: LogQueue) -> Res
     }
     tracing::info!("the node has stopped in order");
     Ok(())
+}
+
+/// No checkout lasts longer than a day. The limit leaves room for the drift and the margin, which
+/// `cluster timings` adds to its advice, and catches a wrong unit, which no restart could take back.
+const LONGEST_CHECKOUT_MS_MAX: u64 = 48 * 3_600_000;
+
+fn checkout_lifetime(text: &str) -> Result<u64, String> {
+    let lifetime_ms = super::timespan::parse(text)?;
+    let is_possible = lifetime_ms <= LONGEST_CHECKOUT_MS_MAX;
+    is_possible.then_some(lifetime_ms).ok_or_else(|| "expected at most 48h".to_owned())
 }
 
 /// Logs the settings that differ from the defaults, so that a mistake in the file can be seen.

@@ -22,6 +22,7 @@ fn the_command_line_is_consistent() {
 fn every_command_of_the_documentation_is_accepted() {
     let commands = [
         "serve --config node.toml",
+        "serve --config node.toml --restored --longest-checkout 2m",
         "cluster init --trust a.pem --trust b.pem --lease-ms 5000 --plain-text",
         "cluster join --admin east-2.example:7401 --via east-1.example:7402",
         "cluster timings --lease-ms 8000 --reason quieter",
@@ -83,6 +84,9 @@ fn every_command_of_the_documentation_is_accepted() {
 fn the_error_for_a_wrong_command_line_says_what_was_expected() {
     let rows = [
         ("serve", "--config <FILE>"),
+        ("serve --config n --longest-checkout 2m", "--restored"),
+        ("serve --config n --restored --longest-checkout 60000", "such as 30s"),
+        ("serve --config n --restored --longest-checkout 60h", "at most 48h"),
         ("cluster init", "--trust <FILE>"),
         ("checkout", "FEATURE[=UNITS]"),
         ("checkout cpa=0", "units from 1"),

@@ -91,7 +91,7 @@ pub(crate) async fn lone_member_with_idle_desk(clock: Clock, levels: Levels) -> 
         desk: DeskConfig { node: NODE, site: peer.site.clone(), units_max: None },
         process: ProcessId([1; 16]),
         gone: Vec::new(),
-        was_restored: false,
+        lost_checkout_ttl_ms: None,
         record_opened: Arc::new(|_| Box::pin(ready(()))),
     };
     let directory = Arc::new(Mutex::new(Stamp(DirectoryState::Fresh)));

@@ -68,6 +68,9 @@ pub struct Start {
     /// The data directory was restored to an earlier state. The node then starts only if it is the
     /// only member of its cluster.
     pub was_restored: bool,
+    /// With `was_restored`: the longest lifetime that checkouts have had since the backup. `None`:
+    /// the default.
+    pub longest_checkout_ms: Option<u64>,
     /// The restore is a rehearsal: the original still runs elsewhere. So this node never reports to the
     /// vendor, also after later starts.
     pub is_rehearsal: bool,

@@ -7,6 +7,7 @@ use leasehold_consensus::{Config, Consensus, Peer, Status};
 use leasehold_core::desk::DeskConfig;
 use leasehold_core::id::{Incarnation, NodeId, ProcessId};
 use leasehold_core::ledger::command::{Announcement, Provenance};
+use leasehold_core::time::LOST_CHECKOUT_TTL_MS;
 use leasehold_storage::{DataDirectory, Flag, Stamped, Use};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
@@ -47,8 +48,9 @@ pub(super) async fn open_state(
     let was_restored = directory.is_restored();
     if was_restored {
         require_only_member(node, &consensus).await?;
-        directory.confirm_restored()?;
     }
+    let lost_checkout_ttl_ms =
+        was_restored.then(|| confirm_restored(&mut directory, start)).transpose()?;
     let is_rehearsal = directory.is_rehearsal();
     if is_rehearsal {
         tracing::warn!(
@@ -73,7 +75,7 @@ pub(super) async fn open_state(
         },
         process,
         gone: former_processes,
-        was_restored,
+        lost_checkout_ttl_ms,
         record_opened: recorder(&directory),
     };
     let stamp = directory.clone();
@@ -112,6 +114,20 @@ fn open_directory(config: &NodeConfig, start: Start) -> Result<DataDirectory, St
         );
     }
     Ok(directory)
+}
+
+/// Records the restore. Returns how long a checkout that was granted after the backup may last.
+fn confirm_restored(directory: &mut DataDirectory, start: Start) -> Result<u64, StartError> {
+    let given_ms = start.longest_checkout_ms.unwrap_or(LOST_CHECKOUT_TTL_MS);
+    let longest_ms = directory.confirm_restored(start.was_restored.then_some(given_ms))?;
+    let longest_ms = longest_ms.unwrap_or(LOST_CHECKOUT_TTL_MS);
+    tracing::warn!(
+        "the data directory was restored: the node grants nothing for {} s, or for as long as a \
+         checkout lasts by the timings in the backup. If checkouts have lasted longer since the \
+         backup, stop the node now, and start it with `--restored --longest-checkout TIME`",
+        longest_ms.div_ceil(1_000)
+    );
+    Ok(longest_ms)
 }
 
 /// Returns the function with which the desk records on disk that this process has opened a lease.

@@ -81,7 +81,9 @@ async fn a_restored_node_waits_until_all_forgotten_checkouts_have_ended() {
     std::fs::remove_dir_all(layout.data()).unwrap();
     copy(&backup, &layout.data());
     let mut restored = program_command(&layout.config());
-    let _restored = restored.arg("--restored").kill_on_drop(true).spawn().unwrap();
+    // The TTL in the backup is longer than this option, so the node must wait for that TTL.
+    restored.args(["--restored", "--longest-checkout", "1s"]);
+    let _restored = restored.kill_on_drop(true).spawn().unwrap();
     let http = layout.ports.http;
     until("the node says that it waits because its directory was restored", PATIENCE, async || {
         let (code, page) = get(http, "/readyz").await?;
@@ -111,8 +113,8 @@ async fn a_rehearsal_of_a_restore_never_calls_the_vendor() {
     std::fs::rename(layout.data(), &original).unwrap();
     copy(&original, &layout.data());
     let mut rehearsal = program_command(&layout.config());
-    let rehearsal = rehearsal.args(["--restored", "--rehearsal"]).kill_on_drop(true);
-    let mut process = rehearsal.spawn().unwrap();
+    rehearsal.args(["--restored", "--rehearsal", "--longest-checkout", "1s"]);
+    let mut process = rehearsal.kill_on_drop(true).spawn().unwrap();
     cluster.wait_until_ready(1).await;
     process.kill().await.unwrap();
     // Later starts have no flags.

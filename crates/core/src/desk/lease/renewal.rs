@@ -42,9 +42,10 @@ pub(crate) struct Lease {
     /// How many times in a row the leader refused a lease because another process of this node has
     /// one.
     refusals: u32,
-    /// When this process started with a ledger that was restored to an earlier state. From then on,
-    /// nothing is granted until every checkout that the ledger has lost must have ended.
-    restored_at: Option<Moment>,
+    /// When this process started with a ledger that was restored to an earlier state, and the
+    /// longest TTL since that state. Nothing is granted until every checkout that the ledger has
+    /// lost must have ended.
+    restored: Option<(Moment, u64)>,
     next_open: Moment,
     next_beat: Moment,
     /// When to send a heartbeat before `next_beat`, because its answer brings a newer view.
@@ -85,7 +86,7 @@ impl Lease {
 
     /// Until when the desk waits for the end of checkouts that a restored ledger has lost.
     pub(crate) fn waits_until(&self, promised: &Timings) -> Option<Moment> {
-        self.restored_at.map(|at| at + promised.thaw_after_ms())
+        self.restored.map(|(at, longest_ttl_ms)| at + promised.restored_after_ms(longest_ttl_ms))
     }
 
     pub(crate) fn next_wake(&self) -> Moment {
@@ -264,8 +265,12 @@ impl Desk {
     /// Notes that the ledger was restored to an earlier state, and has lost the checkouts granted
     /// after that state. From now on, nothing is granted for TTL(1+ρ) + m. After that time, all
     /// lost checkouts must have ended.
-    pub fn on_restored(&mut self, now: Now) {
-        self.lease.restored_at = Some(now.steady);
+    ///
+    /// The ledger has also lost later changes of the timings. So TTL is `longest_ttl_ms`, unless
+    /// the ledger's is longer. Leases and autonomies don't count, because the only node that had
+    /// them has stopped, and they never lengthen a checkout.
+    pub fn on_restored(&mut self, now: Now, longest_ttl_ms: u64) {
+        self.lease.restored = Some((now.steady, longest_ttl_ms));
     }
 
     /// Handles the result of comparing ledgers. `differs`: this node's ledger does not match those

@@ -86,6 +86,22 @@ fn a_heartbeat_extends_the_lease_by_the_time_known_when_it_was_sent() {
     assert!(until <= sent + Timings::default().lend_for_ms(), "{until:?}");
 }
 
+/// Regression: the TTL was raised after the backup. The restored node waited by the timings in the
+/// backup, and granted units that were still in use.
+#[test]
+fn a_restored_desk_waits_for_the_longer_of_the_given_ttl_and_that_of_the_backup() {
+    for (given_ms, backup_ms, wait_ms) in [(60_000, 30_000, 60_850), (60_000, 90_000, 91_150)] {
+        let mut bench = Bench::unopened(sets());
+        set_ttl(&mut bench, backup_ms);
+        bench.desk.on_restored(bench.now(), given_ms);
+        bench.give_catalog();
+        bench.pass(wait_ms - 1);
+        assert_eq!(bench.desk.status().epoch, None, "a backup with {backup_ms} ms");
+        bench.pass(20);
+        bench.granted(1, &[("cpa", 10)]);
+    }
+}
+
 fn sets() -> Vec<crate::entitlement::LicenseSet> {
     vec![set("all", &[("cpa", 10)])]
 }

@@ -54,8 +54,9 @@ pub struct DeskIdentity {
     pub process: ProcessId,
     /// The processes before this one that are certainly gone.
     pub gone: Vec<ProcessId>,
-    /// Its ledger was set back to an earlier state.
-    pub was_restored: bool,
+    /// Set if its ledger was set back to an earlier state: the longest lifetime of the checkouts
+    /// that were granted after that state.
+    pub lost_checkout_ttl_ms: Option<u64>,
     pub record_opened: RecordOpened,
 }
 
@@ -94,8 +95,8 @@ impl DeskTask {
     #[must_use]
     pub fn new(inbox: DeskInbox, identity: DeskIdentity, clock: Clock, reach: Reach) -> Self {
         let mut desk = Desk::new(identity.desk.clone());
-        if identity.was_restored {
-            desk.on_restored(now(&clock));
+        if let Some(longest_ttl_ms) = identity.lost_checkout_ttl_ms {
+            desk.on_restored(now(&clock), longest_ttl_ms);
         }
         let own = OwnThread {
             identity,

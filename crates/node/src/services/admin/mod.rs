@@ -271,7 +271,12 @@ impl Admin for AdminService {
         decide(&self.reach, order, Command::SetTimings { after: *after, timings }).await?;
         let is_applied = |ledger: &Ledger| ledger.timings() == Some(timings);
         wait_until_applied(&self.reach.consensus, is_applied).await;
-        Ok(Response::new(v1::SetTimingsResponse {}))
+        let members = self
+            .reach
+            .consensus
+            .read(|replica| replica.ledger.nodes().filter(|(_, node)| !node.removed).count());
+        let warnings = timings::restore_warning(timings, members).into_iter().collect();
+        Ok(Response::new(v1::SetTimingsResponse { warnings }))
     }
 
     async fn show_level(

@@ -2,7 +2,7 @@
 
 use leasehold_core::ledger::Ledger;
 use leasehold_core::ledger::command::Refusal;
-use leasehold_core::time::Timings;
+use leasehold_core::time::{LOST_CHECKOUT_TTL_MS, Timings};
 use leasehold_proto::v1;
 use tonic::Status;
 
@@ -63,4 +63,37 @@ pub(crate) fn wanted(
         .validate()
         .map_err(|invalid| Status::invalid_argument(format!("timings: {invalid}")))?;
     Ok(timings)
+}
+
+/// Warns if checkouts outlast the default wait of a node that is restored from an earlier backup.
+/// Only a cluster of one member can be restored. The advised time includes the drift and the
+/// margin, because the backup may have smaller ones.
+pub(crate) fn restore_warning(timings: Timings, members: usize) -> Option<String> {
+    let needed_ms = timings.thaw_after_ms();
+    let default_ms = Timings::default().restored_after_ms(LOST_CHECKOUT_TTL_MS);
+    (members == 1 && needed_ms > default_ms).then(|| {
+        format!(
+            "earlier backups don't contain these timings, so make a new backup. To restore an \
+             earlier one, use `leasehold serve --restored --longest-checkout {}s`. Otherwise the \
+             node may grant units that are still in use",
+            needed_ms.div_ceil(1_000)
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timings_that_outlast_the_default_wait_after_a_restore_cause_a_warning() {
+        let warning = |checkout_ttl_ms, clock_drift_ppm, members| {
+            let timings = Timings { checkout_ttl_ms, clock_drift_ppm, ..Timings::default() };
+            restore_warning(timings, members)
+        };
+        assert_eq!(warning(60_000, 10_000, 1), None);
+        assert_eq!(warning(120_000, 10_000, 3), None);
+        assert!(warning(120_000, 10_000, 1).unwrap().contains("--longest-checkout 122s`"));
+        assert!(warning(60_000, 100_000, 1).unwrap().contains("--longest-checkout 67s`"));
+    }
 }

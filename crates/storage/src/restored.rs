@@ -1,0 +1,89 @@
+//! The file `restored`, which exists from a restore until the node has opened a lease. The node
+//! opens one only after everything that was granted since the backup has ended.
+//!
+//! The second line says how long such a checkout may last, so that a restart does not shorten the
+//! wait. The line is optional: earlier releases don't write it, and check only that the file exists.
+
+use std::io;
+use std::path::Path;
+
+use crate::files;
+
+pub(crate) const RESTORED: &str = "restored";
+const TITLE: &str = "waits until what it has forgotten is over\n";
+const LONGEST_CHECKOUT: &str = "longest-checkout-ms ";
+
+/// Writes the file. If it exists and names a longer lifetime than `given_ms`, that one stays.
+/// Returns the lifetime in the file.
+pub(crate) fn record(directory: &Path, given_ms: Option<u64>) -> io::Result<Option<u64>> {
+    let path = directory.join(RESTORED);
+    let found = files::read_if_there(&path)?;
+    let recorded_ms = found.as_deref().and_then(longest_checkout_ms);
+    let longest_ms = recorded_ms.max(given_ms);
+    if found.is_none() || longest_ms != recorded_ms {
+        let line = longest_ms.map(|ms| format!("{LONGEST_CHECKOUT}{ms}\n")).unwrap_or_default();
+        files::replace(&path, &[TITLE.as_bytes(), line.as_bytes()])?;
+    }
+    Ok(longest_ms)
+}
+
+fn longest_checkout_ms(content: &[u8]) -> Option<u64> {
+    let mut lines = std::str::from_utf8(content).ok()?.lines();
+    lines.find_map(|line| line.strip_prefix(LONGEST_CHECKOUT))?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use leasehold_core::id::{Incarnation, NodeId, ProcessId};
+
+    use super::*;
+    use crate::{DataDirectory, Stamped, Use};
+
+    #[test]
+    fn a_restart_can_lengthen_the_wait_after_a_restore_but_not_shorten_it() {
+        let home = tempfile::tempdir().unwrap();
+        let start = |was_restored, given_ms| {
+            let mut directory = open(home.path(), was_restored);
+            directory.confirm_restored(given_ms).unwrap()
+        };
+        assert_eq!(start(false, None), None);
+        assert_eq!(start(true, Some(120_000)), Some(120_000));
+        assert_eq!(start(true, Some(60_000)), Some(120_000));
+        assert_eq!(start(true, Some(300_000)), Some(300_000));
+        assert_eq!(start(false, None), Some(300_000));
+        let text = fs::read_to_string(home.path().join(RESTORED)).unwrap();
+        assert_eq!(text, "waits until what it has forgotten is over\nlongest-checkout-ms 300000\n");
+    }
+
+    #[test]
+    fn options_that_stay_in_the_start_command_cause_no_second_wait() {
+        let home = tempfile::tempdir().unwrap();
+        drop(open(home.path(), false));
+        let mut restored = open(home.path(), true);
+        restored.record_process(ProcessId([1; 16])).unwrap();
+        restored.confirm_restored(Some(120_000)).unwrap();
+        restored.record_opened(ProcessId([1; 16])).unwrap();
+        drop(restored);
+        let mut again = open(home.path(), true);
+        assert_eq!(again.confirm_restored(Some(120_000)).unwrap(), None);
+        assert!(!again.is_restored());
+    }
+
+    #[test]
+    fn the_file_of_an_earlier_release_names_no_lifetime() {
+        let home = tempfile::tempdir().unwrap();
+        drop(open(home.path(), false));
+        fs::write(home.path().join(RESTORED), TITLE).unwrap();
+        let mut directory = open(home.path(), false);
+        assert_eq!(directory.confirm_restored(None).unwrap(), None);
+        assert!(directory.is_restored());
+    }
+
+    fn open(path: &Path, was_restored: bool) -> DataDirectory {
+        let (node, incarnation) = (NodeId(1), Incarnation([9; 16]));
+        let by = Use { node, incarnation, was_moved: false, was_restored, is_rehearsal: false };
+        DataDirectory::open(path, by).unwrap()
+    }
+}
