@@ -164,14 +164,15 @@ impl Desk {
     /// passes it to the ledger, which counts each number once.
     ///
     /// # Errors
-    /// The receipt is invalid, or this node has no ledger yet.
+    /// The receipt is invalid, or this node may lack its key: see [`Reason::concerns_one_node`].
     pub fn assign_work(
         &mut self,
+        now: Now,
         by: ClientId,
         shown: &[u8],
         usage: &Usage,
     ) -> Result<AssignedWork, Reason> {
-        let receipt = self.open_receipt(by, shown)?;
+        let receipt = self.open_receipt(now, by, shown)?;
         let overrun_ms = usage.overrun_ms.min(OVERRUN_MS_PER_REPORT_MAX);
         self.show_overrun(&receipt.lines, overrun_ms);
         let billed = receipt.lines.iter().map(|line| self.catalog.billed(line.pool));

@@ -18,6 +18,7 @@
 //! | `queue/denied`, `calls/holders`, `outlook` | what operators see of denials and checkouts |
 //! | `lease/renewal`, `lease/tenure` | when the lease is opened and renewed, and when it ends |
 //! | `lease/granting_right` | which units may be granted at this moment |
+//! | `lease/freshness` | whether the catalog is recent enough for a final denial |
 //! | `lease/catalog`, `units/directory` | which pools serve this site, and which timings hold |
 //! | `units/headroom` | what to keep for requests to come, and what to give back |
 //! | `units/mend` | when a running call continues on units of another set |
@@ -168,7 +169,7 @@ impl Desk {
         // The next operation returns free units that this site may no longer grant.
         self.headroom.give_back_soon();
         self.post.forget_supplies();
-        self.refuse_hopeless_waiters(now.steady);
+        self.refuse_hopeless_waiters(now);
         // A new lease may have had to wait for this catalog: see `Desk::on_opened`.
         self.lease.open_soon(now.steady);
         self.on_tick(now);

@@ -43,7 +43,7 @@ impl Desk {
     pub fn outlook(&mut self, now: Now, wanted: &FeatureUnits, build: Option<Date>) -> Outlook {
         let right = self.granting_right(now);
         let lines = std::slice::from_ref(wanted);
-        let denial = self.refusal_at_once(right, lines, build);
+        let denial = self.refusal_at_once(now, right, lines, build);
         let sets: Vec<SetOutlook> = self
             .catalog
             .directory

@@ -84,7 +84,7 @@ impl Desk {
         usage: &Usage,
         ticket: Ticket,
     ) -> Result<bool, Reason> {
-        let receipt = self.open_receipt(by, shown)?;
+        let receipt = self.open_receipt(now, by, shown)?;
         // Without a lease, the units of an ended checkout would not become available to others. An
         // isolated desk that still grants units with an autonomy is the exception.
         if let Some(reason) = self.why_no_lease(now)
@@ -113,7 +113,9 @@ impl Desk {
     /// client received the grant, the desk forgets the checkout, and a repeated request with the
     /// same id gets a new grant.
     pub fn on_unheard(&mut self, now: Now, receipt: &[u8]) {
-        let Ok(Receipt { checkout: id, .. }) = self.catalog.open_receipt(receipt) else { return };
+        let Ok(Receipt { checkout: id, .. }) = self.catalog.receipt_keys.open(receipt) else {
+            return;
+        };
         let Some(known) = self.book.get_mut(id) else { return };
         known.receivers = known.receivers.saturating_sub(1);
         if known.receivers > 0 || known.state != CheckoutState::Running {
@@ -129,7 +131,7 @@ impl Desk {
     /// Ends a checkout at the request of another node, where its engine checked it in. That node
     /// counts the usage. The request is denied if the checkout is not here.
     pub fn handle_passed_checkin(&mut self, now: Now, shown: &[u8], ticket: Ticket) {
-        let receipt = self.catalog.open_receipt(shown).ok();
+        let receipt = self.catalog.receipt_keys.open(shown).ok();
         let receipt = receipt.filter(|_| self.why_no_lease(now).is_none());
         let has_ended = receipt.is_some_and(|it| self.end_here(now, &it) == Ok(true));
         if has_ended {

@@ -17,7 +17,7 @@ use crate::limits::{
     ASKERS_PER_REQUEST_MAX, CHECKOUTS_MAX, FEATURES_PER_CHECKOUT_MAX, UNITS_PER_LINE_MAX,
     WAIT_MS_MAX,
 };
-use crate::receipt::Receipt;
+use crate::receipt::{Receipt, ReceiptError};
 use crate::time::Now;
 
 /// A request without a waiting time gets its answer within this time, even if it is still uncertain
@@ -68,7 +68,7 @@ impl Desk {
         if self.repeat_answer(item.request, content, ticket)? {
             return Ok(());
         }
-        if let Some(denial) = self.refusal_at_once(right, &item.lines, item.engine_build) {
+        if let Some(denial) = self.refusal_at_once(now, right, &item.lines, item.engine_build) {
             return Err(denial);
         }
         if self.is_beyond_quota(item) {
@@ -91,7 +91,8 @@ impl Desk {
 
     /// Why the desk would deny any client these units at this moment, even if all of them were free.
     pub(crate) fn refusal_at_once(
-        &self,
+        &mut self,
+        now: Now,
         right: GrantingRight,
         lines: &[FeatureUnits],
         build: Option<Date>,
@@ -103,6 +104,7 @@ impl Desk {
             return Some(reason.into());
         }
         let refusal = self.catalog.directory.refusal(lines, build);
+        let refusal = refusal.map(|denial| self.denial_by_catalog(now, denial));
         refusal.or_else(|| (self.book.len() >= CHECKOUTS_MAX).then(|| Reason::NotReady.into()))
     }
 
@@ -222,9 +224,9 @@ impl Desk {
         shown: ShownReceipt<'_>,
         ticket: Ticket,
     ) -> Result<Option<Answer>, Reason> {
-        let receipt = self.open_receipt(by, shown.bytes)?;
+        let receipt = self.open_receipt(now, by, shown.bytes)?;
         if shown.age_ms > self.catalog.promised().checkout_ttl_ms {
-            return Err(Reason::ReceiptExpired);
+            return Err(self.why_catalog_may_be_old(now).unwrap_or(Reason::ReceiptExpired));
         }
         // A desk whose lease has ended can't tell which checkouts still run here: other nodes may
         // have taken them over.
@@ -276,8 +278,21 @@ impl Desk {
     /// Reads a receipt that the client `by` shows. The receipt of a named client is valid for this
     /// client only, because others may have seen it in a log. An administrator (`ANYONE`) may show
     /// any receipt.
-    pub(crate) fn open_receipt(&self, by: ClientId, shown: &[u8]) -> Result<Receipt, Reason> {
-        let receipt = self.catalog.open_receipt(shown)?;
+    pub(crate) fn open_receipt(
+        &mut self,
+        now: Now,
+        by: ClientId,
+        shown: &[u8],
+    ) -> Result<Receipt, Reason> {
+        if self.catalog.version() == 0 {
+            return Err(Reason::NotReady);
+        }
+        let receipt = self.catalog.receipt_keys.open(shown).map_err(|error| {
+            // A newer catalog may have the key. Its id is one byte, which another key may share.
+            let lacks_key = matches!(error, ReceiptError::UnknownKey { .. } | ReceiptError::Forged);
+            let doubt = self.why_catalog_may_be_old(now).filter(|_| lacks_key);
+            doubt.unwrap_or(Reason::ReceiptInvalid)
+        })?;
         let may_show = !receipt.client.is_named() || by == receipt.client || by == ClientId::ANYONE;
         if may_show { Ok(receipt) } else { Err(Reason::ReceiptInvalid) }
     }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::desk::Desk;
 use crate::desk::calls::book::{Book, CheckoutState};
 use crate::desk::invariant::Discrepancy;
-use crate::desk::message::{Answer, HandOver, Reason, Ticket};
+use crate::desk::message::{Answer, HandOver, Ticket};
 use crate::id::{CheckoutId, NodeId};
 use crate::ledger::command::{Action, ActionOutcome, LoanLine};
 use crate::receipt::{Receipt, ReceiptLine};
@@ -53,14 +53,13 @@ impl Departures {
 impl Desk {
     /// Handles the request of another node for a checkout whose engine now uses that node.
     pub fn handle_hand_over(&mut self, now: Now, shown: &[u8], to: NodeId, ticket: Ticket) {
-        let answer = match self.catalog.open_receipt(shown) {
+        let answer = match self.catalog.receipt_keys.open(shown) {
             // A desk whose lease has ended can't tell which checkouts still run here: other nodes
             // may have taken them over.
             Ok(_) if self.why_no_lease(now).is_some() => Some(HandOver::NotNow),
             Ok(receipt) => self.start_hand_over(now, receipt, to, ticket),
-            // A desk that has no catalog yet can't read the receipt.
-            Err(Reason::NotReady) => Some(HandOver::NotNow),
-            Err(_) => Some(HandOver::Ended),
+            // The other node has verified the receipt, so this desk may only lack its key.
+            Err(_) => Some(HandOver::NotNow),
         };
         if let Some(answer) = answer {
             self.answer(ticket, Answer::HandOver(answer));

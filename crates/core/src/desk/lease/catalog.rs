@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::desk::message::{Life, Reason};
+use crate::desk::message::Life;
 use crate::desk::units::directory::Directory;
 use crate::entitlement::{Date, SetKind};
 use crate::id::{FeatureId, PoolId, SiteName};
 use crate::ledger::{Catalog, PoolTerms};
-use crate::receipt::{Receipt, ReceiptKeys};
+use crate::receipt::ReceiptKeys;
 use crate::time::{Moment, Timings};
 
 #[derive(Debug, Default)]
@@ -35,6 +35,11 @@ impl KnownCatalog {
     /// The catalog's version. 0: no catalog is known yet.
     pub(crate) fn version(&self) -> u64 {
         self.catalog.version
+    }
+
+    /// Whether a view of the ledger has named a newer catalog.
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.promised.0 > self.catalog.version
     }
 
     pub(crate) fn timings(&self) -> &Timings {
@@ -99,13 +104,5 @@ impl KnownCatalog {
     /// When every receipt made before `now` has expired, unless its checkout was renewed since.
     pub(crate) fn old_receipts_expired_at(&self, now: Moment) -> Moment {
         self.held_until(now) + self.timings().margin_ms
-    }
-
-    /// Reads a receipt, and checks that a node of this cluster made it.
-    pub(crate) fn open_receipt(&self, shown: &[u8]) -> Result<Receipt, Reason> {
-        if self.version() == 0 {
-            return Err(Reason::NotReady);
-        }
-        self.receipt_keys.open(shown).map_err(|_| Reason::ReceiptInvalid)
     }
 }

@@ -2,6 +2,7 @@
 //! the catalog, which has the timings.
 
 pub(super) mod catalog;
+mod freshness;
 pub(super) mod granting_right;
 pub(super) mod renewal;
 pub(super) mod tenure;

@@ -79,6 +79,14 @@ impl Lease {
         confirmed.is_some_and(|at| now.since(at) <= timings.heartbeat_ms.saturating_mul(2))
     }
 
+    /// Whether heartbeats have gone unanswered for longer than a lost one and a slow commit
+    /// explain. Nodes start an election if a leader is slower than `election_max_ms`.
+    pub(crate) fn is_answer_overdue(&self, now: Moment, timings: &Timings) -> bool {
+        let usual_ms =
+            timings.heartbeat_ms.saturating_mul(2).saturating_add(timings.election_max_ms);
+        self.tenure.confirmed_at().is_none_or(|at| now.since(at) > usual_ms)
+    }
+
     /// Whether another process of this node has a lease.
     pub(crate) fn is_held_off(&self) -> bool {
         self.refusals > 0

@@ -102,7 +102,8 @@ impl Reason {
     }
 
     /// Whether another node may give another answer, so that clients ask it at once.
-    pub(crate) fn concerns_one_node(self) -> bool {
+    #[must_use]
+    pub fn concerns_one_node(self) -> bool {
         matches!(self, Self::CutOff | Self::Draining | Self::Quarantined | Self::NotReady)
     }
 
@@ -188,7 +189,7 @@ impl Desk {
         let mut certain: Vec<(WaiterId, Denial)> = Vec::new();
         for demand in self.queue.demands().filter(|demand| !demand.at_once.is_empty()) {
             let denial = self.certain_denial(demand.lines, demand.engine_build);
-            let Some(denial) = denial else { continue };
+            let Some(denial) = denial.map(|it| self.denial_by_supply(it)) else { continue };
             let answered = demand.at_once.iter().filter(is_answered);
             certain.extend(answered.map(|id| (*id, denial.clone())));
         }
@@ -234,7 +235,7 @@ impl Desk {
                 }
                 Some(_) | None => Reason::CutOff.into(),
             };
-            self.deny_waiter(now.steady, id, denial);
+            self.deny_waiter(now.steady, id, self.denial_by_supply(denial));
         }
     }
 
@@ -257,7 +258,7 @@ impl Desk {
     }
 
     /// Denies waiting requests that no pool may serve under a new catalog.
-    pub(crate) fn refuse_hopeless_waiters(&mut self, now: Moment) {
+    pub(crate) fn refuse_hopeless_waiters(&mut self, now: Now) {
         let hopeless: Vec<(WaiterId, Denial)> = self
             .queue
             .iter()
@@ -270,7 +271,8 @@ impl Desk {
             })
             .collect();
         for (id, denial) in hopeless {
-            self.deny_waiter(now, id, denial);
+            let denial = self.denial_by_catalog(now, denial);
+            self.deny_waiter(now.steady, id, denial);
         }
     }
 }

@@ -185,6 +185,7 @@ fn rows_with_a_past() -> Vec<CheckoutRow> {
     used.granted(9, &[("cpa", 4)]);
     let mut elsewhere = Bench::open(sets());
     elsewhere.draw_at(2, FIRST, 5);
+    elsewhere.give_catalog();
     let mut draining = Bench::open(sets());
     draining.desk.drain(draining.now());
     let mut reused = Bench::open(sets());

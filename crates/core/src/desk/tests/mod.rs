@@ -1,6 +1,7 @@
 //! Tests of the desk with a real ledger and a real steward. `bench` has the helpers.
 
 mod alone;
+mod behind;
 mod bench;
 mod check_in;
 mod crowd;

@@ -155,8 +155,9 @@ impl Workplace {
                 reply.send(self.desk.outlook(now(&self.clock), &wanted, build));
             }
             DeskRequest::AssignWork { reports, share, reply } => {
+                let now = now(&self.clock);
                 let assigned = reports.into_iter().map(|Checkin { by, receipt, usage }| {
-                    self.desk.assign_work(by, &receipt, &usage)
+                    self.desk.assign_work(now, by, &receipt, &usage)
                 });
                 reply.send(assigned.collect());
                 drop(share);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
-use leasehold_core::desk::message::{Reason, Usage};
+use leasehold_core::desk::message::Usage;
 use leasehold_core::id::{ClientId, EngineId, FeatureId};
 use leasehold_core::limits::{COUNT_MAX, REPORTS_WAITING_MAX};
 use leasehold_core::usage::{EngineReport, Tally};
@@ -131,9 +131,9 @@ impl LicensingService {
                     let unknown = assigned.unknown.into_iter().map(String::from);
                     misspelt.into_iter().chain(unknown).collect()
                 }
-                Err(Reason::NotReady) => {
+                Err(reason) if reason.concerns_one_node() => {
                     return Err(Status::unavailable(
-                        "this node has just started: use another node",
+                        "this node can't verify a receipt, because its ledger may be behind: use another node",
                     ));
                 }
                 Err(_) => {
