@@ -24,8 +24,8 @@ use crate::error::{FatalError, InitializeError, StartError};
 use crate::log::LogAdapter;
 use crate::machine::{Machine, MachineAdapter};
 use crate::peers::{
-    Admitted, Certified, ExpectedPeer, Majority, Network, Own, PeerCertificate, RaftService, Route,
-    Transport, Wire, server,
+    Admitted, Certified, ExpectedPeer, LostMembership, Majority, Network, Own, PeerCertificate,
+    RaftService, Route, Transport, Wire, server,
 };
 use crate::status::Status;
 use crate::types::{Peer, Raft};
@@ -229,6 +229,12 @@ impl Consensus {
     #[must_use]
     pub fn standing(&self) -> DirectoryState {
         *self.inner.standing.borrow()
+    }
+
+    /// Set if this node belongs to no cluster, but one has called it as a member since the start.
+    #[must_use]
+    pub fn lost_membership(&self) -> Option<LostMembership> {
+        self.inner.route.lost_membership()
     }
 
     /// Reads the ledger as this node has applied it, which may lag behind the leader. No entry is

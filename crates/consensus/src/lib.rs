@@ -46,8 +46,8 @@ pub use disk::{Disk, Log, Snapshots};
 pub use error::{FatalError, InitializeError, ProposeError, StartError, Uncertain};
 pub use membership::{Admission, NotAdmitted};
 pub use peers::{
-    Admitted, Certified, ExpectedPeer, FORMAT, PeerCertificate, RaftService, Transport, Wire,
-    WireError, WrongCertificate, connect_plaintext, removed, says_removed, wire,
+    Admitted, Certified, ExpectedPeer, FORMAT, LostMembership, PeerCertificate, RaftService,
+    Transport, Wire, WireError, WrongCertificate, connect_plaintext, removed, says_removed, wire,
 };
 pub use proposal::encoded_bytes;
 pub use skip::{InvalidSkip, Skip};

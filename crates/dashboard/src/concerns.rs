@@ -23,6 +23,12 @@ const FEATURES_MAX: usize = 50;
 /// Everything that needs a person, the worst first.
 pub(crate) async fn all(context: &Context) -> Vec<Concern> {
     let overview = &context.overview;
+    if !overview.status.counted_by_cluster_id.is_empty() {
+        let what = "A cluster counts this node as a member, but its data directory is empty.";
+        let advice = "Start the node with its data. If that is lost, remove the node from the \
+                      cluster, and let this machine join under a new id.";
+        return vec![Concern::new(Tone::Bad, what, advice)];
+    }
     if overview.status.standing() != v1::Standing::Member {
         let advice = "Run `leasehold cluster init` to create one, or `leasehold cluster join`.";
         return vec![Concern::new(Tone::Bad, "This node belongs to no cluster.", advice)];

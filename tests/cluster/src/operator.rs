@@ -37,7 +37,8 @@ impl Cluster {
         let trusted_keys = vec![vendor().verifying_key().to_bytes().to_vec().into()];
         let (timings, reason) = (Some(self.shape.wire_timings()), "a test".to_owned());
         let contact_day_ms = self.shape.contact_day_ms;
-        let request = v1::InitClusterRequest { timings, trusted_keys, reason, contact_day_ms };
+        let request =
+            v1::InitClusterRequest { timings, trusted_keys, reason, contact_day_ms, force: false };
         let founded = self.admin(1).await.init_cluster(request).await;
         let id = founded.expect("a cluster").into_inner().cluster_id;
         self.id = Some(ClusterId(id[..].try_into().expect("16 bytes")));

@@ -26,7 +26,7 @@ use crate::types::Peer;
 
 pub(crate) use self::client::{Channels, Network};
 pub(crate) use self::majority::Majority;
-pub use self::route::{FORMAT, removed, says_removed};
+pub use self::route::{FORMAT, LostMembership, removed, says_removed};
 pub(crate) use self::route::{Own, Reached, Record, Route};
 pub(crate) use self::server::server;
 pub use self::server::{Admitted, Certified, RaftService};

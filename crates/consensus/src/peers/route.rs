@@ -9,7 +9,7 @@
 //!   another cluster are rejected, even if it was founded with the same id.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use leasehold_core::id::{ClusterId, Generation, Incarnation, NodeId};
 use leasehold_proto::internal::v1::Header;
@@ -30,6 +30,21 @@ pub(crate) struct Route {
     standing: watch::Receiver<DirectoryState>,
     pub(super) machine: Arc<Machine>,
     refused: Arc<Mutex<BTreeSet<Refused>>>,
+    /// The first cluster that has called this node as a member while the node belonged to none.
+    called_by: Arc<OnceLock<ClusterId>>,
+}
+
+/// A cluster counts a node as a member, but the node's data directory knows no cluster. It displays
+/// as advice for operators.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "cluster {cluster} counts node {node} as a member, but this node's data directory is empty. If \
+     its data still exists, start the node with that data. Otherwise run `leasehold node remove \
+     {node}` at another node, and let this machine join under a new id"
+)]
+pub struct LostMembership {
+    pub node: NodeId,
+    pub cluster: ClusterId,
 }
 
 /// The id and the data directory of this node.
@@ -85,11 +100,17 @@ impl Route {
         standing: watch::Receiver<DirectoryState>,
         machine: Arc<Machine>,
     ) -> Self {
-        Self { own, standing, machine, refused: Arc::default() }
+        Self { own, standing, machine, refused: Arc::default(), called_by: Arc::default() }
     }
 
     pub(crate) fn standing(&self) -> DirectoryState {
         *self.standing.borrow()
+    }
+
+    /// Set if this node belongs to no cluster, but one has called it as a member since the start.
+    pub(crate) fn lost_membership(&self) -> Option<LostMembership> {
+        let cluster = *self.called_by.get().filter(|_| self.standing().cluster().is_none())?;
+        Some(LostMembership { node: self.own.node, cluster })
     }
 
     /// What a peer's certificate must match: `node` and this node's cluster. `None` matches any.
@@ -197,18 +218,25 @@ impl Route {
             let why = format!("format {} is unknown, this node knows {FORMAT}", header.format);
             return Err(("format", Status::invalid_argument(why)));
         }
-        let reached = self.judge_cluster(header)?;
+        let reached = self.judge_cluster(header, certificate)?;
         self.judge_receiver(header)?;
         judge_certificate(certificate, self.expected(Some(NodeId(header.from_node))))?;
         self.judge_sender(header)?;
         Ok(reached)
     }
 
-    fn judge_cluster(&self, header: &Header) -> Result<Reached, Fault> {
+    fn judge_cluster(
+        &self,
+        header: &Header,
+        certificate: Option<&PeerCertificate>,
+    ) -> Result<Reached, Fault> {
         let node = self.own.node;
         let standing = self.standing();
         let Some(cluster) = standing.cluster() else {
-            let why = format!("node {node} belongs to no cluster yet: let it join first");
+            let why = self.note_call(header, certificate).map_or_else(
+                || format!("node {node} belongs to no cluster yet: let it join first"),
+                |lost| lost.to_string(),
+            );
             return Err(("no_cluster", Status::unavailable(why)));
         };
         if header.cluster_id != cluster.0[..] {
@@ -229,6 +257,24 @@ impl Route {
                 Err(("other_generation", Status::failed_precondition(why)))
             }
         }
+    }
+
+    /// Notes a message to this node while it belongs to no cluster. Only members get messages with a
+    /// header, so the node has lost its data. A message counts only if it is for this node's id, and
+    /// its sender has the right certificate.
+    fn note_call(
+        &self,
+        header: &Header,
+        certificate: Option<&PeerCertificate>,
+    ) -> Option<LostMembership> {
+        let node = self.own.node;
+        let cluster = ClusterId(header.cluster_id[..].try_into().ok()?);
+        let sender = ExpectedPeer { node: Some(NodeId(header.from_node)), cluster: Some(cluster) };
+        if header.to_node != node.0 || judge_certificate(certificate, sender).is_err() {
+            return None;
+        }
+        self.called_by.get_or_init(|| cluster);
+        Some(LostMembership { node, cluster })
     }
 
     /// Checks that this node is the receiver. If it isn't, the sender is not at fault. The address
@@ -350,7 +396,7 @@ pub(crate) mod tests {
             Route { own, ..member(2) }
         };
         for (receiver, code, expected) in [
-            (route(2, DirectoryState::Fresh), Code::Unavailable, "belongs to no cluster yet"),
+            (route(2, DirectoryState::Fresh), Code::Unavailable, "counts node 2 as a member"),
             (route(2, other), Code::FailedPrecondition, "the message is for another cluster"),
             (route(2, twice_founded), Code::FailedPrecondition, "generation of cluster"),
             (member(3), Code::Unavailable, "this is node 3, but the message is for node 2"),
@@ -367,6 +413,23 @@ pub(crate) mod tests {
         for standing in [DirectoryState::Fresh, DirectoryState::Joining { cluster: CLUSTER }] {
             assert_eq!(route(1, standing).header(NodeId(2), incarnation(2)), None);
         }
+    }
+
+    #[test]
+    fn an_empty_node_notes_that_a_cluster_calls_it_as_a_member() {
+        let standing = watch::Sender::new(DirectoryState::Fresh);
+        let empty = Route { standing: standing.subscribe(), ..member(2) };
+        let named = |node| PeerCertificate { node, cluster: None };
+        let for_another = Header { to_node: 3, ..from_1_to_2() };
+        empty.check_entries(Some(&for_another), None).unwrap_err();
+        empty.check_entries(Some(&from_1_to_2()), Some(&named(None))).unwrap_err();
+        assert_eq!(empty.lost_membership(), None);
+
+        empty.check_entries(Some(&from_1_to_2()), Some(&named(Some(NodeId(1))))).unwrap_err();
+        let lost = LostMembership { node: NodeId(2), cluster: CLUSTER };
+        assert_eq!(empty.lost_membership(), Some(lost));
+        standing.send_replace(MEMBER);
+        assert_eq!(empty.lost_membership(), None, "an operator has forced a new cluster");
     }
 
     /// A node is no member before it is admitted. Regression: a node was stamped as a member before

@@ -75,6 +75,10 @@ pub(super) struct InitOptions {
     /// The License Node must accept test clusters.
     #[arg(long, value_name = "MS", default_value_t = 0)]
     contact_day_ms: u64,
+    /// Founds a cluster even if another cluster counts this node as a member. The new cluster has a
+    /// new id and no licenses. To repair a member that has lost its disk, replace the node instead.
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     timings: TimingsOptions,
     #[command(flatten)]
@@ -191,6 +195,7 @@ async fn found(
         trusted_keys,
         reason: options.reason.clone(),
         contact_day_ms: options.contact_day_ms,
+        force: options.force,
     };
     let init = async |mut node: AdminClient<Channel>| node.init_cluster(request.clone()).await;
     let founded = target.first_answer_within(FOUND_DEADLINE, init).await?;

@@ -22,6 +22,8 @@ pub(super) struct ClusterStatus {
     standing: &'static str,
     /// The cluster that the answering node is founding, joining or a member of.
     standing_cluster: Option<String>,
+    /// A cluster that counts the answering node as a member, although its data directory is empty.
+    counted_by_cluster: Option<String>,
     software_version: String,
     leader: Option<u64>,
     term: u64,
@@ -171,6 +173,8 @@ impl From<v1::StatusResponse> for ClusterStatus {
             answering_node: status.answering_node,
             standing: standing_name(status.standing()),
             standing_cluster: Some(hex(&status.standing_cluster_id)).filter(|it| !it.is_empty()),
+            counted_by_cluster: Some(hex(&status.counted_by_cluster_id))
+                .filter(|_| !status.counted_by_cluster_id.is_empty()),
             software_version: status.software_version,
             leader: status.leader,
             term: status.term,
@@ -347,6 +351,14 @@ pub(super) fn text(status: &ClusterStatus) -> String {
 
 /// Returns the state of a node that is in no cluster, and what to do.
 fn text_without_cluster(status: &ClusterStatus) -> String {
+    if let Some(cluster) = &status.counted_by_cluster {
+        let node = status.answering_node;
+        return format!(
+            "has an empty data directory, but cluster {cluster} counts it as a member. If its data \
+             still exists, start the node with that data. Otherwise run `leasehold node remove \
+             {node}` at another node, and let this machine join under a new id"
+        );
+    }
     let cluster = status.standing_cluster.as_deref().unwrap_or("-");
     match status.standing {
         "founding" => format!(

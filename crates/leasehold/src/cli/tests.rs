@@ -197,7 +197,6 @@ fn example() -> v1::StatusResponse {
         software_version: "0.1.0".to_owned(),
         format_level: 1,
         warnings: vec!["the contract of set main ends after 2026-12-31: 13 days left".to_owned()],
-        timings: None,
         cluster_wide: true,
         nodes: vec![node],
         pools: vec![pool, backup],
@@ -205,6 +204,7 @@ fn example() -> v1::StatusResponse {
         figures_age_ms: Some(900),
         standing: v1::Standing::Member.into(),
         standing_cluster_id: vec![0xab; 16].into(),
+        ..v1::StatusResponse::default()
     }
 }
 
@@ -406,6 +406,19 @@ fn the_status_of_a_joining_node_suggests_to_repeat_cluster_join() {
     };
     let text = status::text(&status::ClusterStatus::from(joining));
     assert!(text.contains(&"cd".repeat(16)) && text.contains("cluster join"), "{text}");
+    assert!(!text.contains("init"), "{text}");
+}
+
+#[test]
+fn the_status_of_a_member_with_an_empty_disk_says_how_to_replace_it() {
+    let counted_by_cluster_id = vec![0xcd; 16].into();
+    let empty = v1::StatusResponse {
+        answering_node: 3,
+        counted_by_cluster_id,
+        ..v1::StatusResponse::default()
+    };
+    let text = status::text(&status::ClusterStatus::from(empty));
+    assert!(text.contains(&"cd".repeat(16)) && text.contains("node remove 3"), "{text}");
     assert!(!text.contains("init"), "{text}");
 }
 

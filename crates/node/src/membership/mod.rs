@@ -275,7 +275,7 @@ impl Membership {
         }
         if self.consensus.standing().generation().is_none() {
             return Err(refused(
-                "this node belongs to no cluster yet: run `leasehold cluster init` first",
+                "this node belongs to no cluster yet: `leasehold status` says whether to run `leasehold cluster init`",
             ));
         }
         let request = wire::InviteRequest {

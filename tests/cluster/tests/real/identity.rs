@@ -51,6 +51,32 @@ async fn a_node_that_lost_its_disk_is_refused_and_gives_no_vote() {
     guard.checkin().await.expect("an acknowledgement");
 }
 
+/// Regression: the node advised `cluster init`, which founded a second cluster at its address.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_with_an_empty_disk_says_so_and_founds_a_cluster_only_if_forced() {
+    let mut cluster = Cluster::start(Shape::quick(), 3, &ENTITLED).await;
+    let lost = cluster.leader(1).await % 3 + 1;
+    cluster.kill_9(lost);
+    std::fs::remove_dir_all(cluster.layout(lost).data()).unwrap();
+    cluster.start_node(lost);
+    let said = format!("cluster {} counts node {lost} as a member", cluster.id());
+    let http = cluster.layout(lost).ports.http;
+    let page = until("the node says that it is a member", PATIENCE, async || {
+        get(http, "/readyz").await.map(|(_, page)| page).filter(|page| page.contains(&said))
+    })
+    .await;
+    assert!(!page.contains("cluster init"), "{page}");
+    assert_eq!(cluster.status(lost).await.counted_by_cluster_id, cluster.id().0[..]);
+
+    let mut admin = cluster.admin(lost).await;
+    let refused = admin.init_cluster(founding()).await.expect_err("the node is a member");
+    assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
+    assert!(refused.message().contains(&said), "{refused}");
+    let forced = v1::InitClusterRequest { force: true, ..founding() };
+    admin.init_cluster(forced).await.expect("a second cluster");
+    assert!(cluster.status(lost).await.counted_by_cluster_id.is_empty());
+}
+
 /// Once, a second cluster was founded with the id of the first, and one entitlement was valid in
 /// both.
 #[tokio::test(flavor = "multi_thread")]

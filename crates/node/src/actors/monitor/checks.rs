@@ -37,7 +37,9 @@ impl Monitor {
         let set = |name, ok: bool, missing: &str| {
             self.readiness.set(name, ok, if ok { "yes" } else { missing });
         };
-        set("founded", is_founded, &how_to_belong(self.reach.consensus.standing()));
+        let lost = self.reach.consensus.lost_membership().map(|lost| lost.to_string());
+        let advice = lost.unwrap_or_else(|| how_to_belong(self.reach.consensus.standing()));
+        set("founded", is_founded, &advice);
         // An isolated site keeps granting its own units without a leader, so it must
         // stay ready for its engines.
         set(

@@ -73,8 +73,13 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::InitClusterRequest>,
     ) -> Result<Response<v1::InitClusterResponse>, Status> {
-        let v1::InitClusterRequest { timings, trusted_keys: keys, reason, contact_day_ms } =
+        let v1::InitClusterRequest { timings, trusted_keys: keys, reason, contact_day_ms, force } =
             request.get_ref();
+        if let Some(lost) = self.reach.consensus.lost_membership().filter(|_| !force) {
+            return Err(Status::failed_precondition(format!(
+                "{lost}. To found a second, separate cluster at this address, add --force"
+            )));
+        }
         let timings = timings.map(|wire| timings::timings_of(wire, self.founder.timings));
         let order = order(&request, reason)?;
         let contact_day_ms = if *contact_day_ms == 0 { DAY_MS } else { *contact_day_ms };
@@ -443,7 +448,7 @@ fn trusted_keys(keys: &[bytes::Bytes]) -> Result<Vec<[u8; 32]>, Status> {
 
 pub(crate) fn not_founded() -> Status {
     Status::failed_precondition(
-        "this node belongs to no cluster yet: run `leasehold cluster init` first",
+        "this node belongs to no cluster yet: `leasehold status` says whether to run `leasehold cluster init`",
     )
 }
 

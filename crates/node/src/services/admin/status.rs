@@ -97,7 +97,12 @@ pub(crate) fn status(
     certificates: &Certificates,
 ) -> v1::StatusResponse {
     let standing = consensus.standing();
-    consensus.read(|replica| status_of(replica, standing, sources, certificates))
+    let mut status = consensus.read(|replica| status_of(replica, standing, sources, certificates));
+    if let Some(lost) = consensus.lost_membership() {
+        status.counted_by_cluster_id = lost.cluster.0.to_vec().into();
+        status.warnings.push(lost.to_string());
+    }
+    status
 }
 
 pub(crate) fn status_of(
@@ -147,6 +152,7 @@ pub(crate) fn status_of(
             .chain(warnings::wrong_addresses(&live.reports))
             .chain(warnings::sites_served_elsewhere(ledger, &live.reports))
             .collect(),
+        counted_by_cluster_id: bytes::Bytes::new(),
         standing: wire_standing(standing).into(),
         standing_cluster_id: standing
             .cluster()
