@@ -10,6 +10,7 @@
 //! | [`date`] | the days that contracts are written in |
 //! | [`entitlement`] | the vendor-signed document that says what a cluster may grant |
 //! | [`exchange`] | the messages between a cluster and the vendor's License Nodes |
+//! | [`parsers`] | which rules a document is read by |
 //! | [`dsse`] | how documents are signed |
 //!
 //! Without the feature `documents`, only the modules up to `file_text` exist: the SDK for engines needs no
@@ -33,4 +34,6 @@ pub mod file_text;
 mod fuzz;
 pub mod limits;
 pub mod names;
+#[cfg(feature = "documents")]
+pub mod parsers;
 pub mod promises;

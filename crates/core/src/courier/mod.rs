@@ -24,7 +24,6 @@ mod tests;
 
 use std::collections::VecDeque;
 
-use leasehold_terms::exchange::PARSER;
 use sha2::{Digest, Sha256};
 
 use crate::id::{NodeId, Url, Words};
@@ -195,9 +194,10 @@ impl Courier {
         match answer {
             VendorCallOutcome::Keys(envelope) => {
                 self.has_fetched_keys = true;
-                match ledger.newer_keys(&envelope, PARSER) {
+                let parser = ledger.exchange_parser();
+                match ledger.newer_keys(&envelope, parser) {
                     Ok(_) => {
-                        let install = CloudCommand::InstallKeys { envelope, parser: PARSER };
+                        let install = CloudCommand::InstallKeys { envelope, parser };
                         self.propose(now, install);
                     }
                     Err(refusal) => {

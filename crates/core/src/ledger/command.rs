@@ -8,7 +8,7 @@ use super::cloud::command::{CloudCommand, CloudRefusal};
 use super::record::digest::Checkpoint;
 use super::record::level::Level;
 use super::sites::placement::{Misplaced, Placement};
-use crate::entitlement::{Date, PARSER};
+use crate::entitlement::Date;
 use crate::id::{
     Address, AllotmentId, CheckoutId, ClusterId, Epoch, NodeId, NodeName, PoolId, ProcessId,
     SetName, SiteName, Words,
@@ -158,10 +158,11 @@ pub struct CommandRules {
 }
 
 impl Command {
-    /// Installs an entitlement as this software reads it.
+    /// Installs an entitlement by the first parser, which every level has. Nodes use
+    /// [`Ledger::entitlement_parser`](crate::ledger::Ledger::entitlement_parser) instead.
     #[must_use]
     pub fn install(envelope: Vec<u8>) -> Self {
-        Self::InstallEntitlement { envelope, parser: PARSER }
+        Self::InstallEntitlement { envelope, parser: 1 }
     }
 
     /// The rules for this command, in one row for each command. Nodes check them before they

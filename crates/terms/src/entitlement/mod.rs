@@ -28,15 +28,19 @@ use crate::dsse::DocumentType;
 pub use crate::dsse::key_id;
 use crate::limits::{CONTACT_DAYS_MIN, ENTITLEMENT_BYTES_MAX};
 use crate::names::{ClusterId, FeatureId, SetName, SiteName};
+use crate::parsers::Parsers;
 
-/// The format that this software writes and reads.
+/// The format that this software writes and reads. It is one of the rules of parser 1, which must
+/// keep rejecting later formats.
 pub const FORMAT: u32 = 1;
 
-/// Version of the rules for checking and interpreting entitlements: signatures, limits, relations
+/// The versions of the rules for checking and interpreting entitlements: signatures, limits, relations
 /// between fields. The rules of a version never change. Different rules get a new version, and the
 /// old one stays. The reason is that nodes with different software read the same log, and their
 /// ledgers must be equal.
-pub const PARSER: u32 = 1;
+pub const PARSERS: Parsers = Parsers(&[1]);
+/// The newest of [`PARSERS`]. A ledger uses the one of its format level instead.
+pub const PARSER: u32 = PARSERS.newest();
 
 const DOCUMENT: DocumentType = DocumentType {
     payload_type: "application/vnd.leasehold.entitlement.v1+json",
@@ -143,7 +147,7 @@ impl Entitlement {
         cluster: ClusterId,
         newer_than: Option<u64>,
     ) -> Result<Self, EntitlementError> {
-        if parser != PARSER {
+        if !PARSERS.contains(parser) {
             return Err(EntitlementError::UnknownParser { parser });
         }
         let entitlement = decode_payload(&DOCUMENT.verify(envelope, trusted)?)?;

@@ -63,6 +63,18 @@ fn one_signature_of_a_trusted_key_is_enough() {
     assert_eq!(Entitlement::open(ours.as_bytes(), &trusted, CLUSTER_ID, None), Ok(example()));
 }
 
+/// Logs name parser 1, and events contain its errors. So this test must never change.
+#[test]
+fn parser_1_accepts_format_1_and_rejects_format_2() {
+    let open = |format| {
+        let sealed = Entitlement { format, ..example() }.seal(&key());
+        Entitlement::open_by(1, &sealed, &[public(&key())], CLUSTER_ID, None)
+    };
+    assert_eq!(open(1).map(|it| it.serial), Ok(7));
+    let expected = "format 2 is newer than this software, which reads 1: upgrade first";
+    assert_eq!(open(2).unwrap_err().to_string(), expected);
+}
+
 #[test]
 fn a_serial_must_rise() {
     let sealed = example().seal(&key());

@@ -34,6 +34,7 @@ pub use self::reply::{ReplyError, ReportVerdict, VendorReply};
 pub use self::report::{
     BackupUse, EarlierSeries, Machine, Reads, Report, ReportError, ReportedDay, ReportedUse,
 };
+use crate::parsers::Parsers;
 
 /// The step at which an attempt to reach the vendor failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,9 +64,11 @@ impl Step {
     }
 }
 
-/// Version of the rules for checking and interpreting replies and key sets. As with
-/// [entitlements](crate::entitlement::PARSER), the rules of a version never change.
-pub const PARSER: u32 = 1;
+/// The versions of the rules for checking and interpreting replies and key sets. As with
+/// [entitlements](crate::entitlement::PARSERS), the rules of a version never change.
+pub const PARSERS: Parsers = Parsers(&[1]);
+/// The newest of [`PARSERS`]. A ledger uses the one of its format level instead.
+pub const PARSER: u32 = PARSERS.newest();
 
 /// The content type of sealed messages.
 pub const CONTENT_TYPE: &str = "application/vnd.leasehold.exchange";

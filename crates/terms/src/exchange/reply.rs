@@ -130,7 +130,8 @@ impl VendorReply {
     fn read(payload: &[u8]) -> Result<Self, ReplyError> {
         let reply: Self = serde_json::from_slice(payload)
             .map_err(|error| ReplyError::Payload { reason: error.to_string() })?;
-        if reply.format == FORMAT {
+        // Logs contain replies of every released format.
+        if (1..=FORMAT).contains(&reply.format) {
             return Ok(reply);
         }
         let reason = format!("format {}, expected {FORMAT}: upgrade first", reply.format);

@@ -158,7 +158,8 @@ impl Report {
         let malformed =
             |error: serde_json::Error| ReportError::Payload { reason: error.to_string() };
         let report: Self = serde_json::from_slice(payload).map_err(malformed)?;
-        if report.format != FORMAT {
+        // Logs contain reports of every released format, and older clusters send them.
+        if !(1..=FORMAT).contains(&report.format) {
             let reason = format!("format {}, expected {FORMAT}", report.format);
             return Err(ReportError::Payload { reason });
         }

@@ -25,7 +25,9 @@ mod rows;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use leasehold_terms::exchange::{ActivationCode, KeySet, KeyUse, PARSER, PublicKey, ReportVerdict};
+use leasehold_terms::exchange::{
+    ActivationCode, KeySet, KeyUse, PARSER, PARSERS, PublicKey, ReportVerdict,
+};
 use serde::{Deserialize, Serialize};
 
 use super::Ledger;
@@ -333,7 +335,7 @@ fn require_few(urls: &[Url]) -> Result<(), CloudRefusal> {
 }
 
 fn require_known(parser: u32) -> Result<(), String> {
-    if parser == PARSER {
+    if PARSERS.contains(parser) {
         return Ok(());
     }
     Err(format!("parser {parser} is not known to this software, which has {PARSER}: upgrade first"))

@@ -10,8 +10,8 @@ use std::collections::VecDeque;
 
 use leasehold_terms::exchange::sealed::{Message, OpeningKey, seal};
 use leasehold_terms::exchange::{
-    BackupUse, KeySet, KeyUse, Machine, PARSER, PublicKey, Reads, ReplyError, Report,
-    ReportVerdict, VendorReply,
+    BackupUse, KeySet, KeyUse, Machine, PublicKey, Reads, ReplyError, Report, ReportVerdict,
+    VendorReply,
 };
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -20,7 +20,7 @@ use super::attempts::Attempts;
 use super::command::{CloudCommand, CloudEvent, CloudRefusal, FailedAttempt};
 use super::rows::{SelectedRows, billed_rows, shorter};
 use super::{Enrolment, require_known};
-use crate::entitlement::{Date, PARSER as ENTITLEMENT_PARSER};
+use crate::entitlement::Date;
 use crate::id::{FeatureId, NodeId, Secret};
 use crate::ledger::event::EventKind;
 use crate::ledger::record::level::is_default;
@@ -132,7 +132,7 @@ impl Ledger {
             identity: enrolment.map_or(PublicKey([0; 32]), Enrolment::announced),
             serial: self.entitlement_serial().unwrap_or(0),
             keys: self.cloud.keys.as_ref().map_or(0, |keys| keys.version),
-            reads: Reads { entitlement: ENTITLEMENT_PARSER, keys: PARSER },
+            reads: Reads { entitlement: self.entitlement_parser(), keys: self.exchange_parser() },
             from: self.cloud.reports.accepted_on,
             to: self.today(),
             test: self.day_ms() != super::DAY_MS,
@@ -236,9 +236,9 @@ impl Ledger {
             self.cloud.reports.leave_rest();
         }
         match reply.verdict {
-            ReportVerdict::Accepted => self.accept(&report, &reply),
+            ReportVerdict::Accepted => self.accept(&report, &reply, parser),
             ReportVerdict::Fork => {
-                self.accept(&report, &reply);
+                self.accept(&report, &reply, parser);
                 self.usage.begin(next_series, self.level);
             }
             ReportVerdict::Retired => {
@@ -253,8 +253,9 @@ impl Ledger {
         Ok(())
     }
 
-    /// Applies a reply by which the vendor has accepted the report.
-    fn accept(&mut self, report: &Report, reply: &VendorReply) {
+    /// Applies a reply by which the vendor has accepted the report. The log decides by which
+    /// rules its documents are read, so that every version of the software gets the same ledger.
+    fn accept(&mut self, report: &Report, reply: &VendorReply, parser: u32) {
         self.acknowledge(report);
         let has_forgotten = reply.has_forgotten && (report.replaces == 0 || reply.knows_replaced);
         if has_forgotten {
@@ -286,13 +287,13 @@ impl Ledger {
             keys.is_ok_and(|keys| keys.version <= version)
         };
         if let Some(keys) = reply.keys.as_ref().filter(|keys| !is_known(keys))
-            && let Err(error) = self.install_keys(keys.as_bytes(), PARSER)
+            && let Err(error) = self.install_keys(keys.as_bytes(), parser)
         {
             self.note_refused(&error.to_string());
         }
         if let Some(entitlement) = &reply.entitlement
             && let Err(refusal) =
-                self.install_entitlement(entitlement.as_bytes(), ENTITLEMENT_PARSER)
+                self.install_entitlement(entitlement.as_bytes(), self.entitlement_parser())
         {
             self.note_refused(&refusal.to_string());
         }
@@ -385,7 +386,7 @@ impl Ledger {
         let reply = OpeningKey::of(&flight.reply_seed.0).open(message, sealed);
         let reply = reply.map_err(|error| refused(error.to_string()))?;
         self.verified_reply(flight, &reply).map_err(|error| refused(error.to_string()))?;
-        Ok(CloudCommand::Settle { reply, parser: PARSER, next_series })
+        Ok(CloudCommand::Settle { reply, parser: self.exchange_parser(), next_series })
     }
 
     pub(super) fn verified_reply(

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::ledger::command::{Command, Refusal};
 use crate::ledger::event::EventKind;
 use crate::ledger::{Ledger, Node};
+use crate::{entitlement, exchange};
 
 leasehold_terms::number! {
     /// Counts from 1. Before the cluster is founded, its ledger has level 0.
@@ -85,6 +86,18 @@ impl Ledger {
     #[must_use]
     pub fn level(&self) -> Level {
         self.level
+    }
+
+    /// The parser that all members have for a new entitlement.
+    #[must_use]
+    pub fn entitlement_parser(&self) -> u32 {
+        entitlement::PARSERS.at_level(self.level.0)
+    }
+
+    /// The parser that all members have for a new reply or key set of the vendor.
+    #[must_use]
+    pub fn exchange_parser(&self) -> u32 {
+        exchange::PARSERS.at_level(self.level.0)
     }
 
     /// Whether all members can apply `command`.

@@ -1,7 +1,7 @@
 //! The connection to the vendor, for operators. Operators' decisions are committed to the log, and
 //! the courier at the leader acts on them.
 
-use leasehold_core::exchange::{ActivationCode, PARSER};
+use leasehold_core::exchange::ActivationCode;
 use leasehold_core::id::{Secret, Url};
 use leasehold_core::ledger::cloud::command::{CloudCommand, FailedAttempt};
 use leasehold_core::ledger::cloud::{ContactState, Drawn, Exchange, ExchangeOutcome};
@@ -92,9 +92,10 @@ impl Cloud for CloudService {
         let v1::InstallVendorKeysRequest { keys, reason } = request.get_ref();
         require_bytes("keys", keys.len(), KEY_SET_BYTES_MAX)?;
         let envelope = keys.to_vec();
-        let newer = self.reach.consensus.read(|it| it.ledger.newer_keys(&envelope, PARSER));
+        let parser = self.reach.consensus.read(|it| it.ledger.exchange_parser());
+        let newer = self.reach.consensus.read(|it| it.ledger.newer_keys(&envelope, parser));
         let version = newer.map_err(|error| Status::invalid_argument(error.to_string()))?.version;
-        let install = CloudCommand::InstallKeys { envelope, parser: PARSER };
+        let install = CloudCommand::InstallKeys { envelope, parser };
         self.order(&request, reason, install).await?;
         Ok(Response::new(v1::InstallVendorKeysResponse { version }))
     }

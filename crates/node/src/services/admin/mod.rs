@@ -123,7 +123,9 @@ impl Admin for AdminService {
         // The ledger checks the entitlement, too. It is checked here first, so that an invalid one
         // takes no place in the log.
         let is_new = self.check_entitlement(&envelope, *force)?;
-        let outcome = decide(&self.reach, order, Command::install(envelope)).await?;
+        let parser = self.reach.consensus.read(|replica| replica.ledger.entitlement_parser());
+        let install = Command::InstallEntitlement { envelope, parser };
+        let outcome = decide(&self.reach, order, install).await?;
         let Outcome::Installed { serial } = outcome else {
             return Err(Status::internal("the ledger gave another answer"));
         };
@@ -140,8 +142,9 @@ impl Admin for AdminService {
         let envelope = envelope_of(&request.get_ref().entitlement)?;
         self.check_entitlement(&envelope, true)?;
         let before = self.reach.consensus.read(|replica| replica.ledger.clone());
-        let (after, _) = preview::of(&before, &Command::install(envelope))
-            .map_err(|refusal| refusal_status(&refusal))?;
+        let install = Command::InstallEntitlement { envelope, parser: before.entitlement_parser() };
+        let (after, _) =
+            preview::of(&before, &install).map_err(|refusal| refusal_status(&refusal))?;
         Ok(Response::new(renewal::changes(&before, &after)))
     }
 
@@ -390,7 +393,8 @@ impl AdminService {
             }
             let newer_than = ledger.entitlement_serial();
             let signers = ledger.entitlement_signers();
-            let opened = Entitlement::open(envelope, &signers, founding.cluster, newer_than);
+            let parser = ledger.entitlement_parser();
+            let opened = Entitlement::open_by(parser, envelope, &signers, founding.cluster, newer_than);
             let entitlement = opened
                 .map_err(|error: EntitlementError| Status::invalid_argument(error.to_string()))?;
             let days = entitlement.contact_days;
