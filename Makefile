@@ -173,9 +173,12 @@ model: ## Check every state of the small model, and note the results (ARGS=--lar
 	$(STAGE) "exhaustive model" $(CARGO) run --locked --package leasehold-model -- \
 		$(ARGS) --results docs/testing/results/model.json
 
-chaos: ## Faults on real processes under load, as root on disks too (MINUTES=30 SEED=1)
+chaos: ## Faults on real processes under load, as root on disks and around the nodes too (MINUTES=30 SEED=1)
 	$(STAGE) "tools" scripts/setup build
-	$(STAGE) "programs" $(CARGO) build --locked --package leasehold --package leasehold-cluster-tests --bins
+	$(STAGE) "programs" $(BUILD) --workspace --bins
+	$(STAGE) "test programs" $(CARGO) test --locked --workspace --test real --no-run --quiet
+	$(STAGE) "a failover during each breakdown" env RUST_TEST_THREADS=$(TEST_THREADS) \
+		$(CARGO) test --locked --workspace --test real surroundings:: -- --include-ignored --show-output
 	$(STAGE) "chaos, $(MINUTES) minutes" target/debug/leasehold-chaos --minutes $(MINUTES) --seed $(SEED) \
 		--results docs/testing/results/chaos.json
 

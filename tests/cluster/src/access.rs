@@ -23,9 +23,14 @@ impl Cluster {
     /// # Panics
     /// If the node does not accept the connection soon.
     pub async fn admin(&mut self, id: u64) -> AdminClient<Channel> {
+        AdminClient::new(self.admin_channel(id).await)
+    }
+
+    /// Like [`Cluster::admin`], for any service of the admin port.
+    pub(crate) async fn admin_channel(&mut self, id: u64) -> Channel {
         let address = self.layout(id).ports.admin.to_string();
         let tls = self.tls("admin");
-        AdminClient::new(connect(&address, Some(tls)).await)
+        connect(&address, Some(tls)).await
     }
 
     /// Like [`Cluster::admin`], for requests about the connection to the vendor.
@@ -33,9 +38,7 @@ impl Cluster {
     /// # Panics
     /// If the node does not accept the connection soon.
     pub async fn cloud(&mut self, id: u64) -> CloudClient<Channel> {
-        let address = self.layout(id).ports.admin.to_string();
-        let tls = self.tls("admin");
-        CloudClient::new(connect(&address, Some(tls)).await)
+        CloudClient::new(self.admin_channel(id).await)
     }
 
     /// Like [`Cluster::admin`], but it connects with the first request.
@@ -94,7 +97,7 @@ impl Cluster {
     pub fn engine_config(&mut self, ids: &[u64], site: &str) -> ClientConfig {
         let endpoint = |id: &u64| {
             let layout = self.layout(*id);
-            Endpoint { address: layout.ports.engines.to_string(), site: layout.site }
+            Endpoint { address: self.address_of(*id, layout.ports.engines), site: layout.site }
         };
         let endpoints = ids.iter().map(endpoint).collect();
         let security = if self.shape.has_plain_engines {

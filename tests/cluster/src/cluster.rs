@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use leasehold_core::entitlement::LicenseSet;
 use leasehold_core::id::{ClusterId, NodeId};
 use leasehold_rig::authority::{DevelopmentCertificates, Validity};
 use leasehold_rig::cluster::Processes;
@@ -14,6 +15,7 @@ use leasehold_rig::process::{NodeProcess, serve};
 use leasehold_tls::Role;
 
 use crate::namespaces::address;
+use crate::operator::sets;
 use crate::process::program;
 use crate::shape::{Shape, Wires};
 use crate::wires::Strung;
@@ -57,6 +59,9 @@ impl Cluster {
             .into(),
             nodes: (1..=shape.ids).map(|id| (NodeId(id), format!("node-{id}"))).collect(),
             hosts: match shape.wires {
+                Wires::Direct | Wires::Mesh if shape.has_host_names => {
+                    (1..=shape.ids).map(host_name).collect()
+                }
                 Wires::Direct | Wires::Mesh => Vec::new(),
                 Wires::Namespaces => (1..=shape.ids).map(|id| address(id).to_string()).collect(),
                 Wires::Fixed => {
@@ -88,6 +93,11 @@ impl Cluster {
     /// # Panics
     /// If a node does not get ready.
     pub async fn form(&mut self, count: u64, features: &[(&str, u64)]) {
+        self.form_with_sets(count, sets(features)).await;
+    }
+
+    /// Like [`Cluster::form`], with these license sets.
+    pub(crate) async fn form_with_sets(&mut self, count: u64, sets: Vec<LicenseSet>) {
         self.connect_parties().await;
         self.start_node(1);
         self.found().await;
@@ -97,7 +107,7 @@ impl Cluster {
         for id in 2..=count {
             self.join(id, 1).await;
         }
-        self.install(features).await;
+        self.install_sets(sets).await;
         self.wait_for_voters(usize::try_from(count).expect("few nodes")).await;
         for id in 1..=count {
             self.wait_until_ready(id).await;
@@ -107,6 +117,15 @@ impl Cluster {
     #[must_use]
     pub fn path(&self, name: &str) -> PathBuf {
         self.processes.path().join(name)
+    }
+
+    /// How others write an address that leads to node `id`: with its host name, if it has one.
+    pub(crate) fn address_of(&self, id: u64, address: SocketAddr) -> String {
+        if self.shape.has_host_names {
+            format!("{}:{}", host_name(id), address.port())
+        } else {
+            address.to_string()
+        }
     }
 
     /// The layout of node `id`. The first call makes it, and writes the node's configuration.
@@ -248,6 +267,10 @@ impl Cluster {
         let ended_well = status.is_some_and(|status| status.success());
         assert!(ended_well, "node {id} did not stop without an error: {status:?}");
     }
+}
+
+fn host_name(id: u64) -> String {
+    format!("node-{id}.test")
 }
 
 fn validity(years: u32) -> Validity {

@@ -21,6 +21,7 @@ pub struct Disk {
     /// Where the tmpfs is mounted.
     below: PathBuf,
     mounted: PathBuf,
+    size_mb: u64,
 }
 
 impl Disk {
@@ -29,11 +30,20 @@ impl Disk {
     /// # Errors
     /// A command of the system failed.
     pub fn mount(below: &Path, mounted: &Path) -> Result<Self, String> {
+        Self::mount_of_size(DISK_MB, below, mounted)
+    }
+
+    /// Like [`Disk::mount`], with another size.
+    pub(crate) fn mount_of_size(
+        size_mb: u64,
+        below: &Path,
+        mounted: &Path,
+    ) -> Result<Self, String> {
         for directory in [below, mounted] {
             std::fs::create_dir_all(directory).map_err(|error| error.to_string())?;
         }
-        let disk = Self { below: below.to_owned(), mounted: mounted.to_owned() };
-        run(&format!("mount -t tmpfs -o size={DISK_MB}m leasehold-disk {}", below.display()))?;
+        let disk = Self { below: below.to_owned(), mounted: mounted.to_owned(), size_mb };
+        run(&format!("mount -t tmpfs -o size={size_mb}m leasehold-disk {}", below.display()))?;
         disk.format()?;
         Ok(disk)
     }
@@ -95,7 +105,7 @@ impl Disk {
     fn format(&self) -> Result<(), String> {
         let image = self.image();
         let _ = std::fs::remove_file(&image);
-        run(&format!("truncate --size={DISK_MB}M {}", image.display()))?;
+        run(&format!("truncate --size={}M {}", self.size_mb, image.display()))?;
         run(&format!("mkfs.ext4 -q -m 0 {}", image.display()))?;
         self.attach()?;
         std::fs::remove_dir(self.mounted.join("lost+found")).map_err(|error| error.to_string())
@@ -121,7 +131,7 @@ impl Disk {
 
 const FILLER: &str = "filler";
 
-fn write_until_full(path: &Path) {
+pub(crate) fn write_until_full(path: &Path) {
     // `dd` always ends with an error, because the disk is full in the end.
     let _ = run(&format!("dd if=/dev/zero of={} bs=64k conv=fsync", path.display()));
     let _ = run(&format!("dd if=/dev/zero of={} bs=512 conv=notrunc oflag=append", path.display()));

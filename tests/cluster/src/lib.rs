@@ -24,6 +24,7 @@ mod operator;
 mod process;
 mod release;
 mod shape;
+pub mod surroundings;
 mod verdict;
 mod wait;
 mod wires;

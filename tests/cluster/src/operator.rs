@@ -245,7 +245,7 @@ pub fn vendor() -> SigningKey {
     SigningKey::from_bytes(&[7; 32])
 }
 
-fn sets(features: &[(&str, u64)]) -> Vec<LicenseSet> {
+pub(crate) fn sets(features: &[(&str, u64)]) -> Vec<LicenseSet> {
     let sets = features.chunks(FEATURES_PER_SET_MAX).enumerate();
     sets.map(|(number, set)| production(number, set)).collect()
 }

@@ -11,6 +11,9 @@ pub struct Shape {
     /// take too long.
     pub has_plain_engines: bool,
     pub wires: Wires,
+    /// Nodes and engines know nodes by names. Only the name servers of
+    /// [`Surroundings`](crate::surroundings::Surroundings) resolve them.
+    pub has_host_names: bool,
     /// Log entries between two snapshots. `None`: the default.
     pub snapshot_every: Option<u64>,
     /// Whether entries stay in the log after a snapshot. Without them, a new node needs a snapshot.
@@ -60,6 +63,7 @@ impl Shape {
             timings: Timings::default(),
             has_plain_engines: false,
             wires: Wires::Direct,
+            has_host_names: false,
             snapshot_every: None,
             keeps_log: true,
             contact_day_ms: 0,

@@ -1,6 +1,8 @@
 //! The connections between the parties of a cluster, and partitions between them. A party is a
 //! node, by its id, or a group of engines, by any other number.
 
+use std::collections::btree_map::Entry;
+
 use leasehold_client::ClientConfig;
 use leasehold_rig::layout::Layout;
 use leasehold_rig::link::Mesh;
@@ -101,17 +103,14 @@ impl Cluster {
     /// If there is no free port.
     pub async fn engine_config_of(&mut self, party: u64, ids: &[u64], site: &str) -> ClientConfig {
         let mut config = self.engine_config(ids, site);
-        let Strung::Mesh(mesh) = &mut self.strung else { return config };
         for (endpoint, id) in config.endpoints.iter_mut().zip(ids) {
-            if let Some(address) = self.proxies.get(&(party, *id)) {
-                endpoint.address = address.to_string();
-                continue;
+            let target = self.layout(*id).ports.engines;
+            let Strung::Mesh(mesh) = &mut self.strung else { break };
+            if let Entry::Vacant(missing) = self.proxies.entry((party, *id)) {
+                let address = *missing.insert(free_address().expect("a free port"));
+                mesh.proxy_from_to(party, *id, address, target).await.expect("a free port");
             }
-            let address = free_address().expect("a free port");
-            let target = endpoint.address.parse().expect("an address");
-            mesh.proxy_from_to(party, *id, address, target).await.expect("a free port");
-            self.proxies.insert((party, *id), address);
-            endpoint.address = address.to_string();
+            endpoint.address = self.address_of(*id, self.proxies[&(party, *id)]);
         }
         config
     }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Parser, ValueEnum};
-use leasehold_cluster_tests::chaos::{Outcome, Plan, Progress, run};
+use leasehold_cluster_tests::chaos::{Fault, Outcome, Plan, Progress, run};
 use leasehold_cluster_tests::{Wires, run as command};
 use tokio::task::LocalSet;
 
@@ -30,12 +30,15 @@ struct Arguments {
     /// The seed of the random faults. The same seed makes the same faults.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Run only with this kind of network. By default, root runs with both, one after the other.
+    /// Run only with this kind of network. By default, root runs with all, one after the other.
     #[arg(long)]
     only: Option<Network>,
     /// Stop after this number of faults with each kind of network.
     #[arg(long)]
     faults: Option<usize>,
+    /// Make only faults whose names contain this text. You can repeat the option.
+    #[arg(long, value_name = "TEXT", requires = "only")]
+    named: Vec<String>,
     /// The number of engines that make calls.
     #[arg(long, default_value_t = 150)]
     engines: usize,
@@ -47,6 +50,14 @@ struct Arguments {
     isolated: bool,
 }
 
+impl Arguments {
+    /// The faults that `--named` selects.
+    fn among(&self) -> Vec<Fault> {
+        let is_named = |fault: &Fault| self.named.iter().any(|it| fault.to_string().contains(it));
+        Fault::all().filter(is_named).collect()
+    }
+}
+
 /// How the nodes reach each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Network {
@@ -54,10 +65,14 @@ enum Network {
     Proxies,
     /// With a network namespace for each node, and a packet filter. This needs root.
     Namespaces,
+    /// Through proxies and by host names, while the things around the nodes break. This needs root.
+    Surroundings,
 }
 
-/// The part of the time, two thirds, with proxies. The rest is for namespaces.
-const PROXIES_PART: (u32, u32) = (2, 3);
+/// The sixths of the time for each kind of network, if root runs all. A failover during a breakdown
+/// takes three times as long as other faults, and each of them must occur in half an hour.
+const SIXTHS: [(Network, u32); 3] =
+    [(Network::Surroundings, 3), (Network::Proxies, 2), (Network::Namespaces, 1)];
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -73,6 +88,8 @@ async fn main() -> ExitCode {
 }
 
 async fn perform(arguments: &Arguments) -> anyhow::Result<bool> {
+    let is_named = arguments.named.is_empty() || !arguments.among().is_empty();
+    anyhow::ensure!(is_named, "no fault has a name that contains one of {:?}", arguments.named);
     let is_root = rustix::process::geteuid().is_root();
     if is_root && !arguments.isolated {
         return Err(isolate()).context("unshare can't be run");
@@ -80,18 +97,30 @@ async fn perform(arguments: &Arguments) -> anyhow::Result<bool> {
     if is_root {
         command("ip link set lo up").map_err(anyhow::Error::msg)?;
     } else {
-        println!("not root: this run has no faults of disks, and cuts networks only by proxies");
+        println!(
+            "not root: this run has no faults of disks or surroundings, and cuts networks only by proxies"
+        );
     }
     let mut outcome = Outcome::default();
     for (network, time) in parts(arguments, is_root)? {
         let (seed, engines) = (arguments.seed, arguments.engines);
         let faults = arguments.faults.unwrap_or(usize::MAX);
         let wires = match network {
-            Network::Proxies => Wires::Mesh,
+            Network::Proxies | Network::Surroundings => Wires::Mesh,
             Network::Namespaces => Wires::Namespaces,
         };
-        let has_disks = is_root;
-        let plan = Plan { seed, time, faults, engines, wires, has_disks, among: Vec::new() };
+        let has_surroundings = network == Network::Surroundings;
+        let plan = Plan {
+            seed,
+            time,
+            faults,
+            engines,
+            wires,
+            has_disks: is_root && !has_surroundings,
+            has_backup_set: true,
+            has_surroundings,
+            among: arguments.among(),
+        };
         println!("seed {seed}, {network:?}, {} s, {engines} engines", time.as_secs());
         let progress = Rc::new(Progress::default());
         let shared = Rc::clone(&progress);
@@ -130,13 +159,12 @@ fn isolate() -> std::io::Error {
 /// The kinds of network for this run, each with its time.
 fn parts(arguments: &Arguments, is_root: bool) -> anyhow::Result<Vec<(Network, Duration)>> {
     let time = Duration::from_secs(60 * arguments.minutes);
-    let proxies = time * PROXIES_PART.0 / PROXIES_PART.1;
     Ok(match arguments.only {
-        Some(Network::Namespaces) if !is_root => anyhow::bail!("--only namespaces needs root"),
-        Some(only) => vec![(only, time)],
-        None if is_root => {
-            vec![(Network::Proxies, proxies), (Network::Namespaces, time - proxies)]
+        Some(Network::Namespaces | Network::Surroundings) if !is_root => {
+            anyhow::bail!("this kind of network needs root: run as root, or use --only proxies")
         }
+        Some(only) => vec![(only, time)],
+        None if is_root => SIXTHS.map(|(network, sixths)| (network, time * sixths / 6)).to_vec(),
         None => vec![(Network::Proxies, time)],
     })
 }
@@ -170,6 +198,9 @@ fn again(arguments: &Arguments, only: Option<Network>, faults: Option<usize>) ->
     );
     if let Some(only) = only.as_ref().and_then(ValueEnum::to_possible_value) {
         command += &format!(" --only {}", only.get_name());
+    }
+    for text in &arguments.named {
+        command += &format!(" --named '{text}'");
     }
     if let Some(faults) = faults {
         command += &format!(" --faults {faults}");

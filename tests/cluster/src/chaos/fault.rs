@@ -4,6 +4,7 @@ use std::fmt;
 
 use super::Plan;
 use crate::shape::Wires;
+use crate::surroundings::Breakdown;
 
 /// One kind of fault. The node, the duration and the strength are random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,10 +34,17 @@ pub enum Fault {
     NodeAdded,
     NodeRemoved,
     LeaderRemoved,
+    /// The leader is killed while something around all nodes is broken.
+    FailoverWhile(Breakdown),
 }
 
 impl Fault {
-    pub const ALL: [Self; 25] = [
+    /// Every kind of fault.
+    pub fn all() -> impl Iterator<Item = Self> {
+        Self::OF_NODES.into_iter().chain(Breakdown::ALL.map(Self::FailoverWhile))
+    }
+
+    const OF_NODES: [Self; 25] = [
         Self::NodeKilled,
         Self::LeaderKilled,
         Self::AllNodesKilled,
@@ -67,7 +75,12 @@ impl Fault {
     /// Whether a run of `plan` can make this fault while the cluster has so many members.
     #[must_use]
     pub fn is_possible(self, plan: &Plan, members: usize) -> bool {
+        // Only the first three nodes have surroundings.
+        if plan.has_surroundings && self.may_need_a_new_node() {
+            return false;
+        }
         match self {
+            Self::FailoverWhile(_) => plan.has_surroundings,
             Self::NodeCutOff
             | Self::NodeNotHeard
             | Self::NodeHearsNobody
@@ -127,7 +140,8 @@ impl Fault {
             | Self::SlowNetwork
             | Self::RollingRestart
             | Self::NodeRemoved
-            | Self::LeaderRemoved => false,
+            | Self::LeaderRemoved
+            | Self::FailoverWhile(_) => false,
         }
     }
 }
@@ -165,6 +179,7 @@ impl fmt::Display for Fault {
             Self::NodeAdded => "node added",
             Self::NodeRemoved => "node removed",
             Self::LeaderRemoved => "leader removed",
+            Self::FailoverWhile(breakdown) => return write!(f, "failover while {breakdown}"),
         })
     }
 }

@@ -6,11 +6,12 @@
 //! again when the window has ended, so that a window excuses no other call.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use leasehold_clock::Clock;
 use leasehold_rig::record::Record;
-use leasehold_rig::verdict::judge;
+use leasehold_rig::verdict::{Interval, judge};
 
 /// The verdict until now.
 #[derive(Debug)]
@@ -65,6 +66,23 @@ impl Judge {
     }
 }
 
+/// For how long, within `span_ms`, engines used more than `units` of `feature`.
+pub(super) fn time_above(
+    record: &Record,
+    (feature, units): (&str, u64),
+    span_ms: Range<u64>,
+) -> Duration {
+    let within = |it: Interval| Interval {
+        from_ms: it.from_ms.max(span_ms.start),
+        until_ms: it.until_ms.min(span_ms.end),
+        lines: it.lines,
+    };
+    let intervals: Vec<Interval> = record.intervals().into_iter().map(within).collect();
+    let uses = judge(&intervals, &BTreeMap::from([(feature.to_owned(), units)]));
+    let used = uses.iter().find(|used| used.feature == feature);
+    Duration::from_millis(used.map_or(0, |used| used.over_issued_ms))
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -108,6 +126,18 @@ mod tests {
         judge.judge(&record, "when the window has ended");
         lose(&record, 1);
         judge.judge(&record, "after a fault");
+    }
+
+    #[test]
+    fn use_above_a_level_counts_only_within_the_span() {
+        let record = Arc::new(Record::default());
+        let before_ms = Clock::Steady.now();
+        begin(&record, 1);
+        begin(&record, 2);
+        let now_ms = Clock::Steady.now();
+        assert_eq!(time_above(&record, ("cpa", 1), now_ms..now_ms + 1), Duration::from_millis(1));
+        assert_eq!(time_above(&record, ("cpa", 2), now_ms..now_ms + 1), Duration::ZERO);
+        assert_eq!(time_above(&record, ("cpa", 1), 0..before_ms), Duration::ZERO);
     }
 
     #[test]

@@ -12,6 +12,8 @@
 //! Each fault has dice of its own. So the same seed makes the same faults in the same order, even
 //! if a fault takes another course. The leader is elected, so it may differ between two runs.
 
+mod backup;
+mod breakdowns;
 mod damage;
 mod fault;
 mod judge;
@@ -35,6 +37,7 @@ use crate::chaos::load::Load;
 use crate::cluster::Cluster;
 use crate::disk::Disk;
 use crate::shape::{Shape, Wires};
+use crate::surroundings::{Breakdown, NODES, Speed, Surroundings};
 use crate::wait::{pass_time, pass_ttl, until_begun};
 
 /// What a run does.
@@ -49,6 +52,11 @@ pub struct Plan {
     pub wires: Wires,
     /// Each node has a disk of its own, which can be harmed; needs root and a mount namespace.
     pub has_disks: bool,
+    /// The cluster has a backup set that covers all sites.
+    pub has_backup_set: bool,
+    /// Nodes have host names and [`Surroundings`] that can break, and members don't change. This
+    /// needs root, and mount and network namespaces. It excludes `has_disks`.
+    pub has_surroundings: bool,
     /// The run makes only faults of these kinds; of all kinds if this is empty.
     pub among: Vec<Fault>,
 }
@@ -74,6 +82,10 @@ pub struct Outcome {
     pub transitions: BTreeMap<String, u64>,
     pub took: Duration,
     pub slowest_recovery: Duration,
+    /// The longest wait of a new call, in the failovers during a breakdown.
+    pub longest_wait: Duration,
+    /// For how long engines used more units than the production sets have.
+    pub backup_used: Duration,
 }
 
 /// The features and units of the cluster. The last feature is scarce, so that its engines wait and
@@ -103,12 +115,15 @@ struct Chaos {
     // These stand before `cluster` to be dropped first: the cluster's directory can't be removed
     // while disks are mounted in it.
     disks: BTreeMap<u64, Disk>,
+    surroundings: Option<Surroundings>,
     cluster: Cluster,
     load: Load,
     /// Nodes that belong to the cluster, whether they run or not.
     members: BTreeSet<u64>,
     next_id: u64,
     judge: Judge,
+    /// How quickly new calls are served in a failover without a breakdown.
+    control: Speed,
     outcome: Outcome,
     /// The members' counters when they were last read.
     counters: BTreeMap<(u64, &'static str), u64>,
@@ -136,8 +151,13 @@ pub async fn run(plan: Plan, progress: &Progress) -> Outcome {
 impl Chaos {
     async fn start(plan: Plan, progress: &Progress) -> Self {
         // Nodes often take snapshots, so that there are files to damage.
-        let shape =
-            Shape { wires: plan.wires, snapshot_every: Some(200), ids: IDS_MOST, ..Shape::quick() };
+        let shape = Shape {
+            wires: plan.wires,
+            has_host_names: plan.has_surroundings,
+            snapshot_every: Some(200),
+            ids: if plan.has_surroundings { NODES.len() as u64 } else { IDS_MOST },
+            ..Shape::quick()
+        };
         let members: BTreeSet<u64> = (1..=3).collect();
         let mut cluster = Cluster::prepare(shape);
         progress.logs.replace(cluster.path(""));
@@ -147,16 +167,24 @@ impl Chaos {
                 disks.insert(*id, mount_disk(&mut cluster, *id));
             }
         }
-        cluster.form(3, &ENTITLED).await;
+        let sets = backup::sets(plan.has_backup_set);
+        let surroundings = if plan.has_surroundings {
+            Some(Surroundings::form(&mut cluster, &sets, &Breakdown::ALL).await)
+        } else {
+            cluster.form_with_sets(3, sets).await;
+            None
+        };
         let mut chaos = Self {
             streams: Dice::new(plan.seed),
             dice: Dice::new(plan.seed),
             load: Load::default(),
             cluster,
             disks,
+            surroundings,
             members,
             next_id: 4,
-            judge: Judge::new(&ENTITLED),
+            judge: Judge::new(&backup::entitled(plan.has_backup_set)),
+            control: Speed::default(),
             outcome: Outcome::default(),
             counters: BTreeMap::new(),
             events_until: 0,
@@ -166,13 +194,17 @@ impl Chaos {
         chaos.renew_load().await;
         until_begun(chaos.load.record(), chaos.plan.engines / 2, RECOVERY).await;
         chaos.say(&format!("three nodes, {} engines", chaos.plan.engines));
+        if chaos.plan.has_surroundings {
+            chaos.measure_control().await;
+        }
         chaos
     }
 
     /// Makes one random fault, waits until the cluster has recovered, and judges the calls.
     async fn round(&mut self, number: usize) {
         self.dice = Dice::new(self.streams.below(u64::MAX));
-        self.pass_some_time(0, CALM_MS).await;
+        let calm = Duration::from_millis(self.dice.below(CALM_MS + 1));
+        self.pass_calm_time(calm).await;
         let fault = self.draw_fault();
         let name = format!("fault {number}, {fault}");
         if fault.may_last_too_long() {
@@ -232,6 +264,7 @@ impl Chaos {
     async fn finish(mut self) -> Outcome {
         pass_ttl(&self.cluster.shape).await;
         self.judge("a lifetime after the last fault");
+        self.judge_return_to_standby().await;
         self.say("the engines stop, and a node draws all units once more");
         self.load.stop().await;
         let timings = self.cluster.shape.timings;
@@ -253,8 +286,7 @@ impl Chaos {
 
     /// A random fault among the possible ones.
     fn draw_fault(&mut self) -> Fault {
-        let possible: Vec<Fault> = Fault::ALL
-            .into_iter()
+        let possible: Vec<Fault> = Fault::all()
             .filter(|fault| self.plan.among.is_empty() || self.plan.among.contains(fault))
             .filter(|fault| fault.is_possible(&self.plan, self.members.len()))
             .filter(|fault| self.next_id <= IDS_MOST || !fault.may_need_a_new_node())

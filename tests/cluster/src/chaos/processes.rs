@@ -13,8 +13,7 @@ impl Chaos {
     pub(super) async fn inflict(&mut self, fault: Fault) -> bool {
         match fault {
             Fault::NodeKilled => {
-                let followers = self.followers().await;
-                let id = self.pick(&followers);
+                let id = self.pick_follower().await;
                 self.kill(id).await;
             }
             Fault::LeaderKilled => {
@@ -23,8 +22,7 @@ impl Chaos {
             }
             Fault::AllNodesKilled => return self.kill_all().await,
             Fault::NodePaused => {
-                let followers = self.followers().await;
-                let id = self.pick(&followers);
+                let id = self.pick_follower().await;
                 self.pause(id).await;
             }
             Fault::LeaderPaused => {
@@ -32,8 +30,7 @@ impl Chaos {
                 self.pause(id).await;
             }
             Fault::NodeCutOff => {
-                let followers = self.followers().await;
-                let id = self.pick(&followers);
+                let id = self.pick_follower().await;
                 self.cut_off(id, Cut::Both).await;
             }
             Fault::LeaderCutOff => {
@@ -64,16 +61,21 @@ impl Chaos {
             Fault::RollingRestart => self.restart_all().await,
             Fault::NodeAdded => self.add_node().await,
             Fault::NodeRemoved => {
-                let followers = self.followers().await;
-                let id = self.pick(&followers);
+                let id = self.pick_follower().await;
                 self.remove_node(id).await;
             }
             Fault::LeaderRemoved => {
                 let id = self.leader().await;
                 self.remove_node(id).await;
             }
+            Fault::FailoverWhile(breakdown) => self.fail_over(breakdown).await,
         }
         true
+    }
+
+    async fn pick_follower(&mut self) -> u64 {
+        let followers = self.followers().await;
+        self.pick(&followers)
     }
 
     async fn kill(&mut self, id: u64) {

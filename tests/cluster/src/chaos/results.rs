@@ -6,7 +6,8 @@ use std::time::Duration;
 use leasehold_proof::Results;
 use leasehold_proto::v1;
 
-use super::{Chaos, ENTITLED, Fault, Outcome};
+use super::backup::entitled;
+use super::{Chaos, Fault, Outcome};
 use crate::http::{get, value_of};
 
 /// Metrics of nodes that count transitions, each with its name in the results.
@@ -18,7 +19,7 @@ const COUNTERS: [(&str, &str); 5] = [
     ("leasehold_server_leader_changes_seen_total", "leader change seen by a node"),
 ];
 /// Kinds of events that faults cause, each with its name in the results.
-const EVENTS: [(&str, &str); 7] = [
+const EVENTS: [(&str, &str); 9] = [
     ("lease.opened", "lease opened"),
     ("lease.ended", "lease ended for want of beats"),
     ("lease.closed", "lease closed by its holder"),
@@ -26,6 +27,8 @@ const EVENTS: [(&str, &str); 7] = [
     ("node.admitted", "node admitted"),
     ("node.removed", "node removed"),
     ("node.contested", "node id contested"),
+    ("set.activated", "backup set activated"),
+    ("set.standing-by", "backup set back on standby"),
 ];
 
 impl Outcome {
@@ -41,6 +44,8 @@ impl Outcome {
         self.lost_without_promise += other.lost_without_promise;
         self.took += other.took;
         self.slowest_recovery = self.slowest_recovery.max(other.slowest_recovery);
+        self.longest_wait = self.longest_wait.max(other.longest_wait);
+        self.backup_used += other.backup_used;
     }
 
     /// The results of a run with `engines` engines. `command` is the command that has made them.
@@ -50,7 +55,9 @@ impl Outcome {
             ("faults".to_owned(), self.faults.values().sum()),
             ("calls".to_owned(), self.calls as u64),
             ("engines".to_owned(), engines as u64),
-            ("units entitled".to_owned(), ENTITLED.iter().map(|(_, units)| units).sum()),
+            ("units entitled".to_owned(), entitled(true).iter().map(|(_, units)| units).sum()),
+            ("ms with backup units in use".to_owned(), millis(self.backup_used)),
+            ("ms for the slowest new call in a breakdown".to_owned(), millis(self.longest_wait)),
             ("ms for the slowest recovery".to_owned(), millis(self.slowest_recovery)),
             (
                 "calls lost that the design does not protect".to_owned(),
@@ -71,7 +78,7 @@ impl Outcome {
     #[must_use]
     pub fn counted_faults(&self) -> BTreeMap<String, u64> {
         let count = |fault: Fault| self.faults.get(&fault).copied().unwrap_or(0);
-        Fault::ALL.into_iter().map(|fault| (fault.to_string(), count(fault))).collect()
+        Fault::all().map(|fault| (fault.to_string(), count(fault))).collect()
     }
 
     /// Every transition with its count, which may be 0.
@@ -122,11 +129,14 @@ fn millis(duration: Duration) -> u64 {
 
 /// What a run checks. It ends at the first failure, so all of this holds if there is a results
 /// file.
-const CHECKS: [&str; 5] = [
+const CHECKS: [&str; 8] = [
     "units in valid use by all engines <= units entitled, at every moment, after every fault",
+    "while the backup set is on standby, units in valid use <= units of the production sets",
     "no running call loses its license while a majority lives or is back in time",
     "after every fault each member is ready and draws units from the leader",
     "a node whose files were damaged serves, or ends with an error that says what to do",
+    "with something broken around all nodes, a failover delays no new call 3 s more than without",
+    "nodes show what is broken around them until it is repaired, and /livez stays 200",
     "at the end every unit of every feature can be taken out within T + TTL + 2 s",
 ];
 const NOT_COVERED: [&str; 4] = [

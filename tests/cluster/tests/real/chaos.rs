@@ -29,6 +29,8 @@ async fn a_cluster_survives_the_faults_of_a_fixed_seed() {
         engines: ENGINES,
         wires: Wires::Mesh,
         has_disks: false,
+        has_backup_set: false,
+        has_surroundings: false,
         among: among.clone(),
     };
     let progress = Progress::default();

@@ -48,6 +48,7 @@ mod service_manager;
 mod sites;
 mod states;
 mod strangers;
+mod surroundings;
 mod three_nodes;
 mod told;
 mod upgrade;

@@ -1,9 +1,9 @@
-//! Alerts on the machines of nodes: their disks and clocks.
+//! Alerts on the machines of nodes: their disks and clocks, and the things around them.
 
 use std::fs;
 use std::path::Path;
 
-use leasehold_cluster_tests::{Cluster, Shape, run};
+use leasehold_cluster_tests::{Cluster, Shape, order, run};
 
 use super::{Watched, shape};
 use crate::wrong_clock::faketime;
@@ -67,4 +67,24 @@ async fn an_alert_on_a_wrong_clock_fires_and_resolves() {
     watched.expect("one is two hours ahead", &["LeaseholdClockWrong"]).await;
     fs::write(&date, "+0").unwrap();
     watched.expect("it is right again", &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes a quarter of a minute: make alerts"]
+async fn an_alert_on_an_audit_file_that_can_not_be_written_fires_and_resolves() {
+    let mut cluster = Cluster::prepare(shape());
+    let (layout, folder) = (cluster.layout(1), cluster.path("audit"));
+    fs::create_dir(&folder).unwrap();
+    let audit = format!("\n[audit]\nfile = \"{}\"\n", folder.join("trail.log").display());
+    fs::write(layout.config(), layout.text() + &audit).unwrap();
+    cluster.form(1, &ENTITLED).await;
+    let mut watched = Watched::new(cluster, 1);
+    watched.expect("the audit file is written", &[]).await;
+    let change = ["node", "unfence", "1", "--reason", "a test"];
+    fs::remove_dir_all(&folder).unwrap();
+    order(&mut watched.cluster, 1, &change).await;
+    watched.expect("its folder is gone", &["LeaseholdDependencyFailing"]).await;
+    fs::create_dir(&folder).unwrap();
+    order(&mut watched.cluster, 1, &change).await;
+    watched.expect("its folder is back", &[]).await;
 }

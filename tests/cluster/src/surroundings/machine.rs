@@ -1,0 +1,102 @@
+//! Mount and network namespaces in which the places of the system belong to the test: `/dev/log`,
+//! `/run`, `/etc/resolv.conf` and port 53. Nothing in them reaches the machine's own services, and
+//! all of it disappears with the process.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
+
+use crate::command::run;
+
+/// A folder for files that no failed test needs to keep.
+pub(super) const SCRATCH: &str = "/run/surroundings";
+/// Set in the process that has namespaces of its own.
+const IS_INSIDE: &str = "LEASEHOLD_TEST_IN_SURROUNDINGS";
+/// The device number of loop devices, and more of them than parallel tests use.
+const LOOP_MAJOR: u32 = 7;
+const LOOP_DEVICES: u32 = 256;
+
+/// Returns `true` in a process with namespaces of its own. Any other process runs the test `name`
+/// in such a process, and returns `false` when it has passed there, or if it must be skipped.
+///
+/// # Panics
+/// If the test fails there.
+#[must_use]
+#[expect(clippy::print_stdout, reason = "this is the output of a test")]
+pub fn is_in_own_namespaces(name: &str) -> bool {
+    if std::env::var_os(IS_INSIDE).is_some() {
+        return true;
+    }
+    if !rustix::process::geteuid().is_root() {
+        println!("skipped: only root can give nodes their own mounts and user");
+        return false;
+    }
+    if let Err(error) = run("unshare --mount --net ip link set lo up") {
+        println!("skipped: this machine allows no namespaces of a test's own: {error}");
+        return false;
+    }
+    let mut again = Command::new("unshare");
+    again.args(["--mount", "--net", "--"]).arg(std::env::current_exe().expect("a program's path"));
+    again.args(["--exact", name, "--include-ignored", "--nocapture"]).env(IS_INSIDE, "yes");
+    let output = again.output().expect("unshare can be run");
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    println!("{printed}");
+    assert!(output.status.success() && printed.contains(" 1 passed"), "{name} has failed");
+    false
+}
+
+/// Replaces `/run`, `/dev` and the resolver's configuration.
+///
+/// # Panics
+/// If this process shares a namespace with its parent, or the system refuses.
+pub(super) fn make_private(name_servers: [&str; 2]) {
+    assert_own_namespaces();
+    run("ip link set lo up").expect("a loopback interface");
+    // This file is often a link into `/run`.
+    let resolv_conf = fs::canonicalize("/etc/resolv.conf").expect("a resolver's configuration");
+    run("mount -t tmpfs -o mode=755 leasehold-run /run").expect("a /run of our own");
+    fs::create_dir_all(SCRATCH).expect("a folder in memory");
+    if resolv_conf.starts_with("/run") {
+        fs::create_dir_all(resolv_conf.parent().expect("a folder")).expect("a folder in memory");
+        fs::write(&resolv_conf, "").expect("a file in memory");
+    }
+    let [first, second] = name_servers;
+    replace("resolv.conf", &format!("nameserver {first}\nnameserver {second}\n"));
+    replace("nsswitch.conf", "passwd: files\ngroup: files\nhosts: files dns\n");
+    replace_devices();
+}
+
+fn assert_own_namespaces() {
+    let parent = std::os::unix::process::parent_id().to_string();
+    for kind in ["mnt", "net"] {
+        let of = |process: &str| {
+            fs::read_link(format!("/proc/{process}/ns/{kind}")).expect("a process's namespace")
+        };
+        assert_ne!(of("self"), of(&parent), "this process needs a {kind} namespace of its own");
+    }
+}
+
+fn replace(name: &str, text: &str) {
+    fs::write(Path::new(SCRATCH).join(name), text).expect("a file in memory");
+    run(&format!("mount --bind {SCRATCH}/{name} /etc/{name}")).expect("a file of our own");
+}
+
+/// Mounts a `/dev` that has only the devices that nodes and disks need, and no `log`.
+fn replace_devices() {
+    let devices = format!("{SCRATCH}/dev");
+    fs::create_dir(&devices).expect("a folder in memory");
+    for name in ["null", "zero", "random", "urandom", "loop-control"] {
+        if Path::new("/dev").join(name).exists() {
+            run(&format!("cp --archive /dev/{name} {devices}")).expect("a device");
+        }
+    }
+    // The kernel adds new loop devices only to the machine's `/dev`.
+    for number in 0..LOOP_DEVICES {
+        let (path, device) = (format!("{devices}/loop{number}"), makedev(LOOP_MAJOR, number));
+        mknodat(CWD, path, FileType::BlockDevice, Mode::RUSR | Mode::WUSR, device)
+            .expect("a loop device");
+    }
+    run(&format!("mount --bind {devices} /dev")).expect("a /dev of our own");
+}

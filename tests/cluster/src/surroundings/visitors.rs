@@ -1,0 +1,69 @@
+//! Scrapers and browsers that stall: some stop in the middle of a request, and the others read no
+//! answer.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use leasehold_rig::authority::files_of;
+use leasehold_rig::layout::Layout;
+use leasehold_rig::operator::Operator;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpSocket, TcpStream};
+
+/// Stalled connections to one node. Each takes a place at the listener, and some take memory.
+pub(super) const CONNECTIONS: u64 = 18;
+/// The answers to so many requests don't fit into the buffers of a connection.
+const REQUESTS: usize = 40;
+/// The kernel raises this to its smallest buffer.
+const RECEIVE_BYTES: u32 = 1;
+/// The visitors have an address of their own, because a node limits each client.
+const FROM: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+
+pub(super) async fn stall_scrapers(node: &Layout) -> Vec<TcpStream> {
+    stall(node.ports.http, &["/metrics"], "").await
+}
+
+/// The browsers are signed in, and some of them follow a live page.
+pub(super) async fn stall_browsers(node: &Layout) -> Vec<TcpStream> {
+    let address = node.ports.dashboard.expect("a dashboard");
+    let cookie = sign_in(node, address).await;
+    stall(address, &["/live?page=/", "/style.css"], &format!("cookie: {cookie}\r\n")).await
+}
+
+async fn stall(address: SocketAddr, paths: &[&str], headers: &str) -> Vec<TcpStream> {
+    let request = |path| format!("GET {path} HTTP/1.1\r\nhost: {address}\r\n{headers}\r\n");
+    let mut texts: Vec<String> = paths.iter().map(|path| request(path).repeat(REQUESTS)).collect();
+    texts.push("GET / HTTP/1.1\r\nho".to_owned());
+    let mut connections = Vec::new();
+    for (_, text) in (0..CONNECTIONS).zip(texts.iter().cycle()) {
+        connections.push(send(address, text).await);
+    }
+    connections
+}
+
+/// Returns the cookie of a new session.
+async fn sign_in(node: &Layout, address: SocketAddr) -> String {
+    let operator = Operator::new(node.ports.admin, files_of(&node.certificates, "admin"));
+    let link = operator.expect("good certificates").sign_in_link().await.expect("a link");
+    let (_, token) = link.path.split_once("link=").expect("a token in the link");
+    let form = format!("token={token}");
+    let request = format!(
+        "POST /sign-in HTTP/1.1\r\nhost: {address}\r\norigin: http://{address}\r\n\
+         content-type: application/x-www-form-urlencoded\r\ncontent-length: {}\r\n\
+         connection: close\r\n\r\n{form}",
+        form.len()
+    );
+    let mut answer = String::new();
+    send(address, &request).await.read_to_string(&mut answer).await.expect("an answer");
+    let cookie = answer.lines().find_map(|line| line.strip_prefix("set-cookie: "));
+    let cookie = cookie.and_then(|cookie| cookie.split(';').next());
+    cookie.unwrap_or_else(|| panic!("the browser is not signed in: {answer}")).to_owned()
+}
+
+async fn send(address: SocketAddr, text: &str) -> TcpStream {
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.set_recv_buffer_size(RECEIVE_BYTES).expect("a small buffer");
+    socket.bind((FROM, 0).into()).expect("an address on loopback");
+    let mut connection = socket.connect(address).await.expect("a node that listens");
+    connection.write_all(text.as_bytes()).await.expect("room for the requests");
+    connection
+}
