@@ -5,7 +5,7 @@
 //! again a minute later.
 //!
 //! This actor waits for others, such as the steward. Nothing but operators waits for it. While
-//! its disk fails, it keeps recording for the other nodes.
+//! its disk is full or damaged, it keeps recording for the other nodes. A disk that hangs stops it.
 
 pub(crate) mod archive;
 pub(crate) mod question;
