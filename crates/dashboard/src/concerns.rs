@@ -48,7 +48,9 @@ pub(crate) async fn all(context: &Context) -> Vec<Concern> {
             .push(Concern::new(Tone::Bad, "No entitlement is installed.", advice).with([vendor()]));
     }
     concerns.extend(vendor_not_reached(context));
-    concerns.extend(overview.status.warnings.iter().map(|text| warning(text)));
+    // The concern above says the same as this warning, with the cause and with buttons.
+    let is_new = |text: &&String| !text.starts_with("the last report did not reach the vendor");
+    concerns.extend(overview.status.warnings.iter().filter(is_new).map(|text| warning(text)));
     concerns.sort_by_key(|concern| Reverse(concern.tone));
     concerns
 }

@@ -19,6 +19,8 @@ pub(crate) enum Dependency {
     History,
     Diagnostics,
     CertificateFiles,
+    Scrapers,
+    Browsers,
     OpenFiles,
     Threads,
 }
@@ -32,7 +34,7 @@ pub(crate) type Failures = BTreeMap<Words, Words>;
 pub(crate) struct Dependencies(Arc<Mutex<Vec<(Dependency, DependencyHealth)>>>);
 
 impl Dependency {
-    pub(crate) const ALL: [Self; 12] = [
+    pub(crate) const ALL: [Self; 14] = [
         Self::Resolver,
         Self::Log,
         Self::AuditFile,
@@ -43,6 +45,8 @@ impl Dependency {
         Self::History,
         Self::Diagnostics,
         Self::CertificateFiles,
+        Self::Scrapers,
+        Self::Browsers,
         Self::OpenFiles,
         Self::Threads,
     ];
@@ -71,6 +75,8 @@ impl Dependency {
             Self::History => ("history", "can't store the history of use"),
             Self::Diagnostics => ("diagnostics", "can't store the runs of `leasehold doctor`"),
             Self::CertificateFiles => ("certificate_files", "can't reload its certificates"),
+            Self::Scrapers => ("scrapers", "rejects connections to its metrics and health pages"),
+            Self::Browsers => ("browsers", "rejects connections to its dashboard"),
             Self::OpenFiles => ("open_files", "can't open files or connections"),
             Self::Threads => ("threads", "can't start threads"),
         }

@@ -110,6 +110,13 @@ impl Listeners {
         self.engines.recent_rejections()
     }
 
+    /// The recent rejections of the listeners for scrapers and for browsers.
+    pub(super) fn rejected_visitors(&self) -> Vec<(Dependency, RecentRejections)> {
+        let browsers = self.dashboard.iter().map(|listener| (Dependency::Browsers, listener));
+        let all = browsers.chain([(Dependency::Scrapers, &self.http)]);
+        all.map(|(clients, listener)| (clients, listener.recent_rejections())).collect()
+    }
+
     /// Returns the engines' listener, and closes the others.
     pub(super) fn into_engines(self) -> Listener {
         self.engines

@@ -142,7 +142,11 @@ impl Node {
             reach: member.reach.clone(),
             readiness,
             telemetry,
-            dependencies: DependencyMonitor::new(dependencies, connector),
+            dependencies: DependencyMonitor::new(
+                dependencies,
+                connector,
+                listeners.rejected_visitors(),
+            ),
             certificates: certificates.clone(),
             rejected_engines: listeners.rejected_engines(),
             data_dir: config.node.data_dir.clone(),

@@ -50,3 +50,16 @@ async fn with_ten_thousand_connections_of_one_address_a_checkout_still_works() {
     assert_clean(engines.record(), &ENTITLED);
     assert!(cluster.process(1).is_running());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_names_a_scraper_that_keeps_all_its_connections_open() {
+    let mut cluster = Cluster::start(Shape::quick(), 1, &[("cpa", 5)]).await;
+    let http = cluster.layout(1).ports.http;
+    // One client gets half of the 256 connections.
+    let _stalled: Vec<_> = (0..140).map(|_| std::net::TcpStream::connect(http).unwrap()).collect();
+    until("status names the scraper", Duration::from_secs(20), async || {
+        let warnings = cluster.status(1).await.warnings;
+        warnings.iter().any(|text| text.contains("(scrapers): 127.")).then_some(())
+    })
+    .await;
+}

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tower::Service;
 
 use crate::dependencies::{Dependencies, Dependency};
-use crate::tls::Connector;
+use crate::tls::{Connector, RecentRejections};
 
 /// How often each name is looked up, at most.
 const LOOKUP_EVERY: Duration = Duration::from_secs(5);
@@ -29,6 +29,8 @@ pub(crate) struct DependencyMonitor {
     names: DependencyHealth,
     open_files: DependencyHealth,
     threads: DependencyHealth,
+    /// The listeners whose clients may stall, and so use up their connections.
+    listeners: Vec<(RecentRejections, DependencyHealth)>,
     probe_due: Instant,
     /// The dependencies whose failure was logged.
     logged: BTreeSet<Dependency>,
@@ -36,11 +38,17 @@ pub(crate) struct DependencyMonitor {
 
 impl DependencyMonitor {
     /// `connector` is the one to other nodes.
-    pub(crate) fn new(dependencies: Dependencies, connector: Connector) -> Self {
+    pub(crate) fn new(
+        dependencies: Dependencies,
+        connector: Connector,
+        listeners: Vec<(Dependency, RecentRejections)>,
+    ) -> Self {
+        let track = |(clients, rejections)| (rejections, dependencies.track(clients));
         Self {
             names: dependencies.track(Dependency::Resolver),
             open_files: dependencies.track(Dependency::OpenFiles),
             threads: dependencies.track(Dependency::Threads),
+            listeners: listeners.into_iter().map(track).collect(),
             dependencies,
             connector: connector.within(CONNECT_DEADLINE),
             probe_due: Instant::now(),
@@ -54,6 +62,13 @@ impl DependencyMonitor {
         let others = members.filter(|(node, _)| **node != consensus.node());
         let addresses: Vec<&str> = others.map(|(_, peer)| peer.address.as_str()).collect();
         self.look_up(&addresses);
+        for (rejections, health) in &self.listeners {
+            let mut recent = rejections.list().into_iter();
+            let crowded = recent.find(|rejected| rejected.reason == "too_many_connections");
+            health.set_failure(
+                crowded.map(|rejected| format!("{} has too many open", rejected.address)),
+            );
+        }
         self.open_files.record(&File::open("/dev/null"));
         if self.probe_due <= Instant::now() {
             self.probe_due = Instant::now() + PROBE_EVERY;

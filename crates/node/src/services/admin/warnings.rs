@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use leasehold_core::desk::message::DeskReport;
 use leasehold_core::entitlement::{Date, LicenseSet, SetKind};
 use leasehold_core::id::{Address, NodeId, SetName};
-use leasehold_core::ledger::cloud::ContactState;
+use leasehold_core::ledger::cloud::{ContactState, ExchangeOutcome};
 use leasehold_core::ledger::command::Order;
 use leasehold_core::ledger::event::Override;
 use leasehold_core::ledger::{Ledger, Overridden, SetState, Term};
@@ -187,12 +187,16 @@ pub(crate) fn unplaced_successors(ledger: &Ledger, today: Date) -> Vec<String> {
     pairs.collect()
 }
 
-/// The warning that the vendor has not answered for long.
+/// The warning that the vendor has not answered the last report, or none for long.
 fn contact(ledger: &Ledger) -> Option<String> {
     let contact = ledger.contact(ledger.clock_ms());
     let days = |ms: u64| ms / ledger.day_ms();
     match contact.state {
-        ContactState::NotCounted | ContactState::Current => None,
+        ContactState::NotCounted | ContactState::Current => {
+            let last = ledger.cloud().exchanges().next_back()?;
+            let text = "the last report did not reach the vendor: `leasehold cloud history` says why";
+            matches!(last.outcome, ExchangeOutcome::Failed(_)).then(|| text.to_owned())
+        }
         ContactState::Overdue => Some(format!(
             "the vendor could not be reached for {} days. After {} days, nodes grant no new licenses: see `leasehold cloud status`",
             days(contact.age_ms),
