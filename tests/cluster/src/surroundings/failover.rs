@@ -78,7 +78,7 @@ impl Surroundings {
         }
         let mut scene = Scene { cluster, breakdown, observers, uses: JoinSet::new(), log_bytes };
 
-        self.break_down(scene.cluster, breakdown).await;
+        self.break_down(scene.cluster, breakdown, leader).await;
         scene.use_it().await;
         scene.assert_live();
         scene.observers.retain(|observer| observer.id != leader);

@@ -50,12 +50,6 @@ pub(super) fn free_reserved_space(history: &Path) {
     }
 }
 
-/// Whether a history has records that are in no table yet.
-pub(super) fn has_records(history: &Path) -> bool {
-    let mut logs = files_in(history).filter(|path| path.extension().is_some_and(|it| it == "log"));
-    logs.any(|path| fs::metadata(path).is_ok_and(|file| file.len() > 0))
-}
-
 /// Damages the history of node `id`, which is down. The kind of damage depends on the node.
 pub(super) fn damage_history(history: &Path, id: u64) {
     let named = |part: &'static str| {

@@ -26,8 +26,10 @@ mod visitors;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use leasehold_core::entitlement::LicenseSet;
+use leasehold_core::history::SAMPLE_MS;
 use leasehold_rig::layout::Layout;
 use leasehold_rig::license_node::LicenseNode;
 use leasehold_rig::ports::free_address;
@@ -39,11 +41,11 @@ pub use failover::Failover;
 pub use machine::is_in_own_namespaces;
 
 use crate::cli::order;
-use crate::cluster::{Cluster, PATIENCE};
+use crate::cluster::Cluster;
 use crate::disk::Disk;
 use crate::operator::vendor;
 use crate::process::program;
-use crate::wait::until;
+use crate::wait::pass_time;
 use breakdown::Signal;
 use files::HungFile;
 use limits::LoweredLimit;
@@ -163,12 +165,9 @@ impl Surroundings {
             }
         }
         if breakdown == Breakdown::HistoryDamaged {
+            until_a_minute_is_recorded().await;
             for (id, node) in &self.nodes {
                 let history = node.layout.data().join("history");
-                until("the node has recorded some history", PATIENCE, async || {
-                    files::has_records(&history).then_some(())
-                })
-                .await;
                 // A start moves the records into a table.
                 restart(cluster, *id, || ()).await;
                 restart(cluster, *id, || files::damage_history(&history, *id)).await;
@@ -176,11 +175,16 @@ impl Surroundings {
         }
     }
 
-    async fn break_down(&mut self, cluster: &mut Cluster, breakdown: Breakdown) {
+    async fn break_down(&mut self, cluster: &mut Cluster, breakdown: Breakdown, leader: u64) {
         self.set_shared(breakdown, true).await;
-        for node in self.nodes.values_mut() {
+        for node in self.nodes.values_mut().filter(|node| node.layout.id != leader) {
             node.break_down(cluster, breakdown).await;
         }
+        if breakdown == Breakdown::History(Blockage::Hangs) {
+            // Followers use their disks only for the leader's samples, which end when its own hangs.
+            pass_time(TWO_SAMPLES).await;
+        }
+        self.nodes.get_mut(&leader).expect("a node").break_down(cluster, breakdown).await;
     }
 
     async fn repair(&mut self, breakdown: Breakdown) {
@@ -215,6 +219,17 @@ impl Surroundings {
             is_hit.then_some((&mut self.service_manager, SocketFault::Unread))
         }
     }
+}
+
+/// The leader records a sample of the history in this time, even on a busy machine.
+const TWO_SAMPLES: Duration = Duration::from_millis(2 * SAMPLE_MS);
+
+/// Waits for a sample, for the end of its minute, and for the sample that records this minute. A
+/// node reads no table, and so finds no damage in it, unless the table has such a record.
+async fn until_a_minute_is_recorded() {
+    pass_time(TWO_SAMPLES).await;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a date after 1970");
+    pass_time(Duration::from_secs(60 - now.as_secs() % 60) + TWO_SAMPLES).await;
 }
 
 async fn restart(cluster: &mut Cluster, id: u64, while_down: impl FnOnce()) {
