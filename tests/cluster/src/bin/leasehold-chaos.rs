@@ -10,13 +10,14 @@
 use std::io::ErrorKind;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Parser, ValueEnum};
 use leasehold_cluster_tests::chaos::{Fault, Outcome, Plan, Progress, run};
+use leasehold_cluster_tests::surroundings::again_in_own_namespaces;
 use leasehold_cluster_tests::{Wires, run as command};
 use tokio::task::LocalSet;
 
@@ -147,13 +148,10 @@ async fn perform(arguments: &Arguments) -> anyhow::Result<bool> {
 
 /// Replaces this process by the same program in its own namespaces. Returns only if that fails.
 fn isolate() -> std::io::Error {
-    let own = match std::env::current_exe() {
-        Ok(own) => own,
-        Err(error) => return error,
-    };
-    let mut again = Command::new("unshare");
-    again.args(["--mount", "--net", "--"]).arg(own);
-    again.args(std::env::args_os().skip(1)).arg("--isolated").exec()
+    match again_in_own_namespaces() {
+        Ok(mut again) => again.args(std::env::args_os().skip(1)).arg("--isolated").exec(),
+        Err(error) => error,
+    }
 }
 
 /// The kinds of network for this run, each with its time.

@@ -2,9 +2,9 @@
 //! `/run`, `/etc/resolv.conf` and port 53. Nothing in them reaches the machine's own services, and
 //! all of it disappears with the process.
 
-use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::{fs, io};
 
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 
@@ -12,8 +12,8 @@ use crate::command::run;
 
 /// A folder for files that no failed test needs to keep.
 pub(super) const SCRATCH: &str = "/run/surroundings";
-/// Set in the process that has namespaces of its own.
-const IS_INSIDE: &str = "LEASEHOLD_TEST_IN_SURROUNDINGS";
+/// Set in a process with namespaces of its own. It names those that the process has left.
+const LEFT: &str = "LEASEHOLD_TEST_LEFT_NAMESPACES";
 /// The device number of loop devices, and more of them than parallel tests use.
 const LOOP_MAJOR: u32 = 7;
 const LOOP_DEVICES: u32 = 256;
@@ -26,7 +26,7 @@ const LOOP_DEVICES: u32 = 256;
 #[must_use]
 #[expect(clippy::print_stdout, reason = "this is the output of a test")]
 pub fn is_in_own_namespaces(name: &str) -> bool {
-    if std::env::var_os(IS_INSIDE).is_some() {
+    if std::env::var_os(LEFT).is_some() {
         return true;
     }
     if !rustix::process::geteuid().is_root() {
@@ -37,9 +37,8 @@ pub fn is_in_own_namespaces(name: &str) -> bool {
         println!("skipped: this machine allows no namespaces of a test's own: {error}");
         return false;
     }
-    let mut again = Command::new("unshare");
-    again.args(["--mount", "--net", "--"]).arg(std::env::current_exe().expect("a program's path"));
-    again.args(["--exact", name, "--include-ignored", "--nocapture"]).env(IS_INSIDE, "yes");
+    let mut again = again_in_own_namespaces().expect("the path of this program");
+    again.args(["--exact", name, "--include-ignored", "--nocapture"]);
     let output = again.output().expect("unshare can be run");
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     println!("{printed}");
@@ -47,10 +46,21 @@ pub fn is_in_own_namespaces(name: &str) -> bool {
     false
 }
 
+/// The command that runs this program again, in new mount and network namespaces. It needs root.
+///
+/// # Errors
+/// If `/proc` doesn't show this process.
+pub fn again_in_own_namespaces() -> io::Result<Command> {
+    let mut again = Command::new("unshare");
+    again.args(["--mount", "--net", "--"]).arg(std::env::current_exe()?);
+    again.env(LEFT, namespaces()?.join(" "));
+    Ok(again)
+}
+
 /// Replaces `/run`, `/dev` and the resolver's configuration.
 ///
 /// # Panics
-/// If this process shares a namespace with its parent, or the system refuses.
+/// If this process has no namespaces of its own, or the system refuses.
 pub(super) fn make_private(name_servers: [&str; 2]) {
     assert_own_namespaces();
     run("ip link set lo up").expect("a loopback interface");
@@ -69,13 +79,15 @@ pub(super) fn make_private(name_servers: [&str; 2]) {
 }
 
 fn assert_own_namespaces() {
-    let parent = std::os::unix::process::parent_id().to_string();
-    for kind in ["mnt", "net"] {
-        let of = |process: &str| {
-            fs::read_link(format!("/proc/{process}/ns/{kind}")).expect("a process's namespace")
-        };
-        assert_ne!(of("self"), of(&parent), "this process needs a {kind} namespace of its own");
+    let left = std::env::var(LEFT).expect("a process that `again_in_own_namespaces` has started");
+    for own in namespaces().expect("the namespaces of this process") {
+        assert!(!left.contains(&own), "this process is still in the namespace {own}");
     }
+}
+
+fn namespaces() -> io::Result<[String; 2]> {
+    let of = |kind| fs::read_link(format!("/proc/self/ns/{kind}"));
+    Ok([of("mnt")?, of("net")?].map(|link| link.display().to_string()))
 }
 
 fn replace(name: &str, text: &str) {

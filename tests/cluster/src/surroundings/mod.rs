@@ -38,7 +38,7 @@ use tokio::net::TcpStream;
 pub use breakdown::{Blockage, Breakdown, ResolverFault, ServerFault, SocketFault};
 pub use calls::Speed;
 pub use failover::Failover;
-pub use machine::is_in_own_namespaces;
+pub use machine::{again_in_own_namespaces, is_in_own_namespaces};
 
 use crate::cli::order;
 use crate::cluster::Cluster;
