@@ -2,7 +2,7 @@
 
 use super::{Chaos, RECOVERY};
 use crate::surroundings::{Breakdown, Surroundings};
-use crate::wait::until_running;
+use crate::wait::{pass_ttl, until_running};
 
 impl Chaos {
     /// Measures a failover without a breakdown. All others are compared with it.
@@ -12,6 +12,13 @@ impl Chaos {
         self.cluster.start_node(killed);
         self.recover("the failover without a breakdown").await;
         self.say(&format!("in a failover without a breakdown, new calls waited {speed}"));
+        self.let_engines_look_up().await;
+    }
+
+    /// Nothing helps an engine that has never learned the addresses of the other nodes. All engines
+    /// start at once, so a name server may drop a query, and the resolver repeats it after 5 s.
+    async fn let_engines_look_up(&self) {
+        pass_ttl(&self.cluster.shape).await;
     }
 
     pub(super) async fn fail_over(&mut self, breakdown: Breakdown) {
@@ -28,6 +35,7 @@ impl Chaos {
         self.outcome.longest_wait = self.outcome.longest_wait.max(shown.speed.longest);
         if moves_engines {
             self.renew_load().await;
+            self.let_engines_look_up().await;
         }
     }
 }

@@ -1,9 +1,9 @@
 //! A failover during a breakdown, from the break to the repair.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use leasehold_rig::record::Record;
 use tokio::task::JoinSet;
 
 use super::breakdown::{Breakdown, Signal};
@@ -67,7 +67,7 @@ impl Surroundings {
         engines: &Engines,
         breakdown: Breakdown,
     ) -> Failover {
-        let lost = engines.record().lost();
+        let before = Before::of(engines);
         let log_bytes = NODES.map(|id| cluster.log_length(id));
         self.prepare(cluster, breakdown).await;
         let leader = cluster.leader(NODES[0]).await;
@@ -84,7 +84,7 @@ impl Surroundings {
         scene.observers.retain(|observer| observer.id != leader);
         self.nodes.get_mut(&leader).expect("a node").kill(scene.cluster, breakdown);
         let speed = scene.measure(calls).await;
-        assert_none_lost(engines.record(), lost, breakdown, speed);
+        before.assert_none_lost_since(engines, breakdown, speed);
         scene.assert_live();
 
         if let Signal::Connections(_) = breakdown.signal() {
@@ -99,7 +99,7 @@ impl Surroundings {
         }
         let shown_after = scene.until_signal_is(true, speed).await;
         let cleared_after = self.recover(&mut scene, leader, speed).await;
-        assert_none_lost(engines.record(), lost, breakdown, speed);
+        before.assert_none_lost_since(engines, breakdown, speed);
         Failover { speed, shown_after, cleared_after }
     }
 
@@ -135,9 +135,27 @@ async fn connect_engines(cluster: &mut Cluster, engines: &Engines, sites: &[u64]
     NewCalls::connect(configs.map(|config| engines.client(&config)).collect()).await
 }
 
-fn assert_none_lost(record: &Record, lost_before: usize, breakdown: Breakdown, speed: Speed) {
-    let lost = record.lost() - lost_before;
-    assert!(lost == 0, "{lost} calls were lost while {breakdown}; new calls waited {speed}");
+/// What engines had recorded before a breakdown.
+struct Before {
+    lost: usize,
+    errors: usize,
+}
+
+impl Before {
+    fn of(engines: &Engines) -> Self {
+        Self { lost: engines.record().lost(), errors: engines.denials().all().len() }
+    }
+
+    /// The message has the errors of checkouts, because they say why an engine found no node.
+    fn assert_none_lost_since(&self, engines: &Engines, breakdown: Breakdown, speed: Speed) {
+        let lost = engines.record().lost() - self.lost;
+        let errors = engines.denials().all().into_iter().skip(self.errors);
+        let errors: BTreeSet<String> = errors.map(|(_, error)| error.to_string()).collect();
+        assert!(
+            lost == 0,
+            "{lost} calls were lost while {breakdown}; new calls waited {speed}; {errors:#?}"
+        );
+    }
 }
 
 /// One breakdown in progress.
