@@ -66,6 +66,9 @@ struct SenderInfo {
 
 /// The name under which a node's health service reports whether it grants new checkouts.
 const CHECKOUT: &str = "leasehold.v1.Licensing/Checkout";
+/// How long a node's addresses are used before the next lookup. A thousand engines then ask their
+/// name server for each node 17 times a second.
+const ADDRESSES_MAX_AGE: Duration = Duration::from_secs(60);
 /// How often a connection is pinged, even if it is idle, so that a dead one is found before it is
 /// needed.
 const KEEPALIVE: Duration = Duration::from_secs(5);
@@ -97,9 +100,12 @@ impl Connection {
         let _ = self.connector.resolver().look_up(&self.address).await;
     }
 
-    /// Looks the node's host name up in the background.
+    /// Looks the node's host name up in the background, if its addresses are old or unknown.
     pub(crate) fn refresh_addresses(&self) {
-        self.connector.resolver().refresh(&self.address, Duration::ZERO);
+        let resolver = self.connector.resolver();
+        let is_unknown = resolver.known(&self.address).is_empty();
+        resolver
+            .refresh(&self.address, if is_unknown { Duration::ZERO } else { ADDRESSES_MAX_AGE });
     }
 
     /// Checks out. The deadline is `call_ms` plus the longest wait among the items.

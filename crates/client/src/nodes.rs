@@ -13,9 +13,9 @@ use crate::connection::{CallError, Connection, Dialer};
 const ASK_EVERY_MS: u64 = 60_000;
 /// How long the client waits after a failed request for the list, before it asks again.
 const ASK_AGAIN_MS: u64 = 5_000;
-/// How often the host names of all nodes are looked up, even of those that get no requests. So
-/// their addresses are known if DNS fails together with the engine's own node.
-const LOOK_UP_EVERY_MS: u64 = 60_000;
+/// How often the client checks that it knows the addresses of all nodes, even of those that get no
+/// requests. So they are known if DNS fails together with the engine's own node.
+const LOOK_UP_EVERY_MS: u64 = 5_000;
 
 pub(crate) struct Nodes {
     /// A connection's index is the index of its node in the router.

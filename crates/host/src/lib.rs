@@ -24,7 +24,7 @@ mod watchdog;
 pub use blocking::{on_new_thread, runtime_with_reserve};
 pub use health::{DependencyHealth, OperationGuard};
 pub use line_writer::{LineSink, LineWriter};
-pub use log::LogQueue;
+pub use log::{DrainGuard, LogQueue};
 pub use resolver::{ConnectFailure, LookupError, Resolver};
 pub use watchdog::{Silence, Watchdog};
 

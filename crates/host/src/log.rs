@@ -14,6 +14,17 @@ const FLUSH_DEADLINE: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub struct LogQueue(Arc<LineWriter>);
 
+/// Drains the log when it is dropped, also by a panic.
+#[derive(Debug)]
+#[must_use]
+pub struct DrainGuard(LogQueue);
+
+impl Drop for DrainGuard {
+    fn drop(&mut self) {
+        self.0.drain();
+    }
+}
+
 impl LogQueue {
     /// Starts the log's thread, and sends the messages of panics to `tracing`. Rust's own handler
     /// writes to standard error, so a stalled reader would keep a task from ever failing.
@@ -37,6 +48,10 @@ impl LogQueue {
         self.0.flush(FLUSH_DEADLINE);
     }
 
+    pub fn drain_on_drop(&self) -> DrainGuard {
+        DrainGuard(self.clone())
+    }
+
     #[must_use]
     pub fn health(&self) -> &DependencyHealth {
         self.0.health()
@@ -46,7 +61,7 @@ impl LogQueue {
     pub fn publish_metrics(&self) {
         metrics::describe_counter!(
             "leasehold_log_lines_dropped_total",
-            "LogQueue lines that were lost, because standard error took none for too long."
+            "Log lines that were lost, because standard error took none for too long."
         );
         metrics::counter!("leasehold_log_lines_dropped_total").absolute(self.0.dropped());
     }

@@ -125,7 +125,7 @@ mod tests {
         let task = tokio::spawn(own.watch("desk", pending::<()>()));
         assert_eq!(after_checks(&watchdog, 40).await.unwrap().lasted, Duration::ZERO);
         // This thread is the loop's, and does not yield.
-        let silence = (0..20).filter_map(|_| watchdog.check()).last();
+        let silence = std::iter::repeat_with(|| watchdog.check()).nth(19).flatten();
         assert_eq!(silence, Some(Silence { name: "desk", lasted: Duration::from_secs(5) }));
         task.abort();
         assert_eq!(after_checks(&watchdog, 1).await, None);

@@ -116,11 +116,11 @@ fn run(arguments: &Arguments, out: &mut impl Write) -> anyhow::Result<ExitCode> 
     match command {
         Command::Serve(options) => {
             let (runtime, mut log) = (runtime()?, serve::start_log()?);
+            let _drain = log.drain_on_drop();
             let served = runtime.block_on(serve::serve(folder, options, &log));
             // The last line takes the log's way, too. Otherwise a stalled reader would keep a
             // failed server from ending.
             let code = served.map_or_else(|error| fail(&error, &mut log), |()| ExitCode::SUCCESS);
-            log.drain();
             return Ok(code);
         }
         Command::Setup(command) => runtime()?.block_on(setup::run(folder, command, out))?,

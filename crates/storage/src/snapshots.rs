@@ -7,8 +7,8 @@
 //! The checksum covers the numbers before it and the content. The newest two files are kept. If the
 //! newest is damaged, the older one is useful only while the log still holds the entries after it.
 
-use std::fs;
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -35,9 +35,17 @@ pub struct Snapshot {
 #[derive(Clone, Debug)]
 pub struct SnapshotStore {
     directory: PathBuf,
-    /// The index and the length of the newest snapshot that was read or written.
-    newest: Arc<Mutex<Option<(u64, u64)>>>,
+    newest: Arc<Mutex<Option<NewestFile>>>,
     _lock: Arc<DirectoryLock>,
+}
+
+/// The newest snapshot that was read or written.
+#[derive(Debug)]
+struct NewestFile {
+    index: u64,
+    bytes: u64,
+    /// Stays open, so that a node that can open no file can still send the snapshot to another one.
+    file: File,
 }
 
 impl SnapshotStore {
@@ -58,10 +66,12 @@ impl SnapshotStore {
     /// The file can't be written.
     pub fn save(&self, index: u64, content: &[u8]) -> Result<(), StorageError> {
         let path = self.path(index);
-        files::replace(&path, &[&header(index, content), content])
+        let file = files::replace(&path, &[&header(index, content), content])
+            .and_then(|()| File::open(&path))
             .map_err(|source| StorageError::io(&path, "writing a snapshot", source))?;
         let bytes = (HEADER_BYTES + content.len()) as u64;
-        *self.newest.lock().unwrap_or_else(PoisonError::into_inner) = Some((index, bytes));
+        *self.newest.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some(NewestFile { index, bytes, file });
         for older in self.list(SUFFIX)?.iter().rev().skip(KEPT) {
             self.remove(older)?;
         }
@@ -76,13 +86,26 @@ impl SnapshotStore {
     /// # Errors
     /// The newest snapshot is damaged and needed, or can't be read.
     pub fn newest(&self, purged: Option<u64>) -> Result<Option<Snapshot>, StorageError> {
+        self.find_newest(purged).or_else(|error| {
+            match &*self.newest.lock().unwrap_or_else(PoisonError::into_inner) {
+                Some(open) if error.is_out_of_files() => {
+                    load(&open.file, &self.path(open.index)).map(Some)
+                }
+                Some(_) | None => Err(error),
+            }
+        })
+    }
+
+    fn find_newest(&self, purged: Option<u64>) -> Result<Option<Snapshot>, StorageError> {
         let mut damage = None;
         for path in self.list(SUFFIX)?.iter().rev() {
-            match load(path) {
+            let file = File::open(path)
+                .map_err(|source| StorageError::io(path, "reading a snapshot", source))?;
+            match load(&file, path) {
                 Ok(snapshot) if damage.is_none() || Some(snapshot.index) >= purged => {
                     let bytes = (HEADER_BYTES + snapshot.content.len()) as u64;
                     let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
-                    newest.get_or_insert((snapshot.index, bytes));
+                    newest.get_or_insert(NewestFile { index: snapshot.index, bytes, file });
                     return Ok(Some(snapshot));
                 }
                 Ok(_) => break,
@@ -105,7 +128,12 @@ impl SnapshotStore {
     /// empty or delete the file while the node runs.
     #[must_use]
     pub fn is_whole(&self) -> bool {
-        let newest = *self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let newest = self
+            .newest
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .as_ref()
+            .map(|newest| (newest.index, newest.bytes));
         newest.is_none_or(|(index, bytes)| {
             fs::metadata(self.path(index)).is_ok_and(|file| file.len() == bytes)
         })
@@ -144,9 +172,10 @@ fn header(index: u64, content: &[u8]) -> [u8; HEADER_BYTES] {
     header
 }
 
-fn load(path: &Path) -> Result<Snapshot, StorageError> {
-    let mut bytes =
-        fs::read(path).map_err(|source| StorageError::io(path, "reading a snapshot", source))?;
+fn load(mut file: &File, path: &Path) -> Result<Snapshot, StorageError> {
+    let mut bytes = Vec::new();
+    let read = file.rewind().and_then(|()| file.read_to_end(&mut bytes));
+    read.map_err(|source| StorageError::io(path, "reading a snapshot", source))?;
     let Some((found, content)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
         return Err(StorageError::damaged(path, "the snapshot is shorter than its header"));
     };

@@ -24,7 +24,7 @@ enum Step {
         epoch: Option<Epoch>,
         seq: u64,
         heard: u64,
-        report: DeskReport,
+        report: Box<DeskReport>,
     },
     /// The last field says whether the operation is steered: see `fuzz/mod.rs`.
     Operate(NodeId, Operation, bool),
@@ -48,7 +48,7 @@ fn step() -> impl Strategy<Value = Step> {
     let ms = prop_oneof![8 => 0..3_000_u64, 1 => number()];
     prop_oneof![
         3 => (node(), process(), epoch()).prop_map(|(node, by, after)| Step::Open(node, by, after)),
-        4 => (node(), prop::option::of(epoch()), number(), number(), report()).prop_map(
+        4 => (node(), prop::option::of(epoch()), number(), number(), report().prop_map(Box::new)).prop_map(
             |(node, epoch, seq, heard, report)| Step::Beat { node, epoch, seq, heard, report }
         ),
         6 => (node(), operation(), prop::bool::weighted(0.8))
@@ -101,7 +101,8 @@ fn take(
         Step::Beat { node, epoch, seq, heard, report } => {
             let epoch = epoch.unwrap_or(replica.ledger.view(node).newest_epoch);
             let since = heard;
-            let request = BeatRequest { node, epoch, seq, heard, since, applied: None, report };
+            let request =
+                BeatRequest { node, epoch, seq, heard, since, applied: None, report: *report };
             steward.handle_beat(*now, replica, request, ticket);
         }
         Step::Operate(node, mut operation, is_steered) => {

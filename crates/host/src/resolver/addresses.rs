@@ -51,14 +51,9 @@ impl Addresses {
         self.newest.first().copied().filter(|_| earlier_works && all_failed)
     }
 
-    /// If the last connection used an address that the newest answer lacks, puts that answer first
-    /// again, and returns `true`.
-    pub(super) fn prefer_unproven_answer(&mut self) -> bool {
-        let is_unproven = self.connected.is_some_and(|address| !self.newest.contains(&address));
-        if is_unproven {
-            self.failed.retain(|address| !self.newest.contains(address));
-        }
-        is_unproven
+    /// Whether the last connection used an address that the newest answer lacks.
+    pub(super) fn is_answer_unproven(&self) -> bool {
+        self.connected.is_some_and(|address| !self.newest.contains(&address))
     }
 
     pub(super) fn on_connected(&mut self, address: SocketAddr) {

@@ -1,5 +1,8 @@
 //! Connects to all addresses of a name, as in Happy Eyeballs (RFC 8305): if one address does not
 //! answer soon, the next one is tried beside it, and the first connection wins.
+//!
+//! Handshakes don't race, because that would double the work of a node that is already slow. If one
+//! hangs until the caller's deadline, the next connection tries the other addresses first.
 
 use std::io;
 use std::net::SocketAddr;
@@ -58,7 +61,11 @@ impl Resolver {
         loop {
             let (untried, is_in_flight, error) = {
                 let state = answers.borrow_and_update();
-                let untried = state.addresses.in_order().into_iter().find(|it| !tried.contains(it));
+                let may_try = |address: &SocketAddr| {
+                    !tried.contains(address)
+                        && (self.falls_back || state.addresses.newest().contains(address))
+                };
+                let untried = state.addresses.in_order().into_iter().find(may_try);
                 (untried, state.is_in_flight, state.error.clone())
             };
             match untried {

@@ -36,6 +36,8 @@ const FRESH_FOR: Duration = Duration::from_secs(1);
 pub struct Resolver {
     names: Arc<Mutex<HashMap<String, Name>>>,
     look_up: Arc<LookUp>,
+    /// Whether connections also try the addresses of an earlier answer.
+    falls_back: bool,
 }
 
 /// Asks the system's resolver. This blocks.
@@ -76,7 +78,7 @@ impl Resolver {
     pub fn with(
         look_up: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static,
     ) -> Self {
-        Self { names: Arc::default(), look_up: Arc::new(look_up) }
+        Self { names: Arc::default(), look_up: Arc::new(look_up), falls_back: true }
     }
 
     /// Begins a lookup in the background, unless one is in flight or began within `max_age`.
@@ -131,15 +133,17 @@ impl Resolver {
         state.addresses.wrong_answer().map(|given| LookupError::WrongAnswer { host, given })
     }
 
-    /// Returns whether the newest answer differs from the address that was connected last. The next
-    /// connection then tries that answer first, and so shows whether it is right.
-    pub fn prefer_unproven_answer(&self, address: &str) -> bool {
-        let mut is_unproven = false;
-        self.name(address).send_if_modified(|state| {
-            is_unproven = state.addresses.prefer_unproven_answer();
-            false
-        });
-        is_unproven
+    /// Whether the newest answer lacks the address that was connected last.
+    #[must_use]
+    pub fn is_answer_unproven(&self, address: &str) -> bool {
+        self.name(address).borrow().addresses.is_answer_unproven()
+    }
+
+    /// A resolver with the same cache that connects only to the addresses of the newest answer. Such
+    /// a connection shows whether that answer is right.
+    #[must_use]
+    pub fn without_fallback(self) -> Self {
+        Self { falls_back: false, ..self }
     }
 
     /// The resolver's part in a connection that has timed out: `Some` if it has given no address.

@@ -70,7 +70,9 @@ async fn a_wrong_answer_does_not_replace_the_last_good_one_and_a_right_one_does(
         assert_eq!(connect(&resolver, Some(wrong)).await.unwrap(), reached);
         let is_reported = matches!(resolver.failure(NAME), Some(LookupError::WrongAnswer { .. }));
         assert_eq!(is_reported, given == wrong);
-        assert_eq!(resolver.prefer_unproven_answer(NAME), given == wrong);
+        assert_eq!(resolver.is_answer_unproven(NAME), given == wrong);
+        let probed = connect(&resolver.clone().without_fallback(), Some(wrong)).await;
+        assert_eq!(probed.is_err(), given == wrong);
     }
     assert_eq!(resolver.known(NAME), [new]);
 }

@@ -56,16 +56,15 @@ pub(super) async fn run(options: &ServeOptions) -> Result<(), Failure> {
     leasehold_node::create_files_for_owner_only();
     let config = NodeConfig::load(&options.config).map_err(anyhow::Error::from)?;
     let mut log = LogQueue::start().context("the log can't be started")?;
+    let _drain = log.drain_on_drop();
     let writer = log.clone();
     start_log(config.log, move || writer.clone());
-    let served = Box::pin(serve(options, config, log.clone())).await.map_err(|failure| {
+    Box::pin(serve(options, config, log.clone())).await.map_err(|failure| {
         // This line takes the log's way, too. Otherwise a stalled reader would keep a failed
         // node from ending.
         let _ = log.write_all(format!("leasehold: {failure}\n").as_bytes());
         Failure::silent(failure.exit())
-    });
-    log.drain();
-    served
+    })
 }
 
 async fn serve(options: &ServeOptions, config: NodeConfig, log: LogQueue) -> Result<(), Failure> {

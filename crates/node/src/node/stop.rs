@@ -57,7 +57,7 @@ impl Node {
                     }
                 }
             };
-            self.watchdog.watch("supervisor", self.system.run(end, STOP_DEADLINE)).await
+            self.watchdog.watch("supervisor", Box::pin(self.system.run(end, STOP_DEADLINE))).await
         };
         // When the consensus fails, an actor that uses it may end first, with an error of its own.
         // The failure of the consensus is the cause, so this function returns that.

@@ -49,6 +49,8 @@ impl Flusher {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
             }
+            // No write becomes durable during the next steps. So if they hang, the disk has stalled.
+            self.health.begin_sync();
             if Instant::now() >= next_save {
                 saved = self.save_tail(saved, durable);
                 next_save = Instant::now() + tail::INTERVAL;
@@ -57,6 +59,7 @@ impl Flusher {
                 self.check_files();
                 next_check = Instant::now() + file_checker::INTERVAL;
             }
+            self.health.end_wait();
         }
         self.save_tail(saved, durable);
     }
@@ -165,8 +168,14 @@ impl DiskHealth {
         *self.sync_began.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 
+    /// Ends a wait for the disk, and returns when it began. Unlike [`DiskHealth::end_sync`], this
+    /// leaves it out of the usual time of a sync.
+    pub(super) fn end_wait(&self) -> Option<Instant> {
+        self.sync_began.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
     pub(super) fn end_sync(&self) {
-        let began = self.sync_began.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let began = self.end_wait();
         let mut last = self.last_syncs.lock().unwrap_or_else(PoisonError::into_inner);
         if last.len() >= SYNCS_KEPT {
             last.pop_front();

@@ -190,23 +190,43 @@ impl Connector {
         &self.resolver
     }
 
-    async fn connect(self, uri: Uri) -> Result<TokioIo<Socket>, ConnectorError> {
+    /// Connects only to the addresses of the resolver's newest answer, to find out whether it is right.
+    #[must_use]
+    pub fn without_fallback(self) -> Self {
+        Self { resolver: self.resolver.without_fallback(), ..self }
+    }
+
+    /// Connects to the first address that passes the handshake and `check`. The resolver remembers
+    /// only such an address as good.
+    async fn connect<E: From<ConnectorError>>(
+        self,
+        uri: Uri,
+        check: impl Fn(&Socket) -> Result<(), E>,
+    ) -> Result<TokioIo<Socket>, E> {
         let (host, port) = host_and_port(&uri)?;
         let address = format!("{}:{port}", uri.host().unwrap_or_default());
         let limit = self.limit.unwrap_or(Duration::MAX);
-        let connecting = self.resolver.connect(&address, |tcp| self.secure(tcp, uri.clone()));
-        match tokio::time::timeout(limit, connecting).await {
-            Ok(Ok(socket)) => Ok(TokioIo::new(socket)),
-            Ok(Err(ConnectFailure::Lookup(error))) => Err(ConnectorError::Lookup(error)),
-            Ok(Err(ConnectFailure::Tcp(source))) => {
-                Err(ConnectorError::Unreachable { host, port, source })
+        let handshake = |tcp| {
+            let (secured, check) = (self.secure(tcp, uri.clone()), &check);
+            async move {
+                let socket = secured.await?;
+                check(&socket).map(|()| socket)
             }
-            Ok(Err(ConnectFailure::Handshake(error))) => Err(error),
-            Err(_) => Err(match self.resolver.blame(&address) {
-                Some(error) => ConnectorError::Lookup(error),
-                None => ConnectorError::Late { uri: uri.clone(), limit },
-            }),
-        }
+        };
+        let error =
+            match tokio::time::timeout(limit, self.resolver.connect(&address, handshake)).await {
+                Ok(Ok(socket)) => return Ok(TokioIo::new(socket)),
+                Ok(Err(ConnectFailure::Handshake(error))) => return Err(error),
+                Ok(Err(ConnectFailure::Lookup(error))) => ConnectorError::Lookup(error),
+                Ok(Err(ConnectFailure::Tcp(source))) => {
+                    ConnectorError::Unreachable { host, port, source }
+                }
+                Err(_) => match self.resolver.blame(&address) {
+                    Some(error) => ConnectorError::Lookup(error),
+                    None => ConnectorError::Late { uri: uri.clone(), limit },
+                },
+            };
+        Err(error.into())
     }
 
     /// Does the TLS handshake on an open connection to `uri`, if this connector uses TLS.
@@ -272,7 +292,7 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        Box::pin(self.clone().connect(uri))
+        Box::pin(self.clone().connect(uri, |_| Ok(())))
     }
 }
 

@@ -59,9 +59,11 @@ impl PeerConnector {
         Self { connector, expected, is_logged: Arc::new(AtomicBool::new(true)) }
     }
 
-    async fn connect(mut self, uri: Uri) -> Result<TokioIo<Socket>, PeerConnectError> {
-        let connected = self.connector.call(uri.clone()).await?;
-        let Err(wrong) = verify(connected.inner(), self.expected) else { return Ok(connected) };
+    async fn connect(self, uri: Uri) -> Result<TokioIo<Socket>, PeerConnectError> {
+        let check =
+            |socket: &Socket| verify(socket, self.expected).map_err(PeerConnectError::Another);
+        let connected = self.connector.connect(uri.clone(), check).await;
+        let Err(PeerConnectError::Another(wrong)) = connected else { return connected };
         metrics::counter!("leasehold_network_peer_refused_total", "reason" => "callee")
             .increment(1);
         if !self.is_logged.swap(true, Ordering::Relaxed) {

@@ -31,6 +31,9 @@ pub(super) async fn check_shown(
             let is_slow = [Breakdown::Proxy, Breakdown::Vendor].map(|it| it(ServerFault::Slow));
             let has_failed = node.last_exchange().await.is_some_and(|it| !it.failures.is_empty());
             require(has_failed || is_slow.contains(&breakdown), "no report has failed")?;
+            let warnings = node.warnings().await.unwrap_or_default();
+            let is_warned = warnings.iter().any(|text| text.contains("did not reach the vendor"));
+            require(is_warned || !has_failed, "status does not warn of the failed report")?;
             require(node.doctor().await == Some(false), "doctor finds no fault")
         }
         Signal::Connections(listener) => {

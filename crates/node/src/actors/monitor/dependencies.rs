@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::time::Duration;
 
-use leasehold_consensus::Consensus;
+use leasehold_consensus::{Consensus, ExpectedPeer};
 use leasehold_host::{DependencyHealth, on_new_thread};
 use metrics::gauge;
 use tokio::time::Instant;
 use tower::Service;
 
 use crate::dependencies::{Dependencies, Dependency};
-use crate::tls::{Connector, RecentRejections};
+use crate::tls::{Connector, PeerConnector, RecentRejections};
 
 /// How often each name is looked up, at most.
 const LOOKUP_EVERY: Duration = Duration::from_secs(5);
@@ -50,7 +50,7 @@ impl DependencyMonitor {
             threads: dependencies.track(Dependency::Threads),
             listeners: listeners.into_iter().map(track).collect(),
             dependencies,
-            connector: connector.within(CONNECT_DEADLINE),
+            connector: connector.within(CONNECT_DEADLINE).without_fallback(),
             probe_due: Instant::now(),
             logged: BTreeSet::new(),
         }
@@ -60,7 +60,7 @@ impl DependencyMonitor {
         let status = consensus.status();
         let members = status.voters.iter().chain(&status.learners);
         let others = members.filter(|(node, _)| **node != consensus.node());
-        let addresses: Vec<&str> = others.map(|(_, peer)| peer.address.as_str()).collect();
+        let addresses: Vec<&str> = others.clone().map(|(_, peer)| peer.address.as_str()).collect();
         self.look_up(&addresses);
         for (rejections, health) in &self.listeners {
             let mut recent = rejections.list().into_iter();
@@ -72,7 +72,9 @@ impl DependencyMonitor {
         self.open_files.record(&File::open("/dev/null"));
         if self.probe_due <= Instant::now() {
             self.probe_due = Instant::now() + PROBE_EVERY;
-            addresses.iter().for_each(|address| self.try_if_changed(address));
+            for (node, peer) in others {
+                self.try_if_changed(&peer.address, consensus.expected(Some(*node)));
+            }
             self.threads.record(&on_new_thread("probe", || ()).await);
         }
     }
@@ -90,11 +92,11 @@ impl DependencyMonitor {
 
     /// Connects in the background if a name has got a new address. Open connections would not notice
     /// that it is wrong. The resolver remembers the result.
-    fn try_if_changed(&self, address: &str) {
-        if self.connector.resolver().prefer_unproven_answer(address)
+    fn try_if_changed(&self, address: &str, expected: ExpectedPeer) {
+        if self.connector.resolver().is_answer_unproven(address)
             && let Ok(uri) = format!("http://{address}").parse()
         {
-            tokio::spawn(self.connector.clone().call(uri));
+            tokio::spawn(PeerConnector::not_logging(self.connector.clone(), expected).call(uri));
         }
     }
 
