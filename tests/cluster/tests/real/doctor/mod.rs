@@ -48,7 +48,7 @@ async fn a_healthy_cluster_passes_and_its_runs_are_compared_across_a_restart_wit
 
 /// `LEASEHOLD_RELEASED` names the folder with the release's programs.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_of_the_first_release_is_named_and_fails_nothing() {
+async fn nodes_of_the_newest_release_and_of_this_version_check_each_other() {
     let Some(released) = std::env::var_os("LEASEHOLD_RELEASED").map(PathBuf::from) else {
         return println!("skipped: run it by `make test`, in a clone with history");
     };
@@ -60,8 +60,10 @@ async fn a_node_of_the_first_release_is_named_and_fails_nothing() {
     cluster.join(2, 1).await;
     cluster.wait_until_ready(2).await;
     let run = Run::at(&mut cluster, 2, &["--all"]).await;
-    assert_eq!((run.code, &run.json["older_nodes"]), (Some(0), &json!([1])), "{}", run.json);
-    assert_eq!(run.results(2, "1")[3..], ["passed", "warned", "skipped", "skipped"]);
+    assert_eq!((run.code, &run.json["older_nodes"]), (Some(0), &json!([])), "{}", run.json);
+    for (from, to) in [(2, "1"), (1, "2")] {
+        assert_eq!(run.results(from, to)[3..], ["passed"; 4], "{}", run.json);
+    }
 }
 
 /// What `leasehold doctor` has printed for scripts.
