@@ -313,5 +313,5 @@ fn scrapers_that_stall_leave_open_files_for_clusters() {
     cluster.read_to_string(&mut answer).unwrap();
     assert!(answer.contains(" 200 OK"), "{answer}");
     let log = fs::read_to_string(office.path("log")).unwrap();
-    assert!(log.contains("accepts fewer connections") && !log.contains("can't accept"), "{log}");
+    assert!(log.contains("accept fewer connections") && !log.contains("can't accept"), "{log}");
 }

@@ -290,7 +290,11 @@ impl World {
         for held in view.held.iter().filter(|held| held.bound.is_none()) {
             let Some(pool) = ledger.pools().get(&held.pool) else { continue };
             let is_open = ledger.sets().may_draw(&pool.terms, site).is_ok() && pool.reserve >= 0;
-            if is_open && it.desk.would_lend_from(now, held.allotment) {
+            // An isolated node answers `CutOff` also to an engine that is too new for its sets.
+            let set = ledger.sets().get(&pool.terms.set);
+            let is_maintained =
+                set.is_some_and(|set| asker.engine_build <= Some(set.maintenance_until));
+            if is_open && is_maintained && it.desk.would_lend_from(now, held.allotment) {
                 let units = status.report.pools.of(held.pool).free;
                 *free.entry(&pool.terms.feature).or_default() += units;
             }
