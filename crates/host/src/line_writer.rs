@@ -32,10 +32,10 @@ pub trait LineSink: Send + 'static {
 /// Writes lines in order, and never makes its caller wait or fail. While the output fails or hangs,
 /// lines wait in the queue. When the queue is full, new lines are dropped and counted.
 #[derive(Debug)]
-pub struct LineWriter(Arc<Shared>);
+pub struct LineWriter(Arc<WriterState>);
 
 #[derive(Debug, Default)]
-struct Shared {
+struct WriterState {
     queue: Mutex<Queue>,
     /// Signals each change of `queue`.
     changed: Condvar,
@@ -55,7 +55,7 @@ impl LineWriter {
     /// # Errors
     /// The system gives no thread.
     pub fn start(name: &'static str, sink: impl LineSink) -> io::Result<Self> {
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(WriterState::default());
         let of_thread = Arc::clone(&shared);
         spawn(name, move || of_thread.write_until_closed(name, sink))?;
         Ok(Self(shared))
@@ -98,7 +98,7 @@ impl Drop for LineWriter {
     }
 }
 
-impl Shared {
+impl WriterState {
     fn write_until_closed(&self, name: &str, mut sink: impl LineSink) {
         if !self.retry(|| sink.check()) {
             return;
@@ -160,9 +160,9 @@ mod tests {
     const SOON: Duration = Duration::from_secs(20);
 
     /// Shows each line that it is given, and then waits to be told the result.
-    struct Scripted(Sender<Vec<u8>>, Receiver<io::Result<()>>);
+    struct ScriptedSink(Sender<Vec<u8>>, Receiver<io::Result<()>>);
 
-    impl LineSink for Scripted {
+    impl LineSink for ScriptedSink {
         fn write(&mut self, line: &[u8]) -> io::Result<()> {
             let _ = self.0.send(line.to_vec());
             self.1.recv().unwrap_or(Ok(()))
@@ -171,7 +171,7 @@ mod tests {
 
     fn start() -> (LineWriter, Receiver<Vec<u8>>, Sender<io::Result<()>>) {
         let ((show, attempts), (results, told)) = (channel(), channel());
-        (LineWriter::start("test", Scripted(show, told)).unwrap(), attempts, results)
+        (LineWriter::start("test", ScriptedSink(show, told)).unwrap(), attempts, results)
     }
 
     #[test]

@@ -126,7 +126,7 @@ impl Watch {
 }
 
 /// Runs a command. At the deadline, it is killed with all processes that it has started. Otherwise each
-/// attempt would leave some behind, until the system has no more.
+/// attempt would leave some behind, until the system runs out.
 async fn run_within(deadline: Duration, mut command: Command) -> anyhow::Result<()> {
     let child = command.process_group(0).kill_on_drop(true).spawn();
     let mut child = child.context("it can't be started")?;

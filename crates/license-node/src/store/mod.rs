@@ -58,7 +58,7 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// retries.
 const CONNECTIONS: u32 = 1;
 /// How long to wait in that queue. With `BUSY_TIMEOUT`, it is well below the deadline of a request. So
-/// while another program blocks the database, clusters are told to retry, and are not rejected.
+/// while another program blocks the database, the server asks clusters to retry.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Store {
