@@ -13,6 +13,7 @@
 //! sender as a full socket.
 
 mod mesh;
+mod owner;
 mod proxy;
 #[cfg(test)]
 mod tests;
