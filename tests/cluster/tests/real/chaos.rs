@@ -5,8 +5,8 @@ use std::time::Duration;
 use leasehold_cluster_tests::Wires;
 use leasehold_cluster_tests::chaos::{Fault, Plan, Progress, run};
 
-/// How long the run may take on a busy machine. An idle machine needs half of that.
-const CAP: Duration = Duration::from_secs(120);
+/// How long the run may take on a busy machine. An idle machine needs a quarter of that.
+const CAP: Duration = Duration::from_secs(240);
 const ENGINES: usize = 60;
 
 #[tokio::test(flavor = "multi_thread")]

@@ -50,7 +50,7 @@ async fn the_vendor_counts_each_recognition_once_whenever_the_leader_dies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a quarter of an hour: cargo test -p leasehold-cluster-tests at_each_moment -- --ignored --nocapture"]
+#[ignore = "takes a quarter of an hour: make slow T=exchange"]
 async fn at_each_moment_the_leader_dies_twenty_times_and_the_bill_is_right() {
     kill_leaders(20).await;
 }
@@ -146,8 +146,10 @@ async fn after_sixty_days_without_the_vendor_running_calls_continue_and_new_ones
     let (mut cluster, mut license_node) = enrolled(shape, 1, &["--accept-test-clusters"]).await;
     let engine = Engines::new().client(&cluster.engine_config(&[1], ""));
     let call = engine.checkout(CALL).await.unwrap();
+    // The last contact is not before this time, however busy the machine is.
+    let last_contact = Instant::now();
+    order(&mut cluster, 1, &["cloud", "sync"]).await;
     license_node.kill();
-    let switched_off = Instant::now();
     until("`status` warns that the vendor could not be reached", SOON, async || {
         let status = leasehold(&mut cluster, 1, "admin", &["status"]).await.stdout;
         status.contains("the vendor could not be reached for").then_some(())
@@ -163,9 +165,9 @@ async fn after_sixty_days_without_the_vendor_running_calls_continue_and_new_ones
     })
     .await;
     assert_eq!(denial.reason, v1::Reason::ContactLapsed);
-    // Not 60: the last report may be a day older than the License Node's end.
+    // Not 60: `cloud sync` may have completed a report that was a day old.
     let earliest = Duration::from_millis(59 * day_ms);
-    assert!(switched_off.elapsed() >= earliest, "after {:?}", switched_off.elapsed());
+    assert!(last_contact.elapsed() >= earliest, "after {:?}", last_contact.elapsed());
     // After this, the running call has its license only if the node still renews it.
     pass_time(Duration::from_millis(shape.timings.checkout_ttl_ms)).await;
     assert!(call.deadline_ms().is_some(), "the running call has lost its license");

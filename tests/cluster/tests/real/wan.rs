@@ -1,21 +1,22 @@
 //! Sites far from each other. There is no election, checkouts are local, and a draw takes a few
 //! round trips.
 //!
-//! `LEASEHOLD_WAN_SECONDS=600 cargo test -p leasehold-cluster-tests wan -- --include-ignored`
-//! measures for ten minutes at each distance.
+//! `LEASEHOLD_WAN_SECONDS=600 make slow T=endurance` measures for ten minutes at each distance.
 
-use std::time::Duration;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
 
+use leasehold_client::Client;
 use leasehold_cluster_tests::{
-    Cluster, Engines, Habits, Shape, Waits, Wires, assert_clean, pass_time, until_begun,
+    Cluster, Engines, Habits, Shape, Wires, assert_clean, pass_time, until_begun,
 };
+use leasehold_rig::dice::Dice;
+use tokio::task::JoinSet;
 
 const NODES: [u64; 3] = [1, 2, 3];
 const ENTITLED: [(&str, u64); 2] = [("asr.tier1", 300), ("tts.chris", 300)];
 const CALL: &[(&str, u64)] = &[("asr.tier1", 1), ("tts.chris", 1)];
-/// How long checkouts are measured without a distance, for comparison.
-const NEAR: Duration = Duration::from_secs(6);
-/// How long they are measured with a distance, by default.
+/// How long checkouts are measured, by default.
 const FAR_SECONDS: u64 = 14;
 /// Features that no engine has used yet, so that no desk has units of them.
 const COLD_NEAR: [&str; 3] = ["cold.near.1", "cold.near.2", "cold.near.3"];
@@ -27,7 +28,7 @@ const COLD_UNITS: u64 = 100;
 const BETWEEN_DRAWS: Duration = Duration::from_secs(1);
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "shows nothing that 80 ms do not: cargo test -p leasehold-cluster-tests wan -- --ignored"]
+#[ignore = "shows nothing that 80 ms do not: make slow T=endurance"]
 async fn sites_20_ms_apart_need_no_election_and_grant_units_locally() {
     grant_over(Duration::from_millis(20)).await;
 }
@@ -37,7 +38,7 @@ async fn sites_80_ms_apart_need_no_election_and_grant_units_locally() {
     grant_over(Duration::from_millis(80)).await;
 }
 
-/// Compares checkouts and draws with and without this round trip between sites.
+/// Compares draws with and without this round trip between sites, and measures checkouts with it.
 async fn grant_over(round_trip: Duration) {
     let shape = Shape { wires: Wires::Mesh, ..Shape::standard() };
     let cold = COLD_NEAR.iter().chain(&COLD_FAR).map(|feature| (*feature, COLD_UNITS));
@@ -45,24 +46,25 @@ async fn grant_over(round_trip: Duration) {
     let mut cluster = Cluster::start(shape, 3, &features).await;
     let leader = cluster.leader(1).await;
     let follower = if leader == 1 { 2 } else { 1 };
-    let mut engines = under_load(&mut cluster);
+    let mut engines = Engines::new();
+    let (measured, checkouts) = mpsc::channel();
+    let mut short_calls = start_calls(&mut cluster, &mut engines, &measured);
     until_begun(engines.record(), 100, Duration::from_secs(20)).await;
     let drawn_near = draws(&mut cluster, follower, &COLD_NEAR).await;
-    let _settling = engines.waits().take_sorted();
-    pass_time(NEAR).await;
-    let p99_near = p99(engines.waits());
 
     for (one, other) in [(1, 2), (1, 3), (2, 3)] {
         cluster.mesh().set_round_trip(one, other, round_trip);
     }
     let term = cluster.status(follower).await.term;
     let drawn_far = draws(&mut cluster, follower, &COLD_FAR).await;
-    let _settling = engines.waits().take_sorted();
+    checkouts.try_iter().for_each(drop);
     pass_time(Duration::from_secs(far_seconds())).await;
-    let p99_far = p99(engines.waits());
+    let checkouts: Vec<MeasuredCheckout> = checkouts.try_iter().collect();
+    let took = percentile(checkouts.iter().map(|checkout| checkout.took), 50);
+    let beyond_local = percentile(checkouts.iter().map(|checkout| checkout.beyond_local), 99);
     println!(
-        "{round_trip:?} apart: draws {drawn_far:.1?} (near {drawn_near:.1?}), p99 of a checkout \
-         {p99_far:.1?} (near {p99_near:.1?})"
+        "{round_trip:?} apart: draws {drawn_far:.1?} (near {drawn_near:.1?}), the median checkout \
+         {took:.1?}, 99 of 100 within {beyond_local:.1?} of a local answer"
     );
     for id in NODES {
         let status = cluster.status(id).await;
@@ -72,21 +74,59 @@ async fn grant_over(round_trip: Duration) {
     let on_the_way = median(&drawn_far).saturating_sub(median(&drawn_near));
     assert!(on_the_way <= 3 * round_trip, "the distance adds {on_the_way:?} to a draw");
     // A checkout that needs another site takes a whole round trip. At most one of a hundred does.
-    assert!(p99_far < p99_near + round_trip / 2, "p99 {p99_far:?}, near {p99_near:?}");
+    assert!(beyond_local < round_trip / 2, "p99 is {beyond_local:?} slower than a local answer");
+    assert!(took < round_trip, "the median checkout took {took:?}");
+    assert!(short_calls.try_join_next().is_none(), "an engine has failed");
+    short_calls.shutdown().await;
     engines.stop().await;
     assert_clean(engines.record(), &ENTITLED);
 }
 
-fn under_load(cluster: &mut Cluster) -> Engines {
-    let mut engines = Engines::new();
+struct MeasuredCheckout {
+    took: Duration,
+    /// How much longer it took than a request that the node answers by itself.
+    beyond_local: Duration,
+}
+
+/// Starts long and short calls at all nodes. Returns the tasks that make the short ones.
+fn start_calls(
+    cluster: &mut Cluster,
+    engines: &mut Engines,
+    measured: &mpsc::Sender<MeasuredCheckout>,
+) -> JoinSet<()> {
+    let mut short_calls = JoinSet::new();
     for id in NODES {
         let config = cluster.engine_config(&NODES, &format!("site-{id}"));
         let long = Habits { features: CALL, calls: 4, call_ms: (600_000, 900_000), wait_ms: 0 };
         engines.add(5, &config, long);
-        let short = Habits { calls: 1, call_ms: (200, 2_000), ..long };
-        engines.add(15, &config, short);
+        for engine in 0..15 {
+            let dice = Dice::new(100 * id + engine);
+            short_calls.spawn(make_short_calls(engines.client(&config), dice, measured.clone()));
+        }
     }
-    engines
+    short_calls
+}
+
+/// Each checkout is sent together with one for an unknown feature, which the node denies from its
+/// own catalog. A busy machine delays both alike, so their difference shows only the distance.
+async fn make_short_calls(
+    client: Client,
+    mut dice: Dice,
+    measured: mpsc::Sender<MeasuredCheckout>,
+) {
+    loop {
+        let began = Instant::now();
+        let ((call, took), (unknown, local)) =
+            tokio::join!(async { (client.checkout(CALL).await, began.elapsed()) }, async {
+                (client.checkout(&[("unknown", 1)]).await, began.elapsed())
+            },);
+        assert!(unknown.is_err());
+        if call.is_ok() {
+            let beyond_local = took.saturating_sub(local);
+            measured.send(MeasuredCheckout { took, beyond_local }).unwrap();
+        }
+        tokio::time::sleep(Duration::from_millis(200 + dice.below(1_800))).await;
+    }
 }
 
 /// How long a draw takes, the shortest first.
@@ -104,10 +144,11 @@ fn median(sorted: &[Duration]) -> Duration {
     sorted[sorted.len() / 2]
 }
 
-fn p99(waits: &Waits) -> Duration {
-    let sorted = waits.take_sorted();
+fn percentile(durations: impl Iterator<Item = Duration>, percent: usize) -> Duration {
+    let mut sorted: Vec<Duration> = durations.collect();
+    sorted.sort_unstable();
     assert!(sorted.len() >= 100, "only {} checkouts", sorted.len());
-    sorted[sorted.len() * 99 / 100]
+    sorted[sorted.len() * percent / 100]
 }
 
 /// How long to measure with a distance.
