@@ -45,16 +45,16 @@ impl Bug {
     pub const ALL: [(&'static str, Bug, u64); 12] = [
         ("acknowledges-before-sync", Self::AcknowledgesBeforeSync, 0),
         ("refused-join-votes", Self::RefusedJoinVotes, 2),
-        ("init-after-join", Self::InitAfterJoin, 3),
+        ("init-after-join", Self::InitAfterJoin, 4),
         ("nobody-calls-back", Self::NobodyCallsBack, 2),
-        ("old-directory-votes", Self::OldDirectoryVotes, 4),
-        ("twin-votes", Self::TwinVotes, 4),
+        ("old-directory-votes", Self::OldDirectoryVotes, 59),
+        ("twin-votes", Self::TwinVotes, 1),
         ("member-asks-nobody", Self::MemberAsksNobody, 5),
-        ("last-term-is-taken", Self::LastTermIsTaken, 4),
-        ("twins-fight", Self::TwinsFight, 4),
+        ("last-term-is-taken", Self::LastTermIsTaken, 2),
+        ("twins-fight", Self::TwinsFight, 1),
         ("restored-lends-at-once", Self::RestoredLendsAtOnce, 1),
         ("engines-overstay", Self::EnginesOverstay, 0),
-        ("old-build-says-new", Self::OldBuildSaysNew, 6),
+        ("old-build-says-new", Self::OldBuildSaysNew, 7),
     ];
 }
 

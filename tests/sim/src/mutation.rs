@@ -63,17 +63,17 @@ mutations! {
     /// Rule 2: a process that believes to be the leader acknowledges heartbeats at once.
     BeatsAcknowledgedFromMemory = ("a leader confirms uncommitted heartbeats", 0),
     /// Rule 3: the leader ends leases after half of their time.
-    LeaseEndedEarly = ("the leader ends a lease after half its time", 1),
+    LeaseEndedEarly = ("the leader ends a lease after half its time", 5),
     /// Rule 3: a freeze does not check that it names the newest heartbeat.
-    FreezeWithoutCompare = ("a freeze ignores a newer heartbeat", 231),
+    FreezeWithoutCompare = ("a freeze ignores a newer heartbeat", 434),
     /// Rule 3: a leader counts from its election, and not from the heartbeats that it has noted.
     TimersFromElection = ("a leader counts leases from its election", 0),
     /// Rule 4: frozen units are released although checkouts may still use them.
     ThawAtOnce = ("frozen units are released without waiting for TTL", 0),
     /// Rule 5: the engine counts from the answer, and not from when it sent the request.
-    EngineCountsFromAnswer = ("an engine counts its license from the answer", 23),
+    EngineCountsFromAnswer = ("an engine counts its license from the answer", 151),
     /// Rule 5: the engine uses a checkout again if an answer arrives after the deadline.
-    EngineResurrects = ("a late answer revives an expired license", 135),
+    EngineResurrects = ("a late answer revives an expired license", 139),
     /// Rule 5, ADR 7: the desk grants the units of an expired checkout again after exactly one TTL.
     DeskHoldsForTtlOnly = ("a node ignores that an engine's clock may be slow", 23),
     /// Rule 5: if ρ is above the 1 % that engines subtract, the desk does not subtract the rest.
@@ -85,9 +85,9 @@ mutations! {
     /// Rule 6: the leader does not wait for the end of a lease that may still run.
     LapseAtOnce = ("the leader does not wait for a lease that may still run", 5),
     /// Rule 6: a new process continues the epoch of its predecessor.
-    SameEpochAfterRestart = ("a restarted node keeps its epoch", 1),
+    SameEpochAfterRestart = ("a restarted node keeps its epoch", 23),
     /// Rule 7: each time a receipt is shown, it moves units.
-    ReclaimedTwice = ("one receipt moves units twice", 74),
+    ReclaimedTwice = ("one receipt moves units twice", 78),
     /// Rule 7: units that moved with a checkout may be granted to other engines.
     ReclaimedUnitsAreFree = ("units that moved with a call go to another engine", 5),
     /// ADR 6: the ledger forgets where a checkout went while engines may still show its old
@@ -107,7 +107,7 @@ mutations! {
     UsedUnitsClosed = ("a stopping node returns units in use", 0),
     /// Changed timings: frozen units are released by the new timings, although earlier promises
     /// were made by the old ones.
-    ThawByNewTimings = ("frozen units are released by a changed TTL", 347),
+    ThawByNewTimings = ("frozen units are released by a changed TTL", 777),
     /// Changed timings: the lease of a silent node ends by the new timings, although its node may
     /// follow the old ones.
     LeaseEndedByNewTimings = ("an older lease is ended by a changed T", 22),
@@ -134,12 +134,12 @@ mutations! {
     ShortenedUntold = ("an autonomy is shortened before the node knows", 463),
     /// Autonomy: nodes learn the promise that the ledger still waits for, and not the new, shorter
     /// one.
-    WrittenPromiseTold = ("a node learns the old autonomy, not the shorter one", 23),
+    WrittenPromiseTold = ("a node learns the old autonomy, not the shorter one", 311),
     /// Autonomy: after a node was isolated, its next heartbeat also renews the units that were
     /// frozen.
     FrozenRenewed = ("a heartbeat renews units that were frozen", 614),
     /// Replication: a node installs an old snapshot as the newest state.
-    StaleSnapshotRestored = ("an old snapshot is installed as the newest", 5),
+    StaleSnapshotRestored = ("an old snapshot is installed as the newest", 1),
     /// Metering: a repeated segment counts again, because the ledger does not check its number.
     UsageWithoutCursor = ("a repeated segment of usage counts again", 0),
     /// Metering: a node sends a segment before it has saved it as sealed.
