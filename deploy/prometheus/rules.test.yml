@@ -420,20 +420,6 @@ tests:
         exp_samples:
           - { labels: 'ALERTS{alertname="LeaseholdBackupSetActive",alertstate="firing",severity="warning",job="leasehold",set="spare"}', value: 1 }
 
-  - name: LeaseholdOverrideForgotten, after a night's work
-    interval: 5m
-    input_series:
-      - { series: 'leasehold_server_is_leader{job="leasehold",instance="west"}', values: '1x400' }
-      - { series: 'leasehold_override_age_seconds{job="leasehold",instance="west"}', values: '0+300x400' }
-    promql_expr_test:
-      - expr: ALERTS{alertstate="firing"}
-        eval_time: 8h
-        exp_samples: []
-      - expr: ALERTS{alertstate="firing"}
-        eval_time: 25h
-        exp_samples:
-          - { labels: 'ALERTS{alertname="LeaseholdOverrideForgotten",alertstate="firing",severity="warning",job="leasehold"}', value: 1 }
-
   - name: LeaseholdUsageUnsaved for longer than a moment
     interval: 10s
     input_series:

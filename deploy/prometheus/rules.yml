@@ -1,4 +1,4 @@
-# Alerts about a Leasehold cluster. rules.test.yml shows that each alert fires in its failure, and is silent
+# Alerts about a Leasehold cluster. The files *.test.yml show that each alert fires in its failure, and is silent
 # in a healthy cluster.
 #
 # critical: engines can't get licenses, or the counts may be wrong. Act immediately.

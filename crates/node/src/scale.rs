@@ -67,7 +67,7 @@ const PAGES: [&str; 14] = [
 ];
 
 #[tokio::test]
-#[ignore = "measures a release build: make scale"]
+#[ignore = "measures a release build: make slow T=scale"]
 async fn a_day_of_a_large_cluster() {
     let home = tempfile::tempdir().unwrap();
     let replica = Replica { ledger: ledger(), ..Replica::default() };

@@ -15,6 +15,8 @@ use std::time::Duration;
 
 use leasehold_core::id::{Incarnation, NodeId};
 use leasehold_storage::{DataDirectory, Entry, Log, LogStore, Purged, Use};
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
 
 const KILLS: usize = 100;
 /// The environment variable that names the data directory for the killed process.
@@ -29,14 +31,12 @@ fn every_acknowledged_entry_survives_a_hundred_kills() {
         Err(_) => u64::from(std::process::id()),
     };
     println!("to wait as long before each kill again: LEASEHOLD_SEED={seed}");
-    let mut random = Random(seed);
+    let mut random = SmallRng::seed_from_u64(seed);
     let home = tempfile::tempdir().unwrap();
     let mut acknowledged = None;
     for kill in 0..KILLS {
         let child = start_child(home.path());
-        std::thread::sleep(Duration::from_millis(
-            LIFE_MS.start + random.below(LIFE_MS.end - LIFE_MS.start),
-        ));
+        std::thread::sleep(Duration::from_millis(random.random_range(LIFE_MS)));
         let newest = kill_and_collect(child);
         acknowledged = acknowledged.max(newest);
         verify(home.path(), acknowledged, kill);
@@ -121,25 +121,8 @@ fn open(path: &Path) -> LogStore {
 
 /// An entry of 8 to 519 bytes, made from its index.
 fn entry(index: u64) -> Entry {
-    let mut random = Random(index);
-    let length = random.below(512);
-    let filler = (0..length).map(|_| random.next().to_le_bytes()[0]);
+    let mut random = SmallRng::seed_from_u64(index);
+    let length = random.random_range(0..512);
+    let filler = (0..length).map(|_| random.random::<u8>());
     (index, index.to_be_bytes().into_iter().chain(filler).collect())
-}
-
-/// SplitMix64 (Steele, Lea, Flood 2014).
-struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
 }

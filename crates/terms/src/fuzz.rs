@@ -1,7 +1,7 @@
 //! Fuzz tests of every decoder of data from outside, with random bytes and with altered documents.
 //! No decoder may panic or accept other content than what was signed.
 //!
-//! `make fuzz` runs more cases.
+//! `make sim T=fuzz` runs more cases.
 
 use ed25519_dalek::SigningKey;
 use proptest::prelude::*;

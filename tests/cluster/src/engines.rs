@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use leasehold_client::{CheckoutError, CheckoutOptions, Client, ClientConfig, Denial};
 use leasehold_clock::Clock;
+use leasehold_rig::dice::Dice;
 use leasehold_rig::record::Record;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -104,7 +105,7 @@ impl Engines {
                 let seed = u64::try_from(self.tasks.len()).expect("few tasks");
                 let caller = Caller {
                     habits,
-                    seed,
+                    dice: Dice::new(seed),
                     denials: self.denials.clone(),
                     waits: self.waits.clone(),
                 };
@@ -172,7 +173,7 @@ impl Waits {
 
 struct Caller {
     habits: Habits,
-    seed: u64,
+    dice: Dice,
     denials: Denials,
     waits: Waits,
 }
@@ -199,15 +200,10 @@ impl Caller {
         client.flush().await;
     }
 
-    /// The duration of the next call. It is random, but the same in every run: Knuth's MMIX
-    /// generator.
+    /// The duration of the next call. It is random, but the same in every run.
     fn call_length(&mut self) -> Duration {
-        self.seed = self
-            .seed
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
         let (least, most) = self.habits.call_ms;
-        Duration::from_millis(least + (self.seed >> 33) % (most - least + 1))
+        Duration::from_millis(least + self.dice.below(most - least + 1))
     }
 }
 

@@ -1,6 +1,8 @@
-//! Runs some histories. `make members` runs many more.
+//! Runs some histories. `make sim T=members` runs many more.
 
 #![allow(clippy::unwrap_used)]
+
+use std::{panic, thread};
 
 use leasehold_members_sim::{Bug, SEARCHED, run};
 
@@ -30,6 +32,14 @@ fn equal_seeds_give_equal_traces() {
 
 #[test]
 fn the_simulator_notices_each_bug_that_is_put_back() {
+    // Some bugs make openraft panic, and the output of this test is shown even if it passes.
+    let (this_test, print) = (thread::current().id(), panic::take_hook());
+    panic::set_hook(Box::new(move |panic| {
+        let is_here = panic.location().is_some_and(|place| place.file() == file!());
+        if is_here || thread::current().id() != this_test {
+            print(panic);
+        }
+    }));
     for (name, bug, known_seed) in Bug::ALL {
         if bug.first_seen(known_seed..known_seed + 1).is_some() {
             continue;

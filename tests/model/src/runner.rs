@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use leasehold_proof::Results;
+use leasehold_results::Results;
 use stateright::{Checker, Expectation, HasDiscoveries, Model};
 
 use crate::bounds::Bounds;
@@ -97,7 +97,7 @@ pub fn results(command: &str, checked: &[Checked], refuted: &[(Mutation, Checked
     results.checks = checks.map(|property| property.name.to_owned()).collect();
     results.mutations = refuted
         .iter()
-        .map(|(mutation, refuted)| leasehold_proof::Mutation {
+        .map(|(mutation, refuted)| leasehold_results::Mutation {
             name: mutation.title().to_owned(),
             caught: !refuted.broken.is_empty(),
             seeds: refuted.unique_states,

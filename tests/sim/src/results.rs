@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_proof::{Mutation as Caught, Results};
+use leasehold_results::{Mutation as Caught, Results};
 
 use crate::clock::SECOND;
 use crate::excuse::LOST;

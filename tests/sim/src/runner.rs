@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::thread;
 
-use leasehold_proof::revision;
+use leasehold_results::revision;
 
 use crate::clock::Time;
 use crate::metering;

@@ -37,6 +37,8 @@ pub(super) fn number() -> impl Strategy<Value = u64> {
         ]),
         1 => any::<u64>(),
     ]
+    // Most values contain many numbers. Without the box, their trees overflow the stack.
+    .boxed()
 }
 
 pub(super) fn units() -> impl Strategy<Value = Units> {

@@ -10,7 +10,8 @@
 //! Random ids alone rarely belong to something that exists. So some steps are *steered*: the test
 //! replaces their ids and numbers by those of the present state.
 //!
-//! `make fuzz CASES=100000` sets how many cases each test runs. The default takes some seconds.
+//! `make sim T=fuzz CASES=100000` sets how many cases each test runs. The default takes some
+//! seconds.
 
 mod arbitrary;
 mod cloud;
@@ -21,7 +22,7 @@ mod steward;
 
 use proptest::test_runner::Config;
 
-/// The number of cases that `make fuzz` was asked for, or else `usual`.
+/// The number of cases that `make sim T=fuzz` was asked for, or else `usual`.
 fn cases(usual: u32) -> Config {
     // The variable is read when the tests are built, because nothing in this crate reads the
     // environment while it runs.

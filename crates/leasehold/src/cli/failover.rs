@@ -158,7 +158,7 @@ pub(super) async fn run(command: FailoverCommand, output: Output) -> Result<(), 
             if was_so {
                 return changed(output, set, unchanged, unchanged);
             }
-            // Programs read the first text in JSON, so it stays (wording: fine).
+            // Programs read the first text in JSON, so it stays.
             changed(output, set, "lends nothing new", "grants nothing new")
         }
         FailoverCommand::WhatIf(options) => show_losses(options, output).await,

@@ -82,7 +82,6 @@ pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Fail
             if answer.was_so {
                 (site, unchanged, unchanged)
             } else {
-                // wording: fine
                 (site, "lends nothing new", "grants nothing new")
             }
         }
@@ -94,7 +93,6 @@ pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Fail
             if was_so {
                 (site, unchanged, unchanged)
             } else {
-                // wording: fine
                 (site, "lends again", "grants units again")
             }
         }

@@ -11,12 +11,14 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::mpsc;
 
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 
 use super::tests::{append, copy, entry, newest_wal, open, wait};
 use super::*;
 
-/// The number of power cuts. `make cuts` runs more.
+/// The number of power cuts. `make sim T=cuts` runs more.
 const CUTS: u64 = 300;
 /// The number of power cuts for each log that is written.
 const CUTS_PER_LOG: u64 = 20;
@@ -37,18 +39,18 @@ struct Image {
 }
 
 impl Image {
-    fn make(random: &mut Random) -> Self {
+    fn make(random: &mut SmallRng) -> Self {
         let home = tempfile::tempdir().unwrap();
         let live = tempfile::tempdir().unwrap();
         let log = open(live.path()).unwrap();
         let length = || fs::read(newest_wal(live.path())).unwrap().len();
-        let before = random.below(60) + 2;
+        let before = random.random_range(2..62);
         append(&log, 0..before);
         wait(|done| log.save_vote(b"vote 7", done)).unwrap();
         let synced_before = length();
         let held = Held::after(&log, before);
         let (synced, acknowledged) = (length(), before + 1);
-        let written = acknowledged + random.below(200);
+        let written = acknowledged + random.random_range(0..200);
         for index in acknowledged..written {
             log.append(&[entry(index)], Box::new(|_| {})).unwrap();
         }
@@ -58,16 +60,16 @@ impl Image {
     }
 
     /// The disk after a power cut.
-    fn cut(&self, random: &mut Random) -> TempDir {
+    fn cut(&self, random: &mut SmallRng) -> TempDir {
         let disk = tempfile::tempdir().unwrap();
         copy(self.home.path(), disk.path());
         let path = newest_wal(disk.path());
         let mut bytes = fs::read(&path).unwrap();
         let unsynced = bytes.len() - self.synced;
-        bytes.truncate(self.synced + random.size(unsynced + 1));
+        bytes.truncate(self.synced + random.random_range(0..=unsynced));
         // Each page that was not synced is lost with a probability of one in three.
         for page in self.synced / PAGE..=bytes.len() / PAGE {
-            if random.below(3) == 0 {
+            if random.random_ratio(1, 3) {
                 let start = (page * PAGE).max(self.synced).min(bytes.len());
                 let end = ((page + 1) * PAGE).min(bytes.len());
                 bytes[start..end].fill(0);
@@ -76,7 +78,7 @@ impl Image {
         fs::write(&path, bytes).unwrap();
         // The mark is never synced, so it may be gone or torn.
         let mark = disk.path().join("durable-mark");
-        match random.below(3) {
+        match random.random_range(0..3) {
             0 => fs::remove_file(mark).unwrap(),
             1 => fs::write(mark, b"torn").unwrap(),
             _ => {}
@@ -109,7 +111,7 @@ impl Held {
 fn after_a_power_cut_all_acknowledged_writes_are_there() {
     let cuts = std::env::var("LEASEHOLD_POWER_CUTS").map_or(CUTS, |cuts| cuts.parse().unwrap());
     for seed in 0..cuts / CUTS_PER_LOG {
-        let mut random = Random(seed);
+        let mut random = SmallRng::seed_from_u64(seed);
         let image = Image::make(&mut random);
         for cut in 0..CUTS_PER_LOG {
             let disk = image.cut(&mut random);
@@ -133,7 +135,7 @@ fn after_a_power_cut_all_acknowledged_writes_are_there() {
 #[test]
 fn after_a_power_cut_a_log_of_several_files_has_all_acknowledged_writes() {
     const MEGABYTE: usize = 1 << 20;
-    let mut random = Random(1);
+    let mut random = SmallRng::seed_from_u64(1);
     let (live, home) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let log = open(live.path()).unwrap();
     append(&log, 0..5);
@@ -162,7 +164,7 @@ fn after_a_power_cut_a_log_of_several_files_has_all_acknowledged_writes() {
 #[test]
 fn later_writes_reveal_a_flipped_bit_in_a_synced_write() {
     for seed in 0..CUTS / CUTS_PER_LOG {
-        let mut random = Random(seed);
+        let mut random = SmallRng::seed_from_u64(seed);
         let image = Image::make(&mut random);
         // The last synced write records that everything before it was synced.
         flip(image.home.path(), 0..image.synced_before, &mut random);
@@ -176,27 +178,10 @@ fn later_writes_reveal_a_flipped_bit_in_a_synced_write() {
     }
 }
 
-fn flip(home: &Path, range: Range<usize>, random: &mut Random) {
+fn flip(home: &Path, range: Range<usize>, random: &mut SmallRng) {
     let path = newest_wal(home);
     let mut bytes = fs::read(&path).unwrap();
-    let at = range.start + random.size(range.len());
-    bytes[at] ^= 1 << random.below(8);
+    let at = random.random_range(range);
+    bytes[at] ^= 1 << random.random_range(0..8);
     fs::write(path, bytes).unwrap();
-}
-
-/// SplitMix64 (Steele, Lea, Flood 2014).
-struct Random(u64);
-
-impl Random {
-    fn size(&mut self, bound: usize) -> usize {
-        usize::try_from(self.below(bound as u64)).unwrap()
-    }
-
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (mixed ^ (mixed >> 31)) % bound
-    }
 }

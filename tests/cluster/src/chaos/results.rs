@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leasehold_proof::Results;
 use leasehold_proto::v1;
+use leasehold_results::Results;
 
 use super::backup::entitled;
 use super::{Chaos, Fault, Outcome};

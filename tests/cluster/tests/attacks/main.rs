@@ -65,7 +65,7 @@ async fn a_client_with_a_stolen_certificate_delays_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes as long as LEASEHOLD_ATTACK_SECONDS says: make attacks"]
+#[ignore = "takes as long as LEASEHOLD_ATTACK_SECONDS says: make slow T=attacks"]
 async fn a_node_withstands_all_of_these_at_once() {
     let attack = [&CALLS[..], &["shake-hands"]].concat();
     Scene::open().await.bear("all of these at once", CONNECTIONS, 600, &attack).await;

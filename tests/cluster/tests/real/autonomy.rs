@@ -32,7 +32,7 @@ async fn a_site_that_is_cut_off_lends_its_own_units_for_its_autonomy_and_no_long
 
 /// Uses the default timings.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 11 minutes: cargo test -p leasehold-cluster-tests of_100_calls -- --ignored --nocapture"]
+#[ignore = "takes 11 minutes: make slow T=endurance"]
 async fn a_site_of_100_calls_loses_none_while_it_is_cut_off_for_ten_minutes() {
     let shape = Shape { wires: Wires::Mesh, ..Shape::standard() };
     let mut stage = Stage::new(shape, Duration::from_secs(900), 200).await;
@@ -41,7 +41,7 @@ async fn a_site_of_100_calls_loses_none_while_it_is_cut_off_for_ten_minutes() {
 
 /// A hundred engines with a hundred calls each, as at a large site.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 12 minutes: cargo test -p leasehold-cluster-tests of_10_000_calls -- --ignored --nocapture"]
+#[ignore = "takes 12 minutes: make slow T=endurance"]
 async fn a_site_of_10_000_calls_loses_none_while_it_is_cut_off_for_ten_minutes() {
     let shape = Shape { wires: Wires::Mesh, has_plain_engines: true, ..Shape::standard() };
     let mut stage = Stage::new(shape, Duration::from_secs(900), 10_200).await;

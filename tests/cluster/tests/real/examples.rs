@@ -178,7 +178,7 @@ async fn an_engine_in_java_keeps_its_calls_and_its_bill() {
 
 /// All three engines at once, with long and with short calls.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes ten minutes: make clients"]
+#[ignore = "takes ten minutes: make slow T=clients"]
 async fn engines_in_three_languages_keep_their_calls_and_their_bill_for_ten_minutes() {
     let minutes = std::env::var("LEASEHOLD_MINUTES").ok().and_then(|text| text.parse().ok());
     let lasts = Duration::from_secs(60 * minutes.unwrap_or(10));

@@ -142,7 +142,7 @@ fn a_restored_vendor_serves_and_bills_customers_that_went_on() {
 }
 
 #[test]
-#[ignore = "takes a minute: make restored-vendor"]
+#[ignore = "takes a minute: make slow T=restored-vendor"]
 fn a_restored_vendor_serves_and_bills_a_hundred_customers_that_went_on() {
     a_vendor_is_restored_beside(100);
 }

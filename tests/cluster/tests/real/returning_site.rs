@@ -19,7 +19,7 @@ const CALLERS: usize = 20;
 
 /// The settings are those that operators and engines find. Otherwise this would show little.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes three minutes: make homecoming"]
+#[ignore = "takes three minutes: make slow T=homecoming"]
 async fn calls_and_checkouts_are_at_home_a_minute_and_a_half_after_their_site_has_returned() {
     let mut cluster = Cluster::start(Shape::standard(), 3, &ENTITLED).await;
     let leader = cluster.leader(1).await;

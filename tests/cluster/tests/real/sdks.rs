@@ -1,4 +1,5 @@
-//! The SDKs of all languages at real nodes. `make sdk` runs these tests with the installed packages.
+//! The SDKs of all languages at real nodes. `make slow T=sdk` runs these tests with the
+//! installed packages.
 
 #![allow(clippy::print_stdout)] // Figures for people.
 
@@ -23,7 +24,7 @@ const CALLS: u64 = 100;
 const ROUND: Duration = Duration::from_millis(500);
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the packages: make sdk"]
+#[ignore = "needs the packages: make slow T=sdk"]
 async fn each_sdk_keeps_its_calls_and_its_bill_through_restarts_faults_and_new_certificates() {
     let shape = Shape::quick();
     let mut cluster =
@@ -117,7 +118,7 @@ async fn replace_all_certificates(cluster: &mut Cluster) {
 
 /// The runners take turns, so that a machine that becomes slower meanwhile slows all of them.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "measures the packages: make sdk"]
+#[ignore = "measures the packages: make slow T=sdk"]
 async fn what_each_sdk_costs() {
     const HELD: u64 = 5_000;
     let mut cluster = Cluster::start(Shape::standard(), 1, &[("asr.tier1", 2 * HELD)]).await;

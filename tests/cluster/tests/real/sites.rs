@@ -29,7 +29,7 @@ async fn a_backup_set_becomes_active_for_the_site_of_the_leader() {
 
 /// Uses the default timings.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes five minutes: cargo test -p leasehold-cluster-tests six_site_failures -- --ignored --nocapture"]
+#[ignore = "takes five minutes: make slow T=endurance"]
 async fn a_backup_set_serves_200_new_calls_after_each_of_six_site_failures() {
     for role in [Dying::Follower, Dying::Leader].repeat(3) {
         kill_site(Shape::standard(), 200, role).await;
@@ -133,7 +133,7 @@ async fn a_site_that_comes_and_goes_has_one_outage() {
 
 /// Uses the default timings.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 12 minutes: cargo test -p leasehold-cluster-tests for_ten_minutes -- --ignored --nocapture"]
+#[ignore = "takes 12 minutes: make slow T=endurance"]
 async fn a_site_that_comes_and_goes_for_ten_minutes_has_one_outage() {
     let shape = Shape { wires: Wires::Mesh, ..Shape::standard() };
     flap_link(shape, Duration::from_secs(20), Duration::from_secs(15), 17).await;

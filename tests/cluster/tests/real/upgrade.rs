@@ -32,7 +32,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 async fn an_upgrade_and_the_way_back_lose_no_call_and_bill_nothing_twice() {
     let Some(released) = std::env::var_os("LEASEHOLD_RELEASED").map(PathBuf::from) else {
         return println!(
-            "skipped: run it by `make test` or `make upgrade`, in a clone with history"
+            "skipped: run it by `make test` or `make slow T=upgrade`, in a clone with history"
         );
     };
     let rounds = std::env::var("LEASEHOLD_UPGRADES").map_or(1, |rounds| rounds.parse().unwrap());

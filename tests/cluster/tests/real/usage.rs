@@ -29,7 +29,7 @@ async fn a_node_that_is_killed_repeatedly_loses_no_reported_work_and_counts_none
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes two minutes: cargo test -p leasehold-cluster-tests every_second -- --ignored --nocapture"]
+#[ignore = "takes two minutes: make slow T=endurance"]
 async fn a_node_that_is_killed_every_second_loses_no_reported_work_and_counts_none_twice() {
     count_through_kills(60).await;
 }

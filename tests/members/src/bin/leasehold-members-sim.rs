@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use anyhow::{Context, bail};
 use leasehold_members_sim::{Bug, Faults, Report, SEARCHED, run};
-use leasehold_proof::{Mutation, Results};
+use leasehold_results::{Mutation, Results};
 
 /// The results of many histories.
 #[derive(Default)]
@@ -68,7 +68,7 @@ fn main() -> anyhow::Result<()> {
         }
     }
     let began = Instant::now();
-    let command = format!("make members SEEDS={}", seeds.end);
+    let command = format!("make sim T=members SEEDS={}", seeds.end);
     let sums = run_all(seeds, bug, is_printed)?;
     let Sums { histories, committed, acknowledged, granted, .. } = &sums;
     println!(

@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use leasehold_proof::Results;
+use leasehold_results::Results;
 use leasehold_sim::crowd::{self, Crowd};
 use leasehold_sim::{
     Mutation, Report, SEEDS_MAX, Summary, digest, hunt, meter_many, missing, results, run_many,

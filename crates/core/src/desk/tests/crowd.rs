@@ -1,5 +1,5 @@
-//! Limits for one client. `crates/core/tests/costs.rs` measures what the requests of a client cost
-//! the others.
+//! Limits for one client. `crates/core/tests/machines/costs.rs` measures what the requests of a
+//! client cost the others.
 
 use super::bench::*;
 use crate::desk::message::{Answer, CheckoutItem, Reason};

@@ -98,7 +98,7 @@ fn renew_certificate(cluster: &mut Cluster, authority: &Authority, good_for: Dur
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a minute: make alerts"]
+#[ignore = "takes a minute: make slow T=alerts"]
 async fn alerts_on_clients_and_their_usage_fire_at_a_real_node_and_resolve() {
     let mut cluster = Cluster::prepare(shape());
     let config = cluster.layout(1).config();

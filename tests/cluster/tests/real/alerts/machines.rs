@@ -13,7 +13,7 @@ const ENTITLED: [(&str, u64); 1] = [("asr.tier1", 10)];
 /// The node has a small disk in memory. It is in a mount namespace of its own, which takes the disk
 /// along when the node ends.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes two minutes: make alerts"]
+#[ignore = "takes two minutes: make slow T=alerts"]
 async fn alerts_on_full_and_slow_disks_and_on_damaged_files_fire_and_resolve() {
     let mut cluster = Cluster::prepare(shape());
     let (delay, library) = (cluster.path("delay"), cluster.path("slow_sync.so"));
@@ -54,7 +54,7 @@ async fn alerts_on_full_and_slow_disks_and_on_damaged_files_fire_and_resolve() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes half a minute: make alerts"]
+#[ignore = "takes half a minute: make slow T=alerts"]
 async fn an_alert_on_a_wrong_clock_fires_and_resolves() {
     let mut cluster = Cluster::prepare(Shape { certificate_years: 2, ..shape() });
     let date = cluster.path("date");
@@ -70,7 +70,7 @@ async fn an_alert_on_a_wrong_clock_fires_and_resolves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a quarter of a minute: make alerts"]
+#[ignore = "takes a quarter of a minute: make slow T=alerts"]
 async fn an_alert_on_an_audit_file_that_can_not_be_written_fires_and_resolves() {
     let mut cluster = Cluster::prepare(shape());
     let (layout, folder) = (cluster.layout(1), cluster.path("audit"));

@@ -2,8 +2,8 @@
 //! and in an ordinary week none fires.
 //!
 //! Each test brings nodes into the conditions, and `promtool` evaluates the rules on their pages.
-//! `make test` runs the quick ones, and `make alerts` all. `deploy/check-metrics` fails if an alert
-//! is named nowhere in this folder.
+//! `make test` runs the quick ones, and `make slow T=alerts` all. `deploy/check-metrics` fails if
+//! an alert is named nowhere in this folder.
 
 mod licenses;
 mod machines;
@@ -18,6 +18,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use leasehold_cluster_tests::{Cluster, Shape, pass_time};
 use leasehold_core::entitlement::{Date, LicenseSet};
 use tape::{Reading, Tape};
+
+use crate::scripts::assert_succeeds;
 
 /// Alerts whose condition only a defect in the product can bring about. `rules.test.yml` shows from
 /// made-up metrics that they fire.
@@ -105,6 +107,13 @@ fn renewed(set: &LicenseSet, days_left: i64) -> [LicenseSet; 2] {
 fn in_days(days: i64) -> Date {
     let today = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
     Date::of_unix_ms(i64::try_from(today).unwrap() + days * 86_400_000).unwrap()
+}
+
+#[test]
+fn each_rule_fires_as_expected_from_made_up_metrics() {
+    for tests in ["rules.test.yml", "rules-day.test.yml"] {
+        assert_succeeds("promtool", &["test", "rules", &format!("deploy/prometheus/{tests}")]);
+    }
 }
 
 #[test]

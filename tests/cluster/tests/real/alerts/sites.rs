@@ -58,7 +58,7 @@ async fn a_site_that_is_off_sends_alerts_unless_operators_have_drained_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a minute: make alerts"]
+#[ignore = "takes a minute: make slow T=alerts"]
 async fn alerts_on_a_lost_majority_fire_and_resolve() {
     let cluster = Cluster::start(shape(), 3, &[(FEATURE, 30)]).await;
     let mut watched = Watched::new(cluster, 3);
@@ -86,7 +86,7 @@ async fn alerts_on_a_lost_majority_fire_and_resolve() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a minute: make alerts"]
+#[ignore = "takes a minute: make slow T=alerts"]
 async fn alerts_on_units_that_a_site_would_take_along_fire_and_resolve() {
     let mut cluster = Cluster::start(shape(), 3, &[(FEATURE, 10)]).await;
     let off = cluster.leader(1).await % 3 + 1;
@@ -121,7 +121,7 @@ async fn alerts_on_units_that_a_site_would_take_along_fire_and_resolve() {
 /// Units are frozen until no engine can use them any longer. Here, the page is held at that time,
 /// as if the node restarted again and again.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a minute: make alerts"]
+#[ignore = "takes a minute: make slow T=alerts"]
 async fn an_alert_on_frozen_units_fires_and_resolves() {
     let shape = Shape { certificate_years: 1, ..Shape::standard() };
     let cluster = Cluster::start(shape, 1, &[(FEATURE, 10)]).await;
@@ -136,7 +136,7 @@ async fn an_alert_on_frozen_units_fires_and_resolves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a minute: make alerts"]
+#[ignore = "takes a minute: make slow T=alerts"]
 async fn alerts_on_slow_peers_and_changing_leaders_fire_and_resolve() {
     let shape = Shape { wires: Wires::Mesh, certificate_years: 1, ..Shape::standard() };
     let cluster = Cluster::start(shape, 3, &[(FEATURE, 10)]).await;
@@ -170,7 +170,7 @@ async fn alerts_on_slow_peers_and_changing_leaders_fire_and_resolve() {
 /// The engines of a site know only a node of another site, as if a firewall kept them from their
 /// own.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a minute: make alerts"]
+#[ignore = "takes a minute: make slow T=alerts"]
 async fn an_alert_on_engines_that_can_not_reach_their_own_site_fires_and_resolves() {
     let shape = shape();
     let cluster = Cluster::start(shape, 2, &[(FEATURE, 10)]).await;

@@ -5,7 +5,7 @@ use leasehold_cluster_tests::{enrolled, order};
 use super::{Watched, shape};
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes half a minute: make alerts"]
+#[ignore = "takes half a minute: make slow T=alerts"]
 async fn alerts_on_an_absent_vendor_and_a_forgotten_drain_fire_and_resolve() {
     let (cluster, mut license_node) = enrolled(shape(), 2, &[]).await;
     let mut watched = Watched::for_weeks(cluster, 2);

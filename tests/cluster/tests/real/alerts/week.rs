@@ -27,7 +27,7 @@ const CALM_SECONDS: usize = 1_000;
 /// At the timings that operators find. The rules of earlier releases stay silent, too, except for
 /// those that don't know whether another license set replaces one that ends.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a minute and a half: make alerts"]
+#[ignore = "takes a minute and a half: make slow T=alerts"]
 async fn an_ordinary_week_sends_no_alert() {
     let shape = Shape { certificate_years: 1, ..Shape::standard() };
     let mut cluster = Cluster::start(shape, 3, &[(FEATURE, UNITS)]).await;

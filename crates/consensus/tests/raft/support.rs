@@ -1,0 +1,183 @@
+//! Nodes of a cluster inside one process. They use real disks, and gRPC over loopback.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use leasehold_clock::Clock;
+use leasehold_consensus::testing::MemoryDisk;
+use leasehold_consensus::{
+    Admitted, Config, Consensus, Identity, Leadership, Peer, ProposeError, connect_plaintext,
+};
+use leasehold_core::id::{ClusterId, Generation, Incarnation, NodeId};
+use leasehold_core::ledger::Levels;
+use leasehold_core::ledger::command::{Command, Founding, Outcome};
+use leasehold_core::time::Timings;
+use leasehold_rig::ports::free_address;
+use leasehold_storage::{DataDirectory, DirectoryState, Stamped, Use};
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+use tokio_stream::wrappers::TcpListenerStream;
+use tokio_util::sync::CancellationToken;
+
+pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
+const GENERATION: Generation = Generation([8; 16]);
+/// A deadline that correct nodes keep even on a busy machine.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+
+pub(crate) struct TestNode {
+    pub(crate) consensus: Consensus,
+    stop: CancellationToken,
+    server: JoinHandle<()>,
+}
+
+impl TestNode {
+    /// Starts a node with the data directory `home`. Its peers reach it through `listener`.
+    pub(crate) async fn start(config: Config, home: &Path, listener: TcpListener) -> Self {
+        let incarnation = incarnation(config.node.0);
+        // One test copies a directory in place of a disk that was set back. The node refuses
+        // copies, so each start has the flag `--moved`, and the record of an earlier one is
+        // deleted.
+        let _ = std::fs::remove_file(home.join("said-moved"));
+        let by = Use {
+            node: config.node,
+            incarnation,
+            was_moved: true,
+            was_restored: false,
+            is_rehearsal: false,
+        };
+        let mut directory = DataDirectory::open(home, by).unwrap();
+        if directory.standing() == DirectoryState::Fresh {
+            directory.begin_joining(CLUSTER).unwrap();
+            directory.become_member(CLUSTER, GENERATION).unwrap();
+        }
+        let consensus = Consensus::start(config, &directory, Clock::Steady, connect_plaintext());
+        Self::serve(consensus.await.unwrap(), listener)
+    }
+
+    /// Starts a member on a disk in memory.
+    pub(crate) async fn start_on(config: Config, disk: &MemoryDisk, listener: TcpListener) -> Self {
+        let standing = DirectoryState::Member { cluster: CLUSTER, generation: GENERATION };
+        let identity = Identity { incarnation: incarnation(config.node.0), standing };
+        let (disk, wires) = (disk.open(), connect_plaintext());
+        let consensus = Consensus::start_on(config, identity, disk, Clock::Steady, wires).await;
+        Self::serve(consensus.unwrap(), listener)
+    }
+
+    fn serve(consensus: Consensus, listener: TcpListener) -> Self {
+        let stop = CancellationToken::new();
+        let server = tonic::transport::Server::builder()
+            .add_service(consensus.peer_service(|_| None, nobody_joins()))
+            .serve_with_incoming_shutdown(
+                TcpListenerStream::new(listener),
+                stop.clone().cancelled_owned(),
+            );
+        let server = tokio::spawn(async { server.await.unwrap() });
+        Self { consensus, stop, server }
+    }
+
+    /// Stops the node. Its Raft core stops first, so that the node is gone at once for the others.
+    pub(crate) async fn stop(self) {
+        self.consensus.shutdown().await;
+        self.stop.cancel();
+        // Peers keep their connections open, but a restart needs the listener's address.
+        self.server.abort();
+        drop(self.server.await);
+    }
+
+    pub(crate) async fn wait_until(&self, what: &str, is_so: impl FnMut(&Leadership) -> bool) {
+        let mut leadership = self.consensus.leadership();
+        let waited = tokio::time::timeout(PATIENCE, leadership.wait_for(is_so)).await;
+        assert!(waited.is_ok(), "{what}: {:?}", self.consensus.status());
+    }
+
+    pub(crate) async fn wait_until_ready(&self) {
+        self.wait_until("leads and is ready", |leadership| leadership.is_ready).await;
+    }
+
+    /// Waits until this node has applied what `other` has.
+    pub(crate) async fn wait_until_equal(&self, other: &Self) {
+        let goal = *other.consensus.subscribe_applied().borrow();
+        let mut applied = self.consensus.subscribe_applied();
+        let waited = tokio::time::timeout(PATIENCE, applied.wait_for(|at| *at >= goal)).await;
+        assert!(waited.is_ok(), "goal {goal}: {:?}", self.consensus.status());
+    }
+
+    pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
+        let mut outcomes = self.consensus.propose(vec![command], Duration::from_secs(5)).await?;
+        Ok(outcomes.pop().expect("one command, one outcome"))
+    }
+}
+
+/// Settings with short elections, because all nodes run on one machine.
+pub(crate) fn config(node: u64) -> Config {
+    Config {
+        heartbeat_ms: 100,
+        election_min_ms: 300,
+        election_max_ms: 600,
+        ..Config::new(NodeId(node))
+    }
+}
+
+pub(crate) fn peer(node: u64, address: SocketAddr) -> Peer {
+    let site = "east".parse().unwrap();
+    let (name, incarnation) = (NodeId(node).into(), incarnation(node));
+    Peer { address: address.to_string(), site, name, incarnation }
+}
+
+fn incarnation(node: u64) -> Incarnation {
+    Incarnation([u8::try_from(node).unwrap(); 16])
+}
+
+/// These nodes are members from the start.
+fn nobody_joins() -> Admitted {
+    Arc::new(|_, _| Box::pin(async { Err("no node joins here".to_owned()) }))
+}
+
+pub(crate) async fn listener() -> TcpListener {
+    TcpListener::bind(free_address().unwrap()).await.unwrap()
+}
+
+pub(crate) fn found() -> Command {
+    Command::Found(Founding {
+        cluster: CLUSTER,
+        timings: Timings::default(),
+        receipt_key: [1; 32],
+        trusted_keys: Vec::new(),
+        level: Levels::OURS.highest,
+        contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
+    })
+}
+
+pub(crate) fn admit(node: u64) -> Command {
+    let site = "east".parse().unwrap();
+    Command::Admit { node: NodeId(node), site, name: format!("node-{node}").parse().unwrap() }
+}
+
+pub(crate) struct Home {
+    directory: tempfile::TempDir,
+}
+
+impl Home {
+    pub(crate) fn new() -> Self {
+        Self { directory: tempfile::tempdir().unwrap() }
+    }
+
+    pub(crate) fn of(&self, node: u64) -> PathBuf {
+        self.directory.path().join(node.to_string())
+    }
+}
+
+/// Starts a cluster of one node. The first start also founds it.
+pub(crate) async fn start_single(config: Config, home: &Home) -> TestNode {
+    let listener = listener().await;
+    let members = BTreeMap::from([(NodeId(1), peer(1, listener.local_addr().unwrap()))]);
+    let node = TestNode::start(config, &home.of(1), listener).await;
+    if !node.consensus.is_initialized().await.unwrap() {
+        node.consensus.initialize(members).await.unwrap();
+    }
+    node.wait_until_ready().await;
+    node
+}

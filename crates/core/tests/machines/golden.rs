@@ -1,0 +1,428 @@
+//! Checks that the stored formats stay as they are: commands, ledgers, and the views that nodes
+//! get. Nodes of two versions read each other's data, and a node reads what it wrote before an
+//! upgrade. So at one format level, these bytes never change, and each version makes the same
+//! ledger of the same log.
+//!
+//! `golden/level-N.txt` has a row for each command of one history, in order, and rows for the
+//! resulting ledger. Each format level has a file and a history of its own, with the commands that
+//! this level adds. Until the newest level is part of a release, you may write its file again:
+//!
+//! ```sh
+//! LEASEHOLD_WRITE_GOLDEN=1 cargo test -p leasehold-core --test machines golden
+//! ```
+//!
+//! After the release, the file must not change.
+
+use std::fmt::{Debug, Write};
+use std::path::Path;
+
+use leasehold_core::entitlement::{
+    Date, Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
+};
+use leasehold_core::id::{
+    AllotmentId, CheckoutId, ClusterId, EngineId, Epoch, NodeId, PoolId, ProcessId, Secret,
+    SetName, SiteName, Url, Words,
+};
+use leasehold_core::journal::Dropped;
+use leasehold_core::ledger::cloud::command::{CloudCommand, FailedAttempt, Step};
+use leasehold_core::ledger::command::{
+    Action, Announcement, Beat, Command, Founding, LoanLine, MemberChange, Order, Provenance,
+};
+use leasehold_core::ledger::{
+    Away, Catalog, Home, Ledger, Level, Levels, Mode, NodeView, Placement,
+};
+use leasehold_core::time::Timings;
+use leasehold_core::units::Units;
+use leasehold_core::usage::{Counter, Counts, EngineReport, Segment, Series, Tally};
+use leasehold_terms::exchange::{ActivationCode, PublicKey};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+const CLUSTER: ClusterId = ClusterId([0x11; 16]);
+/// A node that holds units at the end of the history, and an earlier version of the ledger. The
+/// file has the node's whole view, and the changes since that version.
+const HOLDER: (NodeId, u64) = (NodeId(1), 20);
+
+#[test]
+fn each_format_level_keeps_its_bytes_and_the_result_of_its_log() {
+    assert_as_before(1, &history());
+    assert_as_before(2, &history_of_level_2());
+}
+
+fn assert_as_before(level: u32, commands: &[Command]) {
+    let file = format!("tests/golden/level-{level}.txt");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
+    let ledger = replayed(commands);
+    let is_newest = Level(level) == Levels::OURS.highest;
+    if is_newest && std::env::var_os("LEASEHOLD_WRITE_GOLDEN").is_some() {
+        std::fs::write(&path, text(commands, &ledger)).unwrap();
+    }
+    let golden = std::fs::read_to_string(&path).unwrap();
+    let rows = golden.lines().map(split_row);
+    for ((name, is), (_, was)) in text(commands, &ledger).lines().map(split_row).zip(rows.clone()) {
+        assert_eq!(is, was, "the bytes of {name} have changed");
+    }
+    let mut read = Vec::new();
+    for (name, hex) in rows {
+        match name {
+            "digest" => {
+                let ledger = replayed(&read);
+                assert_eq!(ledger.checkpoint().digest.to_string(), hex, "`apply` has changed");
+            }
+            "ledger" => assert_eq!(decoded::<Ledger>(hex).checkpoint(), ledger.checkpoint()),
+            "view" => drop(decoded::<NodeView>(hex)),
+            "catalog" => assert_eq!(decoded::<Catalog>(hex), ledger.catalog()),
+            _ => read.push(decoded::<Command>(hex)),
+        }
+    }
+    assert_eq!(read, commands);
+}
+
+fn replayed(commands: &[Command]) -> Ledger {
+    let mut ledger = Ledger::default();
+    for command in commands {
+        let outcome = ledger.apply(command);
+        let outcome = format!("{outcome:?}");
+        assert!(!outcome.contains("Refused"), "{command:?}: {outcome}");
+    }
+    ledger
+}
+
+/// The text of the golden file: a row for each command, and rows for the resulting ledger.
+fn text(commands: &[Command], ledger: &Ledger) -> String {
+    let mut text = String::new();
+    let mut row = |name: &str, hex: &str| writeln!(text, "{name} {hex}").unwrap();
+    for command in commands {
+        row(&name_of(command), &encoded(command));
+    }
+    row("digest", &ledger.checkpoint().digest.to_string());
+    row("ledger", &encoded(ledger));
+    row("view", &encoded(&ledger.view(HOLDER.0)));
+    row("view", &encoded(&ledger.view_since(HOLDER.0, HOLDER.1)));
+    row("catalog", &encoded(&ledger.catalog()));
+    text
+}
+
+fn split_row(row: &str) -> (&str, &str) {
+    row.split_once(' ').unwrap()
+}
+
+fn name_of(command: &impl Debug) -> String {
+    format!("{command:?}").chars().take_while(|letter| letter.is_alphabetic()).collect()
+}
+
+/// The encoding of the log, of snapshots and of messages between nodes, as hex digits.
+fn encoded(value: &impl Serialize) -> String {
+    let bytes = rmp_serde::to_vec_named(value).unwrap();
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn decoded<T: DeserializeOwned>(hex: &str) -> T {
+    let digits = hex.as_bytes().chunks(2).map(|pair| std::str::from_utf8(pair).unwrap());
+    let bytes: Vec<u8> = digits.map(|pair| u8::from_str_radix(pair, 16).unwrap()).collect();
+    rmp_serde::from_slice(&bytes).unwrap()
+}
+
+/// A history with everything that level 2 has added.
+fn history_of_level_2() -> Vec<Command> {
+    let [east, west, away] = [NodeId(1), NodeId(2), NodeId(3)];
+    let mut commands = begun([(east, "east"), (west, "west"), (away, "west")]);
+    let wrong = MemberChange::ClockWrong { ahead_s: -31_536_000 };
+    commands.extend([
+        Command::RaiseLevel { from: Level(1), to: Level(2) },
+        open(east, 1, 0, None),
+        beat(east, 1, 1),
+        Command::Note { node: west, change: wrong },
+        Command::Note { node: west, change: MemberChange::ClockRight },
+    ]);
+    // A contract ends soon, and an override lasts. Then there is no leader for ten minutes.
+    let everywhere = Placement { home: Some(Home::Floating), ..Placement::default() };
+    let later = 1_795_608_000_000 + 2 * 86_400_000;
+    let beats = |seq| vec![Beat { node: east, epoch: Epoch(1), seq, knows: 0, applied: None }];
+    commands.extend([
+        ordered(Command::Place { set: "all".parse().unwrap(), after: 0, placement: everywhere }),
+        Command::Beat { beats: beats(2), wall_ms: later, elapsed_ms: 1_000 },
+        Command::Day { day: "2027-12-10".parse().unwrap() },
+        Command::Beat { beats: beats(600), wall_ms: later + 600_000, elapsed_ms: 60_000 },
+    ]);
+    let today: Date = "2027-12-10".parse().unwrap();
+    // 18 series of usage: more than fit into one report to the vendor.
+    for start in 0..18 {
+        let announced = Announcement {
+            process: process(100 + start),
+            provenance: Provenance::Restored,
+            has_old_flag: true,
+            ..announcement()
+        };
+        commands.push(Command::Announce { node: east, announcement: announced });
+        let mut counted = Tally::default();
+        let counts = Counts::of(Counter::Recognitions, 1);
+        counted.add(&"cpa".parse().unwrap(), SetKind::Production, &counts);
+        let series = Series::of(process(100 + start).0);
+        let segment = Segment { series, number: u64::from(start) + 1, counted, day: Some(today) };
+        commands.push(Command::Fold { node: east, segment });
+    }
+    // Two nodes have the same report of an engine.
+    let mut counted = Tally::default();
+    counted.add(&"cpa".parse().unwrap(), SetKind::Backup, &Counts::of(Counter::CpaResults, 3));
+    let report = EngineReport {
+        engine: EngineId([5; 16]),
+        number: 7,
+        received_ms: 0,
+        series: Series::of(process(117).0),
+        counted,
+        day: None,
+    };
+    for node in [east, west] {
+        commands.push(Command::CountReports { node, reports: vec![report.clone()] });
+    }
+    // The only node of site east restarts. So the ledger stores how long the site was down.
+    commands.extend([
+        Command::Close { node: east, epoch: Epoch(1), used: vec![] },
+        Command::Beat { beats: vec![], wall_ms: later + 601_000, elapsed_ms: 1_000 },
+        open(east, 2, 1, None),
+    ]);
+    // A node can't reach the vendor.
+    let [enrol, _, fail, ..] = cloud();
+    commands.extend([enrol, fail].map(Command::Cloud));
+    commands
+}
+
+/// A history with every command and every action of level 1. The ledger refuses none of them.
+fn history() -> Vec<Command> {
+    let [east, west, away] = [NodeId(1), NodeId(2), NodeId(3)];
+    let (first, second) = (PoolId(0), PoolId(1));
+    let mut commands = begun([(east, "east"), (west, "west"), (away, "west")]);
+    commands.extend([
+        open(east, 1, 0, None),
+        open(west, 2, 0, None),
+        beat(east, 1, 1),
+        operate(east, 1, 1, vec![draw(first, 10), draw(second, 3)]),
+        operate(west, 2, 1, vec![draw(first, 5)]),
+        operate(east, 1, 2, vec![give_back(3, 1), hand_over(1, west, 3)]),
+        operate(east, 1, 3, vec![Action::Forget { checkouts: vec![checkout(1)] }]),
+        operate(west, 2, 2, vec![merge(1, 6)]),
+        open(west, 3, 2, Some(0)),
+        Command::Lapse { allotments: vec![AllotmentId(5)] },
+        operate(east, 1, 4, vec![reclaim(7, 5)]),
+        Command::Thaw { allotments: vec![AllotmentId(5)] },
+        Command::Fence { node: west, epoch: Epoch(7), powered_off: true },
+        Command::Unfence { node: west },
+        open(west, 3, 7, None),
+        operate(west, 9, 1, vec![draw(first, 4)]),
+        Command::Close { node: west, epoch: Epoch(9), used: vec![line(10, 2)] },
+        ordered(Command::Remove { node: away }),
+        Command::DrawReceiptKey { secret: [4; 32] },
+        Command::RetireKeys { before: 1 },
+        retime(0, 40_000),
+        Command::Settle { change: 11 },
+        retime(11, 30_000),
+        Command::RaiseLevel { from: Level(1), to: Level(2) },
+    ]);
+    commands.extend(failover(west));
+    commands.extend(cloud().map(Command::Cloud));
+    commands
+}
+
+/// The commands about the vendor, without those that contain a document signed by the vendor.
+fn cloud() -> [CloudCommand; 6] {
+    let urls: Vec<Url> = vec!["https://licenses.example".parse().unwrap()];
+    let [one, two, three] = [1, 2, 3].map(|byte| Secret([byte; 32]));
+    let code = ActivationCode::of([1; 15]);
+    let identity = PublicKey(SigningKey::from_bytes(&one.0).verifying_key().to_bytes());
+    let body = format!(
+        r#"{{"format":1,"cluster":"{CLUSTER}","series":"{}","seq":1,"reply_key":"{two}","identity":"{identity}",
+        "serial":1,"keys":0,"reads":{{"entitlement":1,"keys":1}},"from":null,"to":"2026-11-25","nodes":[],
+        "usage":[],"backup":[],"code":"{code}"}}"#,
+        Series::of(CLUSTER.0),
+        two = "02".repeat(32),
+    );
+    let words = Words::of("refused");
+    let failure =
+        FailedAttempt { node: NodeId(1), url: urls[0].clone(), step: Step::Connect, words };
+    [
+        CloudCommand::Enrol { urls, code, identity: one },
+        CloudCommand::Cut { seq: 1, body: body.into_bytes(), reply_seed: two },
+        CloudCommand::NoteFailures { failures: vec![failure] },
+        CloudCommand::Rekey { identity: three },
+        CloudCommand::Ask,
+        CloudCommand::Reach { urls: Vec::new() },
+    ]
+}
+
+/// Operators' orders for sets and sites, and commands that let time pass and record usage.
+fn failover(west: NodeId) -> [Command; 11] {
+    let [all, spare]: [SetName; 2] = ["all", "spare"].map(|set| set.parse().unwrap());
+    let site: SiteName = "east".parse().unwrap();
+    let at_home = Placement {
+        home: Some(Home::At(site.clone())),
+        away: Some(Away::Idle),
+        keep: Some(4),
+        ..Placement::default()
+    };
+    let by_hand = Placement {
+        covers: Some(vec![site.clone()]),
+        activation: Some(Mode::Manual),
+        standing_down: Some(Mode::Auto),
+        activate_after_ms: Some(60_000),
+        ..Placement::default()
+    };
+    [
+        Command::Place { set: all, after: 0, placement: at_home },
+        ordered(Command::Activate { set: spare.clone(), for_ms: Some(600_000), is_drill: false }),
+        open(west, 4, 9, None),
+        operate(west, 13, 1, vec![draw(PoolId(2), 2)]),
+        Command::StandDown { set: spare.clone() },
+        ordered(Command::DrainSite { site: site.clone(), for_ms: Some(5_000) }),
+        Command::ResumeSite { site, drain: 40 },
+        Command::Place { set: spare, after: 0, placement: by_hand },
+        Command::Beat { beats: Vec::new(), wall_ms: 1_795_608_060_000, elapsed_ms: 60_000 },
+        fold(),
+        Command::Note {
+            node: NodeId(2),
+            change: MemberChange::UsageDropped(Dropped { first: 3, last: 4 }),
+        },
+    ]
+}
+
+fn fold() -> Command {
+    let mut counted = Tally::default();
+    for kind in [SetKind::Production, SetKind::Backup] {
+        counted.add(&"cpa".parse().unwrap(), kind, &Counts::of(Counter::Recognitions, 70_000));
+    }
+    let segment = Segment { series: Series::of(CLUSTER.0), number: 1, counted, day: None };
+    Command::Fold { node: NodeId(2), segment }
+}
+
+fn retime(after: u64, checkout_ttl_ms: u64) -> Command {
+    ordered(Command::SetTimings {
+        after,
+        timings: Timings { checkout_ttl_ms, ..Timings::default() },
+    })
+}
+
+/// The commands from the founding to the first lease.
+fn begun(nodes: [(NodeId, &str); 3]) -> Vec<Command> {
+    let key = SigningKey::from_bytes(&[7; 32]);
+    let founding = Founding {
+        cluster: CLUSTER,
+        timings: Timings::default(),
+        receipt_key: [3; 32],
+        trusted_keys: vec![key.verifying_key().to_bytes()],
+        level: Level(1),
+        contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
+    };
+    let mut commands = vec![ordered(Command::Found(founding))];
+    for (node, site) in nodes {
+        commands.push(Command::Admit { node, site: site.parse().unwrap(), name: node.into() });
+        commands.push(Command::Announce { node, announcement: announcement() });
+    }
+    let change = MemberChange::Reached { at: "east-1.example:7402".parse().unwrap() };
+    commands.extend([
+        Command::Note { node: NodeId(1), change },
+        Command::install(entitlement().seal(&key)),
+        Command::Day { day: "2026-11-25".parse().unwrap() },
+    ]);
+    commands
+}
+
+fn announcement() -> Announcement {
+    Announcement {
+        build: Words::of("0.1.0"),
+        level: Level(2),
+        engine_address: "east-1.example:7400".parse().ok(),
+        admin_address: None,
+        lends: true,
+        process: process(1),
+        provenance: Provenance::Moved,
+        host: None,
+        has_old_flag: false,
+    }
+}
+
+fn entitlement() -> Entitlement {
+    let line = |feature: &str, units| FeatureLine { feature: feature.parse().unwrap(), units };
+    let production = LicenseSet {
+        name: "all".parse().unwrap(),
+        kind: SetKind::Production,
+        home: None,
+        covers: Vec::new(),
+        starts: "2026-01-01".parse().unwrap(),
+        contract_end: "2027-12-31".parse().unwrap(),
+        maintenance_until: "2027-06-30".parse().unwrap(),
+        autonomy_s: None,
+        features: vec![line("asr.tier1", 40), line("cpa", 40)],
+    };
+    let backup = LicenseSet {
+        name: "spare".parse().unwrap(),
+        kind: SetKind::Backup,
+        home: Some("west".parse().unwrap()),
+        covers: vec!["east".parse().unwrap()],
+        ..production.clone()
+    };
+    Entitlement {
+        format: FORMAT,
+        cluster: CLUSTER,
+        serial: 1,
+        issued: "2026-11-25".parse().unwrap(),
+        customer: "Example Bank".to_owned(),
+        contact_days: 60,
+        sets: vec![production, backup],
+    }
+}
+
+fn ordered(command: Command) -> Command {
+    let order = Order { by: Words::of("anna"), reason: Words::of("a new rack") };
+    Command::Ordered { order, command: Box::new(command) }
+}
+
+fn open(node: NodeId, by: u8, after: u64, contest: Option<u64>) -> Command {
+    let (process, after) = (process(by), Epoch(after));
+    Command::Open { node, process, after, gone: vec![ProcessId([9; 16])], contest }
+}
+
+fn beat(node: NodeId, epoch: u64, seq: u64) -> Command {
+    let applied = Some(Ledger::default().checkpoint());
+    let beats = vec![Beat { node, epoch: Epoch(epoch), seq, knows: 0, applied }];
+    Command::Beat { beats, wall_ms: 1_795_608_000_000, elapsed_ms: 0 }
+}
+
+fn operate(node: NodeId, epoch: u64, operation: u64, actions: Vec<Action>) -> Command {
+    Command::Operate { node, epoch: Epoch(epoch), operation, actions }
+}
+
+fn draw(pool: PoolId, units: u64) -> Action {
+    Action::Draw { pool, units: some(units) }
+}
+
+fn give_back(allotment: u64, units: u64) -> Action {
+    Action::Return { allotment: AllotmentId(allotment), units: some(units) }
+}
+
+fn hand_over(counter: u64, to: NodeId, allotment: u64) -> Action {
+    Action::HandOver { checkout: checkout(counter), to, lines: vec![line(allotment, 2)] }
+}
+
+fn reclaim(counter: u64, allotment: u64) -> Action {
+    Action::Reclaim { checkout: checkout(counter), lines: vec![line(allotment, 2)] }
+}
+
+fn merge(counter: u64, allotment: u64) -> Action {
+    Action::Merge { checkout: checkout(counter), allotments: vec![AllotmentId(allotment)] }
+}
+
+fn line(allotment: u64, units: u64) -> LoanLine {
+    LoanLine { allotment: AllotmentId(allotment), units: some(units) }
+}
+
+fn some(units: u64) -> Units {
+    Units::new(units).unwrap()
+}
+
+fn checkout(counter: u64) -> CheckoutId {
+    CheckoutId::of(Epoch(1), counter)
+}
+
+fn process(number: u8) -> ProcessId {
+    ProcessId([number; 16])
+}

@@ -1,0 +1,11 @@
+//! Tests of ledger, steward and desks through their public API.
+
+#![expect(clippy::unwrap_used, reason = "a failed unwrap is how a test helper fails its test")]
+
+mod cluster;
+mod costs;
+mod golden;
+mod queues;
+mod scale;
+mod scenario;
+mod scenarios;

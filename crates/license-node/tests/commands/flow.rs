@@ -1,0 +1,285 @@
+//! Tests of the commands `keygen`, `sign` and `show`: their files, output and exit codes.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use tempfile::TempDir;
+
+const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
+const EXAMPLE: &str = include_str!("../../../../deploy/entitlement.example.toml");
+
+#[test]
+fn a_key_is_made_an_entitlement_signed_and_shown() {
+    let home = Folder::new();
+    let made = home.run(&["keygen", "--out", "keys"]);
+    let key_id = text(&made.stdout).strip_prefix("key      ").unwrap()[..16].to_owned();
+    assert!(key_id.bytes().all(|byte| byte.is_ascii_hexdigit()), "{key_id}");
+    let mode = fs::metadata(home.path("keys/vendor.private.pem")).unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o600);
+
+    home.write("example.toml", EXAMPLE);
+    let signed = home.run(&to_sign("example.toml", &["--cluster", CLUSTER]));
+    let summary = "  cluster   0123456789abcdef0123456789abcdef
+  serial    1, issued 2026-11-25
+  customer  \"Example Bank\"
+  contact   at least every 60 days
+
+  production set production, floating
+    2026-01-01 to 2030-12-31, maintenance until 2029-12-31
+    asr.tier1       200
+    asr.tier2       100
+    asr.tier3        60
+    asr.tier4        40
+    tts.chris       100
+    tts.emma        100
+    tts.lena         50
+    cpa             120
+
+  backup set backup, floating, covers east
+    2026-01-01 to 2030-12-31, maintenance until 2029-12-31
+    asr.tier1       100
+    asr.tier2        50
+    asr.tier3        30
+    asr.tier4        20
+    tts.chris        50
+    tts.emma         50
+    tts.lena         25
+    cpa              60
+";
+    assert_eq!(text(&signed.stdout), format!("signed out.json with key {key_id}\n{summary}"));
+
+    let shown = home.run(&["show", "out.json", "--trust", "keys/vendor.public.pem"]);
+    let head = format!("out.json names key {key_id}\n");
+    assert_eq!(
+        text(&shown.stdout),
+        format!("{head}{summary}\nverified: signed by a trusted key\n")
+    );
+    let unchecked = home.run(&["show", "out.json"]);
+    assert!(text(&unchecked.stdout).ends_with("signature not checked: give --trust PUBKEY\n"));
+}
+
+#[test]
+fn sign_replaces_an_older_entitlement_and_no_other_file() {
+    let home = Folder::with_key();
+    home.write("first.toml", &draft());
+    home.write("second.toml", &draft().replace("serial = 1", "serial = 2"));
+    home.run(&to_sign("first.toml", &[]));
+    home.run(&to_sign("second.toml", &[]));
+    let shown = home.run(&["show", "out.json"]);
+    assert!(text(&shown.stdout).contains("serial    2"), "{}", text(&shown.stdout));
+
+    let key = "keys/vendor.private.pem";
+    let before = fs::read(home.path(key)).unwrap();
+    let refused = ["sign", "--key", key, "--in", "first.toml", "--out", key];
+    home.refused(1, &refused, "exists and is no entitlement: choose another --out");
+    assert_eq!(fs::read(home.path(key)).unwrap(), before);
+}
+
+#[test]
+fn keys_are_never_overwritten() {
+    let home = Folder::with_key();
+    let before = fs::read(home.path("keys/vendor.private.pem")).unwrap();
+    home.refused(1, &["keygen", "--out", "keys"], "vendor.private.pem exists already");
+    assert_eq!(fs::read(home.path("keys/vendor.private.pem")).unwrap(), before);
+
+    home.write("keys/half.public.pem", "");
+    home.refused(1, &["keygen", "--out", "keys", "--name", "half"], "half.public.pem exists");
+    assert!(!home.path("keys/half.private.pem").exists(), "a private key without its public key");
+}
+
+#[test]
+fn sign_fills_in_a_missing_issue_date_and_missing_contact_days() {
+    let home = Folder::with_key();
+    home.write("in.toml", &draft().replace("issued = \"2026-11-25\"\n", ""));
+    let signed = text(&home.run(&to_sign("in.toml", &[])).stdout);
+    assert!(signed.contains("serial    1, issued 2"), "{signed}");
+    assert!(signed.contains("at least every 60 days"), "{signed}");
+}
+
+#[test]
+fn an_error_names_the_file_the_wrong_field_and_its_value() {
+    let units = "units = 5";
+    let rows = [
+        ("serial = 1", "serial = 0", "in.toml: serial = 0 is out of range: expected 1 or more"),
+        ("serial = 1", "serial = -1", "serial = -1"),
+        ("serial = 1\n", "", "missing field `serial`"),
+        ("serial = 1", "serial = 1\nextra = 2", "unknown field `extra`, expected one of"),
+        ("serial = 1", "serial = 1\ncontact_days = 59", "in.toml: contact_days = 59 is too short"),
+        ("Bank", "", "in.toml: customer has 0 characters: expected 1 to 120"),
+        ("2026-11-25", "2026-02-30", "date `2026-02-30` is not valid: expected a day of the years"),
+        ("\"2026-01-01\"", "2026-01-01", "expected a day of the years 1970 to 9999 in quotes"),
+        ("2030-12-31", "2025-12-31", "in.toml: set `all`: contract_end = 2025-12-31 is before"),
+        (CLUSTER, "123", "in.toml: cluster: ClusterId `123` is not valid: expected 32 hex"),
+        ("kind = \"production\"", "kind = \"spare\"", "unknown variant `spare`, expected `prod"),
+        ("kind = \"production\"", "kind = \"backup\"", "in.toml: set `all`: covers is empty"),
+        ("name = \"all\"", "name = \"All\"", "license set `All` is not valid: expected 1 to 48"),
+        ("\"cpa\"", "\"CPA\"", "feature `CPA` is not valid: expected 1 to 64 lower-case"),
+        (units, "units = 0", "in.toml: set `all`: feature `cpa`: units = 0 is out of range"),
+        (units, "units = -5", "`-5`, expected units as a whole number, 1 to 1000000000000"),
+        (units, "units = 1000000000001", "units = 1000000000001 is out of range: expected 1 to"),
+        (units, "units = 99999999999999999999", "units = 99999999999999999999"),
+        (units, "units = \"many\"", "expected units as a whole number, 1 to 1000000000000"),
+        ("{ feature", "{ feature = \"cpa\", units = 1 }, { feature", "`cpa` is listed twice"),
+        ("[[sets]]", "[[sets", "in.toml is not understood: TOML parse error at line 5"),
+    ];
+    let home = Folder::with_key();
+    for (from, to, expected) in rows {
+        let changed = draft().replace(from, to);
+        assert_ne!(changed, draft(), "`{from}` is not in the draft");
+        home.write("in.toml", &changed);
+        home.refused(1, &to_sign("in.toml", &[]), expected);
+        assert!(!home.path("out.json").exists(), "{expected}: something was signed");
+    }
+}
+
+#[test]
+fn wrong_arguments_end_with_an_exit_code_and_the_cause() {
+    let home = Folder::with_key();
+    home.run(&["keygen", "--out", "keys", "--name", "other"]);
+    home.write("in.toml", &draft());
+    home.write("no-cluster.toml", &draft().replace(&format!("cluster = \"{CLUSTER}\"\n"), ""));
+    home.write("garbage", "garbage");
+    home.run(&to_sign("in.toml", &[]));
+    let sealed = fs::read_to_string(home.path("out.json")).unwrap();
+    home.write("cut.json", &sealed[..sealed.len() / 2]);
+    // The program stops reading one byte after the limit of 1 MiB.
+    home.write("large.json", &" ".repeat(2 << 20));
+    let other = "f".repeat(32);
+    let with_key = |key| ["sign", "--key", key, "--in", "in.toml", "--out", "new.json"];
+    let rows: Vec<(i32, Vec<&str>, &str)> = vec![
+        (2, vec![], "Usage"),
+        (2, vec!["sing"], "unrecognized subcommand"),
+        (2, vec!["keygen"], "--out <DIR>"),
+        (2, vec!["keygen", "--out", "keys", "--name", "../x"], "expected 1 to 64 letters"),
+        (2, to_sign("in.toml", &["--cluster", "12"]), "ClusterId `12` is not valid: expected 32"),
+        (1, to_sign("no.toml", &[]), "cannot read no.toml: No such file"),
+        (1, to_sign("no-cluster.toml", &[]), "no-cluster.toml: cluster: missing: add cluster ="),
+        (1, to_sign("in.toml", &["--cluster", &other]), "in.toml: cluster: the file says 0123"),
+        (1, with_key("no.pem").to_vec(), "cannot read key file no.pem: No such file"),
+        (1, with_key("garbage").to_vec(), "key file garbage is not an Ed25519 private key"),
+        (1, with_key("keys/vendor.public.pem").to_vec(), "is not an Ed25519 private key"),
+        (1, vec!["keygen", "--out", "garbage"], "cannot make the folder garbage"),
+        (1, vec!["show", "no.json"], "cannot read no.json: No such file"),
+        (1, vec!["show", "garbage"], "garbage: not an entitlement, or cut off"),
+        (1, vec!["show", "cut.json"], "cut.json: not an entitlement, or cut off: EOF"),
+        (
+            1,
+            vec!["show", "large.json"],
+            "large.json: 1048577 bytes are too many for an entitlement",
+        ),
+        (
+            1,
+            vec!["show", "out.json", "--trust", "keys/other.public.pem"],
+            "out.json: signed with unknown key",
+        ),
+        (
+            1,
+            vec!["show", "out.json", "--trust", "keys/other.private.pem"],
+            "keys/other.private.pem is not an Ed25519 public key",
+        ),
+    ];
+    for (code, arguments, expected) in rows {
+        home.refused(code, &arguments, expected);
+        assert!(!home.path("new.json").exists(), "{expected}: something was signed");
+    }
+}
+
+#[test]
+fn show_prints_an_entitlement_with_a_wrong_signature_and_fails() {
+    let home = Folder::with_key();
+    home.write("one.toml", &draft());
+    home.write("two.toml", &draft().replace("units = 5", "units = 500"));
+    let signature_at = "\"signatures\"";
+    home.run(&to_sign("one.toml", &[]));
+    let one = fs::read_to_string(home.path("out.json")).unwrap();
+    home.run(&to_sign("two.toml", &[]));
+    let two = fs::read_to_string(home.path("out.json")).unwrap();
+    let (content, _) = two.split_once(signature_at).unwrap();
+    let (_, signature) = one.split_once(signature_at).unwrap();
+    home.write("forged.json", &format!("{content}{signature_at}{signature}"));
+
+    let show = ["show", "forged.json", "--trust", "keys/vendor.public.pem"];
+    let output = home.refused(1, &show, "forged.json: wrong signature of key");
+    let shown = text(&output.stdout);
+    assert!(shown.contains("500") && !shown.contains("verified"), "{shown}");
+}
+
+/// A temporary folder in which the program runs.
+struct Folder {
+    folder: TempDir,
+}
+
+impl Folder {
+    fn new() -> Self {
+        Self { folder: tempfile::tempdir().expect("a temporary folder") }
+    }
+
+    fn with_key() -> Self {
+        let home = Self::new();
+        home.run(&["keygen", "--out", "keys"]);
+        home
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    fn write(&self, name: &str, content: &str) {
+        fs::write(self.path(name), content).expect("the file is written");
+    }
+
+    /// Runs a command that must succeed.
+    fn run(&self, arguments: &[&str]) -> Output {
+        let output = start(self.folder.path(), arguments);
+        assert!(output.status.success(), "{arguments:?}: {}", text(&output.stderr));
+        assert!(output.stderr.is_empty(), "{arguments:?}: {}", text(&output.stderr));
+        output
+    }
+
+    /// Runs a command that must end with `code`, and print `expected` to standard error.
+    fn refused(&self, code: i32, arguments: &[&str], expected: &str) -> Output {
+        let output = start(self.folder.path(), arguments);
+        let error = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(code), "{arguments:?}: {error}");
+        assert!(error.contains(expected), "{arguments:?}: expected {expected}: {error}");
+        output
+    }
+}
+
+fn start(folder: &Path, arguments: &[&str]) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_license-node"))
+        .args(arguments)
+        .current_dir(folder)
+        .output()
+        .expect("the program starts")
+}
+
+/// Returns the arguments that sign the file `input`.
+fn to_sign<'a>(input: &'a str, more: &[&'a str]) -> Vec<&'a str> {
+    let all = ["sign", "--key", "keys/vendor.private.pem", "--in", input, "--out", "out.json"];
+    [&all[..], more].concat()
+}
+
+/// Returns the TOML of a small entitlement, which is not signed yet.
+fn draft() -> String {
+    format!(
+        r#"cluster = "{CLUSTER}"
+serial = 1
+issued = "2026-11-25"
+customer = "Bank"
+[[sets]]
+name = "all"
+kind = "production"
+starts = "2026-01-01"
+contract_end = "2030-12-31"
+maintenance_until = "2029-12-31"
+features = [{{ feature = "cpa", units = 5 }}]
+"#
+    )
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}

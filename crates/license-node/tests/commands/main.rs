@@ -1,0 +1,5 @@
+//! Tests of the program `license-node`.
+
+mod business;
+mod calendar;
+mod flow;

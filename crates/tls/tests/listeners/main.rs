@@ -1,0 +1,7 @@
+//! Tests of listeners and connectors on loopback.
+
+#![expect(clippy::unwrap_used, reason = "a failed unwrap is how a test helper fails its test")]
+
+mod authorities;
+mod connections;
+mod support;

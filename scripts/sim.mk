@@ -1,0 +1,39 @@
+# The simulations of `make sim`. `make NAME` does the same as `make sim T=NAME`.
+
+SEEDS ?= 100000
+# How many cases each test of `fuzz` runs.
+CASES ?= 100000
+
+RESULTS := docs/testing/results
+SIMULATOR := $(CARGO) run --locked --profile sim --package leasehold-sim --
+
+cluster: tools ## Nodes and engines under faults (SEEDS=100000)
+	$(STAGE) "simulator, $(SEEDS) seeds" $(SIMULATOR) --seeds 0..$(SEEDS) $(ARGS)
+
+mutations: tools ## The same with one rule removed at a time; note the results
+	$(STAGE) "removed rules" $(SIMULATOR) --mutations --results $(RESULTS)/mutations.json
+
+metering: tools ## The counted usage; note the results (SEEDS=100000)
+	$(STAGE) "what is used, $(SEEDS) seeds" $(SIMULATOR) --metering 0..$(SEEDS) --results $(RESULTS)/metering.json
+
+vendor: tools ## Days with a vendor that can't always be reached; note the results (SEEDS=100000)
+	$(STAGE) "vendor, $(SEEDS) seeds" $(SIMULATOR) --vendor 0..$(SEEDS) --results $(RESULTS)/vendor.json
+
+members: programs ## Consensus and membership; note the results (SEEDS=100000)
+	$(STAGE) "members, $(SEEDS) seeds" target/debug/leasehold-members-sim --seeds 0..$(SEEDS) \
+		--results $(RESULTS)/members.json
+
+model: programs ## Every state of the small model; note the results (ARGS=--large: wider bounds)
+	$(STAGE) "exhaustive model" target/debug/leasehold-model $(ARGS) --results $(RESULTS)/model.json
+
+traces: tools ## Print a digest of all that the machines do in 1,000 seeds: a pure move does not change it
+	$(STAGE) "simulator" $(CARGO) build --locked --workspace --bin leasehold-sim
+	$(STAGE) "traces" target/debug/leasehold-sim --digest 0..1000
+
+cuts: tools ## 10,000 power cuts: each keeps another part of what was not synced
+	$(STAGE) "power cuts" env LEASEHOLD_POWER_CUTS=10000 scripts/nextest --profile slow \
+		--package leasehold-storage --package leasehold-features --lib after_a_power_cut
+
+fuzz: tools ## Send the machines anything that a peer may send, in a release build (CASES=100000)
+	$(STAGE) "fuzzing, $(CASES) cases each" env LEASEHOLD_FUZZ_CASES=$(CASES) PROPTEST_CASES=$(CASES) \
+		cargo test --locked --release --package leasehold-core --package leasehold-terms --lib fuzz

@@ -1,0 +1,65 @@
+# The suites of `make slow`. `make NAME` does the same as `make slow T=NAME`.
+
+# How many seconds `attacks` runs for each build.
+SECONDS ?= 600
+# How often `upgrade` upgrades a cluster and takes it back.
+UPGRADES ?= 10
+# How often `stops` stops the leader.
+STOPS ?= 50
+# How many minutes `clients` runs. The default of MINUTES is that of `make chaos`.
+CLIENT_MINUTES := $(if $(filter command line,$(origin MINUTES)),$(MINUTES),10)
+
+SLOW_PROFILE := scripts/test-tools scripts/nextest --workspace --profile slow
+SLOW_TESTS := $(SLOW_PROFILE) --run-ignored all
+# One test after the other, and each shows what it measures.
+MEASURED_TESTS := $(SLOW_TESTS) --no-capture
+
+alerts: test-programs ## Each alert fires from the metrics of real nodes, and none in an ordinary week
+	$(STAGE) "alerts" $(SLOW_TESTS) --test real alerts::
+
+attacks: build test-programs ## Attack both builds as a client without rights could; note the results (SECONDS=600)
+	$(STAGE) "attacks" scripts/attacks $(SECONDS)
+
+clients: test-programs ## The engines in examples call while their nodes have faults (MINUTES=10)
+	$(STAGE) "engines in three languages" env LEASEHOLD_MINUTES=$(CLIENT_MINUTES) \
+		$(MEASURED_TESTS) --test real examples::engines_in_three_languages
+
+dashboard: programs ## All pages and twelve incidents in Chromium, as root; screenshots in target/dashboard
+	$(STAGE) "tools" scripts/setup test
+	$(STAGE) "dashboard" tests/dashboard/run --all
+
+endurance: test-programs ## Long partitions, failing sites, dying leaders and restarts, at full length
+	$(STAGE) "endurance" $(SLOW_PROFILE) --run-ignored only --no-capture \
+		--filterset 'test(/^(autonomy|single_node|sites|three_nodes|usage|wan)::/)'
+
+exchange: test-programs ## The leader dies 20 times at each moment of an exchange; note the results
+	$(STAGE) "exchanges" scripts/exchange
+
+homecoming: test-programs ## A site of 100 running calls dies and returns, and the calls go home
+	$(STAGE) "a site returns" $(MEASURED_TESTS) --test real returning_site::
+
+killed-vendor: test-programs ## Kill license-node at each step of an exchange, an order, a backup and a restore
+	$(STAGE) "license-node is killed" $(SLOW_TESTS) --test real killed_vendor::
+
+restored-vendor: test-programs ## Restore a License Node from last week's backup, while 100 clusters have newer data
+	$(STAGE) "a vendor is restored" $(SLOW_TESTS) --test real restored_vendor::
+
+scale: tools ## Measure history and dashboard with 1,000 features on 100 simulated nodes
+	$(STAGE) "a large cluster" $(RELEASE_CARGO) test --locked --release --package leasehold-node --lib \
+		scale:: -- --ignored --nocapture
+
+sdk: packages test-programs ## Install each SDK, try it through faults and under memory checkers, and measure it
+	$(STAGE) "tools" scripts/setup sdk-test
+	$(STAGE) "installed packages" tests/conformance/all
+	$(STAGE) "AddressSanitizer and valgrind" tests/conformance/run --memory
+	$(STAGE) "phone menu" examples/ivr/run
+
+stops: test-programs ## Stop the leader, also while another node is frozen or stopped (STOPS=50)
+	$(STAGE) "stops" env LEASEHOLD_STOPS=$(STOPS) $(MEASURED_TESTS) --test real planned_stops::
+
+takeover: build test-programs ## A node with tens of thousands of calls ends, on the release build; note the results
+	$(STAGE) "takeovers" scripts/takeover
+
+upgrade: test-programs ## From the newest release to this version and back, while engines of both call (UPGRADES=10)
+	$(STAGE) "programs of the release" scripts/released-programs
+	$(STAGE) "upgrades" env LEASEHOLD_UPGRADES=$(UPGRADES) $(MEASURED_TESTS) --test real upgrade::

@@ -1,0 +1,8 @@
+//! The dashboard of real nodes in Chromium. The tests themselves are in `tests/dashboard`.
+
+use crate::scripts::assert_succeeds;
+
+#[test]
+fn the_dashboard_works_in_a_browser() {
+    assert_succeeds("tests/dashboard/run", &[]);
+}

@@ -1,0 +1,6 @@
+//! Short runs of each simulation. `make sim` runs long ones.
+
+mod crowd;
+mod mutations;
+mod seeds;
+mod vendor;
