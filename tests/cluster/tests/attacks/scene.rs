@@ -28,7 +28,7 @@ const ATTACK_S: u64 = 10;
 const CONTROL: Duration = Duration::from_secs(2);
 /// How long the node may take to recover afterwards.
 const RECOVERY: Duration = Duration::from_secs(2);
-/// A wait that no caller notices.
+/// A wait that no caller notices. This is the limit if the test has the machine for itself.
 const UNFELT: Duration = Duration::from_millis(100);
 
 pub(crate) struct Scene {
@@ -113,7 +113,9 @@ impl Scene {
         memory_max_mib: u64,
         arguments: &[&str],
     ) {
-        let control = self.wait_beside_work().await;
+        let (control, processor_share) = self.wait_beside_work().await;
+        // An attack keeps the node busy, so waits grow as other programs take processor time.
+        let unfelt = UNFELT.div_f64(processor_share);
         let process = self.cluster.process(1).id();
         let before = memory_mib(process);
         let ports = self.cluster.layout(1).ports;
@@ -159,8 +161,8 @@ impl Scene {
         assert_clean(self.engines.record(), &ENTITLED);
         let lease_s = Shape::quick().timings.lease_ms as f64 / 1_000.0;
         assert!(lease_left_s > lease_s / 2.0, "the lease had only {lease_left_s} s left");
-        assert!(felt < (3 * control).max(UNFELT), "new calls: {felt:?}, before {control:?}");
-        assert!(after < control.max(UNFELT), "new calls: {after:?} afterwards, before {control:?}");
+        assert!(felt < (3 * control).max(unfelt), "new calls: {felt:?}, limit {unfelt:?}");
+        assert!(after < control.max(unfelt), "new calls: {after:?} afterwards, limit {unfelt:?}");
         assert!(memory < memory_max_mib, "the memory grew by {memory} MiB");
         assert!(connections >= connections_least, "only {connections} connections at once");
     }
@@ -173,8 +175,12 @@ impl Scene {
         counted.iter().filter_map(|series| value_of::<u64>(&page, series)).sum()
     }
 
-    /// The waits of new calls while busy threads of this test use all processors.
-    async fn wait_beside_work(&mut self) -> Duration {
+    /// The waits of new calls while busy threads of this test use all processors. Also returns
+    /// the share of these processors that test and node get: 0.5 if another program has one of two.
+    async fn wait_beside_work(&mut self) -> (Duration, f64) {
+        let processes = [std::process::id(), self.cluster.process(1).id()];
+        let used = || processes.into_iter().map(cpu_time).sum::<Duration>();
+        let (began, used_before) = (Instant::now(), used());
         let is_over = Arc::new(AtomicBool::new(false));
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let work = || {
@@ -185,11 +191,12 @@ impl Scene {
         self.new_calls();
         pass_time(CONTROL).await;
         let (_, waited) = self.new_calls();
+        let share = (used() - used_before).div_duration_f64(began.elapsed()) / processors as f64;
         is_over.store(true, Ordering::Relaxed);
         for thread in work {
             thread.join().expect("it does nothing");
         }
-        waited
+        (waited, share.min(1.0))
     }
 
     /// The number of new calls since the last use of this function, and the 99th percentile of
