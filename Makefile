@@ -2,7 +2,8 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo build packages ivr sbom check test lint slow sim chaos bench record tools programs test-programs
+.PHONY: help demo build packages ivr sbom check test lint slow sim chaos bench record tools \
+	test-packages programs test-programs test-tools
 # Tests that measure time must not run beside a build.
 .NOTPARALLEL:
 
@@ -13,7 +14,7 @@ export PATH := $(PATH):$(HOME)/.cargo/bin
 ARGS ?=
 # The seeds of the simulator in `make test`.
 TEST_SEEDS ?= 2000
-# How many tests on real processes run at the same time. The default is in .config/nextest.toml.
+# The threads of nextest. A cluster takes one, and a test that computes takes four: see .config/nextest.toml.
 ifdef TEST_THREADS
 export NEXTEST_TEST_THREADS := $(TEST_THREADS)
 endif
@@ -51,11 +52,11 @@ ivr: programs ## Hear it work: a phone menu with real speech engines, while a no
 sbom: tools ## List what each program of a release is made of, as CycloneDX, in target/release
 	$(STAGE) "parts of the programs" scripts/sbom
 
-check: ## After a change: formatting, clippy, the in-process tests of the changed crates, 200 seeds
+check: ## After a change: formatting, clippy, in-process tests of the changed crates, 200 seeds (BASE=COMMIT)
 	$(STAGE) "tools" scripts/setup check
 	@. scripts/env; scripts/check $(BASE)
 
-test: test-programs ## Run the tests, as CI does (ARGS=partitions runs those with this in their name)
+test: test-tools ## Run the tests, as CI does (ARGS=partitions runs those with this in their name)
 	$(STAGE) "manual" scripts/check-manual
 	$(STAGE) "examples in the documentation" $(CARGO) test --locked --doc --quiet \
 		--package leasehold-client --package leasehold-features
@@ -79,7 +80,7 @@ lint: ## Formatting, clippy, crate arrows, shape, docs, dependencies: all withou
 	$(STAGE) "documentation" env RUSTDOCFLAGS="--deny warnings" \
 		$(CARGO) doc --locked --workspace --no-deps
 
-slow: ## Run the tests that take too long for `make test`: all of them, for hours, or T=NAME
+slow: ## Run one suite of long tests (T=NAME), or all suites: as root, for hours; some rewrite docs/testing/results
 	@$(call run,scripts/slow.mk,$(or $(T),$(call names,scripts/slow.mk)))
 
 sim: ## Run a long simulation on all cores: that of a cluster, or T=NAME
@@ -105,9 +106,13 @@ tools:
 programs: tools
 	$(STAGE) "programs" $(CARGO) build --locked --workspace
 
-test-programs:
-	$(STAGE) "tools" scripts/setup test
+test-programs: tools
 	$(STAGE) "programs and tests" $(CARGO) build --locked --workspace --lib --bins --tests --examples
+
+test-packages:
+	$(STAGE) "tools of tests" scripts/setup test
+
+test-tools: test-packages test-programs
 	$(STAGE) "SDKs, engines in other languages, Prometheus" scripts/test-tools --prepare
 
 # The values of T are the targets with `##` in a file.

@@ -32,7 +32,7 @@ traces: tools ## Print a digest of all that the machines do in 1,000 seeds: a pu
 
 cuts: tools ## 10,000 power cuts: each keeps another part of what was not synced
 	$(STAGE) "power cuts" env LEASEHOLD_POWER_CUTS=10000 scripts/nextest --profile slow \
-		--package leasehold-storage --package leasehold-features --lib after_a_power_cut
+		--package leasehold-storage --package leasehold-features after_a_power_cut
 
 fuzz: tools ## Send the machines anything that a peer may send, in a release build (CASES=100000)
 	$(STAGE) "fuzzing, $(CASES) cases each" env LEASEHOLD_FUZZ_CASES=$(CASES) PROPTEST_CASES=$(CASES) \

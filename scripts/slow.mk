@@ -9,28 +9,28 @@ STOPS ?= 50
 # How many minutes `clients` runs. The default of MINUTES is that of `make chaos`.
 CLIENT_MINUTES := $(if $(filter command line,$(origin MINUTES)),$(MINUTES),10)
 
-SLOW_PROFILE := scripts/test-tools scripts/nextest --workspace --profile slow
+SLOW_PROFILE := scripts/nextest --workspace --profile slow
 SLOW_TESTS := $(SLOW_PROFILE) --run-ignored all
 # One test after the other, and each shows what it measures.
 MEASURED_TESTS := $(SLOW_TESTS) --no-capture
 
-alerts: test-programs ## Each alert fires from the metrics of real nodes, and none in an ordinary week
-	$(STAGE) "alerts" $(SLOW_TESTS) --test real alerts::
+alerts: test-tools ## Each alert fires from the metrics of real nodes, and none in an ordinary week
+	$(STAGE) "alerts" scripts/test-tools $(SLOW_TESTS) --test real alerts::
 
 attacks: build test-programs ## Attack both builds as a client without rights could; note the results (SECONDS=600)
 	$(STAGE) "attacks" scripts/attacks $(SECONDS)
 
-clients: test-programs ## The engines in examples call while their nodes have faults (MINUTES=10)
+clients: test-tools ## The engines in examples call while their nodes have faults (MINUTES=10)
 	$(STAGE) "engines in three languages" env LEASEHOLD_MINUTES=$(CLIENT_MINUTES) \
-		$(MEASURED_TESTS) --test real examples::engines_in_three_languages
+		scripts/test-tools $(MEASURED_TESTS) --test real examples::engines_in_three_languages
 
-dashboard: programs ## All pages and twelve incidents in Chromium, as root; screenshots in target/dashboard
-	$(STAGE) "tools" scripts/setup test
+dashboard: test-packages programs ## All pages and twelve incidents in Chromium, as root; screenshots in target/dashboard
 	$(STAGE) "dashboard" tests/dashboard/run --all
 
 endurance: test-programs ## Long partitions, failing sites, dying leaders and restarts, at full length
 	$(STAGE) "endurance" $(SLOW_PROFILE) --run-ignored only --no-capture \
-		--filterset 'test(/^(autonomy|single_node|sites|three_nodes|usage|wan)::/)'
+		--filterset 'test(/^(autonomy|single_node|sites|three_nodes|usage)::/)'
+	$(STAGE) "distant sites" $(MEASURED_TESTS) --test real wan::
 
 exchange: test-programs ## The leader dies 20 times at each moment of an exchange; note the results
 	$(STAGE) "exchanges" scripts/exchange
@@ -62,4 +62,5 @@ takeover: build test-programs ## A node with tens of thousands of calls ends, on
 
 upgrade: test-programs ## From the newest release to this version and back, while engines of both call (UPGRADES=10)
 	$(STAGE) "programs of the release" scripts/released-programs
-	$(STAGE) "upgrades" env LEASEHOLD_UPGRADES=$(UPGRADES) $(MEASURED_TESTS) --test real upgrade::
+	$(STAGE) "upgrades" env LEASEHOLD_UPGRADES=$(UPGRADES) LEASEHOLD_RELEASED="$$(scripts/released-programs)" \
+		$(MEASURED_TESTS) --test real upgrade::

@@ -1,4 +1,4 @@
-//! Turns the results of runs into the files from which docs/testing.md is made.
+//! Turns the results of runs into the files of docs/testing/results.
 
 use std::collections::BTreeMap;
 
