@@ -59,6 +59,8 @@ impl Engine {
             .args(cluster.certificate_options("engine"))
             .args(["--features", "asr.tier1,tts.emma", "--calls", "10"])
             .args(["--call-seconds", &call_seconds.to_string()])
+            // With these, a JVM needs less processor time to start.
+            .env("JAVA_TOOL_OPTIONS", "-XX:+UseSerialGC -XX:TieredStopAtLevel=1")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -67,7 +69,11 @@ impl Engine {
         let mut printed = BufReader::new(process.stdout.take().unwrap());
         let mut line = String::new();
         printed.read_line(&mut line).unwrap();
-        assert_eq!(line, "calling\n");
+        if line != "calling\n" {
+            // The engine ends when its input does.
+            let errors = process.wait_with_output().unwrap().stderr;
+            panic!("the calls have not begun: {line}{}", String::from_utf8_lossy(&errors));
+        }
         Some(Self { process, printed })
     }
 
