@@ -14,10 +14,8 @@ export PATH := $(PATH):$(HOME)/.cargo/bin
 ARGS ?=
 # The seeds of the simulator in `make test`.
 TEST_SEEDS ?= 2000
-# The threads of nextest. A cluster takes one, and a test that computes takes four: see .config/nextest.toml.
-ifdef TEST_THREADS
-export NEXTEST_TEST_THREADS := $(TEST_THREADS)
-endif
+# The threads of nextest in `make test`. A cluster takes one, and a test that computes takes four.
+TEST_THREADS ?= $$(scripts/test-threads)
 # How many minutes `make chaos` runs, and the seed of its faults.
 MINUTES ?= 30
 SEED ?= 1
@@ -60,7 +58,8 @@ test: test-tools ## Run the tests, as CI does (ARGS=partitions runs those with t
 	$(STAGE) "manual" scripts/check-manual
 	$(STAGE) "examples in the documentation" $(CARGO) test --locked --doc --quiet \
 		--package leasehold-client --package leasehold-features
-	$(STAGE) "tests" env LEASEHOLD_SIM_SEEDS=$(TEST_SEEDS) scripts/test-tools scripts/nextest --workspace $(ARGS)
+	$(STAGE) "tests" env LEASEHOLD_SIM_SEEDS=$(TEST_SEEDS) NEXTEST_TEST_THREADS=$(TEST_THREADS) \
+		scripts/test-tools scripts/nextest --workspace $(ARGS)
 
 lint: ## Formatting, clippy, crate arrows, shape, docs, dependencies: all without a warning
 	$(STAGE) "tools" scripts/setup lint

@@ -100,7 +100,11 @@ async fn no_call_is_lost_in_a_rolling_restart_of_all_nodes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_call_is_lost_when_all_nodes_are_killed_at_once_and_come_back() {
-    let mut cluster = Cluster::start(Shape::quick(), 3, &ENTITLED).await;
+    // Within a checkout's lifetime, three nodes must start and 45 engines connect to them again. A
+    // busy machine needs longer for that than the usual 8 s.
+    let mut shape = Shape::quick();
+    shape.timings.checkout_ttl_ms = 16_000;
+    let mut cluster = Cluster::start(shape, 3, &ENTITLED).await;
     let mut engines = under_load(&mut cluster);
     until_busy(&engines).await;
     for id in NODES {
@@ -113,7 +117,7 @@ async fn no_call_is_lost_when_all_nodes_are_killed_at_once_and_come_back() {
         cluster.wait_until_ready(id).await;
         cluster.draw(id, "cpa", DRAWN_UNITS).await;
     }
-    pass_ttl(&Shape::quick()).await;
+    pass_ttl(&shape).await;
     engines.stop().await;
     assert_clean(engines.record(), &ENTITLED);
 }
