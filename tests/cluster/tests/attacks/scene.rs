@@ -161,8 +161,10 @@ impl Scene {
         assert_clean(self.engines.record(), &ENTITLED);
         let lease_s = Shape::quick().timings.lease_ms as f64 / 1_000.0;
         assert!(lease_left_s > lease_s / 2.0, "the lease had only {lease_left_s} s left");
-        assert!(felt < (3 * control).max(unfelt), "new calls: {felt:?}, limit {unfelt:?}");
-        assert!(after < control.max(unfelt), "new calls: {after:?} afterwards, limit {unfelt:?}");
+        let limit = (3 * control).max(unfelt);
+        assert!(felt < limit, "new calls: {felt:?}, limit {limit:?}, before {control:?}");
+        let limit = control.max(unfelt);
+        assert!(after < limit, "new calls: {after:?} afterwards, limit {limit:?}");
         assert!(memory < memory_max_mib, "the memory grew by {memory} MiB");
         assert!(connections >= connections_least, "only {connections} connections at once");
     }
