@@ -56,6 +56,7 @@ check: ## After a change: formatting, clippy, in-process tests of the changed cr
 
 test: test-tools ## Run the tests, as CI does (ARGS=partitions runs those with this in their name)
 	$(STAGE) "manual" scripts/check-manual
+	$(STAGE) "serialized names" scripts/check-serialized-names
 	$(STAGE) "examples in the documentation" $(CARGO) test --locked --doc --quiet \
 		--package leasehold-client --package leasehold-features
 	$(STAGE) "tests" env LEASEHOLD_SIM_SEEDS=$(TEST_SEEDS) NEXTEST_TEST_THREADS=$(TEST_THREADS) \

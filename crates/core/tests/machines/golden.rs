@@ -13,7 +13,7 @@
 //!
 //! After the release, the file must not change.
 
-use std::fmt::{Debug, Write};
+use std::fmt::Write;
 use std::path::Path;
 
 use leasehold_core::entitlement::{
@@ -107,24 +107,25 @@ fn split_row(row: &str) -> (&str, &str) {
     row.split_once(' ').unwrap()
 }
 
-fn name_of(command: &impl Debug) -> String {
-    format!("{command:?}").chars().take_while(|letter| letter.is_alphabetic()).collect()
+/// The name under which a command is stored: the first string of its JSON.
+fn name_of(command: &Command) -> String {
+    serde_json::to_string(command).unwrap().split('"').nth(1).unwrap().to_owned()
 }
 
 /// The encoding of the log, of snapshots and of messages between nodes, as hex digits.
-fn encoded(value: &impl Serialize) -> String {
+pub(crate) fn encoded(value: &impl Serialize) -> String {
     let bytes = rmp_serde::to_vec_named(value).unwrap();
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn decoded<T: DeserializeOwned>(hex: &str) -> T {
+pub(crate) fn decoded<T: DeserializeOwned>(hex: &str) -> T {
     let digits = hex.as_bytes().chunks(2).map(|pair| std::str::from_utf8(pair).unwrap());
     let bytes: Vec<u8> = digits.map(|pair| u8::from_str_radix(pair, 16).unwrap()).collect();
     rmp_serde::from_slice(&bytes).unwrap()
 }
 
 /// A history with everything that level 2 has added.
-fn history_of_level_2() -> Vec<Command> {
+pub(crate) fn history_of_level_2() -> Vec<Command> {
     let [east, west, away] = [NodeId(1), NodeId(2), NodeId(3)];
     let mut commands = begun([(east, "east"), (west, "west"), (away, "west")]);
     let wrong = MemberChange::ClockWrong { ahead_s: -31_536_000 };
@@ -189,7 +190,7 @@ fn history_of_level_2() -> Vec<Command> {
 }
 
 /// A history with every command and every action of level 1. The ledger refuses none of them.
-fn history() -> Vec<Command> {
+pub(crate) fn history() -> Vec<Command> {
     let [east, west, away] = [NodeId(1), NodeId(2), NodeId(3)];
     let (first, second) = (PoolId(0), PoolId(1));
     let mut commands = begun([(east, "east"), (west, "west"), (away, "west")]);

@@ -5,6 +5,7 @@
 mod cluster;
 mod costs;
 mod golden;
+mod messages;
 mod queues;
 mod scale;
 mod scenario;

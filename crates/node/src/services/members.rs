@@ -156,9 +156,10 @@ fn may_propose(from: NodeId, command: &Command) -> bool {
     }
 }
 
-/// The name of a command, without its contents, which may be secret.
+/// The name under which a command is stored, without its contents, which may be secret.
 fn name_of(command: &Command) -> String {
-    format!("{command:?}").chars().take_while(|letter| letter.is_alphanumeric()).collect()
+    let json = serde_json::to_string(command).unwrap_or_default();
+    json.split('"').nth(1).unwrap_or_default().to_owned()
 }
 
 fn order(by: &str, reason: &str) -> Order {
