@@ -14,25 +14,27 @@
 //!
 //! * No queue grows without limit: a full mailbox rejects requests at once.
 //! * Every ask ends: with the answer, or with `Overloaded`, `Stopped` or `TimedOut`.
-//! * If an actor of [`Stage::spawn`] fails, the process stops, one stage after another.
-//! * An actor of [`Stage::spawn_restarted`] is called an edge actor. An edge actor that fails is
-//!   started again after a wait. For example, a failing courier must never stop licensing.
-//! * An actor may keep its state in a [`Seat`]. Then a caller that finds the seat free does the work
+//! * If an actor of [`ShutdownStage::spawn`] fails, the process stops, one stage after another.
+//! * An actor of [`ShutdownStage::spawn_restartable`] is called an edge actor. An edge actor that fails is
+//!   started again after a wait. For example, a failing vendor sync must never stop licensing.
+//! * An actor may keep its state in a [`CombiningLock`]. Then a caller that finds the seat free does the work
 //!   itself.
 //! * There is no registry and no global state, so several systems can run in one process.
 //!
 //! A mailbox sends its metrics to the recorder that is installed when the mailbox is made. So
 //! install the recorder first.
 
+mod combining_lock;
 mod mailbox;
-mod seat;
 mod system;
 mod thread;
 
+pub use combining_lock::{CallerPanicked, CombiningLock, CombiningLockOwner};
 pub use mailbox::{AskError, Inbox, Mailbox, ReplyTo, mailbox};
-pub use seat::{CallerPanicked, Seat, Seated};
-pub use system::{Actor, ActorFailed, ActorState, Backoff, BoxError, Stage, System};
-pub use thread::{on_own_thread, on_own_threads};
+pub use system::{
+    ActorFailure, ActorState, ActorSystem, Backoff, BoxError, ShutdownStage, SupervisedActor,
+};
+pub use thread::{run_on_dedicated_pool, run_on_dedicated_thread};
 /// Each actor gets a token, which is cancelled when the actor has to stop.
 pub use tokio_util::sync::CancellationToken;
 

@@ -17,12 +17,12 @@ pub fn mailbox<R>(name: &'static str, capacity: usize) -> (Mailbox<R>, Inbox<R>)
     let (sender, receiver) = mpsc::channel(capacity);
     let depth = metrics::gauge!("leasehold_actor_mailbox_depth", "actor" => name);
     depth.set(0.0);
-    let shared = Arc::new(Shared { name, sent: AtomicU32::new(0), depth });
+    let shared = Arc::new(MailboxShared { name, sent_count: AtomicU32::new(0), depth });
     let inbox = Inbox {
         receiver,
         shared: Arc::clone(&shared),
-        wait: metrics::histogram!("leasehold_actor_wait_duration_seconds", "actor" => name),
-        handle: metrics::histogram!("leasehold_actor_handle_duration_seconds", "actor" => name),
+        wait_duration: metrics::histogram!("leasehold_actor_wait_duration_seconds", "actor" => name),
+        handle_duration: metrics::histogram!("leasehold_actor_handle_duration_seconds", "actor" => name),
         handling_since: None,
     };
     (Mailbox { sender, shared }, inbox)
@@ -32,16 +32,16 @@ pub fn mailbox<R>(name: &'static str, capacity: usize) -> (Mailbox<R>, Inbox<R>)
 #[derive(Debug)]
 pub struct Mailbox<R> {
     sender: mpsc::Sender<Envelope<R>>,
-    shared: Arc<Shared>,
+    shared: Arc<MailboxShared>,
 }
 
 /// Where an actor takes its requests from.
 #[derive(Debug)]
 pub struct Inbox<R> {
     receiver: mpsc::Receiver<Envelope<R>>,
-    shared: Arc<Shared>,
-    wait: Histogram,
-    handle: Histogram,
+    shared: Arc<MailboxShared>,
+    wait_duration: Histogram,
+    handle_duration: Histogram,
     /// Set while the actor handles a request that is timed.
     handling_since: Option<Instant>,
 }
@@ -67,19 +67,19 @@ pub enum AskError {
 
 /// Only one request in 64 is timed. To time a request takes two clock reads and two histogram
 /// records, which is about a quarter of what an ask costs. One in 64 adds less than a hundredth.
-const TIMED_ONE_IN: u32 = 64;
+const TIMING_SAMPLE_INTERVAL: u32 = 64;
 
 #[derive(Debug)]
-struct Shared {
+struct MailboxShared {
     name: &'static str,
-    sent: AtomicU32,
+    sent_count: AtomicU32,
     depth: Gauge,
 }
 
 #[derive(Debug)]
 struct Envelope<R> {
     request: R,
-    /// `None` if this request is not timed: see [`TIMED_ONE_IN`].
+    /// `None` if this request is not timed: see [`TIMING_SAMPLE_INTERVAL`].
     sent_at: Option<Instant>,
 }
 
@@ -96,8 +96,8 @@ impl<R> Mailbox<R> {
             }
             mpsc::error::TrySendError::Closed(()) => AskError::Stopped { actor },
         })?;
-        let number = self.shared.sent.fetch_add(1, Ordering::Relaxed);
-        let sent_at = number.is_multiple_of(TIMED_ONE_IN).then(Instant::now);
+        let number = self.shared.sent_count.fetch_add(1, Ordering::Relaxed);
+        let sent_at = number.is_multiple_of(TIMING_SAMPLE_INTERVAL).then(Instant::now);
         // Increment before the send, so that the receiver's decrement never comes first.
         self.shared.depth.increment(1.0);
         place.send(Envelope { request, sent_at });
@@ -113,14 +113,14 @@ impl<R> Mailbox<R> {
         deadline: Duration,
         request: impl FnOnce(ReplyTo<A>) -> R,
     ) -> Result<A, AskError> {
-        self.ask_and(deadline, request, || ()).await
+        self.ask_with_hook(deadline, request, || ()).await
     }
 
     /// Like [`Mailbox::ask`], and calls `sent` as soon as the request is in the mailbox.
     ///
     /// # Errors
     /// Like [`Mailbox::ask`].
-    pub async fn ask_and<A>(
+    pub async fn ask_with_hook<A>(
         &self,
         deadline: Duration,
         request: impl FnOnce(ReplyTo<A>) -> R,
@@ -165,18 +165,18 @@ impl<R> Inbox<R> {
     /// none can come, because every [`Mailbox`] is gone or the inbox was closed.
     ///
     /// The request counts as being handled until the next request is taken, or until
-    /// [`Inbox::handled`] is called.
+    /// [`Inbox::finish_handling`] is called.
     pub async fn next(&mut self) -> Option<R> {
-        self.handled();
+        self.finish_handling();
         let envelope = self.receiver.recv().await?;
-        Some(self.open(envelope))
+        Some(self.take_request(envelope))
     }
 
     /// The next request, if one is waiting. This is for actors that work in batches.
     pub fn try_next(&mut self) -> Option<R> {
-        self.handled();
+        self.finish_handling();
         let envelope = self.receiver.try_recv().ok()?;
-        Some(self.open(envelope))
+        Some(self.take_request(envelope))
     }
 
     /// Refuses further requests. The requests that already wait can still be taken.
@@ -185,17 +185,17 @@ impl<R> Inbox<R> {
     }
 
     /// Ends the time that counts as handling the last request.
-    pub fn handled(&mut self) {
+    pub fn finish_handling(&mut self) {
         if let Some(since) = self.handling_since.take() {
-            self.handle.record(since.elapsed());
+            self.handle_duration.record(since.elapsed());
         }
     }
 
-    fn open(&mut self, envelope: Envelope<R>) -> R {
+    fn take_request(&mut self, envelope: Envelope<R>) -> R {
         self.shared.depth.decrement(1.0);
         if let Some(sent_at) = envelope.sent_at {
             let now = Instant::now();
-            self.wait.record(now - sent_at);
+            self.wait_duration.record(now - sent_at);
             self.handling_since = Some(now);
         }
         envelope.request

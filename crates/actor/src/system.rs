@@ -1,6 +1,6 @@
 //! All actors of a process: stages of actors, the task that watches each actor, and the ways in
 //! which an actor can fail. The actors run until a signal comes, or until an actor of
-//! [`Stage::spawn`] fails. Then they stop, one stage after another.
+//! [`ShutdownStage::spawn`] fails. Then they stop, one stage after another.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -15,67 +15,67 @@ use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
 /// Stages of actors. Invariant: a stage is told to stop only after every actor of the earlier
-/// stages has ended or was aborted. When [`System::run`] returns, all stages have been told to
+/// stages has ended or was aborted. When [`ActorSystem::run`] returns, all stages have been told to
 /// stop.
 #[derive(Debug)]
-pub struct System {
-    stages: Vec<Stage>,
-    report: Report,
-    failures: mpsc::Receiver<ActorFailed>,
+pub struct ActorSystem {
+    stages: Vec<ShutdownStage>,
+    reporter: ActorStatusReporter,
+    failures: mpsc::Receiver<ActorFailure>,
 }
 
 /// Actors that stop together. An actor can own a clone, to start further actors in this stage.
 #[derive(Clone, Debug)]
-pub struct Stage {
+pub struct ShutdownStage {
     name: &'static str,
     /// Tells the actors to stop. Each actor has a child of this token.
     stop: CancellationToken,
     /// Aborts the actors that did not stop.
     abort: CancellationToken,
     tasks: TaskTracker,
-    report: Report,
+    reporter: ActorStatusReporter,
 }
 
 /// A handle to a running actor. If the handle is dropped, the actor continues.
 #[derive(Debug)]
-pub struct Actor {
+pub struct SupervisedActor {
     stop: CancellationToken,
-    watcher: JoinHandle<()>,
+    supervisor: JoinHandle<()>,
 }
 
-/// An actor's state. [`System::observe`] lists the states by name. `run` counts the runs of the
+/// An actor's state. [`ActorSystem::subscribe_states`] lists the states by name. `run` counts the runs of the
 /// actor, from 1. An actor in the state `Waiting` has failed because of `cause`, and is started
 /// again after a wait.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ActorState {
     Running { run: u32 },
-    Waiting { run: u32, cause: String },
+    BackingOff { run: u32, cause: String },
     Ended,
 }
 
 /// Where the tasks that watch actors report failures and states.
 #[derive(Clone, Debug)]
-struct Report {
-    failures: mpsc::Sender<ActorFailed>,
+struct ActorStatusReporter {
+    failures: mpsc::Sender<ActorFailure>,
     states: Arc<watch::Sender<BTreeMap<&'static str, ActorState>>>,
 }
 
-/// The wait before an actor is started again by [`Stage::spawn_restarted`]. It doubles with each
+/// The wait before an actor is started again by [`ShutdownStage::spawn_restartable`]. It doubles with each
 /// failure, from `least` up to `most`. After a run that lasted for `most` or longer, the wait is
 /// `least` again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
-    pub least: Duration,
-    pub most: Duration,
+    pub min: Duration,
+    pub max: Duration,
 }
 
 /// What an actor's `run` may fail with.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// How an actor failed. If it was started with [`Stage::spawn`], the process has to end, because
+/// How an actor failed. If it was started with [`ShutdownStage::spawn`], the process has to end, because
 /// only a restart gives a known state.
 #[derive(Debug, thiserror::Error)]
-pub enum ActorFailed {
+pub enum ActorFailure {
     #[error("{actor} panicked: {message}")]
     Panicked { actor: &'static str, message: String },
     #[error("{actor} failed")]
@@ -87,29 +87,33 @@ pub enum ActorFailed {
     Cancelled { actor: &'static str },
 }
 
-impl Default for System {
+impl Default for ActorSystem {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl System {
+impl ActorSystem {
     #[must_use]
     pub fn new() -> Self {
         // The channel has one place, because only the first failure is reported.
         let (sender, failures) = mpsc::channel(1);
         let states = Arc::new(watch::Sender::new(BTreeMap::new()));
-        Self { stages: Vec::new(), report: Report { failures: sender, states }, failures }
+        Self {
+            stages: Vec::new(),
+            reporter: ActorStatusReporter { failures: sender, states },
+            failures,
+        }
     }
 
     /// Adds a stage. Stages stop in the order in which they were added.
-    pub fn stage(&mut self, name: &'static str) -> Stage {
-        let stage = Stage {
+    pub fn add_stage(&mut self, name: &'static str) -> ShutdownStage {
+        let stage = ShutdownStage {
             name,
             stop: CancellationToken::new(),
             abort: CancellationToken::new(),
             tasks: TaskTracker::new(),
-            report: self.report.clone(),
+            reporter: self.reporter.clone(),
         };
         self.stages.push(stage.clone());
         stage
@@ -117,11 +121,11 @@ impl System {
 
     /// The state of every actor by its name.
     #[must_use]
-    pub fn observe(&self) -> watch::Receiver<BTreeMap<&'static str, ActorState>> {
-        self.report.states.subscribe()
+    pub fn subscribe_states(&self) -> watch::Receiver<BTreeMap<&'static str, ActorState>> {
+        self.reporter.states.subscribe()
     }
 
-    /// Runs until `signal` completes, or until an actor of [`Stage::spawn`] fails. Then it stops
+    /// Runs until `signal` completes, or until an actor of [`ShutdownStage::spawn`] fails. Then it stops
     /// one stage after another, all within `deadline`.
     ///
     /// # Errors
@@ -130,7 +134,7 @@ impl System {
         mut self,
         signal: impl Future<Output = ()>,
         deadline: Duration,
-    ) -> Result<(), ActorFailed> {
+    ) -> Result<(), ActorFailure> {
         let failed = tokio::select! {
             biased;
             failed = self.failures.recv() => failed,
@@ -156,33 +160,33 @@ impl System {
     }
 }
 
-impl Actor {
+impl SupervisedActor {
     /// Tells the actor to stop, and waits until it has. This is for actors that end before their
     /// stage does, such as those of a leader.
     pub async fn stop(self) {
         self.stop.cancel();
         // The watcher can fail only if the runtime ends.
-        let _ = self.watcher.await;
+        let _ = self.supervisor.await;
     }
 }
 
-impl Stage {
+impl ShutdownStage {
     /// Runs an actor that must not fail. The system stops if the actor returns an error, panics, or
     /// ends before it is told to stop.
     pub fn spawn<F>(
         &self,
         name: &'static str,
         actor: impl FnOnce(CancellationToken) -> F + Send + 'static,
-    ) -> Actor
+    ) -> SupervisedActor
     where
         F: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
         let stage = self.clone();
-        self.watch(name, |stop| async move {
+        self.supervise(name, |stop| async move {
             if let Err(failed) = stage.run_once(name, 1, &stop, actor).await {
-                let line = failed.one_line();
+                let line = failed.format_error_chain();
                 // The report comes first, because the log may be what has failed.
-                stage.report.fail(failed);
+                stage.reporter.report_failure(failed);
                 tracing::error!(actor = name, "{line}");
             }
         })
@@ -190,17 +194,17 @@ impl Stage {
 
     /// Runs an edge actor, which is an actor that may fail. Whenever it ends before it is told to
     /// stop, it is started again after a wait.
-    pub fn spawn_restarted<F>(
+    pub fn spawn_restartable<F>(
         &self,
         name: &'static str,
         backoff: Backoff,
         mut actor: impl FnMut(CancellationToken) -> F + Send + 'static,
-    ) -> Actor
+    ) -> SupervisedActor
     where
         F: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
         let stage = self.clone();
-        self.watch(name, |stop| async move {
+        self.supervise(name, |stop| async move {
             let mut wait = Duration::ZERO;
             for run in 1.. {
                 let began = Instant::now();
@@ -210,7 +214,7 @@ impl Stage {
                     tracing::warn!(
                         actor = name,
                         "an actor failed while it was stopping: {}",
-                        failed.one_line()
+                        failed.format_error_chain()
                     );
                     return;
                 }
@@ -224,12 +228,16 @@ impl Stage {
     }
 
     /// Spawns `watcher`, the future that runs the actor and handles its failures.
-    fn watch<W>(&self, name: &'static str, watcher: impl FnOnce(CancellationToken) -> W) -> Actor
+    fn supervise<W>(
+        &self,
+        name: &'static str,
+        watcher: impl FnOnce(CancellationToken) -> W,
+    ) -> SupervisedActor
     where
         W: Future<Output = ()> + Send + 'static,
     {
         let stop = self.stop.child_token();
-        let (watcher, report) = (watcher(stop.clone()), self.report.clone());
+        let (watcher, report) = (watcher(stop.clone()), self.reporter.clone());
         // An actor that is spawned before the stop has to run, so that it can clean up. So the
         // decision is made here, and not in the task, which may begin after the stop.
         let starts = !stop.is_cancelled();
@@ -237,11 +245,11 @@ impl Stage {
             // The watcher has a task of its own, so that its panic is noticed. The actor would
             // otherwise run, or stay dead, without supervision.
             if starts && let Err(error) = tokio::spawn(watcher).await {
-                report.fail(ActorFailed::of(name, Err(error)));
+                report.report_failure(ActorFailure::from_task_result(name, Err(error)));
             }
-            report.set(name, ActorState::Ended);
+            report.set_state(name, ActorState::Ended);
         });
-        Actor { stop, watcher }
+        SupervisedActor { stop, supervisor: watcher }
     }
 
     /// Runs an actor once, in a task of its own, so that a panic ends nothing else.
@@ -251,11 +259,11 @@ impl Stage {
         run: u32,
         stop: &CancellationToken,
         actor: impl FnOnce(CancellationToken) -> F,
-    ) -> Result<(), ActorFailed>
+    ) -> Result<(), ActorFailure>
     where
         F: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
-        self.report.set(name, ActorState::Running { run });
+        self.reporter.set_state(name, ActorState::Running { run });
         let span = tracing::info_span!("actor", task = name, incarnation = run);
         let mut task = tokio::spawn(actor(stop.clone()).instrument(span));
         let ended = tokio::select! {
@@ -271,7 +279,7 @@ impl Stage {
         };
         match ended {
             Ok(Ok(())) if stop.is_cancelled() => Ok(()),
-            ended => Err(ActorFailed::of(name, ended)),
+            ended => Err(ActorFailure::from_task_result(name, ended)),
         }
     }
 
@@ -279,14 +287,14 @@ impl Stage {
         &self,
         name: &'static str,
         run: u32,
-        failed: &ActorFailed,
+        failed: &ActorFailure,
         wait: Duration,
         stop: &CancellationToken,
     ) {
-        let cause = failed.one_line();
+        let cause = failed.format_error_chain();
         tracing::warn!(actor = name, incarnation = run, rest = ?wait, "{cause}. It starts again after a pause");
         metrics::counter!("leasehold_actor_restarts_total", "actor" => name).increment(1);
-        self.report.set(name, ActorState::Waiting { run, cause });
+        self.reporter.set_state(name, ActorState::BackingOff { run, cause });
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
@@ -305,13 +313,13 @@ impl Stage {
     }
 }
 
-impl Report {
-    fn fail(&self, failed: ActorFailed) {
+impl ActorStatusReporter {
+    fn report_failure(&self, failed: ActorFailure) {
         // If the channel is full, another actor failed first, and its failure is the one to report.
         let _ = self.failures.try_send(failed);
     }
 
-    fn set(&self, name: &'static str, state: ActorState) {
+    fn set_state(&self, name: &'static str, state: ActorState) {
         self.states.send_modify(|states| {
             states.insert(name, state);
         });
@@ -322,23 +330,26 @@ impl Default for Backoff {
     /// Operators don't notice a wait of a second. A wait of a minute keeps a lasting failure from
     /// filling the log.
     fn default() -> Self {
-        Self { least: Duration::from_secs(1), most: Duration::from_secs(60) }
+        Self { min: Duration::from_secs(1), max: Duration::from_secs(60) }
     }
 }
 
 impl Backoff {
     /// The wait after a run that lasted `ran_for`. `last_wait` is the wait before that run.
     fn next_wait(&self, last_wait: Duration, ran_for: Duration) -> Duration {
-        if ran_for >= self.most {
-            return self.least;
+        if ran_for >= self.max {
+            return self.min;
         }
-        last_wait.saturating_mul(2).clamp(self.least, self.most)
+        last_wait.saturating_mul(2).clamp(self.min, self.max)
     }
 }
 
-impl ActorFailed {
+impl ActorFailure {
     /// The failure of an actor whose task has `ended` although nothing had told the actor to stop.
-    fn of(actor: &'static str, ended: Result<Result<(), BoxError>, JoinError>) -> Self {
+    fn from_task_result(
+        actor: &'static str,
+        ended: Result<Result<(), BoxError>, JoinError>,
+    ) -> Self {
         match ended.map_err(JoinError::try_into_panic) {
             Ok(Ok(())) => Self::Ended { actor },
             Ok(Err(source)) => Self::Failed { actor, source },
@@ -348,7 +359,7 @@ impl ActorFailed {
     }
 
     /// The error with its causes on one line, for logs and for [`ActorState`].
-    fn one_line(&self) -> String {
+    fn format_error_chain(&self) -> String {
         let mut line = self.to_string();
         let mut cause = std::error::Error::source(self);
         while let Some(error) = cause {
@@ -372,7 +383,7 @@ mod tests {
     #[test]
     fn waits_double_up_to_the_maximum_and_start_over_after_a_long_run() {
         let seconds = Duration::from_secs;
-        let backoff = Backoff { least: seconds(1), most: seconds(5) };
+        let backoff = Backoff { min: seconds(1), max: seconds(5) };
         let mut wait = Duration::ZERO;
         let waits: Vec<u64> = [0, 0, 4, 0, 5, 0]
             .map(|ran_for| {

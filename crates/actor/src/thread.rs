@@ -17,30 +17,34 @@ use crate::BoxError;
 ///
 /// # Errors
 /// If the actor fails, or if the thread can't be started.
-pub async fn on_own_thread<F>(name: &'static str, actor: F) -> Result<(), BoxError>
+pub async fn run_on_dedicated_thread<F>(name: &'static str, actor: F) -> Result<(), BoxError>
 where
     F: Future<Output = Result<(), BoxError>> + Send + 'static,
 {
-    run(name, Builder::new_current_thread(), actor).await
+    run_on_new_runtime(name, Builder::new_current_thread(), actor).await
 }
 
-/// Like [`on_own_thread`], for an actor that spawns many tasks, such as a listener. The tasks run
+/// Like [`run_on_dedicated_thread`], for an actor that spawns many tasks, such as a listener. The tasks run
 /// on further threads. Of these there is one more than there are processors, so that a listener never
 /// takes all of them.
 ///
 /// # Errors
 /// If the actor fails, or if the threads can't be started.
-pub async fn on_own_threads<F>(name: &'static str, actor: F) -> Result<(), BoxError>
+pub async fn run_on_dedicated_pool<F>(name: &'static str, actor: F) -> Result<(), BoxError>
 where
     F: Future<Output = Result<(), BoxError>> + Send + 'static,
 {
     let mut builder = Builder::new_multi_thread();
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     builder.thread_name(name).worker_threads(processors + 1);
-    run(name, builder, actor).await
+    run_on_new_runtime(name, builder, actor).await
 }
 
-async fn run<F>(name: &'static str, mut runtime: Builder, actor: F) -> Result<(), BoxError>
+async fn run_on_new_runtime<F>(
+    name: &'static str,
+    mut runtime: Builder,
+    actor: F,
+) -> Result<(), BoxError>
 where
     F: Future<Output = Result<(), BoxError>> + Send + 'static,
 {
@@ -81,7 +85,7 @@ mod tests {
             let spawned = tokio::spawn(async { current().name().map(str::to_owned) }).await?;
             Err(format!("{:?} and {spawned:?}", current().name()).into())
         };
-        let ended = on_own_thread("desk", actor).await.unwrap_err();
+        let ended = run_on_dedicated_thread("desk", actor).await.unwrap_err();
         assert_eq!(ended.to_string(), r#"Some("desk") and Some("desk")"#);
     }
 
@@ -94,12 +98,12 @@ mod tests {
             Err(format!("{}", is_named && thread != current().id()).into())
         };
         // An actor returns only errors, so this one returns the result of its check as an error.
-        assert_eq!(on_own_threads("crowd", actor).await.unwrap_err().to_string(), "true");
+        assert_eq!(run_on_dedicated_pool("crowd", actor).await.unwrap_err().to_string(), "true");
     }
 
     #[tokio::test]
     async fn a_panic_of_the_actor_reaches_the_waiting_task() {
-        let task = tokio::spawn(on_own_thread("desk", async { panic!("no desk") }));
+        let task = tokio::spawn(run_on_dedicated_thread("desk", async { panic!("no desk") }));
         let panic = task.await.unwrap_err().into_panic();
         assert_eq!(panic.downcast_ref::<&str>(), Some(&"no desk"));
     }
@@ -107,7 +111,7 @@ mod tests {
     #[tokio::test]
     async fn an_actor_ends_when_its_future_is_dropped() {
         let (held, mut ended) = mpsc::channel::<()>(1);
-        let task = tokio::spawn(on_own_thread("desk", async move {
+        let task = tokio::spawn(run_on_dedicated_thread("desk", async move {
             held.send(()).await?;
             pending::<()>().await;
             drop(held);

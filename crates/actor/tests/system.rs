@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use leasehold_actor::{ActorFailed, ActorState, Backoff, System};
+use leasehold_actor::{ActorFailure, ActorState, ActorSystem, Backoff};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
@@ -12,11 +12,11 @@ const DEADLINE: Duration = Duration::from_secs(8);
 
 #[tokio::test(start_paused = true)]
 async fn a_failing_actor_ends_the_system_with_its_name_and_cause() {
-    let mut system = System::new();
-    let core = system.stage("core");
+    let mut system = ActorSystem::new();
+    let core = system.add_stage("core");
     core.spawn("storage", |_stop| async { Err("disk full".into()) });
     let ended = system.run(std::future::pending(), DEADLINE).await;
-    let Err(ActorFailed::Failed { actor: "storage", source }) = ended else {
+    let Err(ActorFailure::Failed { actor: "storage", source }) = ended else {
         panic!("ended with {ended:?}");
     };
     assert_eq!(source.to_string(), "disk full");
@@ -24,21 +24,21 @@ async fn a_failing_actor_ends_the_system_with_its_name_and_cause() {
 
 #[tokio::test(start_paused = true)]
 async fn a_panic_and_an_unasked_end_are_failures() {
-    let mut system = System::new();
-    system.stage("core").spawn("raft", |_stop| async { panic!("index {} is missing", 7) });
+    let mut system = ActorSystem::new();
+    system.add_stage("core").spawn("raft", |_stop| async { panic!("index {} is missing", 7) });
     let ended = system.run(std::future::pending(), DEADLINE).await;
     assert_eq!(ended.unwrap_err().to_string(), "raft panicked: index 7 is missing");
 
-    let mut system = System::new();
-    system.stage("core").spawn("raft", |_stop| async { Ok(()) });
+    let mut system = ActorSystem::new();
+    system.add_stage("core").spawn("raft", |_stop| async { Ok(()) });
     let ended = system.run(std::future::pending(), DEADLINE).await;
     assert_eq!(ended.unwrap_err().to_string(), "raft ended although nothing had told it to");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_flush_that_fails_during_the_stop_is_a_failure() {
-    let mut system = System::new();
-    system.stage("core").spawn("storage", |stop| async move {
+    let mut system = ActorSystem::new();
+    system.add_stage("core").spawn("storage", |stop| async move {
         stop.cancelled().await;
         Err("disk full".into())
     });
@@ -48,12 +48,12 @@ async fn a_flush_that_fails_during_the_stop_is_a_failure() {
 
 #[tokio::test(start_paused = true)]
 async fn an_edge_actor_is_restarted_with_backoff() {
-    let mut system = System::new();
-    let edge = system.stage("edge");
+    let mut system = ActorSystem::new();
+    let edge = system.add_stage("edge");
     let starts = Arc::new(Mutex::new(Vec::new()));
     let (began, seen) = (Instant::now(), Arc::clone(&starts));
-    let backoff = Backoff { least: Duration::from_secs(1), most: Duration::from_secs(60) };
-    edge.spawn_restarted("courier", backoff, move |stop| {
+    let backoff = Backoff { min: Duration::from_secs(1), max: Duration::from_secs(60) };
+    edge.spawn_restartable("courier", backoff, move |stop| {
         let mut starts = seen.lock().unwrap();
         starts.push(began.elapsed().as_secs());
         let number = starts.len();
@@ -69,11 +69,11 @@ async fn an_edge_actor_is_restarted_with_backoff() {
             }
         }
     });
-    let mut states = system.observe();
+    let mut states = system.subscribe_states();
     let signal = async move {
         let cause = wait_for(&mut states, "courier", |state| match state {
-            ActorState::Waiting { run: 1, cause } => Some(cause.clone()),
-            ActorState::Waiting { .. } | ActorState::Running { .. } | ActorState::Ended => None,
+            ActorState::BackingOff { run: 1, cause } => Some(cause.clone()),
+            ActorState::BackingOff { .. } | ActorState::Running { .. } | ActorState::Ended => None,
         });
         assert_eq!(cause.await, "courier panicked: no route");
         wait_for(&mut states, "courier", |state| {
@@ -88,11 +88,11 @@ async fn an_edge_actor_is_restarted_with_backoff() {
 
 #[tokio::test(start_paused = true)]
 async fn stages_stop_in_order_and_each_waits_for_the_one_before() {
-    let mut system = System::new();
+    let mut system = ActorSystem::new();
     let log = Arc::new(Mutex::new(Vec::new()));
     for (stage, actor, stop_s) in [("edge", "grpc", 1), ("desk", "desk", 0), ("core", "raft", 2)] {
         let log = Arc::clone(&log);
-        system.stage(stage).spawn(actor, move |stop| async move {
+        system.add_stage(stage).spawn(actor, move |stop| async move {
             stop.cancelled().await;
             log.lock().unwrap().push(format!("{actor} stops"));
             tokio::time::sleep(Duration::from_secs(stop_s)).await;
@@ -110,14 +110,14 @@ async fn stages_stop_in_order_and_each_waits_for_the_one_before() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stage_that_hangs_is_aborted_and_leaves_time_to_the_rest() {
-    let mut system = System::new();
+    let mut system = ActorSystem::new();
     let (held_by_actor, actor_ended) = oneshot::channel::<()>();
-    system.stage("edge").spawn("stuck", |_stop| async move {
+    system.add_stage("edge").spawn("stuck", |_stop| async move {
         let _held = held_by_actor;
         std::future::pending().await
     });
     let (sender, flushed) = oneshot::channel();
-    system.stage("core").spawn("storage", |stop| async move {
+    system.add_stage("core").spawn("storage", |stop| async move {
         stop.cancelled().await;
         tokio::time::sleep(Duration::from_secs(3)).await;
         sender.send(()).unwrap();
@@ -133,18 +133,18 @@ async fn a_stage_that_hangs_is_aborted_and_leaves_time_to_the_rest() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_actor_can_be_stopped_alone() {
-    let mut system = System::new();
-    let core = system.stage("core");
+async fn an_actor_can_be_stopped_isolated() {
+    let mut system = ActorSystem::new();
+    let core = system.add_stage("core");
     let (sender, stopped) = oneshot::channel();
-    let steward = core.spawn("steward", |stop| async move {
+    let allocator = core.spawn("steward", |stop| async move {
         stop.cancelled().await;
         sender.send(()).unwrap();
         Ok(())
     });
-    let states = system.observe();
+    let states = system.subscribe_states();
     let signal = async move {
-        steward.stop().await;
+        allocator.stop().await;
         stopped.await.unwrap();
         assert_eq!(states.borrow().get("steward"), Some(&ActorState::Ended));
     };
@@ -166,11 +166,11 @@ async fn wait_for<T>(
 
 #[tokio::test]
 async fn a_supervisor_that_dies_ends_the_system() {
-    let mut system = System::new();
+    let mut system = ActorSystem::new();
     // The supervisor itself calls this function, outside of the actor's task.
     let make =
         |_| -> std::future::Pending<Result<(), leasehold_actor::BoxError>> { panic!("no log") };
-    system.stage("edge").spawn_restarted("courier", Backoff::default(), make);
+    system.add_stage("edge").spawn_restartable("courier", Backoff::default(), make);
     let failed = system.run(std::future::pending(), Duration::from_secs(1)).await.unwrap_err();
     assert_eq!(failed.to_string(), "courier panicked: no log");
 }

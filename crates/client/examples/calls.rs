@@ -26,9 +26,9 @@ use leasehold_clock::Clock;
 use tokio::io::AsyncReadExt;
 use tokio::sync::watch;
 
-struct Printer;
+struct PrintingObserver;
 
-impl Observer for Printer {
+impl Observer for PrintingObserver {
     fn on_use(&self, event: &Use) {
         match event {
             Use::Began { guard, at_ms, valid_until_ms, .. } => {
@@ -44,9 +44,9 @@ impl Observer for Printer {
 }
 
 /// The shortest and the longest phone call. Their lengths differ, so that they don't end together.
-const CALL_MS: (u64, u64) = (500, 4_500);
+const CALL_DURATION_RANGE_MS: (u64, u64) = (500, 4_500);
 /// How long a caller waits after a denied checkout.
-const PAUSE: Duration = Duration::from_millis(100);
+const DENIAL_BACKOFF: Duration = Duration::from_millis(100);
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -67,11 +67,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         }),
         deadlines: Deadlines::default(),
     };
-    let client = Client::connect_with(&config, Clock::Steady, Some(Arc::new(Printer)))?;
+    let client = Client::connect_with(&config, Clock::Steady, Some(Arc::new(PrintingObserver)))?;
     let recognitions = Arc::new(AtomicU64::new(0));
     let stop = watch::Sender::new(false);
     let calls = (0..calls.parse()?).map(|number| {
-        let call = call(client.clone(), feature.clone(), number, Arc::clone(&recognitions));
+        let call = make_calls(client.clone(), feature.clone(), number, Arc::clone(&recognitions));
         tokio::spawn(until_stopped(call, stop.subscribe()))
     });
     let calls: Vec<_> = calls.collect();
@@ -93,11 +93,11 @@ async fn until_stopped(call: impl Future<Output = ()>, mut stop: watch::Receiver
 }
 
 /// Makes one phone call after the other. Each reports a recognition about once a second.
-async fn call(client: Client, feature: String, number: u64, recognitions: Arc<AtomicU64>) {
-    let (shortest, longest) = CALL_MS;
+async fn make_calls(client: Client, feature: String, number: u64, recognitions: Arc<AtomicU64>) {
+    let (shortest, longest) = CALL_DURATION_RANGE_MS;
     for round in number.. {
         let Ok(license) = client.checkout(&[(&feature, 1)]).await else {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(DENIAL_BACKOFF).await;
             continue;
         };
         // 777 is an arbitrary step, which gives each phone call another length.

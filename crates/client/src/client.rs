@@ -9,13 +9,13 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::book::{Book, Patience, Terms};
 use crate::config::{ClientConfig, Deadlines, Endpoint, InvalidConfig};
-use crate::connection::random;
+use crate::connection::random_bytes;
 use crate::error::CheckoutError;
 use crate::guard::Guard;
-use crate::nodes::Nodes;
+use crate::nodes::NodeConnections;
 use crate::observer::Observer;
 use crate::router::Router;
-use crate::task::{ClientRequest, ClientTask, REQUESTS_MAX};
+use crate::task::{ClientRequest, ClientTask, MAILBOX_CAPACITY};
 
 /// The client of an engine: checks licenses out and keeps them renewed. Cheap to clone.
 ///
@@ -69,17 +69,17 @@ impl Client {
         observer: Option<Arc<dyn Observer>>,
     ) -> Result<Self, InvalidConfig> {
         config.validate()?;
-        let nodes = Nodes::new(config)?;
+        let nodes = NodeConnections::new(config)?;
         let is_near = |node: &Endpoint| !config.site.is_empty() && node.site == config.site;
         let nearness: Vec<bool> = config.endpoints.iter().map(is_near).collect();
         let Deadlines { call_ms, checkout_ms, .. } = config.deadlines;
-        let seed = u64::from_be_bytes(random()?);
+        let seed = u64::from_be_bytes(random_bytes()?);
         // `call_ms` is also how long a node that has failed may take to answer a probe, because a
         // probe is an ordinary request.
         let router = Router::new(&nearness, call_ms, seed);
-        let first_request = u128::from_be_bytes(random()?);
+        let first_request = u128::from_be_bytes(random_bytes()?);
         let book = Book::new(Patience { call_ms, checkout_ms }, router, first_request);
-        let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
+        let (requests, receiver) = mpsc::channel(MAILBOX_CAPACITY);
         let task = ClientTask::new(book, nodes, clock, observer, receiver);
         tokio::spawn(task.run());
         Ok(Self { requests })
@@ -115,7 +115,7 @@ impl Client {
         let (answer, answered) = oneshot::channel();
         match self.requests.try_send(ClientRequest::Checkout { terms, answer }) {
             Ok(()) => answered.await.unwrap_or(Err(CheckoutError::Stopped)),
-            Err(TrySendError::Full(_)) => Err(CheckoutError::Overloaded { most: REQUESTS_MAX }),
+            Err(TrySendError::Full(_)) => Err(CheckoutError::Overloaded { most: MAILBOX_CAPACITY }),
             Err(TrySendError::Closed(_)) => Err(CheckoutError::Stopped),
         }
     }

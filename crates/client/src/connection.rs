@@ -9,7 +9,8 @@ use std::time::Duration;
 use leasehold_proto::v1;
 use leasehold_proto::v1::licensing_client::LicensingClient;
 use leasehold_tls::{
-    CertificateRefusal, Connector, Files, LastRefusal, was_never_connected, was_turned_away,
+    CertificateRejection, Connector, CredentialPaths, LastCertificateRejection,
+    is_connection_limit_error, was_never_connected,
 };
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
@@ -41,7 +42,7 @@ pub struct Connection {
     client: LicensingClient<Channel>,
     health: HealthClient<Channel>,
     /// Why the node rejected this engine's certificate on the newest connection, if it did.
-    refusal: LastRefusal,
+    last_rejection: LastCertificateRejection,
     connector: Connector,
     sender: SenderInfo,
 }
@@ -65,13 +66,13 @@ struct SenderInfo {
 }
 
 /// The name under which a node's health service reports whether it grants new checkouts.
-const CHECKOUT: &str = "leasehold.v1.Licensing/Checkout";
+const CHECKOUT_HEALTH_SERVICE: &str = "leasehold.v1.Licensing/Checkout";
 /// How long a node's addresses are used before the next lookup. A thousand engines then ask their
 /// name server for each node 17 times a second.
 const ADDRESSES_MAX_AGE: Duration = Duration::from_secs(60);
 /// How often a connection is pinged, even if it is idle, so that a dead one is found before it is
 /// needed.
-const KEEPALIVE: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// A connection is dead if a ping gets no answer within this time.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -103,7 +104,7 @@ impl Connection {
     /// Looks the node's host name up in the background, if its addresses are old or unknown.
     pub(crate) fn refresh_addresses(&self) {
         let resolver = self.connector.resolver();
-        let is_unknown = resolver.known(&self.address).is_empty();
+        let is_unknown = resolver.cached_addresses(&self.address).is_empty();
         resolver
             .refresh(&self.address, if is_unknown { Duration::ZERO } else { ADDRESSES_MAX_AGE });
     }
@@ -111,16 +112,16 @@ impl Connection {
     /// Checks out. The deadline is `call_ms` plus the longest wait among the items.
     ///
     /// # Errors
-    /// If the request failed. The node may have granted the items, unless `was_not_done` is set.
+    /// If the request failed. The node may have granted the items, unless `was_not_executed` is set.
     pub async fn checkout(
         &self,
         items: Vec<v1::CheckoutItem>,
     ) -> Result<Vec<v1::CheckoutAnswer>, CallError> {
         let wait_ms = items.iter().map(|item| item.wait_ms).max().unwrap_or(0);
-        self.checkout_within(items, self.call_ms.saturating_add(wait_ms)).await
+        self.checkout_with_deadline(items, self.call_ms.saturating_add(wait_ms)).await
     }
 
-    pub(crate) async fn checkout_within(
+    pub(crate) async fn checkout_with_deadline(
         &self,
         items: Vec<v1::CheckoutItem>,
         deadline_ms: u64,
@@ -130,7 +131,7 @@ impl Connection {
         let request = v1::CheckoutRequest { items, engine_instance, sdk_version, site };
         let mut client = self.client.clone();
         let call = client.checkout(with_deadline(request, deadline_ms));
-        Ok(self.within(deadline_ms, call).await?.answers)
+        Ok(self.await_response(deadline_ms, call).await?.answers)
     }
 
     /// Renews checkouts. A node that does not know a checkout takes it over, if it can.
@@ -146,7 +147,7 @@ impl Connection {
         let request = v1::RenewRequest { items, engine_instance, sdk_version, site };
         let mut client = self.client.clone();
         let call = client.renew(with_deadline(request, self.call_ms));
-        Ok(self.within(self.call_ms, call).await?.answers)
+        Ok(self.await_response(self.call_ms, call).await?.answers)
     }
 
     /// Checks in.
@@ -162,7 +163,7 @@ impl Connection {
         let request = v1::CheckinRequest { items, engine_instance, sdk_version };
         let mut client = self.client.clone();
         let call = client.checkin(with_deadline(request, self.call_ms));
-        Ok(self.within(self.call_ms, call).await?.answers)
+        Ok(self.await_response(self.call_ms, call).await?.answers)
     }
 
     /// Reports work done under checkouts. Each report has a number of its own. Send a report again,
@@ -181,7 +182,7 @@ impl Connection {
         let request = v1::ReportRequest { engine_instance, number, items, age_ms };
         let mut client = self.client.clone();
         let call = client.report(with_deadline(request, self.call_ms));
-        self.within(self.call_ms, call).await
+        self.await_response(self.call_ms, call).await
     }
 
     /// Returns the nodes that engines may ask, as far as this node knows them.
@@ -191,16 +192,16 @@ impl Connection {
     pub async fn list_nodes(&self) -> Result<Vec<v1::EngineNode>, CallError> {
         let mut client = self.client.clone();
         let call = client.list_nodes(with_deadline(v1::ListNodesRequest {}, self.call_ms));
-        Ok(self.within(self.call_ms, call).await?.nodes)
+        Ok(self.await_response(self.call_ms, call).await?.nodes)
     }
 
     /// Whether the node grants new checkouts, as its health service says. Nodes of the first
     /// release don't have this health check. The client treats them like nodes that grant none.
     pub(crate) async fn is_serving(&self, deadline_ms: u64) -> Result<bool, CallError> {
-        let request = HealthCheckRequest { service: CHECKOUT.to_owned() };
+        let request = HealthCheckRequest { service: CHECKOUT_HEALTH_SERVICE.to_owned() };
         let mut health = self.health.clone();
         let call = health.check(with_deadline(request, deadline_ms));
-        match self.within(deadline_ms, call).await {
+        match self.await_response(deadline_ms, call).await {
             Ok(answer) => Ok(answer.status() == ServingStatus::Serving),
             Err(CallError { code: Code::Unimplemented | Code::NotFound, .. }) => Ok(false),
             Err(error) => Err(error),
@@ -209,7 +210,7 @@ impl Connection {
 
     /// Waits for the answer until the deadline. The node gets the same deadline, but a node that
     /// hangs does not enforce it.
-    async fn within<Answer>(
+    async fn await_response<Answer>(
         &self,
         deadline_ms: u64,
         call: impl Future<Output = Result<Response<Answer>, Status>>,
@@ -219,8 +220,8 @@ impl Connection {
             Ok(Err(status)) => Err(CallError {
                 address: self.address.clone(),
                 code: status.code(),
-                was_not_done: was_not_done(&status),
-                detail: describe(&status, self.refusal.of(&status)),
+                was_not_done: was_not_executed(&status),
+                detail: describe_status(&status, self.last_rejection.reason_for(&status)),
             }),
             Err(_) => Err(CallError {
                 address: self.address.clone(),
@@ -235,11 +236,11 @@ impl Connection {
 impl Dialer {
     pub(crate) fn new(config: &ClientConfig) -> Result<Self, InvalidConfig> {
         let sender = SenderInfo {
-            engine_instance: random::<16>()?.to_vec(),
+            engine_instance: random_bytes::<16>()?.to_vec(),
             sdk_version: env!("CARGO_PKG_VERSION").to_owned(),
             site: config.site.clone(),
         };
-        let connector = connector(&config.security)?;
+        let connector = build_connector(&config.security)?;
         Ok(Self { connector, deadlines: config.deadlines, sender })
     }
 
@@ -248,35 +249,40 @@ impl Dialer {
         // The scheme is `http` even with TLS, because the connector encrypts, and not tonic.
         let transport = Channel::from_shared(format!("http://{address}"))
             .map_err(|_| InvalidConfig::Address { address: address.to_owned() })?
-            .http2_keep_alive_interval(KEEPALIVE)
+            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(true);
         let limit = Duration::from_millis(self.deadlines.connect_ms);
-        let (connector, refusal) = self.connector.clone().within(limit).watched();
+        let (connector, refusal) = self.connector.clone().with_timeout(limit).watched();
         let channel = transport.connect_with_connector_lazy(connector);
         Ok(Connection {
             address: address.to_owned(),
             call_ms: self.deadlines.call_ms,
             client: LicensingClient::new(channel.clone()),
             health: HealthClient::new(channel),
-            refusal,
+            last_rejection: refusal,
             connector: self.connector.clone(),
             sender: self.sender.clone(),
         })
     }
 }
 
-fn connector(security: &Security) -> Result<Connector, InvalidConfig> {
+fn build_connector(security: &Security) -> Result<Connector, InvalidConfig> {
     let Security::Tls(TlsFiles { ca, identity, server_name }) = security else {
         return Ok(Connector::plain_text());
     };
     let connector = Connector::tls(
         "engine",
-        Files { ca: ca.clone(), own: identity.clone(), revoked: None, revoked_copy: None },
+        CredentialPaths {
+            ca: ca.clone(),
+            certificate_and_key: identity.clone(),
+            revoked: None,
+            revoked_copy: None,
+        },
     )?;
     let Some(name) = server_name else { return Ok(connector) };
     let no_name = |_| InvalidConfig::ServerName { name: name.clone() };
-    connector.expecting(name).map_err(no_name)
+    connector.with_server_name(name).map_err(no_name)
 }
 
 /// Returns a new id for a checkout request: 16 random bytes.
@@ -284,10 +290,10 @@ fn connector(security: &Security) -> Result<Connector, InvalidConfig> {
 /// # Errors
 /// If the operating system gives no random bytes.
 pub fn new_request_id() -> Result<[u8; 16], InvalidConfig> {
-    random()
+    random_bytes()
 }
 
-pub(crate) fn random<const N: usize>() -> Result<[u8; N], InvalidConfig> {
+pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N], InvalidConfig> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).map_err(|error| InvalidConfig::Random(error.to_string()))?;
     Ok(bytes)
@@ -300,8 +306,8 @@ fn with_deadline<Message>(message: Message, deadline_ms: u64) -> Request<Message
 }
 
 /// Whether the node certainly did nothing.
-fn was_not_done(status: &Status) -> bool {
-    was_never_connected(status) || was_turned_away(status) || is_overload(status)
+fn was_not_executed(status: &Status) -> bool {
+    was_never_connected(status) || is_connection_limit_error(status) || is_overload(status)
 }
 
 /// Whether the node rejected the request because it is overloaded. An aborted HTTP/2 connection has
@@ -313,7 +319,7 @@ fn is_overload(status: &Status) -> bool {
 
 /// Returns the status with the causes that its message leaves out. A message such as "transport
 /// error" alone does not help.
-fn describe(status: &Status, refusal: Option<CertificateRefusal>) -> String {
+fn describe_status(status: &Status, refusal: Option<CertificateRejection>) -> String {
     let mut text = format!("{:?}: {}", status.code(), status.message());
     if let Some(refusal) = refusal {
         text.push_str(": the node refuses this engine's certificate: ");
@@ -341,8 +347,8 @@ mod tests {
 
     #[test]
     fn a_node_that_had_no_free_connection_or_was_overloaded_certainly_did_nothing() {
-        assert!(was_not_done(&Status::unavailable(NO_FREE_CONNECTIONS)));
-        assert!(was_not_done(&Status::resource_exhausted("too many requests in progress")));
-        assert!(!was_not_done(&Status::unavailable("the desk has stopped")));
+        assert!(was_not_executed(&Status::unavailable(NO_FREE_CONNECTIONS)));
+        assert!(was_not_executed(&Status::resource_exhausted("too many requests in progress")));
+        assert!(!was_not_executed(&Status::unavailable("the desk has stopped")));
     }
 }

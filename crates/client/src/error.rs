@@ -7,7 +7,7 @@ use leasehold_proto::v1::{Denied, Reason};
 /// A node's definite answer that it granted nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Denial {
-    /// Why the node denied the request. [`Reason::Unspecified`] means that this version of the SDK
+    /// Why the node denied the request. [`DenialKind::Unspecified`] means that this version of the SDK
     /// does not know the node's reason.
     pub reason: Reason,
     /// Retry at this node after so many milliseconds. 0 means that a retry at this node does not
@@ -22,7 +22,7 @@ pub struct Denial {
     pub units_frozen: u64,
     /// Units of the feature that the cluster is entitled to.
     pub units_entitled: u64,
-    /// Only with [`Reason::BadRequest`]: the field of the request that is outside its limits, and
+    /// Only with [`DenialKind::BadRequest`]: the field of the request that is outside its limits, and
     /// what that field may contain.
     pub fault: Option<(String, String)>,
 }
@@ -58,7 +58,7 @@ impl Denial {
 
 impl fmt::Display for Denial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(meaning(self))?;
+        f.write_str(describe_reason(self))?;
         if let Some(feature) = &self.feature {
             write!(f, ": feature `{feature}`")?;
         }
@@ -78,7 +78,7 @@ impl fmt::Display for Denial {
     }
 }
 
-fn meaning(denial: &Denial) -> &'static str {
+fn describe_reason(denial: &Denial) -> &'static str {
     match denial.reason {
         Reason::Unspecified => "the node gave a reason that this SDK does not know",
         Reason::Exhausted => "no unit is free",

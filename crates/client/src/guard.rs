@@ -38,7 +38,7 @@ pub struct Guard {
     clock: Clock,
     state: watch::Receiver<GuardState>,
     probe: Arc<GuardProbe>,
-    departures: mpsc::UnboundedSender<Departure>,
+    releases: mpsc::UnboundedSender<GuardRelease>,
     unreported: Arc<Unreported>,
     /// The features of the checkout.
     features: Vec<String>,
@@ -49,19 +49,19 @@ pub struct Guard {
 #[derive(Debug)]
 pub struct GuardProbe {
     deadline: SharedDeadline,
-    has_departed: AtomicBool,
+    is_released: AtomicBool,
 }
 
 /// The client's task tells a guard its state through this.
 #[derive(Debug)]
-pub(crate) struct StateSender {
+pub(crate) struct GuardStateSender {
     state: watch::Sender<GuardState>,
     probe: Arc<GuardProbe>,
 }
 
 /// The message that a guard sends when it is checked in or dropped.
 #[derive(Debug)]
-pub(crate) struct Departure {
+pub(crate) struct GuardRelease {
     pub(crate) key: Key,
     /// Gets the result of the check-in. `None` if the guard was dropped, because then no caller
     /// waits.
@@ -72,19 +72,19 @@ impl GuardProbe {
     /// `false` if the license has lapsed, or if the guard is gone.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        !self.has_departed.load(Ordering::SeqCst) && !self.deadline.has_passed()
+        !self.is_released.load(Ordering::SeqCst) && !self.deadline.has_passed()
     }
 
     /// For how long the license stays valid without a renewal. 0: it is not valid.
     #[must_use]
     pub fn left_ms(&self) -> u64 {
-        if self.has_departed.load(Ordering::SeqCst) { 0 } else { self.deadline.left_ms() }
+        if self.is_released.load(Ordering::SeqCst) { 0 } else { self.deadline.remaining_ms() }
     }
 }
 
-impl StateSender {
+impl GuardStateSender {
     pub(crate) fn new(clock: Clock, state: GuardState) -> Self {
-        let probe = GuardProbe { deadline: SharedDeadline::new(clock), has_departed: false.into() };
+        let probe = GuardProbe { deadline: SharedDeadline::new(clock), is_released: false.into() };
         let sender = Self { state: watch::Sender::new(state), probe: Arc::new(probe) };
         sender.send(state);
         sender
@@ -103,13 +103,13 @@ impl Guard {
     pub(crate) fn new(
         key: Key,
         clock: Clock,
-        sender: &StateSender,
-        departures: mpsc::UnboundedSender<Departure>,
+        sender: &GuardStateSender,
+        departures: mpsc::UnboundedSender<GuardRelease>,
         unreported: Arc<Unreported>,
         features: Vec<String>,
     ) -> Self {
         let (state, probe) = (sender.state.subscribe(), Arc::clone(&sender.probe));
-        Self { key, clock, state, probe, departures, unreported, features }
+        Self { key, clock, state, probe, releases: departures, unreported, features }
     }
 
     /// Returns whether the license is valid at this moment. This is the quickest way to ask: see
@@ -186,7 +186,7 @@ impl Guard {
             if changes.changed().await.is_err() {
                 // The client's task has ended, so it reports no changes. The license can still
                 // expire, so read the clock again after a pause.
-                tokio::time::sleep(ORPHAN_POLL).await;
+                tokio::time::sleep(ORPHAN_POLL_INTERVAL).await;
             }
         }
     }
@@ -225,27 +225,27 @@ impl Guard {
     /// Like [`Guard::checkin`], but the license ends at once, and not when the future is first polled.
     pub fn start_checkin(self) -> impl Future<Output = Result<(), CheckinError>> {
         let (answer, answered) = oneshot::channel();
-        self.depart(Some(answer));
+        self.send_release(Some(answer));
         async { answered.await.unwrap_or(Err(CheckinError::Stopped)) }
     }
 
-    fn depart(&self, answer: Option<oneshot::Sender<Result<(), CheckinError>>>) {
+    fn send_release(&self, answer: Option<oneshot::Sender<Result<(), CheckinError>>>) {
         // `start_checkin` drops the guard when it ends, and `drop` calls this function again.
-        if self.probe.has_departed.swap(true, Ordering::SeqCst) {
+        if self.probe.is_released.swap(true, Ordering::SeqCst) {
             return;
         }
         // An error means that the client's task has ended. The units then become free after the
         // checkout has expired.
-        let _ = self.departures.send(Departure { key: self.key, answer });
+        let _ = self.releases.send(GuardRelease { key: self.key, answer });
     }
 }
 
 /// How often a guard reads the clock after the client's task has ended. This is often enough,
 /// because a license lasts tens of seconds.
-const ORPHAN_POLL: std::time::Duration = std::time::Duration::from_millis(200);
+const ORPHAN_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        self.depart(None);
+        self.send_release(None);
     }
 }

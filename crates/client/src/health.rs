@@ -2,16 +2,16 @@
 
 /// What the health checks of one node have shown.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Health {
+pub(crate) struct NodeHealthTracker {
     /// `None` if the last check failed, or a request failed since.
-    serving: Option<Serving>,
+    serving: Option<HealthyPeriod>,
     /// How often the node failed again soon.
-    relapses: u32,
+    flap_count: u32,
 }
 
 /// A time in which each check has found the node serving.
 #[derive(Clone, Debug)]
-struct Serving {
+struct HealthyPeriod {
     first_ms: u64,
     last_ms: u64,
 }
@@ -21,38 +21,42 @@ struct Serving {
 const SETTLE_MS: u64 = 10_000;
 /// A node that fails again within this time has to serve for twice as long the next time. So calls
 /// don't follow a node that comes and goes.
-const RELAPSE_MS: u64 = 300_000;
+const FLAP_WINDOW_MS: u64 = 300_000;
 /// The settling time is doubled at most five times, to about five minutes.
-const RELAPSES_MAX: u32 = 5;
+const MAX_FLAP_COUNT: u32 = 5;
 /// After a longer pause between two checks, the time before that pause does not count.
-const PAUSE_MS_MAX: u64 = 15_000;
+const MAX_CHECK_GAP_MS: u64 = 15_000;
 
-impl Health {
+impl NodeHealthTracker {
     /// Records a check that found the node serving.
     pub(crate) fn on_serving(&mut self, now_ms: u64) {
         match &mut self.serving {
-            Some(serving) if now_ms <= serving.last_ms + PAUSE_MS_MAX => serving.last_ms = now_ms,
-            Some(_) | None => self.serving = Some(Serving { first_ms: now_ms, last_ms: now_ms }),
+            Some(serving) if now_ms <= serving.last_ms + MAX_CHECK_GAP_MS => {
+                serving.last_ms = now_ms
+            }
+            Some(_) | None => {
+                self.serving = Some(HealthyPeriod { first_ms: now_ms, last_ms: now_ms })
+            }
         }
     }
 
     /// Records a failed request, or an answer that the node can't serve.
-    pub(crate) fn on_trouble(&mut self, now_ms: u64) {
-        let Some(Serving { first_ms, .. }) = self.serving.take() else { return };
-        let is_relapse = now_ms < first_ms + self.settle_ms() + RELAPSE_MS;
-        self.relapses = if is_relapse { (self.relapses + 1).min(RELAPSES_MAX) } else { 0 };
+    pub(crate) fn on_unhealthy(&mut self, now_ms: u64) {
+        let Some(HealthyPeriod { first_ms, .. }) = self.serving.take() else { return };
+        let is_relapse = now_ms < first_ms + self.settle_ms() + FLAP_WINDOW_MS;
+        self.flap_count = if is_relapse { (self.flap_count + 1).min(MAX_FLAP_COUNT) } else { 0 };
     }
 
     /// Whether calls may move to the node.
-    pub(crate) fn is_steady(&self, now_ms: u64) -> bool {
+    pub(crate) fn is_stable(&self, now_ms: u64) -> bool {
         self.serving.as_ref().is_some_and(|serving| {
             serving.first_ms + self.settle_ms() <= serving.last_ms
-                && now_ms <= serving.last_ms + PAUSE_MS_MAX
+                && now_ms <= serving.last_ms + MAX_CHECK_GAP_MS
         })
     }
 
     fn settle_ms(&self) -> u64 {
-        SETTLE_MS << self.relapses
+        SETTLE_MS << self.flap_count
     }
 }
 
@@ -61,36 +65,36 @@ mod tests {
     use super::*;
 
     /// Returns how long the node has to serve, from `from_ms` on, until calls may move to it.
-    fn settles_in(health: &mut Health, from_ms: u64) -> u64 {
+    fn time_until_stable(health: &mut NodeHealthTracker, from_ms: u64) -> u64 {
         let mut checks = (from_ms..).step_by(5_000);
         let steady_ms = checks.find(|now_ms| {
             health.on_serving(*now_ms);
-            health.is_steady(*now_ms)
+            health.is_stable(*now_ms)
         });
         steady_ms.unwrap() - from_ms
     }
 
     #[test]
     fn a_node_that_comes_and_goes_has_to_serve_for_longer_each_time() {
-        let mut health = Health::default();
+        let mut health = NodeHealthTracker::default();
         let mut waits = Vec::new();
         for outage in 0..8 {
             let back_ms = outage * 1_000_000;
-            let wait_ms = settles_in(&mut health, back_ms);
+            let wait_ms = time_until_stable(&mut health, back_ms);
             waits.push(wait_ms / 1_000);
-            let lasts_ms = if outage == 6 { RELAPSE_MS } else { 1_000 };
-            health.on_trouble(back_ms + wait_ms + lasts_ms);
-            assert!(!health.is_steady(back_ms + wait_ms + lasts_ms));
+            let lasts_ms = if outage == 6 { FLAP_WINDOW_MS } else { 1_000 };
+            health.on_unhealthy(back_ms + wait_ms + lasts_ms);
+            assert!(!health.is_stable(back_ms + wait_ms + lasts_ms));
         }
         assert_eq!(waits, [10, 20, 40, 80, 160, 320, 320, 10]);
     }
 
     #[test]
     fn checks_long_ago_say_nothing_about_a_node() {
-        let mut health = Health::default();
-        assert_eq!(settles_in(&mut health, 0), 10_000);
-        assert!(health.is_steady(10_000 + PAUSE_MS_MAX));
-        assert!(!health.is_steady(10_001 + PAUSE_MS_MAX));
-        assert_eq!(settles_in(&mut health, 100_000), 10_000);
+        let mut health = NodeHealthTracker::default();
+        assert_eq!(time_until_stable(&mut health, 0), 10_000);
+        assert!(health.is_stable(10_000 + MAX_CHECK_GAP_MS));
+        assert!(!health.is_stable(10_001 + MAX_CHECK_GAP_MS));
+        assert_eq!(time_until_stable(&mut health, 100_000), 10_000);
     }
 }

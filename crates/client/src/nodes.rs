@@ -10,32 +10,32 @@ use crate::connection::{CallError, Connection, Dialer};
 
 /// How often the client asks for the list of nodes. At this rate, engines find a new node of their
 /// site within minutes, and a thousand engines cause little load.
-const ASK_EVERY_MS: u64 = 60_000;
+const DISCOVERY_INTERVAL_MS: u64 = 60_000;
 /// How long the client waits after a failed request for the list, before it asks again.
-const ASK_AGAIN_MS: u64 = 5_000;
+const DISCOVERY_RETRY_DELAY_MS: u64 = 5_000;
 /// How often the client checks that it knows the addresses of all nodes, even of those that get no
 /// requests. So they are known if DNS fails together with the engine's own node.
-const LOOK_UP_EVERY_MS: u64 = 5_000;
+const DNS_REFRESH_INTERVAL_MS: u64 = 5_000;
 
-pub(crate) struct Nodes {
+pub(crate) struct NodeConnections {
     /// A connection's index is the index of its node in the router.
     connections: Vec<Connection>,
     addresses: BTreeSet<String>,
     dialer: Dialer,
     site: String,
     /// When to ask for the list of nodes. `u64::MAX` if the configuration forbids that.
-    next_ask_ms: u64,
-    next_lookup_ms: u64,
+    next_discovery_ms: u64,
+    next_dns_refresh_ms: u64,
     list_requests: JoinSet<Result<Vec<EngineNode>, CallError>>,
 }
 
 /// A node that the client did not know before.
-pub(crate) struct NewNode {
+pub(crate) struct DiscoveredNode {
     /// Whether the node is in the engine's own site.
-    pub(crate) is_near: bool,
+    pub(crate) is_same_site: bool,
 }
 
-impl Nodes {
+impl NodeConnections {
     pub(crate) fn new(config: &ClientConfig) -> Result<Self, InvalidConfig> {
         let dialer = Dialer::new(config)?;
         let addresses = config.endpoints.iter().map(|endpoint| endpoint.address.clone());
@@ -45,8 +45,8 @@ impl Nodes {
             addresses: addresses.collect(),
             site: config.site.clone(),
             dialer,
-            next_ask_ms: if config.learns_nodes { 0 } else { u64::MAX },
-            next_lookup_ms: 0,
+            next_discovery_ms: if config.learns_nodes { 0 } else { u64::MAX },
+            next_dns_refresh_ms: 0,
             list_requests: JoinSet::new(),
         })
     }
@@ -55,12 +55,12 @@ impl Nodes {
     /// this function also asks that node for the list.
     pub(crate) fn connection(&mut self, now_ms: u64, node: usize) -> Option<Connection> {
         let connection = self.connections.get(node)?.clone();
-        if self.next_lookup_ms <= now_ms {
-            self.next_lookup_ms = now_ms + LOOK_UP_EVERY_MS;
+        if self.next_dns_refresh_ms <= now_ms {
+            self.next_dns_refresh_ms = now_ms + DNS_REFRESH_INTERVAL_MS;
             self.connections.iter().for_each(Connection::refresh_addresses);
         }
-        if self.next_ask_ms <= now_ms && self.list_requests.is_empty() {
-            self.next_ask_ms = now_ms + ASK_EVERY_MS;
+        if self.next_discovery_ms <= now_ms && self.list_requests.is_empty() {
+            self.next_discovery_ms = now_ms + DISCOVERY_INTERVAL_MS;
             let asked = connection.clone();
             self.list_requests.spawn(async move { asked.list_nodes().await });
         }
@@ -69,12 +69,13 @@ impl Nodes {
 
     /// Reads the lists that have arrived, and adds the nodes that the client did not know. Returns
     /// the added nodes, in the order of their indexes.
-    pub(crate) fn take_new(&mut self, now_ms: u64) -> Vec<NewNode> {
+    pub(crate) fn take_discovered(&mut self, now_ms: u64) -> Vec<DiscoveredNode> {
         let mut added = Vec::new();
         while let Some(answer) = self.list_requests.try_join_next() {
             let Ok(Ok(nodes)) = answer else {
                 // The node can't be reached, or its version does not know this request.
-                self.next_ask_ms = self.next_ask_ms.min(now_ms + ASK_AGAIN_MS);
+                self.next_discovery_ms =
+                    self.next_discovery_ms.min(now_ms + DISCOVERY_RETRY_DELAY_MS);
                 continue;
             };
             for EngineNode { address, site } in nodes {
@@ -86,7 +87,9 @@ impl Nodes {
                 connection.refresh_addresses();
                 self.connections.push(connection);
                 self.addresses.insert(address);
-                added.push(NewNode { is_near: !self.site.is_empty() && site == self.site });
+                added.push(DiscoveredNode {
+                    is_same_site: !self.site.is_empty() && site == self.site,
+                });
             }
         }
         added

@@ -3,18 +3,18 @@
 //! see whether that node works again. If the node is still dead, only the probe has to wait until
 //! its deadline.
 //!
-//! Running calls stay at their node, unless a better one has served for a while ([`Router::home`]).
+//! Running calls stay at their node, unless a better one has served for a while ([`Router::move_target`]).
 
 use std::collections::BTreeMap;
 
-use crate::health::Health;
+use crate::health::NodeHealthTracker;
 
 /// A node's index in the client: configured nodes first, then learned ones.
 pub type NodeIndex = usize;
 
 /// Where the next attempt goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Target {
+pub(crate) enum RouteDecision {
     Node(NodeIndex),
     /// No node may be asked before this time.
     WaitUntil(u64),
@@ -22,22 +22,22 @@ pub(crate) enum Target {
 
 #[derive(Debug)]
 pub struct Router {
-    nodes: Vec<Node>,
+    nodes: Vec<NodeRoutingState>,
     /// Indices of `nodes`, the best first.
     order: Vec<NodeIndex>,
     /// How many nodes are in the engine's site. They are the first in `order`.
-    near: usize,
+    same_site_count: usize,
     /// Nodes of the engine's site that joined the cluster lately, or whose address does not work.
     /// They are the last ones of that site in `order`, until they first serve.
     untried: Vec<NodeIndex>,
     /// After a probe was sent, its node gets no other request for this long, unless the node
     /// answers sooner.
-    probe_ms: u64,
-    dice: Dice,
+    probe_timeout_ms: u64,
+    rng: SeededRng,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Node {
+struct NodeRoutingState {
     /// Failures since the node last answered.
     failures: u32,
     /// The node gets no requests before this time.
@@ -46,7 +46,7 @@ struct Node {
     /// Until this time, the node counts as slow, because a request to it waited for too long. It
     /// gets requests only if all nodes are slow.
     slow_until_ms: u64,
-    health: Health,
+    health: NodeHealthTracker,
 }
 
 /// After its first failure, a node is avoided for a random time, from 1 ms to twice this value. A
@@ -57,40 +57,47 @@ const BACKOFF_BASE_MS: u64 = 50;
 /// this time.
 const BACKOFF_MAX_MS: u64 = 2_000;
 /// A node counts as slow if a request to it failed only after this time.
-const SLOW_MS: u64 = 500;
+const SLOW_THRESHOLD_MS: u64 = 500;
 /// How long a node counts as slow. Without this rule, a renewal would try one dead node of its own
 /// site after the other, until its license had expired.
-const SLOW_FOR_MS: u64 = 5_000;
+const SLOW_PENALTY_MS: u64 = 5_000;
 /// A node that reports that it can't serve gets no requests for at least this long.
 const AVOID_MS_MIN: u64 = 250;
 
 impl Router {
     /// `is_near` says for each node whether it is in the engine's site. `seed` is a random number.
     /// It gives each engine another order of the nodes, so that the nodes of a site share the
-    /// engines. After a probe was sent, its node gets no other request for `probe_ms`, unless the
+    /// engines. After a probe was sent, its node gets no other request for `probe_timeout_ms`, unless the
     /// node answers sooner.
     pub fn new(is_near: &[bool], probe_ms: u64, seed: u64) -> Self {
-        let mut dice = Dice(seed);
+        let mut rng = SeededRng(seed);
         let mut order: Vec<NodeIndex> = (0..is_near.len()).collect();
         // Shuffles the nodes. The sort below keeps this order within each of its two groups.
         for last in (1..order.len()).rev() {
-            let other = usize::try_from(dice.below(last as u64 + 1)).unwrap_or(last);
+            let other = usize::try_from(rng.below(last as u64 + 1)).unwrap_or(last);
             order.swap(last, other);
         }
         order.sort_by_key(|node| !is_near[*node]);
         let near = is_near.iter().filter(|is_near| **is_near).count();
-        let nodes = vec![Node::default(); is_near.len()];
-        Self { nodes, order, near, untried: Vec::new(), probe_ms, dice }
+        let nodes = vec![NodeRoutingState::default(); is_near.len()];
+        Self {
+            nodes,
+            order,
+            same_site_count: near,
+            untried: Vec::new(),
+            probe_timeout_ms: probe_ms,
+            rng,
+        }
     }
 
     /// Adds a node and returns its index. A new node of the engine's site is tried after the other
     /// nodes of that site, until it is known to serve. Any other new node is tried last of all.
     pub(crate) fn add(&mut self, is_near: bool) -> NodeIndex {
         let node = self.nodes.len();
-        self.nodes.push(Node::default());
+        self.nodes.push(NodeRoutingState::default());
         if is_near {
-            self.order.insert(self.near, node);
-            self.near += 1;
+            self.order.insert(self.same_site_count, node);
+            self.same_site_count += 1;
             self.untried.push(node);
         } else {
             self.order.push(node);
@@ -101,12 +108,12 @@ impl Router {
     /// Chooses a node: `preferred` if it may be asked, else the first node in the order that may be
     /// asked. `denied` names the nodes that denied this request, each with the time before which a
     /// retry there makes no sense.
-    pub(crate) fn target(
+    pub(crate) fn route(
         &mut self,
         now_ms: u64,
         preferred: Option<NodeIndex>,
         denied: &BTreeMap<NodeIndex, u64>,
-    ) -> Target {
+    ) -> RouteDecision {
         let ready_at = |node: &NodeIndex| {
             let denied_until_ms = denied.get(node).copied().unwrap_or(0);
             self.nodes[*node].avoid_until_ms.max(denied_until_ms)
@@ -116,25 +123,25 @@ impl Router {
         let may_be_asked = |node: &&NodeIndex| are_all_slow || !is_slow(node);
         let mut candidates = preferred.iter().chain(&self.order).filter(may_be_asked);
         if let Some(node) = candidates.find(|node| ready_at(node) <= now_ms).copied() {
-            self.on_asked(now_ms, node);
-            return Target::Node(node);
+            self.on_request_sent(now_ms, node);
+            return RouteDecision::Node(node);
         }
         let soonest = self.order.iter().filter(may_be_asked).map(ready_at).min();
-        Target::WaitUntil(soonest.unwrap_or(now_ms + self.probe_ms))
+        RouteDecision::WaitUntil(soonest.unwrap_or(now_ms + self.probe_timeout_ms))
     }
 
     /// The nodes that come before `current` for this engine. All of them are in its own site.
     pub(crate) fn better_than(&self, current: NodeIndex) -> impl Iterator<Item = NodeIndex> {
-        let near = self.order.iter().take(self.near).copied();
+        let near = self.order.iter().take(self.same_site_count).copied();
         near.take_while(move |node| *node != current)
     }
 
     /// The node to which a call that runs at `current` should move, if there is a better one that
     /// has served for a while.
-    pub(crate) fn home(&self, now_ms: u64, current: NodeIndex) -> Option<NodeIndex> {
+    pub(crate) fn move_target(&self, now_ms: u64, current: NodeIndex) -> Option<NodeIndex> {
         self.better_than(current).find(|node| {
             let node = &self.nodes[*node];
-            node.avoid_until_ms <= now_ms && node.health.is_steady(now_ms)
+            node.avoid_until_ms <= now_ms && node.health.is_stable(now_ms)
         })
     }
 
@@ -147,14 +154,14 @@ impl Router {
     /// gets a random place in the order. So it gets its share of the engines.
     pub(crate) fn on_health(&mut self, now_ms: u64, node: NodeIndex, is_serving: bool) {
         if !is_serving {
-            self.nodes[node].health.on_trouble(now_ms);
+            self.nodes[node].health.on_unhealthy(now_ms);
             return;
         }
         self.nodes[node].health.on_serving(now_ms);
         if let Some(index) = self.untried.iter().position(|untried| *untried == node) {
             self.untried.remove(index);
-            let others = self.near - 1 - self.untried.len();
-            let place = usize::try_from(self.dice.below(others as u64 + 1)).unwrap_or(others);
+            let others = self.same_site_count - 1 - self.untried.len();
+            let place = usize::try_from(self.rng.below(others as u64 + 1)).unwrap_or(others);
             self.order.retain(|other| *other != node);
             self.order.insert(place, node);
         }
@@ -162,10 +169,10 @@ impl Router {
 
     /// Records that a request goes to this node. If the node has failed before, this request is the
     /// probe, and keeps further requests away until it is answered.
-    fn on_asked(&mut self, now_ms: u64, node: NodeIndex) {
+    fn on_request_sent(&mut self, now_ms: u64, node: NodeIndex) {
         let node = &mut self.nodes[node];
         if node.failures > 0 {
-            node.avoid_until_ms = now_ms + self.probe_ms;
+            node.avoid_until_ms = now_ms + self.probe_timeout_ms;
         }
     }
 
@@ -177,15 +184,15 @@ impl Router {
             if node.failures > 0 && sent_ms < node.failed_at_ms {
                 return;
             }
-            node.health.on_trouble(now_ms);
+            node.health.on_unhealthy(now_ms);
             node.failures = node.failures.saturating_add(1);
             node.failed_at_ms = now_ms;
             (BACKOFF_BASE_MS << node.failures.min(10)).min(BACKOFF_MAX_MS)
         };
         let node = &mut self.nodes[node];
-        node.avoid_until_ms = now_ms + 1 + self.dice.below(window_ms);
-        if sent_ms + SLOW_MS <= now_ms {
-            node.slow_until_ms = now_ms + SLOW_FOR_MS;
+        node.avoid_until_ms = now_ms + 1 + self.rng.below(window_ms);
+        if sent_ms + SLOW_THRESHOLD_MS <= now_ms {
+            node.slow_until_ms = now_ms + SLOW_PENALTY_MS;
         }
     }
 
@@ -195,7 +202,7 @@ impl Router {
         let node = &mut self.nodes[node];
         let has_recovered = node.failures > 0;
         if has_recovered {
-            *node = Node { health: node.health.clone(), ..Node::default() };
+            *node = NodeRoutingState { health: node.health.clone(), ..NodeRoutingState::default() };
         }
         has_recovered
     }
@@ -203,27 +210,27 @@ impl Router {
     /// Keeps requests away from a node, because the node has reported that it can't serve.
     pub(crate) fn avoid(&mut self, now_ms: u64, node: NodeIndex, retry_after_ms: u64) {
         let node = &mut self.nodes[node];
-        node.health.on_trouble(now_ms);
+        node.health.on_unhealthy(now_ms);
         node.avoid_until_ms = node.avoid_until_ms.max(now_ms + retry_after_ms.max(AVOID_MS_MIN));
     }
 
     /// Returns a random duration from half of `duration_ms` to all of it.
     pub(crate) fn jitter(&mut self, duration_ms: u64) -> u64 {
-        duration_ms - self.dice.below(duration_ms / 2 + 1)
+        duration_ms - self.rng.below(duration_ms / 2 + 1)
     }
 
     /// Returns a random number from 0 to `most`.
-    pub(crate) fn random(&mut self, most: u64) -> u64 {
-        self.dice.below(most + 1)
+    pub(crate) fn random_up_to(&mut self, most: u64) -> u64 {
+        self.rng.below(most + 1)
     }
 }
 
 /// The random number generator splitmix64 (Steele, Lea and Flood, 2014). It spreads load and is not
 /// used for secrets.
 #[derive(Debug)]
-struct Dice(u64);
+struct SeededRng(u64);
 
-impl Dice {
+impl SeededRng {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut mixed = self.0;
@@ -237,16 +244,16 @@ impl Dice {
 mod tests {
     use super::*;
 
-    const NONE: BTreeMap<NodeIndex, u64> = BTreeMap::new();
+    const NO_DENIALS: BTreeMap<NodeIndex, u64> = BTreeMap::new();
 
     #[test]
     fn nodes_of_the_own_site_come_first_and_share_the_engines() {
         let mut firsts = [0; 4];
         for seed in 0..200 {
             let mut router = Router::new(&[false, true, false, true], 1_000, seed);
-            match router.target(0, None, &NONE) {
-                Target::Node(node) => firsts[node] += 1,
-                Target::WaitUntil(_) => panic!("every node may be asked"),
+            match router.route(0, None, &NO_DENIALS) {
+                RouteDecision::Node(node) => firsts[node] += 1,
+                RouteDecision::WaitUntil(_) => panic!("every node may be asked"),
             }
         }
         assert_eq!((firsts[0], firsts[2]), (0, 0));
@@ -280,12 +287,16 @@ mod tests {
     fn a_failed_node_gets_one_probe_and_further_requests_after_its_answer() {
         let mut router = Router::new(&[true, false], 1_000, 1);
         router.on_failure(0, 0, 0);
-        assert_eq!(router.target(0, Some(0), &NONE), Target::Node(1));
+        assert_eq!(router.route(0, Some(0), &NO_DENIALS), RouteDecision::Node(1));
         let later = BACKOFF_MAX_MS + 1; // when the node is avoided no longer
-        assert_eq!(router.target(later, None, &NONE), Target::Node(0), "the probe");
-        assert_eq!(router.target(later, None, &NONE), Target::Node(1), "no second probe");
+        assert_eq!(router.route(later, None, &NO_DENIALS), RouteDecision::Node(0), "the probe");
+        assert_eq!(
+            router.route(later, None, &NO_DENIALS),
+            RouteDecision::Node(1),
+            "no second probe"
+        );
         assert!(router.on_success(0));
-        assert_eq!(router.target(later, None, &NONE), Target::Node(0));
+        assert_eq!(router.route(later, None, &NO_DENIALS), RouteDecision::Node(0));
     }
 
     #[test]
@@ -295,12 +306,12 @@ mod tests {
         let mut longest = 0;
         for _ in 0..100 {
             router.on_failure(now_ms, 0, now_ms);
-            match router.target(now_ms, None, &NONE) {
-                Target::WaitUntil(until_ms) => {
+            match router.route(now_ms, None, &NO_DENIALS) {
+                RouteDecision::WaitUntil(until_ms) => {
                     longest = longest.max(until_ms - now_ms);
                     now_ms = until_ms;
                 }
-                Target::Node(_) => panic!("a node that just failed was asked at once"),
+                RouteDecision::Node(_) => panic!("a node that just failed was asked at once"),
             }
         }
         assert!((1_000..=BACKOFF_MAX_MS).contains(&longest), "{longest}");
@@ -320,21 +331,28 @@ mod tests {
         let mut router = Router::new(&[true, false], 1_000, 1);
         router.on_failure(2_000, 0, 0);
         let denied = BTreeMap::from([(1, 4_250)]);
-        assert_eq!(router.target(4_000, Some(0), &denied), Target::WaitUntil(4_250));
-        assert_eq!(router.target(4_250, Some(0), &denied), Target::Node(1));
-        assert_eq!(router.target(2_000 + SLOW_FOR_MS, Some(0), &NONE), Target::Node(0));
+        assert_eq!(router.route(4_000, Some(0), &denied), RouteDecision::WaitUntil(4_250));
+        assert_eq!(router.route(4_250, Some(0), &denied), RouteDecision::Node(1));
+        assert_eq!(
+            router.route(2_000 + SLOW_PENALTY_MS, Some(0), &NO_DENIALS),
+            RouteDecision::Node(0)
+        );
         router.on_failure(9_000, 0, 7_000);
         router.on_failure(9_000, 1, 7_000);
-        assert_eq!(router.target(12_000, None, &NONE), Target::Node(0), "both nodes are slow");
+        assert_eq!(
+            router.route(12_000, None, &NO_DENIALS),
+            RouteDecision::Node(0),
+            "both nodes are slow"
+        );
     }
 
     #[test]
     fn a_node_that_denied_a_request_gets_it_again_only_after_the_given_time() {
         let mut router = Router::new(&[true, false], 1_000, 1);
         let denied = BTreeMap::from([(0, 300)]);
-        assert_eq!(router.target(100, Some(0), &denied), Target::Node(1));
+        assert_eq!(router.route(100, Some(0), &denied), RouteDecision::Node(1));
         router.avoid(100, 1, 500);
-        assert_eq!(router.target(100, Some(0), &denied), Target::WaitUntil(300));
-        assert_eq!(router.target(300, Some(0), &denied), Target::Node(0));
+        assert_eq!(router.route(100, Some(0), &denied), RouteDecision::WaitUntil(300));
+        assert_eq!(router.route(300, Some(0), &denied), RouteDecision::Node(0));
     }
 }

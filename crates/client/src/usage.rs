@@ -37,9 +37,9 @@ impl Unreported {
         let mut all = self.lock();
         let taken = all.iter_mut().map(|(feature, usage)| FeatureUsage {
             feature: feature.clone(),
-            recognitions: take_some(&mut usage.recognitions),
-            syntheses: take_some(&mut usage.syntheses),
-            cpa_results: take_some(&mut usage.cpa_results),
+            recognitions: take_up_to_limit(&mut usage.recognitions),
+            syntheses: take_up_to_limit(&mut usage.syntheses),
+            cpa_results: take_up_to_limit(&mut usage.cpa_results),
         });
         let taken = taken.collect();
         all.retain(|_, rest| *rest != Usage::default());
@@ -62,7 +62,7 @@ impl Unreported {
     }
 }
 
-fn take_some(count: &mut u64) -> u64 {
+fn take_up_to_limit(count: &mut u64) -> u64 {
     let taken = (*count).min(COUNT_PER_REPORT_MAX);
     *count -= taken;
     taken

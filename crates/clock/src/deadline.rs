@@ -13,14 +13,14 @@ pub struct SharedDeadline {
     clock: Clock,
     at_ms: AtomicU64,
     /// Before this time of `BOOTTIME`, the deadline has certainly not passed.
-    far_until_ms: AtomicU64,
+    fast_path_until_ms: AtomicU64,
 }
 
 impl SharedDeadline {
     /// A deadline that has passed.
     #[must_use]
     pub fn new(clock: Clock) -> Self {
-        Self { clock, at_ms: AtomicU64::new(0), far_until_ms: AtomicU64::new(0) }
+        Self { clock, at_ms: AtomicU64::new(0), fast_path_until_ms: AtomicU64::new(0) }
     }
 
     /// Moves the deadline. Only one thread may call this.
@@ -28,22 +28,23 @@ impl SharedDeadline {
         let far_until_ms = match self.clock {
             Clock::Steady => {
                 let boot_ms = steady::boot_ms();
-                far_until(boot_ms, at_ms.saturating_sub(self.clock.now()))
+                fast_path_until(boot_ms, at_ms.saturating_sub(self.clock.now()))
             }
             Clock::Manual(_) | Clock::Simulated(_) => 0,
         };
-        self.far_until_ms.store(far_until_ms, Ordering::SeqCst);
+        self.fast_path_until_ms.store(far_until_ms, Ordering::SeqCst);
         self.at_ms.store(at_ms, Ordering::SeqCst);
     }
 
     #[must_use]
     pub fn has_passed(&self) -> bool {
-        steady::boot_ms() >= self.far_until_ms.load(Ordering::SeqCst) && self.left_ms() == 0
+        steady::boot_ms() >= self.fast_path_until_ms.load(Ordering::SeqCst)
+            && self.remaining_ms() == 0
     }
 
     /// The time until the deadline. 0: it has passed.
     #[must_use]
-    pub fn left_ms(&self) -> u64 {
+    pub fn remaining_ms(&self) -> u64 {
         match self.at_ms.load(Ordering::SeqCst) {
             0 => 0,
             at_ms => at_ms.saturating_sub(self.clock.now()),
@@ -53,7 +54,7 @@ impl SharedDeadline {
 
 /// Linux lets NTP slow `BOOTTIME` down by little more than a tenth. So when it has counted three
 /// quarters of a time, that time is not over. Both clocks are rounded to milliseconds.
-fn far_until(boot_ms: u64, left_ms: u64) -> u64 {
+fn fast_path_until(boot_ms: u64, left_ms: u64) -> u64 {
     boot_ms.saturating_add(left_ms / 4 * 3).saturating_sub(2)
 }
 
@@ -69,7 +70,7 @@ mod tests {
         assert!(deadline.has_passed());
         deadline.set(30_005);
         manual.advance(29_999);
-        assert_eq!((deadline.has_passed(), deadline.left_ms()), (false, 1));
+        assert_eq!((deadline.has_passed(), deadline.remaining_ms()), (false, 1));
         manual.advance(1);
         assert!(deadline.has_passed());
     }

@@ -16,7 +16,7 @@
 //!
 //! Invariants of [`Clock::Steady`]: within a process, its time never goes back. The kernel's clocks
 //! can only be read one after another, so a reading may be late. It is late by at most
-//! [`BRACKET_NS_MAX`] and the rounding to a millisecond, unless the thread is preempted again and
+//! [`SAMPLE_DURATION_NS_MAX`] and the rounding to a millisecond, unless the thread is preempted again and
 //! again while it reads the clocks. Linux only.
 
 mod deadline;
@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 pub use deadline::SharedDeadline;
-pub use steady::BRACKET_NS_MAX;
+pub use steady::SAMPLE_DURATION_NS_MAX;
 
 /// A source of steady and of wall-clock time, cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -71,11 +71,11 @@ impl Clock {
 /// Steady and wall-clock time under a test's control; clones share one time.
 #[derive(Clone, Debug, Default)]
 pub struct ManualClock {
-    time: Arc<Time>,
+    time: Arc<ManualClockState>,
 }
 
 #[derive(Debug, Default)]
-struct Time {
+struct ManualClockState {
     steady_ms: AtomicU64,
     wall_ms: AtomicI64,
 }
@@ -84,7 +84,7 @@ impl ManualClock {
     /// A clock that stands at these times.
     #[must_use]
     pub fn at(steady_ms: u64, wall_ms: i64) -> Self {
-        let time = Time { steady_ms: steady_ms.into(), wall_ms: wall_ms.into() };
+        let time = ManualClockState { steady_ms: steady_ms.into(), wall_ms: wall_ms.into() };
         Self { time: Arc::new(time) }
     }
 

@@ -8,7 +8,7 @@ use rustix::time::{ClockId, clock_gettime};
 /// The longest time, including suspends, in which all clocks of a sample may be read. A sample that
 /// took longer is taken again. The limit is far below a millisecond, to which readings are rounded,
 /// and far above the time that the reads take (~100 ns).
-pub const BRACKET_NS_MAX: i128 = 50_000;
+pub const SAMPLE_DURATION_NS_MAX: i128 = 50_000;
 
 /// How many samples to take at most. If all of them take too long, because the thread is preempted
 /// each time, the last one is used, although its error is larger. That does no harm: a machine that
@@ -23,14 +23,14 @@ static LATEST_MS: AtomicU64 = AtomicU64::new(0);
 
 /// The steady clock and the wall clock at the same instant, in milliseconds.
 pub(crate) fn reading() -> (u64, i64) {
-    let mut sample = Sample::take();
+    let mut sample = ClockSample::take();
     for _ in 1..SAMPLES_MAX {
-        if sample.bracket_ns <= BRACKET_NS_MAX {
+        if sample.duration_ns <= SAMPLE_DURATION_NS_MAX {
             break;
         }
-        sample = Sample::take();
+        sample = ClockSample::take();
     }
-    (not_before_latest(sample.steady_ms()), sample.wall_ms())
+    (clamp_to_latest(sample.steady_ms()), sample.wall_ms())
 }
 
 /// `BOOTTIME` alone, in milliseconds. It counts suspends, but NTP may slew it.
@@ -39,24 +39,24 @@ pub(crate) fn boot_ms() -> u64 {
     time.tv_sec.unsigned_abs() * 1_000 + time.tv_nsec.unsigned_abs() / 1_000_000
 }
 
-/// All clocks, read one after another. `BOOTTIME` is read first and last, and `bracket_ns` is the
-/// time between these two reads. `BOOTTIME` continues during a suspend, so `bracket_ns` also shows
+/// All clocks, read one after another. `BOOTTIME` is read first and last, and `duration_ns` is the
+/// time between these two reads. `BOOTTIME` continues during a suspend, so `duration_ns` also shows
 /// a suspend between the reads. `MONOTONIC` would hide it.
-struct Sample {
-    /// Late by at most `bracket_ns`, and never early, because `BOOTTIME` is read first.
+struct ClockSample {
+    /// Late by at most `duration_ns`, and never early, because `BOOTTIME` is read first.
     steady_ns: i128,
     wall_ns: i128,
-    bracket_ns: i128,
+    duration_ns: i128,
 }
 
-impl Sample {
+impl ClockSample {
     fn take() -> Self {
-        let boot = nanoseconds(ClockId::Boottime);
-        let monotonic = nanoseconds(ClockId::Monotonic);
-        let raw = nanoseconds(ClockId::MonotonicRaw);
+        let boot = read_clock_ns(ClockId::Boottime);
+        let monotonic = read_clock_ns(ClockId::Monotonic);
+        let raw = read_clock_ns(ClockId::MonotonicRaw);
         let wall_ns = wall_ns();
-        let bracket_ns = nanoseconds(ClockId::Boottime) - boot;
-        Self { steady_ns: raw + (boot - monotonic), wall_ns, bracket_ns }
+        let bracket_ns = read_clock_ns(ClockId::Boottime) - boot;
+        Self { steady_ns: raw + (boot - monotonic), wall_ns, duration_ns: bracket_ns }
     }
 
     fn steady_ms(&self) -> u64 {
@@ -68,7 +68,7 @@ impl Sample {
     }
 }
 
-fn not_before_latest(ms: u64) -> u64 {
+fn clamp_to_latest(ms: u64) -> u64 {
     // Only the first reading in each millisecond writes. The others only load the value, so that
     // processors can share its cache line.
     let latest = LATEST_MS.load(Ordering::Relaxed);
@@ -84,7 +84,7 @@ fn wall_ns() -> i128 {
     since.map_or_else(|before| -ns(before.duration()), ns)
 }
 
-fn nanoseconds(clock: ClockId) -> i128 {
+fn read_clock_ns(clock: ClockId) -> i128 {
     let time = clock_gettime(clock);
     i128::from(time.tv_sec) * 1_000_000_000 + i128::from(time.tv_nsec)
 }
@@ -136,8 +136,8 @@ mod tests {
 
     #[test]
     fn suspended_time_counts() {
-        let raw_ms = nanoseconds(ClockId::MonotonicRaw) / NS_PER_MS;
-        let suspended_ns = nanoseconds(ClockId::Boottime) - nanoseconds(ClockId::Monotonic);
+        let raw_ms = read_clock_ns(ClockId::MonotonicRaw) / NS_PER_MS;
+        let suspended_ns = read_clock_ns(ClockId::Boottime) - read_clock_ns(ClockId::Monotonic);
         let least = raw_ms + suspended_ns / NS_PER_MS - 1;
         assert!(i128::from(reading().0) >= least);
     }

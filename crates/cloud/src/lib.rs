@@ -15,7 +15,7 @@ mod settings;
 mod tests;
 
 pub use client::{CloudClient, VendorAnswer};
-pub use failure::{Hindrance, Unanswered};
-pub use password::RefusedPassword;
-pub use probe::{CloudProbe, Greeting};
-pub use settings::{CloudSettings, Unusable};
+pub use failure::{FailureCause, VendorRequestError};
+pub use password::RejectedProxyCredentials;
+pub use probe::{CloudProbe, KeySetProbeResult};
+pub use settings::{CloudSettings, CloudSettingsError};

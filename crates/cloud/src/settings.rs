@@ -23,25 +23,25 @@ pub struct CloudSettings {
 
 /// Why the settings can't be used.
 #[derive(Debug, thiserror::Error)]
-pub enum Unusable {
+pub enum CloudSettingsError {
     #[error(
         "cloud.proxy = \"{proxy}\": expected http://HOST:PORT, such as http://proxy.example:3128"
     )]
-    Proxy { proxy: String },
+    InvalidProxy { proxy: String },
     #[error("cloud.proxy_user and cloud.proxy_password_file need each other, and cloud.proxy")]
     IncompleteProxyUser,
     #[error("cloud.ca_only needs the authorities to trust: name their file in cloud.ca_file")]
-    NoAuthority,
+    MissingCaFile,
     #[error("{} can't be read", path.display())]
     Unreadable { path: PathBuf, source: std::io::Error },
     #[error("the proxy has refused the user and password in {}: correct them", path.display())]
-    RefusedPassword { path: PathBuf },
+    RejectedPassword { path: PathBuf },
     #[error("cloud.proxy_user or the password in {} can't be sent to a proxy", path.display())]
-    Password { path: PathBuf },
+    InvalidPassword { path: PathBuf },
     #[error(transparent)]
-    Authorities(#[from] leasehold_tls::TlsError),
+    InvalidCaFile(#[from] leasehold_tls::TlsError),
     #[error("the HTTP client can't be made from the settings in [cloud]")]
-    Client(#[from] reqwest::Error),
+    HttpClient(#[from] reqwest::Error),
 }
 
 impl CloudSettings {
@@ -50,7 +50,7 @@ impl CloudSettings {
     ///
     /// # Errors
     /// The first key that can't be used.
-    pub fn validate(&self) -> Result<(), Unusable> {
+    pub fn validate(&self) -> Result<(), CloudSettingsError> {
         let is_proxy = |proxy: &str| {
             let host = proxy.strip_prefix("http://").map(|rest| rest.trim_end_matches('/'));
             host.is_some_and(|host| {
@@ -59,14 +59,14 @@ impl CloudSettings {
             })
         };
         if let Some(proxy) = self.proxy.as_ref().filter(|proxy| !is_proxy(proxy)) {
-            return Err(Unusable::Proxy { proxy: proxy.clone() });
+            return Err(CloudSettingsError::InvalidProxy { proxy: proxy.clone() });
         }
         let has_user = self.proxy_user.is_some();
         if has_user != self.proxy_password_file.is_some() || (has_user && self.proxy.is_none()) {
-            return Err(Unusable::IncompleteProxyUser);
+            return Err(CloudSettingsError::IncompleteProxyUser);
         }
         if self.ca_only && self.ca_file.is_none() {
-            return Err(Unusable::NoAuthority);
+            return Err(CloudSettingsError::MissingCaFile);
         }
         Ok(())
     }
@@ -101,7 +101,7 @@ impl CloudSettings {
     }
 
     /// Makes relative paths start at `directory`.
-    pub fn resolve(&mut self, directory: &Path) {
+    pub fn resolve_paths(&mut self, directory: &Path) {
         for file in [&mut self.proxy_password_file, &mut self.ca_file].into_iter().flatten() {
             *file = directory.join(&file);
         }

@@ -20,34 +20,34 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8], what: &'static str) -> io::Result<T> {
     match bytes.split_first() {
         Some((&VERSION, content)) => rmp_serde::from_slice(content)
-            .map_err(|error| invalid(format!("{what} can't be decoded: {error}"))),
-        Some((version, _)) => Err(invalid(format!(
+            .map_err(|error| invalid_data(format!("{what} can't be decoded: {error}"))),
+        Some((version, _)) => Err(invalid_data(format!(
             "{what} has version {version}, this program knows {VERSION}: install the version of \
              leasehold that wrote it, or a later one"
         ))),
-        None => Err(invalid(format!("{what} is empty"))),
+        None => Err(invalid_data(format!("{what} is empty"))),
     }
 }
 
 /// How many bytes [`encode`] would give.
-pub(crate) fn encoded_bytes<T: Serialize>(value: &T) -> io::Result<usize> {
+pub(crate) fn encoded_len<T: Serialize>(value: &T) -> io::Result<usize> {
     // One byte for the version.
-    let mut counter = Counter(1);
+    let mut counter = ByteCounter(1);
     write_named(&mut counter, value)?;
     Ok(counter.0)
 }
 
 fn write_named<T: Serialize>(output: &mut impl io::Write, value: &T) -> io::Result<()> {
-    rmp_serde::encode::write_named(output, value).map_err(|error| invalid(error.to_string()))
+    rmp_serde::encode::write_named(output, value).map_err(|error| invalid_data(error.to_string()))
 }
 
-pub(crate) fn invalid(reason: String) -> io::Error {
+pub(crate) fn invalid_data(reason: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
-struct Counter(usize);
+struct ByteCounter(usize);
 
-impl io::Write for Counter {
+impl io::Write for ByteCounter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0 += bytes.len();
         Ok(bytes.len())
@@ -66,14 +66,14 @@ mod tests {
     use openraft::vote::RaftLeaderId;
 
     use super::*;
-    use crate::types::{Batch, Entry, LogId, Vote};
+    use crate::types::{CommandBatch, Entry, LogId, Vote};
 
     fn entry() -> Entry {
         let freeze = Command::Freeze { node: NodeId(2), epoch: Epoch(3), seq: 4, silent_ms: 5 };
         let leader = openraft::alias::LeaderIdOf::<crate::types::TypeConfig>::new(5, 6);
         Entry {
             log_id: LogId::new(leader.to_committed(), 7),
-            payload: EntryPayload::Normal(Batch(vec![freeze])),
+            payload: EntryPayload::Normal(CommandBatch(vec![freeze])),
         }
     }
 
@@ -82,7 +82,7 @@ mod tests {
         let bytes = encode(&entry()).unwrap();
         assert_eq!(bytes, GOLDEN_ENTRY, "{}", bytes.escape_ascii());
         assert_eq!(decode::<Entry>(&bytes, "entry").unwrap(), entry());
-        assert_eq!(encoded_bytes(&entry()).unwrap(), bytes.len());
+        assert_eq!(encoded_len(&entry()).unwrap(), bytes.len());
     }
 
     #[test]

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use leasehold_core::id::NodeId;
-use leasehold_core::ledger::Levels;
+use leasehold_core::ledger::SupportedLevels;
 use openraft::SnapshotPolicy;
 
-use crate::skip::Skip;
+use crate::skip::EntrySkip;
 
 /// Settings of one node's consensus.
 #[derive(Clone, Debug)]
-pub struct Config {
+pub struct ConsensusConfig {
     pub node: NodeId,
     /// The time between two heartbeats of a leader. A peer must also answer a heartbeat within this
     /// time, so it must be longer than a round trip. The answer to log entries waits for the peer's
@@ -25,17 +25,17 @@ pub struct Config {
     pub snapshot_after_entries: u64,
     /// Log entries that are kept although a snapshot contains them. A peer that was down for a
     /// while then gets these entries, and needs no snapshot.
-    pub entries_kept: u64,
+    pub retained_entries: u64,
     /// How long one disk sync may take. If a sync takes longer, the node ends. A leader that can't
     /// write, but still sends heartbeats, keeps the others from electing one that can.
-    pub disk_stall_max: Duration,
+    pub disk_stall_timeout: Duration,
     /// The one entry that this node skips, if operators have requested that.
-    pub skip: Option<Skip>,
+    pub skip: Option<EntrySkip>,
     /// The format levels that this build can apply. Simulations change them to mix versions.
-    pub levels: Levels,
+    pub levels: SupportedLevels,
 }
 
-impl Config {
+impl ConsensusConfig {
     /// The settings of a production node.
     #[must_use]
     pub fn new(node: NodeId) -> Self {
@@ -45,28 +45,28 @@ impl Config {
             election_min_ms: 750,
             election_max_ms: 1_000,
             snapshot_after_entries: 20_000,
-            entries_kept: ENTRIES_KEPT,
-            disk_stall_max: Duration::from_secs(10),
+            retained_entries: RETAINED_ENTRIES,
+            disk_stall_timeout: Duration::from_secs(10),
             skip: None,
-            levels: Levels::OURS,
+            levels: SupportedLevels::THIS_BUILD,
         }
     }
 
-    pub(crate) fn to_openraft(&self) -> Result<openraft::Config, InvalidConfig> {
+    pub(crate) fn to_openraft(&self) -> Result<openraft::Config, InvalidConsensusConfig> {
         if self.heartbeat_ms == 0 || 2 * self.heartbeat_ms > self.election_min_ms {
-            return Err(InvalidConfig::Heartbeat {
+            return Err(InvalidConsensusConfig::Heartbeat {
                 heartbeat_ms: self.heartbeat_ms,
-                most_ms: self.election_min_ms / 2,
+                max_ms: self.election_min_ms / 2,
             });
         }
         if self.election_min_ms >= self.election_max_ms {
-            return Err(InvalidConfig::Election {
+            return Err(InvalidConsensusConfig::Election {
                 min_ms: self.election_min_ms,
                 max_ms: self.election_max_ms,
             });
         }
         if self.snapshot_after_entries == 0 {
-            return Err(InvalidConfig::Snapshot);
+            return Err(InvalidConsensusConfig::Snapshot);
         }
         let config = openraft::Config {
             cluster_name: "leasehold".to_owned(),
@@ -93,21 +93,21 @@ impl Config {
             allow_log_reversion: Some(true),
             install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_after_entries),
-            max_in_snapshot_log_to_keep: self.entries_kept,
+            max_in_snapshot_log_to_keep: self.retained_entries,
             // A node that lags further behind gets a snapshot instead of log entries. The limit is
             // more than the log holds, so only a node that needs purged entries gets one.
             // Installing a snapshot into a running node is openraft's least tested path (its issue
             // 2116).
-            replication_lag_threshold: 2 * self.entries_kept + self.snapshot_after_entries,
+            replication_lag_threshold: 2 * self.retained_entries + self.snapshot_after_entries,
             purge_batch_size: PURGE_BATCH,
             ..openraft::Config::default()
         };
-        config.validate().map_err(|error| InvalidConfig::Other(error.to_string()))
+        config.validate().map_err(|error| InvalidConsensusConfig::Other(error.to_string()))
     }
 }
 
 /// The entries of more than a day: heartbeats, which renew node leases, take one entry a second.
-const ENTRIES_KEPT: u64 = 100_000;
+const RETAINED_ENTRIES: u64 = 100_000;
 /// The deadline for sending a snapshot. A snapshot has a few megabytes, which take up to a minute
 /// over the slowest connection in use.
 const SNAPSHOT_TIMEOUT_MS: u64 = 60_000;
@@ -116,12 +116,12 @@ const PURGE_BATCH: u64 = 256;
 
 /// Settings that can't work together.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidConfig {
+pub enum InvalidConsensusConfig {
     #[error(
-        "heartbeat_ms = {heartbeat_ms} is out of range: expected 1 to {most_ms}, half of \
+        "heartbeat_ms = {heartbeat_ms} is out of range: expected 1 to {max_ms}, half of \
          election_min_ms, or one lost heartbeat would start an election"
     )]
-    Heartbeat { heartbeat_ms: u64, most_ms: u64 },
+    Heartbeat { heartbeat_ms: u64, max_ms: u64 },
     #[error(
         "election_min_ms = {min_ms} must be below election_max_ms = {max_ms}: nodes that wait \
          equally long split the vote"
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn the_defaults_are_valid_and_avoid_openrafts_traps() {
-        let config = Config::new(NodeId(1)).to_openraft().unwrap();
+        let config = ConsensusConfig::new(NodeId(1)).to_openraft().unwrap();
         assert!(config.max_in_snapshot_log_to_keep >= 100_000);
         assert!(config.replication_lag_threshold > config.max_in_snapshot_log_to_keep);
         assert_eq!(config.enable_pre_vote, Some(true));
@@ -148,12 +148,12 @@ mod tests {
 
     #[test]
     fn settings_that_can_not_work_are_refused() {
-        let good = Config::new(NodeId(1));
+        let good = ConsensusConfig::new(NodeId(1));
         let bad = [
-            Config { heartbeat_ms: 0, ..good.clone() },
-            Config { heartbeat_ms: 400, ..good.clone() },
-            Config { election_min_ms: 1_000, ..good.clone() },
-            Config { snapshot_after_entries: 0, ..good },
+            ConsensusConfig { heartbeat_ms: 0, ..good.clone() },
+            ConsensusConfig { heartbeat_ms: 400, ..good.clone() },
+            ConsensusConfig { election_min_ms: 1_000, ..good.clone() },
+            ConsensusConfig { snapshot_after_entries: 0, ..good },
         ];
         for config in bad {
             assert!(config.to_openraft().is_err(), "{config:?}");

@@ -5,28 +5,28 @@ use std::time::Duration;
 
 use leasehold_clock::Clock;
 use leasehold_core::id::{Incarnation, NodeId};
-use leasehold_core::ledger::Levels;
-use leasehold_storage::{DataDirectory, Use};
+use leasehold_core::ledger::SupportedLevels;
+use leasehold_storage::{DataDirectory, DirectoryOpenOptions};
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 use tokio_util::task::TaskTracker;
 
-use crate::disk::Log;
+use crate::disk::LogStorage;
 use crate::log::LogAdapter;
-use crate::machine::{Machine, MachineAdapter};
-use crate::testing::{Honesty, MemoryDisk};
+use crate::state_machine::{LedgerStateMachine, StateMachineAdapter};
+use crate::testing::{MemoryDisk, SyncBehavior};
 use crate::types::TypeConfig;
 
 /// The stores that a node uses, on a real disk.
-struct Builder;
+struct DiskStoreBuilder;
 
-impl StoreBuilder<TypeConfig, LogAdapter, MachineAdapter, TempDir> for Builder {
+impl StoreBuilder<TypeConfig, LogAdapter, StateMachineAdapter, TempDir> for DiskStoreBuilder {
     async fn build(
         &self,
-    ) -> Result<(TempDir, LogAdapter, MachineAdapter), StorageError<TypeConfig>> {
+    ) -> Result<(TempDir, LogAdapter, StateMachineAdapter), StorageError<TypeConfig>> {
         let home = tempfile::tempdir().unwrap();
-        let by = Use {
+        let by = DirectoryOpenOptions {
             node: NodeId(1),
             incarnation: Incarnation([1; 16]),
             was_moved: false,
@@ -34,25 +34,29 @@ impl StoreBuilder<TypeConfig, LogAdapter, MachineAdapter, TempDir> for Builder {
             is_rehearsal: false,
         };
         let directory = DataDirectory::open(home.path(), by).unwrap();
-        let log: Arc<dyn Log> = Arc::new(directory.open_log().unwrap());
+        let log: Arc<dyn LogStorage> = Arc::new(directory.open_log().unwrap());
         let snapshots = Arc::new(directory.open_snapshots().unwrap());
         let open = TaskTracker::new();
-        let machine = Arc::new(Machine::new(Clock::Steady, None, Levels::OURS));
-        let adapter = MachineAdapter::new(machine, snapshots, Arc::clone(&log), open.token());
+        let machine =
+            Arc::new(LedgerStateMachine::new(Clock::Steady, None, SupportedLevels::THIS_BUILD));
+        let adapter = StateMachineAdapter::new(machine, snapshots, Arc::clone(&log), open.token());
         Ok((home, LogAdapter::new(log, open.token()), adapter))
     }
 }
 
 /// The in-memory disk that simulations use. It must pass the same tests.
-struct InMemory;
+struct MemoryStoreBuilder;
 
-impl StoreBuilder<TypeConfig, LogAdapter, MachineAdapter, ()> for InMemory {
-    async fn build(&self) -> Result<((), LogAdapter, MachineAdapter), StorageError<TypeConfig>> {
-        let disk = MemoryDisk::new(1, Duration::from_millis(2), Honesty::Keeps).open();
+impl StoreBuilder<TypeConfig, LogAdapter, StateMachineAdapter, ()> for MemoryStoreBuilder {
+    async fn build(
+        &self,
+    ) -> Result<((), LogAdapter, StateMachineAdapter), StorageError<TypeConfig>> {
+        let disk = MemoryDisk::new(1, Duration::from_millis(2), SyncBehavior::AckAfterSync).open();
         let open = TaskTracker::new();
-        let machine = Arc::new(Machine::new(Clock::Steady, None, Levels::OURS));
+        let machine =
+            Arc::new(LedgerStateMachine::new(Clock::Steady, None, SupportedLevels::THIS_BUILD));
         let log = Arc::clone(&disk.log);
-        let adapter = MachineAdapter::new(machine, disk.snapshots, log, open.token());
+        let adapter = StateMachineAdapter::new(machine, disk.snapshots, log, open.token());
         Ok(((), LogAdapter::new(disk.log, open.token()), adapter))
     }
 }
@@ -64,7 +68,7 @@ fn the_in_memory_disk_passes_openrafts_own_tests() {
         .start_paused(true)
         .build()
         .unwrap()
-        .block_on(Suite::test_all(InMemory))
+        .block_on(Suite::test_all(MemoryStoreBuilder))
         .unwrap();
 }
 
@@ -75,6 +79,6 @@ fn the_stores_pass_openrafts_own_tests() {
         .enable_all()
         .build()
         .unwrap()
-        .block_on(Suite::test_all(Builder))
+        .block_on(Suite::test_all(DiskStoreBuilder))
         .unwrap();
 }

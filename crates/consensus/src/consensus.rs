@@ -10,7 +10,7 @@ use leasehold_core::id::{Incarnation, NodeId};
 use leasehold_core::ledger::Replica;
 use leasehold_proto::internal::v1::Header;
 use leasehold_proto::internal::v1::raft_server::RaftServer;
-use leasehold_storage::{DataDirectory, DirectoryState, Stamped};
+use leasehold_storage::{DataDirectory, MembershipState, MembershipStore};
 use openraft::Instant;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{InitializeError as Refused, RaftError};
@@ -18,57 +18,58 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
-use crate::config::Config;
-use crate::disk::{Disk, Log};
-use crate::error::{FatalError, InitializeError, StartError};
+use crate::config::ConsensusConfig;
+use crate::disk::{LogStorage, RaftStores};
+use crate::error::{ConsensusStartError, FatalError, InitializeError};
 use crate::log::LogAdapter;
-use crate::machine::{Machine, MachineAdapter};
 use crate::peers::{
-    Admitted, Certified, ExpectedPeer, LostMembership, Majority, Network, Own, PeerCertificate,
-    RaftService, Route, Transport, Wire, server,
+    AdmissionCallback, ExpectedPeer, LocalNodeIdentity, LostMembership, PeerAuthenticator,
+    PeerCertificate, PeerCertificateExtractor, PeerChannelFactory, PeerGrpcChannel, PeerNetwork,
+    QuorumMonitor, RaftService, new_raft_server,
 };
-use crate::status::Status;
+use crate::state_machine::{LedgerStateMachine, StateMachineAdapter};
+use crate::status::ConsensusStatus;
 use crate::types::{Peer, Raft};
-use crate::watchdog::{Leadership, MetricsReceiver, Watchdog};
+use crate::watchdog::{Leadership, MetricsReceiver, RaftWatchdog};
 
 /// The handle to consensus on one node. All clones of a handle refer to the same consensus.
 #[derive(Clone)]
 pub struct Consensus {
-    pub(crate) inner: Arc<Inner>,
+    pub(crate) inner: Arc<ConsensusInner>,
 }
 
-pub(crate) struct Inner {
+pub(crate) struct ConsensusInner {
     pub(crate) node: NodeId,
     pub(crate) raft: Raft,
-    pub(crate) machine: Arc<Machine>,
-    standing: watch::Sender<DirectoryState>,
-    route: Route,
+    pub(crate) machine: Arc<LedgerStateMachine>,
+    membership_state: watch::Sender<MembershipState>,
+    authenticator: PeerAuthenticator,
     leadership: watch::Receiver<Leadership>,
     fatal: watch::Receiver<Option<FatalError>>,
     metrics: MetricsReceiver,
     /// Weak, so that a handle that is left over does not keep the data directory open.
-    pub(crate) log: Weak<dyn Log>,
-    network: Network,
-    pub(crate) majority: Majority,
+    pub(crate) log: Weak<dyn LogStorage>,
+    network: PeerNetwork,
+    pub(crate) quorum: QuorumMonitor,
     /// A peer counts as unreachable if it has answered nothing for this long. The leader counts as
     /// unreachable if no message from it has arrived for this long.
-    silence_max: Duration,
+    unreachable_timeout: Duration,
     /// Tracks the tasks and stores that have the data directory open. `shutdown` waits for them.
-    open: TaskTracker,
+    store_users: TaskTracker,
     watchdog: Mutex<Option<JoinHandle<()>>>,
 }
 
 /// A node's incarnation and membership state, as its data directory's stamp records them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct DirectoryIdentity {
     pub incarnation: Incarnation,
-    pub standing: DirectoryState,
+    pub membership_state: MembershipState,
 }
 
-/// `silence_max` is this many times `election_max`. After a leader's last message, its followers
+/// `unreachable_timeout` is this many times `election_max`. After a leader's last message, its followers
 /// trust the leader for one `election_max`. Then they wait for up to another `election_max` before
 /// they start an election.
-const ELECTIONS_OF_SILENCE: u32 = 2;
+const UNREACHABLE_AFTER_ELECTION_TIMEOUTS: u32 = 2;
 
 impl Consensus {
     /// Loads the state on disk and starts consensus.
@@ -78,22 +79,22 @@ impl Consensus {
     /// # Errors
     /// The settings can't work, or the state on disk is damaged or belongs to another node.
     pub async fn start(
-        config: Config,
+        config: ConsensusConfig,
         directory: &DataDirectory,
         clock: Clock,
-        transport: Transport,
-    ) -> Result<Self, StartError> {
+        transport: PeerChannelFactory,
+    ) -> Result<Self, ConsensusStartError> {
         if directory.node() != config.node {
             let (configured, stamped) = (config.node, directory.node());
-            return Err(StartError::OtherNode { configured, stamped });
+            return Err(ConsensusStartError::OtherNode { configured, stored: stamped });
         }
-        let disk = Disk {
+        let disk = RaftStores {
             log: Arc::new(directory.open_log()?),
             snapshots: Arc::new(directory.open_snapshots()?),
         };
-        let (incarnation, standing) = (directory.incarnation(), directory.standing());
-        let identity = Identity { incarnation, standing };
-        Self::start_on(config, identity, disk, clock, transport).await
+        let (incarnation, standing) = (directory.incarnation(), directory.membership_state());
+        let identity = DirectoryIdentity { incarnation, membership_state: standing };
+        Self::start_with_stores(config, identity, disk, clock, transport).await
     }
 
     /// Like [`Consensus::start`], but with the caller's stores and network. This is for tests that
@@ -101,39 +102,43 @@ impl Consensus {
     ///
     /// # Errors
     /// As [`Consensus::start`].
-    pub fn start_on(
-        config: Config,
-        identity: Identity,
-        disk: Disk,
+    pub fn start_with_stores(
+        config: ConsensusConfig,
+        identity: DirectoryIdentity,
+        disk: RaftStores,
         clock: Clock,
-        transport: Transport,
-    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        transport: PeerChannelFactory,
+    ) -> BoxFuture<'static, Result<Self, ConsensusStartError>> {
         // Boxed, so that the crates that call this don't each compile all of Raft again.
         Box::pin(Self::start_unboxed(config, identity, disk, clock, transport))
     }
 
     async fn start_unboxed(
-        config: Config,
-        identity: Identity,
-        disk: Disk,
+        config: ConsensusConfig,
+        identity: DirectoryIdentity,
+        disk: RaftStores,
         clock: Clock,
-        transport: Transport,
-    ) -> Result<Self, StartError> {
+        transport: PeerChannelFactory,
+    ) -> Result<Self, ConsensusStartError> {
         let raft_config = Arc::new(config.to_openraft()?);
         let election_max = Duration::from_millis(config.election_max_ms);
-        let silence_max = ELECTIONS_OF_SILENCE * election_max;
-        check_coverage(&disk)?;
-        let Disk { log, snapshots } = disk;
+        let silence_max = UNREACHABLE_AFTER_ELECTION_TIMEOUTS * election_max;
+        check_stores_complete(&disk)?;
+        let RaftStores { log, snapshots } = disk;
         let open = TaskTracker::new();
-        let machine = Arc::new(Machine::new(clock, config.skip, config.levels));
-        let standing = watch::Sender::new(identity.standing);
-        let own = Own { node: config.node, incarnation: identity.incarnation };
-        let route = Route::new(own, standing.subscribe(), Arc::clone(&machine));
+        let machine = Arc::new(LedgerStateMachine::new(clock, config.skip, config.levels));
+        let standing = watch::Sender::new(identity.membership_state);
+        let own = LocalNodeIdentity { node: config.node, incarnation: identity.incarnation };
+        let route = PeerAuthenticator::new(own, standing.subscribe(), Arc::clone(&machine));
         let watched_snapshots = Arc::clone(&snapshots);
-        let adapter =
-            MachineAdapter::new(Arc::clone(&machine), snapshots, Arc::clone(&log), open.token());
-        let majority = Majority::new(election_max);
-        let network = Network::new(route.clone(), transport, majority.clone());
+        let adapter = StateMachineAdapter::new(
+            Arc::clone(&machine),
+            snapshots,
+            Arc::clone(&log),
+            open.token(),
+        );
+        let majority = QuorumMonitor::new(election_max);
+        let network = PeerNetwork::new(route.clone(), transport, majority.clone());
         let raft = Raft::build(
             config.node.0,
             raft_config,
@@ -142,19 +147,19 @@ impl Consensus {
             adapter,
         )
         .await
-        .map_err(|error| match machine.unsupported() {
-            Some(unsupported) => StartError::UnsupportedLevel(unsupported),
-            None => StartError::Recovery { reason: error.to_string() },
+        .map_err(|error| match machine.unsupported_level() {
+            Some(unsupported) => ConsensusStartError::UnsupportedLevel(unsupported),
+            None => ConsensusStartError::Recovery { reason: error.to_string() },
         })?;
 
         let (leadership, leadership_seen) = watch::channel(Leadership::default());
         let (fatal, fatal_seen) = watch::channel(None);
-        let watchdog = Watchdog {
+        let watchdog = RaftWatchdog {
             node: config.node,
             log: Arc::clone(&log),
             snapshots: watched_snapshots,
             raft: raft.clone(),
-            stall_max: config.disk_stall_max,
+            stall_timeout: config.disk_stall_timeout,
             machine: Arc::clone(&machine),
             metrics: raft.metrics(),
             channels: network.channels(),
@@ -162,23 +167,23 @@ impl Consensus {
             leadership,
             fatal,
         };
-        let inner = Inner {
+        let inner = ConsensusInner {
             node: config.node,
             metrics: raft.metrics(),
             log: Arc::downgrade(&log),
             network,
-            majority,
-            silence_max,
+            quorum: majority,
+            unreachable_timeout: silence_max,
             machine,
-            standing,
-            route,
+            membership_state: standing,
+            authenticator: route,
             leadership: leadership_seen,
             fatal: fatal_seen,
             watchdog: Mutex::new(Some(open.spawn(watchdog.run()))),
-            open,
+            store_users: open,
             raft,
         };
-        inner.majority.observe(inner.raft.metrics());
+        inner.quorum.attach_metrics(inner.raft.metrics());
         inner.raft.run();
         Ok(Self { inner: Arc::new(inner) })
     }
@@ -191,8 +196,8 @@ impl Consensus {
 
     /// The time within which the disk completed 9 of 10 of the last syncs of the log.
     #[must_use]
-    pub fn usual_sync(&self) -> Option<Duration> {
-        self.inner.log.upgrade()?.usual_sync()
+    pub fn sync_latency_p90(&self) -> Option<Duration> {
+        self.inner.log.upgrade()?.sync_latency_p90()
     }
 
     /// Founds a cluster of `members`, which include this node. Call it once in a cluster's life, on
@@ -221,20 +226,20 @@ impl Consensus {
     }
 
     /// Sets the node's membership state. Call it after the data directory has recorded the state.
-    pub fn set_standing(&self, standing: DirectoryState) {
-        self.inner.standing.send_replace(standing);
+    pub fn set_membership_state(&self, standing: MembershipState) {
+        self.inner.membership_state.send_replace(standing);
     }
 
     /// The node's membership state, which decides whose messages it accepts.
     #[must_use]
-    pub fn standing(&self) -> DirectoryState {
-        *self.inner.standing.borrow()
+    pub fn membership_state(&self) -> MembershipState {
+        *self.inner.membership_state.borrow()
     }
 
     /// Set if this node belongs to no cluster, but one has called it as a member since the start.
     #[must_use]
     pub fn lost_membership(&self) -> Option<LostMembership> {
-        self.inner.route.lost_membership()
+        self.inner.authenticator.lost_membership()
     }
 
     /// Reads the ledger as this node has applied it, which may lag behind the leader. No entry is
@@ -256,14 +261,14 @@ impl Consensus {
     }
 
     #[must_use]
-    pub fn status(&self) -> Status {
-        Status::of(&self.inner.metrics.borrow_watched())
+    pub fn status(&self) -> ConsensusStatus {
+        ConsensusStatus::from_metrics(&self.inner.metrics.borrow_watched())
     }
 
     /// Whether this node is a leader that a majority answers, or has recently received a message
     /// from the leader.
     ///
-    /// [`Status::leader`] doesn't show this, because it may name a leader that is dead or
+    /// [`ConsensusStatus::leader`] doesn't show this, because it may name a leader that is dead or
     /// unreachable. It changes only with the next election, and a node without a majority can't
     /// start one: it gets no pre-votes.
     pub async fn has_live_leader(&self) -> bool {
@@ -274,16 +279,17 @@ impl Consensus {
         match leader {
             None => false,
             Some(leader) if leader == self.inner.node.0 => {
-                is_leader && self.inner.majority.unanswered_for() <= self.inner.silence_max
+                is_leader
+                    && self.inner.quorum.time_since_quorum_ack() <= self.inner.unreachable_timeout
             }
             Some(_) => {
                 // Each message from the leader renews the time of the vote.
                 let asked = self.inner.raft.with_raft_state(|state| state.vote_last_modified());
                 // The Raft core doesn't answer this question while it waits for its disk. The
                 // timeout keeps the caller from waiting for the disk, too.
-                let last = tokio::time::timeout(self.inner.silence_max, asked).await;
+                let last = tokio::time::timeout(self.inner.unreachable_timeout, asked).await;
                 let last = last.ok().and_then(Result::ok).flatten();
-                last.is_some_and(|at| at.elapsed() <= self.inner.silence_max)
+                last.is_some_and(|at| at.elapsed() <= self.inner.unreachable_timeout)
             }
         }
     }
@@ -291,17 +297,17 @@ impl Consensus {
     /// On the leader: this node, and the nodes that answered within twice the longest election
     /// wait. On other nodes: only this node.
     #[must_use]
-    pub fn answering(&self) -> BTreeSet<NodeId> {
+    pub fn reachable_nodes(&self) -> BTreeSet<NodeId> {
         let metrics = self.inner.metrics.borrow_watched();
         let answered = metrics.heartbeat.iter().flatten().filter(|(_, at)| {
-            at.is_some_and(|at| at.into_inner().elapsed() <= self.inner.silence_max)
+            at.is_some_and(|at| at.into_inner().elapsed() <= self.inner.unreachable_timeout)
         });
         answered.map(|(node, _)| NodeId(*node)).chain([self.inner.node]).collect()
     }
 
     /// Resolves when consensus fails on this node, and never otherwise. The process must then end
     /// with a failure, so that its supervisor restarts it.
-    pub async fn fatal(&self) -> FatalError {
+    pub async fn wait_for_failure(&self) -> FatalError {
         let mut fatal = self.inner.fatal.clone();
         let failed = fatal.wait_for(Option::is_some).await.ok().and_then(|cause| cause.clone());
         match failed {
@@ -322,10 +328,15 @@ impl Consensus {
     #[must_use]
     pub fn peer_service(
         &self,
-        certified: Certified,
-        admitted: Admitted,
+        certified: PeerCertificateExtractor,
+        admitted: AdmissionCallback,
     ) -> RaftServer<RaftService> {
-        server(self.inner.route.clone(), self.inner.raft.clone(), certified, admitted)
+        new_raft_server(
+            self.inner.authenticator.clone(),
+            self.inner.raft.clone(),
+            certified,
+            admitted,
+        )
     }
 
     /// A member's address, as the newest membership in this node's log gives it.
@@ -338,18 +349,18 @@ impl Consensus {
 
     /// The channel that carries Raft's messages to a member, now or after an election.
     #[must_use]
-    pub fn raft_channel(&self, node: NodeId) -> Option<Wire> {
-        let peer = self.inner.majority.peer(node.0)?;
-        self.inner.network.wire(node.0, &peer).ok()
+    pub fn raft_channel(&self, node: NodeId) -> Option<PeerGrpcChannel> {
+        let peer = self.inner.quorum.peer(node.0)?;
+        self.inner.network.peer_channel(node.0, &peer).ok()
     }
 
     /// The header of a message to member `to`. `None` if this node or `to` is no member.
     #[must_use]
-    pub fn header(&self, to: NodeId) -> Option<Header> {
+    pub fn header_for(&self, to: NodeId) -> Option<Header> {
         let metrics = self.inner.metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let incarnation = membership.get_node(&to.0).map(|peer| peer.incarnation)?;
-        self.inner.route.header(to, incarnation)
+        self.inner.authenticator.header_for(to, incarnation)
     }
 
     /// Checks that a message has a valid sender and is meant for this node.
@@ -361,13 +372,13 @@ impl Consensus {
         header: Option<&Header>,
         certificate: Option<&PeerCertificate>,
     ) -> Result<(), tonic::Status> {
-        self.inner.route.check(header, certificate)
+        self.inner.authenticator.check_header(header, certificate)
     }
 
     /// What a peer's certificate must match: `node` and this node's cluster. `None` matches any.
     #[must_use]
-    pub fn expected(&self, node: Option<NodeId>) -> ExpectedPeer {
-        self.inner.route.expected(node)
+    pub fn expected_peer(&self, node: Option<NodeId>) -> ExpectedPeer {
+        self.inner.authenticator.expected_peer(node)
     }
 
     /// Checks the sender of a request that has no header. `claimed` is the node id that the request
@@ -380,7 +391,7 @@ impl Consensus {
         certificate: Option<&PeerCertificate>,
         claimed: Option<NodeId>,
     ) -> Result<Option<NodeId>, tonic::Status> {
-        self.inner.route.check_caller(certificate, claimed)
+        self.inner.authenticator.check_caller(certificate, claimed)
     }
 
     /// Stops consensus. On return everything is on disk and the data directory is closed.
@@ -393,26 +404,26 @@ impl Consensus {
         if let Some(Err(error)) = async { Some(watchdog?.await) }.await {
             tracing::error!(%error, "the watchdog of the Raft core failed while it was stopping");
         }
-        self.inner.open.close();
-        self.inner.open.wait().await;
+        self.inner.store_users.close();
+        self.inner.store_users.wait().await;
     }
 }
 
 /// Checks that no part of the state on disk is missing. Log entries are purged only after a
 /// snapshot contains them. If that snapshot is gone, a part of the ledger is lost. The node must
 /// then not start, because its ledger would lack that part.
-fn check_coverage(disk: &Disk) -> Result<(), StartError> {
+fn check_stores_complete(disk: &RaftStores) -> Result<(), ConsensusStartError> {
     // Every entry after entry 0 is written after a vote. So a log with such an entry, but without a
     // vote, has lost the vote. Entry 0 names the founding members, and is written before any vote.
     if disk.log.last()?.is_some_and(|(index, _)| index > 0) && disk.log.vote()?.is_none() {
-        return Err(StartError::VoteMissing);
+        return Err(ConsensusStartError::VoteMissing);
     }
     let Some(purged) = disk.log.purged()?.map(|purged| purged.index) else { return Ok(()) };
     let newest = disk.snapshots.newest(Some(purged))?.map(|snapshot| snapshot.index);
     if newest >= Some(purged) {
         return Ok(());
     }
-    Err(StartError::SnapshotMissing { purged, newest })
+    Err(ConsensusStartError::SnapshotMissing { purged, newest })
 }
 
 impl std::fmt::Debug for Consensus {

@@ -7,11 +7,11 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use leasehold_storage::Log;
+pub use leasehold_storage::LogStorage;
 use leasehold_storage::{OnDurable, Snapshot, SnapshotStore, StorageError};
 
 /// Stores snapshots of the whole state. Only the newest ones are needed.
-pub trait Snapshots: Debug + Send + Sync + 'static {
+pub trait SnapshotStorage: Debug + Send + Sync + 'static {
     /// Writes a snapshot without blocking the caller. `on_durable` is called when the snapshot is
     /// on disk or has failed. By then the write no longer keeps the data directory open.
     fn save(&self, index: u64, content: Vec<u8>, on_durable: OnDurable);
@@ -24,30 +24,30 @@ pub trait Snapshots: Debug + Send + Sync + 'static {
     fn newest(&self, purged: Option<u64>) -> Result<Option<Snapshot>, StorageError>;
 
     /// `false` if someone emptied or deleted the newest snapshot after it was written or read.
-    fn is_whole(&self) -> bool {
+    fn is_intact(&self) -> bool {
         true
     }
 }
 
 /// The stores of one node. Clones share them.
 #[derive(Clone, Debug)]
-pub struct Disk {
-    pub log: Arc<dyn Log>,
-    pub snapshots: Arc<dyn Snapshots>,
+pub struct RaftStores {
+    pub log: Arc<dyn LogStorage>,
+    pub snapshots: Arc<dyn SnapshotStorage>,
 }
 
 /// The pause before the next attempt to write a snapshot, while no file can be opened.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Writes run on a separate thread, because they wait for the disk.
-impl Snapshots for SnapshotStore {
+impl SnapshotStorage for SnapshotStore {
     fn save(&self, index: u64, content: Vec<u8>, on_durable: OnDurable) {
         let store = self.clone();
         tokio::task::spawn_blocking(move || {
             let mut saved = SnapshotStore::save(&store, index, &content);
             // openraft would end the node for an error. The log keeps its entries meanwhile.
             while saved.as_ref().is_err_and(StorageError::is_out_of_files) {
-                std::thread::sleep(RETRY_AFTER);
+                std::thread::sleep(RETRY_INTERVAL);
                 saved = SnapshotStore::save(&store, index, &content);
             }
             // The store keeps the data directory locked, so it is dropped before the completion.
@@ -60,7 +60,7 @@ impl Snapshots for SnapshotStore {
         self.newest(purged)
     }
 
-    fn is_whole(&self) -> bool {
-        self.is_whole()
+    fn is_intact(&self) -> bool {
+        self.is_intact()
     }
 }

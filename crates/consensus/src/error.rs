@@ -7,22 +7,22 @@ use leasehold_core::ledger::UnsupportedLevel;
 use leasehold_storage::StorageError;
 use openraft::errors::{ClientWriteError, RaftError};
 
-use crate::config::InvalidConfig;
+use crate::config::InvalidConsensusConfig;
 use crate::types::{Peer, TypeConfig};
 
 /// Why consensus could not be started.
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub enum ConsensusStartError {
     #[error(transparent)]
-    Config(#[from] InvalidConfig),
+    Config(#[from] InvalidConsensusConfig),
     #[error(transparent)]
     Storage(#[from] StorageError),
-    #[error("node {configured} can't start with the data directory of node {stamped}")]
-    OtherNode { configured: NodeId, stamped: NodeId },
+    #[error("node {configured} can't start with the data directory of node {stored}")]
+    OtherNode { configured: NodeId, stored: NodeId },
     #[error(
         "the log was purged up to entry {purged}, but {}: a part of the ledger is lost. Restore \
          the directory `snapshots`, or remove this node from the cluster and let it join again \
-         with a new id and an empty data directory", newest_text(*.newest)
+         with a new id and an empty data directory", describe_newest_snapshot(*.newest)
     )]
     SnapshotMissing { purged: u64, newest: Option<u64> },
     #[error(
@@ -36,7 +36,7 @@ pub enum StartError {
     Recovery { reason: String },
 }
 
-fn newest_text(newest: Option<u64>) -> String {
+fn describe_newest_snapshot(newest: Option<u64>) -> String {
     newest.map_or_else(
         || "there is no snapshot".to_owned(),
         |index| format!("the newest snapshot ends at entry {index}"),
@@ -47,14 +47,14 @@ fn newest_text(newest: Option<u64>) -> String {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Nothing was proposed. `leader` is the node that leads, if this node knows it.
-    #[error("this node does not lead{}", leader_text(.leader.as_ref()))]
+    #[error("this node does not lead{}", describe_leader(.leader.as_ref()))]
     NotLeader { leader: Option<(NodeId, Peer)> },
     /// The commands may or may not be applied, now or later.
     #[error("it is unknown whether the commands are committed: {reason}")]
-    Unavailable { reason: Uncertain },
+    Unavailable { reason: UnknownOutcomeCause },
     /// Nothing was proposed.
-    #[error("{bytes} bytes of commands are too many for one entry: expected at most {most}")]
-    TooLarge { bytes: usize, most: usize },
+    #[error("{bytes} bytes of commands are too many for one entry: expected at most {max}")]
+    TooLarge { bytes: usize, max: usize },
     /// Nothing was proposed, because this change of members is not possible now.
     #[error("the change of members was refused: {reason}")]
     Refused { reason: String },
@@ -65,14 +65,14 @@ pub enum ProposeError {
 
 /// Why it is unknown whether an entry is or will be committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Uncertain {
+pub enum UnknownOutcomeCause {
     #[error("no majority has confirmed the log entry within {0:?}")]
     Deadline(Duration),
     #[error("the leader changed before the log entry was confirmed")]
     LeaderChanged,
 }
 
-fn leader_text(leader: Option<&(NodeId, Peer)>) -> String {
+fn describe_leader(leader: Option<&(NodeId, Peer)>) -> String {
     leader.map_or_else(
         || ", and no node is known to lead".to_owned(),
         |(node, peer)| format!("; node {node} at {} does", peer.address),
@@ -114,7 +114,7 @@ impl From<RaftError<TypeConfig, ClientWriteError<TypeConfig>>> for ProposeError 
                 Self::NotLeader { leader: forward.leader_id.map(NodeId).zip(forward.leader_node) }
             }
             RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
-                Self::Unavailable { reason: Uncertain::LeaderChanged }
+                Self::Unavailable { reason: UnknownOutcomeCause::LeaderChanged }
             }
             RaftError::APIError(
                 refused @ (ClientWriteError::ChangeMembershipError(_)

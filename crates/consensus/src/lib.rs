@@ -13,11 +13,11 @@
 //!
 //! * A command's outcome is returned only after a majority has the command on disk and this node
 //!   has applied it.
-//! * If a node's log or Raft core fails, the node reports that through [`Consensus::fatal`]. The
+//! * If a node's log or Raft core fails, the node reports that through [`Consensus::wait_for_failure`]. The
 //!   process must then end. If a leader that can't write kept sending heartbeats, the other nodes
 //!   would not elect a leader that can.
 
-// `tonic::Status` is large, and the error of every function that answers a peer.
+// `tonic::ConsensusStatus` is large, and the error of every function that answers a peer.
 #![allow(clippy::result_large_err)]
 
 mod codec;
@@ -26,12 +26,12 @@ mod consensus;
 mod disk;
 mod error;
 mod log;
-mod machine;
 mod membership;
 mod peers;
 mod proposal;
 mod runtime;
 mod skip;
+mod state_machine;
 mod status;
 pub mod testing;
 mod types;
@@ -40,17 +40,20 @@ mod watchdog;
 #[cfg(test)]
 mod conformance;
 
-pub use config::{Config, InvalidConfig};
-pub use consensus::{Consensus, Identity};
-pub use disk::{Disk, Log, Snapshots};
-pub use error::{FatalError, InitializeError, ProposeError, StartError, Uncertain};
-pub use membership::{Admission, NotAdmitted};
-pub use peers::{
-    Admitted, Certified, ExpectedPeer, FORMAT, LostMembership, PeerCertificate, RaftService,
-    Transport, Wire, WireError, WrongCertificate, connect_plaintext, removed, says_removed, wire,
+pub use config::{ConsensusConfig, InvalidConsensusConfig};
+pub use consensus::{Consensus, DirectoryIdentity};
+pub use disk::{LogStorage, RaftStores, SnapshotStorage};
+pub use error::{
+    ConsensusStartError, FatalError, InitializeError, ProposeError, UnknownOutcomeCause,
 };
-pub use proposal::encoded_bytes;
-pub use skip::{InvalidSkip, Skip};
-pub use status::Status;
+pub use membership::{AdmissionProgress, JoinConflict};
+pub use peers::{
+    AdmissionCallback, ExpectedPeer, LostMembership, MESSAGE_FORMAT, PeerCertificate,
+    PeerCertificateExtractor, PeerChannelError, PeerChannelFactory, PeerGrpcChannel, RaftService,
+    WrongCertificate, box_channel, connect_plaintext, is_node_removed_status, node_removed_status,
+};
+pub use proposal::encoded_len;
+pub use skip::{EntrySkip, InvalidEntrySkip};
+pub use status::ConsensusStatus;
 pub use types::Peer;
 pub use watchdog::Leadership;

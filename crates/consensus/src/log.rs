@@ -9,7 +9,7 @@ use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
-use leasehold_storage::Purged;
+use leasehold_storage::PurgeRecord;
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::codec;
-use crate::disk::Log;
+use crate::disk::LogStorage;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
 /// The most bytes of entries in one message to a peer. Only a single entry may be larger. This is
@@ -26,15 +26,15 @@ const READ_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Clone, Debug)]
 pub(crate) struct LogAdapter {
-    log: Arc<dyn Log>,
+    log: Arc<dyn LogStorage>,
     /// `Consensus::shutdown` waits until this token is dropped. Fields are dropped in their order,
     /// so the log is closed by then.
-    _open: TaskTrackerToken,
+    _shutdown_token: TaskTrackerToken,
 }
 
 impl LogAdapter {
-    pub(crate) fn new(log: Arc<dyn Log>, open: TaskTrackerToken) -> Self {
-        Self { log, _open: open }
+    pub(crate) fn new(log: Arc<dyn LogStorage>, open: TaskTrackerToken) -> Self {
+        Self { log, _shutdown_token: open }
     }
 
     fn purged(&self) -> io::Result<Option<LogId>> {
@@ -53,7 +53,7 @@ impl RaftLogReader<TypeConfig> for LogAdapter {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        self.read(half_open(&range), usize::MAX)
+        self.read(to_half_open_range(&range), usize::MAX)
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -116,12 +116,12 @@ impl RaftLogStorage<TypeConfig> for LogAdapter {
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
-        let purged = Purged { index: log_id.index(), content: codec::encode(&log_id)? };
+        let purged = PurgeRecord { index: log_id.index(), content: codec::encode(&log_id)? };
         Ok(self.log.purge(&purged)?)
     }
 }
 
-fn half_open(range: &impl RangeBounds<u64>) -> Range<u64> {
+fn to_half_open_range(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
         Bound::Excluded(before) => before.saturating_add(1),

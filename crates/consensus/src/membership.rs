@@ -11,18 +11,18 @@ use openraft::{ChangeMembers, Precondition};
 
 use crate::consensus::Consensus;
 use crate::error::ProposeError;
-use crate::peers::Record;
-use crate::status::Status;
+use crate::peers::MemberRecord;
+use crate::status::ConsensusStatus;
 use crate::types::{Peer, Vote};
 use crate::watchdog::Leadership;
 
 /// How far the admission of a joining node has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Admission {
+pub enum AdmissionProgress {
     New,
     /// The ledger knows the node, but the node isn't a Raft member yet: its admission was
     /// interrupted.
-    Begun,
+    Started,
     /// The node is already a member, but the answer to its request was lost.
     Done,
 }
@@ -38,7 +38,7 @@ enum FormerVoters {
 
 /// Why a node can't be admitted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotAdmitted {
+pub enum JoinConflict {
     #[error(
         "node {node} was admitted as {} in site {} at {}, but now asks to join with other values: \
          start the node with the old values, or remove it from the cluster and let it join again \
@@ -60,7 +60,7 @@ impl Consensus {
     /// uses these members at once. But they must not be reported as final, because the next
     /// leader's log may lack that entry.
     #[must_use]
-    pub fn settled(&self) -> Status {
+    pub fn committed_status(&self) -> ConsensusStatus {
         self.status().with_members(&self.inner.machine.membership())
     }
 
@@ -68,7 +68,7 @@ impl Consensus {
     /// must keep running, because the cluster may need its acknowledgment to commit the removal.
     #[must_use]
     pub fn has_left(&self, node: NodeId) -> bool {
-        self.inner.machine.record_of(node) == Record::Left
+        self.inner.machine.member_record(node) == MemberRecord::Removed
     }
 
     /// Whether a node may join, and how much of its admission is already done. Call this on a
@@ -76,14 +76,18 @@ impl Consensus {
     ///
     /// # Errors
     /// A member has this id, but another data directory or other values.
-    pub fn judge_joiner(&self, node: NodeId, peer: &Peer) -> Result<Admission, NotAdmitted> {
-        let settled = self.settled();
+    pub fn check_joining_node(
+        &self,
+        node: NodeId,
+        peer: &Peer,
+    ) -> Result<AdmissionProgress, JoinConflict> {
+        let settled = self.committed_status();
         match settled.member(node) {
-            Some(member) if member == peer => Ok(Admission::Done),
+            Some(member) if member == peer => Ok(AdmissionProgress::Done),
             Some(member) if member.incarnation == peer.incarnation => {
-                Err(NotAdmitted::OtherValues { node, member: member.clone() })
+                Err(JoinConflict::OtherValues { node, member: member.clone() })
             }
-            Some(_) => Err(NotAdmitted::OtherDirectory { node }),
+            Some(_) => Err(JoinConflict::OtherDirectory { node }),
             None => {
                 // A node with a lease isn't excluded here. It may have got the lease while it was a
                 // Raft member. If the entry that made it a member was never committed, a change of
@@ -92,7 +96,7 @@ impl Consensus {
                     let known = replica.ledger.node(node);
                     known.is_some_and(|it| !it.removed && it.site == peer.site)
                 });
-                Ok(if is_begun { Admission::Begun } else { Admission::New })
+                Ok(if is_begun { AdmissionProgress::Started } else { AdmissionProgress::New })
             }
         }
     }
@@ -103,8 +107,11 @@ impl Consensus {
     /// # Errors
     /// As [`Consensus::propose`], or another change is under way.
     pub async fn add_learner(&self, node: NodeId, peer: Peer) -> Result<(), ProposeError> {
-        self.change(ChangeMembers::AddNodes(BTreeMap::from([(node.0, peer)])), FormerVoters::Stay)
-            .await
+        self.change_membership(
+            ChangeMembers::AddNodes(BTreeMap::from([(node.0, peer)])),
+            FormerVoters::Stay,
+        )
+        .await
     }
 
     /// Gives a learner a vote. Call this only when the learner has almost the whole log: see
@@ -113,8 +120,11 @@ impl Consensus {
     /// # Errors
     /// As [`Consensus::propose`], the node is no learner, or another change is under way.
     pub async fn promote(&self, node: NodeId) -> Result<(), ProposeError> {
-        self.change(ChangeMembers::AddVoterIds(BTreeSet::from([node.0])), FormerVoters::Stay)
-            .await?;
+        self.change_membership(
+            ChangeMembers::AddVoterIds(BTreeSet::from([node.0])),
+            FormerVoters::Stay,
+        )
+        .await?;
         metrics::counter!("leasehold_server_learner_promote_successes_total").increment(1);
         Ok(())
     }
@@ -126,9 +136,13 @@ impl Consensus {
     pub async fn remove(&self, node: NodeId) -> Result<(), ProposeError> {
         if self.status().voters.contains_key(&node) {
             let change = ChangeMembers::RemoveVoters(BTreeSet::from([node.0]));
-            return self.change(change, FormerVoters::Leave).await;
+            return self.change_membership(change, FormerVoters::Leave).await;
         }
-        self.change(ChangeMembers::RemoveNodes(BTreeSet::from([node.0])), FormerVoters::Leave).await
+        self.change_membership(
+            ChangeMembers::RemoveNodes(BTreeSet::from([node.0])),
+            FormerVoters::Leave,
+        )
+        .await
     }
 
     /// Corrects the description of a member, such as its address. Its incarnation must stay.
@@ -136,8 +150,11 @@ impl Consensus {
     /// # Errors
     /// As [`Consensus::propose`], or another change is under way.
     pub async fn set_peer(&self, node: NodeId, peer: Peer) -> Result<(), ProposeError> {
-        self.change(ChangeMembers::SetNodes(BTreeMap::from([(node.0, peer)])), FormerVoters::Stay)
-            .await
+        self.change_membership(
+            ChangeMembers::SetNodes(BTreeMap::from([(node.0, peer)])),
+            FormerVoters::Stay,
+        )
+        .await
     }
 
     /// Completes a change of voters that an earlier leader left unfinished. Until then, each commit
@@ -145,9 +162,10 @@ impl Consensus {
     ///
     /// # Errors
     /// As [`Consensus::propose`], or another change is under way.
-    pub async fn finish_change(&self) -> Result<(), ProposeError> {
+    pub async fn finish_joint_consensus(&self) -> Result<(), ProposeError> {
         // An empty change ends the unfinished one, and keeps the newer of the two sets of voters.
-        self.change(ChangeMembers::AddVoterIds(BTreeSet::new()), FormerVoters::Leave).await
+        self.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), FormerVoters::Leave)
+            .await
     }
 
     /// Changes the members.
@@ -155,7 +173,7 @@ impl Consensus {
     /// Only a leader that has committed an entry of its own term may change the members. openraft
     /// 0.10.0-alpha.37 doesn't check this rule, so this function does. Without the rule, a leader
     /// may not know the newest change, and two majorities may have no node in common.
-    async fn change(
+    async fn change_membership(
         &self,
         change: ChangeMembers<u64, Peer>,
         former_voters: FormerVoters,
@@ -195,7 +213,7 @@ impl Consensus {
         self.inner.raft.trigger().transfer_leader(to.0).await.map_err(|_| ProposeError::Stopped)?;
         let mut has_new_leader = async || {
             let leads = leadership.wait_for(|known| known.term > term && known.leader.is_some());
-            let leads = tokio::time::timeout(self.inner.majority.election_max(), leads).await;
+            let leads = tokio::time::timeout(self.inner.quorum.election_max(), leads).await;
             leads.map(|it| it.is_ok())
         };
         match has_new_leader().await {

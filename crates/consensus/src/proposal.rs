@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use leasehold_core::ledger::command::{Command, Outcome};
+use leasehold_core::ledger::command::{Command, CommandOutcome};
 use metrics::Gauge;
 
 use crate::codec;
 use crate::consensus::Consensus;
-use crate::error::{ProposeError, Uncertain};
-use crate::types::Batch;
+use crate::error::{ProposeError, UnknownOutcomeCause};
+use crate::types::CommandBatch;
 
 /// The most bytes of an encoded entry. Each entry must fit into one message to a peer, and the
 /// largest entitlement must fit into one entry.
@@ -16,8 +16,8 @@ const ENTRY_BYTES_MAX: usize = 3 << 20;
 
 /// The encoded size of `commands`, or `usize::MAX` if they can't be encoded.
 #[must_use]
-pub fn encoded_bytes(commands: &[Command]) -> usize {
-    codec::encoded_bytes(&commands).unwrap_or(usize::MAX)
+pub fn encoded_len(commands: &[Command]) -> usize {
+    codec::encoded_len(&commands).unwrap_or(usize::MAX)
 }
 
 impl Consensus {
@@ -30,10 +30,10 @@ impl Consensus {
         &self,
         commands: Vec<Command>,
         deadline: Duration,
-    ) -> Result<Vec<Outcome>, ProposeError> {
-        let _pending = Counted::begin(metrics::gauge!("leasehold_server_proposals_pending"));
+    ) -> Result<Vec<CommandOutcome>, ProposeError> {
+        let _pending = GaugeGuard::increment(metrics::gauge!("leasehold_server_proposals_pending"));
         let began = Instant::now();
-        let outcomes = self.propose_uncounted(Batch(commands), deadline).await;
+        let outcomes = self.propose_without_metrics(CommandBatch(commands), deadline).await;
         if outcomes.is_ok() {
             metrics::histogram!("leasehold_server_proposal_duration_seconds")
                 .record(began.elapsed());
@@ -43,34 +43,36 @@ impl Consensus {
         outcomes
     }
 
-    async fn propose_uncounted(
+    async fn propose_without_metrics(
         &self,
-        batch: Batch,
+        batch: CommandBatch,
         deadline: Duration,
-    ) -> Result<Vec<Outcome>, ProposeError> {
-        let bytes = codec::encoded_bytes(&batch).unwrap_or(usize::MAX);
+    ) -> Result<Vec<CommandOutcome>, ProposeError> {
+        let bytes = codec::encoded_len(&batch).unwrap_or(usize::MAX);
         if bytes > ENTRY_BYTES_MAX {
-            return Err(ProposeError::TooLarge { bytes, most: ENTRY_BYTES_MAX });
+            return Err(ProposeError::TooLarge { bytes, max: ENTRY_BYTES_MAX });
         }
         let Ok(answer) = tokio::time::timeout(deadline, self.inner.raft.client_write(batch)).await
         else {
-            return Err(ProposeError::Unavailable { reason: Uncertain::Deadline(deadline) });
+            return Err(ProposeError::Unavailable {
+                reason: UnknownOutcomeCause::Deadline(deadline),
+            });
         };
         Ok(answer?.data)
     }
 }
 
 /// Adds one to a gauge until this is dropped.
-pub(crate) struct Counted(Gauge);
+pub(crate) struct GaugeGuard(Gauge);
 
-impl Counted {
-    pub(crate) fn begin(gauge: Gauge) -> Self {
+impl GaugeGuard {
+    pub(crate) fn increment(gauge: Gauge) -> Self {
         gauge.increment(1.0);
         Self(gauge)
     }
 }
 
-impl Drop for Counted {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.0.decrement(1.0);
     }

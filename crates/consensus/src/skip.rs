@@ -16,7 +16,7 @@ use crate::codec;
 /// Identifies the entry to skip by its index and a hash of its content. So a skip that is left in
 /// place, or meant for another cluster, skips no other entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Skip {
+pub struct EntrySkip {
     pub(crate) index: u64,
     hash: [u8; 16],
 }
@@ -24,21 +24,21 @@ pub struct Skip {
 /// Text that names no log entry.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{text}` names no log entry: expected INDEX:HASH, from the log of a node that has ended")]
-pub struct InvalidSkip {
+pub struct InvalidEntrySkip {
     text: String,
 }
 
 /// Exists while an entry is being applied. If `apply` panics, dropping this value logs how
 /// operators can continue.
-pub(crate) struct Applying<'a> {
+pub(crate) struct ApplyPanicGuard<'a> {
     pub(crate) index: u64,
     pub(crate) commands: &'a [Command],
 }
 
-impl Skip {
+impl EntrySkip {
     /// The skip for an entry. A node that ends at this entry logs the same skip.
     #[must_use]
-    pub fn of(index: u64, commands: &[Command]) -> Self {
+    pub fn for_entry(index: u64, commands: &[Command]) -> Self {
         // Commands from a log can always be encoded.
         let bytes = codec::encode(&commands).unwrap_or_default();
         let mut hash = [0; 16];
@@ -49,18 +49,18 @@ impl Skip {
     }
 }
 
-impl fmt::Display for Skip {
+impl fmt::Display for EntrySkip {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:", self.index)?;
         self.hash.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
 
-impl FromStr for Skip {
-    type Err = InvalidSkip;
+impl FromStr for EntrySkip {
+    type Err = InvalidEntrySkip;
 
-    fn from_str(text: &str) -> Result<Self, InvalidSkip> {
-        let invalid = || InvalidSkip { text: text.chars().take(80).collect() };
+    fn from_str(text: &str) -> Result<Self, InvalidEntrySkip> {
+        let invalid = || InvalidEntrySkip { text: text.chars().take(80).collect() };
         let (index, hash) = text.split_once(':').ok_or_else(invalid)?;
         let is_hash = hash.len() == 32 && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
         let hash = u128::from_str_radix(hash, 16).ok().filter(|_| is_hash).ok_or_else(invalid)?;
@@ -68,10 +68,10 @@ impl FromStr for Skip {
     }
 }
 
-impl Drop for Applying<'_> {
+impl Drop for ApplyPanicGuard<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let skip = Skip::of(self.index, self.commands);
+            let skip = EntrySkip::for_entry(self.index, self.commands);
             tracing::error!(
                 "log entry {} can't be applied, now or after a restart. This is a defect: report \
                  it with this log. To continue without the entry, stop all nodes, and start each \
@@ -91,12 +91,12 @@ mod tests {
     #[test]
     fn a_skip_names_one_entry_and_can_be_parsed_from_its_text() {
         let commands = [Command::Unfence { node: NodeId(1) }];
-        let skip = Skip::of(7, &commands);
+        let skip = EntrySkip::for_entry(7, &commands);
         assert_eq!(skip.to_string().parse(), Ok(skip));
-        assert_ne!(Skip::of(8, &commands), skip);
-        assert_ne!(Skip::of(7, &[Command::Unfence { node: NodeId(2) }]), skip);
+        assert_ne!(EntrySkip::for_entry(8, &commands), skip);
+        assert_ne!(EntrySkip::for_entry(7, &[Command::Unfence { node: NodeId(2) }]), skip);
         for bad in ["", "7", "7:", "7:12", "x:00000000000000000000000000000000", "7:+0"] {
-            let error = bad.parse::<Skip>().unwrap_err().to_string();
+            let error = bad.parse::<EntrySkip>().unwrap_err().to_string();
             assert!(error.contains("INDEX:HASH"), "{bad}: {error}");
         }
     }

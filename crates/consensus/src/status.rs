@@ -9,7 +9,7 @@ use crate::watchdog::Metrics;
 
 /// What operators want to see. Indexes count log entries from 0.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Status {
+pub struct ConsensusStatus {
     pub term: u64,
     /// The last known leader, which may be dead: see
     /// [`has_live_leader`](crate::Consensus::has_live_leader).
@@ -28,8 +28,8 @@ pub struct Status {
     pub matched: BTreeMap<NodeId, Option<u64>>,
 }
 
-impl Status {
-    pub(crate) fn of(metrics: &Metrics) -> Self {
+impl ConsensusStatus {
+    pub(crate) fn from_metrics(metrics: &Metrics) -> Self {
         let replication = metrics.replication.iter().flatten();
         let status = Self {
             term: metrics.current_term,
@@ -67,7 +67,7 @@ impl Status {
 
     /// On the leader: how many entries of its log each node lacks.
     #[must_use]
-    pub fn behind(&self) -> BTreeMap<NodeId, u64> {
+    pub fn replication_lag(&self) -> BTreeMap<NodeId, u64> {
         let count = |last: Option<u64>| last.map_or(0, |last| last + 1);
         let all = count(self.last_log);
         self.matched.iter().map(|(node, at)| (*node, all.saturating_sub(count(*at)))).collect()

@@ -3,30 +3,30 @@
 use std::fmt;
 
 use leasehold_core::id::{Incarnation, NodeName, SiteName};
-use leasehold_core::ledger::command::{Command, Outcome};
+use leasehold_core::ledger::command::{Command, CommandOutcome};
 use openraft::alias;
 use serde::{Deserialize, Serialize};
 
-use crate::runtime::Runtime;
+use crate::runtime::DeterministicRuntime;
 
 openraft::declare_raft_types!(
     /// Node ids are `u64` here, and not `leasehold_core::id::NodeId`, because openraft's own tests
     /// need plain numbers.
     pub TypeConfig:
-        D = Batch,
-        R = Vec<Outcome>,
+        D = CommandBatch,
+        R = Vec<CommandOutcome>,
         NodeId = u64,
         Node = Peer,
-        AsyncRuntime = Runtime,
+        AsyncRuntime = DeterministicRuntime,
 );
 
 /// The commands of one log entry. While the permitted number of commits is in progress, new
 /// commands wait, and then share the next entry: see `node/src/actors/proposals.rs`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Batch(pub Vec<Command>);
+pub struct CommandBatch(pub Vec<Command>);
 
-impl fmt::Display for Batch {
+impl fmt::Display for CommandBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} commands", self.0.len())
     }
@@ -52,7 +52,7 @@ pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
 /// The encoded ledger.
 pub(crate) type SnapshotData = Vec<u8>;
 pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, SnapshotData>;
-pub(crate) type Raft = openraft::Raft<TypeConfig, crate::machine::MachineAdapter>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, crate::state_machine::StateMachineAdapter>;
 
 /// openraft's own tests need a default node.
 #[cfg(test)]

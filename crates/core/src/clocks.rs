@@ -1,21 +1,21 @@
 //! Finds the nodes whose wall clock is wrong, by comparison with the cluster's time of day.
 
-use crate::desk::message::WallClock;
+use crate::grantor::message::WallClockReport;
 use crate::id::NodeId;
 
 /// The fewest clocks that show which one of them is wrong.
-const CLOCKS_MIN: usize = 3;
+const MIN_CLOCKS_TO_COMPARE: usize = 3;
 /// Smaller differences are ignored. Time services keep clocks within a second, and the reports of
 /// the nodes are a few seconds old.
-const TOLERATED_MS: i64 = 60_000;
+const CLOCK_SKEW_TOLERANCE_MS: i64 = 60_000;
 
 /// What one node reported about its wall clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockReading {
     node: NodeId,
     /// What the clock shows now.
-    ms: i64,
-    /// How far the clock has jumped within the last day: see [`WallClock`].
+    wall_ms: i64,
+    /// How far the clock has jumped within the last day: see [`WallClockReport`].
     jumped_ms: i64,
 }
 
@@ -34,25 +34,32 @@ impl ClockReading {
     /// Computes what the clock of a node shows now, from the node's report of `ago_ms` ago. `None`
     /// if the node's version is too old to report its clock.
     #[must_use]
-    pub fn said(node: NodeId, ago_ms: u64, WallClock { ms, jumped_ms }: WallClock) -> Option<Self> {
+    pub fn from_report(
+        node: NodeId,
+        ago_ms: u64,
+        WallClockReport { ms, jumped_ms }: WallClockReport,
+    ) -> Option<Self> {
         let ago_ms = i64::try_from(ago_ms).unwrap_or(i64::MAX);
-        (ms != 0).then(|| Self { node, ms: ms.saturating_add(ago_ms), jumped_ms })
+        (ms != 0).then(|| Self { node, wall_ms: ms.saturating_add(ago_ms), jumped_ms })
     }
 }
 
 /// Returns the clocks that are wrong or may be. `time_ms` is the cluster's time of day.
-pub fn wrong(time_ms: i64, all: impl Iterator<Item = Option<ClockReading>>) -> Vec<WrongClock> {
+pub fn find_wrong_clocks(
+    time_ms: i64,
+    all: impl Iterator<Item = Option<ClockReading>>,
+) -> Vec<WrongClock> {
     let readings: Vec<ClockReading> = all.flatten().collect();
-    let is_certain = readings.len() >= CLOCKS_MIN;
+    let is_certain = readings.len() >= MIN_CLOCKS_TO_COMPARE;
     let compared = readings.into_iter().map(|clock| {
-        let ahead_ms = clock.ms.saturating_sub(time_ms);
-        let is_off = ahead_ms.saturating_abs() >= TOLERATED_MS;
+        let ahead_ms = clock.wall_ms.saturating_sub(time_ms);
+        let is_off = ahead_ms.saturating_abs() >= CLOCK_SKEW_TOLERANCE_MS;
         // With few clocks, the time of day may have followed the wrong one. Then only the jump
         // shows the error.
         let ahead_ms = if is_off || is_certain { ahead_ms } else { clock.jumped_ms };
         WrongClock { node: clock.node, ahead_ms, is_certain }
     });
-    compared.filter(|it| it.ahead_ms.saturating_abs() >= TOLERATED_MS).collect()
+    compared.filter(|it| it.ahead_ms.saturating_abs() >= CLOCK_SKEW_TOLERANCE_MS).collect()
 }
 
 #[cfg(test)]
@@ -63,10 +70,10 @@ mod tests {
     fn a_wrong_clock_is_certain_only_among_three_or_more() {
         const NOW: i64 = 1_795_608_000_000;
         let clock = |node, ms, jumped_ms| {
-            ClockReading::said(NodeId(node), 2_000, WallClock { ms, jumped_ms })
+            ClockReading::from_report(NodeId(node), 2_000, WallClockReport { ms, jumped_ms })
         };
         let seen = |clocks: &[Option<ClockReading>]| {
-            let wrong = wrong(NOW, clocks.iter().copied());
+            let wrong = find_wrong_clocks(NOW, clocks.iter().copied());
             wrong.iter().map(|it| (it.node.0, it.ahead_ms, it.is_certain)).collect::<Vec<_>>()
         };
         let right = [clock(1, NOW - 2_000, 0), clock(2, NOW - 1_500, 0), clock(4, 0, 0)];

@@ -3,8 +3,8 @@
 //! [`leasehold_terms`].
 
 pub use leasehold_terms::names::{
-    Address, ClientId, ClusterId, FeatureId, InvalidId, NodeId, NodeName, SetName, SiteName, Url,
-    Words,
+    Address, ClientId, ClusterId, FeatureId, InvalidId, NodeId, NodeName, SetName, ShortText,
+    SiteName, Url,
 };
 use leasehold_terms::{bytes16, number};
 use serde::{Deserialize, Serialize};
@@ -17,7 +17,7 @@ number! {
 number! {
     /// Units of one pool that the ledger has given to one node. The ledger assigns the number and
     /// never reuses it.
-    AllotmentId(u64)
+    AllocationId(u64)
 }
 number! {
     /// One feature of one license set. The ledger assigns the number when an entitlement first
@@ -72,7 +72,7 @@ impl std::fmt::Debug for Secret {
 impl CheckoutId {
     /// The id of the checkout with the number `counter` in `epoch`.
     #[must_use]
-    pub fn of(epoch: Epoch, counter: u64) -> Self {
+    pub fn new(epoch: Epoch, counter: u64) -> Self {
         Self((u128::from(epoch.0) << 64 | u128::from(counter)).to_be_bytes())
     }
 }
@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn an_id_is_read_back_from_its_text() {
-        let id = CheckoutId::of(Epoch(7), 9);
+        let id = CheckoutId::new(Epoch(7), 9);
         assert_eq!(id.to_string().parse::<CheckoutId>().unwrap(), id);
         for bad in ["", "12", &"g".repeat(32), &"+".repeat(32)] {
             assert!(bad.parse::<CheckoutId>().is_err(), "{bad}");

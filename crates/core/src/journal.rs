@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 use crate::entitlement::Date;
 use crate::id::{EngineId, NodeId};
 use crate::limits::{FEATURES_PER_SEGMENT_MAX, REPORTS_PER_COMMAND_MAX, REPORTS_WAITING_MAX};
-use crate::usage::{EngineReport, Segment, Series, Tally};
+use crate::usage::{EngineReport, Segment, Series, UsageCounts};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Journal {
@@ -43,7 +43,7 @@ pub struct Journal {
 
 /// Numbers of the segments that were dropped because the ledger can't accept them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Dropped {
+pub struct DroppedSegments {
     pub first: u64,
     pub last: u64,
 }
@@ -75,7 +75,7 @@ impl Journal {
 
     /// Reads what [`Journal::to_bytes`] wrote. `None`: these are not bytes of a journal.
     #[must_use]
-    pub fn of_bytes(bytes: &[u8]) -> Option<Self> {
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         serde_json::from_slice(bytes).ok()
     }
 
@@ -86,7 +86,7 @@ impl Journal {
 
     /// Adds usage to the open segment. If the open segment belongs to another series or day, it is
     /// sealed first, and a new one begins.
-    pub fn count(&mut self, series: Series, day: Option<Date>, counted: &Tally) {
+    pub fn add_usage(&mut self, series: Series, day: Option<Date>, counted: &UsageCounts) {
         if (self.open.series, self.open.day) != (series, day) {
             self.seal_open();
             (self.open.series, self.open.day) = (series, day);
@@ -130,7 +130,7 @@ impl Journal {
         let has_any = !self.open.counted.is_empty();
         while !self.open.counted.is_empty() {
             let Segment { series, number, day, .. } = self.open;
-            let counted = self.open.counted.take(FEATURES_PER_SEGMENT_MAX);
+            let counted = self.open.counted.take_features(FEATURES_PER_SEGMENT_MAX);
             self.sealed.push_back(Segment { series, number, counted, day });
             self.open.number = number.saturating_add(1);
         }
@@ -139,7 +139,7 @@ impl Journal {
 
     /// The segment to fold next.
     #[must_use]
-    pub fn oldest(&self) -> Option<&Segment> {
+    pub fn oldest_sealed(&self) -> Option<&Segment> {
         self.sealed.front()
     }
 
@@ -150,7 +150,7 @@ impl Journal {
 
     /// Removes the segment with this number, which the ledger has folded. Returns whether it was
     /// still here.
-    pub fn on_folded(&mut self, number: u64) -> bool {
+    pub fn on_aggregated(&mut self, number: u64) -> bool {
         self.sealed.pop_front_if(|oldest| oldest.number == number).is_some()
     }
 
@@ -162,14 +162,16 @@ impl Journal {
     /// to the totals with `leasehold usage salvage`. Then nothing is lost. Otherwise an old copy of
     /// this journal was restored, or a second copy is in use. Then the journal drops every segment
     /// that the ledger has under the same number, or may still receive.
-    pub fn on_refused(&mut self, last: u64, digest: u64) -> Option<Dropped> {
+    pub fn on_refused(&mut self, last: u64, digest: u64) -> Option<DroppedSegments> {
         let is_last = |it: &Segment| (it.number, it.digest()) == (last, digest);
         if let Some(at) = self.sealed.iter().position(is_last) {
             self.sealed.drain(..=at);
             return None;
         }
-        let mut dropped =
-            Dropped { first: self.sealed.front()?.number, last: self.sealed.back()?.number };
+        let mut dropped = DroppedSegments {
+            first: self.sealed.front()?.number,
+            last: self.sealed.back()?.number,
+        };
         self.sealed.clear();
         if self.open.number <= last {
             if !self.open.counted.is_empty() {
@@ -182,10 +184,10 @@ impl Journal {
 
     /// All usage that the ledger may lack.
     #[must_use]
-    pub fn waiting(&self) -> Tally {
+    pub fn pending_usage(&self) -> UsageCounts {
         let segments = self.segments().map(|segment| &segment.counted);
         let reports = self.reports.iter().map(|report| &report.counted);
-        segments.chain(reports).fold(Tally::default(), |sum, counted| sum.and(counted))
+        segments.chain(reports).fold(UsageCounts::default(), |sum, counted| sum.plus(counted))
     }
 
     /// Reports of engines that the ledger may lack, oldest first.
@@ -208,18 +210,18 @@ impl Journal {
 mod tests {
     use super::*;
     use crate::entitlement::SetKind;
-    use crate::usage::{Counter, Counts};
+    use crate::usage::{CounterValues, UsageCounter};
 
     const SERIES: Series = Series(7);
 
-    fn counted(recognitions: u64) -> Tally {
-        let mut tally = Tally::default();
-        let counts = Counts::of(Counter::Recognitions, recognitions);
-        tally.add(&"cpa".parse().unwrap(), SetKind::Production, &counts);
-        tally
+    fn usage_with_recognitions(recognitions: u64) -> UsageCounts {
+        let mut usage_counts = UsageCounts::default();
+        let counts = CounterValues::single(UsageCounter::Recognitions, recognitions);
+        usage_counts.add(&"cpa".parse().unwrap(), SetKind::Production, &counts);
+        usage_counts
     }
 
-    fn numbers(journal: &Journal) -> Vec<u64> {
+    fn sealed_numbers(journal: &Journal) -> Vec<u64> {
         journal.sealed().map(|segment| segment.number).collect()
     }
 
@@ -227,15 +229,18 @@ mod tests {
     fn one_segment_waits_and_the_next_one_grows_meanwhile() {
         let mut journal = Journal::new(NodeId(1), 4);
         assert!(!journal.seal(), "there is nothing to seal");
-        journal.count(SERIES, None, &counted(1));
+        journal.add_usage(SERIES, None, &usage_with_recognitions(1));
         assert!(journal.seal());
-        journal.count(SERIES, None, &counted(2));
-        journal.count(SERIES, None, &counted(3));
+        journal.add_usage(SERIES, None, &usage_with_recognitions(2));
+        journal.add_usage(SERIES, None, &usage_with_recognitions(3));
         assert!(!journal.seal());
-        assert_eq!((numbers(&journal), journal.waiting()), (vec![5], counted(6)));
-        assert!(!journal.on_folded(4) && journal.on_folded(5) && !journal.on_folded(5));
+        assert_eq!(
+            (sealed_numbers(&journal), journal.pending_usage()),
+            (vec![5], usage_with_recognitions(6))
+        );
+        assert!(!journal.on_aggregated(4) && journal.on_aggregated(5) && !journal.on_aggregated(5));
         assert!(journal.seal());
-        assert_eq!(journal.oldest().unwrap().counted, counted(5));
+        assert_eq!(journal.oldest_sealed().unwrap().counted, usage_with_recognitions(5));
     }
 
     /// If an old copy of the disk was restored, its open segment may already be in the ledger, with
@@ -243,35 +248,35 @@ mod tests {
     #[test]
     fn a_new_process_does_not_go_on_with_the_segment_that_it_finds() {
         let mut journal = Journal::new(NodeId(1), 0);
-        journal.count(SERIES, None, &counted(1));
+        journal.add_usage(SERIES, None, &usage_with_recognitions(1));
         journal.seal();
-        journal.count(SERIES, None, &counted(2));
+        journal.add_usage(SERIES, None, &usage_with_recognitions(2));
         let mut journal = journal.with_open_segment_sealed();
-        journal.count(SERIES, None, &counted(4));
-        assert_eq!(numbers(&journal), [1, 2]);
-        assert_eq!(journal.sealed().nth(1).unwrap().counted, counted(2));
-        assert_eq!(journal.waiting(), counted(7));
+        journal.add_usage(SERIES, None, &usage_with_recognitions(4));
+        assert_eq!(sealed_numbers(&journal), [1, 2]);
+        assert_eq!(journal.sealed().nth(1).unwrap().counted, usage_with_recognitions(2));
+        assert_eq!(journal.pending_usage(), usage_with_recognitions(7));
     }
 
     /// A journal with two sealed segments and an open one.
-    fn with_three_segments() -> Journal {
+    fn journal_with_three_segments() -> Journal {
         let mut journal = Journal::new(NodeId(1), 0);
         for count in [1, 2] {
-            journal.count(SERIES, None, &counted(count));
+            journal.add_usage(SERIES, None, &usage_with_recognitions(count));
             journal = journal.with_open_segment_sealed();
         }
-        journal.count(SERIES, None, &counted(4));
+        journal.add_usage(SERIES, None, &usage_with_recognitions(4));
         journal
     }
 
     #[test]
     fn refused_segments_are_dropped_and_the_open_one_keeps_its_number() {
-        let mut journal = with_three_segments();
-        assert_eq!(journal.on_refused(2, 7), Some(Dropped { first: 1, last: 2 }));
+        let mut journal = journal_with_three_segments();
+        assert_eq!(journal.on_refused(2, 7), Some(DroppedSegments { first: 1, last: 2 }));
         assert_eq!(journal.on_refused(2, 7), None);
         journal.seal();
-        let next = journal.oldest().unwrap();
-        assert_eq!((next.number, &next.counted), (3, &counted(4)));
+        let next = journal.oldest_sealed().unwrap();
+        assert_eq!((next.number, &next.counted), (3, &usage_with_recognitions(4)));
     }
 
     /// Regression: a data directory was copied while its node ran, and a second process started
@@ -279,52 +284,58 @@ mod tests {
     /// node then counted the same usage again under another number.
     #[test]
     fn the_open_segment_is_dropped_if_the_ledger_has_its_number() {
-        let mut journal = with_three_segments();
-        assert_eq!(journal.on_refused(9, 7), Some(Dropped { first: 1, last: 3 }));
+        let mut journal = journal_with_three_segments();
+        assert_eq!(journal.on_refused(9, 7), Some(DroppedSegments { first: 1, last: 3 }));
         assert!(journal.is_empty());
-        journal.count(SERIES, None, &counted(8));
+        journal.add_usage(SERIES, None, &usage_with_recognitions(8));
         journal.seal();
-        assert_eq!(numbers(&journal), [10]);
+        assert_eq!(sealed_numbers(&journal), [10]);
     }
 
     #[test]
     fn a_journal_that_was_salvaged_drops_nothing() {
-        let mut journal = with_three_segments();
+        let mut journal = journal_with_three_segments();
         let digest = journal.sealed().nth(1).unwrap().digest();
         assert_eq!(journal.on_refused(2, digest), None);
-        assert_eq!((numbers(&journal), journal.waiting()), (vec![], counted(4)));
+        assert_eq!(
+            (sealed_numbers(&journal), journal.pending_usage()),
+            (vec![], usage_with_recognitions(4))
+        );
     }
 
     #[test]
     fn a_journal_is_read_back_from_its_bytes() {
         let mut journal = Journal::new(NodeId(1), 4);
-        journal.count(SERIES, None, &counted(1));
+        journal.add_usage(SERIES, None, &usage_with_recognitions(1));
         journal.seal();
-        journal.count(SERIES, None, &counted(2));
-        assert_eq!(Journal::of_bytes(&journal.to_bytes()), Some(journal));
-        assert_eq!(Journal::of_bytes(b"{}"), None);
+        journal.add_usage(SERIES, None, &usage_with_recognitions(2));
+        assert_eq!(Journal::from_bytes(&journal.to_bytes()), Some(journal));
+        assert_eq!(Journal::from_bytes(b"{}"), None);
     }
 
     #[test]
     fn each_segment_belongs_to_one_series() {
         let mut journal = Journal::new(NodeId(1), 0);
-        journal.count(SERIES, None, &counted(1));
-        journal.count(Series(8), None, &counted(2));
+        journal.add_usage(SERIES, None, &usage_with_recognitions(1));
+        journal.add_usage(Series(8), None, &usage_with_recognitions(2));
         journal = journal.with_open_segment_sealed();
         let series: Vec<_> = journal.sealed().map(|it| (it.series, it.counted.clone())).collect();
-        assert_eq!(series, [(SERIES, counted(1)), (Series(8), counted(2))]);
+        assert_eq!(
+            series,
+            [(SERIES, usage_with_recognitions(1)), (Series(8), usage_with_recognitions(2))]
+        );
     }
 
     #[test]
     fn usage_of_too_many_features_fills_several_segments() {
         let mut journal = Journal::new(NodeId(1), 0);
-        let mut all = Tally::default();
+        let mut all = UsageCounts::default();
         for number in 0..=FEATURES_PER_SEGMENT_MAX {
-            let counts = Counts::of(Counter::Checkouts, 1);
+            let counts = CounterValues::single(UsageCounter::Checkouts, 1);
             all.add(&format!("asr.{number}").parse().unwrap(), SetKind::Backup, &counts);
         }
-        journal.count(SERIES, None, &all);
+        journal.add_usage(SERIES, None, &all);
         assert!(journal.seal());
-        assert_eq!((numbers(&journal), journal.waiting()), (vec![1, 2], all));
+        assert_eq!((sealed_numbers(&journal), journal.pending_usage()), (vec![1, 2], all));
     }
 }

@@ -4,9 +4,9 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`ledger`] | the replicated record of which node may grant what: `apply(command) -> outcome` |
-//! | [`desk`] | one node's checkouts, renewals and check-ins, out of the units that it holds |
-//! | [`steward`] | the leader's allocator: gives units to nodes, takes back those of silent ones |
-//! | [`courier`] | at the leader: when to send a report to the vendor, and what it says |
+//! | [`grantor`] | one node's checkouts, renewals and check-ins, out of the units that it holds |
+//! | [`allocator`] | the leader's allocator: gives units to nodes, takes back those of silent ones |
+//! | [`vendor_sync`] | at the leader: when to send a report to the vendor, and what it says |
 //! | [`usage`], [`journal`] | billed usage, and the part of it that the ledger does not have yet |
 //! | [`history`] | how many units were in use, minute by minute |
 //! | [`explain`] | why a site gets no units of a feature |
@@ -21,12 +21,12 @@
 //! Nothing here reads a clock, makes a random number, waits, or knows a wire format. State that is
 //! replicated or simulated lives in ordered maps, so that equal inputs give equal outputs.
 
+pub mod allocator;
 pub mod clocks;
-pub mod courier;
-pub mod desk;
 pub mod explain;
 #[cfg(test)]
 mod fuzz;
+pub mod grantor;
 pub mod history;
 pub mod id;
 pub mod journal;
@@ -37,9 +37,9 @@ pub mod preview;
 pub mod receipt;
 pub mod served_elsewhere;
 pub mod shortfall;
-pub mod steward;
 pub mod time;
 pub mod units;
 pub mod usage;
+pub mod vendor_sync;
 
 pub use leasehold_terms::{entitlement, exchange, limits};

@@ -3,22 +3,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::desk::message::DeskReport;
 use crate::entitlement::SetKind;
+use crate::grantor::message::GrantorReport;
 use crate::id::{FeatureId, NodeId, PoolId, SiteName};
 use crate::ledger::cloud::ExchangeOutcome;
 use crate::ledger::command::MemberChange;
 use crate::ledger::event::EventKind;
-use crate::ledger::{AllotmentState, Ledger};
+use crate::ledger::{AllocationState, Ledger};
 
 /// What would be lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Lost {
+pub enum FailureDomain {
     Site(SiteName),
     Node(NodeId),
 }
 
-impl Lost {
+impl FailureDomain {
     #[must_use]
     pub fn contains(&self, ledger: &Ledger, node: NodeId) -> bool {
         match self {
@@ -40,7 +40,7 @@ impl Lost {
     }
 }
 
-impl std::fmt::Display for Lost {
+impl std::fmt::Display for FailureDomain {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Site(site) => write!(f, "{site}"),
@@ -51,24 +51,24 @@ impl std::fmt::Display for Lost {
 
 /// The voters of the cluster. The value says whether the voter answers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Votes(pub BTreeMap<NodeId, bool>);
+pub struct VoterHealth(pub BTreeMap<NodeId, bool>);
 
-impl Votes {
+impl VoterHealth {
     /// How many votes are a majority.
     #[must_use]
-    pub fn needed(&self) -> usize {
+    pub fn quorum_size(&self) -> usize {
         self.0.len() / 2 + 1
     }
 
     /// How many voters answer.
     #[must_use]
-    pub fn answering(&self) -> usize {
+    pub fn reachable_count(&self) -> usize {
         self.0.values().filter(|answers| **answers).count()
     }
 
     #[must_use]
-    pub fn has_majority(&self) -> bool {
-        self.answering() >= self.needed()
+    pub fn has_quorum(&self) -> bool {
+        self.reachable_count() >= self.quorum_size()
     }
 
     /// The votes after these nodes have failed. They still count when a majority is needed.
@@ -90,7 +90,10 @@ impl Votes {
 /// site no majority would be left, and before there was one. Learners count, because they get a
 /// vote soon. Returns the votes of the site and of the cluster, too.
 #[must_use]
-pub fn site_with_half(ledger: &Ledger, newest: NodeId) -> Option<(&SiteName, usize, usize)> {
+pub fn site_with_half_of_votes(
+    ledger: &Ledger,
+    newest: NodeId,
+) -> Option<(&SiteName, usize, usize)> {
     let site = ledger.site_of(newest)?;
     let members = ledger.nodes().filter(|(_, node)| !node.removed);
     let (here, elsewhere): (Vec<_>, Vec<_>) = members.partition(|(_, node)| node.site == *site);
@@ -100,32 +103,36 @@ pub fn site_with_half(ledger: &Ledger, newest: NodeId) -> Option<(&SiteName, usi
 
 /// The connections of engines that would have to move.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Moving {
+pub struct DisplacedConnections {
     pub connections: u64,
     /// How many connections the other nodes can still accept, by site.
-    pub room: BTreeMap<SiteName, u64>,
+    pub spare_by_site: BTreeMap<SiteName, u64>,
     /// Whether all nodes that may grant licenses have reported their connections.
     pub is_complete: bool,
 }
 
-impl Moving {
+impl DisplacedConnections {
     /// How many connections the other nodes can still accept together.
     #[must_use]
-    pub fn free(&self) -> u64 {
-        self.room.values().copied().fold(0, u64::saturating_add)
+    pub fn total_spare(&self) -> u64 {
+        self.spare_by_site.values().copied().fold(0, u64::saturating_add)
     }
 
     /// Whether the other nodes certainly have too few free connections.
     #[must_use]
-    pub fn lacks_room(&self) -> bool {
-        self.is_complete && self.free() < self.connections
+    pub fn exceeds_capacity(&self) -> bool {
+        self.is_complete && self.total_spare() < self.connections
     }
 }
 
 /// The connections of engines that would move if `lost` were lost, and the room for them.
 #[must_use]
-pub fn connections(ledger: &Ledger, lost: &Lost, reports: &Reports<'_>) -> Moving {
-    let mut moving = Moving { is_complete: true, ..Moving::default() };
+pub fn displaced_connections(
+    ledger: &Ledger,
+    lost: &FailureDomain,
+    reports: &ReportsByNode<'_>,
+) -> DisplacedConnections {
+    let mut moving = DisplacedConnections { is_complete: true, ..DisplacedConnections::default() };
     for (node, _) in ledger.leases().filter(|(_, lease)| lease.is_live_and_connected()) {
         let known = reports.get(&node).and_then(|report| report.connections);
         let (Some(known), Some(site)) = (known, ledger.site_of(node)) else {
@@ -135,8 +142,8 @@ pub fn connections(ledger: &Ledger, lost: &Lost, reports: &Reports<'_>) -> Movin
         if lost.contains(ledger, node) {
             moving.connections = moving.connections.saturating_add(known.open);
         } else {
-            let room = moving.room.entry(site.clone()).or_default();
-            *room = room.saturating_add(known.room);
+            let room = moving.spare_by_site.entry(site.clone()).or_default();
+            *room = room.saturating_add(known.available);
         }
     }
     moving
@@ -145,8 +152,8 @@ pub fn connections(ledger: &Ledger, lost: &Lost, reports: &Reports<'_>) -> Movin
 /// Whether only lost nodes are known to reach the vendor. Only leaders call the vendor, so this
 /// follows from who led at each of the latest exchanges.
 #[must_use]
-pub fn loses_vendor(ledger: &Ledger, lost: &Lost) -> bool {
-    let has_url = ledger.cloud().enrolment().is_some_and(|it| !it.urls().is_empty());
+pub fn would_lose_vendor_access(ledger: &Ledger, lost: &FailureDomain) -> bool {
+    let has_url = ledger.cloud().enrollment().is_some_and(|it| !it.urls().is_empty());
     let mut reached: BTreeMap<NodeId, bool> = BTreeMap::new();
     for exchange in ledger.cloud().exchanges() {
         match &exchange.outcome {
@@ -168,19 +175,19 @@ pub fn loses_vendor(ledger: &Ledger, lost: &Lost) -> bool {
 fn leader_at(ledger: &Ledger, version: u64) -> Option<NodeId> {
     let before = ledger.events().rev().filter(|event| event.version <= version);
     let is_election = |kind: &EventKind| {
-        matches!(kind, EventKind::MemberChanged { change: MemberChange::Leads { .. }, .. })
+        matches!(kind, EventKind::MemberChanged { change: MemberChange::BecameLeader { .. }, .. })
     };
     before.map(|event| &event.kind).find(|kind| is_election(kind))?.node()
 }
 
 /// The nodes' own reports of what is free and in use there.
-pub type Reports<'a> = BTreeMap<NodeId, &'a DeskReport>;
+pub type ReportsByNode<'a> = BTreeMap<NodeId, &'a GrantorReport>;
 
 /// The effect on one feature, in units. The lost nodes are a site or one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Loss {
+pub struct LossImpact {
     /// In use by checkouts at the lost nodes.
-    pub running: u64,
+    pub in_use: u64,
     /// Free for the other nodes at once.
     pub free: u64,
     /// Free in backup sets that would be activated automatically.
@@ -190,41 +197,45 @@ pub struct Loss {
     pub frozen: u64,
 }
 
-impl Loss {
+impl LossImpact {
     /// Units in use at the lost nodes for which the others have no replacement until the units of
     /// the lost nodes are released.
     #[must_use]
-    pub fn uncovered(&self) -> u64 {
-        self.running.saturating_sub(self.free.saturating_add(self.backup))
+    pub fn unreplaced_units(&self) -> u64 {
+        self.in_use.saturating_sub(self.free.saturating_add(self.backup))
     }
 }
 
 /// The effect on each feature if `lost` were lost.
 #[must_use]
-pub fn of(ledger: &Ledger, lost: &Lost, reports: &Reports<'_>) -> BTreeMap<FeatureId, Loss> {
+pub fn impact_by_feature(
+    ledger: &Ledger,
+    lost: &FailureDomain,
+    reports: &ReportsByNode<'_>,
+) -> BTreeMap<FeatureId, LossImpact> {
     // Backup sets become active only if a whole site is down.
-    let sets = lost.failed_site(ledger).map(|site| ledger.sets_without(site));
+    let sets = lost.failed_site(ledger).map(|site| ledger.sets_after_outage(site));
     let sets = sets.unwrap_or_else(|| ledger.sets().clone());
     let others = remaining_sites(ledger, lost);
-    let lent = lent_to(ledger, lost);
-    let mut losses: BTreeMap<FeatureId, Loss> = BTreeMap::new();
+    let lent = units_allocated_to(ledger, lost);
+    let mut losses: BTreeMap<FeatureId, LossImpact> = BTreeMap::new();
     for (id, pool) in ledger.pools() {
-        let loss = losses.entry(pool.terms.feature.clone()).or_default();
+        let loss = losses.entry(pool.spec.feature.clone()).or_default();
         // The reported use of this pool at lost nodes, or with `false` at all other nodes.
         let used = |is_lost: bool| {
             let is_there = move |node: &NodeId| lost.contains(ledger, *node) == is_lost;
             let reports = reports.iter().filter(move |(node, _)| is_there(node));
-            reports.map(|(_, report)| report.pools.of(*id))
+            reports.map(|(_, report)| report.pools.get_or_default(*id))
         };
         // Reported numbers have no limit, so the sums saturate.
-        loss.running = used(true).map(|used| used.in_use).fold(loss.running, u64::saturating_add);
+        loss.in_use = used(true).map(|used| used.in_use).fold(loss.in_use, u64::saturating_add);
         // Units that no other site may grant are no replacement.
-        if !others.iter().any(|site| sets.may_draw(&pool.terms, site).is_ok()) {
+        if !others.iter().any(|site| sets.check_draw(&pool.spec, site).is_ok()) {
             continue;
         }
         let idle = used(false).map(|used| used.free).fold(0, u64::saturating_add);
         let free = idle.saturating_add(ledger.reserve(*id).get());
-        match sets.get(&pool.terms.set).map(|set| set.kind) {
+        match sets.get(&pool.spec.set).map(|set| set.kind) {
             Some(SetKind::Backup) => loss.backup = loss.backup.saturating_add(free),
             Some(SetKind::Production) | None => loss.free = loss.free.saturating_add(free),
         }
@@ -236,27 +247,31 @@ pub fn of(ledger: &Ledger, lost: &Lost, reports: &Reports<'_>) -> BTreeMap<Featu
 /// For each site and feature, the units in use that no other site could take over. The number is 0
 /// if no backup set covers the site, because then the customer has not bought a replacement.
 #[must_use]
-pub fn uncovered(ledger: &Ledger, reports: &Reports<'_>) -> Vec<(SiteName, FeatureId, u64)> {
+pub fn unreplaced_units_by_site(
+    ledger: &Ledger,
+    reports: &ReportsByNode<'_>,
+) -> Vec<(SiteName, FeatureId, u64)> {
     let sites = ledger.sites().flat_map(|(site, _)| {
-        let is_covered = ledger.sets().iter().any(|(_, set)| set.stands_in_for(site));
-        let losses = of(ledger, &Lost::Site(site.clone()), reports).into_iter();
+        let is_covered = ledger.sets().iter().any(|(_, set)| set.is_backup_for(site));
+        let losses =
+            impact_by_feature(ledger, &FailureDomain::Site(site.clone()), reports).into_iter();
         losses.map(move |(feature, loss)| {
-            (site.clone(), feature, if is_covered { loss.uncovered() } else { 0 })
+            (site.clone(), feature, if is_covered { loss.unreplaced_units() } else { 0 })
         })
     });
     sites.collect()
 }
 
 /// The sites that have a node which may grant licenses and is not lost.
-fn remaining_sites<'a>(ledger: &'a Ledger, lost: &Lost) -> BTreeSet<&'a SiteName> {
+fn remaining_sites<'a>(ledger: &'a Ledger, lost: &FailureDomain) -> BTreeSet<&'a SiteName> {
     let live =
         ledger.leases().filter(|(_, lease)| lease.is_live_and_connected()).map(|(node, _)| node);
     live.filter(|node| !lost.contains(ledger, *node)).filter_map(|it| ledger.site_of(it)).collect()
 }
 
-fn lent_to(ledger: &Ledger, lost: &Lost) -> BTreeMap<PoolId, u64> {
+fn units_allocated_to(ledger: &Ledger, lost: &FailureDomain) -> BTreeMap<PoolId, u64> {
     let mut lent = BTreeMap::new();
-    for (_, it) in ledger.allotments().filter(|(_, it)| it.state == AllotmentState::Live) {
+    for (_, it) in ledger.allocations().filter(|(_, it)| it.state == AllocationState::Live) {
         if lost.contains(ledger, it.node) {
             *lent.entry(it.pool).or_default() += it.units.get();
         }
@@ -267,88 +282,100 @@ fn lent_to(ledger: &Ledger, lost: &Lost) -> BTreeMap<PoolId, u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::desk::message::{ConnectionUse, PoolUse};
+    use crate::grantor::message::{ConnectionUse, PoolUse};
     use crate::ledger::command::Command;
-    use crate::ledger::tests::fixture::{FIRST, backup, cluster, done, drawn, homed, opened, set};
-    use crate::ledger::{Away, Placement};
+    use crate::ledger::tests::fixture::{
+        FIRST_POOL, apply_ok, backup_for, bootstrapped_ledger, draw_allocation, open_next_lease,
+        production_set, with_home,
+    };
+    use crate::ledger::{AwayPolicy, Placement};
 
-    fn report(pool: PoolId, in_use: u64, free: u64) -> DeskReport {
-        DeskReport {
+    fn report(pool: PoolId, in_use: u64, free: u64) -> GrantorReport {
+        GrantorReport {
             pools: [(pool, PoolUse { in_use, free })].into_iter().collect(),
-            ..DeskReport::default()
+            ..GrantorReport::default()
         }
     }
 
-    fn lost_site(name: &str) -> Lost {
-        Lost::Site(name.parse().unwrap())
+    fn lost_site(name: &str) -> FailureDomain {
+        FailureDomain::Site(name.parse().unwrap())
     }
 
     #[test]
     fn a_preview_of_a_lost_site_counts_what_the_other_sites_can_take_over() {
         let sets = vec![
-            set("all", &[("cpa", 10)]),
-            backup("east", set("spare", &[("cpa", 3)])),
-            homed("east", set("eastern", &[("cpa", 2)])),
+            production_set("all", &[("cpa", 10)]),
+            backup_for("east", production_set("spare", &[("cpa", 3)])),
+            with_home("east", production_set("eastern", &[("cpa", 2)])),
         ];
-        let mut ledger = cluster(&[(1, "east"), (2, "west")], sets);
-        opened(&mut ledger, 1, 1);
-        opened(&mut ledger, 2, 1);
-        drawn(&mut ledger, 1, FIRST, 8);
-        drawn(&mut ledger, 2, FIRST, 2);
-        let (east, west) = (report(FIRST, 7, 1), report(FIRST, 1, 1));
+        let mut ledger = bootstrapped_ledger(&[(1, "east"), (2, "west")], sets);
+        open_next_lease(&mut ledger, 1, 1);
+        open_next_lease(&mut ledger, 2, 1);
+        draw_allocation(&mut ledger, 1, FIRST_POOL, 8);
+        draw_allocation(&mut ledger, 2, FIRST_POOL, 2);
+        let (east, west) = (report(FIRST_POOL, 7, 1), report(FIRST_POOL, 1, 1));
         let reports = BTreeMap::from([(NodeId(1), &east), (NodeId(2), &west)]);
-        let lost = |ledger: &Ledger, site: &str| of(ledger, &lost_site(site), &reports)["cpa"];
+        let lost = |ledger: &Ledger, site: &str| {
+            impact_by_feature(ledger, &lost_site(site), &reports)["cpa"]
+        };
         let east = lost(&ledger, "east");
-        assert_eq!(east, Loss { running: 7, free: 3, backup: 3, frozen: 8 });
-        assert_eq!(east.uncovered(), 1);
-        assert_eq!(lost(&ledger, "west"), Loss { running: 1, free: 3, backup: 0, frozen: 2 });
-        let placement = Placement { away: Some(Away::Never), ..Placement::default() };
+        assert_eq!(east, LossImpact { in_use: 7, free: 3, backup: 3, frozen: 8 });
+        assert_eq!(east.unreplaced_units(), 1);
+        assert_eq!(lost(&ledger, "west"), LossImpact { in_use: 1, free: 3, backup: 0, frozen: 2 });
+        let placement = Placement { away: Some(AwayPolicy::Never), ..Placement::default() };
         let set = "eastern".parse().unwrap();
-        done(&mut ledger, &Command::Place { set, after: 0, placement });
+        apply_ok(&mut ledger, &Command::Place { set, after: 0, placement });
         assert_eq!(lost(&ledger, "east").free, 1, "units that only east may grant do not count");
     }
 
     #[test]
     fn absurd_numbers_in_reports_do_not_overflow_the_sums() {
-        let sets = vec![set("all", &[("cpa", 10)]), set("other", &[("cpa", 10)])];
-        let mut ledger = cluster(&[(1, "east"), (2, "west")], sets);
-        opened(&mut ledger, 1, 1);
-        opened(&mut ledger, 2, 1);
+        let sets =
+            vec![production_set("all", &[("cpa", 10)]), production_set("other", &[("cpa", 10)])];
+        let mut ledger = bootstrapped_ledger(&[(1, "east"), (2, "west")], sets);
+        open_next_lease(&mut ledger, 1, 1);
+        open_next_lease(&mut ledger, 2, 1);
         let most = PoolUse { in_use: u64::MAX, free: u64::MAX };
         let pools = ledger.pools().keys().map(|pool| (*pool, most)).collect();
-        let absurd = DeskReport { pools, ..DeskReport::default() };
+        let absurd = GrantorReport { pools, ..GrantorReport::default() };
         let reports = BTreeMap::from([(NodeId(1), &absurd), (NodeId(2), &absurd)]);
-        let loss = of(&ledger, &lost_site("east"), &reports)["cpa"];
-        assert_eq!((loss.running, loss.free, loss.uncovered()), (u64::MAX, u64::MAX, 0));
+        let loss = impact_by_feature(&ledger, &lost_site("east"), &reports)["cpa"];
+        assert_eq!((loss.in_use, loss.free, loss.unreplaced_units()), (u64::MAX, u64::MAX, 0));
     }
 
     #[test]
     fn a_lost_node_leaves_its_site_up_if_another_node_there_may_grant_licenses() {
-        let sets = vec![set("all", &[("cpa", 10)]), backup("east", set("spare", &[("cpa", 3)]))];
-        let mut ledger = cluster(&[(1, "east"), (2, "east"), (3, "west")], sets);
-        opened(&mut ledger, 1, 1);
-        opened(&mut ledger, 3, 1);
-        drawn(&mut ledger, 1, FIRST, 8);
-        let used = report(FIRST, 7, 1);
+        let sets = vec![
+            production_set("all", &[("cpa", 10)]),
+            backup_for("east", production_set("spare", &[("cpa", 3)])),
+        ];
+        let mut ledger = bootstrapped_ledger(&[(1, "east"), (2, "east"), (3, "west")], sets);
+        open_next_lease(&mut ledger, 1, 1);
+        open_next_lease(&mut ledger, 3, 1);
+        draw_allocation(&mut ledger, 1, FIRST_POOL, 8);
+        let used = report(FIRST_POOL, 7, 1);
         let reports = BTreeMap::from([(NodeId(1), &used)]);
-        let lost = Lost::Node(NodeId(1));
-        let alone = of(&ledger, &lost, &reports)["cpa"];
-        assert_eq!(alone, Loss { running: 7, free: 2, backup: 3, frozen: 8 });
-        opened(&mut ledger, 2, 1);
-        assert_eq!(of(&ledger, &lost, &reports)["cpa"], Loss { backup: 0, ..alone });
+        let lost = FailureDomain::Node(NodeId(1));
+        let isolated = impact_by_feature(&ledger, &lost, &reports)["cpa"];
+        assert_eq!(isolated, LossImpact { in_use: 7, free: 2, backup: 3, frozen: 8 });
+        open_next_lease(&mut ledger, 2, 1);
+        assert_eq!(
+            impact_by_feature(&ledger, &lost, &reports)["cpa"],
+            LossImpact { backup: 0, ..isolated }
+        );
     }
 
     #[test]
     fn a_failed_voter_still_counts_for_the_majority_and_a_removed_one_does_not() {
         let votes =
-            Votes([(1, true), (2, true), (3, false)].map(|(id, up)| (NodeId(id), up)).into());
-        assert!(votes.has_majority());
+            VoterHealth([(1, true), (2, true), (3, false)].map(|(id, up)| (NodeId(id), up)).into());
+        assert!(votes.has_quorum());
         let is_second = |node| node == NodeId(2);
-        assert!(!votes.clone().after_failure(is_second).has_majority());
+        assert!(!votes.clone().after_failure(is_second).has_quorum());
         let is_third = |node| node == NodeId(3);
         let without = votes.after_removal(is_third);
-        assert!(without.has_majority());
-        assert_eq!((without.needed(), without.answering()), (2, 2));
+        assert!(without.has_quorum());
+        assert_eq!((without.quorum_size(), without.reachable_count()), (2, 2));
     }
 
     #[test]
@@ -363,8 +390,8 @@ mod tests {
         ];
         for (sites, expected) in rows {
             let nodes: Vec<(u64, &str)> = (1..).zip(sites.iter().copied()).collect();
-            let ledger = cluster(&nodes, vec![]);
-            let half = site_with_half(&ledger, NodeId(sites.len() as u64));
+            let ledger = bootstrapped_ledger(&nodes, vec![]);
+            let half = site_with_half_of_votes(&ledger, NodeId(sites.len() as u64));
             let half = half.map(|(site, here, all)| (site.as_str(), here, all));
             assert_eq!(half, expected, "{sites:?}");
         }
@@ -372,22 +399,22 @@ mod tests {
 
     #[test]
     fn connections_that_move_need_room_at_the_other_nodes() {
-        let mut ledger = cluster(&[(1, "east"), (2, "west")], vec![]);
-        opened(&mut ledger, 1, 1);
-        opened(&mut ledger, 2, 1);
+        let mut ledger = bootstrapped_ledger(&[(1, "east"), (2, "west")], vec![]);
+        open_next_lease(&mut ledger, 1, 1);
+        open_next_lease(&mut ledger, 2, 1);
         let with = |open, room| {
-            let connections = Some(ConnectionUse { open, room });
-            DeskReport { connections, ..DeskReport::default() }
+            let connections = Some(ConnectionUse { open, available: room });
+            GrantorReport { connections, ..GrantorReport::default() }
         };
         let (east, west) = (with(50, 10), with(20, 40));
         let reports = BTreeMap::from([(NodeId(1), &east), (NodeId(2), &west)]);
-        assert!(connections(&ledger, &lost_site("east"), &reports).lacks_room());
+        assert!(displaced_connections(&ledger, &lost_site("east"), &reports).exceeds_capacity());
         let (east, west) = (with(50, 20), west);
         let reports = BTreeMap::from([(NodeId(1), &east), (NodeId(2), &west)]);
-        assert!(!connections(&ledger, &lost_site("west"), &reports).lacks_room());
-        let older = DeskReport::default();
+        assert!(!displaced_connections(&ledger, &lost_site("west"), &reports).exceeds_capacity());
+        let older = GrantorReport::default();
         let reports = BTreeMap::from([(NodeId(1), &east), (NodeId(2), &older)]);
-        let unknown = connections(&ledger, &lost_site("east"), &reports);
-        assert!(!unknown.lacks_room(), "an older node reports no connections: {unknown:?}");
+        let unknown = displaced_connections(&ledger, &lost_site("east"), &reports);
+        assert!(!unknown.exceeds_capacity(), "an older node reports no connections: {unknown:?}");
     }
 }

@@ -3,29 +3,29 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::desk::message::DeskReport;
+use crate::grantor::message::GrantorReport;
 use crate::id::{NodeId, SiteName};
 use crate::ledger::Ledger;
 
 /// The nodes of a site must have served none of its engines for this many lifetimes of a checkout:
 /// two minutes by default. After a failover, engines need less time to return.
-const IDLE_LIFETIMES: u64 = 4;
+const IDLE_AFTER_TTLS: u64 = 4;
 
 /// The healthy sites whose engines are served by nodes of other sites only. An engine with a
 /// running checkout asks at least once in a checkout's lifetime.
 #[must_use]
 pub fn sites_served_elsewhere(
     ledger: &Ledger,
-    reports: &BTreeMap<NodeId, &DeskReport>,
+    reports: &BTreeMap<NodeId, &GrantorReport>,
 ) -> BTreeSet<SiteName> {
     let lifetime_ms = ledger.timings().map_or(0, |timings| timings.checkout_ttl_ms);
-    let idle_after_ms = IDLE_LIFETIMES * lifetime_ms;
+    let idle_after_ms = IDLE_AFTER_TTLS * lifetime_ms;
     let healthy = ledger.sites().filter(|(_, site)| site.is_healthy).map(|(name, _)| name);
     let is_served_elsewhere = |site: &&SiteName| {
         let is_own = |node: &NodeId| ledger.site_of(*node) == Some(*site);
         let mut own = reports.iter().filter(|(node, _)| is_own(node)).peekable();
         let mut others = reports.iter().filter(|(node, _)| !is_own(node));
-        let asked_ms_ago = |report: &DeskReport| report.engine_sites.get(*site).copied();
+        let asked_ms_ago = |report: &GrantorReport| report.engine_sites.get(*site).copied();
         own.peek().is_some()
             // Older nodes don't report this, so they may well serve the site's engines.
             && own.all(|(_, it)| asked_ms_ago(it).is_some_and(|ms| ms > idle_after_ms))
@@ -37,21 +37,21 @@ pub fn sites_served_elsewhere(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ledger::tests::fixture::{cluster, opened};
+    use crate::ledger::tests::fixture::{bootstrapped_ledger, open_next_lease};
 
     /// Regression: all units of a site lay idle, because its engines could not reach its nodes, and
     /// nothing said so.
     #[test]
     fn a_site_is_served_elsewhere_if_only_other_nodes_serve_its_engines() {
-        let mut ledger = cluster(&[(1, "east"), (2, "east"), (3, "west")], vec![]);
+        let mut ledger = bootstrapped_ledger(&[(1, "east"), (2, "east"), (3, "west")], vec![]);
         for node in 1..=3 {
-            opened(&mut ledger, node, 1);
+            open_next_lease(&mut ledger, node, 1);
         }
         let (east, west): (SiteName, SiteName) = ("east".parse().unwrap(), "west".parse().unwrap());
         let found = |asked: [&[(&SiteName, u64)]; 3]| {
-            let reports = asked.map(|sites| DeskReport {
+            let reports = asked.map(|sites| GrantorReport {
                 engine_sites: sites.iter().map(|(site, ms)| ((*site).clone(), *ms)).collect(),
-                ..DeskReport::default()
+                ..GrantorReport::default()
             });
             let reports = (1..).map(NodeId).zip(&reports).collect();
             sites_served_elsewhere(&ledger, &reports)

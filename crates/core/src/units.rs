@@ -66,17 +66,17 @@ impl Units {
 
     /// How many units can be added before the limit is reached.
     #[must_use]
-    pub fn room(self) -> Self {
+    pub fn remaining_capacity(self) -> Self {
         Self(UNITS_PER_POOL_MAX.saturating_sub(self.0))
     }
 
-    pub(crate) fn signed(self) -> i64 {
+    pub(crate) fn to_signed(self) -> i64 {
         self.0.cast_signed()
     }
 
     /// The units of a reserve that can be lent. A reserve is below zero after the entitlement was
     /// reduced, until enough units have come back. Then nothing can be lent.
-    pub(crate) fn of_reserve(reserve: i64) -> Self {
+    pub(crate) fn from_reserve(reserve: i64) -> Self {
         Self(u64::try_from(reserve).unwrap_or(0).min(UNITS_PER_POOL_MAX))
     }
 }
@@ -136,7 +136,7 @@ mod tests {
         assert_eq!(ten.checked_sub(Units::from(11)), None);
         assert_eq!(
             Units::MAX.checked_sub(ten),
-            ten.checked_add(ten.room()).unwrap().checked_sub(ten)
+            ten.checked_add(ten.remaining_capacity()).unwrap().checked_sub(ten)
         );
     }
 
@@ -144,7 +144,7 @@ mod tests {
     fn a_reserve_below_zero_has_no_units_to_lend() {
         let rows = [(-5, 0), (0, 0), (7, 7), (i64::MIN, 0), (i64::MAX, UNITS_PER_POOL_MAX)];
         for (reserve, units) in rows {
-            assert_eq!(Units::of_reserve(reserve).get(), units, "{reserve}");
+            assert_eq!(Units::from_reserve(reserve).get(), units, "{reserve}");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Usage as it is billed: counted at desks, kept in journals, folded into the ledger.
+//! Usage as it is billed: counted at grantors, kept in journals, folded into the ledger.
 //!
 //! ```text
-//!  engine ─Renew, Checkin─▶ desk: Meter ─▶ Journal: this node's disk
+//!  engine ─Renew, Checkin─▶ grantor: Meter ─▶ Journal: this node's disk
 //!                                            └─Fold─▶ ledger: totals, each node's last number
 //! ```
 //!
@@ -26,7 +26,7 @@ pub use leasehold_terms::names::Series;
 /// that uses the counter. Otherwise members of older versions would drop the counter, and their
 /// ledgers would differ from the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Counter {
+pub enum UsageCounter {
     /// Grants of new checkouts, without those that came from another node.
     Checkouts,
     /// Units × milliseconds that engines confirmed with a renewal or a check-in.
@@ -46,7 +46,7 @@ pub enum Counter {
     DeniedMaintenanceEnded,
 }
 
-impl Counter {
+impl UsageCounter {
     pub const ALL: [Self; 10] = [
         Self::Checkouts,
         Self::UnitMilliseconds,
@@ -78,32 +78,32 @@ impl Counter {
     }
 }
 
-/// A count for each [`Counter`]. A count that reaches the largest `u64` stays there. With a million
+/// A count for each [`UsageCounter`]. A count that reaches the largest `u64` stays there. With a million
 /// units in use, the fastest counter, `UnitMilliseconds`, takes 584 years to reach it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<u64>", into = "Vec<u64>")]
-pub struct Counts([u64; Counter::ALL.len()]);
+pub struct CounterValues([u64; UsageCounter::ALL.len()]);
 
-impl Counts {
+impl CounterValues {
     #[must_use]
-    pub fn of(counter: Counter, count: u64) -> Self {
+    pub fn single(counter: UsageCounter, count: u64) -> Self {
         let mut counts = Self::default();
-        counts.count(counter, count);
+        counts.increment(counter, count);
         counts
     }
 
     #[must_use]
-    pub fn get(&self, counter: Counter) -> u64 {
+    pub fn get(&self, counter: UsageCounter) -> u64 {
         self.0[counter as usize]
     }
 
-    pub fn count(&mut self, counter: Counter, more: u64) {
+    pub fn increment(&mut self, counter: UsageCounter, more: u64) {
         let count = &mut self.0[counter as usize];
         *count = count.saturating_add(more);
     }
 
     /// Subtracts what was counted by mistake. The count does not fall below 0.
-    pub(crate) fn uncount(&mut self, counter: Counter, fewer: u64) {
+    pub(crate) fn decrement(&mut self, counter: UsageCounter, fewer: u64) {
         let count = &mut self.0[counter as usize];
         *count = count.saturating_sub(fewer);
     }
@@ -114,14 +114,14 @@ impl Counts {
 
     /// The sum of both.
     #[must_use]
-    pub fn and(mut self, more: &Self) -> Self {
+    pub fn plus(mut self, more: &Self) -> Self {
         self.add(more);
         self
     }
 
     /// How much each count is above the same count in `others`, or 0.
     #[must_use]
-    pub(crate) fn beyond(mut self, others: &Self) -> Self {
+    pub(crate) fn saturating_sub(mut self, others: &Self) -> Self {
         self.0.iter_mut().zip(others.0).for_each(|(it, other)| *it = it.saturating_sub(other));
         self
     }
@@ -133,14 +133,14 @@ impl Counts {
 
     /// Whether one of the counts has reached its maximum.
     #[must_use]
-    pub fn is_full(&self) -> bool {
+    pub fn is_saturated(&self) -> bool {
         self.0.contains(&u64::MAX)
     }
 }
 
 /// An older version writes fewer counts: the missing ones are 0. A newer version may write more:
 /// the unknown ones are dropped.
-impl From<Vec<u64>> for Counts {
+impl From<Vec<u64>> for CounterValues {
     fn from(counts: Vec<u64>) -> Self {
         let mut known = Self::default();
         known.0.iter_mut().zip(counts).for_each(|(known, count)| *known = count);
@@ -148,8 +148,8 @@ impl From<Vec<u64>> for Counts {
     }
 }
 
-impl From<Counts> for Vec<u64> {
-    fn from(Counts(counts): Counts) -> Self {
+impl From<CounterValues> for Vec<u64> {
+    fn from(CounterValues(counts): CounterValues) -> Self {
         // Zeros at the end are not written.
         let used = counts.iter().rposition(|count| *count > 0).map_or(0, |last| last + 1);
         counts[..used].to_vec()
@@ -158,27 +158,27 @@ impl From<Counts> for Vec<u64> {
 
 /// Counts by feature, separate for production and backup sets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Vec<Line>", into = "Vec<Line>")]
-pub struct Tally(BTreeMap<FeatureId, ByKind>);
+#[serde(from = "Vec<SerializedUsageRow>", into = "Vec<SerializedUsageRow>")]
+pub struct UsageCounts(BTreeMap<FeatureId, CountsByKind>);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct ByKind {
-    production: Counts,
-    backup: Counts,
+struct CountsByKind {
+    production: CounterValues,
+    backup: CounterValues,
 }
 
-/// One row of a [`Tally`] as it is written. It has no field names, because there are many rows.
+/// One row of a [`UsageCounts`] as it is written. It has no field names, because there are many rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Line(FeatureId, SetKind, Counts);
+struct SerializedUsageRow(FeatureId, SetKind, CounterValues);
 
-impl Tally {
-    pub fn add(&mut self, feature: &FeatureId, kind: SetKind, counts: &Counts) {
+impl UsageCounts {
+    pub fn add(&mut self, feature: &FeatureId, kind: SetKind, counts: &CounterValues) {
         if counts.is_zero() {
             return;
         }
         // Copy the name only if the feature is new here.
         if !self.0.contains_key(feature) {
-            self.0.insert(feature.clone(), ByKind::default());
+            self.0.insert(feature.clone(), CountsByKind::default());
         }
         let Some(of_feature) = self.0.get_mut(feature) else { return };
         match kind {
@@ -193,21 +193,21 @@ impl Tally {
 
     /// The sum of both.
     #[must_use]
-    pub fn and(mut self, more: &Self) -> Self {
+    pub fn plus(mut self, more: &Self) -> Self {
         self.add_all(more);
         self
     }
 
     /// The rows that are not zero.
-    pub fn rows(&self) -> impl Iterator<Item = (&FeatureId, SetKind, &Counts)> {
-        let rows = self.0.iter().flat_map(|(feature, ByKind { production, backup })| {
+    pub fn rows(&self) -> impl Iterator<Item = (&FeatureId, SetKind, &CounterValues)> {
+        let rows = self.0.iter().flat_map(|(feature, CountsByKind { production, backup })| {
             [(feature, SetKind::Production, production), (feature, SetKind::Backup, backup)]
         });
         rows.filter(|(.., counts)| !counts.is_zero())
     }
 
     #[must_use]
-    pub fn get(&self, feature: &FeatureId, kind: SetKind) -> Counts {
+    pub fn get(&self, feature: &FeatureId, kind: SetKind) -> CounterValues {
         let of_feature = self.0.get(feature).copied().unwrap_or_default();
         match kind {
             SetKind::Production => of_feature.production,
@@ -217,14 +217,14 @@ impl Tally {
 
     /// The counts of a feature in sets of both kinds.
     #[must_use]
-    pub fn of(&self, feature: &FeatureId) -> Counts {
+    pub fn feature_total(&self, feature: &FeatureId) -> CounterValues {
         let rows = self.rows().filter(|(of, ..)| *of == feature);
-        rows.fold(Counts::default(), |sum, (.., counts)| sum.and(counts))
+        rows.fold(CounterValues::default(), |sum, (.., counts)| sum.plus(counts))
     }
 
     /// Whether no count is lower than in `other`.
     #[must_use]
-    pub fn includes(&self, other: &Self) -> bool {
+    pub fn is_at_least(&self, other: &Self) -> bool {
         let is_as_much = |(more, less): (&u64, u64)| *more >= less;
         other.0.iter().all(|(feature, less)| {
             let more = self.0.get(feature).copied().unwrap_or_default();
@@ -234,7 +234,7 @@ impl Tally {
     }
 
     #[must_use]
-    pub fn knows(&self, feature: &FeatureId) -> bool {
+    pub fn has_feature(&self, feature: &FeatureId) -> bool {
         self.0.contains_key(feature)
     }
 
@@ -244,42 +244,45 @@ impl Tally {
     }
 
     #[must_use]
-    pub fn features(&self) -> usize {
+    pub fn feature_count(&self) -> usize {
         self.0.len()
     }
 
     /// The counts of all features together.
     #[must_use]
-    pub fn sum(&self) -> Counts {
-        self.rows().fold(Counts::default(), |sum, (.., counts)| sum.and(counts))
+    pub fn sum(&self) -> CounterValues {
+        self.rows().fold(CounterValues::default(), |sum, (.., counts)| sum.plus(counts))
     }
 
     /// How many rows have a count that has reached its maximum.
     #[must_use]
-    pub(crate) fn full_rows(&self) -> usize {
-        self.rows().filter(|(.., counts)| counts.is_full()).count()
+    pub(crate) fn saturated_row_count(&self) -> usize {
+        self.rows().filter(|(.., counts)| counts.is_saturated()).count()
     }
 
     /// Takes out the rows of at most this many features.
     #[must_use]
-    pub(crate) fn take(&mut self, features: usize) -> Self {
+    pub(crate) fn take_features(&mut self, features: usize) -> Self {
         let rest = self.0.keys().nth(features).cloned().map(|first| self.0.split_off(&first));
         Self(std::mem::replace(&mut self.0, rest.unwrap_or_default()))
     }
 }
 
-impl From<Vec<Line>> for Tally {
-    fn from(lines: Vec<Line>) -> Self {
-        let mut tally = Self::default();
-        lines.iter().for_each(|Line(feature, kind, counts)| tally.add(feature, *kind, counts));
-        tally
+impl From<Vec<SerializedUsageRow>> for UsageCounts {
+    fn from(lines: Vec<SerializedUsageRow>) -> Self {
+        let mut usage_counts = Self::default();
+        lines.iter().for_each(|SerializedUsageRow(feature, kind, counts)| {
+            usage_counts.add(feature, *kind, counts)
+        });
+        usage_counts
     }
 }
 
-impl From<Tally> for Vec<Line> {
-    fn from(tally: Tally) -> Self {
-        let rows = tally.rows();
-        rows.map(|(feature, kind, counts)| Line(feature.clone(), kind, *counts)).collect()
+impl From<UsageCounts> for Vec<SerializedUsageRow> {
+    fn from(usage_counts: UsageCounts) -> Self {
+        let rows = usage_counts.rows();
+        rows.map(|(feature, kind, counts)| SerializedUsageRow(feature.clone(), kind, *counts))
+            .collect()
     }
 }
 
@@ -290,7 +293,7 @@ pub struct Segment {
     pub series: Series,
     /// Rises by one from segment to segment of a node.
     pub number: u64,
-    pub counted: Tally,
+    pub counted: UsageCounts,
     /// The day on which the usage was counted, in the customer's time zone. `None` before format level
     /// 2, or if the day is not known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -311,7 +314,7 @@ impl Segment {
 
 /// Work that an engine has reported. An engine may send a report again, at any node, until a node has
 /// answered. So several nodes may have it, and the ledger counts it once: see
-/// [`ReportNumbers`](crate::ledger::ReportNumbers).
+/// [`ReportDeduplicator`](crate::ledger::ReportNumbers).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineReport {
     pub engine: EngineId,
@@ -321,7 +324,7 @@ pub struct EngineReport {
     pub received_ms: u64,
     /// The series of totals that the counts are added to.
     pub series: Series,
-    pub counted: Tally,
+    pub counted: UsageCounts,
     /// The day of the work, as in a [`Segment`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub day: Option<Date>,
@@ -338,29 +341,29 @@ impl EngineReport {
 mod tests {
     use super::*;
 
-    fn tally(rows: &[(&str, SetKind, u64)]) -> Tally {
-        let mut tally = Tally::default();
+    fn usage_from_rows(rows: &[(&str, SetKind, u64)]) -> UsageCounts {
+        let mut usage_counts = UsageCounts::default();
         for (feature, kind, count) in rows {
-            let counts = Counts::of(Counter::Recognitions, *count);
-            tally.add(&feature.parse().unwrap(), *kind, &counts);
+            let counts = CounterValues::single(UsageCounter::Recognitions, *count);
+            usage_counts.add(&feature.parse().unwrap(), *kind, &counts);
         }
-        tally
+        usage_counts
     }
 
     #[test]
     fn a_count_stays_at_the_largest_number() {
-        let mut counts = Counts::of(Counter::UnitMilliseconds, u64::MAX - 1);
-        assert!(!counts.is_full());
-        counts.add(&Counts::of(Counter::UnitMilliseconds, 7));
-        assert!(counts.is_full() && counts.get(Counter::UnitMilliseconds) == u64::MAX);
+        let mut counts = CounterValues::single(UsageCounter::UnitMilliseconds, u64::MAX - 1);
+        assert!(!counts.is_saturated());
+        counts.add(&CounterValues::single(UsageCounter::UnitMilliseconds, 7));
+        assert!(counts.is_saturated() && counts.get(UsageCounter::UnitMilliseconds) == u64::MAX);
     }
 
     /// A version with more counters reads what an older one wrote, and the other way round.
     #[test]
     fn counts_are_written_as_a_list_that_may_be_shorter_or_longer() {
-        let counts = Counts::of(Counter::Recognitions, 7);
+        let counts = CounterValues::single(UsageCounter::Recognitions, 7);
         assert_eq!(serde_json::to_string(&counts).unwrap(), "[0,0,7]");
-        let read = |text: &str| serde_json::from_str::<Counts>(text).unwrap();
+        let read = |text: &str| serde_json::from_str::<CounterValues>(text).unwrap();
         assert_eq!(read("[0,0,7]"), counts);
         assert_eq!(read("[0,0,7,0,0,0,0,0,0,0,0,0,5]"), counts);
     }
@@ -368,19 +371,23 @@ mod tests {
     #[test]
     fn a_feature_has_a_row_for_each_kind_of_set_and_none_for_zeros() {
         use SetKind::{Backup, Production};
-        let tally = tally(&[("cpa", Production, 1), ("cpa", Backup, 2), ("asr", Backup, 0)]);
-        assert_eq!(tally.rows().count(), 2);
-        assert_eq!(tally.of(&"cpa".parse().unwrap()).get(Counter::Recognitions), 3);
-        let bytes = rmp_serde::to_vec_named(&tally).unwrap();
-        assert_eq!(rmp_serde::from_slice::<Tally>(&bytes).unwrap(), tally);
+        let usage_counts =
+            usage_from_rows(&[("cpa", Production, 1), ("cpa", Backup, 2), ("asr", Backup, 0)]);
+        assert_eq!(usage_counts.rows().count(), 2);
+        assert_eq!(
+            usage_counts.feature_total(&"cpa".parse().unwrap()).get(UsageCounter::Recognitions),
+            3
+        );
+        let bytes = rmp_serde::to_vec_named(&usage_counts).unwrap();
+        assert_eq!(rmp_serde::from_slice::<UsageCounts>(&bytes).unwrap(), usage_counts);
     }
 
     #[test]
-    fn a_tally_is_taken_apart_without_loss() {
+    fn a_usage_counts_is_taken_apart_without_loss() {
         let rows = [("a", SetKind::Production, 1), ("b", SetKind::Backup, 2)];
-        let mut rest = tally(&rows);
-        assert_eq!(rest.take(1), tally(&rows[..1]));
-        assert_eq!(rest.take(5), tally(&rows[1..]));
+        let mut rest = usage_from_rows(&rows);
+        assert_eq!(rest.take_features(1), usage_from_rows(&rows[..1]));
+        assert_eq!(rest.take_features(5), usage_from_rows(&rows[1..]));
         assert!(rest.is_empty());
     }
 }

@@ -20,22 +20,22 @@ use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceExt};
 
 /// All gRPC services for operators.
-pub type Services = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+pub type AdminServices = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 
 /// The largest answer: diagnostics of all paths between a hundred nodes.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// The API, as one person uses it.
 #[derive(Clone)]
-pub(crate) struct Api {
-    pub(crate) services: Services,
+pub(crate) struct InProcessApi {
+    pub(crate) services: AdminServices,
     /// The browser's address, and the identity of the person who has signed in.
     pub(crate) peer: PeerInfo,
 }
 
-impl Api {
+impl InProcessApi {
     pub(crate) fn admin(&self) -> AdminClient<Self> {
-        AdminClient::new(self.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+        AdminClient::new(self.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES)
     }
 
     pub(crate) fn audit(&self) -> AuditClient<Self> {
@@ -51,11 +51,11 @@ impl Api {
     }
 
     pub(crate) fn diagnostics(&self) -> DiagnosticsClient<Self> {
-        DiagnosticsClient::new(self.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+        DiagnosticsClient::new(self.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES)
     }
 
     pub(crate) fn engines(&self) -> EnginesClient<Self> {
-        EnginesClient::new(self.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+        EnginesClient::new(self.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES)
     }
 
     pub(crate) fn failover(&self) -> FailoverClient<Self> {
@@ -63,7 +63,7 @@ impl Api {
     }
 
     pub(crate) fn history(&self) -> HistoryClient<Self> {
-        HistoryClient::new(self.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+        HistoryClient::new(self.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES)
     }
 
     pub(crate) fn usage(&self) -> UsageClient<Self> {
@@ -71,7 +71,7 @@ impl Api {
     }
 }
 
-impl Service<Request<Body>> for Api {
+impl Service<Request<Body>> for InProcessApi {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;

@@ -15,6 +15,7 @@
 mod api;
 mod changes;
 mod concerns;
+pub mod display;
 mod live;
 mod overview;
 mod pages;
@@ -22,7 +23,6 @@ mod query;
 mod server;
 mod sessions;
 mod view;
-pub mod words;
 
 use std::sync::Arc;
 
@@ -30,24 +30,24 @@ use leasehold_proto::v1;
 use leasehold_tls::Role;
 use tokio_util::sync::CancellationToken;
 
-pub use api::Services;
+pub use api::AdminServices;
 pub use server::router;
-pub use sessions::{LINK_LIFETIME, Sessions};
+pub use sessions::{LINK_LIFETIME, SessionStore};
 
 /// What the dashboard needs of its node.
-pub struct Backend {
+pub struct DashboardBackend {
     /// The operators' API, behind the checks of roles.
-    pub services: Services,
+    pub services: AdminServices,
     /// The least role for a request, by its gRPC path.
-    pub least_role: fn(&str) -> Role,
+    pub required_role: fn(&str) -> Role,
     /// Adds an entry to the audit trail. The node fills in its id and the time.
-    pub audit: Arc<dyn Fn(v1::AuditEntry) + Send + Sync>,
-    pub sessions: Sessions,
+    pub record_audit: Arc<dyn Fn(v1::AuditEntry) + Send + Sync>,
+    pub sessions: SessionStore,
     /// The node's id and the listener's port. They are part of the cookie's name, because browsers send a
     /// cookie to all ports of a host.
-    pub node: u64,
+    pub node_id: u64,
     pub port: u16,
     pub is_encrypted: bool,
     /// Ends the streams.
-    pub stop: CancellationToken,
+    pub shutdown: CancellationToken,
 }

@@ -7,23 +7,23 @@ use leasehold_proto::v1::{self, LeaseState};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::api::Api;
+use crate::api::InProcessApi;
+use crate::display::{format_count, format_list, format_rough_duration, format_time};
 use crate::view::{Headline, Tone};
-use crate::words::{count, listed, roughly, time};
 
-pub(crate) struct Overview {
+pub(crate) struct ClusterOverview {
     pub(crate) status: v1::StatusResponse,
     /// Present if the cluster has no leader.
     pub(crate) leaderless: Option<v1::Leaderless>,
     pub(crate) failover: v1::ShowFailoverResponse,
     pub(crate) cloud: v1::CloudStatusResponse,
-    pub(crate) features: BTreeMap<String, FeatureUse>,
-    pub(crate) answered: Instant,
+    pub(crate) features: BTreeMap<String, FeatureAvailability>,
+    pub(crate) fetched_at: Instant,
 }
 
 /// The units of a feature in all license sets.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct FeatureUse {
+pub(crate) struct FeatureAvailability {
     /// Units of the sets that grant now.
     pub(crate) entitled: u64,
     pub(crate) in_use: u64,
@@ -31,15 +31,15 @@ pub(crate) struct FeatureUse {
     pub(crate) frozen: u64,
     pub(crate) waiting: u64,
     /// The sites that may use some of the units, but none of the free ones.
-    pub(crate) full_at: Vec<String>,
+    pub(crate) exhausted_sites: Vec<String>,
     /// Units of backup sets that are not active.
     pub(crate) on_standby: u64,
     /// Denials since the nodes started.
     pub(crate) denied: u64,
 }
 
-impl Overview {
-    pub(crate) async fn ask(api: &Api) -> Result<Self, Status> {
+impl ClusterOverview {
+    pub(crate) async fn fetch(api: &InProcessApi) -> Result<Self, Status> {
         let status = api.admin().status(v1::StatusRequest {}).await?.into_inner();
         let leaderless = match status.leader {
             Some(_) => None,
@@ -54,19 +54,20 @@ impl Overview {
             leaderless,
             failover: failover.map(tonic::Response::into_inner).unwrap_or_default(),
             cloud: cloud.map(tonic::Response::into_inner).unwrap_or_default(),
-            ..Self::of(status)
+            ..Self::from_status(status)
         })
     }
 
-    pub(crate) fn of(status: v1::StatusResponse) -> Self {
+    pub(crate) fn from_status(status: v1::StatusResponse) -> Self {
         let mut pools: Vec<&v1::PoolStatus> = status.pools.iter().collect();
         pools.sort_by_key(|pool| &pool.feature);
         let features = pools.chunk_by(|one, other| one.feature == other.feature);
-        let features =
-            features.map(|pools| (pools[0].feature.clone(), FeatureUse::of(pools, &status.sites)));
+        let features = features.map(|pools| {
+            (pools[0].feature.clone(), FeatureAvailability::from_pools(pools, &status.sites))
+        });
         let features = features.collect();
         let (leaderless, failover, cloud) = Default::default();
-        Self { status, leaderless, failover, cloud, features, answered: Instant::now() }
+        Self { status, leaderless, failover, cloud, features, fetched_at: Instant::now() }
     }
 
     /// The members, without nodes that were removed.
@@ -80,23 +81,23 @@ impl Overview {
         nodes.get(nodes.binary_search_by_key(&id, |node| node.node_id).ok()?)
     }
 
-    pub(crate) fn name_of(&self, id: u64) -> String {
+    pub(crate) fn node_name(&self, id: u64) -> String {
         self.node(id).map_or_else(|| format!("node {id}"), |node| node.name.clone())
     }
 
     pub(crate) fn headline(&self) -> Headline {
         let (tone, sentence) = self.health();
-        let leader = self.status.leader.map_or("none".to_owned(), |id| self.name_of(id));
+        let leader = self.status.leader.map_or("none".to_owned(), |id| self.node_name(id));
         let of_picture = self.leaderless.as_ref().map(|it| it.picture_age_ms);
         let age_ms = of_picture.or(self.status.figures_age_ms).unwrap_or(0);
-        let waited_ms = u64::try_from(self.answered.elapsed().as_millis()).unwrap_or(0);
+        let waited_ms = u64::try_from(self.fetched_at.elapsed().as_millis()).unwrap_or(0);
         let lacking =
             if self.status.cluster_wide { "" } else { " They lack nodes that have not reported." };
         let source = format!(
             "Answered by {} at {}, with numbers up to {} old.{lacking} Leader: {leader}.",
-            self.name_of(self.status.answering_node),
-            time(Timestamp::now().as_millisecond()),
-            roughly(age_ms.saturating_add(waited_ms)),
+            self.node_name(self.status.answering_node),
+            format_time(Timestamp::now().as_millisecond()),
+            format_rough_duration(age_ms.saturating_add(waited_ms)),
         );
         Headline { tone, sentence, source }
     }
@@ -120,14 +121,14 @@ impl Overview {
         let at = match sites.len() {
             1 => String::new(),
             all if all == serving => format!(" at all {all} sites"),
-            all => format!(" at {serving} of {}", count(all as u64, "site")),
+            all => format!(" at {serving} of {}", format_count(all as u64, "site")),
         };
-        let lacking = self.features.iter().filter_map(|(name, it)| match &it.full_at[..] {
-            _ if it.is_lacking() => Some(name.clone()),
+        let lacking = self.features.iter().filter_map(|(name, it)| match &it.exhausted_sites[..] {
+            _ if it.is_unavailable() => Some(name.clone()),
             [] => None,
-            sites => Some(format!("{name} at {}", listed(sites))),
+            sites => Some(format!("{name} at {}", format_list(sites))),
         });
-        match listed(lacking).as_str() {
+        match format_list(lacking).as_str() {
             "" if serving == sites.len() => (Tone::Good, format!("Calls get licenses{at}.")),
             "" => (Tone::Warn, format!("Calls get licenses{at}.")),
             lacking => (Tone::Bad, format!("Calls get licenses{at}, except for {lacking}.")),
@@ -154,48 +155,48 @@ impl Overview {
     }
 }
 
-fn free_of(pool: &v1::PoolStatus) -> u64 {
+fn free_units(pool: &v1::PoolStatus) -> u64 {
     pool.entitled.saturating_sub(pool.in_use.saturating_add(pool.frozen))
 }
 
-impl FeatureUse {
-    fn of(pools: &[&v1::PoolStatus], sites: &[v1::SiteStatus]) -> Self {
+impl FeatureAvailability {
+    fn from_pools(pools: &[&v1::PoolStatus], sites: &[v1::SiteStatus]) -> Self {
         let serving = sites.iter().filter(|site| site.live_nodes > 0 && !site.drained);
         let full_at = serving.map(|site| &site.name).filter(|site| {
             let usable = pools.iter().filter(|pool| pool.usable_at.contains(site));
-            usable.map(|pool| free_of(pool)).max() == Some(0)
+            usable.map(|pool| free_units(pool)).max() == Some(0)
         });
-        let mut used = Self { full_at: full_at.cloned().collect(), ..Self::default() };
-        pools.iter().for_each(|pool| used.add(pool));
+        let mut used = Self { exhausted_sites: full_at.cloned().collect(), ..Self::default() };
+        pools.iter().for_each(|pool| used.add_pool(pool));
         used
     }
 
-    fn add(&mut self, pool: &v1::PoolStatus) {
+    fn add_pool(&mut self, pool: &v1::PoolStatus) {
         self.in_use = self.in_use.saturating_add(pool.in_use);
         self.frozen = self.frozen.saturating_add(pool.frozen);
         (self.waiting, self.denied) = (pool.waiting, pool.denied);
         match (pool.withheld_reason, pool.state()) {
             (0, v1::SetState::Active) => {
                 self.entitled += pool.entitled;
-                self.free += free_of(pool);
+                self.free += free_units(pool);
             }
             (0, _) => self.on_standby += pool.entitled,
             _ => {}
         }
     }
 
-    pub(crate) fn is_full(&self) -> bool {
+    pub(crate) fn is_exhausted(&self) -> bool {
         self.entitled > 0 && self.free == 0
     }
 
     /// Whether a new call gets no unit. A feature without any set in force counts once engines have
     /// asked for it, because the customer may have given it up.
-    fn is_lacking(&self) -> bool {
-        self.is_full() || (self.entitled == 0 && self.denied > 0)
+    fn is_unavailable(&self) -> bool {
+        self.is_exhausted() || (self.entitled == 0 && self.denied > 0)
     }
 
     /// How much of the feature is not free, in thousandths.
-    pub(crate) fn tightness(&self) -> u64 {
+    pub(crate) fn utilization_per_mille(&self) -> u64 {
         ((self.entitled - self.free) * 1_000).checked_div(self.entitled).unwrap_or(0)
     }
 }
@@ -204,7 +205,7 @@ impl FeatureUse {
 mod tests {
     use super::*;
 
-    fn healthy() -> v1::StatusResponse {
+    fn healthy_status() -> v1::StatusResponse {
         let site = v1::SiteStatus { live_nodes: 1, ..v1::SiteStatus::default() };
         let pool = |state: v1::SetState| v1::PoolStatus {
             feature: "cpa".to_owned(),
@@ -222,7 +223,7 @@ mod tests {
         }
     }
 
-    fn only_the_set_of_west_is_full(status: &mut v1::StatusResponse) {
+    fn exhaust_west_set(status: &mut v1::StatusResponse) {
         status.sites[0].name = "west".to_owned();
         let usable_at = vec!["west".to_owned()];
         status.pools.push(v1::PoolStatus { in_use: 5, usable_at, ..status.pools[0].clone() });
@@ -232,7 +233,7 @@ mod tests {
     fn the_sentence_is_good_only_if_calls_get_licenses_everywhere() {
         type Change = fn(&mut v1::StatusResponse);
         let rows: [(Change, Tone, &str); 8] = [
-            (only_the_set_of_west_is_full, Tone::Bad, "except for cpa at west."),
+            (exhaust_west_set, Tone::Bad, "except for cpa at west."),
             (|_| {}, Tone::Good, "at all 2 sites."),
             (|it| it.sites[0].live_nodes = 0, Tone::Warn, "at 1 of 2 sites."),
             (|it| it.sites[0].drained = true, Tone::Warn, "at 1 of 2 sites."),
@@ -242,15 +243,17 @@ mod tests {
             (|it| it.entitlement_serial = 0, Tone::Bad, "no entitlement is installed."),
         ];
         for (change, tone, end) in rows {
-            let mut status = healthy();
+            let mut status = healthy_status();
             change(&mut status);
-            let health = Overview::of(status).health();
+            let health = ClusterOverview::from_status(status).health();
             assert!(health.0 == tone && health.1.ends_with(end), "{health:?}");
         }
-        let mut lapsed = Overview::of(healthy());
+        let mut lapsed = ClusterOverview::from_status(healthy_status());
         lapsed.cloud.contact = v1::ContactState::Lapsed.into();
-        let leaderless =
-            Overview { leaderless: Some(Default::default()), ..Overview::of(healthy()) };
+        let leaderless = ClusterOverview {
+            leaderless: Some(Default::default()),
+            ..ClusterOverview::from_status(healthy_status())
+        };
         assert_eq!([lapsed, leaderless].map(|it| it.health().0), [Tone::Bad; 2]);
     }
 }

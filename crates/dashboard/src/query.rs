@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 /// A path and its fields.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Query {
+pub(crate) struct PageQuery {
     pub(crate) path: String,
     fields: BTreeMap<String, String>,
 }
 
-impl Query {
+impl PageQuery {
     pub(crate) fn parse(path: &str, fields: &[u8]) -> Self {
         Self {
             path: path.to_owned(),
@@ -18,7 +18,7 @@ impl Query {
     }
 
     /// Reads a path with its fields, such as `/feature?name=cpa`.
-    pub(crate) fn of_url(url: &str) -> Self {
+    pub(crate) fn from_url(url: &str) -> Self {
         let (path, fields) = url.split_once('?').unwrap_or((url, ""));
         Self::parse(path, fields.as_bytes())
     }
@@ -38,22 +38,22 @@ impl Query {
     }
 
     /// All fields except some.
-    pub(crate) fn without(&self, left_out: &[&str]) -> Vec<(String, String)> {
+    pub(crate) fn fields_except(&self, left_out: &[&str]) -> Vec<(String, String)> {
         let fields = self.fields.iter().filter(|(name, _)| !left_out.contains(&name.as_str()));
         fields.map(|(name, text)| (name.clone(), text.clone())).collect()
     }
 
     /// The same URL, with some fields changed.
-    pub(crate) fn with(&self, changed: &[(&str, &str)]) -> String {
+    pub(crate) fn url_with(&self, changed: &[(&str, &str)]) -> String {
         let mut fields: BTreeMap<&str, &str> =
             self.fields.iter().map(|(name, text)| (&**name, &**text)).collect();
         fields.extend(changed.iter().copied());
-        url(&self.path, &fields.into_iter().collect::<Vec<_>>())
+        build_url(&self.path, &fields.into_iter().collect::<Vec<_>>())
     }
 }
 
 /// A URL with those fields that are not empty.
-pub(crate) fn url(path: &str, fields: &[(&str, &str)]) -> String {
+pub(crate) fn build_url(path: &str, fields: &[(&str, &str)]) -> String {
     let fields = fields.iter().filter(|(_, text)| !text.is_empty());
     let fields = form_urlencoded::Serializer::new(String::new()).extend_pairs(fields).finish();
     if fields.is_empty() { path.to_owned() } else { format!("{path}?{fields}") }
@@ -66,8 +66,9 @@ mod tests {
     #[test]
     fn what_people_type_stays_one_field() {
         let typed = "a&page=9#<b> é";
-        let query = Query::of_url(&url("/engines", &[("client", typed), ("page", "2")]));
+        let query =
+            PageQuery::from_url(&build_url("/engines", &[("client", typed), ("page", "2")]));
         assert_eq!((query.text("client"), query.number("page")), (typed, 2));
-        assert_eq!(query.with(&[("client", ""), ("page", "3")]), "/engines?page=3");
+        assert_eq!(query.url_with(&[("client", ""), ("page", "3")]), "/engines?page=3");
     }
 }

@@ -20,21 +20,21 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use leasehold_proto::v1;
 use leasehold_terms::limits::ENTITLEMENT_BYTES_MAX;
-use leasehold_terms::names::Words;
+use leasehold_terms::names::ShortText;
 use leasehold_tls::PeerInfo;
 
-use crate::api::Api;
-use crate::changes::{self, Performed};
-use crate::live::{self, Streams};
-use crate::overview::Overview;
-use crate::pages::{self, Context, MENU};
-use crate::query::{Query, url};
-use crate::sessions::{Person, Session};
-use crate::view::{Block, Document, Form, Frame, Live, Page, Section};
-use crate::{Backend, LINK_LIFETIME};
+use crate::api::InProcessApi;
+use crate::changes::{self, OperatorActionOutcome};
+use crate::live::{self, PageStreams};
+use crate::overview::ClusterOverview;
+use crate::pages::{self, MENU, PageContext};
+use crate::query::{PageQuery, build_url};
+use crate::sessions::{Session, UserIdentity};
+use crate::view::{Block, Form, HtmlDocument, LiveFragment, Page, PageFrame, Section};
+use crate::{DashboardBackend, LINK_LIFETIME};
 
 /// Pages load nothing from elsewhere, run no inline code, and can't be framed or cached.
-const HEADERS: [(&str, &str); 5] = [
+const SECURITY_HEADERS: [(&str, &str); 5] = [
     (
         "content-security-policy",
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
@@ -48,103 +48,105 @@ const HEADERS: [(&str, &str); 5] = [
     ("cache-control", "no-store"),
 ];
 /// The largest form: an entitlement in Base64, and a few short fields.
-const FORM_BYTES_MAX: usize = 2 * ENTITLEMENT_BYTES_MAX;
+const MAX_FORM_BYTES: usize = 2 * ENTITLEMENT_BYTES_MAX;
 /// The form of the sign-in has one secret.
-const SIGN_IN_BYTES_MAX: usize = 1_024;
+const MAX_SIGN_IN_BYTES: usize = 1_024;
 /// Enough for the largest form on a slow line.
-const FORM_DEADLINE: Duration = Duration::from_secs(60);
+const FORM_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longer URLs come from no page. Each link of a page repeats the fields of its URL.
-const FIELDS_BYTES_MAX: usize = 2_048;
+const MAX_QUERY_BYTES: usize = 2_048;
 
 const HOW_TO_SIGN_IN: &str =
     "Run `leasehold dashboard` in a terminal, and open the link that it prints.";
 
-pub(crate) struct Server {
-    pub(crate) backend: Backend,
-    pub(crate) streams: Streams,
+pub(crate) struct DashboardServer {
+    pub(crate) backend: DashboardBackend,
+    pub(crate) streams: PageStreams,
 }
 
 /// A request of a person who has signed in.
-pub(crate) struct Visitor {
+pub(crate) struct SignedInUser {
     pub(crate) session: Arc<Session>,
     /// The secret in the cookie.
-    pub(crate) secret: String,
-    pub(crate) api: Api,
+    pub(crate) session_secret: String,
+    pub(crate) api: InProcessApi,
 }
 
 /// A response that ends a request early.
-pub(crate) struct Refusal(Box<Response>);
+pub(crate) struct RejectionResponse(Box<Response>);
 
-pub(crate) type Answer = Result<Response, Refusal>;
+pub(crate) type HandlerResult = Result<Response, RejectionResponse>;
 
-impl Refusal {
+impl RejectionResponse {
     fn new(status: StatusCode, title: &str, what: &str, advice: &str) -> Self {
-        Self(Box::new(bare(status, &Page::failure(title, what, advice))))
+        Self(Box::new(render_without_menu(status, &Page::failure(title, what, advice))))
     }
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for RejectionResponse {
     fn into_response(self) -> Response {
         *self.0
     }
 }
 
 /// All routes. Each request must have a [`PeerInfo`] in its extensions.
-pub fn router(backend: Backend) -> Router {
+pub fn router(backend: DashboardBackend) -> Router {
     let asset = |kind: &'static str, text: &'static str| get(([(CONTENT_TYPE, kind)], text));
     Router::new()
         .route("/style.css", asset("text/css; charset=utf-8", include_str!("../assets/style.css")))
         .route("/live.js", asset("text/javascript", include_str!("../assets/live.js")))
         .route("/icon.svg", asset("image/svg+xml", include_str!("../assets/icon.svg")))
-        .route("/live", get(live::follow))
-        .route("/sign-in", get(offer_sign_in).post(sign_in))
+        .route("/live", get(live::stream_page))
+        .route("/sign-in", get(show_sign_in).post(sign_in))
         .route("/sign-out", post(sign_out))
-        .route("/change", get(show).post(change))
+        .route("/change", get(show_page).post(submit_action))
         .route("/preview", post(preview_upload))
-        .route("/diagnose", post(diagnose))
-        .fallback(get(show))
+        .route("/diagnose", post(run_diagnostics))
+        .fallback(get(show_page))
         .layer(map_response(async |mut response: Response| {
-            for (name, value) in HEADERS {
+            for (name, value) in SECURITY_HEADERS {
                 response.headers_mut().insert(name, HeaderValue::from_static(value));
             }
             response
         }))
-        .with_state(Arc::new(Server { backend, streams: Streams::default() }))
+        .with_state(Arc::new(DashboardServer { backend, streams: PageStreams::default() }))
 }
 
-async fn show(State(server): State<Arc<Server>>, head: Parts) -> Answer {
-    let visitor = server.visitor(&head)?;
-    let context = server.context(&visitor, query_of(&head)?).await?;
+async fn show_page(State(server): State<Arc<DashboardServer>>, head: Parts) -> HandlerResult {
+    let visitor = server.authenticate(&head)?;
+    let context = server.page_context(&visitor, parse_query(&head)?).await?;
     if context.query.path == "/change" {
-        return Ok(framed(&context, &changes::preview::page(&context, None).await, None));
+        return Ok(render_with_menu(&context, &changes::preview::page(&context, None).await, None));
     }
     Ok(match pages::render(&context).await {
-        Some(page) => {
-            framed(&context, &page, Some(url("/live", &[("page", &context.query.with(&[]))])))
-        }
+        Some(page) => render_with_menu(
+            &context,
+            &page,
+            Some(build_url("/live", &[("page", &context.query.url_with(&[]))])),
+        ),
         None => {
             let page = Page::failure("Not found", "There is no such page.", "Use the menu.");
-            (StatusCode::NOT_FOUND, framed(&context, &page, None)).into_response()
+            (StatusCode::NOT_FOUND, render_with_menu(&context, &page, None)).into_response()
         }
     })
 }
 
 /// Opening a link uses nothing up, because chat programs open links to make previews of them.
-async fn offer_sign_in(head: Parts) -> Answer {
-    let link = query_of(&head)?.text("link").to_owned();
+async fn show_sign_in(head: Parts) -> HandlerResult {
+    let link = parse_query(&head)?.text("link").to_owned();
     let submit = "Sign in".to_owned();
     let form = Form { action: "/sign-in".to_owned(), token: Some(link), submit, ..Form::default() };
     let text = Block::text("You get the role of the certificate that asked for this link.");
     let section = Section::new("Your link works once", [text, Block::Form(form)]);
-    Ok(bare(StatusCode::OK, &Page::new("Sign in", [section])))
+    Ok(render_without_menu(StatusCode::OK, &Page::new("Sign in", [section])))
 }
 
-async fn sign_in(State(server): State<Arc<Server>>, request: Request) -> Answer {
+async fn sign_in(State(server): State<Arc<DashboardServer>>, request: Request) -> HandlerResult {
     let (head, body) = request.into_parts();
-    let form = read_form(&head, body, SIGN_IN_BYTES_MAX).await?;
-    let address = peer_of(&head)?.address.ip();
+    let form = read_form(&head, body, MAX_SIGN_IN_BYTES).await?;
+    let address = peer_info(&head)?.address.ip();
     if !is_same_origin(&head.headers) {
-        return Err(server.refuse(&head, None, "SignIn", OTHER_SITE));
+        return Err(server.reject(&head, None, "SignIn", CROSS_ORIGIN_TEXT));
     }
     let Some((session, secret)) = server.backend.sessions.sign_in(form.text("token"), address)
     else {
@@ -152,65 +154,78 @@ async fn sign_in(State(server): State<Arc<Server>>, request: Request) -> Answer 
         let why = format!(
             "The link was used already, is older than {seconds} s, or is not for this node."
         );
-        return Err(server.refuse(&head, None, "SignIn", &why));
+        return Err(server.reject(&head, None, "SignIn", &why));
     };
-    server.note(&head, Some(&session.person), "SignIn", None);
+    server.record_audit(&head, Some(&session.user), "SignIn", None);
     Ok(([(SET_COOKIE, server.cookie(&secret))], Redirect::to("/")).into_response())
 }
 
-async fn sign_out(State(server): State<Arc<Server>>, request: Request) -> Answer {
+async fn sign_out(State(server): State<Arc<DashboardServer>>, request: Request) -> HandlerResult {
     let (head, body) = request.into_parts();
-    let (visitor, _) = server.posted(&head, body).await?;
-    server.backend.sessions.sign_out(&visitor.secret);
-    server.note(&head, Some(&visitor.session.person), "SignOut", None);
+    let (visitor, _) = server.read_verified_form(&head, body).await?;
+    server.backend.sessions.sign_out(&visitor.session_secret);
+    server.record_audit(&head, Some(&visitor.session.user), "SignOut", None);
     let section = Section::new("To sign in again", [Block::text(HOW_TO_SIGN_IN)]);
-    let page = bare(StatusCode::OK, &Page::new("You have signed out", [section]));
+    let page = render_without_menu(StatusCode::OK, &Page::new("You have signed out", [section]));
     Ok(([(SET_COOKIE, server.cookie("") + "; Max-Age=0")], page).into_response())
 }
 
-async fn change(State(server): State<Arc<Server>>, request: Request) -> Answer {
+async fn submit_action(
+    State(server): State<Arc<DashboardServer>>,
+    request: Request,
+) -> HandlerResult {
     let (head, body) = request.into_parts();
-    let (visitor, form) = server.posted(&head, body).await?;
-    let context = server.context(&visitor, form).await?;
+    let (visitor, form) = server.read_verified_form(&head, body).await?;
+    let context = server.page_context(&visitor, form).await?;
     match changes::perform(&context).await {
-        Ok(Performed { notice, next }) => {
+        Ok(OperatorActionOutcome { notice, result_page: next }) => {
             visitor.session.replace_notice(Some(notice));
             Ok(Redirect::to(next).into_response())
         }
-        Err(status) => {
-            Ok(framed(&context, &changes::preview::page(&context, Some(status)).await, None))
-        }
+        Err(status) => Ok(render_with_menu(
+            &context,
+            &changes::preview::page(&context, Some(status)).await,
+            None,
+        )),
     }
 }
 
 /// Shows what a change would do whose fields are too large for a URL.
-async fn preview_upload(State(server): State<Arc<Server>>, request: Request) -> Answer {
+async fn preview_upload(
+    State(server): State<Arc<DashboardServer>>,
+    request: Request,
+) -> HandlerResult {
     let (head, body) = request.into_parts();
-    let (visitor, form) = server.posted(&head, body).await?;
-    let context = server.context(&visitor, form).await?;
-    Ok(framed(&context, &changes::preview::page(&context, None).await, None))
+    let (visitor, form) = server.read_verified_form(&head, body).await?;
+    let context = server.page_context(&visitor, form).await?;
+    Ok(render_with_menu(&context, &changes::preview::page(&context, None).await, None))
 }
 
-async fn diagnose(State(server): State<Arc<Server>>, request: Request) -> Answer {
+async fn run_diagnostics(
+    State(server): State<Arc<DashboardServer>>,
+    request: Request,
+) -> HandlerResult {
     let (head, body) = request.into_parts();
-    let (visitor, form) = server.posted(&head, body).await?;
+    let (visitor, form) = server.read_verified_form(&head, body).await?;
     let request = v1::RunDiagnosticsRequest { all: form.text("from") == "all" };
     match visitor.api.diagnostics().run_diagnostics(request).await {
         Ok(_) => Ok(Redirect::to("/diagnostics").into_response()),
         Err(status) => {
-            let page =
-                Page::new("Diagnostics", [Section::of("The checks did not run", Err(status))]);
-            Ok(framed(&server.context(&visitor, form).await?, &page, None))
+            let page = Page::new(
+                "Diagnostics",
+                [Section::from_result("The checks did not run", Err(status))],
+            );
+            Ok(render_with_menu(&server.page_context(&visitor, form).await?, &page, None))
         }
     }
 }
 
-const OTHER_SITE: &str = "The form came from another site. If a proxy is in front of this node, it \
+const CROSS_ORIGIN_TEXT: &str = "The form came from another site. If a proxy is in front of this node, it \
                           must pass the header Host on unchanged.";
 
-impl Server {
+impl DashboardServer {
     /// Finds the session of a request.
-    pub(crate) fn visitor(&self, head: &Parts) -> Result<Visitor, Refusal> {
+    pub(crate) fn authenticate(&self, head: &Parts) -> Result<SignedInUser, RejectionResponse> {
         let name = self.cookie_name();
         let cookies = head.headers.get_all(COOKIE).iter().filter_map(|it| it.to_str().ok());
         let cookies =
@@ -219,57 +234,86 @@ impl Server {
         let found = secrets.find_map(|it| Some((self.backend.sessions.find(it)?, it.to_owned())));
         let Some((session, secret)) = found else {
             let what = "You are not signed in at this node, or your session has ended.";
-            return Err(Refusal::new(StatusCode::UNAUTHORIZED, "Sign in", what, HOW_TO_SIGN_IN));
+            return Err(RejectionResponse::new(
+                StatusCode::UNAUTHORIZED,
+                "Sign in",
+                what,
+                HOW_TO_SIGN_IN,
+            ));
         };
-        let mut peer = peer_of(head)?.clone();
-        peer.identity.clone_from(&session.person.identity);
-        Ok(Visitor { session, secret, api: Api { services: self.backend.services.clone(), peer } })
+        let mut peer = peer_info(head)?.clone();
+        peer.identity.clone_from(&session.user.identity);
+        Ok(SignedInUser {
+            session,
+            session_secret: secret,
+            api: InProcessApi { services: self.backend.services.clone(), peer },
+        })
     }
 
     /// What a page needs, with a new overview of the cluster.
-    async fn context(&self, visitor: &Visitor, query: Query) -> Result<Context, Refusal> {
-        let overview = Overview::ask(&visitor.api).await.map_err(|status| {
-            Refusal::new(
+    async fn page_context(
+        &self,
+        visitor: &SignedInUser,
+        query: PageQuery,
+    ) -> Result<PageContext, RejectionResponse> {
+        let overview = ClusterOverview::fetch(&visitor.api).await.map_err(|status| {
+            RejectionResponse::new(
                 StatusCode::SERVICE_UNAVAILABLE,
                 "No answer",
                 status.message(),
                 "Try another node.",
             )
         })?;
-        Ok(Context::new(&self.backend, visitor, query, Arc::new(overview)))
+        Ok(PageContext::new(&self.backend, visitor, query, Arc::new(overview)))
     }
 
     /// Checks a form that a person has posted, and reads it.
-    async fn posted(&self, head: &Parts, body: Body) -> Result<(Visitor, Query), Refusal> {
-        let visitor = self.visitor(head).inspect_err(|_| {
-            self.note(head, None, "PostForm", Some("The browser has no session."));
+    async fn read_verified_form(
+        &self,
+        head: &Parts,
+        body: Body,
+    ) -> Result<(SignedInUser, PageQuery), RejectionResponse> {
+        let visitor = self.authenticate(head).inspect_err(|_| {
+            self.record_audit(head, None, "PostForm", Some("The browser has no session."));
         })?;
-        let person = Some(&visitor.session.person);
+        let person = Some(&visitor.session.user);
         if !is_same_origin(&head.headers) {
-            return Err(self.refuse(head, person, "PostForm", OTHER_SITE));
+            return Err(self.reject(head, person, "PostForm", CROSS_ORIGIN_TEXT));
         }
-        let form = read_form(head, body, FORM_BYTES_MAX).await?;
-        if !visitor.session.has_form_token(form.text("token")) {
+        let form = read_form(head, body, MAX_FORM_BYTES).await?;
+        if !visitor.session.has_csrf_token(form.text("token")) {
             let why = "The form is not from this session. Open its page again.";
-            return Err(self.refuse(head, person, "PostForm", why));
+            return Err(self.reject(head, person, "PostForm", why));
         }
         Ok((visitor, form))
     }
 
-    fn refuse(&self, head: &Parts, person: Option<&Person>, action: &str, why: &str) -> Refusal {
-        self.note(head, person, action, Some(why));
+    fn reject(
+        &self,
+        head: &Parts,
+        person: Option<&UserIdentity>,
+        action: &str,
+        why: &str,
+    ) -> RejectionResponse {
+        self.record_audit(head, person, action, Some(why));
         let advice = if person.is_none() { HOW_TO_SIGN_IN } else { "Nothing was changed." };
-        Refusal::new(StatusCode::FORBIDDEN, "Refused", why, advice)
+        RejectionResponse::new(StatusCode::FORBIDDEN, "Refused", why, advice)
     }
 
     /// Adds an entry to the audit trail. `refusal` says why the action was refused.
-    fn note(&self, head: &Parts, person: Option<&Person>, action: &str, refusal: Option<&str>) {
+    fn record_audit(
+        &self,
+        head: &Parts,
+        person: Option<&UserIdentity>,
+        action: &str,
+        refusal: Option<&str>,
+    ) {
         let result = refusal.map_or(v1::AuditResult::Done, |_| v1::AuditResult::Refused);
         let with_certificate = person.filter(|person| person.identity.is_some());
-        (self.backend.audit)(v1::AuditEntry {
-            who: person.map(|it| Words::of(&it.name()).into()).unwrap_or_default(),
+        (self.backend.record_audit)(v1::AuditEntry {
+            who: person.map(|it| ShortText::from_text_lossy(&it.name()).into()).unwrap_or_default(),
             role: with_certificate.map_or("", |it| it.role().as_str()).to_owned(),
-            address: peer_of(head).map(|peer| peer.address.to_string()).unwrap_or_default(),
+            address: peer_info(head).map(|peer| peer.address.to_string()).unwrap_or_default(),
             action: action.to_owned(),
             result: result.into(),
             detail: refusal.unwrap_or_default().to_owned(),
@@ -279,7 +323,7 @@ impl Server {
 
     fn cookie_name(&self) -> String {
         let prefix = if self.backend.is_encrypted { "__Host-" } else { "" };
-        format!("{prefix}leasehold-{}-{}", self.backend.node, self.backend.port)
+        format!("{prefix}leasehold-{}-{}", self.backend.node_id, self.backend.port)
     }
 
     fn cookie(&self, secret: &str) -> String {
@@ -288,24 +332,24 @@ impl Server {
     }
 }
 
-fn peer_of(head: &Parts) -> Result<&PeerInfo, Refusal> {
-    head.extensions
-        .get()
-        .ok_or_else(|| Refusal(Box::new(StatusCode::INTERNAL_SERVER_ERROR.into_response())))
+fn peer_info(head: &Parts) -> Result<&PeerInfo, RejectionResponse> {
+    head.extensions.get().ok_or_else(|| {
+        RejectionResponse(Box::new(StatusCode::INTERNAL_SERVER_ERROR.into_response()))
+    })
 }
 
-pub(crate) fn query_of(head: &Parts) -> Result<Query, Refusal> {
+pub(crate) fn parse_query(head: &Parts) -> Result<PageQuery, RejectionResponse> {
     let fields = head.uri.query().unwrap_or_default();
-    if fields.len() > FIELDS_BYTES_MAX {
-        let what = format!("The fields of the address have more than {FIELDS_BYTES_MAX} bytes.");
-        return Err(Refusal::new(
+    if fields.len() > MAX_QUERY_BYTES {
+        let what = format!("The fields of the address have more than {MAX_QUERY_BYTES} bytes.");
+        return Err(RejectionResponse::new(
             StatusCode::URI_TOO_LONG,
             "Refused",
             &what,
             "Type a shorter text.",
         ));
     }
-    Ok(Query::parse(head.uri.path(), fields.as_bytes()))
+    Ok(PageQuery::parse(head.uri.path(), fields.as_bytes()))
 }
 
 /// Whether the browser says that a page of this dashboard has sent the request.
@@ -318,20 +362,24 @@ fn is_same_origin(headers: &HeaderMap) -> bool {
 }
 
 /// Reads a form. The content of a file becomes a field in Base64.
-async fn read_form(head: &Parts, body: Body, bytes_max: usize) -> Result<Query, Refusal> {
+async fn read_form(
+    head: &Parts,
+    body: Body,
+    bytes_max: usize,
+) -> Result<PageQuery, RejectionResponse> {
     let unreadable = || {
         let what = "The form is too large, or has not arrived whole.";
         let advice = "An entitlement has at most 1 MiB. Go back, and check the file.";
-        Refusal::new(StatusCode::BAD_REQUEST, "Refused", what, advice)
+        RejectionResponse::new(StatusCode::BAD_REQUEST, "Refused", what, advice)
     };
-    let read = tokio::time::timeout(FORM_DEADLINE, to_bytes(body, bytes_max)).await;
+    let read = tokio::time::timeout(FORM_READ_TIMEOUT, to_bytes(body, bytes_max)).await;
     let bytes = read.ok().and_then(Result::ok).ok_or_else(unreadable)?;
     let kind = head.headers.get(CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
     let Ok(boundary) = multer::parse_boundary(kind) else {
-        return Ok(Query::parse(head.uri.path(), &bytes));
+        return Ok(PageQuery::parse(head.uri.path(), &bytes));
     };
     let mut parts = multer::Multipart::new(Body::from(bytes).into_data_stream(), boundary);
-    let mut form = Query::of_url(head.uri.path());
+    let mut form = PageQuery::from_url(head.uri.path());
     while let Some(part) = parts.next_field().await.map_err(|_| unreadable())? {
         let name = part.name().unwrap_or_default().to_owned();
         let text = match part.file_name() {
@@ -344,25 +392,28 @@ async fn read_form(head: &Parts, body: Body, bytes_max: usize) -> Result<Query, 
 }
 
 /// A page with the menu around it.
-fn framed(context: &Context, page: &Page, stream: Option<String>) -> Response {
-    let Session { person, form_token, .. } = &*context.session;
-    let frame = Frame {
+fn render_with_menu(context: &PageContext, page: &Page, stream: Option<String>) -> Response {
+    let Session { user: person, csrf_token: form_token, .. } = &*context.session;
+    let frame = PageFrame {
         who: format!("{} ({})", person.name(), person.role().as_str()),
         form_token,
         notice: context.session.replace_notice(None),
         menu: &MENU,
         path: &context.query.path,
     };
-    let live = Live { headline: Some(context.overview.headline()), page };
-    html(StatusCode::OK, &Document { live, stream, frame: Some(frame) })
+    let live = LiveFragment { headline: Some(context.overview.headline()), page };
+    html_response(StatusCode::OK, &HtmlDocument { live, stream, frame: Some(frame) })
 }
 
 /// A page that says nothing about the cluster.
-fn bare(status: StatusCode, page: &Page) -> Response {
-    html(status, &Document { live: Live { headline: None, page }, stream: None, frame: None })
+fn render_without_menu(status: StatusCode, page: &Page) -> Response {
+    html_response(
+        status,
+        &HtmlDocument { live: LiveFragment { headline: None, page }, stream: None, frame: None },
+    )
 }
 
-fn html(status: StatusCode, document: &Document<'_>) -> Response {
+fn html_response(status: StatusCode, document: &HtmlDocument<'_>) -> Response {
     match document.render() {
         Ok(text) => (status, Html(text)).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),

@@ -19,40 +19,40 @@ use tokio::time::Instant;
 /// Long enough to copy a link from a terminal into a browser.
 pub const LINK_LIFETIME: Duration = Duration::from_secs(60);
 /// A session ends if no page was asked for or was visible for so long.
-const IDLE_MAX: Duration = Duration::from_secs(15 * 60);
+const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// One shift of work.
-const AGE_MAX: Duration = Duration::from_secs(8 * 3_600);
+const MAX_SESSION_AGE: Duration = Duration::from_secs(8 * 3_600);
 /// Links, and sessions, for one name. The next one replaces the oldest.
-const OF_ONE_NAME_MAX: usize = 16;
+const MAX_ENTRIES_PER_USER: usize = 16;
 /// Browsers open six connections to a host, and each stream takes one.
-const STREAMS_MAX: usize = 4;
+const MAX_STREAMS_PER_SESSION: usize = 4;
 
 /// The links and sessions of a node. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct Sessions(Arc<Mutex<Known>>);
+pub struct SessionStore(Arc<Mutex<SessionTables>>);
 
 #[derive(Debug, Default)]
-struct Known {
-    links: BTreeMap<Hash, Entry<Person>>,
-    sessions: BTreeMap<Hash, Entry<Arc<Session>>>,
+struct SessionTables {
+    links: BTreeMap<SecretHash, SessionEntry<UserIdentity>>,
+    sessions: BTreeMap<SecretHash, SessionEntry<Arc<Session>>>,
     /// How many links and sessions were made.
-    made: u64,
+    entries_created: u64,
 }
 
-type Hash = [u8; 32];
+type SecretHash = [u8; 32];
 
 #[derive(Debug)]
-struct Entry<T> {
+struct SessionEntry<T> {
     value: T,
     number: u64,
-    name: String,
-    began: Instant,
-    used: Instant,
+    user_name: String,
+    created_at: Instant,
+    last_used_at: Instant,
 }
 
 /// The holder of a certificate.
 #[derive(Clone, Debug)]
-pub(crate) struct Person {
+pub(crate) struct UserIdentity {
     /// `None`: the operators' port is plain text on loopback.
     pub(crate) identity: Option<Arc<Identity>>,
     certificate: Option<ClientCertificate>,
@@ -60,16 +60,16 @@ pub(crate) struct Person {
 
 #[derive(Debug)]
 pub(crate) struct Session {
-    pub(crate) person: Person,
+    pub(crate) user: UserIdentity,
     /// Each form that changes something contains this secret, so no other site can send one.
-    pub(crate) form_token: String,
-    pub(crate) streams: Arc<Semaphore>,
+    pub(crate) csrf_token: String,
+    pub(crate) stream_permits: Arc<Semaphore>,
     /// What the last change did, until the next page shows it.
     notice: Mutex<Option<String>>,
     address: IpAddr,
 }
 
-impl Sessions {
+impl SessionStore {
     /// Returns the secret of a new link. `None`: the operating system gave no random bytes.
     #[must_use]
     pub fn create_link(
@@ -77,10 +77,10 @@ impl Sessions {
         identity: Option<Arc<Identity>>,
         certificate: Option<ClientCertificate>,
     ) -> Option<String> {
-        let (person, secret) = (Person { identity, certificate }, secret()?);
-        let mut known = self.known();
-        let entry = known.entry(person.name(), person);
-        insert(&mut known.links, &secret, entry);
+        let (person, secret) = (UserIdentity { identity, certificate }, generate_secret()?);
+        let mut known = self.lock_and_prune();
+        let entry = known.new_entry(person.name(), person);
+        insert_evicting_oldest(&mut known.links, &secret, entry);
         Some(secret)
     }
 
@@ -88,14 +88,14 @@ impl Sessions {
     #[must_use]
     pub fn list(&self) -> Vec<v1::DashboardSession> {
         let ms_since = |at: Instant| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let known = self.known();
+        let known = self.lock_and_prune();
         let sessions = known.sessions.values().map(|entry| v1::DashboardSession {
             number: entry.number,
-            who: entry.name.clone(),
-            role: entry.value.person.role().as_str().to_owned(),
+            who: entry.user_name.clone(),
+            role: entry.value.user.role().as_str().to_owned(),
             address: entry.value.address.to_string(),
-            began_ms_ago: ms_since(entry.began),
-            used_ms_ago: ms_since(entry.used),
+            began_ms_ago: ms_since(entry.created_at),
+            used_ms_ago: ms_since(entry.last_used_at),
         });
         let mut sessions: Vec<_> = sessions.collect();
         sessions.sort_by_key(|session| session.number);
@@ -104,30 +104,37 @@ impl Sessions {
 
     /// Ends a session. Returns `false` if there is none with this number.
     pub fn end(&self, number: u64) -> bool {
-        self.known().sessions.extract_if(.., |_, entry| entry.number == number).count() > 0
+        self.lock_and_prune().sessions.extract_if(.., |_, entry| entry.number == number).count() > 0
     }
 
     /// Uses up a link. Returns the new session and its secret. `None`: the link is not valid.
     pub(crate) fn sign_in(&self, link: &str, address: IpAddr) -> Option<(Arc<Session>, String)> {
-        let person = self.known().links.remove(&hash(link))?.value;
-        let person = Some(person).filter(Person::is_accepted)?;
-        let (streams, notice) = (Arc::new(Semaphore::new(STREAMS_MAX)), Mutex::default());
-        let session = Arc::new(Session { person, form_token: secret()?, streams, notice, address });
-        let (secret, mut known) = (secret()?, self.known());
-        let entry = known.entry(session.person.name(), Arc::clone(&session));
-        insert(&mut known.sessions, &secret, entry);
+        let person = self.lock_and_prune().links.remove(&hash(link))?.value;
+        let person = Some(person).filter(UserIdentity::is_accepted)?;
+        let (streams, notice) =
+            (Arc::new(Semaphore::new(MAX_STREAMS_PER_SESSION)), Mutex::default());
+        let session = Arc::new(Session {
+            user: person,
+            csrf_token: generate_secret()?,
+            stream_permits: streams,
+            notice,
+            address,
+        });
+        let (secret, mut known) = (generate_secret()?, self.lock_and_prune());
+        let entry = known.new_entry(session.user.name(), Arc::clone(&session));
+        insert_evicting_oldest(&mut known.sessions, &secret, entry);
         Some((session, secret))
     }
 
     /// Finds a session, and notes that it is used.
     pub(crate) fn find(&self, secret: &str) -> Option<Arc<Session>> {
         let session = {
-            let mut known = self.known();
+            let mut known = self.lock_and_prune();
             let entry = known.sessions.get_mut(&hash(secret))?;
-            entry.used = Instant::now();
+            entry.last_used_at = Instant::now();
             Arc::clone(&entry.value)
         };
-        if !session.person.is_accepted() {
+        if !session.user.is_accepted() {
             self.sign_out(secret);
             return None;
         }
@@ -135,42 +142,55 @@ impl Sessions {
     }
 
     pub(crate) fn sign_out(&self, secret: &str) {
-        self.known().sessions.remove(&hash(secret));
+        self.lock_and_prune().sessions.remove(&hash(secret));
     }
 
     /// The links and sessions that have not expired.
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn lock_and_prune(&self) -> MutexGuard<'_, SessionTables> {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.links.retain(|_, link| link.began.elapsed() < LINK_LIFETIME);
-        known.sessions.retain(|_, it| it.used.elapsed() < IDLE_MAX && it.began.elapsed() < AGE_MAX);
+        known.links.retain(|_, link| link.created_at.elapsed() < LINK_LIFETIME);
+        known.sessions.retain(|_, it| {
+            it.last_used_at.elapsed() < SESSION_IDLE_TIMEOUT
+                && it.created_at.elapsed() < MAX_SESSION_AGE
+        });
         known
     }
 }
 
-impl Known {
-    fn entry<T>(&mut self, name: String, value: T) -> Entry<T> {
-        self.made += 1;
-        Entry { value, number: self.made, name, began: Instant::now(), used: Instant::now() }
+impl SessionTables {
+    fn new_entry<T>(&mut self, name: String, value: T) -> SessionEntry<T> {
+        self.entries_created += 1;
+        SessionEntry {
+            value,
+            number: self.entries_created,
+            user_name: name,
+            created_at: Instant::now(),
+            last_used_at: Instant::now(),
+        }
     }
 }
 
-fn insert<T>(entries: &mut BTreeMap<Hash, Entry<T>>, secret: &str, entry: Entry<T>) {
-    let of_name = || entries.iter().filter(|(_, it)| it.name == entry.name);
+fn insert_evicting_oldest<T>(
+    entries: &mut BTreeMap<SecretHash, SessionEntry<T>>,
+    secret: &str,
+    entry: SessionEntry<T>,
+) {
+    let of_name = || entries.iter().filter(|(_, it)| it.user_name == entry.user_name);
     let oldest = of_name().min_by_key(|(_, it)| it.number).map(|(hash, _)| *hash);
-    if let Some(oldest) = oldest.filter(|_| of_name().count() >= OF_ONE_NAME_MAX) {
+    if let Some(oldest) = oldest.filter(|_| of_name().count() >= MAX_ENTRIES_PER_USER) {
         entries.remove(&oldest);
     }
     entries.insert(hash(secret), entry);
 }
 
-impl Person {
+impl UserIdentity {
     /// The name in the certificate. Empty if there is none.
     pub(crate) fn name(&self) -> String {
         self.identity.as_ref().and_then(|it| it.name.clone()).unwrap_or_default()
     }
 
     pub(crate) fn role(&self) -> Role {
-        Role::of_operator(self.identity.as_deref()).unwrap_or(Role::Viewer)
+        Role::highest_operator_role(self.identity.as_deref()).unwrap_or(Role::Viewer)
     }
 
     fn is_accepted(&self) -> bool {
@@ -179,8 +199,8 @@ impl Person {
 }
 
 impl Session {
-    pub(crate) fn has_form_token(&self, token: &str) -> bool {
-        hash(token) == hash(&self.form_token)
+    pub(crate) fn has_csrf_token(&self, token: &str) -> bool {
+        hash(token) == hash(&self.csrf_token)
     }
 
     /// Sets what the next page says at its top. Returns what was set before.
@@ -189,13 +209,13 @@ impl Session {
     }
 }
 
-fn secret() -> Option<String> {
+fn generate_secret() -> Option<String> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes).ok()?;
     Some(URL_SAFE_NO_PAD.encode(bytes))
 }
 
-fn hash(secret: &str) -> Hash {
+fn hash(secret: &str) -> SecretHash {
     Sha256::digest(secret).into()
 }
 
@@ -205,31 +225,31 @@ mod tests {
 
     use super::*;
 
-    const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+    const LOCALHOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-    fn link(sessions: &Sessions, name: &str) -> String {
+    fn link(sessions: &SessionStore, name: &str) -> String {
         let identity = Identity { name: Some(name.to_owned()), ..Identity::default() };
         sessions.create_link(Some(Arc::new(identity)), None).unwrap()
     }
 
-    fn session(sessions: &Sessions, name: &str) -> String {
-        sessions.sign_in(&link(sessions, name), HERE).unwrap().1
+    fn session(sessions: &SessionStore, name: &str) -> String {
+        sessions.sign_in(&link(sessions, name), LOCALHOST).unwrap().1
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_link_works_once_and_for_a_minute_and_is_no_session() {
-        let sessions = Sessions::default();
+        let sessions = SessionStore::default();
         let [used, late] = [(); 2].map(|()| link(&sessions, "alice"));
         assert!(sessions.find(&used).is_none());
-        assert!(sessions.sign_in(&used, HERE).is_some());
-        assert!(sessions.sign_in(&used, HERE).is_none());
+        assert!(sessions.sign_in(&used, LOCALHOST).is_some());
+        assert!(sessions.sign_in(&used, LOCALHOST).is_none());
         advance(LINK_LIFETIME).await;
-        assert!(sessions.sign_in(&late, HERE).is_none());
+        assert!(sessions.sign_in(&late, LOCALHOST).is_none());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_session_ends_when_it_is_idle_and_after_eight_hours_in_any_case() {
-        let sessions = Sessions::default();
+        let sessions = SessionStore::default();
         let [busy, idle] = [(); 2].map(|()| session(&sessions, "alice"));
         for ten_minutes in 1..=48 {
             advance(Duration::from_secs(600)).await;
@@ -242,10 +262,10 @@ mod tests {
 
     #[test]
     fn many_sessions_of_one_person_replace_only_that_persons_oldest() {
-        let sessions = Sessions::default();
+        let sessions = SessionStore::default();
         let bob = session(&sessions, "bob");
         let alice: Vec<String> = (0..100).map(|_| session(&sessions, "alice")).collect();
-        assert_eq!(sessions.list().len(), OF_ONE_NAME_MAX + 1);
+        assert_eq!(sessions.list().len(), MAX_ENTRIES_PER_USER + 1);
         let found = [&bob, &alice[0], &alice[99]].map(|it| sessions.find(it).is_some());
         assert_eq!(found, [true, false, true]);
         assert!(sessions.end(sessions.list()[0].number) && sessions.find(&bob).is_none());

@@ -15,32 +15,32 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    ClientEvent, ClientSettings, EventQueue, InThisProcess, License, SdkError, Severity, locked,
+    ClientEvent, ClientSettings, EventQueue, License, ProcessLocal, SdkError, Severity, locked,
     log, spawn_without_signals,
 };
 
 /// How long a client that is dropped without `close` waits for the nodes.
-const CLOSE_ON_DROP: Duration = Duration::from_secs(5);
+const DROP_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long `close` waits for checkouts that are under way, to check them in. Nodes answer within this
 /// time unless the checkout waits in their queue.
-const LAST_ANSWERS: Duration = Duration::from_millis(500);
-const LAST_ANSWERS_POLL: Duration = Duration::from_millis(5);
+const CHECKOUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+const CHECKOUT_DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Names a checkout that was started. It is never 0.
 pub type CheckoutTicket = u64;
 
 #[derive(Debug)]
-pub struct EmbeddedClient(InThisProcess<Arc<Shared>>);
+pub struct EmbeddedClient(ProcessLocal<Arc<EmbeddedClientState>>);
 
 /// An answer that the client's thread will give.
 #[derive(Debug)]
 #[must_use]
-pub struct Pending<T>(Receiver<Result<T, SdkError>>);
+pub struct PendingResult<T>(Receiver<Result<T, SdkError>>);
 
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct EmbeddedClientState {
     /// `None` when the client is closed.
-    open: Mutex<Option<Open>>,
+    open: Mutex<Option<OpenClient>>,
     /// Held while the client is being closed, so that a second `close` waits for the first one.
     thread: Mutex<Option<IoThread>>,
     pub(crate) events: Arc<EventQueue>,
@@ -48,16 +48,16 @@ pub(crate) struct Shared {
 }
 
 #[derive(Debug)]
-pub(crate) struct Open {
+pub(crate) struct OpenClient {
     client: Client,
     runtime: Handle,
     pub(crate) guards: HashMap<u64, Guard>,
     /// Where the answer of each checkout goes. `None`: to the events.
-    asking: HashMap<CheckoutTicket, Option<AnswerTo>>,
+    pending_checkouts: HashMap<CheckoutTicket, Option<CheckoutResultSender>>,
     last_ticket: CheckoutTicket,
 }
 
-type AnswerTo = SyncSender<Result<License, SdkError>>;
+type CheckoutResultSender = SyncSender<Result<License, SdkError>>;
 
 #[derive(Debug)]
 struct IoThread {
@@ -81,14 +81,19 @@ impl EmbeddedClient {
                 .map_err(|error| SdkError::Invalid(error.to_string()))?
         };
         let (guards, asking) = Default::default();
-        let open =
-            Open { client, runtime: runtime.handle().clone(), guards, asking, last_ticket: 0 };
+        let open = OpenClient {
+            client,
+            runtime: runtime.handle().clone(),
+            guards,
+            pending_checkouts: asking,
+            last_ticket: 0,
+        };
         let ((stop, stopped), log_to) = (oneshot::channel(), Arc::clone(&events));
         let handle = spawn_without_signals("lh-io", move || {
-            log::to(log_to);
+            log::redirect_to(log_to);
             let _ = runtime.block_on(stopped);
         })?;
-        Ok(Self(InThisProcess::new(Arc::new(Shared {
+        Ok(Self(ProcessLocal::new(Arc::new(EmbeddedClientState {
             open: Mutex::new(Some(open)),
             thread: Mutex::new(Some(IoThread { handle, stop })),
             events,
@@ -110,10 +115,10 @@ impl EmbeddedClient {
         &self,
         lines: &[(&str, u64)],
         wait_ms: u64,
-    ) -> Result<Pending<License>, SdkError> {
+    ) -> Result<PendingResult<License>, SdkError> {
         let (answer, answered) = mpsc::sync_channel(1);
-        self.ask(lines, wait_ms, Some(answer))?;
-        Ok(Pending(answered))
+        self.submit_checkout(lines, wait_ms, Some(answer))?;
+        Ok(PendingResult(answered))
     }
 
     /// Like [`Self::checkout`], but the answer is an event.
@@ -125,14 +130,14 @@ impl EmbeddedClient {
         lines: &[(&str, u64)],
         wait_ms: u64,
     ) -> Result<CheckoutTicket, SdkError> {
-        self.ask(lines, wait_ms, None)
+        self.submit_checkout(lines, wait_ms, None)
     }
 
     /// Answers a started checkout with [`SdkError::Canceled`], unless it has its answer already. If a node
     /// still grants it, the client checks it in at once.
     pub fn cancel(&self, ticket: CheckoutTicket) {
         if let Ok(shared) = self.0.get() {
-            shared.answer(ticket, Err(SdkError::Canceled));
+            shared.complete_checkout(ticket, Err(SdkError::Canceled));
         }
     }
 
@@ -141,7 +146,9 @@ impl EmbeddedClient {
     pub fn status(&self) -> Result<ClientStatus, SdkError> {
         let pending = self.0.get()?.with_open(|open| {
             let client = open.client.clone();
-            open.run(Duration::MAX, "the status", async move { Ok(client.status().await) })
+            open.spawn_with_timeout(Duration::MAX, "the status", async move {
+                Ok(client.status().await)
+            })
         });
         pending?.wait()
     }
@@ -151,8 +158,10 @@ impl EmbeddedClient {
     ///
     /// # Errors
     /// The client is closed.
-    pub fn flush(&self, timeout: Duration) -> Result<Pending<()>, SdkError> {
-        self.0.get()?.with_open(|open| open.run(timeout, LAST_WORDS, flush(open.client.clone())))
+    pub fn flush(&self, timeout: Duration) -> Result<PendingResult<()>, SdkError> {
+        self.0.get()?.with_open(|open| {
+            open.spawn_with_timeout(timeout, FLUSH_DESCRIPTION, flush(open.client.clone()))
+        })
     }
 
     /// Checks all licenses in, reports all work, and ends the client's thread. A second call does nothing.
@@ -167,24 +176,26 @@ impl EmbeddedClient {
             return Ok(());
         };
         open.guards.clear();
-        for (ticket, to) in open.asking.drain() {
+        for (ticket, to) in open.pending_checkouts.drain() {
             shared.deliver(ticket, to, Err(SdkError::Closed));
         }
-        let flushed = open.run(timeout, LAST_WORDS, finish(open.client.clone())).wait();
+        let flushed = open
+            .spawn_with_timeout(timeout, FLUSH_DESCRIPTION, drain_and_flush(open.client.clone()))
+            .wait();
         drop(stop);
         let _ = handle.join();
         if let Err(error) = &flushed {
             shared.events.log(Severity::Error, format!("the client is closed, but {error}"));
         }
-        shared.events.end();
+        shared.events.close();
         flushed
     }
 
-    fn ask(
+    fn submit_checkout(
         &self,
         lines: &[(&str, u64)],
         wait_ms: u64,
-        to: Option<AnswerTo>,
+        to: Option<CheckoutResultSender>,
     ) -> Result<CheckoutTicket, SdkError> {
         let shared = self.0.get()?;
         check_limits(lines, wait_ms)?;
@@ -195,10 +206,10 @@ impl EmbeddedClient {
             open.last_ticket += 1;
             let (ticket, client, shared) =
                 (open.last_ticket, open.client.clone(), Arc::clone(shared));
-            open.asking.insert(ticket, to);
+            open.pending_checkouts.insert(ticket, to);
             open.runtime.spawn(async move {
                 let lines: Vec<_> = lines.iter().map(|(it, units)| (it.as_str(), *units)).collect();
-                shared.answer(
+                shared.complete_checkout(
                     ticket,
                     client.checkout_with(&lines, options).await.map_err(SdkError::from),
                 );
@@ -210,13 +221,13 @@ impl EmbeddedClient {
 
 impl Drop for EmbeddedClient {
     fn drop(&mut self) {
-        let _ = self.close(CLOSE_ON_DROP);
+        let _ = self.close(DROP_CLOSE_TIMEOUT);
         // A license in an event would keep the queue alive, and the queue the license.
         while let Ok(Ok(Some(_))) = self.events().map(|events| events.next(Duration::ZERO)) {}
     }
 }
 
-impl<T> Pending<T> {
+impl<T> PendingResult<T> {
     /// # Errors
     /// What the work has failed with.
     pub fn wait(self) -> Result<T, SdkError> {
@@ -233,17 +244,24 @@ impl<T> Pending<T> {
     }
 }
 
-impl Shared {
+impl EmbeddedClientState {
     /// `work` must not drop a [`License`], which takes the same lock.
-    pub(crate) fn with_open<T>(&self, work: impl FnOnce(&mut Open) -> T) -> Result<T, SdkError> {
+    pub(crate) fn with_open<T>(
+        &self,
+        work: impl FnOnce(&mut OpenClient) -> T,
+    ) -> Result<T, SdkError> {
         locked(&self.open).as_mut().map(work).ok_or(SdkError::Closed)
     }
 
     /// Gives a checkout its answer. If it has one already, the guard is dropped, which checks it in.
-    fn answer(self: &Arc<Self>, ticket: CheckoutTicket, answer: Result<Guard, SdkError>) {
+    fn complete_checkout(
+        self: &Arc<Self>,
+        ticket: CheckoutTicket,
+        answer: Result<Guard, SdkError>,
+    ) {
         // The answer is delivered under the lock, so that it comes before the end of the events.
         let undelivered = self.with_open(|open| {
-            let to = open.asking.remove(&ticket)?;
+            let to = open.pending_checkouts.remove(&ticket)?;
             let answer = answer.map(|guard| {
                 let license = License::new(&guard, Arc::clone(self));
                 open.guards.insert(guard.number(), guard);
@@ -258,7 +276,7 @@ impl Shared {
     fn deliver(
         &self,
         ticket: CheckoutTicket,
-        to: Option<AnswerTo>,
+        to: Option<CheckoutResultSender>,
         answer: Result<License, SdkError>,
     ) -> Option<License> {
         match to {
@@ -271,14 +289,14 @@ impl Shared {
     }
 }
 
-impl Open {
+impl OpenClient {
     /// Runs work on the client's thread. `what` names it in the error after `limit`.
-    pub(crate) fn run<T: Send + 'static>(
+    pub(crate) fn spawn_with_timeout<T: Send + 'static>(
         &self,
         limit: Duration,
         what: &'static str,
         work: impl Future<Output = Result<T, SdkError>> + Send + 'static,
-    ) -> Pending<T> {
+    ) -> PendingResult<T> {
         let (answer, answered) = mpsc::sync_channel(1);
         self.runtime.spawn(async move {
             let done = timeout(limit, work).await.unwrap_or_else(|_| {
@@ -287,11 +305,11 @@ impl Open {
             });
             let _ = answer.send(done);
         });
-        Pending(answered)
+        PendingResult(answered)
     }
 }
 
-const LAST_WORDS: &str = "all check-ins and reports of work";
+const FLUSH_DESCRIPTION: &str = "all check-ins and reports of work";
 
 async fn flush(client: Client) -> Result<(), SdkError> {
     let text =
@@ -299,15 +317,15 @@ async fn flush(client: Client) -> Result<(), SdkError> {
     client.try_flush().await.then_some(()).ok_or_else(|| SdkError::Unavailable(text.to_owned()))
 }
 
-async fn finish(client: Client) -> Result<(), SdkError> {
+async fn drain_and_flush(client: Client) -> Result<(), SdkError> {
     let began = Instant::now();
     loop {
         let status = client.status().await;
         flush(client.clone()).await?;
-        if status.asking + status.active == 0 || began.elapsed() >= LAST_ANSWERS {
+        if status.asking + status.active == 0 || began.elapsed() >= CHECKOUT_DRAIN_TIMEOUT {
             return Ok(());
         }
-        sleep(LAST_ANSWERS_POLL).await;
+        sleep(CHECKOUT_DRAIN_POLL_INTERVAL).await;
     }
 }
 

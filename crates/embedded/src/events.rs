@@ -13,7 +13,7 @@ use crate::{CheckoutTicket, License, SdkError, locked};
 
 /// If so many events wait, further lines of the log are dropped. The other events are never dropped:
 /// their number is limited by what the engine has asked for, and by the lifetime of a license.
-const BEFORE_LOG_MAX: usize = 1_000;
+const LOG_DROP_THRESHOLD: usize = 1_000;
 
 #[derive(Debug)]
 pub enum ClientEvent {
@@ -44,25 +44,25 @@ pub enum Severity {
 /// file descriptor.
 #[derive(Debug)]
 pub struct EventQueue {
-    queued: Mutex<Queued>,
+    state: Mutex<EventQueueState>,
     arrived: Condvar,
     /// The pipe has a byte while events wait, and after the end.
     pipe: (PipeReader, PipeWriter),
 }
 
 #[derive(Debug, Default)]
-struct Queued {
+struct EventQueueState {
     events: VecDeque<ClientEvent>,
     /// The watched licenses, and whether the engine was last told that they are valid.
     watched: HashMap<u64, bool>,
-    has_ended: bool,
+    is_closed: bool,
 }
 
 impl EventQueue {
     pub(crate) fn new() -> io::Result<Self> {
         let pipe = io::pipe()?;
         fcntl_setfl(&pipe.0, OFlags::NONBLOCK)?;
-        Ok(Self { queued: Mutex::default(), arrived: Condvar::new(), pipe })
+        Ok(Self { state: Mutex::default(), arrived: Condvar::new(), pipe })
     }
 
     /// A file descriptor that is readable while events wait, and when the client is closed.
@@ -76,56 +76,56 @@ impl EventQueue {
     /// # Errors
     /// [`SdkError::Closed`] if the client is closed and all events are taken.
     pub fn next(&self, wait: Duration) -> Result<Option<ClientEvent>, SdkError> {
-        let is_idle = |queued: &mut Queued| queued.events.is_empty() && !queued.has_ended;
-        let waited = self.arrived.wait_timeout_while(locked(&self.queued), wait, is_idle);
+        let is_idle = |queued: &mut EventQueueState| queued.events.is_empty() && !queued.is_closed;
+        let waited = self.arrived.wait_timeout_while(locked(&self.state), wait, is_idle);
         let (mut queued, _) = waited.unwrap_or_else(PoisonError::into_inner);
         let event = queued.events.pop_front();
         if is_idle(&mut queued) {
             // An error means that the pipe is empty already.
             let _ = (&self.pipe.0).read(&mut [0]);
         }
-        if event.is_none() && queued.has_ended { Err(SdkError::Closed) } else { Ok(event) }
+        if event.is_none() && queued.is_closed { Err(SdkError::Closed) } else { Ok(event) }
     }
 
     pub(crate) fn push(&self, event: ClientEvent) {
-        self.push_to(&mut locked(&self.queued), event);
+        self.push_locked(&mut locked(&self.state), event);
     }
 
     pub(crate) fn log(&self, level: Severity, text: String) {
-        let mut queued = locked(&self.queued);
-        if queued.events.len() < BEFORE_LOG_MAX && !queued.has_ended {
-            self.push_to(&mut queued, ClientEvent::Logged { level, text });
+        let mut queued = locked(&self.state);
+        if queued.events.len() < LOG_DROP_THRESHOLD && !queued.is_closed {
+            self.push_locked(&mut queued, ClientEvent::Logged { level, text });
         }
     }
 
     /// If the license has lapsed already, the engine is told so at once.
     pub(crate) fn watch(&self, license: u64, probe: &GuardProbe) {
-        let mut queued = locked(&self.queued);
+        let mut queued = locked(&self.state);
         queued.watched.insert(license, true);
-        self.tell_change(&mut queued, license, probe.is_valid());
+        self.notify_validity_change(&mut queued, license, probe.is_valid());
     }
 
     /// No event follows those that wait.
-    pub(crate) fn end(&self) {
-        let mut queued = locked(&self.queued);
+    pub(crate) fn close(&self) {
+        let mut queued = locked(&self.state);
         self.wake(&queued);
-        queued.has_ended = true;
+        queued.is_closed = true;
         queued.watched.clear();
     }
 
-    fn tell_change(&self, queued: &mut Queued, license: u64, is_valid: bool) {
+    fn notify_validity_change(&self, queued: &mut EventQueueState, license: u64, is_valid: bool) {
         if let Some(told) = queued.watched.get_mut(&license).filter(|told| **told != is_valid) {
             *told = is_valid;
-            self.push_to(queued, ClientEvent::Changed { license, is_valid });
+            self.push_locked(queued, ClientEvent::Changed { license, is_valid });
         }
     }
 
-    fn push_to(&self, queued: &mut Queued, event: ClientEvent) {
+    fn push_locked(&self, queued: &mut EventQueueState, event: ClientEvent) {
         self.wake(queued);
         queued.events.push_back(event);
     }
 
-    fn wake(&self, before: &Queued) {
+    fn wake(&self, before: &EventQueueState) {
         if before.events.is_empty() {
             // This can't fail or block: the pipe is nearly empty, and its other end is open.
             let _ = (&self.pipe.1).write(&[1]);
@@ -138,10 +138,12 @@ impl Observer for EventQueue {
     fn on_use(&self, event: &Use) {
         match *event {
             Use::Began { guard, .. } | Use::Extended { guard, .. } => {
-                self.tell_change(&mut locked(&self.queued), guard, true)
+                self.notify_validity_change(&mut locked(&self.state), guard, true)
             }
-            Use::Lapsed { guard, .. } => self.tell_change(&mut locked(&self.queued), guard, false),
-            Use::Ended { guard, .. } => drop(locked(&self.queued).watched.remove(&guard)),
+            Use::Lapsed { guard, .. } => {
+                self.notify_validity_change(&mut locked(&self.state), guard, false)
+            }
+            Use::Ended { guard, .. } => drop(locked(&self.state).watched.remove(&guard)),
         }
     }
 }
@@ -157,13 +159,13 @@ mod tests {
     #[test]
     fn the_descriptor_is_readable_while_events_wait_and_after_the_end() {
         let queue = EventQueue::new().unwrap();
-        (0..2 * BEFORE_LOG_MAX).for_each(|_| queue.log(Severity::Info, String::new()));
-        for _ in 0..BEFORE_LOG_MAX {
+        (0..2 * LOG_DROP_THRESHOLD).for_each(|_| queue.log(Severity::Info, String::new()));
+        for _ in 0..LOG_DROP_THRESHOLD {
             assert!(is_readable(&queue) && queue.next(Duration::ZERO).unwrap().is_some());
         }
         assert!(!is_readable(&queue) && queue.next(Duration::ZERO).unwrap().is_none());
         queue.log(Severity::Info, String::new());
-        queue.end();
+        queue.close();
         assert!(queue.next(Duration::MAX).unwrap().is_some());
         assert_eq!(queue.next(Duration::MAX).unwrap_err(), SdkError::Closed);
         assert!(is_readable(&queue));

@@ -21,12 +21,12 @@ mod log;
 mod process;
 mod settings;
 
-pub use client::{CheckoutTicket, EmbeddedClient, Pending};
+pub use client::{CheckoutTicket, EmbeddedClient, PendingResult};
 pub use error::SdkError;
 pub use events::{ClientEvent, EventQueue, Severity};
 pub use leasehold_client::{ClientStatus, Deadlines, Denial, Endpoint, Reason, Usage};
 pub use license::License;
-pub use process::{InThisProcess, locked, spawn_without_signals};
+pub use process::{ProcessLocal, locked, spawn_without_signals};
 pub use settings::ClientSettings;
 
 /// The name of a reason as the manual has it, such as `EXHAUSTED`.

@@ -6,8 +6,8 @@ use std::time::Duration;
 use leasehold_client::{Guard, GuardProbe, Usage};
 use leasehold_terms::limits::COUNT_PER_REPORT_MAX;
 
-use crate::client::{Pending, Shared};
-use crate::{InThisProcess, SdkError};
+use crate::client::{EmbeddedClientState, PendingResult};
+use crate::{ProcessLocal, SdkError};
 
 /// The client renews the license until it is checked in or dropped, or until the client is closed.
 #[derive(Debug)]
@@ -15,12 +15,12 @@ pub struct License {
     number: u64,
     probe: Arc<GuardProbe>,
     /// The client keeps the guard, so that it can check all licenses in when it is closed.
-    client: InThisProcess<Arc<Shared>>,
+    client: ProcessLocal<Arc<EmbeddedClientState>>,
 }
 
 impl License {
-    pub(crate) fn new(guard: &Guard, client: Arc<Shared>) -> Self {
-        Self { number: guard.number(), probe: guard.probe(), client: InThisProcess::new(client) }
+    pub(crate) fn new(guard: &Guard, client: Arc<EmbeddedClientState>) -> Self {
+        Self { number: guard.number(), probe: guard.probe(), client: ProcessLocal::new(client) }
     }
 
     /// The license's number within its client. Events and log lines have the same number.
@@ -77,17 +77,22 @@ impl License {
     ///
     /// # Errors
     /// The license is checked in already.
-    pub fn confirmed_checkin(&self, timeout: Duration) -> Result<Pending<()>, SdkError> {
+    pub fn confirmed_checkin(&self, timeout: Duration) -> Result<PendingResult<()>, SdkError> {
         self.client.get()?.with_open(|open| {
-            let confirmed =
-                open.guards.remove(&self.number).ok_or_else(checked_in)?.start_checkin();
-            Ok(open.run(timeout, "the check-in", async { Ok(confirmed.await?) }))
+            let confirmed = open
+                .guards
+                .remove(&self.number)
+                .ok_or_else(already_checked_in_error)?
+                .start_checkin();
+            Ok(open.spawn_with_timeout(timeout, "the check-in", async { Ok(confirmed.await?) }))
         })?
     }
 
     fn with_guard<T>(&self, work: impl FnOnce(&Guard) -> T) -> Result<T, SdkError> {
         let client = self.client.get()?;
-        client.with_open(|open| open.guards.get(&self.number).map(work))?.ok_or_else(checked_in)
+        client
+            .with_open(|open| open.guards.get(&self.number).map(work))?
+            .ok_or_else(already_checked_in_error)
     }
 }
 
@@ -97,6 +102,6 @@ impl Drop for License {
     }
 }
 
-fn checked_in() -> SdkError {
+fn already_checked_in_error() -> SdkError {
     SdkError::Invalid("the license is checked in already".to_owned())
 }

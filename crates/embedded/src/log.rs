@@ -16,18 +16,18 @@ thread_local! {
 }
 
 /// From now on, what this thread logs goes to `queue`.
-pub(crate) fn to(queue: Arc<EventQueue>) {
+pub(crate) fn redirect_to(queue: Arc<EventQueue>) {
     // A subscriber for each thread would take a lock of `tracing`, which a forked child may find taken.
     // The library has its own copy of `tracing`, so the global one concerns nobody else.
     if !tracing::dispatcher::has_been_set() {
-        let _ = tracing::subscriber::set_global_default(ToQueue);
+        let _ = tracing::subscriber::set_global_default(EventQueueSubscriber);
     }
     QUEUE.with(|cell| drop(cell.set(queue)));
 }
 
-struct ToQueue;
+struct EventQueueSubscriber;
 
-impl Subscriber for ToQueue {
+impl Subscriber for EventQueueSubscriber {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         metadata.is_event()
             && *metadata.level() <= Level::INFO

@@ -11,7 +11,7 @@ use std::{io, ptr};
 use crate::SdkError;
 
 /// Changes in the child with each `fork`. Unlike the process id, it is read without a system call.
-static FORKS: AtomicU64 = AtomicU64::new(0);
+static FORK_COUNT: AtomicU64 = AtomicU64::new(0);
 
 /// With a given size, the standard library does not read the environment.
 const STACK_BYTES: usize = 8 << 20;
@@ -21,22 +21,22 @@ const STACK_BYTES: usize = 8 << 20;
 /// A forked child has none of the parent's other threads, and one of them may have held a lock. So the
 /// child does not even drop the value.
 #[derive(Debug)]
-pub struct InThisProcess<T> {
-    forks: u64,
+pub struct ProcessLocal<T> {
+    fork_count: u64,
     /// `None` only while it is dropped.
     value: Option<T>,
 }
 
-impl<T> InThisProcess<T> {
+impl<T> ProcessLocal<T> {
     pub fn new(value: T) -> Self {
-        count_forks();
-        Self { forks: FORKS.load(Ordering::Relaxed), value: Some(value) }
+        register_fork_handler();
+        Self { fork_count: FORK_COUNT.load(Ordering::Relaxed), value: Some(value) }
     }
 
     /// # Errors
     /// [`SdkError::Forked`] in a child.
     pub fn get(&self) -> Result<&T, SdkError> {
-        let is_own = self.forks == FORKS.load(Ordering::Relaxed);
+        let is_own = self.fork_count == FORK_COUNT.load(Ordering::Relaxed);
         match &self.value {
             Some(value) if is_own => Ok(value),
             Some(_) | None => Err(SdkError::Forked),
@@ -44,7 +44,7 @@ impl<T> InThisProcess<T> {
     }
 }
 
-impl<T> Drop for InThisProcess<T> {
+impl<T> Drop for ProcessLocal<T> {
     fn drop(&mut self) {
         if self.get().is_err() {
             std::mem::forget(self.value.take());
@@ -54,10 +54,10 @@ impl<T> Drop for InThisProcess<T> {
 
 /// This uses no `Once`, because a child would wait forever for one that another thread was running. If
 /// two threads register the handler, each `fork` counts twice, which does no harm.
-fn count_forks() {
+fn register_fork_handler() {
     static IS_COUNTING: AtomicBool = AtomicBool::new(false);
     extern "C" fn in_child() {
-        FORKS.fetch_add(1, Ordering::Relaxed);
+        FORK_COUNT.fetch_add(1, Ordering::Relaxed);
     }
     if !IS_COUNTING.load(Ordering::Acquire) {
         // SAFETY: the handler only changes an atomic number, which a child may do.

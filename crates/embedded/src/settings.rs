@@ -41,10 +41,12 @@ impl Default for ClientSettings {
 impl ClientSettings {
     pub(crate) fn config(&self) -> Result<ClientConfig, SdkError> {
         if self.nodes.is_empty() {
-            return Err(invalid("the client has no node: name at least one, as host:port"));
+            return Err(invalid_settings_error(
+                "the client has no node: name at least one, as host:port",
+            ));
         }
-        if let Some(date) = self.build_date.as_ref().filter(|date| !looks_like_a_day(date)) {
-            return Err(invalid(&format!(
+        if let Some(date) = self.build_date.as_ref().filter(|date| !has_date_format(date)) {
+            return Err(invalid_settings_error(&format!(
                 "the build date `{date}` is not valid: expected YYYY-MM-DD"
             )));
         }
@@ -59,14 +61,16 @@ impl ClientSettings {
 
     fn security(&self) -> Result<Security, SdkError> {
         if self.certificate.is_some() != self.key.is_some() {
-            return Err(invalid("give both the engine's certificate and its key, or neither"));
+            return Err(invalid_settings_error(
+                "give both the engine's certificate and its key, or neither",
+            ));
         }
         let identity = self.certificate.clone().zip(self.key.clone());
         let server_name = self.server_name.clone();
         match self.ca.clone() {
             Some(ca) => Ok(Security::Tls(TlsFiles { ca, identity, server_name })),
             None if identity.is_none() && server_name.is_none() => Ok(Security::Plain),
-            None => Err(invalid(
+            None => Err(invalid_settings_error(
                 "TLS needs the file of the authority that signed the nodes' certificates (ca)",
             )),
         }
@@ -74,11 +78,11 @@ impl ClientSettings {
 }
 
 /// Nodes check whether the calendar has this day.
-fn looks_like_a_day(text: &str) -> bool {
+fn has_date_format(text: &str) -> bool {
     text.bytes().map(|byte| if byte.is_ascii_digit() { b'0' } else { byte }).eq(*b"0000-00-00")
 }
 
-fn invalid(text: &str) -> SdkError {
+fn invalid_settings_error(text: &str) -> SdkError {
     SdkError::Invalid(text.to_owned())
 }
 

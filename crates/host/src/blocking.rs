@@ -16,16 +16,16 @@ const STACK_BYTES: usize = 2 << 20;
 /// of a new lease, and freeing memory.
 const RESERVED_THREADS: usize = 4;
 /// Longer than any process runs. tokio has no setting that keeps idle threads for good.
-const KEEP_IDLE_THREADS: Duration = Duration::from_secs(100 * 365 * 86_400);
+const IDLE_THREAD_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// Builds a runtime whose `spawn_blocking` still works when the system gives no more threads.
 ///
 /// # Errors
 /// The system gives no threads.
-pub fn runtime_with_reserve(worker_threads: usize) -> io::Result<Runtime> {
+pub fn runtime_with_reserved_threads(worker_threads: usize) -> io::Result<Runtime> {
     let runtime = runtime::Builder::new_multi_thread()
         .worker_threads(worker_threads)
-        .thread_keep_alive(KEEP_IDLE_THREADS)
+        .thread_keep_alive(IDLE_THREAD_TIMEOUT)
         .enable_all()
         .build()?;
     // Each job waits until all are spawned, so tokio starts a thread for each.
@@ -43,18 +43,18 @@ pub fn runtime_with_reserve(worker_threads: usize) -> io::Result<Runtime> {
 ///
 /// # Errors
 /// The system gives no thread.
-pub async fn on_new_thread<T: Send + 'static>(
+pub async fn run_on_new_thread<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
     let (sender, result) = oneshot::channel();
     // An error of `send` means that the caller has stopped waiting.
-    spawn(name, move || drop(sender.send(catch_unwind(AssertUnwindSafe(work)))))?;
+    spawn_detached(name, move || drop(sender.send(catch_unwind(AssertUnwindSafe(work)))))?;
     Ok(result.await.map_err(io::Error::other)?.unwrap_or_else(|panic| resume_unwind(panic)))
 }
 
 /// Starts a thread that nothing joins.
-pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+pub(crate) fn spawn_detached(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let started = Builder::new().name(name.to_owned()).stack_size(STACK_BYTES).spawn(work);
     let explain = |error: io::Error| {
         io::Error::new(error.kind(), format!("no thread can be started: {error}"))

@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::locked;
+use crate::lock_ignoring_poison;
 
 /// An operation that takes longer hangs. A busy disk may need a few seconds for a sync.
-const HANGS_AFTER: Duration = Duration::from_secs(5);
+const HANG_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// The result of the last use of a dependency, such as a file or a socket. Its user writes this,
 /// and monitoring reads it. Clones share the state.
 #[derive(Clone, Debug, Default)]
-pub struct DependencyHealth(Arc<Mutex<State>>);
+pub struct DependencyHealth(Arc<Mutex<DependencyHealthState>>);
 
 #[derive(Debug, Default)]
-struct State {
+struct DependencyHealthState {
     failure: Option<String>,
     /// When the operation in flight began.
     busy_since: Option<Instant>,
@@ -32,9 +32,9 @@ impl DependencyHealth {
     /// Why the dependency does not work: the operation in flight hangs, or the last one failed.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
-        let state = locked(&self.0);
-        if state.busy_since.is_some_and(|since| since.elapsed() > HANGS_AFTER) {
-            return Some(format!("no answer for more than {} s", HANGS_AFTER.as_secs()));
+        let state = lock_ignoring_poison(&self.0);
+        if state.busy_since.is_some_and(|since| since.elapsed() > HANG_THRESHOLD) {
+            return Some(format!("no answer for more than {} s", HANG_THRESHOLD.as_secs()));
         }
         state.failure.clone()
     }
@@ -46,19 +46,19 @@ impl DependencyHealth {
 
     /// `None`: the dependency works.
     pub fn set_failure(&self, failure: Option<String>) {
-        locked(&self.0).failure = failure;
+        lock_ignoring_poison(&self.0).failure = failure;
     }
 
     /// Begins an operation that may hang. There must be only one at a time.
-    pub fn begin(&self) -> OperationGuard {
-        locked(&self.0).busy_since = Some(Instant::now());
+    pub fn start_operation(&self) -> OperationGuard {
+        lock_ignoring_poison(&self.0).busy_since = Some(Instant::now());
         OperationGuard(self.clone())
     }
 }
 
 impl Drop for OperationGuard {
     fn drop(&mut self) {
-        locked(&self.0.0).busy_since = None;
+        lock_ignoring_poison(&self.0.0).busy_since = None;
     }
 }
 
@@ -69,8 +69,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_operation_that_hangs_is_a_failure_until_it_ends() {
         let health = DependencyHealth::default();
-        let operation = health.begin();
-        tokio::time::advance(HANGS_AFTER).await;
+        let operation = health.start_operation();
+        tokio::time::advance(HANG_THRESHOLD).await;
         assert_eq!(health.failure(), None);
         tokio::time::advance(Duration::from_millis(1)).await;
         assert_eq!(health.failure().as_deref(), Some("no answer for more than 5 s"));

@@ -6,8 +6,8 @@
 //! |---|---|
 //! | [`Resolver`] | name servers that are down, slow or wrong |
 //! | [`LineWriter`], [`LogQueue`] | an output that is full, or whose reader stalls |
-//! | [`on_new_thread`] | a disk that hangs |
-//! | [`runtime_with_reserve`] | the limit of threads |
+//! | [`run_on_new_thread`] | a disk that hangs |
+//! | [`runtime_with_reserved_threads`] | the limit of threads |
 //! | [`Watchdog`] | a loop of this process that hangs |
 //! | [`DependencyHealth`] | a failure that stays unnoticed |
 //!
@@ -21,16 +21,16 @@ mod log;
 mod resolver;
 mod watchdog;
 
-pub use blocking::{on_new_thread, runtime_with_reserve};
+pub use blocking::{run_on_new_thread, runtime_with_reserved_threads};
 pub use health::{DependencyHealth, OperationGuard};
 pub use line_writer::{LineSink, LineWriter};
 pub use log::{DrainGuard, LogQueue};
 pub use resolver::{ConnectFailure, LookupError, Resolver};
-pub use watchdog::{Silence, Watchdog};
+pub use watchdog::{LoopStall, Watchdog};
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Takes a lock, even after a panic. No change under this crate's locks can be left half done.
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -5,14 +5,14 @@ use std::io;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::blocking::spawn;
-use crate::{DependencyHealth, locked};
+use crate::blocking::spawn_detached;
+use crate::{DependencyHealth, lock_ignoring_poison};
 
 /// The most bytes that wait for an output: some thousand lines. They bridge a restart of a log
 /// service, and most times that a full disk takes to be cleaned up.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 /// The pause after a failed write. A new line ends the pause.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An output for lines. Its methods may block.
 pub trait LineSink: Send + 'static {
@@ -36,14 +36,14 @@ pub struct LineWriter(Arc<WriterState>);
 
 #[derive(Debug, Default)]
 struct WriterState {
-    queue: Mutex<Queue>,
+    queue: Mutex<PendingLines>,
     /// Signals each change of `queue`.
     changed: Condvar,
     health: DependencyHealth,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct PendingLines {
     /// A line stays here until it is written.
     lines: VecDeque<Arc<[u8]>>,
     bytes: usize,
@@ -57,12 +57,12 @@ impl LineWriter {
     pub fn start(name: &'static str, sink: impl LineSink) -> io::Result<Self> {
         let shared = Arc::new(WriterState::default());
         let of_thread = Arc::clone(&shared);
-        spawn(name, move || of_thread.write_until_closed(name, sink))?;
+        spawn_detached(name, move || of_thread.write_until_closed(name, sink))?;
         Ok(Self(shared))
     }
 
     pub fn write(&self, line: &[u8]) {
-        let mut queue = locked(&self.0.queue);
+        let mut queue = lock_ignoring_poison(&self.0.queue);
         if queue.bytes >= QUEUE_BYTES_MAX {
             queue.dropped += 1;
             return;
@@ -74,7 +74,7 @@ impl LineWriter {
 
     /// Blocks until all lines are written, but for `limit` at most. Returns whether they are.
     pub fn flush(&self, limit: Duration) -> bool {
-        let queue = locked(&self.0.queue);
+        let queue = lock_ignoring_poison(&self.0.queue);
         let waited = self.0.changed.wait_timeout_while(queue, limit, |it| !it.lines.is_empty());
         waited.unwrap_or_else(PoisonError::into_inner).0.lines.is_empty()
     }
@@ -82,7 +82,7 @@ impl LineWriter {
     /// How many lines found no room in the queue.
     #[must_use]
     pub fn dropped(&self) -> u64 {
-        locked(&self.0.queue).dropped
+        lock_ignoring_poison(&self.0.queue).dropped
     }
 
     #[must_use]
@@ -93,7 +93,7 @@ impl LineWriter {
 
 impl Drop for LineWriter {
     fn drop(&mut self) {
-        locked(&self.0.queue).is_closed = true;
+        lock_ignoring_poison(&self.0.queue).is_closed = true;
         self.0.changed.notify_all();
     }
 }
@@ -108,7 +108,7 @@ impl WriterState {
             if !self.retry(|| sink.write(&line)) {
                 return;
             }
-            let mut queue = locked(&self.queue);
+            let mut queue = lock_ignoring_poison(&self.queue);
             queue.lines.pop_front();
             queue.bytes -= line.len();
             self.changed.notify_all();
@@ -127,26 +127,26 @@ impl WriterState {
 
     /// Waits for a line. `None`: the writer was dropped, and all lines are written.
     fn next_line(&self) -> Option<Arc<[u8]>> {
-        let is_idle = |queue: &mut Queue| queue.lines.is_empty() && !queue.is_closed;
-        let queue = self.changed.wait_while(locked(&self.queue), is_idle);
+        let is_idle = |queue: &mut PendingLines| queue.lines.is_empty() && !queue.is_closed;
+        let queue = self.changed.wait_while(lock_ignoring_poison(&self.queue), is_idle);
         queue.unwrap_or_else(PoisonError::into_inner).lines.front().cloned()
     }
 
     /// Repeats `attempt` until it succeeds. Returns `false` if the writer was dropped before that.
     fn retry(&self, mut attempt: impl FnMut() -> io::Result<()>) -> bool {
         loop {
-            let operation = self.health.begin();
+            let operation = self.health.start_operation();
             let result = attempt();
             self.health.record(&result);
             drop(operation);
             if result.is_ok() {
                 return true;
             }
-            let queue = locked(&self.queue);
+            let queue = lock_ignoring_poison(&self.queue);
             if queue.is_closed {
                 return false;
             }
-            drop(self.changed.wait_timeout(queue, RETRY_AFTER));
+            drop(self.changed.wait_timeout(queue, RETRY_INTERVAL));
         }
     }
 }
@@ -157,7 +157,7 @@ mod tests {
 
     use super::*;
 
-    const SOON: Duration = Duration::from_secs(20);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
     /// Shows each line that it is given, and then waits to be told the result.
     struct ScriptedSink(Sender<Vec<u8>>, Receiver<io::Result<()>>);
@@ -183,7 +183,7 @@ mod tests {
         assert_eq!(writer.dropped(), 3);
         assert!(!writer.flush(Duration::ZERO));
         drop(results);
-        assert!(writer.flush(SOON));
+        assert!(writer.flush(TEST_TIMEOUT));
         assert_eq!(attempts.try_iter().count(), 4);
     }
 
@@ -196,7 +196,7 @@ mod tests {
         assert_eq!(attempts.iter().take(2).collect::<Vec<_>>(), [b"first"; 2]);
         assert_eq!(writer.health().failure().as_deref(), Some("no storage space"));
         drop(results);
-        assert!(writer.flush(SOON));
+        assert!(writer.flush(TEST_TIMEOUT));
         assert_eq!(attempts.try_iter().collect::<Vec<_>>(), [b"second"]);
         assert_eq!((writer.health().failure(), writer.dropped()), (None, 0));
     }

@@ -32,7 +32,7 @@ impl LogQueue {
     /// # Errors
     /// The system gives no thread.
     pub fn start() -> io::Result<Self> {
-        let writer = LineWriter::start("log", Stream { stream: io::stderr(), written: 0 })?;
+        let writer = LineWriter::start("log", StreamSink { stream: io::stderr(), written: 0 })?;
         std::panic::set_hook(Box::new(|panic| {
             let backtrace = Some(Backtrace::capture())
                 .filter(|backtrace| backtrace.status() == BacktraceStatus::Captured)
@@ -78,13 +78,13 @@ impl Write for LogQueue {
     }
 }
 
-struct Stream<W> {
+struct StreamSink<W> {
     stream: W,
     /// How much of the current line the stream has taken. A retry continues there.
     written: usize,
 }
 
-impl<W: Write + Send + 'static> LineSink for Stream<W> {
+impl<W: Write + Send + 'static> LineSink for StreamSink<W> {
     fn write(&mut self, line: &[u8]) -> io::Result<()> {
         while self.written < line.len() {
             match self.stream.write(&line[self.written..]) {
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn a_line_that_a_full_disk_cut_is_completed_when_there_is_room() {
-        let mut sink = Stream { stream: Cursor::new([0; 6]), written: 0 };
+        let mut sink = StreamSink { stream: Cursor::new([0; 6]), written: 0 };
         assert!(sink.write(b"0123456789\n").is_err());
         sink.stream.set_position(0);
         sink.write(b"0123456789\n").unwrap();

@@ -5,37 +5,37 @@ use std::io;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use crate::blocking::spawn;
-use crate::locked;
+use crate::blocking::spawn_detached;
+use crate::lock_ignoring_poison;
 
 /// The time between two checks.
-const CHECK_EVERY: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The time between two pulses of a loop.
-const PULSE_EVERY: Duration = Duration::from_millis(200);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Knows the loops that must keep running; cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Watchdog(Arc<Mutex<Vec<Arc<Pulse>>>>);
+pub struct Watchdog(Arc<Mutex<Vec<Arc<WatchedLoop>>>>);
 
 /// The loop that has sent no pulse for the longest time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Silence {
+pub struct LoopStall {
     pub name: &'static str,
-    pub lasted: Duration,
+    pub duration: Duration,
 }
 
 #[derive(Debug)]
-struct Pulse {
+struct WatchedLoop {
     name: &'static str,
     /// Each check adds a fixed time, and not the time since the last one. So a pause of the whole
     /// process, such as by `SIGSTOP` or a hypervisor, counts as one check.
-    silent_for: Mutex<Duration>,
+    stalled_for: Mutex<Duration>,
 }
 
 /// Takes a loop off the watchdog's list when the loop ends, unless it ends by a panic.
-struct Registration {
+struct WatchedLoopGuard {
     watchdog: Watchdog,
-    pulse: Arc<Pulse>,
+    watched_loop: Arc<WatchedLoop>,
 }
 
 impl Watchdog {
@@ -44,24 +44,24 @@ impl Watchdog {
     pub async fn watch<T>(self, name: &'static str, work: impl Future<Output = T>) -> T {
         tokio::select! {
             biased;
-            never = self.watch_answers(name, || async {}) => match never {},
+            never = self.watch_with_probe(name, || async {}) => match never {},
             result = work => result,
         }
     }
 
     /// Watches a loop in another task: sends a pulse after each answer to `ask`.
-    pub async fn watch_answers<Answer: Future<Output = ()>>(
+    pub async fn watch_with_probe<Answer: Future<Output = ()>>(
         self,
         name: &'static str,
         ask: impl Fn() -> Answer,
     ) -> Infallible {
-        let pulse = Arc::new(Pulse { name, silent_for: Mutex::default() });
-        locked(&self.0).push(Arc::clone(&pulse));
-        let registration = Registration { watchdog: self, pulse };
+        let pulse = Arc::new(WatchedLoop { name, stalled_for: Mutex::default() });
+        lock_ignoring_poison(&self.0).push(Arc::clone(&pulse));
+        let registration = WatchedLoopGuard { watchdog: self, watched_loop: pulse };
         loop {
             ask().await;
-            *locked(&registration.pulse.silent_for) = Duration::ZERO;
-            tokio::time::sleep(PULSE_EVERY).await;
+            *lock_ignoring_poison(&registration.watched_loop.stalled_for) = Duration::ZERO;
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         }
     }
 
@@ -70,34 +70,35 @@ impl Watchdog {
     ///
     /// # Errors
     /// The system gives no thread.
-    pub fn start(&self, mut on_check: impl FnMut(Silence) + Send + 'static) -> io::Result<()> {
+    pub fn start(&self, mut on_check: impl FnMut(LoopStall) + Send + 'static) -> io::Result<()> {
         let loops = Arc::downgrade(&self.0);
-        spawn("watchdog", move || {
+        spawn_detached("watchdog", move || {
             while let Some(watchdog) = Weak::upgrade(&loops).map(Self) {
                 watchdog.check().into_iter().for_each(&mut on_check);
                 drop(watchdog);
-                std::thread::sleep(CHECK_EVERY);
+                std::thread::sleep(CHECK_INTERVAL);
             }
         })
     }
 
     /// `None`: no loop is watched.
-    fn check(&self) -> Option<Silence> {
-        let pulses = locked(&self.0);
+    fn check(&self) -> Option<LoopStall> {
+        let pulses = lock_ignoring_poison(&self.0);
         let silences = pulses.iter().map(|pulse| {
-            let mut silent_for = locked(&pulse.silent_for);
+            let mut silent_for = lock_ignoring_poison(&pulse.stalled_for);
             let lasted = *silent_for;
-            *silent_for += CHECK_EVERY;
-            Silence { name: pulse.name, lasted }
+            *silent_for += CHECK_INTERVAL;
+            LoopStall { name: pulse.name, duration: lasted }
         });
-        silences.max_by_key(|silence| silence.lasted)
+        silences.max_by_key(|silence| silence.duration)
     }
 }
 
-impl Drop for Registration {
+impl Drop for WatchedLoopGuard {
     fn drop(&mut self) {
         if !std::thread::panicking() {
-            locked(&self.watchdog.0).retain(|pulse| !Arc::ptr_eq(pulse, &self.pulse));
+            lock_ignoring_poison(&self.watchdog.0)
+                .retain(|pulse| !Arc::ptr_eq(pulse, &self.watched_loop));
         }
     }
 }
@@ -110,10 +111,10 @@ mod tests {
 
     use super::*;
 
-    async fn after_checks(watchdog: &Watchdog, checks: u32) -> Option<Silence> {
+    async fn after_checks(watchdog: &Watchdog, checks: u32) -> Option<LoopStall> {
         for _ in 0..checks {
             watchdog.check();
-            sleep(CHECK_EVERY).await;
+            sleep(CHECK_INTERVAL).await;
         }
         watchdog.check()
     }
@@ -123,10 +124,10 @@ mod tests {
         let watchdog = Watchdog::default();
         let own = watchdog.clone();
         let task = tokio::spawn(own.watch("desk", pending::<()>()));
-        assert_eq!(after_checks(&watchdog, 40).await.unwrap().lasted, Duration::ZERO);
+        assert_eq!(after_checks(&watchdog, 40).await.unwrap().duration, Duration::ZERO);
         // This thread is the loop's, and does not yield.
         let silence = std::iter::repeat_with(|| watchdog.check()).nth(19).flatten();
-        assert_eq!(silence, Some(Silence { name: "desk", lasted: Duration::from_secs(5) }));
+        assert_eq!(silence, Some(LoopStall { name: "desk", duration: Duration::from_secs(5) }));
         task.abort();
         assert_eq!(after_checks(&watchdog, 1).await, None);
     }
@@ -136,10 +137,10 @@ mod tests {
         let (panicked, deaf) = (Watchdog::default(), Watchdog::default());
         let (one, other) = (panicked.clone(), deaf.clone());
         tokio::spawn(one.watch("engines", async { panic!("a bug") }));
-        tokio::spawn(other.watch_answers("log", pending));
+        tokio::spawn(other.watch_with_probe("log", pending));
         tokio::task::yield_now().await;
         for watchdog in [panicked, deaf] {
-            assert_eq!(after_checks(&watchdog, 8).await.unwrap().lasted, Duration::from_secs(2));
+            assert_eq!(after_checks(&watchdog, 8).await.unwrap().duration, Duration::from_secs(2));
         }
     }
 }

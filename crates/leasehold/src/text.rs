@@ -5,7 +5,7 @@ use leasehold_proto::v1;
 
 /// Makes a table without ruled lines. Two blanks separate the columns, which suits both `awk` and
 /// people.
-pub(crate) fn table(head: &[&str], right_aligned: &[&str]) -> Table {
+pub(crate) fn new_table(head: &[&str], right_aligned: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
     table.set_header(head.iter().copied());
@@ -21,7 +21,7 @@ pub(crate) fn table(head: &[&str], right_aligned: &[&str]) -> Table {
 }
 
 /// Returns the table as text. No line ends with blanks.
-pub(crate) fn lines(table: &Table) -> String {
+pub(crate) fn render_table(table: &Table) -> String {
     let text = table.to_string();
     text.lines().map(|line| line.trim_end().to_owned() + "\n").collect()
 }

@@ -97,7 +97,7 @@ fn an_interrupted_demo_leaves_nothing_behind() {
     let formed =
         lines.by_ref().find(|line| line.as_ref().unwrap().contains("first checkout is granted"));
     assert!(formed.is_some(), "the demo ended before its cluster granted a license");
-    let nodes = nodes_of(directory.path());
+    let nodes = node_process_ids(directory.path());
     assert_eq!(nodes.len(), 3);
     interrupt(&demo);
     assert_eq!(demo.wait().unwrap().code(), Some(130));
@@ -114,7 +114,7 @@ fn interrupt(child: &Child) {
 }
 
 /// Returns the ids of the processes that run nodes whose files are in `directory`.
-fn nodes_of(directory: &Path) -> Vec<String> {
+fn node_process_ids(directory: &Path) -> Vec<String> {
     let directory = directory.to_str().unwrap();
     let processes = Path::new("/proc").read_dir().unwrap().map(Result::unwrap);
     let ids = processes.map(|entry| entry.file_name().into_string().unwrap());

@@ -13,7 +13,7 @@ use crate::file;
 /// Like an [`Entitlement`], except that fields with a default may be left out.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Draft {
+struct EntitlementDraft {
     cluster: Option<String>,
     serial: u64,
     issued: Option<Date>,
@@ -25,7 +25,7 @@ struct Draft {
 /// Reads the entitlement that the file at `path` describes. If the file names no cluster, the
 /// entitlement is for `cluster`.
 pub(crate) fn read(path: &Path, cluster: Option<ClusterId>) -> anyhow::Result<Entitlement> {
-    let draft: Draft = file::read_toml(path)?;
+    let draft: EntitlementDraft = file::read_toml(path)?;
     let in_file = |name: &str| format!("{}: {name}", path.display());
     let named = draft.cluster.as_deref().map(str::parse).transpose();
     let named = named.with_context(|| in_file("cluster"))?;

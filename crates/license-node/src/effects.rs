@@ -9,7 +9,7 @@ use leasehold_terms::names::FeatureId;
 
 /// How the units of a feature change for some time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Effect {
+pub(crate) struct UnitChange {
     kind: SetKind,
     feature: FeatureId,
     before: u64,
@@ -18,7 +18,7 @@ pub(crate) struct Effect {
     to: Date,
 }
 
-impl fmt::Display for Effect {
+impl fmt::Display for UnitChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { kind, feature, before, after, from, to } = self;
         let verb = if after > before { "gains" } else { "loses" };
@@ -28,31 +28,36 @@ impl fmt::Display for Effect {
 }
 
 /// Returns what changes from `today` on, sorted by kind, feature and time.
-pub(crate) fn effects(before: &[LicenseSet], after: &[LicenseSet], today: Date) -> Vec<Effect> {
+pub(crate) fn unit_changes(
+    before: &[LicenseSet],
+    after: &[LicenseSet],
+    today: Date,
+) -> Vec<UnitChange> {
     let sets = || before.iter().chain(after);
     let features: BTreeSet<(SetKind, &FeatureId)> =
         sets().flat_map(|set| set.features.iter().map(|line| (set.kind, &line.feature))).collect();
     // Units only change on a day on which a set starts, or after its last day.
-    let changes = sets().flat_map(|set| [Some(set.starts), neighbor(set.contract_end, 1)]);
+    let changes = sets().flat_map(|set| [Some(set.starts), add_days(set.contract_end, 1)]);
     let days: BTreeSet<Date> = changes.flatten().filter(|day| *day > today).collect();
     let days: Vec<Date> = std::iter::once(today).chain(days).collect();
-    let mut effects: Vec<Effect> = Vec::new();
+    let mut effects: Vec<UnitChange> = Vec::new();
     for (kind, feature) in features {
         for (index, from) in days.iter().copied().enumerate() {
-            let [before, after] = [before, after].map(|sets| units(sets, kind, feature, from));
+            let [before, after] =
+                [before, after].map(|sets| units_on_day(sets, kind, feature, from));
             if before == after {
                 continue;
             }
-            let to = days.get(index + 1).and_then(|next| neighbor(*next, -1)).unwrap_or(from);
-            let is_continued = |last: &&mut Effect| {
+            let to = days.get(index + 1).and_then(|next| add_days(*next, -1)).unwrap_or(from);
+            let is_continued = |last: &&mut UnitChange| {
                 (last.kind, &last.feature, last.before, last.after)
                     == (kind, feature, before, after)
-                    && neighbor(last.to, 1) == Some(from)
+                    && add_days(last.to, 1) == Some(from)
             };
             match effects.last_mut().filter(is_continued) {
                 Some(last) => last.to = to,
                 None => {
-                    effects.push(Effect {
+                    effects.push(UnitChange {
                         kind,
                         feature: feature.clone(),
                         before,
@@ -67,7 +72,7 @@ pub(crate) fn effects(before: &[LicenseSet], after: &[LicenseSet], today: Date) 
     effects
 }
 
-fn units(sets: &[LicenseSet], kind: SetKind, feature: &FeatureId, at: Date) -> u64 {
+fn units_on_day(sets: &[LicenseSet], kind: SetKind, feature: &FeatureId, at: Date) -> u64 {
     let in_force =
         |set: &&LicenseSet| set.kind == kind && set.starts <= at && at <= set.contract_end;
     let lines = sets.iter().filter(in_force).flat_map(|set| &set.features);
@@ -75,7 +80,7 @@ fn units(sets: &[LicenseSet], kind: SetKind, feature: &FeatureId, at: Date) -> u
 }
 
 /// Returns the sets whose other terms change, each with what changes.
-pub(crate) fn other_changes(before: &[LicenseSet], after: &[LicenseSet]) -> Vec<String> {
+pub(crate) fn describe_other_changes(before: &[LicenseSet], after: &[LicenseSet]) -> Vec<String> {
     let mut changes = Vec::new();
     for new in after {
         let Some(old) = before.iter().find(|old| old.name == new.name) else { continue };
@@ -115,7 +120,7 @@ pub(crate) fn new_features(
     let similar = |new: &FeatureId| {
         let edits = |known: &&FeatureId| strsim::damerau_levenshtein(known.as_str(), new.as_str());
         let least = known.iter().map(|known| edits(&known)).min().unwrap_or(usize::MAX);
-        let is_similar = |known: &&FeatureId| least <= SIMILAR_EDITS && edits(known) == least;
+        let is_similar = |known: &&FeatureId| least <= MAX_EDIT_DISTANCE && edits(known) == least;
         known.iter().filter(is_similar).cloned().collect()
     };
     new.into_iter().map(|feature| (feature.clone(), similar(feature))).collect()
@@ -123,12 +128,12 @@ pub(crate) fn new_features(
 
 /// How many typing errors two similar names differ by at most: a letter that is wrong, missing or too
 /// much, or two that are swapped.
-const SIMILAR_EDITS: usize = 2;
+const MAX_EDIT_DISTANCE: usize = 2;
 
 /// Returns the day that is so many days later.
-fn neighbor(day: Date, later: i64) -> Option<Date> {
+fn add_days(day: Date, later: i64) -> Option<Date> {
     let days = i64::try_from(day.days_since_epoch()).ok()? + later;
-    Date::of_unix_ms(days.checked_mul(86_400_000)?)
+    Date::from_unix_ms(days.checked_mul(86_400_000)?)
 }
 
 #[cfg(test)]
@@ -137,7 +142,11 @@ pub(crate) mod tests {
 
     use super::*;
 
-    pub(crate) fn set(name: &str, dates: (&str, &str), features: &[(&str, u64)]) -> LicenseSet {
+    pub(crate) fn license_set(
+        name: &str,
+        dates: (&str, &str),
+        features: &[(&str, u64)],
+    ) -> LicenseSet {
         let line = |(feature, units): &(&str, u64)| FeatureLine {
             feature: feature.parse().unwrap(),
             units: *units,
@@ -157,9 +166,10 @@ pub(crate) mod tests {
 
     #[test]
     fn gains_and_losses_have_their_first_and_last_day() {
-        let now = set("all", ("2026-01-01", "2026-12-31"), &[("cpa", 20), ("asr", 200)]);
-        let next = set("next", ("2027-02-01", "2027-12-31"), &[("asr", 250)]);
-        let renewed = set("all", ("2026-01-01", "2027-12-31"), &[("cpa", 20), ("asr", 500)]);
+        let now = license_set("all", ("2026-01-01", "2026-12-31"), &[("cpa", 20), ("asr", 200)]);
+        let next = license_set("next", ("2027-02-01", "2027-12-31"), &[("asr", 250)]);
+        let renewed =
+            license_set("all", ("2026-01-01", "2027-12-31"), &[("cpa", 20), ("asr", 500)]);
         let rows: [(Vec<LicenseSet>, Vec<LicenseSet>, &[&str]); 4] = [
             (vec![now.clone()], vec![now.clone()], &[]),
             (
@@ -187,7 +197,7 @@ pub(crate) mod tests {
             ),
         ];
         for (before, after, expected) in rows {
-            let found = effects(&before, &after, "2026-06-30".parse().unwrap());
+            let found = unit_changes(&before, &after, "2026-06-30".parse().unwrap());
             let found: Vec<String> = found.iter().map(ToString::to_string).collect();
             assert_eq!(found, expected);
         }
@@ -196,7 +206,8 @@ pub(crate) mod tests {
     #[test]
     fn a_misspelt_feature_is_new_and_similar_to_the_right_one() {
         let known = ["asr.tier1", "asr.tier2", "cpa"].map(|name| name.parse().unwrap());
-        let ordered = set("all", ("2026-01-01", "2026-12-31"), &[("asr.teir1", 1), ("cpa", 1)]);
+        let ordered =
+            license_set("all", ("2026-01-01", "2026-12-31"), &[("asr.teir1", 1), ("cpa", 1)]);
         let [(feature, similar)] = &new_features(&known.into(), &[ordered])[..] else { panic!() };
         assert_eq!(feature.as_str(), "asr.teir1");
         assert!(similar.iter().map(FeatureId::as_str).eq(["asr.tier1"]), "{similar:?}");

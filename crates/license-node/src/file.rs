@@ -18,7 +18,7 @@ pub(crate) fn read_toml<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
     toml::from_str(&text).map_err(|error| {
         let at = error.span().map_or(0, |span| span.start);
         let error = error.to_string().trim_end().to_owned();
-        let hint = file_text::explain(&text, at, &error);
+        let hint = file_text::explain_parse_error(&text, at, &error);
         anyhow::anyhow!("{} is not understood: {error}{hint}", path.display())
     })
 }
@@ -50,7 +50,7 @@ pub(crate) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> anyhow::Result<
     };
     let written = file.write_all(bytes).and_then(|()| file.sync_all());
     written.with_context(|| {
-        remove(path);
+        remove_best_effort(path);
         format!("cannot write {}", path.display())
     })
 }
@@ -85,7 +85,7 @@ pub(crate) fn replace_with_mode(path: &Path, bytes: &[u8], mode: u32) -> anyhow:
         .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))
         .and_then(|()| fs::rename(&temporary, path));
     written.with_context(|| {
-        remove(&temporary);
+        remove_best_effort(&temporary);
         format!("cannot write {}", path.display())
     })
 }
@@ -98,7 +98,7 @@ pub(crate) fn make_private_folder(path: &Path) -> anyhow::Result<()> {
 
 /// Takes other users' access away from a file or folder, if it exists. Only its owner can do that, so a
 /// failure only causes a warning. This doesn't open the file, so it drops no lock of SQLite.
-pub(crate) fn close_to_others(path: &Path) {
+pub(crate) fn restrict_to_owner(path: &Path) {
     const OTHERS: u32 = 0o077;
     let mode = fs::metadata(path).map_or(0, |about| about.permissions().mode());
     if mode & OTHERS != 0
@@ -113,13 +113,13 @@ pub(crate) fn close_to_others(path: &Path) {
 }
 
 /// Makes sure that the name of a new or renamed file outlasts a power failure.
-pub(crate) fn sync_folder(path: &Path) -> anyhow::Result<()> {
-    let synced = open_folder(path)?.sync_all();
+pub(crate) fn sync_parent_folder(path: &Path) -> anyhow::Result<()> {
+    let synced = open_parent_folder(path)?.sync_all();
     synced.with_context(|| format!("the folder of {} can't be written", path.display()))
 }
 
 /// Opens the folder that a file is in.
-pub(crate) fn open_folder(path: &Path) -> anyhow::Result<File> {
+pub(crate) fn open_parent_folder(path: &Path) -> anyhow::Result<File> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     let folder = folder.unwrap_or_else(|| Path::new("."));
     File::open(folder).with_context(|| format!("cannot open the folder {}", folder.display()))
@@ -138,6 +138,6 @@ fn is_envelope(path: &Path) -> anyhow::Result<bool> {
 
 /// Removes a file after a failure. An error of the removal is ignored, because the failure before
 /// it is the one to report.
-pub(crate) fn remove(path: &Path) {
+pub(crate) fn remove_best_effort(path: &Path) {
     let _ = fs::remove_file(path);
 }

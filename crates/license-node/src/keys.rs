@@ -17,7 +17,7 @@ use leasehold_terms::file_text;
 use crate::file;
 
 /// Returns the private key and the public key, both as PEM text.
-fn encode(key: &SigningKey) -> anyhow::Result<(impl AsRef<[u8]> + use<>, String)> {
+fn encode_pem_pair(key: &SigningKey) -> anyhow::Result<(impl AsRef<[u8]> + use<>, String)> {
     // The file of the private key leaves out the public key. It is then PKCS#8 version 1, which
     // every version of openssl reads.
     let private = KeypairBytes { secret_key: key.to_bytes(), public_key: None };
@@ -30,7 +30,7 @@ fn encode(key: &SigningKey) -> anyhow::Result<(impl AsRef<[u8]> + use<>, String)
 }
 
 pub(crate) fn read_private(path: &Path) -> anyhow::Result<SigningKey> {
-    SigningKey::from_pkcs8_pem(&read(path)?).map_err(|error| {
+    SigningKey::from_pkcs8_pem(&read_pem(path)?).map_err(|error| {
         anyhow::anyhow!(
             "key file {} is not an Ed25519 private key ({error}): expected `BEGIN PRIVATE KEY` as \
              `license-node keygen` writes it",
@@ -40,7 +40,7 @@ pub(crate) fn read_private(path: &Path) -> anyhow::Result<SigningKey> {
 }
 
 pub(crate) fn read_public(path: &Path) -> anyhow::Result<VerifyingKey> {
-    VerifyingKey::from_public_key_pem(&read(path)?).map_err(|error| {
+    VerifyingKey::from_public_key_pem(&read_pem(path)?).map_err(|error| {
         anyhow::anyhow!(
             "key file {} is not an Ed25519 public key ({error}): expected `BEGIN PUBLIC KEY` as \
              `license-node keygen` writes it",
@@ -49,17 +49,17 @@ pub(crate) fn read_public(path: &Path) -> anyhow::Result<VerifyingKey> {
     })
 }
 
-fn read(path: &Path) -> anyhow::Result<String> {
+fn read_pem(path: &Path) -> anyhow::Result<String> {
     let unreadable = || format!("cannot read key file {}", path.display());
     let text = file_text::decode(&fs::read(path).with_context(unreadable)?);
-    text.map(|text| file_text::tidy_pem(&text)).with_context(unreadable)
+    text.map(|text| file_text::normalize_pem(&text)).with_context(unreadable)
 }
 
 pub(crate) fn keygen(folder: &Path, name: &str, out: &mut impl Write) -> anyhow::Result<()> {
     fs::create_dir_all(folder)
         .with_context(|| format!("cannot make the folder {}", folder.display()))?;
-    let key = make(folder, name)?;
-    let [private_path, public_path] = paths(folder, name);
+    let key = generate_pair(folder, name)?;
+    let [private_path, public_path] = pair_paths(folder, name);
     writeln!(out, "key      {}", key_id(key.verifying_key().as_bytes()))?;
     writeln!(out, "private  {} (keep it secret and backed up)", private_path.display())?;
     writeln!(out, "public   {} (clusters trust this one)", public_path.display())?;
@@ -67,24 +67,24 @@ pub(crate) fn keygen(folder: &Path, name: &str, out: &mut impl Write) -> anyhow:
 }
 
 /// Makes a new key pair, in two files of `folder`.
-pub(crate) fn make(folder: &Path, name: &str) -> anyhow::Result<SigningKey> {
-    let key = SigningKey::from_bytes(&random()?);
-    let (private, public) = encode(&key)?;
-    let [private_path, public_path] = paths(folder, name);
+pub(crate) fn generate_pair(folder: &Path, name: &str) -> anyhow::Result<SigningKey> {
+    let key = SigningKey::from_bytes(&random_bytes()?);
+    let (private, public) = encode_pem_pair(&key)?;
+    let [private_path, public_path] = pair_paths(folder, name);
     file::write_new(&private_path, private.as_ref(), 0o600)?;
     file::write_new(&public_path, public.as_bytes(), 0o644).inspect_err(|_| {
         // Removes the private key again, because it is useless without its public key.
-        file::remove(&private_path);
+        file::remove_best_effort(&private_path);
     })?;
     Ok(key)
 }
 
 /// Returns the files of the private and the public key.
-pub(crate) fn paths(folder: &Path, name: &str) -> [PathBuf; 2] {
+pub(crate) fn pair_paths(folder: &Path, name: &str) -> [PathBuf; 2] {
     ["private", "public"].map(|half| folder.join(format!("{name}.{half}.pem")))
 }
 
-pub(crate) fn random() -> anyhow::Result<[u8; 32]> {
+pub(crate) fn random_bytes() -> anyhow::Result<[u8; 32]> {
     let mut random = [0; 32];
     getrandom::fill(&mut random).context("the system gives no random numbers")?;
     Ok(random)

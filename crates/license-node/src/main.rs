@@ -29,12 +29,12 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{CommandFactory, Parser, Subcommand};
-use leasehold_terms::file_text::new_path;
+use leasehold_terms::file_text::parse_output_path;
 use leasehold_terms::names::ClusterId;
 use tokio::runtime::Runtime;
 
 use crate::office::setup::{self, SetupCommand};
-use crate::office::{Folder, OfficeCommand};
+use crate::office::{LicenseNodeDir, OfficeCommand};
 use crate::serve::ServeOptions;
 
 /// Sells licenses to Leasehold clusters: orders, activation codes, reports, entitlements.
@@ -42,7 +42,7 @@ use crate::serve::ServeOptions;
 #[command(name = "license-node", version, arg_required_else_help = true)]
 struct Arguments {
     #[command(flatten)]
-    folder: Folder,
+    folder: LicenseNodeDir,
     #[command(subcommand)]
     command: Command,
 }
@@ -60,14 +60,14 @@ enum Command {
     Completions { shell: clap_complete::Shell },
     /// Writes the manual pages of all commands into a folder, which is created if it is missing.
     Man {
-        #[arg(value_name = "DIR", value_parser = new_path)]
+        #[arg(value_name = "DIR", value_parser = parse_output_path)]
         folder: PathBuf,
     },
     /// Makes a key pair: NAME.private.pem, which stays with the vendor, and NAME.public.pem, which
     /// clusters trust.
     Keygen {
         /// Folder for both files; made if missing.
-        #[arg(long, value_name = "DIR", value_parser = new_path)]
+        #[arg(long, value_name = "DIR", value_parser = parse_output_path)]
         out: PathBuf,
         /// The name of the key, with which both file names begin.
         #[arg(long, default_value = "vendor", value_parser = keys::parse_name)]
@@ -100,11 +100,12 @@ enum Command {
 
 fn main() -> ExitCode {
     let mut out = std::io::stdout().lock();
-    run(&Arguments::parse(), &mut out).unwrap_or_else(|error| fail(&error, &mut std::io::stderr()))
+    run(&Arguments::parse(), &mut out)
+        .unwrap_or_else(|error| report_error(&error, &mut std::io::stderr()))
 }
 
 /// Prints an error, and returns its exit code.
-fn fail(error: &anyhow::Error, to: &mut impl Write) -> ExitCode {
+fn report_error(error: &anyhow::Error, to: &mut impl Write) -> ExitCode {
     // If standard error is closed too, the error can't be reported.
     let _ = to.write_all(format!("license-node: {error:#}\n").as_bytes());
     ExitCode::FAILURE
@@ -115,17 +116,18 @@ fn run(arguments: &Arguments, out: &mut impl Write) -> anyhow::Result<ExitCode> 
     let Arguments { folder, command } = arguments;
     match command {
         Command::Serve(options) => {
-            let (runtime, mut log) = (runtime()?, serve::start_log()?);
+            let (runtime, mut log) = (build_runtime()?, serve::start_log()?);
             let _drain = log.drain_on_drop();
             let served = runtime.block_on(serve::serve(folder, options, &log));
             // The last line takes the log's way, too. Otherwise a stalled reader would keep a
             // failed server from ending.
-            let code = served.map_or_else(|error| fail(&error, &mut log), |()| ExitCode::SUCCESS);
+            let code =
+                served.map_or_else(|error| report_error(&error, &mut log), |()| ExitCode::SUCCESS);
             return Ok(code);
         }
-        Command::Setup(command) => runtime()?.block_on(setup::run(folder, command, out))?,
+        Command::Setup(command) => build_runtime()?.block_on(setup::run(folder, command, out))?,
         Command::Office(command) => {
-            if runtime()?.block_on(office::run(folder, command, out))? {
+            if build_runtime()?.block_on(office::run(folder, command, out))? {
                 return Ok(ExitCode::from(3));
             }
         }
@@ -146,6 +148,6 @@ fn run(arguments: &Arguments, out: &mut impl Write) -> anyhow::Result<ExitCode> 
     Ok(ExitCode::SUCCESS)
 }
 
-fn runtime() -> anyhow::Result<Runtime> {
-    leasehold_tls::runtime().context("the async runtime can't be started")
+fn build_runtime() -> anyhow::Result<Runtime> {
+    leasehold_tls::build_runtime().context("the async runtime can't be started")
 }

@@ -11,18 +11,19 @@ use axum::routing::get;
 use clap::Args;
 use leasehold_host::LogQueue;
 use leasehold_tls::{
-    Limits, Listener, ListenerKind, OpenFiles, ServerTls, TlsFiles, Transport, serve_http,
+    Listener, ListenerKind, ListenerLimits, OpenFileBudget, ServerTls, TlsFiles, Transport,
+    serve_http,
 };
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
-use crate::office::Folder;
-use crate::service::clients::Clients;
-use crate::service::exchange::Exchange;
+use crate::office::LicenseNodeDir;
+use crate::service::exchange::ReportHandler;
 use crate::service::http;
-use crate::service::silence::Watch;
+use crate::service::rate_limiter::ClientRateLimiter;
+use crate::service::silence::SilenceMonitor;
 use crate::service::vault::Vault;
 
 /// SIGTERM and SIGINT stop the server, after it has answered the requests in progress.
@@ -62,28 +63,28 @@ pub(crate) struct ServeOptions {
 }
 
 pub(crate) async fn serve(
-    folder: &Folder,
+    folder: &LicenseNodeDir,
     options: &ServeOptions,
     log: &LogQueue,
 ) -> anyhow::Result<()> {
     let stop = CancellationToken::new();
-    let store = folder.store().await?;
-    let exchange = Exchange {
+    let store = folder.open_store().await?;
+    let exchange = ReportHandler {
         store: store.clone(),
-        vault: Vault::load(&folder.keys())?,
+        vault: Vault::load(&folder.keys_path())?,
         accepts_test_clusters: options.accept_test_clusters,
     };
-    let watch = Watch {
+    let watch = SilenceMonitor {
         store: store.clone(),
-        after_s: i64::from(options.silent_after) * 3_600,
-        notice: options.notice_command.clone(),
+        silent_after_s: i64::from(options.silent_after) * 3_600,
+        notice_command: options.notice_command.clone(),
     };
-    let usual = [ListenerKind::Exchange, ListenerKind::Http].map(Limits::of);
-    let open_files = OpenFiles::divide(usual, FILES_KEPT);
-    let [limits, metrics_limits] = usual.map(|limits| open_files.fit(limits));
+    let usual = [ListenerKind::Exchange, ListenerKind::Http].map(ListenerLimits::for_kind);
+    let open_files = OpenFileBudget::divide(usual, RESERVED_OPEN_FILES);
+    let [limits, metrics_limits] = usual.map(|limits| open_files.scale_limits(limits));
     let metrics = options
         .metrics
-        .map(|address| metrics_page(address, metrics_limits, log.clone()))
+        .map(|address| bind_metrics_server(address, metrics_limits, log.clone()))
         .transpose()?;
     let (transport, via) = options.transport()?;
     let listener = Listener::bind(ListenerKind::Exchange, options.listen, transport, limits)?;
@@ -93,7 +94,7 @@ pub(crate) async fn serve(
         tokio::spawn(serve_http(listener, pages, stop.clone()));
     }
     tokio::spawn(stop_on_signal(stop.clone())?);
-    let clients = Clients::behind(&options.behind_proxy);
+    let clients = ClientRateLimiter::with_trusted_proxies(&options.behind_proxy);
     serve_http(listener, http::router(exchange, via, clients), stop).await;
     watch.await.context("the search for silent clusters has failed")?;
     store.close().await;
@@ -110,23 +111,23 @@ impl ServeOptions {
         let (ca, certificate, key) = (self.tls_ca.clone(), certificate.clone(), key.clone());
         let files = TlsFiles { ca, certificate, key, revoked: None };
         let tls = ServerTls::open(ListenerKind::Exchange, files, false)?;
-        tokio::spawn(follow(tls.clone()));
+        tokio::spawn(watch_certificate_files(tls.clone()));
         Ok((Transport::Tls(tls), "https"))
     }
 }
 
 /// Reads the certificate again when its files change, so that a renewed certificate needs no
 /// restart.
-async fn follow(tls: std::sync::Arc<ServerTls>) {
-    tls.credentials().follow(CancellationToken::new()).await;
+async fn watch_certificate_files(tls: std::sync::Arc<ServerTls>) {
+    tls.credentials().watch_files(CancellationToken::new()).await;
 }
 
 /// Open files that connections can't take: for the database, certificates and the notice command.
-const FILES_KEPT: usize = 64;
+const RESERVED_OPEN_FILES: usize = 64;
 
-fn metrics_page(
+fn bind_metrics_server(
     address: SocketAddr,
-    limits: Limits,
+    limits: ListenerLimits,
     log: LogQueue,
 ) -> anyhow::Result<(Listener, Router)> {
     let handle = PrometheusBuilder::new().install_recorder().context("metrics can't be kept")?;

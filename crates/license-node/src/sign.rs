@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use leasehold_terms::entitlement::{Entitlement, LicenseSet, Unverified, key_id};
+use leasehold_terms::entitlement::{Entitlement, LicenseSet, UnverifiedEntitlement, key_id};
 use leasehold_terms::limits::ENTITLEMENT_BYTES_MAX;
 use leasehold_terms::names::{ClusterId, SiteName};
 
@@ -20,7 +20,7 @@ pub(crate) fn sign(
 ) -> anyhow::Result<()> {
     let key = keys::read_private(key)?;
     let entitlement = draft::read(input, cluster)?;
-    let envelope = entitlement.seal(&key);
+    let envelope = entitlement.sign(&key);
     // Checks the signed entitlement as a cluster will check it, before it leaves this machine.
     let public = key.verifying_key().to_bytes();
     Entitlement::open(&envelope, &[public], entitlement.cluster, None)
@@ -38,7 +38,7 @@ pub(crate) fn show(path: &Path, trust: &[PathBuf], out: &mut impl Write) -> anyh
         .collect::<anyhow::Result<Vec<_>>>()?;
     let envelope = read_envelope(path)?;
     let in_file = || path.display().to_string();
-    let Unverified { entitlement, key_ids } =
+    let UnverifiedEntitlement { entitlement, key_ids } =
         Entitlement::decode_unverified(&envelope).with_context(in_file)?;
 
     writeln!(out, "{} names key {}", path.display(), key_ids.join(", "))?;
@@ -77,7 +77,7 @@ fn write_summary(entitlement: &Entitlement, out: &mut impl Write) -> anyhow::Res
 }
 
 fn write_set(set: &LicenseSet, out: &mut impl Write) -> anyhow::Result<()> {
-    writeln!(out, "\n  {} set {}, {}", set.kind, set.name, place(set))?;
+    writeln!(out, "\n  {} set {}, {}", set.kind, set.name, describe_placement(set))?;
     writeln!(
         out,
         "    {} to {}, maintenance until {}",
@@ -93,7 +93,7 @@ fn write_set(set: &LicenseSet, out: &mut impl Write) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn place(set: &LicenseSet) -> String {
+fn describe_placement(set: &LicenseSet) -> String {
     let home = match &set.home {
         Some(site) => format!("at home in {site}"),
         None => "floating".to_owned(),

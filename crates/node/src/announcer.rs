@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_core::ledger::Level;
-use leasehold_core::ledger::command::{Announcement, Command, Outcome, Refusal};
+use leasehold_core::ledger::command::{Announcement, Command, CommandOutcome, CommandRefusal};
 
-use crate::actors::reach::Reach;
+use crate::actors::node_context::NodeContext;
 
 /// The time between two attempts to announce. The first attempts may fail, because a node that
 /// starts needs some seconds to find the leader, and a new node is not a member yet.
-const RETRY_EVERY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct Announcer {
-    pub(crate) reach: Reach,
+    pub(crate) context: NodeContext,
     pub(crate) announcement: Announcement,
 }
 
@@ -25,7 +25,7 @@ impl Announcer {
     /// The cluster is at a format level that this version can't apply, so the node must end. The
     /// node might not learn this from the log, because it can't read log entries of that level.
     pub async fn run(self, stop: CancellationToken) -> Result<(), BoxError> {
-        let mut ticks = tokio::time::interval(RETRY_EVERY);
+        let mut ticks = tokio::time::interval(RETRY_INTERVAL);
         loop {
             tokio::select! {
                 biased;
@@ -40,21 +40,23 @@ impl Announcer {
     }
 
     fn is_member(&self) -> bool {
-        let Reach { node, consensus, .. } = &self.reach;
+        let NodeContext { node, consensus, .. } = &self.context;
         consensus.read(|replica| replica.ledger.node(*node).is_some_and(|member| !member.removed))
     }
 
     /// Returns whether the ledger has the announcement.
-    async fn announce(&self) -> Result<bool, Refusal> {
-        let (node, mut announcement) = (self.reach.node, self.announcement.clone());
-        let level = self.reach.consensus.read(|replica| replica.ledger.level());
+    async fn announce(&self) -> Result<bool, CommandRefusal> {
+        let (node, mut announcement) = (self.context.node, self.announcement.clone());
+        let level = self.context.consensus.read(|replica| replica.ledger.level());
         // The old flag is a `--moved` or `--restored` that an earlier start has already applied.
         // Below format level 2, the ledger refuses an announcement that reports one.
-        announcement.has_old_flag &= level >= Level(2);
-        let outcomes = self.reach.propose(vec![Command::Announce { node, announcement }]).await;
+        announcement.has_stale_start_flag &= level >= Level(2);
+        let outcomes = self.context.propose(vec![Command::Announce { node, announcement }]).await;
         match outcomes.as_deref() {
-            Ok([Outcome::Refused(refusal @ Refusal::TooOld { .. })]) => Err(refusal.clone()),
-            Ok([Outcome::Done]) => Ok(true),
+            Ok([CommandOutcome::Refused(refusal @ CommandRefusal::TooOld { .. })]) => {
+                Err(refusal.clone())
+            }
+            Ok([CommandOutcome::Done]) => Ok(true),
             Ok(_) | Err(_) => Ok(false),
         }
     }

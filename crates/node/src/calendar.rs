@@ -11,7 +11,7 @@ pub struct Calendar(TimeZone);
 
 /// A part of the calendar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unit {
+pub(crate) enum CalendarUnit {
     Month,
     Day,
     /// So many seconds, an hour at most.
@@ -27,36 +27,36 @@ impl Default for Calendar {
 
 /// Work that an engine reports this late at most belongs to the day on which it began. If later work
 /// spans midnight, its day is not known.
-const PLACED_WITHIN_MS: u64 = 600_000;
+const MAX_AGE_ACROSS_MIDNIGHT_MS: u64 = 600_000;
 
 impl Calendar {
     /// The calendar of a time zone, such as `Europe/Berlin`. `None`: there is no such time zone.
     #[must_use]
-    pub fn of(time_zone: &str) -> Option<Self> {
+    pub fn for_time_zone(time_zone: &str) -> Option<Self> {
         TimeZone::get(time_zone).ok().map(Self)
     }
 
     /// The name of the time zone.
-    pub(crate) fn name(&self) -> &str {
+    pub(crate) fn time_zone_name(&self) -> &str {
         self.0.iana_name().unwrap_or("UTC")
     }
 
     /// The Unix time of a day or a time of this calendar, such as `2026-12-24` or
     /// `2026-12-24T14:30`.
-    pub(crate) fn unix_s(&self, text: &str) -> Option<i64> {
+    pub(crate) fn parse_unix_s(&self, text: &str) -> Option<i64> {
         let at: DateTime = text.parse().ok()?;
         Some(self.0.to_timestamp(at).ok()?.as_second())
     }
 
     /// When the minute, hour, day or month began that contains this Unix time. `None`: the time is
     /// out of range.
-    pub(crate) fn beginning(&self, unit: Unit, unix_s: i64) -> Option<i64> {
+    pub(crate) fn start_of(&self, unit: CalendarUnit, unix_s: i64) -> Option<i64> {
         let at = self.0.to_datetime(Timestamp::from_second(unix_s).ok()?);
         let began = match unit {
-            Unit::Month => at.date().first_of_month().to_datetime(Time::midnight()),
-            Unit::Day => at.date().to_datetime(Time::midnight()),
+            CalendarUnit::Month => at.date().first_of_month().to_datetime(Time::midnight()),
+            CalendarUnit::Day => at.date().to_datetime(Time::midnight()),
             // Clocks are set forward and back by whole quarters of an hour.
-            Unit::Seconds(length_s) => {
+            CalendarUnit::Seconds(length_s) => {
                 let into = i64::from(at.minute()) * 60 + i64::from(at.second());
                 return Some(unix_s - into % length_s);
             }
@@ -77,7 +77,7 @@ impl Calendar {
     fn day_of_work_until(&self, now: Timestamp, age_ms: u64) -> Option<Date> {
         let age = SignedDuration::from_millis(i64::try_from(age_ms).ok()?);
         let began_on = self.day_at(now.checked_sub(age).ok()?);
-        let is_placed = age_ms <= PLACED_WITHIN_MS || began_on == self.day_at(now);
+        let is_placed = age_ms <= MAX_AGE_ACROSS_MIDNIGHT_MS || began_on == self.day_at(now);
         began_on.filter(|_| is_placed)
     }
 
@@ -94,27 +94,27 @@ mod tests {
 
     #[test]
     fn days_and_months_begin_at_midnight_of_the_customer() {
-        let berlin = Calendar::of("Europe/Berlin").unwrap();
+        let berlin = Calendar::for_time_zone("Europe/Berlin").unwrap();
         let at = |text: &str| text.parse::<Timestamp>().unwrap().as_second();
         let time = at("2026-10-25T13:47:05Z");
         for (unit, began) in [
-            (Unit::Seconds(60), "2026-10-25T13:47:00Z"),
-            (Unit::Seconds(900), "2026-10-25T13:45:00Z"),
-            (Unit::Seconds(3_600), "2026-10-25T13:00:00Z"),
+            (CalendarUnit::Seconds(60), "2026-10-25T13:47:00Z"),
+            (CalendarUnit::Seconds(900), "2026-10-25T13:45:00Z"),
+            (CalendarUnit::Seconds(3_600), "2026-10-25T13:00:00Z"),
             // On this day, summer time ended.
-            (Unit::Day, "2026-10-24T22:00:00Z"),
-            (Unit::Month, "2026-09-30T22:00:00Z"),
+            (CalendarUnit::Day, "2026-10-24T22:00:00Z"),
+            (CalendarUnit::Month, "2026-09-30T22:00:00Z"),
         ] {
-            assert_eq!(berlin.beginning(unit, time), Some(at(began)), "{unit:?}");
+            assert_eq!(berlin.start_of(unit, time), Some(at(began)), "{unit:?}");
         }
-        assert_eq!(berlin.unix_s("2026-10-25T14:00"), Some(at("2026-10-25T13:00:00Z")));
-        assert_eq!(berlin.unix_s("2026-10-25"), Some(at("2026-10-24T22:00:00Z")));
-        assert_eq!((berlin.unix_s("soon"), berlin.name()), (None, "Europe/Berlin"));
+        assert_eq!(berlin.parse_unix_s("2026-10-25T14:00"), Some(at("2026-10-25T13:00:00Z")));
+        assert_eq!(berlin.parse_unix_s("2026-10-25"), Some(at("2026-10-24T22:00:00Z")));
+        assert_eq!((berlin.parse_unix_s("soon"), berlin.time_zone_name()), (None, "Europe/Berlin"));
     }
 
     #[test]
     fn work_belongs_to_the_customers_day_unless_it_spans_midnight_and_is_old() {
-        let berlin = Calendar::of("Europe/Berlin").unwrap();
+        let berlin = Calendar::for_time_zone("Europe/Berlin").unwrap();
         // Ten past midnight in Berlin.
         let now: Timestamp = "2026-12-23T23:10:00Z".parse().unwrap();
         let minutes = |minutes: u64| berlin.day_of_work_until(now, minutes * 60_000);
@@ -124,6 +124,6 @@ mod tests {
         let now = now - SignedDuration::from_mins(5);
         let day = berlin.day_of_work_until(now, 9 * 60_000).map(|day| day.to_string());
         assert_eq!(day, yesterday);
-        assert!(Calendar::of("Europe/Nowhere").is_none());
+        assert!(Calendar::for_time_zone("Europe/Nowhere").is_none());
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use leasehold_core::id::{NodeId, Words};
+use leasehold_core::id::{NodeId, ShortText};
 use leasehold_host::DependencyHealth;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,7 +27,7 @@ pub(crate) enum Dependency {
 
 /// The cause of each failure, by [`Dependency::name`]. Nodes send this to the leader, so it may have
 /// names that only a newer version knows.
-pub(crate) type Failures = BTreeMap<Words, Words>;
+pub(crate) type DependencyFailures = BTreeMap<ShortText, ShortText>;
 
 /// The health of a node's dependencies. Clones share the list.
 #[derive(Clone, Debug, Default)]
@@ -53,15 +53,15 @@ impl Dependency {
 
     /// The value of the label `dependency`.
     pub(crate) fn name(self) -> &'static str {
-        self.texts().0
+        self.name_and_symptom().0
     }
 
     /// What the node can't do while this fails, such as `can't write its log`.
     pub(crate) fn symptom(self) -> &'static str {
-        self.texts().1
+        self.name_and_symptom().1
     }
 
-    fn texts(self) -> (&'static str, &'static str) {
+    fn name_and_symptom(self) -> (&'static str, &'static str) {
         match self {
             Self::Resolver => ("resolver", "can't rely on DNS"),
             Self::Log => ("log", "can't write its log to standard error"),
@@ -93,32 +93,37 @@ impl Dependencies {
 
     /// Adds a health that exists already. A dependency may have several.
     pub(crate) fn add(&self, dependency: Dependency, health: &DependencyHealth) {
-        self.list().push((dependency, health.clone()));
+        self.lock().push((dependency, health.clone()));
     }
 
     /// The dependencies that fail now, each with its cause.
     pub(crate) fn failing(&self) -> BTreeMap<Dependency, String> {
-        let list = self.list();
+        let list = self.lock();
         list.iter()
             .filter_map(|(dependency, health)| Some((*dependency, health.failure()?)))
             .collect()
     }
 
     /// The same, for other nodes.
-    pub(crate) fn report(&self) -> Failures {
+    pub(crate) fn report(&self) -> DependencyFailures {
         let failing = self.failing().into_iter();
         failing
-            .map(|(dependency, cause)| (Words::of(dependency.name()), Words::of(&cause)))
+            .map(|(dependency, cause)| {
+                (ShortText::from_text_lossy(dependency.name()), ShortText::from_text_lossy(&cause))
+            })
             .collect()
     }
 
-    fn list(&self) -> MutexGuard<'_, Vec<(Dependency, DependencyHealth)>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<(Dependency, DependencyHealth)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A warning for each failure at `node`.
-pub(crate) fn warnings(node: NodeId, failures: &Failures) -> impl Iterator<Item = String> {
+pub(crate) fn warnings(
+    node: NodeId,
+    failures: &DependencyFailures,
+) -> impl Iterator<Item = String> {
     failures.iter().map(move |(name, cause)| {
         let known = Dependency::ALL.into_iter().find(|known| known.name() == name.as_str());
         let symptom = known.map_or("has a dependency that fails", Dependency::symptom);

@@ -2,11 +2,11 @@
 
 use std::fs;
 
-use leasehold_core::exchange::Host;
+use leasehold_core::exchange::ReportedHost;
 
 /// Collects the facts. A fact that can't be read stays empty or 0.
 #[must_use]
-pub(crate) fn host() -> Host {
+pub(crate) fn collect_host_info() -> ReportedHost {
     let release = fs::read_to_string("/etc/os-release").unwrap_or_default();
     let field = |name: &str| {
         let value = release.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
@@ -16,7 +16,7 @@ pub(crate) fn host() -> Host {
     let cpus = std::thread::available_parallelism().map_or(0, |cpus| cpus.get());
     let cpus = u32::try_from(cpus).unwrap_or(u32::MAX);
     let arch = std::env::consts::ARCH;
-    Host::new(&field("ID"), &field("VERSION_ID"), &kernel, arch, cpus, memory_bytes())
+    ReportedHost::new(&field("ID"), &field("VERSION_ID"), &kernel, arch, cpus, memory_bytes())
 }
 
 /// The memory of the machine, or of its container if that has a lower limit.

@@ -10,14 +10,14 @@
 //! | [`services`] | gRPC services in front of the actors, for engines, operators and other nodes |
 //! | `survey` | what operators ask all nodes: who holds licenses, and who was denied |
 //! | `doctor` | network diagnostics: checks the paths to the other nodes and to the vendor |
-//! | [`founding`] | founding a cluster |
+//! | [`bootstrap`] | founding a cluster |
 //! | [`membership`] | joining a cluster, and changing its members |
 //! | [`announcer`] | what a node reports about itself to the cluster at each start |
-//! | [`actors`] | desk, steward, courier and others; [`actors::reach`] finds the leader |
+//! | [`actors`] | grantor, allocator, vendor sync and others; [`actors::reach`] finds the leader |
 //! | [`peers`] | connections and requests to the other nodes |
-//! | `observations` | what a node observes in addition to its desk, for its reports |
+//! | `observations` | what a node observes in addition to its grantor, for its reports |
 //! | `dependencies` | the things around a node that may fail by themselves, such as the resolver |
-//! | `own_addresses` | checks that the addresses that a node announces lead to it |
+//! | `address_check` | checks that the addresses that a node announces lead to it |
 //! | `retry` | repeats operators' orders until an election is over |
 //! | [`http`] | metrics and health |
 //! | [`config`] | the configuration file |
@@ -27,13 +27,13 @@
 //! [`node::Certificates`].
 
 pub mod actors;
+mod address_check;
 pub mod announcer;
+pub mod bootstrap;
 pub mod calendar;
 pub mod config;
 mod dependencies;
 mod doctor;
-mod expulsion;
-pub mod founding;
 mod host;
 pub mod http;
 mod liveness;
@@ -41,9 +41,9 @@ pub mod member;
 pub mod membership;
 pub mod node;
 mod observations;
-mod own_addresses;
 pub mod peers;
 mod random;
+mod removal_signal;
 mod retry;
 #[cfg(test)]
 mod scale;
@@ -53,7 +53,9 @@ pub mod services;
 mod survey;
 pub mod testing;
 
-pub use leasehold_consensus::Skip;
-pub use leasehold_storage::{Kept, create_files_for_owner_only, read_usage};
+pub use leasehold_consensus::EntrySkip;
+pub use leasehold_storage::{StoredJournal, create_files_for_owner_only, read_usage};
 use leasehold_tls as tls;
-pub use node::{Certificates, Node, RunError, Start, StartError, check_files, stay_removed};
+pub use node::{
+    Certificates, Node, RunError, StartError, StartOptions, check_files, serve_as_removed,
+};

@@ -1,6 +1,6 @@
 //! Ends a node in which a loop that granting needs hangs.
 //!
-//! Such a node harms the others: if the steward hangs at a leader whose Raft core still runs, every
+//! Such a node harms the others: if the allocator hangs at a leader whose Raft core still runs, every
 //! node loses its lease within 10 s. Only loops are watched, never their results. So a lost quorum, a
 //! drain, a fence or missing units don't count as a hang.
 
@@ -8,23 +8,23 @@ use std::io;
 use std::time::Duration;
 
 use leasehold_consensus::Consensus;
-use leasehold_host::{LogQueue, Silence, Watchdog};
+use leasehold_host::{LogQueue, LoopStall, Watchdog};
 
-use crate::http::{RESPONSIVE, Readiness};
+use crate::http::{RESPONSIVE_CHECK, Readiness};
 
 /// After this silence of a loop, all health checks fail. A step of a loop takes milliseconds.
-const FAILS_AFTER: Duration = Duration::from_secs(3);
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(3);
 /// After this silence, the process ends. So the others have a new leader before their leases end.
-const ENDS_AFTER: Duration = Duration::from_secs(5);
+const ABORT_AFTER: Duration = Duration::from_secs(5);
 /// The same while the data disk stalls, because loops may wait for it. Consensus ends the process
 /// after 10 s of that, with a message about the disk.
-const ENDS_AFTER_DISK_STALL: Duration = Duration::from_secs(12);
+const ABORT_AFTER_DISK_STALL: Duration = Duration::from_secs(12);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum LivenessVerdict {
     Responsive,
     Unresponsive,
-    MustEnd,
+    MustAbort,
 }
 
 /// Starts the checks. They have a thread of their own, so they need no runtime that may hang.
@@ -37,16 +37,18 @@ pub(crate) fn start(
     readiness: Readiness,
     log: Option<LogQueue>,
 ) -> io::Result<()> {
-    readiness.set(RESPONSIVE, true, "yes");
+    readiness.set(RESPONSIVE_CHECK, true, "yes");
     let mut has_disk_stalled = false;
-    watchdog.start(move |Silence { name, lasted }| {
+    watchdog.start(move |LoopStall { name, duration: lasted }| {
         // A loop needs a moment to resume after the disk has answered, so this stays set until then.
         has_disk_stalled =
-            lasted >= FAILS_AFTER && (has_disk_stalled || consensus.is_disk_stalled());
-        match judge(lasted, has_disk_stalled) {
-            Verdict::Responsive => readiness.set(RESPONSIVE, true, "yes"),
-            Verdict::Unresponsive => readiness.set(RESPONSIVE, false, format!("{name} hangs")),
-            Verdict::MustEnd => {
+            lasted >= UNRESPONSIVE_AFTER && (has_disk_stalled || consensus.is_disk_stalled());
+        match classify_silence(lasted, has_disk_stalled) {
+            LivenessVerdict::Responsive => readiness.set(RESPONSIVE_CHECK, true, "yes"),
+            LivenessVerdict::Unresponsive => {
+                readiness.set(RESPONSIVE_CHECK, false, format!("{name} hangs"))
+            }
+            LivenessVerdict::MustAbort => {
                 tracing::error!(
                     actor = name,
                     ?lasted,
@@ -61,14 +63,14 @@ pub(crate) fn start(
     })
 }
 
-fn judge(silence: Duration, has_disk_stalled: bool) -> Verdict {
-    let ends_after = if has_disk_stalled { ENDS_AFTER_DISK_STALL } else { ENDS_AFTER };
+fn classify_silence(silence: Duration, has_disk_stalled: bool) -> LivenessVerdict {
+    let ends_after = if has_disk_stalled { ABORT_AFTER_DISK_STALL } else { ABORT_AFTER };
     if silence >= ends_after {
-        Verdict::MustEnd
-    } else if silence >= FAILS_AFTER {
-        Verdict::Unresponsive
+        LivenessVerdict::MustAbort
+    } else if silence >= UNRESPONSIVE_AFTER {
+        LivenessVerdict::Unresponsive
     } else {
-        Verdict::Responsive
+        LivenessVerdict::Responsive
     }
 }
 
@@ -79,15 +81,15 @@ mod tests {
     #[test]
     fn checks_fail_before_the_process_ends_and_a_stalled_disk_keeps_its_own_limit() {
         let rows = [
-            (2, false, Verdict::Responsive),
-            (3, false, Verdict::Unresponsive),
-            (5, false, Verdict::MustEnd),
-            (10, true, Verdict::Unresponsive),
-            (12, true, Verdict::MustEnd),
+            (2, false, LivenessVerdict::Responsive),
+            (3, false, LivenessVerdict::Unresponsive),
+            (5, false, LivenessVerdict::MustAbort),
+            (10, true, LivenessVerdict::Unresponsive),
+            (12, true, LivenessVerdict::MustAbort),
         ];
         for (seconds, has_disk_stalled, expected) in rows {
             assert_eq!(
-                judge(Duration::from_secs(seconds), has_disk_stalled),
+                classify_silence(Duration::from_secs(seconds), has_disk_stalled),
                 expected,
                 "{seconds}"
             );

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use leasehold_clock::Clock;
-use leasehold_cloud::RefusedPassword;
-use leasehold_consensus::{Certified, Consensus, Peer};
+use leasehold_cloud::RejectedProxyCredentials;
+use leasehold_consensus::{Consensus, Peer, PeerCertificateExtractor};
 use leasehold_core::ledger::cloud::DAY_MS;
 use leasehold_core::ledger::command::Announcement;
 use leasehold_core::time::{Moment, Timings};
@@ -15,33 +15,33 @@ use leasehold_proto::internal::v1::history_server::HistoryServer;
 use leasehold_proto::internal::v1::membership_server::MembershipServer;
 use leasehold_proto::internal::v1::steward_server::StewardServer;
 use leasehold_proto::internal::v1::survey_server::SurveyServer;
-use leasehold_storage::Stamped;
+use leasehold_storage::MembershipStore;
 use tokio::sync::Mutex;
 use tonic::service::Routes;
 
+use crate::actors::allocator::AllocatorTask;
+use crate::actors::allocator::handle::allocator_mailbox;
 use crate::actors::audit::{AuditInbox, audit_mailbox};
-use crate::actors::desk::handle::{DeskHandle, desk_mailbox};
-use crate::actors::desk::{DeskIdentity, DeskTask};
+use crate::actors::grantor::handle::{GrantorHandle, grantor_mailbox};
+use crate::actors::grantor::{GrantorIdentity, GrantorTask};
 use crate::actors::history::{HistoryInbox, history_mailbox};
 use crate::actors::journal::{JournalInbox, journal_mailbox};
-use crate::actors::proposals::{ProposalsTask, proposals};
-use crate::actors::reach::Reach;
-use crate::actors::steward::StewardTask;
-use crate::actors::steward::handle::steward_mailbox;
+use crate::actors::node_context::NodeContext;
+use crate::actors::proposals::{ProposalsTask, proposals_actor};
 use crate::announcer::Announcer;
+use crate::bootstrap::Bootstrapper;
 use crate::calendar::Calendar;
-use crate::expulsion::Expulsion;
-use crate::founding::Founder;
 use crate::membership::Membership;
 use crate::observations::Observations;
 use crate::peers::{Dialer, Peers};
+use crate::removal_signal::RemovalSignal;
 use crate::services::members::MembershipService;
 use crate::services::peers::PeerService;
 
 /// What a member is made of.
-pub struct Materials {
+pub struct MemberParts {
     pub peer: Peer,
-    pub identity: DeskIdentity,
+    pub identity: GrantorIdentity,
     /// Whether this node is a restored copy that never reports to the vendor.
     pub is_rehearsal: bool,
     pub clock: Clock,
@@ -49,22 +49,22 @@ pub struct Materials {
     pub consensus: Consensus,
     pub dialer: Dialer,
     /// Records on disk whether the node founds, joins or belongs to a cluster.
-    pub directory: Arc<Mutex<dyn Stamped>>,
+    pub directory: Arc<Mutex<dyn MembershipStore>>,
 }
 
 /// The handles of a member's parts; cheap to clone.
 #[derive(Clone)]
 pub struct Member {
     pub consensus: Consensus,
-    pub desk: DeskHandle,
+    pub grantor: GrantorHandle,
     pub membership: Membership,
-    pub(crate) reach: Reach,
+    pub(crate) context: NodeContext,
 }
 
 /// The actors behind the handles. The caller runs them.
-pub struct Tasks {
-    pub desk: DeskTask,
-    pub steward: StewardTask,
+pub struct MemberTasks {
+    pub grantor: GrantorTask,
+    pub allocator: AllocatorTask,
     pub proposals: ProposalsTask,
     /// The mailbox of the journal actor. The node makes that actor, because it opens the
     /// journal's disk. Simulated members run without a journal actor.
@@ -77,8 +77,8 @@ pub struct Tasks {
 impl Member {
     /// Makes all handles first, then the actors that use them.
     #[must_use]
-    pub fn new(materials: Materials) -> (Self, Tasks) {
-        let Materials {
+    pub fn new(materials: MemberParts) -> (Self, MemberTasks) {
+        let MemberParts {
             peer,
             identity,
             is_rehearsal,
@@ -88,34 +88,34 @@ impl Member {
             dialer,
             directory,
         } = materials;
-        let node = identity.desk.node;
+        let node = identity.config.node;
         let restored = identity.lost_checkout_ttl_ms.map(|_| identity.process);
-        let (proposals, proposals_task) = proposals(consensus.clone());
-        let (steward, steward_inbox) = steward_mailbox();
-        let (desk, desk_inbox) = desk_mailbox();
+        let (proposals, proposals_task) = proposals_actor(consensus.clone());
+        let (allocator, allocator_inbox) = allocator_mailbox();
+        let (grantor, grantor_inbox) = grantor_mailbox();
         let (journal, journal_inbox) = journal_mailbox();
         let (audit, audit_inbox) = audit_mailbox();
         let (history, history_inbox) = history_mailbox();
-        let reach = Reach {
+        let reach = NodeContext {
             node,
             clock: clock.clone(),
             is_rehearsal,
-            refused_password: RefusedPassword::default(),
+            refused_password: RejectedProxyCredentials::default(),
             consensus: consensus.clone(),
             proposals,
-            steward,
-            desk: desk.clone(),
+            allocator,
+            grantor: grantor.clone(),
             journal,
             audit,
             history,
             peers: Peers::new(consensus.clone(), dialer.clone()),
-            expulsion: Expulsion::default(),
-            observations: Observations::new(identity.desk.site.clone(), Moment(clock.now())),
+            removal_signal: RemovalSignal::default(),
+            observations: Observations::new(identity.config.site.clone(), Moment(clock.now())),
             calendar,
         };
-        let tasks = Tasks {
-            desk: DeskTask::new(desk_inbox, identity, clock.clone(), reach.clone()),
-            steward: StewardTask::new(steward_inbox, clock, reach.clone()),
+        let tasks = MemberTasks {
+            grantor: GrantorTask::new(grantor_inbox, identity, clock.clone(), reach.clone()),
+            allocator: AllocatorTask::new(allocator_inbox, clock, reach.clone()),
             proposals: proposals_task,
             journal: journal_inbox,
             audit: audit_inbox,
@@ -127,23 +127,23 @@ impl Member {
             consensus: consensus.clone(),
             dialer,
             directory,
-            reach: reach.clone(),
-            restored,
-            changing: Arc::default(),
+            context: reach.clone(),
+            restored_process: restored,
+            change_lock: Arc::default(),
             is_stopping: Arc::default(),
         };
-        (Self { consensus, desk, membership, reach }, tasks)
+        (Self { consensus, grantor, membership, context: reach }, tasks)
     }
 
     /// The services for other nodes. `certified` reads a sender's identity from its certificate.
-    pub fn peer_services(&self, certified: Certified) -> Routes {
+    pub fn peer_services(&self, certified: PeerCertificateExtractor) -> Routes {
         let membership = self.membership.clone();
         let joiner = membership.clone();
         let record_admission = Arc::new(move |cluster, generation| {
             let joiner = joiner.clone();
-            Box::pin(async move { joiner.admitted(cluster, generation).await }) as _
+            Box::pin(async move { joiner.record_admission(cluster, generation).await }) as _
         });
-        let peers = PeerService { reach: self.reach.clone() };
+        let peers = PeerService { context: self.context.clone() };
         let members = MembershipService { peers: peers.clone(), membership };
         Routes::new(self.consensus.peer_service(certified, record_admission))
             .add_service(StewardServer::new(peers.clone()))
@@ -156,26 +156,26 @@ impl Member {
     /// Makes the actor that announces this start to the cluster.
     #[must_use]
     pub fn announcer(&self, announcement: Announcement) -> Announcer {
-        Announcer { reach: self.reach.clone(), announcement }
+        Announcer { context: self.context.clone(), announcement }
     }
 
     /// Makes the founder of a cluster with this node as its first member. `timings` are used if
     /// the operator gives none.
     #[must_use]
-    pub fn founder(&self, timings: Timings) -> Founder {
-        Founder {
-            node: self.reach.node,
+    pub fn bootstrapper(&self, timings: Timings) -> Bootstrapper {
+        Bootstrapper {
+            node: self.context.node,
             peer: self.membership.peer.clone(),
-            timings,
+            default_timings: timings,
             contact_day_ms: DAY_MS,
             consensus: self.consensus.clone(),
-            proposals: self.reach.proposals.clone(),
+            proposals: self.context.proposals.clone(),
             directory: Arc::clone(&self.membership.directory),
         }
     }
 
     /// Waits until the cluster removes this node, and returns the reason.
-    pub async fn expelled(&self) -> String {
-        self.reach.expulsion.reason().await
+    pub async fn wait_until_removed(&self) -> String {
+        self.context.removal_signal.wait().await
     }
 }

@@ -1,32 +1,32 @@
-//! What a node observes in addition to its desk, for its reports to the leader.
+//! What a node observes in addition to its grantor, for its reports to the leader.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use leasehold_core::desk::message::{DeskReport, RejectedEngines};
-use leasehold_core::id::{SiteName, Words};
+use leasehold_core::grantor::message::{GrantorReport, RejectedEngines};
+use leasehold_core::id::{ShortText, SiteName};
 use leasehold_core::time::Moment;
 use leasehold_terms::certificate::CertificateExpiry;
 
 use crate::dependencies::Dependencies;
-use crate::tls::Rejected;
+use crate::tls::RejectedClient;
 
 /// Which engines ask this node or are rejected, and the state of its certificate and disk. Clones share the state.
 #[derive(Clone, Debug)]
 pub(crate) struct Observations {
-    inner: Arc<Inner>,
+    inner: Arc<ObservationsInner>,
     pub(crate) dependencies: Dependencies,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct ObservationsInner {
     /// When an engine of a site last asked this node.
     engine_sites: Mutex<BTreeMap<SiteName, Moment>>,
     /// The earliest expiry as Unix time, and the most urgent certificate.
     certificates: Mutex<(u64, Option<CertificateExpiry>)>,
     /// Addresses of this node at which it can't be reached, each in a sentence.
-    wrong_addresses: Mutex<Vec<Words>>,
+    wrong_addresses: Mutex<Vec<ShortText>>,
     disk_sync_us: Mutex<Option<u64>>,
     rejected_engines: Mutex<Vec<RejectedEngines>>,
 }
@@ -38,7 +38,7 @@ impl Observations {
         let engine_sites = Mutex::new(BTreeMap::from([(site, now)]));
         let (certificates, wrong_addresses, disk_sync_us, rejected_engines) = Default::default();
         Self {
-            inner: Arc::new(Inner {
+            inner: Arc::new(ObservationsInner {
                 engine_sites,
                 certificates,
                 wrong_addresses,
@@ -51,7 +51,12 @@ impl Observations {
 
     /// Notes that an engine of `site` asks this node. An engine may name any site, so only those
     /// that `is_known` accepts are kept.
-    pub(crate) fn note_engine(&self, now: Moment, site: &str, is_known: impl Fn(&str) -> bool) {
+    pub(crate) fn record_engine_site(
+        &self,
+        now: Moment,
+        site: &str,
+        is_known: impl Fn(&str) -> bool,
+    ) {
         if site.is_empty() {
             return;
         }
@@ -69,7 +74,7 @@ impl Observations {
         *self.inner.certificates.lock().unwrap_or_else(PoisonError::into_inner) = first;
     }
 
-    pub(crate) fn set_wrong_addresses(&self, wrong: Vec<Words>) {
+    pub(crate) fn set_wrong_addresses(&self, wrong: Vec<ShortText>) {
         *self.inner.wrong_addresses.lock().unwrap_or_else(PoisonError::into_inner) = wrong;
     }
 
@@ -78,17 +83,20 @@ impl Observations {
         *self.inner.disk_sync_us.lock().unwrap_or_else(PoisonError::into_inner) = us;
     }
 
-    pub(crate) fn set_rejected_engines(&self, rejected: Vec<Rejected>) {
-        let rejected = rejected.into_iter().map(|Rejected { address, reason, why, times }| {
-            let [address, reason, why] = [&address.to_string(), reason, &why].map(Words::of);
-            RejectedEngines { address, reason, why, times }
-        });
+    pub(crate) fn set_rejected_engines(&self, rejected: Vec<RejectedClient>) {
+        let rejected = rejected.into_iter().map(
+            |RejectedClient { address, reason, description: why, count: times }| {
+                let [address, reason, why] =
+                    [&address.to_string(), reason, &why].map(ShortText::from_text_lossy);
+                RejectedEngines { address, reason, why, times }
+            },
+        );
         *self.inner.rejected_engines.lock().unwrap_or_else(PoisonError::into_inner) =
             rejected.collect();
     }
 
-    /// Adds the observations to a report of the desk.
-    pub(crate) fn complete(&self, now: Moment, report: &mut DeskReport) {
+    /// Adds the observations to a report of the grantor.
+    pub(crate) fn add_to_report(&self, now: Moment, report: &mut GrantorReport) {
         let asked = self.engine_sites();
         report.engine_sites =
             asked.iter().map(|(site, at)| (site.clone(), now.since(*at))).collect();
@@ -116,10 +124,10 @@ mod tests {
     fn a_report_says_how_long_ago_engines_of_each_known_site_asked() {
         let observations = Observations::new("east".parse().unwrap(), Moment(1_000));
         for (at, site) in [(2_000, "west"), (3_000, "nowhere"), (4_000, ""), (5_000, "west")] {
-            observations.note_engine(Moment(at), site, |site| site == "west");
+            observations.record_engine_site(Moment(at), site, |site| site == "west");
         }
-        let mut report = DeskReport::default();
-        observations.complete(Moment(6_000), &mut report);
+        let mut report = GrantorReport::default();
+        observations.add_to_report(Moment(6_000), &mut report);
         let asked: Vec<(&str, u64)> =
             report.engine_sites.iter().map(|(site, ms)| (site.as_str(), *ms)).collect();
         assert_eq!(asked, [("east", 5_000), ("west", 1_000)]);

@@ -12,42 +12,42 @@ use tonic::{Code, Status};
 use crate::tls::was_never_connected;
 
 /// How long an order is repeated: the time of a few elections. The operator waits meanwhile.
-const ELECTIONS: Duration = Duration::from_secs(6);
+const RETRY_WINDOW: Duration = Duration::from_secs(6);
 /// How long an order may take in all: the time of the elections and a commit. The command line
 /// waits a little longer, so it gets the result.
-pub(crate) const ORDER_DEADLINE: Duration = Duration::from_secs(9);
+pub(crate) const ORDER_TIMEOUT: Duration = Duration::from_secs(9);
 /// How long a join may take in all. It takes longer than other orders, because the leader connects
 /// back to the new node, which then waits for its admission.
-pub(crate) const JOIN_DEADLINE: Duration = Duration::from_secs(19);
-const ASK_AGAIN_AFTER: Duration = Duration::from_millis(200);
+pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(19);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Marks the response of a node that has certainly done nothing.
-const UNDONE: &str = "leasehold-undone";
+const NOT_EXECUTED_KEY: &str = "leasehold-undone";
 
 /// An `UNAVAILABLE` error which says that certainly nothing was done.
-pub(crate) fn undone(message: impl Into<String>) -> Status {
+pub(crate) fn not_executed(message: impl Into<String>) -> Status {
     let mut marked = MetadataMap::new();
-    marked.insert(UNDONE, MetadataValue::from_static("1"));
+    marked.insert(NOT_EXECUTED_KEY, MetadataValue::from_static("1"));
     Status::with_metadata(Code::Unavailable, message, marked)
 }
 
 /// Whether certainly nothing was done: the response says so, or there was no connection.
-pub(crate) fn is_undone(status: &Status) -> bool {
-    status.metadata().contains_key(UNDONE) || was_never_connected(status)
+pub(crate) fn was_not_executed(status: &Status) -> bool {
+    status.metadata().contains_key(NOT_EXECUTED_KEY) || was_never_connected(status)
 }
 
 /// Whether an order may be repeated after this error. This test is only for orders that do no harm
-/// if they are carried out twice. [`is_undone`] is the test for all others.
+/// if they are carried out twice. [`was_not_executed`] is the test for all others.
 pub(crate) fn is_unavailable(status: &Status) -> bool {
     status.code() == Code::Unavailable
 }
 
 /// Sends a request, and repeats it after each error that `may_repeat` accepts. Nothing is repeated
-/// after the time [`ELECTIONS`]. After `within`, this function stops waiting for an answer.
+/// after the time [`RETRY_WINDOW`]. After `within`, this function stops waiting for an answer.
 ///
 /// # Errors
 /// The last error. `DEADLINE_EXCEEDED` means that it is not known whether the order
 /// was carried out.
-pub(crate) async fn outlast_elections<Answer, Asked>(
+pub(crate) async fn retry_during_election<Answer, Asked>(
     within: Duration,
     may_repeat: fn(&Status) -> bool,
     ask: impl Fn() -> Asked,
@@ -59,8 +59,8 @@ where
     let answered = async {
         loop {
             match ask().await {
-                Err(status) if may_repeat(&status) && began.elapsed() < ELECTIONS => {
-                    tokio::time::sleep(ASK_AGAIN_AFTER).await;
+                Err(status) if may_repeat(&status) && began.elapsed() < RETRY_WINDOW => {
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 answer => return answer,
             }
@@ -83,16 +83,17 @@ mod tests {
     async fn an_order_is_repeated_for_the_time_of_a_few_elections() {
         let asked = AtomicU32::new(0);
         let elected_in_time = async || match asked.fetch_add(1, Ordering::Relaxed) {
-            0..10 => Err(undone("no leader")),
+            0..10 => Err(not_executed("no leader")),
             _ => Ok(()),
         };
-        outlast_elections(ORDER_DEADLINE, is_undone, elected_in_time).await.unwrap();
+        retry_during_election(ORDER_TIMEOUT, was_not_executed, elected_in_time).await.unwrap();
 
         let began = Instant::now();
-        let no_leader = async || Err::<(), _>(undone("no leader"));
-        let given_up = outlast_elections(ORDER_DEADLINE, is_undone, no_leader).await.unwrap_err();
+        let no_leader = async || Err::<(), _>(not_executed("no leader"));
+        let given_up =
+            retry_during_election(ORDER_TIMEOUT, was_not_executed, no_leader).await.unwrap_err();
         assert_eq!(given_up.message(), "no leader");
-        assert!((ELECTIONS..ORDER_DEADLINE).contains(&began.elapsed()), "{:?}", began.elapsed());
+        assert!((RETRY_WINDOW..ORDER_TIMEOUT).contains(&began.elapsed()), "{:?}", began.elapsed());
     }
 
     #[tokio::test(start_paused = true)]
@@ -102,7 +103,7 @@ mod tests {
             asked.fetch_add(1, Ordering::Relaxed);
             Err::<(), _>(Status::unavailable("the connection broke"))
         };
-        outlast_elections(ORDER_DEADLINE, is_undone, lost).await.unwrap_err();
+        retry_during_election(ORDER_TIMEOUT, was_not_executed, lost).await.unwrap_err();
         assert_eq!(asked.into_inner(), 1);
     }
 
@@ -111,7 +112,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_operator_gets_an_error_in_time_if_no_node_answers() {
         let hangs = || std::future::pending::<Result<(), Status>>();
-        let late = outlast_elections(ORDER_DEADLINE, is_undone, hangs).await.unwrap_err();
+        let late = retry_during_election(ORDER_TIMEOUT, was_not_executed, hangs).await.unwrap_err();
         assert_eq!(late.code(), Code::DeadlineExceeded);
     }
 }

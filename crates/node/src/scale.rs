@@ -14,18 +14,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use leasehold_actor::CancellationToken;
-use leasehold_core::desk::message::{DeskReport, PoolUse};
 use leasehold_core::entitlement::{FeatureLine, LicenseSet};
-use leasehold_core::history::{NodeUse, Recorder, Roster};
+use leasehold_core::grantor::message::{GrantorReport, PoolUse};
+use leasehold_core::history::{ClusterRoster, HistoryRecorder, LatestNodeReport};
 use leasehold_core::id::NodeId;
-use leasehold_core::ledger::command::{Action, Command};
+use leasehold_core::ledger::command::{AllocationAction, Command};
 use leasehold_core::ledger::{Ledger, Replica};
 use leasehold_core::units::Units;
-use leasehold_dashboard::{Backend, Services, Sessions};
+use leasehold_dashboard::{AdminServices, DashboardBackend, SessionStore};
 use leasehold_proto::internal::v1::FiguresResponse;
 use leasehold_proto::v1;
-use leasehold_rig::dice::Dice;
-use leasehold_storage::DirectoryState;
+use leasehold_rig::rng::SeededRng;
+use leasehold_storage::MembershipState;
 use prost::Message;
 use rustix::time::{ClockId, clock_gettime};
 use tempfile::TempDir;
@@ -34,18 +34,18 @@ use tokio::net::TcpStream;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, Request, Response};
 
-use crate::actors::history::archive::Archive;
+use crate::actors::history::archive::HistoryArchive;
 use crate::actors::history::archive::tests::{DAY_S, open};
-use crate::actors::history::question;
+use crate::actors::history::query;
 use crate::calendar::Calendar;
-use crate::doctor::kept::KeptRuns;
+use crate::doctor::store::DiagnosticRunStore;
 use crate::node::Certificates;
-use crate::peers::{AgedReport, NodeReports, figures};
-use crate::services::access::least_role;
+use crate::peers::{AgedReport, NodeReports, node_reports};
+use crate::services::access::required_role;
 use crate::services::admin::fixture;
-use crate::services::admin::status::{self, Sources};
-use crate::survey::{Answers, denials, holders};
-use crate::tls::{Limits, Listener, ListenerKind, Transport, serve_http};
+use crate::services::admin::status::{self, StatusSources};
+use crate::survey::{NodeResponses, denials, holders};
+use crate::tls::{Listener, ListenerKind, ListenerLimits, Transport, serve_http};
 
 const NODES: u64 = 100;
 const FEATURE: &str = "engine.voice-0";
@@ -70,23 +70,23 @@ const PAGES: [&str; 14] = [
 #[ignore = "measures a release build: make slow T=scale"]
 async fn a_day_of_a_large_cluster() {
     let home = tempfile::tempdir().unwrap();
-    let replica = Replica { ledger: ledger(), ..Replica::default() };
+    let replica = Replica { ledger: large_ledger(), ..Replica::default() };
     let reports = record_a_day(&mut open(&home), &replica.ledger);
     let files = std::fs::read_dir(home.path().join("history")).unwrap();
     let bytes: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
     println!("a day of history takes {} kB on the disk of each node", bytes / 1_000);
 
-    let node = Arc::new(AskedNode::new(replica, &home, reports));
-    let began = cpu();
+    let node = Arc::new(SimulatedFollower::new(replica, &home, reports));
+    let began = thread_cpu_time();
     node.history(&v1::ShowHistoryRequest { last_s: 86_400, ..Default::default() });
-    println!("the peaks of all features in that day take {:?}", cpu() - began);
-    let (address, cookie) = serve(node).await;
+    println!("the peaks of all features in that day take {:?}", thread_cpu_time() - began);
+    let (address, cookie) = serve_dashboard(node).await;
     for page in PAGES {
         let (mut times, mut bytes) = (Vec::new(), 0);
         for _ in 0..9 {
-            let began = cpu();
-            let answer = exchange(address, &format!("GET {page}"), &cookie, "").await;
-            times.push(cpu() - began);
+            let began = thread_cpu_time();
+            let answer = http_request(address, &format!("GET {page}"), &cookie, "").await;
+            times.push(thread_cpu_time() - began);
             assert!(answer.starts_with("HTTP/1.1 200"), "{page}: {answer}");
             bytes = answer.len();
         }
@@ -97,26 +97,26 @@ async fn a_day_of_a_large_cluster() {
 }
 
 /// The processor time of this thread, which does all the work.
-fn cpu() -> Duration {
+fn thread_cpu_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap()
 }
 
 /// Each node holds units of each feature.
-fn ledger() -> Ledger {
-    let mut ledger = fixture::cluster(&["a", "b", "c", "d", "e"].repeat(20));
+fn large_ledger() -> Ledger {
+    let mut ledger = fixture::cluster_ledger(&["a", "b", "c", "d", "e"].repeat(20));
     let sets = (0..50).map(|set| {
         let feature = |number| format!("engine.voice-{}", 20 * set + number).parse().unwrap();
         let features =
             (0..20).map(|it| FeatureLine { feature: feature(it), units: 30_000 }).collect();
         LicenseSet {
             features,
-            ..fixture::set(&format!("set-{set}"), "2026-01-01", "2028-01-01", 1)
+            ..fixture::production_set(&format!("set-{set}"), "2026-01-01", "2028-01-01", 1)
         }
     });
-    fixture::apply(&mut ledger, &fixture::install(1, sets.collect()));
+    fixture::apply(&mut ledger, &fixture::install_command(1, sets.collect()));
     let units = Units::new(300).unwrap();
-    let draws: Vec<Action> =
-        ledger.pools().keys().map(|pool| Action::Draw { pool: *pool, units }).collect();
+    let draws: Vec<AllocationAction> =
+        ledger.pools().keys().map(|pool| AllocationAction::Draw { pool: *pool, units }).collect();
     for (node, epoch) in ledger.leases().map(|(node, it)| (node, it.epoch)).collect::<Vec<_>>() {
         for (operation, actions) in (1..).zip(draws.chunks(500).map(<[_]>::to_vec)) {
             fixture::apply(&mut ledger, &Command::Operate { node, epoch, operation, actions });
@@ -126,9 +126,10 @@ fn ledger() -> Ledger {
 }
 
 /// Records a day with few calls at night. Returns the last reports.
-fn record_a_day(archive: &mut Archive, ledger: &Ledger) -> NodeReports {
-    let (roster, mut recorder, mut dice) = (Roster::of(ledger), Recorder::default(), Dice::new(7));
-    let report = |epoch| AgedReport { epoch, age_ms: 0, report: DeskReport::default() };
+fn record_a_day(archive: &mut HistoryArchive, ledger: &Ledger) -> NodeReports {
+    let (roster, mut recorder, mut rng) =
+        (ClusterRoster::from_ledger(ledger), HistoryRecorder::default(), SeededRng::new(7));
+    let report = |epoch| AgedReport { epoch, age_ms: 0, report: GrantorReport::default() };
     let mut reports: NodeReports =
         ledger.leases().map(|(node, it)| (node, report(it.epoch))).collect();
     let [mut sampling, mut keeping] = [Duration::ZERO; 2];
@@ -137,26 +138,29 @@ fn record_a_day(archive: &mut Archive, ledger: &Ledger) -> NodeReports {
         for known in reports.values_mut() {
             let next = (1..).zip(ledger.pools().keys()).map(|(rank, pool)| {
                 let calls = if is_day { 200_000 } else { 20_000 } / rank;
-                let in_use =
-                    after_half_a_minute(&mut dice, known.report.pools.of(*pool).in_use, calls);
+                let in_use = after_half_a_minute(
+                    &mut rng,
+                    known.report.pools.get_or_default(*pool).in_use,
+                    calls,
+                );
                 (*pool, PoolUse { in_use, free: 0 })
             });
             known.report.pools = next.collect();
         }
-        let used = reports
-            .iter()
-            .map(|(id, it)| (*id, NodeUse { report: &it.report, epoch: it.epoch, age_ms: 0 }));
-        let began = cpu();
+        let used = reports.iter().map(|(id, it)| {
+            (*id, LatestNodeReport { report: &it.report, epoch: it.epoch, age_ms: 0 })
+        });
+        let began = thread_cpu_time();
         let over = recorder.sample(DAY_S + 30 * half_minute, &roster, &used.collect());
-        sampling += cpu() - began;
+        sampling += thread_cpu_time() - began;
         if let Some(mut minute) = over {
             // The leader takes 30 samples a minute, and not two, so the stored sums are 15 times as large.
-            minute.record.known_s.values_mut().for_each(|known_s| *known_s *= 15);
+            minute.record.coverage_s.values_mut().for_each(|known_s| *known_s *= 15);
             let used = minute.record.used.values_mut().flat_map(BTreeMap::values_mut);
             used.for_each(|used| used.unit_s *= 15);
-            let began = cpu();
-            archive.keep(&minute).unwrap();
-            keeping += cpu() - began;
+            let began = thread_cpu_time();
+            archive.store_minute(&minute).unwrap();
+            keeping += thread_cpu_time() - began;
         }
     }
     println!("the leader takes {:?} for each sample", sampling / (2 * 1_440));
@@ -165,26 +169,26 @@ fn record_a_day(archive: &mut Archive, ledger: &Ledger) -> NodeReports {
 }
 
 /// A call takes three minutes on average. `calls` is the average number at a time, in thousandths.
-fn after_half_a_minute(dice: &mut Dice, in_use: u64, calls: u64) -> u64 {
-    let ended = (0..in_use).filter(|_| dice.below(6) == 0).count() as u64;
+fn after_half_a_minute(rng: &mut SeededRng, in_use: u64, calls: u64) -> u64 {
+    let ended = (0..in_use).filter(|_| rng.below(6) == 0).count() as u64;
     // A sixth of the calls begin in that time. Thousandths are rounded up or down by chance.
-    let begun = (dice.below(calls / 3 + 1) + dice.below(1_000)) / 1_000;
+    let begun = (rng.below(calls / 3 + 1) + rng.below(1_000)) / 1_000;
     in_use - ended + begun
 }
 
 /// A follower, and the bytes that other nodes answer it.
-struct AskedNode {
+struct SimulatedFollower {
     replica: Replica,
-    archive: Archive,
-    runs: Mutex<KeptRuns>,
-    figures: Bytes,
+    archive: HistoryArchive,
+    runs: Mutex<DiagnosticRunStore>,
+    node_reports: Bytes,
     holders: Vec<u8>,
     denials: Vec<u8>,
     /// Whole answers, by the name of the request.
-    made_up: BTreeMap<&'static str, Bytes>,
+    canned_responses: BTreeMap<&'static str, Bytes>,
 }
 
-impl AskedNode {
+impl SimulatedFollower {
     fn new(replica: Replica, home: &TempDir, reports: NodeReports) -> Self {
         let [client, feature, site] = ["ivr-1234.east.example", FEATURE, "a"].map(str::to_owned);
         let holder =
@@ -207,21 +211,24 @@ impl AskedNode {
         };
         let entry =
             v1::AuditEntry { action: "RemoveNode".to_owned(), detail: text, ..Default::default() };
-        let mut runs = KeptRuns::new(NodeId(1), home.path().join("diagnostics"));
+        let mut runs = DiagnosticRunStore::new(NodeId(1), home.path().join("diagnostics"));
         for _ in 0..2 {
-            runs.add(diagnostics());
+            runs.add(full_diagnostic_run());
         }
-        let sets = status::sets(&replica.ledger);
+        let sets = status::wire_sets(&replica.ledger);
         let made_up = [
-            ("Events", framed(&v1::EventsResponse { event: Some(event) }).repeat(1_000).into()),
+            ("Events", grpc_frame(&v1::EventsResponse { event: Some(event) }).repeat(1_000).into()),
             (
                 "ListAudit",
-                framed(&v1::ListAuditResponse { entries: vec![entry; 100], ..Default::default() }),
+                grpc_frame(&v1::ListAuditResponse {
+                    entries: vec![entry; 100],
+                    ..Default::default()
+                }),
             ),
-            ("ListSets", framed(&v1::ListSetsResponse { sets: sets.clone() })),
+            ("ListSets", grpc_frame(&v1::ListSetsResponse { sets: sets.clone() })),
             (
                 "ShowEntitlement",
-                framed(&v1::ShowEntitlementResponse { sets, ..Default::default() }),
+                grpc_frame(&v1::ShowEntitlementResponse { sets, ..Default::default() }),
             ),
         ];
         let (holders, denials) = (holders.encode_to_vec(), denials.encode_to_vec());
@@ -229,54 +236,57 @@ impl AskedNode {
             replica,
             archive: open(home),
             runs: Mutex::new(runs),
-            figures: figures::pack((reports, BTreeMap::new()), true)
+            node_reports: node_reports::pack((reports, BTreeMap::new()), true)
                 .unwrap()
                 .encode_to_vec()
                 .into(),
             holders,
             denials,
-            made_up: made_up.into(),
+            canned_responses: made_up.into(),
         }
     }
 
     fn answer(&self, method: &str, request: &[u8]) -> Bytes {
         match method {
             "Status" => {
-                let response = FiguresResponse::decode(self.figures.clone()).unwrap();
-                let sources = Sources::of_follower(figures::unpack(response).unwrap().0);
-                let standing = DirectoryState::Member {
+                let response = FiguresResponse::decode(self.node_reports.clone()).unwrap();
+                let sources =
+                    StatusSources::for_follower(node_reports::unpack(response).unwrap().0);
+                let standing = MembershipState::Member {
                     cluster: fixture::CLUSTER,
                     generation: Default::default(),
                 };
-                framed(&status::status_of(
+                grpc_frame(&status::status_from_replica(
                     &self.replica,
                     standing,
                     &sources,
                     &Certificates::default(),
                 ))
             }
-            "ShowHistory" => framed(&self.history(&Message::decode(request).unwrap())),
-            "ShowDiagnostics" => {
-                framed(&self.runs.lock().unwrap().show(Message::decode(request).unwrap()).unwrap())
-            }
-            "ListHolders" => {
-                framed(&holders::joined(of_all(&self.holders), &Message::decode(request).unwrap()))
-            }
-            "ListDenials" => {
-                framed(&denials::joined(of_all(&self.denials), &Message::decode(request).unwrap()))
-            }
-            other => self.made_up.get(other).cloned().unwrap_or_else(|| framed(&())),
+            "ShowHistory" => grpc_frame(&self.history(&Message::decode(request).unwrap())),
+            "ShowDiagnostics" => grpc_frame(
+                &self.runs.lock().unwrap().show(Message::decode(request).unwrap()).unwrap(),
+            ),
+            "ListHolders" => grpc_frame(&holders::merge_responses(
+                answers_from_all_nodes(&self.holders),
+                &Message::decode(request).unwrap(),
+            )),
+            "ListDenials" => grpc_frame(&denials::merge_responses(
+                answers_from_all_nodes(&self.denials),
+                &Message::decode(request).unwrap(),
+            )),
+            other => self.canned_responses.get(other).cloned().unwrap_or_else(|| grpc_frame(&())),
         }
     }
 
     fn history(&self, request: &v1::ShowHistoryRequest) -> v1::ShowHistoryResponse {
-        question::answer(&self.archive, None, &Calendar::default(), DAY_S + 86_400, request)
+        query::run_query(&self.archive, None, &Calendar::default(), DAY_S + 86_400, request)
             .unwrap()
     }
 }
 
 /// A run in which each node has checked its path to each other node.
-fn diagnostics() -> v1::DiagnosticRun {
+fn full_diagnostic_run() -> v1::DiagnosticRun {
     let result = v1::DiagnosticResult::Passed.into();
     let step = v1::DiagnosticStep {
         result,
@@ -294,19 +304,19 @@ fn diagnostics() -> v1::DiagnosticRun {
     v1::DiagnosticRun { paths: paths.collect(), ..Default::default() }
 }
 
-fn of_all<T: Message + Default>(answer: &[u8]) -> Answers<T> {
+fn answers_from_all_nodes<T: Message + Default>(answer: &[u8]) -> NodeResponses<T> {
     (1..=NODES).map(|node| (NodeId(node), T::decode(answer).ok())).collect()
 }
 
 /// A message as gRPC sends it.
-fn framed(message: &impl Message) -> Bytes {
+fn grpc_frame(message: &impl Message) -> Bytes {
     let length = u32::try_from(message.encoded_len()).unwrap().to_be_bytes();
     [&[0][..], &length, &message.encode_to_vec()].concat().into()
 }
 
 /// Serves the dashboard, and signs in. Returns its address and the cookie.
-async fn serve(node: Arc<AskedNode>) -> (SocketAddr, String) {
-    let services = Services::new(tower::service_fn(move |request: Request<Body>| {
+async fn serve_dashboard(node: Arc<SimulatedFollower>) -> (SocketAddr, String) {
+    let services = AdminServices::new(tower::service_fn(move |request: Request<Body>| {
         let node = Arc::clone(&node);
         async move {
             let (head, body) = request.into_parts();
@@ -318,29 +328,33 @@ async fn serve(node: Arc<AskedNode>) -> (SocketAddr, String) {
         }
     }));
     let (kind, sessions, stop) =
-        (ListenerKind::Dashboard, Sessions::default(), CancellationToken::new());
-    let listener =
-        Listener::bind(kind, ([127, 0, 0, 1], 0).into(), Transport::PlainText, Limits::of(kind))
-            .unwrap();
+        (ListenerKind::Dashboard, SessionStore::default(), CancellationToken::new());
+    let listener = Listener::bind(
+        kind,
+        ([127, 0, 0, 1], 0).into(),
+        Transport::PlainText,
+        ListenerLimits::for_kind(kind),
+    )
+    .unwrap();
     let (address, link) = (listener.address(), sessions.create_link(None, None).unwrap());
     let audit = Arc::new(drop);
-    let backend = Backend {
+    let backend = DashboardBackend {
         services,
-        least_role,
-        audit,
+        required_role,
+        record_audit: audit,
         sessions,
-        node: 1,
+        node_id: 1,
         port: 0,
         is_encrypted: false,
-        stop: stop.clone(),
+        shutdown: stop.clone(),
     };
     tokio::spawn(serve_http(listener, leasehold_dashboard::router(backend), stop));
-    let answer = exchange(address, "POST /sign-in", "", &format!("token={link}")).await;
+    let answer = http_request(address, "POST /sign-in", "", &format!("token={link}")).await;
     let (_, cookie) = answer.split_once("set-cookie: ").unwrap();
     (address, cookie.split(';').next().unwrap().to_owned())
 }
 
-async fn exchange(address: SocketAddr, request: &str, cookie: &str, body: &str) -> String {
+async fn http_request(address: SocketAddr, request: &str, cookie: &str, body: &str) -> String {
     let length = body.len();
     let request = format!(
         "{request} HTTP/1.1\r\nhost: node\r\norigin: http://node\r\ncookie: {cookie}\r\n\

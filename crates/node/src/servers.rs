@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures::future::Either;
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_core::limits::ENGINE_CALL_BYTES_MAX;
-use leasehold_dashboard::{Backend, Services, Sessions};
+use leasehold_dashboard::{AdminServices, DashboardBackend, SessionStore};
 use leasehold_proto::FILE_DESCRIPTOR_SET;
 use leasehold_proto::v1::admin_server::AdminServer;
 use leasehold_proto::v1::audit_server::AuditServer;
@@ -26,8 +26,8 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tower::util::MapResponseLayer;
 use tower::{Layer, Service, ServiceBuilder};
 
-use crate::actors::monitor::LICENSING;
-use crate::services::access::{Access, least_role};
+use crate::actors::monitor::LICENSING_SERVICE;
+use crate::services::access::{AccessLayer, required_role};
 use crate::services::admin::AdminService;
 use crate::services::admin::audit::AuditService;
 use crate::services::admin::cloud::CloudService;
@@ -38,10 +38,10 @@ use crate::services::admin::history::HistoryService;
 use crate::services::admin::usage::UsageService;
 use crate::services::doctor::DoctorService;
 use crate::services::licensing::LicensingService;
-use crate::tls::{ChargeCalls, Listener, serve_grpc, serve_http};
+use crate::tls::{Listener, MeteringLayer, serve_grpc, serve_http};
 
-const HEALTH: &str = "grpc.health.v1.Health";
-const REFLECTION: [&str; 2] =
+const HEALTH_SERVICE: &str = "grpc.health.v1.Health";
+const REFLECTION_SERVICES: [&str; 2] =
     ["grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection"];
 pub(crate) const ADMIN_SERVICES: [&str; 9] = [
     "leasehold.v1.Admin",
@@ -63,14 +63,14 @@ pub(crate) async fn serve_engines<H: Health>(
 ) -> Result<(), BoxError> {
     let licensing =
         LicensingServer::new(licensing).max_decoding_message_size(ENGINE_CALL_BYTES_MAX);
-    let services = [LICENSING, HEALTH];
+    let services = [LICENSING_SERVICE, HEALTH_SERVICE];
     let others = Routes::new(health)
         .add_service(reflection(&services).build_v1()?)
         .add_service(reflection(&services).build_v1alpha()?)
         .prepare();
     // Requests for licenses don't pass the router, which costs several allocations for each.
     let routes = tower::service_fn(move |request: Request<Body>| {
-        if request.uri().path().split('/').nth(1) == Some(LICENSING) {
+        if request.uri().path().split('/').nth(1) == Some(LICENSING_SERVICE) {
             Either::Left(licensing.clone().call(request))
         } else {
             Either::Right(others.clone().call(request))
@@ -83,9 +83,9 @@ pub(crate) async fn serve_engines<H: Health>(
 /// The services for operators, behind the check of roles. Commands and the dashboard use the same ones.
 #[derive(Clone)]
 pub(crate) struct OperatorsApi {
-    services: Services,
-    access: Access,
-    sessions: Sessions,
+    services: AdminServices,
+    access: AccessLayer,
+    sessions: SessionStore,
 }
 
 impl OperatorsApi {
@@ -94,22 +94,23 @@ impl OperatorsApi {
         dashboard: DashboardService,
         doctor: DoctorService,
     ) -> Result<Self, BoxError> {
-        let (clock, reach) = (admin.clock.clone(), admin.reach.clone());
-        let access = Access { node: reach.node, clock: clock.clone(), audit: reach.audit.clone() };
+        let (clock, reach) = (admin.clock.clone(), admin.context.clone());
+        let access =
+            AccessLayer { node: reach.node, clock: clock.clone(), audit: reach.audit.clone() };
         let sessions = dashboard.sessions.clone();
-        let failover = FailoverService { clock: clock.clone(), reach: reach.clone() };
+        let failover = FailoverService { clock: clock.clone(), context: reach.clone() };
         let routes = Routes::new(AdminServer::new(admin))
             .add_service(FailoverServer::new(failover))
-            .add_service(UsageServer::new(UsageService { reach: reach.clone() }))
-            .add_service(AuditServer::new(AuditService { reach: reach.clone() }))
-            .add_service(EnginesServer::new(EnginesService { reach: reach.clone() }))
-            .add_service(HistoryServer::new(HistoryService { reach: reach.clone() }))
-            .add_service(CloudServer::new(CloudService { clock, reach }))
+            .add_service(UsageServer::new(UsageService { context: reach.clone() }))
+            .add_service(AuditServer::new(AuditService { context: reach.clone() }))
+            .add_service(EnginesServer::new(EnginesService { context: reach.clone() }))
+            .add_service(HistoryServer::new(HistoryService { context: reach.clone() }))
+            .add_service(CloudServer::new(CloudService { clock, context: reach }))
             .add_service(DashboardServer::new(dashboard))
             .add_service(DiagnosticsServer::new(doctor))
             .add_service(reflection(&ADMIN_SERVICES).build_v1()?)
             .add_service(reflection(&ADMIN_SERVICES).build_v1alpha()?);
-        Ok(Self { services: Services::new(access.layer(routes.prepare())), access, sessions })
+        Ok(Self { services: AdminServices::new(access.layer(routes.prepare())), access, sessions })
     }
 
     pub(crate) async fn serve(
@@ -117,7 +118,8 @@ impl OperatorsApi {
         listener: Listener,
         stop: CancellationToken,
     ) -> Result<(), BoxError> {
-        listener.report_rejections(Box::new(move |peer, why| self.access.note_rejected(peer, why)));
+        listener
+            .report_rejections(Box::new(move |peer, why| self.access.record_rejected(peer, why)));
         serve_with_explanations(listener, self.services, stop).await;
         Ok(())
     }
@@ -128,15 +130,15 @@ impl OperatorsApi {
         stop: CancellationToken,
     ) -> Result<(), BoxError> {
         let Self { services, access, sessions } = self;
-        let pages = leasehold_dashboard::router(Backend {
+        let pages = leasehold_dashboard::router(DashboardBackend {
             services,
-            least_role,
-            node: access.node.0,
-            audit: Arc::new(move |entry| access.note(entry)),
+            required_role,
+            node_id: access.node.0,
+            record_audit: Arc::new(move |entry| access.record(entry)),
             sessions,
             port: listener.address().port(),
             is_encrypted: listener.is_encrypted(),
-            stop: stop.clone(),
+            shutdown: stop.clone(),
         });
         serve_http(listener, pages, stop).await;
         Ok(())
@@ -153,7 +155,7 @@ where
 {
     let service = ServiceBuilder::new()
         // Counts each request's bytes and time against its client's share.
-        .layer(ChargeCalls)
+        .layer(MeteringLayer)
         .layer(MapResponseLayer::new(explain_client_errors))
         .service(services);
     serve_grpc(listener, service, stop).await;
@@ -164,7 +166,7 @@ pub(crate) async fn serve_peers(
     routes: Routes,
     stop: CancellationToken,
 ) -> Result<(), BoxError> {
-    let service = ServiceBuilder::new().layer(ChargeCalls).service(routes.prepare());
+    let service = ServiceBuilder::new().layer(MeteringLayer).service(routes.prepare());
     serve_grpc(listener, service, stop).await;
     Ok(())
 }
@@ -177,12 +179,12 @@ fn reflection(services: &[&str]) -> tonic_reflection::server::Builder<'static> {
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .register_encoded_file_descriptor_set(tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET)
         .register_encoded_file_descriptor_set(tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET);
-    let names = services.iter().chain(&REFLECTION);
+    let names = services.iter().chain(&REFLECTION_SERVICES);
     names.fold(builder, |builder, name| builder.with_service_name(*name))
 }
 
 /// For each mistake, the code and the words of the gRPC library, and the words for the client.
-const MISTAKES: [(Code, &str, &str); 3] = [
+const CLIENT_ERROR_EXPLANATIONS: [(Code, &str, &str); 3] = [
     (Code::Internal, "failed to decode Protobuf message", "the request can't be read"),
     (Code::OutOfRange, "decoded message length too large", "the request is too large: split it"),
     (
@@ -200,7 +202,7 @@ fn explain_client_errors<B>(mut response: Response<B>) -> Response<B> {
     // Most responses have no status in their headers, because the status follows the body. The
     // errors that are explained here have no body.
     let Some(status) = Status::from_header_map(response.headers()) else { return response };
-    let mistake = MISTAKES
+    let mistake = CLIENT_ERROR_EXPLANATIONS
         .iter()
         .find(|(code, words, _)| *code == status.code() && status.message().contains(words));
     if let Some((.., explanation)) = mistake {

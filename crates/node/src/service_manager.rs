@@ -19,7 +19,7 @@ use sd_notify::{NotifyState, watchdog_enabled};
 use crate::http::Readiness;
 
 /// The longest pause between two attempts. So a failure of the socket shows soon, and so does its end.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const MAX_NOTIFY_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct ServiceManager {
     pub(crate) readiness: Readiness,
@@ -49,7 +49,8 @@ impl ServiceManager {
     /// Reports that the node serves, until that has arrived. Then feeds systemd's watchdog, which
     /// restarts the node after the time `watchdog` without a report, for as long as no loop hangs.
     async fn report(&self, socket: &NotifySocket, watchdog: Option<Duration>) {
-        let pause = watchdog.map_or(PAUSE_MAX, |within| PAUSE_MAX.min(within / 4));
+        let pause =
+            watchdog.map_or(MAX_NOTIFY_INTERVAL, |within| MAX_NOTIFY_INTERVAL.min(within / 4));
         while !self.notify(socket, &NotifyState::Ready) {
             tokio::time::sleep(pause).await;
         }
@@ -57,7 +58,7 @@ impl ServiceManager {
             return std::future::pending().await;
         }
         loop {
-            if self.readiness.hang().is_none() {
+            if self.readiness.hang_detail().is_none() {
                 self.notify(socket, &NotifyState::Watchdog);
             }
             tokio::time::sleep(pause).await;
@@ -97,7 +98,7 @@ impl NotifySocket {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::RESPONSIVE;
+    use crate::http::RESPONSIVE_CHECK;
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -116,9 +117,9 @@ mod tests {
         };
         let story = async {
             assert!(messages_in(5).await >= 5, "a node that is not ready is still alive");
-            readiness.set(RESPONSIVE, false, "desk hangs");
+            readiness.set(RESPONSIVE_CHECK, false, "desk hangs");
             assert_eq!(messages_in(60).await, 0);
-            readiness.set(RESPONSIVE, true, "yes");
+            readiness.set(RESPONSIVE_CHECK, true, "yes");
             messages_in(10_000).await;
             assert_eq!(health.failure().unwrap(), "the socket in NOTIFY_SOCKET is not read");
             assert!(messages_in(2).await > 0 && health.failure().is_none());

@@ -1,8 +1,8 @@
 //! Nodes as child processes of this one. Their certificates, configuration, data and logs are in
 //! one temporary directory.
 //!
-//! Invariant: a child process never outlives its [`Processes`], and ends before the directory is
-//! deleted. [`Processes::stop`] does the same, but stops the nodes cleanly and waits for them.
+//! Invariant: a child process never outlives its [`ClusterProcesses`], and ends before the directory is
+//! deleted. [`ClusterProcesses::stop`] does the same, but stops the nodes cleanly and waits for them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,13 +11,13 @@ use std::process::Command;
 use anyhow::{Context, bail};
 use tempfile::TempDir;
 
-use crate::authority::{DevelopmentCertificates, write_development_certificates};
-use crate::layout::Layout;
-use crate::process::{NodeProcess, STOP_DEADLINE};
+use crate::ca::{DevelopmentCertificates, write_development_certificates};
+use crate::layout::NodeLayout;
+use crate::process::{NodeProcess, STOP_TIMEOUT};
 
 /// The processes of nodes that form one cluster, or will form one.
 #[derive(Debug)]
-pub struct Processes {
+pub struct ClusterProcesses {
     // Declared before `directory`, so that the processes end before their files are deleted.
     running: BTreeMap<u64, NodeProcess>,
     directory: TempDir,
@@ -26,7 +26,7 @@ pub struct Processes {
 /// How much of its log is shown when a node has ended unexpectedly.
 const LOG_LINES_SHOWN: usize = 5;
 
-impl Processes {
+impl ClusterProcesses {
     /// Makes the directory, whose name begins with `prefix`, and certificates in it. Starts no
     /// node.
     ///
@@ -36,7 +36,7 @@ impl Processes {
         let directory = tempfile::Builder::new().prefix(prefix).tempdir();
         let directory = directory.context("no temporary directory can be made")?;
         let cluster = Self { running: BTreeMap::new(), directory };
-        write_development_certificates(&cluster.certificates(), what)?;
+        write_development_certificates(&cluster.certificates_dir(), what)?;
         Ok(cluster)
     }
 
@@ -48,7 +48,7 @@ impl Processes {
     /// The directory of `ca.pem`, `admin.pem`, `engine.pem` and the nodes' certificates, with their
     /// keys.
     #[must_use]
-    pub fn certificates(&self) -> PathBuf {
+    pub fn certificates_dir(&self) -> PathBuf {
         self.path().join("certs")
     }
 
@@ -57,8 +57,8 @@ impl Processes {
     ///
     /// # Errors
     /// If the program can't be run.
-    pub fn start(&mut self, layout: &Layout, command: &mut Command) -> anyhow::Result<()> {
-        let process = NodeProcess::spawn(command, &layout.log())?;
+    pub fn start(&mut self, layout: &NodeLayout, command: &mut Command) -> anyhow::Result<()> {
+        let process = NodeProcess::spawn(command, &layout.log_path())?;
         self.running.insert(layout.id, process);
         Ok(())
     }
@@ -76,7 +76,7 @@ impl Processes {
 
     /// Returns the nodes that were started and not discarded since.
     #[must_use]
-    pub fn started(&self) -> Vec<u64> {
+    pub fn started_nodes(&self) -> Vec<u64> {
         self.running.keys().copied().collect()
     }
 
@@ -101,12 +101,12 @@ impl Processes {
     ///
     /// # Errors
     /// If the process has ended unexpectedly. The error holds the end of its log.
-    pub fn still_runs(&mut self, layout: &Layout) -> anyhow::Result<()> {
+    pub fn ensure_running(&mut self, layout: &NodeLayout) -> anyhow::Result<()> {
         let name = &layout.name;
         let Some(process) = self.running.get_mut(&layout.id) else { bail!("{name} does not run") };
-        let Some(status) = process.has_ended() else { return Ok(()) };
+        let Some(status) = process.exit_status() else { return Ok(()) };
         self.discard(layout.id);
-        let log = std::fs::read_to_string(layout.log()).unwrap_or_default();
+        let log = std::fs::read_to_string(layout.log_path()).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
         let end = lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n");
         bail!("{name} has ended by itself ({status}); its log ends with:\n{end}")
@@ -118,12 +118,12 @@ impl Processes {
         running.retain(|_, process| process.is_running());
         running.values().for_each(NodeProcess::terminate);
         for process in running.values_mut() {
-            process.ended(STOP_DEADLINE).await;
+            process.wait_for_exit(STOP_TIMEOUT).await;
         }
     }
 
     /// Keeps the directory from being deleted, so that its logs and data can be examined.
-    pub fn keep(&mut self) -> &Path {
+    pub fn keep_directory(&mut self) -> &Path {
         self.directory.disable_cleanup(true);
         self.directory.path()
     }

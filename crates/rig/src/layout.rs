@@ -11,15 +11,15 @@ use crate::ports::free_address;
 
 /// The contents of a node's configuration.
 #[derive(Clone, Debug)]
-pub struct Layout {
+pub struct NodeLayout {
     pub id: u64,
     pub name: String,
     pub site: String,
     /// The node's own directory: configuration, data and log.
     pub directory: PathBuf,
     /// The directory of `ca.pem`, `<name>.pem` and the other certificate files.
-    pub certificates: PathBuf,
-    pub ports: Ports,
+    pub certificates_dir: PathBuf,
+    pub ports: NodePorts,
     /// The address at which other nodes reach this one, if it differs from where the node listens.
     pub peer_address: Option<SocketAddr>,
     /// `None` for the defaults.
@@ -30,13 +30,13 @@ pub struct Layout {
     /// `snapshot_every`, this has no effect.
     pub keeps_log: bool,
     /// Lines of the section `[cloud]`.
-    pub cloud: String,
-    pub plain_text: PlainText,
+    pub cloud_section: String,
+    pub plain_text: PlainTextListeners,
 }
 
 /// Which listeners don't use TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PlainText {
+pub enum PlainTextListeners {
     /// The listener for metrics and health.
     Http,
     /// Also the listener for engines. This is for tests with so many connections that their TLS
@@ -47,7 +47,7 @@ pub enum PlainText {
 
 /// A node's listeners.
 #[derive(Clone, Copy, Debug)]
-pub struct Ports {
+pub struct NodePorts {
     pub engines: SocketAddr,
     pub admin: SocketAddr,
     pub peers: SocketAddr,
@@ -56,25 +56,25 @@ pub struct Ports {
     pub dashboard: Option<SocketAddr>,
 }
 
-impl Layout {
+impl NodeLayout {
     #[must_use]
-    pub fn config(&self) -> PathBuf {
+    pub fn config_path(&self) -> PathBuf {
         self.directory.join("node.toml")
     }
 
     #[must_use]
-    pub fn data(&self) -> PathBuf {
+    pub fn data_dir(&self) -> PathBuf {
         self.directory.join("data")
     }
 
     #[must_use]
-    pub fn log(&self) -> PathBuf {
+    pub fn log_path(&self) -> PathBuf {
         self.directory.join("log.txt")
     }
 
     /// Returns the text of the configuration file.
     #[must_use]
-    pub fn text(&self) -> String {
+    pub fn config_text(&self) -> String {
         let Self { id, name, site, .. } = self;
         let mut text = format!(
             "[node]\nid = {id}\nname = \"{name}\"\nsite = \"{site}\"\ndata_dir = \"data\"\n"
@@ -84,25 +84,25 @@ impl Layout {
             let _ = writeln!(text, "peer_address = \"{address}\"");
         }
         text.push('\n');
-        let Ports { engines, admin, peers, http, dashboard } = self.ports;
+        let NodePorts { engines, admin, peers, http, dashboard } = self.ports;
         let listeners = [("engines", engines), ("admin", admin), ("peers", peers), ("http", http)];
         for (name, listen) in listeners.into_iter().chain(dashboard.map(|it| ("dashboard", it))) {
             let is_plain = match self.plain_text {
                 _ if name == "dashboard" => true,
-                PlainText::Http => name == "http",
-                PlainText::HttpAndEngines => name == "http" || name == "engines",
-                PlainText::All => true,
+                PlainTextListeners::Http => name == "http",
+                PlainTextListeners::HttpAndEngines => name == "http" || name == "engines",
+                PlainTextListeners::All => true,
             };
             let _ = write!(text, "[{name}]\nlisten = \"{listen}\"\n");
             text += &if is_plain {
                 "plain_text = \"on loopback only\"\n\n".to_owned()
             } else {
-                self.tls(name)
+                self.tls_section(name)
             };
         }
-        text += &self.timings.as_ref().map(timings).unwrap_or_default();
-        if !self.cloud.is_empty() {
-            let _ = write!(text, "\n[cloud]\n{}", self.cloud);
+        text += &self.timings.as_ref().map(timings_section).unwrap_or_default();
+        if !self.cloud_section.is_empty() {
+            let _ = write!(text, "\n[cloud]\n{}", self.cloud_section);
         }
         if let Some(entries) = self.snapshot_every {
             let _ = write!(text, "\n[snapshots]\nevery_entries = {entries}\n");
@@ -117,13 +117,13 @@ impl Layout {
     ///
     /// # Errors
     /// If it can't be written.
-    pub fn write(&self) -> io::Result<()> {
+    pub fn write_config(&self) -> io::Result<()> {
         std::fs::create_dir_all(&self.directory)?;
-        std::fs::write(self.config(), self.text())
+        std::fs::write(self.config_path(), self.config_text())
     }
 
-    fn tls(&self, listener: &str) -> String {
-        let file = |name: &str| self.certificates.join(name).display().to_string();
+    fn tls_section(&self, listener: &str) -> String {
+        let file = |name: &str| self.certificates_dir.join(name).display().to_string();
         let (certificate, key) = (format!("{}.pem", self.name), format!("{}-key.pem", self.name));
         format!(
             "[{listener}.tls]\nca = \"{}\"\ncertificate = \"{}\"\nkey = \"{}\"\n\n",
@@ -134,7 +134,7 @@ impl Layout {
     }
 }
 
-fn timings(timings: &Timings) -> String {
+fn timings_section(timings: &Timings) -> String {
     let Timings { lease_ms, heartbeat_ms, checkout_ttl_ms, .. } = timings;
     let Timings { clock_drift_ppm, margin_ms, election_max_ms, .. } = timings;
     format!(
@@ -144,12 +144,12 @@ fn timings(timings: &Timings) -> String {
     )
 }
 
-impl Ports {
+impl NodePorts {
     /// Returns four ports that are not in use.
     ///
     /// # Errors
     /// If there are not enough free ports.
-    pub fn free() -> io::Result<Self> {
+    pub fn find_free() -> io::Result<Self> {
         let [engines, admin, peers, http] =
             [free_address()?, free_address()?, free_address()?, free_address()?];
         Ok(Self { engines, admin, peers, http, dashboard: None })
@@ -158,7 +158,7 @@ impl Ports {
     /// The ports of a node in a network namespace of its own, where `ip` is its address. Its HTTP
     /// pages are on loopback, so they can be read only inside this namespace.
     #[must_use]
-    pub fn of(ip: Ipv4Addr) -> Self {
+    pub fn in_namespace(ip: Ipv4Addr) -> Self {
         let [engines, admin, peers] = [7400, 7401, 7402].map(|port| SocketAddr::from((ip, port)));
         Self {
             engines,

@@ -8,28 +8,28 @@
 //!
 //! | module | holds |
 //! |---|---|
-//! | [`authority`] | certificates, not for production |
+//! | [`ca`] | certificates, not for production |
 //! | [`vendor`], [`license_node`] | a test vendor's entitlements, and its License Node |
 //! | [`cluster`], [`process`] | nodes as processes of this machine |
 //! | [`layout`], [`ports`] | a node's configuration file, and where it listens |
 //! | [`operator`] | an operator's requests to a node, and commands |
-//! | [`record`], [`verdict`] | what engines recorded, and whether too many units were in use |
-//! | [`link`], [`distance`] | a network that can be cut, delayed or slowed |
-//! | [`dice`] | random numbers that a seed repeats |
+//! | [`use_log`], [`use_summary`] | what engines recorded, and whether too many units were in use |
+//! | [`link`], [`wan`] | a network that can be cut, delayed or slowed |
+//! | [`rng`] | random numbers that a seed repeats |
 //!
 //! This crate needs the programs `leasehold` and `license-node`, and none of the crates that make
 //! up a node.
 
-pub mod authority;
+pub mod ca;
 pub mod cluster;
-pub mod dice;
-pub mod distance;
 pub mod layout;
 pub mod license_node;
 pub mod link;
 pub mod operator;
 pub mod ports;
 pub mod process;
-pub mod record;
+pub mod rng;
+pub mod use_log;
+pub mod use_summary;
 pub mod vendor;
-pub mod verdict;
+pub mod wan;

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
 use crate::ports::free_address;
-use crate::process::{NodeProcess, printed};
+use crate::process::{NodeProcess, checked_stdout};
 
 /// A License Node. Its process ends when this is dropped.
 #[derive(Debug)]
@@ -36,14 +36,14 @@ struct UsageRow {
 }
 
 #[derive(Serialize)]
-struct Sets<'a> {
+struct OrderFileSets<'a> {
     sets: &'a [LicenseSet],
 }
 
 /// The only installation of this License Node.
 const INSTALLATION: &str = "1";
-const START_DEADLINE: Duration = Duration::from_secs(20);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl LicenseNode {
     /// Makes the License Node's database and keys in `directory`. The program `license-node` must
@@ -57,7 +57,7 @@ impl LicenseNode {
         directory: PathBuf,
         root: Option<&SigningKey>,
     ) -> anyhow::Result<Self> {
-        let license_node = Self::at(free_address()?, leasehold, directory)?;
+        let license_node = Self::new(free_address()?, leasehold, directory)?;
         license_node.set_up(root)?;
         Ok(license_node)
     }
@@ -67,7 +67,7 @@ impl LicenseNode {
     ///
     /// # Errors
     /// If the program `license-node` is not in the same directory as `leasehold`.
-    pub fn at(address: SocketAddr, leasehold: &Path, directory: PathBuf) -> anyhow::Result<Self> {
+    pub fn new(address: SocketAddr, leasehold: &Path, directory: PathBuf) -> anyhow::Result<Self> {
         let program = leasehold.with_file_name("license-node");
         if !program.exists() {
             bail!("{} is missing: build it with `cargo build --bins`", program.display());
@@ -81,7 +81,7 @@ impl LicenseNode {
     /// If a command fails.
     pub fn set_up(&self, root: Option<&SigningKey>) -> anyhow::Result<()> {
         match root {
-            Some(root) => self.init_with(root)?,
+            Some(root) => self.init_with_root_key(root)?,
             None => self.run(&["init"]).map(drop)?,
         }
         self.run(&["customer", "keep", "For testing", "--contact", "nobody"])?;
@@ -89,7 +89,7 @@ impl LicenseNode {
         Ok(())
     }
 
-    fn init_with(&self, root: &SigningKey) -> anyhow::Result<()> {
+    fn init_with_root_key(&self, root: &SigningKey) -> anyhow::Result<()> {
         fs::create_dir_all(&self.directory)?;
         let path = self.directory.join("root.pem");
         let secret = KeypairBytes { secret_key: root.to_bytes(), public_key: None };
@@ -116,7 +116,7 @@ impl LicenseNode {
 
     /// The file with the public key that clusters trust.
     #[must_use]
-    pub fn root(&self) -> PathBuf {
+    pub fn root_key_path(&self) -> PathBuf {
         self.directory.join("keys/root.public.pem")
     }
 
@@ -125,7 +125,7 @@ impl LicenseNode {
     /// # Errors
     /// If the file with that key can't be read.
     pub fn root_key(&self) -> anyhow::Result<[u8; 32]> {
-        let pem = fs::read_to_string(self.root())?;
+        let pem = fs::read_to_string(self.root_key_path())?;
         let key = VerifyingKey::from_public_key_pem(&pem).context("the root key is not valid")?;
         Ok(key.to_bytes())
     }
@@ -138,16 +138,16 @@ impl LicenseNode {
         let mut command = Command::new(&self.program);
         command.args(arguments).env("LICENSE_NODE_DIR", &self.directory);
         let output = command.output().context("license-node can't be run")?;
-        printed("license-node", arguments, &output)
+        checked_stdout("license-node", arguments, &output)
     }
 
     /// Places the customer's order for these sets.
     ///
     /// # Errors
     /// If no cluster would accept them.
-    pub fn order(&self, reference: &str, sets: &[LicenseSet]) -> anyhow::Result<()> {
+    pub fn order_sets(&self, reference: &str, sets: &[LicenseSet]) -> anyhow::Result<()> {
         let path = self.directory.join("order.toml");
-        fs::write(&path, toml::to_string(&Sets { sets })?)?;
+        fs::write(&path, toml::to_string(&OrderFileSets { sets })?)?;
         let path = path.display().to_string();
         self.run(&["order", "place", INSTALLATION, "--reference", reference, "--sets", &path])?;
         Ok(())
@@ -157,7 +157,7 @@ impl LicenseNode {
     ///
     /// # Errors
     /// If there is no such set.
-    pub fn sell(&self, reference: &str, units: &str) -> anyhow::Result<()> {
+    pub fn order_units(&self, reference: &str, units: &str) -> anyhow::Result<()> {
         self.run(&["order", "place", INSTALLATION, "--reference", reference, "--units", units])?;
         Ok(())
     }
@@ -166,7 +166,7 @@ impl LicenseNode {
     ///
     /// # Errors
     /// If no code can be made.
-    pub fn code(&self) -> anyhow::Result<String> {
+    pub fn new_activation_code(&self) -> anyhow::Result<String> {
         self.run(&["code", INSTALLATION])
     }
 
@@ -175,7 +175,7 @@ impl LicenseNode {
     /// # Errors
     /// If the server accepts no connections within some seconds.
     pub async fn start(&mut self, arguments: &[&str]) -> anyhow::Result<()> {
-        self.process = Some(self.instance(self.address, arguments).await?);
+        self.process = Some(self.spawn_instance(self.address, arguments).await?);
         Ok(())
     }
 
@@ -183,7 +183,7 @@ impl LicenseNode {
     ///
     /// # Errors
     /// Like [`LicenseNode::start`].
-    pub async fn instance(
+    pub async fn spawn_instance(
         &self,
         address: SocketAddr,
         arguments: &[&str],
@@ -194,11 +194,11 @@ impl LicenseNode {
         let mut process = NodeProcess::spawn(&mut command, &self.directory.join("log.txt"))?;
         let began = Instant::now();
         while TcpStream::connect(address).await.is_err() {
-            let has_ended = process.has_ended().is_some();
-            if has_ended || began.elapsed() > START_DEADLINE {
-                bail!("the License Node does not answer: see {}", self.log().display());
+            let has_ended = process.exit_status().is_some();
+            if has_ended || began.elapsed() > START_TIMEOUT {
+                bail!("the License Node does not answer: see {}", self.log_path().display());
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(process)
     }
@@ -210,7 +210,7 @@ impl LicenseNode {
     }
 
     #[must_use]
-    pub fn log(&self) -> PathBuf {
+    pub fn log_path(&self) -> PathBuf {
         self.directory.join("log.txt")
     }
 

@@ -16,24 +16,24 @@ use tokio::process::Command;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
 
-use crate::process::printed;
+use crate::process::checked_stdout;
 
 /// A node's operator API.
 #[derive(Clone, Debug)]
-pub struct Operator {
+pub struct OperatorClient {
     address: SocketAddr,
-    client: AdminClient<Channel>,
+    admin: AdminClient<Channel>,
     usage: UsageClient<Channel>,
     dashboard: DashboardClient<Channel>,
 }
 
 /// Time for a request. A read is answered from memory. A change needs a commit, and at worst an
 /// election.
-const CALL_DEADLINE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time to found a cluster. This waits for an election, for which a node allows up to 15 s.
-const FOUND_DEADLINE: Duration = Duration::from_secs(20);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
 
-impl Operator {
+impl OperatorClient {
     /// Makes a client for the node at this address. It connects when the first request is sent.
     ///
     /// # Errors
@@ -45,7 +45,7 @@ impl Operator {
         let channel = endpoint.connect_with_connector_lazy(connector);
         let dashboard = DashboardClient::new(channel.clone());
         let (client, usage) = (AdminClient::new(channel.clone()), UsageClient::new(channel));
-        Ok(Self { address, client, usage, dashboard })
+        Ok(Self { address, admin: client, usage, dashboard })
     }
 
     /// Founds a cluster that trusts this key of the vendor. Without `timings`, the node uses those
@@ -53,15 +53,16 @@ impl Operator {
     ///
     /// # Errors
     /// If the node rejects the request or does not answer.
-    pub async fn found(
+    pub async fn bootstrap(
         &self,
         timings: Option<v1::Timings>,
         trusted: [u8; 32],
     ) -> anyhow::Result<ClusterId> {
         let trusted_keys = vec![trusted.to_vec().into()];
         let request = v1::InitClusterRequest { timings, trusted_keys, ..Default::default() };
-        let founded =
-            self.answer(FOUND_DEADLINE, self.client.clone().init_cluster(request)).await?;
+        let founded = self
+            .await_response(BOOTSTRAP_TIMEOUT, self.admin.clone().init_cluster(request))
+            .await?;
         let id = founded.cluster_id[..].try_into().context("the node gave no cluster id")?;
         Ok(ClusterId(id))
     }
@@ -72,7 +73,8 @@ impl Operator {
     /// If the node has no dashboard or does not answer.
     pub async fn sign_in_link(&self) -> anyhow::Result<v1::CreateSignInLinkResponse> {
         let request = v1::CreateSignInLinkRequest {};
-        self.answer(CALL_DEADLINE, self.dashboard.clone().create_sign_in_link(request)).await
+        self.await_response(REQUEST_TIMEOUT, self.dashboard.clone().create_sign_in_link(request))
+            .await
     }
 
     /// Adds this node to the cluster of another node, whose peers port is at `via`.
@@ -81,7 +83,7 @@ impl Operator {
     /// If the node rejects the request or does not answer.
     pub async fn join(&self, via: SocketAddr) -> anyhow::Result<()> {
         let request = v1::JoinClusterRequest { via: via.to_string(), reason: String::new() };
-        self.answer(FOUND_DEADLINE, self.client.clone().join_cluster(request)).await?;
+        self.await_response(BOOTSTRAP_TIMEOUT, self.admin.clone().join_cluster(request)).await?;
         Ok(())
     }
 
@@ -89,10 +91,11 @@ impl Operator {
     ///
     /// # Errors
     /// If the node rejects the entitlement or does not answer.
-    pub async fn install(&self, envelope: Vec<u8>) -> anyhow::Result<()> {
+    pub async fn install_entitlement(&self, envelope: Vec<u8>) -> anyhow::Result<()> {
         let entitlement = envelope.into();
         let request = v1::InstallEntitlementRequest { entitlement, ..Default::default() };
-        self.answer(CALL_DEADLINE, self.client.clone().install_entitlement(request)).await?;
+        self.await_response(REQUEST_TIMEOUT, self.admin.clone().install_entitlement(request))
+            .await?;
         Ok(())
     }
 
@@ -101,7 +104,7 @@ impl Operator {
     /// # Errors
     /// If the node does not answer.
     pub async fn status(&self) -> anyhow::Result<v1::StatusResponse> {
-        self.answer(CALL_DEADLINE, self.client.clone().status(v1::StatusRequest {})).await
+        self.await_response(REQUEST_TIMEOUT, self.admin.clone().status(v1::StatusRequest {})).await
     }
 
     /// Returns the totals of all usage.
@@ -109,7 +112,11 @@ impl Operator {
     /// # Errors
     /// If the node does not answer.
     pub async fn usage(&self) -> anyhow::Result<v1::UsageTotalsResponse> {
-        self.answer(CALL_DEADLINE, self.usage.clone().usage_totals(v1::UsageTotalsRequest {})).await
+        self.await_response(
+            REQUEST_TIMEOUT,
+            self.usage.clone().usage_totals(v1::UsageTotalsRequest {}),
+        )
+        .await
     }
 
     /// Returns the events with numbers above `since` that the node knows.
@@ -118,7 +125,8 @@ impl Operator {
     /// If the node does not answer.
     pub async fn events(&self, since: u64) -> anyhow::Result<Vec<v1::Event>> {
         let request = v1::EventsRequest { since, follow: false };
-        let mut stream = self.answer(CALL_DEADLINE, self.client.clone().events(request)).await?;
+        let mut stream =
+            self.await_response(REQUEST_TIMEOUT, self.admin.clone().events(request)).await?;
         let mut events = Vec::new();
         while let Ok(Some(v1::EventsResponse { event })) = stream.message().await {
             events.extend(event);
@@ -126,7 +134,7 @@ impl Operator {
         Ok(events)
     }
 
-    async fn answer<Answer>(
+    async fn await_response<Answer>(
         &self,
         deadline: Duration,
         call: impl Future<Output = Result<Response<Answer>, Status>>,
@@ -141,12 +149,12 @@ impl Operator {
 
 /// A terminal with the `leasehold` program and an administrator's certificate.
 #[derive(Clone, Debug)]
-pub struct Console {
+pub struct AdminCli {
     program: PathBuf,
     files: TlsFiles,
 }
 
-impl Console {
+impl AdminCli {
     #[must_use]
     pub fn new(program: &Path, files: TlsFiles) -> Self {
         Self { program: program.to_owned(), files }
@@ -167,6 +175,6 @@ impl Console {
             .env("LEASEHOLD_CERT", certificate)
             .env("LEASEHOLD_KEY", key);
         let output = command.output().await.context("leasehold can't be run")?;
-        printed("leasehold", arguments, &output)
+        checked_stdout("leasehold", arguments, &output)
     }
 }

@@ -11,18 +11,19 @@ use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
 
 /// The lowest port that is returned. Lower ones are for well-known services.
-const LOWEST: u16 = 12_000;
+const MIN_PORT: u16 = 12_000;
 /// The first port for outgoing connections on Linux, unless the system is configured otherwise.
-const OUTGOING_FROM: u16 = 32_768;
+const DEFAULT_EPHEMERAL_START: u16 = 32_768;
 /// A range with fewer ports than this is not used.
-const ENOUGH: u16 = 1_000;
+const MIN_RANGE_SIZE: u16 = 1_000;
 /// The number of ports in a block. A process reserves whole blocks, which begin at multiples of this.
-const BLOCK: u16 = 100;
+const BLOCK_SIZE: u16 = 100;
 
 /// The blocks that this process has reserved.
-static RESERVED: Mutex<Reserved> = Mutex::new(Reserved { locks: Vec::new(), unused: 0..0 });
+static RESERVED_PORTS: Mutex<ReservedPorts> =
+    Mutex::new(ReservedPorts { locks: Vec::new(), unused: 0..0 });
 
-struct Reserved {
+struct ReservedPorts {
     /// A listener on the last port of each block. While it exists, no other process uses the
     /// block, not even a port whose node is down. The system closes it when this process ends.
     locks: Vec<TcpListener>,
@@ -36,7 +37,7 @@ struct Reserved {
 /// # Errors
 /// If every port is in use.
 pub fn free_address() -> io::Result<SocketAddr> {
-    let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut reserved = RESERVED_PORTS.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
         for port in reserved.unused.by_ref() {
             let address = on_loopback(port);
@@ -44,7 +45,7 @@ pub fn free_address() -> io::Result<SocketAddr> {
                 return Ok(address);
             }
         }
-        reserved.unused = reserved.add_block()?;
+        reserved.unused = reserved.reserve_block()?;
     }
 }
 
@@ -52,18 +53,18 @@ pub fn free_address() -> io::Result<SocketAddr> {
 ///
 /// # Errors
 /// If no such block is free.
-pub fn free_block() -> io::Result<u16> {
-    let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
-    Ok(reserved.add_block()?.start)
+pub fn reserve_port_block() -> io::Result<u16> {
+    let mut reserved = RESERVED_PORTS.lock().unwrap_or_else(PoisonError::into_inner);
+    Ok(reserved.reserve_block()?.start)
 }
 
-impl Reserved {
+impl ReservedPorts {
     /// Returns the ports of a block that no process has reserved.
-    fn add_block(&mut self) -> io::Result<Range<u16>> {
-        let ports = ports();
-        let mut firsts = (ports.start..=ports.end - BLOCK).step_by(usize::from(BLOCK));
+    fn reserve_block(&mut self) -> io::Result<Range<u16>> {
+        let ports = usable_ports();
+        let mut firsts = (ports.start..=ports.end - BLOCK_SIZE).step_by(usize::from(BLOCK_SIZE));
         let locked = |first: u16| {
-            let last = first + BLOCK - 1;
+            let last = first + BLOCK_SIZE - 1;
             Some((first..last, TcpListener::bind(on_loopback(last)).ok()?))
         };
         let Some((block, lock)) = firsts.find_map(locked) else {
@@ -80,13 +81,14 @@ fn on_loopback(port: u16) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, port))
 }
 
-fn ports() -> Range<u16> {
+fn usable_ports() -> Range<u16> {
     let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range");
     let from = range.ok().and_then(|range| range.split_whitespace().next()?.parse().ok());
     // On some systems, nearly all ports are for outgoing connections, and too few are left below
     // them. Then ports for outgoing connections have to be used, too.
-    let end = from.filter(|from| *from >= LOWEST + ENOUGH).unwrap_or(OUTGOING_FROM);
-    LOWEST..end
+    let end =
+        from.filter(|from| *from >= MIN_PORT + MIN_RANGE_SIZE).unwrap_or(DEFAULT_EPHEMERAL_START);
+    MIN_PORT..end
 }
 
 #[cfg(test)]
@@ -100,7 +102,7 @@ mod tests {
         let addresses: BTreeSet<_> = (0..100).map(|_| free_address().unwrap()).collect();
         assert_eq!(addresses.len(), 100);
         for address in addresses {
-            assert!(address.ip().is_loopback() && ports().contains(&address.port()));
+            assert!(address.ip().is_loopback() && usable_ports().contains(&address.port()));
             drop(TcpListener::bind(address).unwrap());
         }
     }
@@ -110,9 +112,9 @@ mod tests {
     #[test]
     fn another_process_can_not_reserve_the_same_ports() {
         let address = free_address().unwrap();
-        let mut other = Reserved { locks: Vec::new(), unused: 0..0 };
+        let mut other = ReservedPorts { locks: Vec::new(), unused: 0..0 };
         for _ in 0..10 {
-            assert!(!other.add_block().unwrap().contains(&address.port()));
+            assert!(!other.reserve_block().unwrap().contains(&address.port()));
         }
     }
 

@@ -10,9 +10,9 @@ use anyhow::{Context, bail};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Longer than a node's own deadline for stopping.
-pub(crate) const STOP_DEADLINE: Duration = Duration::from_secs(25);
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 /// The interval between two checks whether the process has ended.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A running node. Dropping it kills the process.
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub struct NodeProcess {
 /// Returns the command for `program serve`. If `launcher` is not empty, the command begins with it.
 /// The launcher must replace itself with the program, as `exec` does.
 #[must_use]
-pub fn serve(launcher: &[String], program: &Path, config: &Path) -> Command {
+pub fn serve_command(launcher: &[String], program: &Path, config: &Path) -> Command {
     let mut words = launcher.iter().map(OsString::from).chain([program.into()]);
     let mut command = Command::new(words.next().unwrap_or_default());
     command.args(words).args(["serve", "--config"]).arg(config).stdin(Stdio::null());
@@ -34,7 +34,11 @@ pub fn serve(launcher: &[String], program: &Path, config: &Path) -> Command {
 ///
 /// # Errors
 /// If the program has failed. The error holds what it printed to standard error.
-pub(crate) fn printed(name: &str, arguments: &[&str], output: &Output) -> anyhow::Result<String> {
+pub(crate) fn checked_stdout(
+    name: &str,
+    arguments: &[&str],
+    output: &Output,
+) -> anyhow::Result<String> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
     if !output.status.success() {
         bail!("{name} {}: {}", arguments.join(" "), text(&output.stderr));
@@ -72,7 +76,7 @@ impl NodeProcess {
     /// Stops the process cleanly and waits for its end. Returns `None` if it does not end in time.
     pub async fn stop(&mut self) -> Option<ExitStatus> {
         self.terminate();
-        self.ended(STOP_DEADLINE).await
+        self.wait_for_exit(STOP_TIMEOUT).await
     }
 
     /// Asks the process to stop.
@@ -81,14 +85,14 @@ impl NodeProcess {
     }
 
     /// Waits until the process has ended. Returns `None` if it still runs after `within`.
-    pub async fn ended(&mut self, within: Duration) -> Option<ExitStatus> {
+    pub async fn wait_for_exit(&mut self, within: Duration) -> Option<ExitStatus> {
         let began = Instant::now();
         loop {
-            let ended = self.has_ended();
+            let ended = self.exit_status();
             if ended.is_some() || began.elapsed() > within {
                 return ended;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -97,14 +101,14 @@ impl NodeProcess {
     /// # Panics
     /// If the system can't provide the status.
     #[must_use]
-    pub fn has_ended(&mut self) -> Option<ExitStatus> {
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().expect("an own child can be waited for")
     }
 
     /// Whether the process is still running.
     #[must_use]
     pub fn is_running(&mut self) -> bool {
-        self.has_ended().is_none()
+        self.exit_status().is_none()
     }
 
     /// Freezes the process, as a virtual machine or a swapping host would.
@@ -118,7 +122,7 @@ impl NodeProcess {
     }
 
     /// Makes the process read its certificates again.
-    pub fn hang_up(&self) {
+    pub fn send_sighup(&self) {
         self.signal(Signal::HUP);
     }
 

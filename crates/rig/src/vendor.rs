@@ -14,7 +14,7 @@ use leasehold_terms::names::ClusterId;
 ///
 /// # Errors
 /// If the system provides no random numbers.
-pub fn new_key() -> anyhow::Result<SigningKey> {
+pub fn new_signing_key() -> anyhow::Result<SigningKey> {
     let mut secret = [0; 32];
     getrandom::fill(&mut secret).context("the system gives no random numbers")?;
     Ok(SigningKey::from_bytes(&secret))
@@ -33,7 +33,7 @@ pub fn entitlement(
         format: FORMAT,
         cluster,
         serial,
-        issued: in_days(0)?,
+        issued: date_in_days(0)?,
         customer: "For testing".to_owned(),
         contact_days: CONTACT_DAYS_MIN,
         sets,
@@ -46,30 +46,30 @@ pub fn entitlement(
 ///
 /// # Errors
 /// If a name is invalid, or this machine's date is out of range.
-pub fn production<'a>(
+pub fn production_set<'a>(
     name: &str,
     home: Option<&str>,
     features: impl IntoIterator<Item = (&'a str, u64)>,
 ) -> anyhow::Result<LicenseSet> {
     let home = home.map(str::parse).transpose()?;
-    Ok(LicenseSet { home, ..set(SetKind::Production, name, features)? })
+    Ok(LicenseSet { home, ..license_set(SetKind::Production, name, features)? })
 }
 
 /// Returns a backup set with these units, for the time in which one of the sites `covers` is down.
 ///
 /// # Errors
 /// If a name is invalid, or this machine's date is out of range.
-pub fn backup<'a>(
+pub fn backup_set<'a>(
     name: &str,
     covers: &[&str],
     features: impl IntoIterator<Item = (&'a str, u64)>,
 ) -> anyhow::Result<LicenseSet> {
     let covers = covers.iter().map(|site| Ok(site.parse()?)).collect::<anyhow::Result<_>>()?;
-    Ok(LicenseSet { covers, ..set(SetKind::Backup, name, features)? })
+    Ok(LicenseSet { covers, ..license_set(SetKind::Backup, name, features)? })
 }
 
 /// Returns a set that is valid from yesterday until a year from today.
-fn set<'a>(
+fn license_set<'a>(
     kind: SetKind,
     name: &str,
     features: impl IntoIterator<Item = (&'a str, u64)>,
@@ -82,18 +82,18 @@ fn set<'a>(
         kind,
         home: None,
         covers: Vec::new(),
-        starts: in_days(-1)?,
-        contract_end: in_days(365)?,
-        maintenance_until: in_days(365)?,
+        starts: date_in_days(-1)?,
+        contract_end: date_in_days(365)?,
+        maintenance_until: date_in_days(365)?,
         autonomy_s: None,
         features: features.collect::<anyhow::Result<_>>()?,
     })
 }
 
-fn in_days(days: i64) -> anyhow::Result<Date> {
+fn date_in_days(days: i64) -> anyhow::Result<Date> {
     let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let now_ms = i64::try_from(since_1970.as_millis()).unwrap_or(i64::MAX);
-    let day = Date::of_unix_ms(now_ms.saturating_add(days * DAY_MS));
+    let day = Date::from_unix_ms(now_ms.saturating_add(days * DAY_MS));
     day.context("this machine's date is out of range")
 }
 

@@ -10,20 +10,20 @@ use leasehold_core::id::{Incarnation, NodeId, ProcessId};
 
 use crate::error::{OpenError, StorageError};
 use crate::files;
-use crate::flags::Flag;
+use crate::flags::RecoveryFlag;
 use crate::history::HistoryDirectory;
 use crate::lock::DirectoryLock;
 use crate::log::LogStore;
-use crate::owner_only::close_to_others;
-use crate::restored::{self, RESTORED};
+use crate::metadata::{DirectoryMetadata, LoadedMetadata, MembershipState, MembershipStore};
+use crate::owner_only::restrict_to_owner;
+use crate::predecessors;
+use crate::restored::{self, RESTORED_FILE};
 use crate::snapshots::SnapshotStore;
-use crate::stamp::{DirectoryState, Found, Stamp, Stamped};
-use crate::succession;
 use crate::usage::UsageStore;
 
 /// Who opens a directory, and what the operator confirms about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Use {
+pub struct DirectoryOpenOptions {
     pub node: NodeId,
     /// The random id that the directory gets if it is created now.
     pub incarnation: Incarnation,
@@ -33,7 +33,7 @@ pub struct Use {
     pub was_moved: bool,
     /// The operator confirms with `--restored` that the directory was set back to an earlier state,
     /// and that every process that used it since then has stopped for good. The directory then
-    /// counts as restored until [`Stamped::record_opened`] is called.
+    /// counts as restored until [`MembershipStore::record_lease_opened`] is called.
     pub was_restored: bool,
     /// The restore is a rehearsal: the original still runs elsewhere. Needs `was_restored`, and
     /// applies to the directory for good.
@@ -41,18 +41,18 @@ pub struct Use {
 }
 
 /// This file exists in a copy that was restored as a rehearsal.
-const REHEARSAL: &str = "rehearsal";
+const REHEARSAL_FILE: &str = "rehearsal";
 
 /// A data directory that this process has locked, and that belongs to its node.
 #[derive(Debug)]
 pub struct DataDirectory {
     path: PathBuf,
-    stamp: Stamp,
+    metadata: DirectoryMetadata,
     lock: Arc<DirectoryLock>,
     /// Whether the operator has confirmed a restore that is not recorded on disk yet.
     restore_is_unrecorded: bool,
     is_rehearsal: bool,
-    ignored_flag: Option<Flag>,
+    ignored_flag: Option<RecoveryFlag>,
 }
 
 impl DataDirectory {
@@ -60,35 +60,37 @@ impl DataDirectory {
     ///
     /// # Errors
     /// Another process uses the directory, it is another node's or a copy, or it can't be used.
-    pub fn open(path: &Path, by: Use) -> Result<Self, OpenError> {
+    pub fn open(path: &Path, by: DirectoryOpenOptions) -> Result<Self, OpenError> {
         create(path)?;
         let lock = Arc::new(DirectoryLock::acquire(path)?);
-        close_to_others(path);
-        let found = Stamp::read(path)?;
+        restrict_to_owner(path);
+        let found = DirectoryMetadata::read(path)?;
         // A flag that an earlier start already had was only left in the start command, and is
         // ignored. In a copy of the directory, that earlier start was one of the original, so the
         // flag isn't ignored.
         let is_original = found.as_ref().is_none_or(|found| found.is_original);
         // A whole machine that was set back to an earlier state looks like the original, but has
         // booted since. So `--restored` is ignored only within one boot.
-        let is_same_boot = succession::is_of_this_boot(path, &lock)?;
-        let is_left = |flag: Flag| {
-            is_original && flag.was_given(path) && (flag == Flag::Moved || is_same_boot)
+        let is_same_boot = predecessors::is_from_current_boot(path, &lock)?;
+        let is_left = |flag: RecoveryFlag| {
+            is_original && flag.is_recorded(path) && (flag == RecoveryFlag::Moved || is_same_boot)
         };
-        let ignored_flag = [(by.was_moved, Flag::Moved), (by.was_restored, Flag::Restored)]
-            .into_iter()
-            .find_map(|(is_given, flag)| (is_given && is_left(flag)).then_some(flag));
-        let restore_is_unrecorded = by.was_restored && found.is_some() && !is_left(Flag::Restored);
+        let ignored_flag =
+            [(by.was_moved, RecoveryFlag::Moved), (by.was_restored, RecoveryFlag::Restored)]
+                .into_iter()
+                .find_map(|(is_given, flag)| (is_given && is_left(flag)).then_some(flag));
+        let restore_is_unrecorded =
+            by.was_restored && found.is_some() && !is_left(RecoveryFlag::Restored);
         // A mistaken start must not turn the original into a rehearsal. A restored whole machine looks like
         // the original, but has booted since.
         let is_copy = restore_is_unrecorded && !(is_original && is_same_boot);
-        let is_rehearsal = (is_copy && by.is_rehearsal) || path.join(REHEARSAL).exists();
+        let is_rehearsal = (is_copy && by.is_rehearsal) || path.join(REHEARSAL_FILE).exists();
         if by.is_rehearsal && !is_rehearsal {
-            return Err(OpenError::NoRehearsal { path: path.to_owned() });
+            return Err(OpenError::RehearsalNotAllowed { path: path.to_owned() });
         }
         let stamp = match found {
-            Some(found) => check_stamp(path, found, by)?,
-            None => new_stamp(path, by)?,
+            Some(found) => check_metadata(path, found, by)?,
+            None => new_metadata(path, by)?,
         };
         if !restore_is_unrecorded {
             // Each start writes the stamp to a new file, and the stamp names this file. If the
@@ -96,21 +98,21 @@ impl DataDirectory {
             // the node notices. After a restore, `confirm_restored` writes the stamp.
             stamp.write(path)?;
             if !by.was_restored {
-                Flag::Restored.forget(path)?;
+                RecoveryFlag::Restored.clear(path)?;
             }
         }
         if by.was_moved {
-            Flag::Moved.remember(path)?
+            RecoveryFlag::Moved.record(path)?
         } else {
-            Flag::Moved.forget(path)?
+            RecoveryFlag::Moved.clear(path)?
         }
         let path = path.to_owned();
-        Ok(Self { path, stamp, lock, restore_is_unrecorded, is_rehearsal, ignored_flag })
+        Ok(Self { path, metadata: stamp, lock, restore_is_unrecorded, is_rehearsal, ignored_flag })
     }
 
     /// A flag that this start ignores, because an earlier start already had it.
     #[must_use]
-    pub fn ignored_flag(&self) -> Option<Flag> {
+    pub fn ignored_flag(&self) -> Option<RecoveryFlag> {
         self.ignored_flag
     }
 
@@ -130,7 +132,7 @@ impl DataDirectory {
             return Ok(None);
         }
         if self.restore_is_unrecorded && self.is_rehearsal {
-            files::replace(&self.path.join(REHEARSAL), &[b"never reports to the vendor\n"])
+            files::replace(&self.path.join(REHEARSAL_FILE), &[b"never reports to the vendor\n"])
                 .map_err(|source| OpenError::io(&self.path, "recording the rehearsal", source))?;
         }
         // The file `restored` must be on disk before the new stamp. Once the stamp is new, the
@@ -138,8 +140,8 @@ impl DataDirectory {
         let longest_ms = restored::record(&self.path, longest_checkout_ms)
             .map_err(|source| OpenError::io(&self.path, "recording the restore", source))?;
         if self.restore_is_unrecorded {
-            Flag::Restored.remember(&self.path)?;
-            self.stamp.write(&self.path)?;
+            RecoveryFlag::Restored.record(&self.path)?;
+            self.metadata.write(&self.path)?;
             self.restore_is_unrecorded = false;
         }
         Ok(longest_ms)
@@ -152,7 +154,7 @@ impl DataDirectory {
 
     #[must_use]
     pub fn incarnation(&self) -> Incarnation {
-        self.stamp.incarnation
+        self.metadata.incarnation
     }
 
     /// Records `process` as the one that uses the directory now. Returns the processes before it,
@@ -164,13 +166,13 @@ impl DataDirectory {
     /// # Errors
     /// The directory can't be written.
     pub fn record_process(&self, process: ProcessId) -> Result<Vec<ProcessId>, OpenError> {
-        succession::record_process(&self.path, &self.lock, process)
+        predecessors::record_process(&self.path, &self.lock, process)
     }
 
     /// Whether the directory was set back to an earlier state, and no lease was opened since.
     #[must_use]
     pub fn is_restored(&self) -> bool {
-        self.restore_is_unrecorded || self.path.join(RESTORED).exists()
+        self.restore_is_unrecorded || self.path.join(RESTORED_FILE).exists()
     }
 
     /// Whether the directory is a copy that was restored as a rehearsal, while the original still
@@ -210,28 +212,28 @@ impl DataDirectory {
     }
 }
 
-impl Stamped for DataDirectory {
+impl MembershipStore for DataDirectory {
     fn node(&self) -> NodeId {
-        self.stamp.node
+        self.metadata.node
     }
 
-    fn standing(&self) -> DirectoryState {
-        self.stamp.standing
+    fn membership_state(&self) -> MembershipState {
+        self.metadata.membership_state
     }
 
-    fn set_standing(&mut self, standing: DirectoryState) -> Result<(), OpenError> {
-        if standing == self.stamp.standing {
+    fn set_membership_state(&mut self, standing: MembershipState) -> Result<(), OpenError> {
+        if standing == self.metadata.membership_state {
             return Ok(());
         }
         self.confirm_restored(None)?;
-        let stamp = Stamp { standing, ..self.stamp.clone() };
+        let stamp = DirectoryMetadata { membership_state: standing, ..self.metadata.clone() };
         stamp.write(&self.path)?;
-        self.stamp = stamp;
+        self.metadata = stamp;
         Ok(())
     }
 
     fn repair(&self) -> Result<(), OpenError> {
-        if self.restore_is_unrecorded || Stamp::is_there(&self.path) {
+        if self.restore_is_unrecorded || DirectoryMetadata::exists(&self.path) {
             return Ok(());
         }
         metrics::counter!("leasehold_disk_files_repaired_total").increment(1);
@@ -240,12 +242,12 @@ impl Stamped for DataDirectory {
             "the file `stamp` was emptied or deleted while this node runs, and was written again: \
              keep clean-up jobs out of the data directory"
         );
-        self.stamp.write(&self.path)
+        self.metadata.write(&self.path)
     }
 
-    fn record_opened(&self, process: ProcessId) -> Result<(), OpenError> {
-        succession::record_opened(&self.path, &self.lock, process)?;
-        files::remove_if_there(&self.path.join(RESTORED))
+    fn record_lease_opened(&self, process: ProcessId) -> Result<(), OpenError> {
+        predecessors::record_lease_opened(&self.path, &self.lock, process)?;
+        files::remove_if_exists(&self.path.join(RESTORED_FILE))
             .map_err(|source| OpenError::io(&self.path, "deleting the file `restored`", source))
     }
 }
@@ -257,7 +259,7 @@ fn create(path: &Path) -> Result<(), OpenError> {
         Ok(_) => Err(OpenError::NotADirectory { path: path.to_owned() }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             fs::create_dir_all(path).map_err(io_error)?;
-            fs::set_permissions(path, Permissions::from_mode(OWNER_ONLY)).map_err(io_error)?;
+            fs::set_permissions(path, Permissions::from_mode(OWNER_ONLY_MODE)).map_err(io_error)?;
             files::sync_directory(files::parent(path)).map_err(io_error)
         }
         Err(error) => Err(io_error(error)),
@@ -265,29 +267,37 @@ fn create(path: &Path) -> Result<(), OpenError> {
 }
 
 /// Only the owner may read the directory, because it holds the key that authenticates receipts.
-const OWNER_ONLY: u32 = 0o700;
+const OWNER_ONLY_MODE: u32 = 0o700;
 
-fn check_stamp(path: &Path, found: Found, by: Use) -> Result<Stamp, OpenError> {
-    let Found { stamp, is_original } = found;
+fn check_metadata(
+    path: &Path,
+    found: LoadedMetadata,
+    by: DirectoryOpenOptions,
+) -> Result<DirectoryMetadata, OpenError> {
+    let LoadedMetadata { metadata: stamp, is_original } = found;
     if stamp.node != by.node {
         let (stamped, asked) = (stamp.node, by.node);
-        return Err(OpenError::OtherNode { path: path.to_owned(), stamped, asked });
+        return Err(OpenError::OtherNode {
+            path: path.to_owned(),
+            stored: stamped,
+            configured: asked,
+        });
     }
     if !is_original && !by.was_moved && !by.was_restored {
         return Err(OpenError::Copied { path: path.to_owned() });
     }
-    if !is_original && by.was_moved && Flag::Moved.was_given(path) {
-        return Err(OpenError::MovedBefore { path: path.to_owned() });
+    if !is_original && by.was_moved && RecoveryFlag::Moved.is_recorded(path) {
+        return Err(OpenError::StaleMovedFlag { path: path.to_owned() });
     }
     Ok(stamp)
 }
 
-fn new_stamp(path: &Path, by: Use) -> Result<Stamp, OpenError> {
+fn new_metadata(path: &Path, by: DirectoryOpenOptions) -> Result<DirectoryMetadata, OpenError> {
     if path.join("log").exists() || path.join("snapshots").exists() {
-        return Err(OpenError::MissingStamp { path: path.to_owned() });
+        return Err(OpenError::MissingMetadata { path: path.to_owned() });
     }
-    let Use { node, incarnation, .. } = by;
-    Ok(Stamp { node, incarnation, standing: DirectoryState::Fresh })
+    let DirectoryOpenOptions { node, incarnation, .. } = by;
+    Ok(DirectoryMetadata { node, incarnation, membership_state: MembershipState::Fresh })
 }
 
 #[cfg(test)]
@@ -305,8 +315,8 @@ mod tests {
         fs::create_dir(&found).unwrap();
         fs::set_permissions(&found, Permissions::from_mode(0o755)).unwrap();
         for path in [made, found] {
-            drop(DataDirectory::open(&path, node(1)).unwrap());
-            assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, OWNER_ONLY);
+            drop(DataDirectory::open(&path, options_for_node(1)).unwrap());
+            assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, OWNER_ONLY_MODE);
         }
     }
 
@@ -314,7 +324,7 @@ mod tests {
     fn a_start_closes_what_the_node_has_left_open_and_nothing_of_the_operator() {
         let home = tempfile::tempdir().unwrap();
         let at = |name: &str| home.path().join(name);
-        drop(DataDirectory::open(home.path(), node(1)).unwrap());
+        drop(DataDirectory::open(home.path(), options_for_node(1)).unwrap());
         fs::create_dir(at("log")).unwrap();
         fs::create_dir(at("diagnostics")).unwrap();
         std::os::unix::fs::symlink(at("audit.jsonl"), at("log/link")).unwrap();
@@ -332,7 +342,7 @@ mod tests {
             }
             fs::set_permissions(at(name), Permissions::from_mode(before)).unwrap();
         }
-        drop(DataDirectory::open(home.path(), node(1)).unwrap());
+        drop(DataDirectory::open(home.path(), options_for_node(1)).unwrap());
         for (name, _, after) in rows {
             assert_eq!(at(name).metadata().unwrap().permissions().mode() & 0o7777, after, "{name}");
         }
@@ -342,8 +352,8 @@ mod tests {
     const OTHER: ClusterId = ClusterId([2; 16]);
     const GENERATION: Generation = Generation([3; 16]);
 
-    fn node(id: u64) -> Use {
-        Use {
+    fn options_for_node(id: u64) -> DirectoryOpenOptions {
+        DirectoryOpenOptions {
             node: NodeId(id),
             incarnation: Incarnation([9; 16]),
             was_moved: false,
@@ -356,17 +366,17 @@ mod tests {
     fn a_directory_is_used_by_one_process_at_a_time() {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("data");
-        let first = DataDirectory::open(&path, node(1)).unwrap();
+        let first = DataDirectory::open(&path, options_for_node(1)).unwrap();
         assert_eq!(first.record_process(ProcessId([1; 16])).unwrap(), []);
-        let message = DataDirectory::open(&path, node(1)).unwrap_err().to_string();
+        let message = DataDirectory::open(&path, options_for_node(1)).unwrap_err().to_string();
         assert!(message.contains(&format!("process {}", std::process::id())), "{message}");
 
         let log = first.open_log().unwrap();
         drop(first);
-        let error = DataDirectory::open(&path, node(1)).unwrap_err();
+        let error = DataDirectory::open(&path, options_for_node(1)).unwrap_err();
         assert!(matches!(error, OpenError::Locked { .. }), "the log is still open: {error}");
         log.close();
-        let second = DataDirectory::open(&path, node(1)).unwrap();
+        let second = DataDirectory::open(&path, options_for_node(1)).unwrap();
         assert_eq!(second.record_process(ProcessId([2; 16])).unwrap(), [ProcessId([1; 16])]);
     }
 
@@ -376,25 +386,31 @@ mod tests {
     fn a_directory_counts_as_restored_until_a_lease_is_opened() {
         let home = tempfile::tempdir().unwrap();
         let (path, copy) = (home.path().join("data"), home.path().join("copy"));
-        drop(DataDirectory::open(&path, node(1)).unwrap());
+        drop(DataDirectory::open(&path, options_for_node(1)).unwrap());
         fs::create_dir(&copy).unwrap();
         fs::copy(path.join("stamp"), copy.join("stamp")).unwrap();
-        assert!(matches!(DataDirectory::open(&copy, node(1)), Err(OpenError::Copied { .. })));
-        let restored = Use { was_restored: true, ..node(1) };
-        let other = Use { was_restored: true, ..node(2) };
+        assert!(matches!(
+            DataDirectory::open(&copy, options_for_node(1)),
+            Err(OpenError::Copied { .. })
+        ));
+        let restored = DirectoryOpenOptions { was_restored: true, ..options_for_node(1) };
+        let other = DirectoryOpenOptions { was_restored: true, ..options_for_node(2) };
         assert!(matches!(DataDirectory::open(&copy, other), Err(OpenError::OtherNode { .. })));
-        assert!(!copy.join(RESTORED).exists(), "another node's directory stays as it is");
+        assert!(!copy.join(RESTORED_FILE).exists(), "another node's directory stays as it is");
         assert!(DataDirectory::open(&copy, restored).unwrap().is_restored());
-        assert!(!copy.join(RESTORED).exists(), "`confirm_restored` was not called");
-        assert!(matches!(DataDirectory::open(&copy, node(1)), Err(OpenError::Copied { .. })));
+        assert!(!copy.join(RESTORED_FILE).exists(), "`confirm_restored` was not called");
+        assert!(matches!(
+            DataDirectory::open(&copy, options_for_node(1)),
+            Err(OpenError::Copied { .. })
+        ));
         let mut confirmed = DataDirectory::open(&copy, restored).unwrap();
         confirmed.confirm_restored(None).unwrap();
         drop(confirmed);
-        let again = DataDirectory::open(&copy, node(1)).unwrap();
+        let again = DataDirectory::open(&copy, options_for_node(1)).unwrap();
         assert!(again.is_restored());
-        again.record_opened(ProcessId([1; 16])).unwrap();
+        again.record_lease_opened(ProcessId([1; 16])).unwrap();
         assert!(!again.is_restored());
-        again.record_opened(ProcessId([1; 16])).unwrap();
+        again.record_lease_opened(ProcessId([1; 16])).unwrap();
     }
 
     /// The original cluster still reports to the vendor. If the copy did, too, its work would be
@@ -403,20 +419,21 @@ mod tests {
     fn a_rehearsal_stays_one_at_later_starts_and_the_original_never_becomes_one() {
         let home = tempfile::tempdir().unwrap();
         let (path, copy) = (home.path().join("data"), home.path().join("copy"));
-        let original = DataDirectory::open(&path, node(1)).unwrap();
+        let original = DataDirectory::open(&path, options_for_node(1)).unwrap();
         original.record_process(ProcessId([1; 16])).unwrap();
         drop(original);
         fs::create_dir(&copy).unwrap();
         fs::copy(path.join("stamp"), copy.join("stamp")).unwrap();
-        let rehearsal = Use { was_restored: true, is_rehearsal: true, ..node(1) };
+        let rehearsal =
+            DirectoryOpenOptions { was_restored: true, is_rehearsal: true, ..options_for_node(1) };
         let mut started = DataDirectory::open(&copy, rehearsal).unwrap();
         assert!(started.is_rehearsal());
         started.confirm_restored(None).unwrap();
         drop(started);
-        assert!(DataDirectory::open(&copy, node(1)).unwrap().is_rehearsal());
+        assert!(DataDirectory::open(&copy, options_for_node(1)).unwrap().is_rehearsal());
         for not_a_copy in [path, home.path().join("empty")] {
             let refused = DataDirectory::open(&not_a_copy, rehearsal).unwrap_err();
-            assert!(matches!(refused, OpenError::NoRehearsal { .. }), "{refused}");
+            assert!(matches!(refused, OpenError::RehearsalNotAllowed { .. }), "{refused}");
         }
     }
 
@@ -426,7 +443,7 @@ mod tests {
     fn a_flag_works_once_and_is_ignored_until_a_start_without_it() {
         let home = tempfile::tempdir().unwrap();
         let (path, copy) = (home.path().join("data"), home.path().join("copy"));
-        let moved = Use { was_moved: true, ..node(1) };
+        let moved = DirectoryOpenOptions { was_moved: true, ..options_for_node(1) };
         let copy_data = || {
             let _ = fs::remove_dir_all(&copy);
             fs::create_dir(&copy).unwrap();
@@ -434,16 +451,19 @@ mod tests {
                 fs::copy(file.path(), copy.join(file.file_name())).unwrap();
             }
         };
-        drop(DataDirectory::open(&path, node(1)).unwrap());
+        drop(DataDirectory::open(&path, options_for_node(1)).unwrap());
         copy_data();
         fs::remove_dir_all(&path).unwrap();
         fs::rename(&copy, &path).unwrap();
         assert_eq!(DataDirectory::open(&path, moved).unwrap().ignored_flag(), None);
-        assert_eq!(DataDirectory::open(&path, moved).unwrap().ignored_flag(), Some(Flag::Moved));
+        assert_eq!(
+            DataDirectory::open(&path, moved).unwrap().ignored_flag(),
+            Some(RecoveryFlag::Moved)
+        );
         copy_data();
         let error = DataDirectory::open(&copy, moved).unwrap_err();
-        assert!(matches!(error, OpenError::MovedBefore { .. }), "{error}");
-        drop(DataDirectory::open(&path, node(1)).unwrap());
+        assert!(matches!(error, OpenError::StaleMovedFlag { .. }), "{error}");
+        drop(DataDirectory::open(&path, options_for_node(1)).unwrap());
         copy_data();
         assert_eq!(DataDirectory::open(&copy, moved).unwrap().ignored_flag(), None, "another move");
     }
@@ -451,17 +471,20 @@ mod tests {
     #[test]
     fn the_restored_flag_counts_once_until_a_boot_or_a_start_without_the_flag() {
         let home = tempfile::tempdir().unwrap();
-        let restored = Use { was_restored: true, ..node(1) };
-        drop(DataDirectory::open(home.path(), node(1)).unwrap());
+        let restored = DirectoryOpenOptions { was_restored: true, ..options_for_node(1) };
+        drop(DataDirectory::open(home.path(), options_for_node(1)).unwrap());
         let restore = || {
             let mut opened = DataDirectory::open(home.path(), restored).unwrap();
             assert_eq!((opened.is_restored(), opened.ignored_flag()), (true, None));
             opened.confirm_restored(None).unwrap();
-            opened.record_opened(ProcessId([1; 16])).unwrap();
+            opened.record_lease_opened(ProcessId([1; 16])).unwrap();
         };
         restore();
         let again = DataDirectory::open(home.path(), restored).unwrap();
-        assert_eq!((again.is_restored(), again.ignored_flag()), (false, Some(Flag::Restored)));
+        assert_eq!(
+            (again.is_restored(), again.ignored_flag()),
+            (false, Some(RecoveryFlag::Restored))
+        );
         drop(again);
 
         // After a boot, the whole disk may be in an earlier state.
@@ -470,7 +493,7 @@ mod tests {
         let (lock, _) = recorded.split_once(" boot ").unwrap();
         fs::write(&process, format!("{lock} boot another\n")).unwrap();
         restore();
-        drop(DataDirectory::open(home.path(), node(1)).unwrap());
+        drop(DataDirectory::open(home.path(), options_for_node(1)).unwrap());
         assert!(DataDirectory::open(home.path(), restored).unwrap().is_restored());
     }
 
@@ -480,12 +503,12 @@ mod tests {
     fn a_directory_that_was_overwritten_with_an_earlier_state_is_refused() {
         let home = tempfile::tempdir().unwrap();
         let stamp = home.path().join("stamp");
-        drop(DataDirectory::open(home.path(), node(1)).unwrap());
+        drop(DataDirectory::open(home.path(), options_for_node(1)).unwrap());
         let backup = fs::read(&stamp).unwrap();
-        drop(DataDirectory::open(home.path(), node(1)).unwrap());
+        drop(DataDirectory::open(home.path(), options_for_node(1)).unwrap());
         fs::write(&stamp, backup).unwrap();
         for _ in 0..2 {
-            let error = DataDirectory::open(home.path(), node(1)).unwrap_err();
+            let error = DataDirectory::open(home.path(), options_for_node(1)).unwrap_err();
             assert!(matches!(error, OpenError::Copied { .. }), "{error}");
         }
     }
@@ -493,10 +516,12 @@ mod tests {
     #[test]
     fn a_directory_belongs_to_one_node_and_keeps_its_incarnation() {
         let home = tempfile::tempdir().unwrap();
-        drop(DataDirectory::open(home.path(), node(1)).unwrap());
-        let message = DataDirectory::open(home.path(), node(2)).unwrap_err().to_string();
+        drop(DataDirectory::open(home.path(), options_for_node(1)).unwrap());
+        let message =
+            DataDirectory::open(home.path(), options_for_node(2)).unwrap_err().to_string();
         assert!(message.contains("belongs to node 1, but this is node 2"), "{message}");
-        let again = Use { incarnation: Incarnation([8; 16]), ..node(1) };
+        let again =
+            DirectoryOpenOptions { incarnation: Incarnation([8; 16]), ..options_for_node(1) };
         let directory = DataDirectory::open(home.path(), again).unwrap();
         assert_eq!(directory.incarnation(), Incarnation([9; 16]));
     }
@@ -507,41 +532,41 @@ mod tests {
     #[test]
     fn a_directory_that_joins_or_has_joined_founds_no_cluster() {
         let home = tempfile::tempdir().unwrap();
-        let mut directory = DataDirectory::open(home.path(), node(1)).unwrap();
+        let mut directory = DataDirectory::open(home.path(), options_for_node(1)).unwrap();
         directory.begin_joining(OURS).unwrap();
-        let message = directory.begin_founding(OTHER, GENERATION).unwrap_err().to_string();
+        let message = directory.begin_bootstrap(OTHER, GENERATION).unwrap_err().to_string();
         assert!(message.contains(&format!("node 1 is joining cluster {OURS}")), "{message}");
         directory.begin_joining(OTHER).unwrap_err();
         drop(directory);
 
         // The state is on disk, too.
-        let mut directory = DataDirectory::open(home.path(), node(1)).unwrap();
+        let mut directory = DataDirectory::open(home.path(), options_for_node(1)).unwrap();
         directory.begin_joining(OURS).unwrap();
         directory.become_member(OURS, GENERATION).unwrap();
         directory.become_member(OURS, GENERATION).unwrap();
         directory.become_member(OTHER, GENERATION).unwrap_err();
-        directory.give_up_joining().unwrap();
-        let message = directory.begin_founding(OTHER, GENERATION).unwrap_err().to_string();
+        directory.abort_joining().unwrap();
+        let message = directory.begin_bootstrap(OTHER, GENERATION).unwrap_err().to_string();
         assert!(message.contains(&format!("belongs to cluster {OURS}")), "{message}");
         directory.begin_joining(OTHER).unwrap_err();
         directory.begin_joining(OURS).unwrap();
-        let member = DirectoryState::Member { cluster: OURS, generation: GENERATION };
-        assert_eq!(directory.standing(), member, "a member may ask to join again");
+        let member = MembershipState::Member { cluster: OURS, generation: GENERATION };
+        assert_eq!(directory.membership_state(), member, "a member may ask to join again");
     }
 
     #[test]
     fn a_refused_node_may_found_a_cluster_and_keeps_its_id_after_a_restart() {
         let home = tempfile::tempdir().unwrap();
-        let mut directory = DataDirectory::open(home.path(), node(1)).unwrap();
+        let mut directory = DataDirectory::open(home.path(), options_for_node(1)).unwrap();
         directory.begin_joining(OURS).unwrap();
-        directory.give_up_joining().unwrap();
-        assert_eq!(directory.standing(), DirectoryState::Fresh);
+        directory.abort_joining().unwrap();
+        assert_eq!(directory.membership_state(), MembershipState::Fresh);
 
         let other = Generation([4; 16]);
-        assert_eq!(directory.begin_founding(OURS, GENERATION).unwrap(), (OURS, GENERATION));
+        assert_eq!(directory.begin_bootstrap(OURS, GENERATION).unwrap(), (OURS, GENERATION));
         drop(directory);
-        let mut directory = DataDirectory::open(home.path(), node(1)).unwrap();
-        assert_eq!(directory.begin_founding(OTHER, other).unwrap(), (OURS, GENERATION));
+        let mut directory = DataDirectory::open(home.path(), options_for_node(1)).unwrap();
+        assert_eq!(directory.begin_bootstrap(OTHER, other).unwrap(), (OURS, GENERATION));
         directory.begin_joining(OTHER).unwrap_err();
         directory.become_member(OURS, other).unwrap_err();
         directory.become_member(OURS, GENERATION).unwrap();
@@ -552,20 +577,25 @@ mod tests {
     #[test]
     fn a_copied_directory_is_refused_unless_it_was_moved_for_good() {
         let (original, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let mut directory = DataDirectory::open(original.path(), node(1)).unwrap();
+        let mut directory = DataDirectory::open(original.path(), options_for_node(1)).unwrap();
         directory.begin_joining(OURS).unwrap();
         for name in ["lock", "stamp"] {
             fs::copy(original.path().join(name), copy.path().join(name)).unwrap();
         }
-        let error = DataDirectory::open(copy.path(), node(1)).unwrap_err();
+        let error = DataDirectory::open(copy.path(), options_for_node(1)).unwrap_err();
         assert!(matches!(error, OpenError::Copied { .. }), "{error}");
         assert!(error.to_string().contains("serve --moved"), "{error}");
 
         drop(directory);
-        let moved = DataDirectory::open(copy.path(), Use { was_moved: true, ..node(1) }).unwrap();
-        assert_eq!(moved.standing(), DirectoryState::Joining { cluster: OURS });
+        let moved = DataDirectory::open(
+            copy.path(),
+            DirectoryOpenOptions { was_moved: true, ..options_for_node(1) },
+        )
+        .unwrap();
+        assert_eq!(moved.membership_state(), MembershipState::Joining { cluster: OURS });
         drop(moved);
-        DataDirectory::open(copy.path(), node(1)).expect("a confirmed move needs no flag again");
+        DataDirectory::open(copy.path(), options_for_node(1))
+            .expect("a confirmed move needs no flag again");
 
         // The copy takes the original's place.
         fs::remove_dir_all(original.path()).unwrap();
@@ -573,7 +603,7 @@ mod tests {
         for name in ["lock", "stamp"] {
             fs::copy(copy.path().join(name), original.path().join(name)).unwrap();
         }
-        let error = DataDirectory::open(original.path(), node(1)).unwrap_err();
+        let error = DataDirectory::open(original.path(), options_for_node(1)).unwrap_err();
         assert!(matches!(error, OpenError::Copied { .. }), "{error}");
     }
 
@@ -583,24 +613,25 @@ mod tests {
         let file = home.path().join("file");
         fs::write(&file, "").unwrap();
         for path in [file.clone(), file.join("below")] {
-            let error = DataDirectory::open(&path, node(1)).unwrap_err();
+            let error = DataDirectory::open(&path, options_for_node(1)).unwrap_err();
             assert!(matches!(error, OpenError::NotADirectory { .. }), "{error}");
         }
         // /proc can't be written, not even by root.
-        let error = DataDirectory::open(Path::new("/proc/leasehold"), node(1)).unwrap_err();
+        let error =
+            DataDirectory::open(Path::new("/proc/leasehold"), options_for_node(1)).unwrap_err();
         assert!(error.to_string().contains("/proc/leasehold"), "{error}");
 
         fs::write(home.path().join("stamp"), "leasehold data directory\nformat 10\n").unwrap();
-        let error = DataDirectory::open(home.path(), node(1)).unwrap_err();
+        let error = DataDirectory::open(home.path(), options_for_node(1)).unwrap_err();
         assert!(matches!(error, OpenError::NewerFormat { found: 10, .. }), "{error}");
 
         fs::write(home.path().join("stamp"), "").unwrap();
-        let error = DataDirectory::open(home.path(), node(1)).unwrap_err();
-        assert!(matches!(error, OpenError::DamagedStamp { .. }), "{error}");
+        let error = DataDirectory::open(home.path(), options_for_node(1)).unwrap_err();
+        assert!(matches!(error, OpenError::DamagedMetadata { .. }), "{error}");
 
         fs::remove_file(home.path().join("stamp")).unwrap();
         fs::create_dir(home.path().join("log")).unwrap();
-        let error = DataDirectory::open(home.path(), node(1)).unwrap_err();
-        assert!(matches!(error, OpenError::MissingStamp { .. }), "{error}");
+        let error = DataDirectory::open(home.path(), options_for_node(1)).unwrap_err();
+        assert!(matches!(error, OpenError::MissingMetadata { .. }), "{error}");
     }
 }

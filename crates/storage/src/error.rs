@@ -7,21 +7,21 @@ use std::sync::Arc;
 use leasehold_core::id::NodeId;
 use rustix::io::Errno;
 
-use crate::stamp::WrongState;
+use crate::metadata::InvalidMembershipTransition;
 
 /// Why a data directory can't be used.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error(
         "data directory {path} is in use by {}: stop that process first, or give this node a \
-         data directory of its own", holder_text(*.holder)
+         data directory of its own", describe_lock_holder(*.holder)
     )]
     Locked { path: PathBuf, holder: Option<u32> },
     #[error(
-        "data directory {path} belongs to node {stamped}, but this is node {asked}: set the \
-         node's id to {stamped}, or give node {asked} an empty data directory"
+        "data directory {path} belongs to node {stored}, but this is node {configured}: set the \
+         node's id to {stored}, or give node {configured} an empty data directory"
     )]
-    OtherNode { path: PathBuf, stamped: NodeId, asked: NodeId },
+    OtherNode { path: PathBuf, stored: NodeId, configured: NodeId },
     #[error(
         "data directory {path} is a copy, or was restored: its file `stamp` was copied there, and \
          not written there by this node. The copy doesn't know what the original promised and \
@@ -39,37 +39,37 @@ pub enum OpenError {
          with `serve --moved`. Otherwise let the node join as a new one, with a new id and an \
          empty directory"
     )]
-    MovedBefore { path: PathBuf },
+    StaleMovedFlag { path: PathBuf },
     #[error(
         "data directory {path} can't be used for a rehearsal: it is empty, the original, or a copy that was \
          started without `--rehearsal` before. Restore the backup to another directory, and start that \
          with `serve --restored --rehearsal`"
     )]
-    NoRehearsal { path: PathBuf },
-    #[error("node {node} {refused}")]
-    WrongState { node: NodeId, refused: WrongState },
+    RehearsalNotAllowed { path: PathBuf },
+    #[error("node {node} {transition}")]
+    WrongState { node: NodeId, transition: InvalidMembershipTransition },
     #[error(
-        "data directory {path} has format {found}, and this version reads formats up to {known}: \
+        "data directory {path} has format {found}, and this version reads formats up to {supported}: \
          install the version of leasehold that wrote it, or a later one"
     )]
-    NewerFormat { path: PathBuf, found: u32, known: u32 },
+    NewerFormat { path: PathBuf, found: u32, supported: u32 },
     #[error(
         "data directory {path} has format {found}, which only development versions have written. \
-         This version reads format {known}: begin with an empty directory"
+         This version reads format {supported}: begin with an empty directory"
     )]
-    OlderFormat { path: PathBuf, found: u32, known: u32 },
+    OlderFormat { path: PathBuf, found: u32, supported: u32 },
     #[error(
         "the stamp of data directory {path} is damaged ({reason}): check the disk; if it is sound, \
          remove this node from the cluster and let it join again with a new id and an empty \
          directory"
     )]
-    DamagedStamp { path: PathBuf, reason: String },
+    DamagedMetadata { path: PathBuf, reason: String },
     #[error(
         "data directory {path} holds a log but no stamp, so nothing shows whose it is: restore \
          the file `stamp`, or remove this node from the cluster and let it join again with a new \
          id and an empty directory"
     )]
-    MissingStamp { path: PathBuf },
+    MissingMetadata { path: PathBuf },
     #[error("data directory {path} is not a directory: name a directory in the configuration")]
     NotADirectory { path: PathBuf },
     #[error(
@@ -79,13 +79,13 @@ pub enum OpenError {
     NotWritable { path: PathBuf, source: io::Error },
     #[error("the disk that holds data directory {path} is full: free some space, then start again")]
     DiskFull { path: PathBuf, source: io::Error },
-    #[error("data directory {path} can't be used: {doing} failed")]
-    Io { path: PathBuf, doing: &'static str, source: io::Error },
+    #[error("data directory {path} can't be used: {operation} failed")]
+    Io { path: PathBuf, operation: &'static str, source: io::Error },
     #[error(transparent)]
     Storage(#[from] StorageError),
 }
 
-fn holder_text(holder: Option<u32>) -> String {
+fn describe_lock_holder(holder: Option<u32>) -> String {
     holder.map_or_else(|| "another running process".to_owned(), |pid| format!("process {pid}"))
 }
 
@@ -93,7 +93,7 @@ impl OpenError {
     pub(crate) fn io(path: &Path, doing: &'static str, source: io::Error) -> Self {
         let path = path.to_owned();
         let kind = source.kind();
-        if is_full(kind) {
+        if is_disk_full(kind) {
             Self::DiskFull { path, source }
         } else if kind == io::ErrorKind::NotADirectory {
             Self::NotADirectory { path }
@@ -103,16 +103,16 @@ impl OpenError {
         ) {
             Self::NotWritable { path, source }
         } else {
-            Self::Io { path, doing, source }
+            Self::Io { path, operation: doing, source }
         }
     }
 }
 
-fn says_disk_is_full(text: &str) -> bool {
+fn is_disk_full_message(text: &str) -> bool {
     ["No space left on device", "Disk quota exceeded"].iter().any(|message| text.contains(message))
 }
 
-fn is_full(kind: io::ErrorKind) -> bool {
+fn is_disk_full(kind: io::ErrorKind) -> bool {
     matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
@@ -122,8 +122,8 @@ fn is_full(kind: io::ErrorKind) -> bool {
 pub enum StorageError {
     #[error("the disk that holds {path} is full: free some space, then start the node again")]
     DiskFull { path: PathBuf, source: Arc<io::Error> },
-    #[error("{doing} in {path} failed: check the disk, then start the node again")]
-    Io { path: PathBuf, doing: &'static str, source: Arc<io::Error> },
+    #[error("{operation} in {path} failed: check the disk, then start the node again")]
+    Io { path: PathBuf, operation: &'static str, source: Arc<io::Error> },
     #[error(
         "{path} is damaged: {what}. Check the disk; then remove this node from the cluster and let \
          it join again with a new id and an empty data directory. (A cluster of one node is \
@@ -147,9 +147,13 @@ pub enum StorageError {
 impl StorageError {
     pub(crate) fn io(path: &Path, doing: &'static str, source: io::Error) -> Self {
         let path = path.to_owned();
-        let full = is_full(source.kind());
+        let full = is_disk_full(source.kind());
         let source = Arc::new(source);
-        if full { Self::DiskFull { path, source } } else { Self::Io { path, doing, source } }
+        if full {
+            Self::DiskFull { path, source }
+        } else {
+            Self::Io { path, operation: doing, source }
+        }
     }
 
     pub(crate) fn rocksdb(path: &Path, doing: &'static str, error: rocksdb::Error) -> Self {
@@ -157,7 +161,7 @@ impl StorageError {
             return Self::Damaged { path: path.to_owned(), what: error.into_string() };
         }
         // RocksDB passes the system's error on only as text.
-        let full = says_disk_is_full(error.as_ref());
+        let full = is_disk_full_message(error.as_ref());
         let kind = if full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
         Self::io(path, doing, io::Error::new(kind, error))
     }
@@ -197,7 +201,10 @@ mod tests {
 
     #[test]
     fn a_full_quota_is_a_full_disk() {
-        assert!(says_disk_is_full("IO error: Disk quota exceeded: While appending"));
-        assert!(is_full(io::ErrorKind::QuotaExceeded) && !says_disk_is_full("IO error: I/O error"));
+        assert!(is_disk_full_message("IO error: Disk quota exceeded: While appending"));
+        assert!(
+            is_disk_full(io::ErrorKind::QuotaExceeded)
+                && !is_disk_full_message("IO error: I/O error")
+        );
     }
 }

@@ -12,13 +12,13 @@ pub(crate) const TEMPORARY_SUFFIX: &str = ".tmp";
 /// Replaces the content of the file at `path` with `parts`, one after the other. On return, the new
 /// content is on disk.
 pub(crate) fn replace(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
-    replace_lazily(path, parts)?;
+    replace_without_directory_sync(path, parts)?;
     sync_directory(parent(path))
 }
 
 /// Like [`replace`], but a crash may bring the old content back.
-pub(crate) fn replace_lazily(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
-    place(path, |file| parts.iter().try_for_each(|part| file.write_all(part)))
+pub(crate) fn replace_without_directory_sync(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
+    write_and_rename(path, |file| parts.iter().try_for_each(|part| file.write_all(part)))
 }
 
 /// Like [`replace`], but `content` is a function. It gets the identity of the file that is written.
@@ -26,7 +26,7 @@ pub(crate) fn replace_with_identity(
     path: &Path,
     content: impl FnOnce(&str) -> Vec<u8>,
 ) -> io::Result<()> {
-    place(path, |file| {
+    write_and_rename(path, |file| {
         let own = identity(file)?;
         file.write_all(&content(&own))
     })?;
@@ -49,7 +49,7 @@ pub(crate) fn identity(file: &File) -> io::Result<String> {
 
 /// Whether two identities may belong to one file. An unknown creation time is not compared, because
 /// a system upgrade may make it known.
-pub(crate) fn is_same(one: &str, other: &str) -> bool {
+pub(crate) fn is_same_file(one: &str, other: &str) -> bool {
     let (Some((inode, born)), Some((other_inode, other_born))) =
         (one.split_once(' '), other.split_once(' '))
     else {
@@ -58,12 +58,15 @@ pub(crate) fn is_same(one: &str, other: &str) -> bool {
     inode == other_inode && (born == other_born || [born, other_born].contains(&"unknown"))
 }
 
-fn place(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
+fn write_and_rename(
+    path: &Path,
+    write: impl FnOnce(&mut File) -> io::Result<()>,
+) -> io::Result<()> {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(TEMPORARY_SUFFIX);
     // The new content always goes into a new file, because its identity must be new. So a temporary
     // file that a crash has left is removed first.
-    remove_if_there(temporary.as_ref())?;
+    remove_if_exists(temporary.as_ref())?;
     let mut file = OpenOptions::new().write(true).create_new(true).open(&temporary)?;
     write(&mut file)?;
     file.sync_all()?;
@@ -82,7 +85,7 @@ pub(crate) fn parent(path: &Path) -> &Path {
 }
 
 /// Removes a file. It is no error if there is none.
-pub(crate) fn remove_if_there(path: &Path) -> io::Result<()> {
+pub(crate) fn remove_if_exists(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         Ok(()) | Err(_) => Ok(()),
@@ -90,7 +93,7 @@ pub(crate) fn remove_if_there(path: &Path) -> io::Result<()> {
 }
 
 /// The content of a file, `None` if there is none.
-pub(crate) fn read_if_there(path: &Path) -> io::Result<Option<Vec<u8>>> {
+pub(crate) fn read_if_exists(path: &Path) -> io::Result<Option<Vec<u8>>> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

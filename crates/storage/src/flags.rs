@@ -11,12 +11,12 @@ use crate::files;
 
 /// A flag that an operator gives at a start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flag {
+pub enum RecoveryFlag {
     Moved,
     Restored,
 }
 
-impl Flag {
+impl RecoveryFlag {
     /// The flag as it is written in a command.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -26,7 +26,7 @@ impl Flag {
         }
     }
 
-    fn file(self) -> &'static str {
+    fn marker_file(self) -> &'static str {
         match self {
             Self::Moved => "said-moved",
             Self::Restored => "said-restored",
@@ -34,17 +34,20 @@ impl Flag {
     }
 
     /// Whether an earlier start had this flag, and every start since then.
-    pub(crate) fn was_given(self, directory: &Path) -> bool {
-        directory.join(self.file()).exists()
+    pub(crate) fn is_recorded(self, directory: &Path) -> bool {
+        directory.join(self.marker_file()).exists()
     }
 
-    pub(crate) fn remember(self, directory: &Path) -> Result<(), OpenError> {
-        files::replace(&directory.join(self.file()), &[b"there until a start without the flag\n"])
-            .map_err(|source| OpenError::io(directory, "recording the flags of this start", source))
+    pub(crate) fn record(self, directory: &Path) -> Result<(), OpenError> {
+        files::replace(
+            &directory.join(self.marker_file()),
+            &[b"there until a start without the flag\n"],
+        )
+        .map_err(|source| OpenError::io(directory, "recording the flags of this start", source))
     }
 
-    pub(crate) fn forget(self, directory: &Path) -> Result<(), OpenError> {
-        files::remove_if_there(&directory.join(self.file()))
+    pub(crate) fn clear(self, directory: &Path) -> Result<(), OpenError> {
+        files::remove_if_exists(&directory.join(self.marker_file()))
             .map_err(|source| OpenError::io(directory, "recording the flags of this start", source))
     }
 }

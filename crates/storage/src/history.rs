@@ -71,7 +71,7 @@ impl HistoryDirectory {
     ///
     /// # Errors
     /// The files can't be moved.
-    pub fn set_aside(&self) -> Result<PathBuf, StorageError> {
+    pub fn quarantine(&self) -> Result<PathBuf, StorageError> {
         // The place is inside the history's folder, because that may be a disk of its own.
         let aside = self.path.join("damaged");
         let move_files = || {
@@ -104,7 +104,7 @@ impl HistoryStore {
     /// # Errors
     /// The disk can't be read.
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
-        self.db.get(key).map_err(|error| self.failed("reading the history", error))
+        self.db.get(key).map_err(|error| self.record_failure("reading the history", error))
     }
 
     /// All keys that begin with `prefix`, and their values.
@@ -112,10 +112,11 @@ impl HistoryStore {
     /// # Errors
     /// The disk can't be read.
     #[allow(clippy::type_complexity, reason = "a list of keys and values")]
-    pub fn under(&self, prefix: &[u8]) -> Result<Vec<(Vec<u8>, Vec<u8>)>, StorageError> {
+    pub fn scan_prefix(&self, prefix: &[u8]) -> Result<Vec<(Vec<u8>, Vec<u8>)>, StorageError> {
         let mut found = Vec::new();
         for item in self.db.iterator(IteratorMode::From(prefix, Direction::Forward)) {
-            let (key, value) = item.map_err(|error| self.failed("reading the history", error))?;
+            let (key, value) =
+                item.map_err(|error| self.record_failure("reading the history", error))?;
             if !key.starts_with(prefix) {
                 break;
             }
@@ -130,7 +131,8 @@ impl HistoryStore {
     /// The disk can't be read.
     pub fn next_key(&self, from: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         let next = self.db.iterator(IteratorMode::From(from, Direction::Forward)).next();
-        let next = next.transpose().map_err(|error| self.failed("reading the history", error))?;
+        let next =
+            next.transpose().map_err(|error| self.record_failure("reading the history", error))?;
         Ok(next.map(|(key, _)| key.into()))
     }
 
@@ -138,23 +140,23 @@ impl HistoryStore {
     ///
     /// # Errors
     /// The disk is full or can't be written.
-    pub fn put(&self, values: &[(Vec<u8>, Vec<u8>)]) -> Result<(), StorageError> {
+    pub fn put_batch(&self, values: &[(Vec<u8>, Vec<u8>)]) -> Result<(), StorageError> {
         let mut batch = WriteBatch::default();
         values.iter().for_each(|(key, value)| batch.put(key, value));
-        self.db.write(batch).map_err(|error| self.failed("writing the history", error))
+        self.db.write(batch).map_err(|error| self.record_failure("writing the history", error))
     }
 
     /// Deletes all keys from `from` up to `until`, without `until` itself.
     ///
     /// # Errors
     /// The disk is full or can't be written.
-    pub fn delete(&self, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
+    pub fn delete_range(&self, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
         let mut batch = WriteBatch::default();
         batch.delete_range(from, until);
-        self.db.write(batch).map_err(|error| self.failed("writing the history", error))
+        self.db.write(batch).map_err(|error| self.record_failure("writing the history", error))
     }
 
-    fn failed(&self, action: &'static str, error: rocksdb::Error) -> StorageError {
+    fn record_failure(&self, action: &'static str, error: rocksdb::Error) -> StorageError {
         let error = StorageError::rocksdb(&self.path, action, error);
         self.failure.get_or_init(|| error.clone());
         error

@@ -16,7 +16,7 @@ use rustix::fs::Mode;
 use crate::files::TEMPORARY_SUFFIX;
 
 /// The permissions of the group, and of all other users.
-const OTHERS: u32 = 0o077;
+const GROUP_AND_OTHERS_MASK: u32 = 0o077;
 
 /// From now on, this process creates files and folders for their owner only. RocksDB has no other way
 /// to set the permissions of its files.
@@ -27,8 +27,10 @@ pub fn create_files_for_owner_only() {
 /// Takes other users' access away from the directory, and from what a node keeps in it. An earlier
 /// release may have left it open, and Kubernetes opens it to the pod's group at each mount. Only the
 /// owner of a file can do this, so a failure only causes a warning.
-pub(crate) fn close_to_others(directory: &Path) {
-    if let Err(error) = fs::metadata(directory).and_then(|about| close(directory, &about)) {
+pub(crate) fn restrict_to_owner(directory: &Path) {
+    if let Err(error) =
+        fs::metadata(directory).and_then(|about| restrict_permissions(directory, &about))
+    {
         tracing::warn!(
             path = %directory.display(), %error,
             "other users may list or change the data directory, and this user can't close it to them. \
@@ -37,15 +39,15 @@ pub(crate) fn close_to_others(directory: &Path) {
         );
     }
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let own = entries.filter(|entry| entry.file_name().to_str().is_some_and(is_of_node));
+    let own = entries.filter(|entry| entry.file_name().to_str().is_some_and(is_created_by_node));
     let (optional, needed): (Vec<PathBuf>, Vec<PathBuf>) = own
         .map(|entry| entry.path())
         .partition(|path| OPTIONAL_FOLDERS.iter().any(|name| path.ends_with(name)));
-    close_or_warn(&needed);
+    restrict_or_warn(&needed);
     let (done, is_done) = mpsc::channel::<()>();
     // Without a thread, these folders stay as they are until the next start. They hold no keys.
     let _ = thread::Builder::new().spawn(move || {
-        close_or_warn(&optional);
+        restrict_or_warn(&optional);
         drop(done);
     });
     let _ = is_done.recv_timeout(OPTIONAL_FOLDERS_DEADLINE);
@@ -56,9 +58,9 @@ pub(crate) fn close_to_others(directory: &Path) {
 const OPTIONAL_FOLDERS: [&str; 2] = ["history", "diagnostics"];
 const OPTIONAL_FOLDERS_DEADLINE: Duration = Duration::from_secs(1);
 
-fn close_or_warn(paths: &[PathBuf]) {
+fn restrict_or_warn(paths: &[PathBuf]) {
     for path in paths {
-        if let Err(error) = close_all(path) {
+        if let Err(error) = restrict_recursively(path) {
             tracing::warn!(
                 path = %path.display(), %error,
                 "other users may read this part of the data directory: give it to the node's user with \
@@ -70,7 +72,7 @@ fn close_or_warn(paths: &[PathBuf]) {
 
 /// Whether a node makes the file or folder with this name. The operator may keep others in the
 /// directory, such as an audit file that a group reads.
-fn is_of_node(name: &str) -> bool {
+fn is_created_by_node(name: &str) -> bool {
     const NAMES: [&str; 12] = [
         "lock",
         "stamp",
@@ -91,27 +93,27 @@ fn is_of_node(name: &str) -> bool {
 }
 
 /// Closes a file, or a folder with all that is in it. Continues after an error, and returns the first.
-fn close_all(path: &Path) -> io::Result<()> {
+fn restrict_recursively(path: &Path) -> io::Result<()> {
     let about = fs::symlink_metadata(path)?;
     // Another user may have made the link, and it may lead anywhere.
     if about.is_symlink() {
         return Ok(());
     }
-    let mut closed = close(path, &about);
+    let mut closed = restrict_permissions(path, &about);
     if about.is_dir() {
         // The journal may have a disk of its own, whose `lost+found` only root can list.
         for entry in fs::read_dir(path).into_iter().flatten().flatten() {
-            closed = closed.and(close_all(&entry.path()));
+            closed = closed.and(restrict_recursively(&entry.path()));
         }
     }
     closed
 }
 
 /// Doesn't open the file, because closing it again would drop RocksDB's POSIX lock.
-fn close(path: &Path, about: &Metadata) -> io::Result<()> {
+fn restrict_permissions(path: &Path, about: &Metadata) -> io::Result<()> {
     let mode = about.permissions().mode();
-    if mode & OTHERS == 0 {
+    if mode & GROUP_AND_OTHERS_MASK == 0 {
         return Ok(());
     }
-    fs::set_permissions(path, Permissions::from_mode(mode & !OTHERS))
+    fs::set_permissions(path, Permissions::from_mode(mode & !GROUP_AND_OTHERS_MASK))
 }

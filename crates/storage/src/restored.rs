@@ -9,27 +9,27 @@ use std::path::Path;
 
 use crate::files;
 
-pub(crate) const RESTORED: &str = "restored";
+pub(crate) const RESTORED_FILE: &str = "restored";
 const TITLE: &str = "waits until what it has forgotten is over\n";
-const LONGEST_CHECKOUT: &str = "longest-checkout-ms ";
+const MAX_CHECKOUT_PREFIX: &str = "longest-checkout-ms ";
 
 /// Writes the file. If it exists and names a longer lifetime than `given_ms`, that one stays.
 /// Returns the lifetime in the file.
 pub(crate) fn record(directory: &Path, given_ms: Option<u64>) -> io::Result<Option<u64>> {
-    let path = directory.join(RESTORED);
-    let found = files::read_if_there(&path)?;
-    let recorded_ms = found.as_deref().and_then(longest_checkout_ms);
+    let path = directory.join(RESTORED_FILE);
+    let found = files::read_if_exists(&path)?;
+    let recorded_ms = found.as_deref().and_then(parse_max_checkout_ms);
     let longest_ms = recorded_ms.max(given_ms);
     if found.is_none() || longest_ms != recorded_ms {
-        let line = longest_ms.map(|ms| format!("{LONGEST_CHECKOUT}{ms}\n")).unwrap_or_default();
+        let line = longest_ms.map(|ms| format!("{MAX_CHECKOUT_PREFIX}{ms}\n")).unwrap_or_default();
         files::replace(&path, &[TITLE.as_bytes(), line.as_bytes()])?;
     }
     Ok(longest_ms)
 }
 
-fn longest_checkout_ms(content: &[u8]) -> Option<u64> {
+fn parse_max_checkout_ms(content: &[u8]) -> Option<u64> {
     let mut lines = std::str::from_utf8(content).ok()?.lines();
-    lines.find_map(|line| line.strip_prefix(LONGEST_CHECKOUT))?.parse().ok()
+    lines.find_map(|line| line.strip_prefix(MAX_CHECKOUT_PREFIX))?.parse().ok()
 }
 
 #[cfg(test)]
@@ -39,7 +39,7 @@ mod tests {
     use leasehold_core::id::{Incarnation, NodeId, ProcessId};
 
     use super::*;
-    use crate::{DataDirectory, Stamped, Use};
+    use crate::{DataDirectory, DirectoryOpenOptions, MembershipStore};
 
     #[test]
     fn a_restart_can_lengthen_the_wait_after_a_restore_but_not_shorten_it() {
@@ -53,7 +53,7 @@ mod tests {
         assert_eq!(start(true, Some(60_000)), Some(120_000));
         assert_eq!(start(true, Some(300_000)), Some(300_000));
         assert_eq!(start(false, None), Some(300_000));
-        let text = fs::read_to_string(home.path().join(RESTORED)).unwrap();
+        let text = fs::read_to_string(home.path().join(RESTORED_FILE)).unwrap();
         assert_eq!(text, "waits until what it has forgotten is over\nlongest-checkout-ms 300000\n");
     }
 
@@ -64,7 +64,7 @@ mod tests {
         let mut restored = open(home.path(), true);
         restored.record_process(ProcessId([1; 16])).unwrap();
         restored.confirm_restored(Some(120_000)).unwrap();
-        restored.record_opened(ProcessId([1; 16])).unwrap();
+        restored.record_lease_opened(ProcessId([1; 16])).unwrap();
         drop(restored);
         let mut again = open(home.path(), true);
         assert_eq!(again.confirm_restored(Some(120_000)).unwrap(), None);
@@ -75,7 +75,7 @@ mod tests {
     fn the_file_of_an_earlier_release_names_no_lifetime() {
         let home = tempfile::tempdir().unwrap();
         drop(open(home.path(), false));
-        fs::write(home.path().join(RESTORED), TITLE).unwrap();
+        fs::write(home.path().join(RESTORED_FILE), TITLE).unwrap();
         let mut directory = open(home.path(), false);
         assert_eq!(directory.confirm_restored(None).unwrap(), None);
         assert!(directory.is_restored());
@@ -83,7 +83,13 @@ mod tests {
 
     fn open(path: &Path, was_restored: bool) -> DataDirectory {
         let (node, incarnation) = (NodeId(1), Incarnation([9; 16]));
-        let by = Use { node, incarnation, was_moved: false, was_restored, is_rehearsal: false };
+        let by = DirectoryOpenOptions {
+            node,
+            incarnation,
+            was_moved: false,
+            was_restored,
+            is_rehearsal: false,
+        };
         DataDirectory::open(path, by).unwrap()
     }
 }

@@ -20,8 +20,8 @@ const MAGIC: &[u8; 8] = b"LHSNAPSH";
 const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 32;
 /// Magic, version, index and length: what the checksum covers besides the content.
-const CHECKED_BYTES: usize = 28;
-const KEPT: usize = 2;
+const CHECKSUMMED_HEADER_BYTES: usize = 28;
+const RETAINED_SNAPSHOTS: usize = 2;
 const SUFFIX: &str = ".snapshot";
 
 /// A state, and the index of the last log entry that it contains.
@@ -72,7 +72,7 @@ impl SnapshotStore {
         let bytes = (HEADER_BYTES + content.len()) as u64;
         *self.newest.lock().unwrap_or_else(PoisonError::into_inner) =
             Some(NewestFile { index, bytes, file });
-        for older in self.list(SUFFIX)?.iter().rev().skip(KEPT) {
+        for older in self.list(SUFFIX)?.iter().rev().skip(RETAINED_SNAPSHOTS) {
             self.remove(older)?;
         }
         Ok(())
@@ -127,7 +127,7 @@ impl SnapshotStore {
     /// Whether the newest snapshot still has its full length, or there is none yet. Someone may
     /// empty or delete the file while the node runs.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
+    pub fn is_intact(&self) -> bool {
         let newest = self
             .newest
             .lock()
@@ -167,8 +167,9 @@ fn header(index: u64, content: &[u8]) -> [u8; HEADER_BYTES] {
     header[8..12].copy_from_slice(&VERSION.to_le_bytes());
     header[12..20].copy_from_slice(&index.to_le_bytes());
     header[20..28].copy_from_slice(&(content.len() as u64).to_le_bytes());
-    let checksum = crc32c::crc32c_append(crc32c::crc32c(&header[..CHECKED_BYTES]), content);
-    header[CHECKED_BYTES..].copy_from_slice(&checksum.to_le_bytes());
+    let checksum =
+        crc32c::crc32c_append(crc32c::crc32c(&header[..CHECKSUMMED_HEADER_BYTES]), content);
+    header[CHECKSUMMED_HEADER_BYTES..].copy_from_slice(&checksum.to_le_bytes());
     header
 }
 
@@ -199,7 +200,7 @@ mod tests {
     use leasehold_core::id::{Incarnation, NodeId};
 
     use super::*;
-    use crate::{DataDirectory, Use};
+    use crate::{DataDirectory, DirectoryOpenOptions};
 
     fn store() -> (tempfile::TempDir, SnapshotStore) {
         let home = tempfile::tempdir().unwrap();
@@ -208,7 +209,7 @@ mod tests {
     }
 
     fn open(home: &Path) -> SnapshotStore {
-        let by = Use {
+        let by = DirectoryOpenOptions {
             node: NodeId(1),
             incarnation: Incarnation([1; 16]),
             was_moved: false,
@@ -218,7 +219,7 @@ mod tests {
         DataDirectory::open(home, by).unwrap().open_snapshots().unwrap()
     }
 
-    fn flip(path: &Path, position: usize) {
+    fn flip_bit(path: &Path, position: usize) {
         let mut bytes = fs::read(path).unwrap();
         bytes[position] ^= 0x10;
         fs::write(path, bytes).unwrap();
@@ -233,7 +234,7 @@ mod tests {
             let expected = Snapshot { index, content: format!("state {index}").into_bytes() };
             assert_eq!(store.newest(Some(index)).unwrap(), Some(expected));
         }
-        assert_eq!(store.list(SUFFIX).unwrap().len(), KEPT);
+        assert_eq!(store.list(SUFFIX).unwrap().len(), RETAINED_SNAPSHOTS);
         assert_eq!(store.list(TEMPORARY_SUFFIX).unwrap().len(), 0);
     }
 
@@ -243,9 +244,9 @@ mod tests {
         store.save(7, b"content").unwrap();
         let path = store.list(SUFFIX).unwrap().remove(0);
         for position in 0..HEADER_BYTES + b"content".len() {
-            flip(&path, position);
+            flip_bit(&path, position);
             store.newest(Some(7)).unwrap_err();
-            flip(&path, position);
+            flip_bit(&path, position);
         }
         assert!(store.newest(Some(7)).unwrap().is_some());
         fs::write(&path, b"short").unwrap();
@@ -257,7 +258,7 @@ mod tests {
         let (_home, store) = store();
         store.save(10, b"older").unwrap();
         store.save(20, b"newer").unwrap();
-        flip(&store.list(SUFFIX).unwrap()[1], HEADER_BYTES);
+        flip_bit(&store.list(SUFFIX).unwrap()[1], HEADER_BYTES);
         assert_eq!(store.newest(None).unwrap().unwrap().index, 10);
         assert_eq!(store.newest(Some(10)).unwrap().unwrap().index, 10);
         let message = store.newest(Some(11)).unwrap_err().to_string();

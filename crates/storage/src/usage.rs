@@ -26,19 +26,19 @@ use crate::lock::DirectoryLock;
 
 const MAGIC: &[u8; 8] = b"LHUSAGE1";
 const HEADER_BYTES: usize = 28;
-const CHECKED_BYTES: usize = 24;
-const SLOTS: [&str; 2] = ["even", "odd"];
+const CHECKSUMMED_HEADER_BYTES: usize = 24;
+const SLOT_FILES: [&str; 2] = ["even", "odd"];
 
 /// The file with the ids of checkouts that engines have given back, 16 bytes each. When it is full, it
 /// is overwritten from the beginning. Its order does not matter, and neither does a damaged id, because
 /// no checkout has it. It is not synced: it is needed only after the end of a process.
-const CHECKED_IN: &str = "checked-in";
+const CHECKED_IN_FILE: &str = "checked-in";
 
 /// Keeps the journal's newest value.
 #[derive(Debug)]
 pub struct UsageStore {
     directory: PathBuf,
-    /// Where the next id of a checkout goes in the file [`CHECKED_IN`].
+    /// Where the next id of a checkout goes in the file [`CHECKED_IN_FILE`].
     next_checked_in: usize,
     /// The generation of the stored value. The next value goes into the other file.
     generation: u64,
@@ -47,8 +47,8 @@ pub struct UsageStore {
 
 /// What a journal's directory holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Kept {
-    Nothing,
+pub enum StoredJournal {
+    Empty,
     Value(Vec<u8>),
     /// There are files, but none holds a value that can be read.
     Damaged,
@@ -60,8 +60,8 @@ impl UsageStore {
     }
 
     /// Reads the stored value. Call this first, because [`UsageStore::save`] continues from it.
-    pub fn load(&mut self) -> Kept {
-        let (generation, kept) = read(&self.directory);
+    pub fn load(&mut self) -> StoredJournal {
+        let (generation, kept) = read_newest(&self.directory);
         self.generation = generation;
         kept
     }
@@ -72,7 +72,7 @@ impl UsageStore {
     /// The value can't be written. You may try again.
     pub fn save(&mut self, content: &[u8]) -> Result<(), StorageError> {
         let generation = self.generation + 1;
-        let path = slot(&self.directory, generation);
+        let path = slot_path(&self.directory, generation);
         let header = header(generation, content);
         let written = match OpenOptions::new().write(true).open(&path) {
             // Overwriting in place needs neither new space nor a synced directory.
@@ -92,11 +92,11 @@ impl UsageStore {
     ///
     /// # Errors
     /// The file can't be written.
-    pub fn note_checked_in(&mut self, mut ids: &[[u8; 16]]) -> io::Result<()> {
+    pub fn record_checked_in(&mut self, mut ids: &[[u8; 16]]) -> io::Result<()> {
         fs::create_dir_all(&self.directory)?;
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(false);
-        let file = options.open(self.directory.join(CHECKED_IN))?;
+        let file = options.open(self.directory.join(CHECKED_IN_FILE))?;
         while !ids.is_empty() {
             let (fitting, rest) =
                 ids.split_at(ids.len().min(CHECKED_IN_MAX - self.next_checked_in));
@@ -111,7 +111,7 @@ impl UsageStore {
     /// The noted ids. If the file can't be read, there are none.
     #[must_use]
     pub fn checked_in(&self) -> Vec<[u8; 16]> {
-        let bytes = fs::read(self.directory.join(CHECKED_IN)).unwrap_or_default();
+        let bytes = fs::read(self.directory.join(CHECKED_IN_FILE)).unwrap_or_default();
         bytes.as_chunks().0.to_vec()
     }
 
@@ -121,12 +121,12 @@ impl UsageStore {
     ///
     /// # Errors
     /// The files can't be renamed. You may try again.
-    pub fn set_aside(&mut self) -> Result<PathBuf, StorageError> {
+    pub fn quarantine(&mut self) -> Result<PathBuf, StorageError> {
         let places = (1..).map(|number| self.directory.join(format!("damaged-{number}")));
-        let is_free = |path: &PathBuf| SLOTS.iter().all(|slot| !path.join(slot).exists());
+        let is_free = |path: &PathBuf| SLOT_FILES.iter().all(|slot| !path.join(slot).exists());
         let aside = places.into_iter().find(is_free).unwrap_or_default();
         let moved = fs::create_dir_all(&aside).and_then(|()| {
-            let mut found = SLOTS.iter().filter(|slot| self.directory.join(slot).exists());
+            let mut found = SLOT_FILES.iter().filter(|slot| self.directory.join(slot).exists());
             found.try_for_each(|slot| fs::rename(self.directory.join(slot), aside.join(slot)))
         });
         moved.map_err(|source| {
@@ -141,35 +141,35 @@ impl UsageStore {
 ///
 /// # Errors
 /// A process uses the directory, or its disk can't be accessed.
-pub fn read_usage(data: &Path) -> Result<Kept, OpenError> {
+pub fn read_usage(data: &Path) -> Result<StoredJournal, OpenError> {
     if !data.join("usage").is_dir() {
-        return Ok(Kept::Nothing);
+        return Ok(StoredJournal::Empty);
     }
     let mounted = statvfs(data).map_err(|errno| OpenError::io(data, "looking at", errno.into()))?;
     // On a read-only disk, no process can use the directory, so no lock is needed.
     let may_be_in_use = !mounted.f_flag.contains(StatVfsMountFlags::RDONLY);
     let _lock = may_be_in_use.then(|| DirectoryLock::acquire(data)).transpose()?;
-    Ok(read(&data.join("usage")).1)
+    Ok(read_newest(&data.join("usage")).1)
 }
 
-fn slot(directory: &Path, generation: u64) -> PathBuf {
-    directory.join(SLOTS[usize::from(!generation.is_multiple_of(2))])
+fn slot_path(directory: &Path, generation: u64) -> PathBuf {
+    directory.join(SLOT_FILES[usize::from(!generation.is_multiple_of(2))])
 }
 
 /// Returns the generation and the newest value that can be read. Without a value, the generation is
 /// 0.
-fn read(directory: &Path) -> (u64, Kept) {
+fn read_newest(directory: &Path) -> (u64, StoredJournal) {
     let is_absent = |read: &io::Result<Vec<u8>>| {
         read.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     };
-    let found = SLOTS.into_iter().map(|name| fs::read(directory.join(name)));
+    let found = SLOT_FILES.into_iter().map(|name| fs::read(directory.join(name)));
     let found: Vec<io::Result<Vec<u8>>> = found.filter(|read| !is_absent(read)).collect();
-    let whole = found.iter().flatten().filter_map(|bytes| open(bytes));
+    let whole = found.iter().flatten().filter_map(|bytes| decode_slot(bytes));
     let newest = whole.max_by_key(|(generation, _)| *generation);
     match newest {
-        Some((generation, content)) => (generation, Kept::Value(content.to_vec())),
-        None if found.is_empty() => (0, Kept::Nothing),
-        None => (0, Kept::Damaged),
+        Some((generation, content)) => (generation, StoredJournal::Value(content.to_vec())),
+        None if found.is_empty() => (0, StoredJournal::Empty),
+        None => (0, StoredJournal::Damaged),
     }
 }
 
@@ -185,13 +185,15 @@ fn header(generation: u64, content: &[u8]) -> Vec<u8> {
 
 /// Decodes the generation and the content of a value. `None` if the value is damaged. After the
 /// content there may be a rest of an older, longer value.
-fn open(bytes: &[u8]) -> Option<(u64, &[u8])> {
+fn decode_slot(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
     let number = |at: usize| Some(u64::from_le_bytes(header.get(at..at + 8)?.try_into().ok()?));
     let (generation, length) = (number(8)?, number(16)?);
     let content = rest.get(..usize::try_from(length).ok()?)?;
-    let checksum = crc32c::crc32c_append(crc32c::crc32c(&header[..CHECKED_BYTES]), content);
-    let is_whole = header.starts_with(MAGIC) && header[CHECKED_BYTES..] == checksum.to_le_bytes();
+    let checksum =
+        crc32c::crc32c_append(crc32c::crc32c(&header[..CHECKSUMMED_HEADER_BYTES]), content);
+    let is_whole =
+        header.starts_with(MAGIC) && header[CHECKSUMMED_HEADER_BYTES..] == checksum.to_le_bytes();
     is_whole.then_some((generation, content))
 }
 
@@ -204,11 +206,11 @@ fn overwrite(file: &mut File, header: &[u8], content: &[u8]) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn value(content: &str) -> Kept {
-        Kept::Value(content.as_bytes().to_vec())
+    fn value(content: &str) -> StoredJournal {
+        StoredJournal::Value(content.as_bytes().to_vec())
     }
 
-    fn store(data: &Path) -> (UsageStore, Kept) {
+    fn store(data: &Path) -> (UsageStore, StoredJournal) {
         let mut store = UsageStore::new(data, Arc::new(DirectoryLock::acquire(data).unwrap()));
         let kept = store.load();
         (store, kept)
@@ -218,10 +220,10 @@ mod tests {
     fn the_newest_value_is_read_even_if_it_is_shorter() {
         let home = tempfile::tempdir().unwrap();
         let (mut usage, kept) = store(home.path());
-        assert_eq!(kept, Kept::Nothing);
+        assert_eq!(kept, StoredJournal::Empty);
         for content in ["one", "a long second", "three", "4"] {
             usage.save(content.as_bytes()).unwrap();
-            assert_eq!(read(&home.path().join("usage")).1, value(content));
+            assert_eq!(read_newest(&home.path().join("usage")).1, value(content));
         }
         let refused = read_usage(home.path()).unwrap_err();
         assert!(matches!(refused, OpenError::Locked { .. }), "{refused}");
@@ -236,10 +238,10 @@ mod tests {
         let (mut usage, _) = store(home.path());
         assert!(usage.checked_in().is_empty());
         let id = |number: usize| (number as u128).to_be_bytes();
-        usage.note_checked_in(&[id(1), id(2)]).unwrap();
+        usage.record_checked_in(&[id(1), id(2)]).unwrap();
         assert_eq!(usage.checked_in(), [id(1), id(2)]);
         usage.next_checked_in = CHECKED_IN_MAX - 1;
-        usage.note_checked_in(&[id(3), id(4)]).unwrap();
+        usage.record_checked_in(&[id(3), id(4)]).unwrap();
         let kept = usage.checked_in();
         assert_eq!((kept.len(), kept[0], kept[1]), (CHECKED_IN_MAX, id(4), id(2)));
     }
@@ -252,15 +254,15 @@ mod tests {
         for content in ["before", "newest"] {
             usage.save(content.as_bytes()).unwrap();
         }
-        let whole = fs::read(slot(&directory, 2)).unwrap();
+        let whole = fs::read(slot_path(&directory, 2)).unwrap();
         for length in 0..whole.len() {
-            fs::write(slot(&directory, 2), &whole[..length]).unwrap();
-            assert_eq!(read(&directory), (1, value("before")), "{length} bytes");
+            fs::write(slot_path(&directory, 2), &whole[..length]).unwrap();
+            assert_eq!(read_newest(&directory), (1, value("before")), "{length} bytes");
         }
         drop(usage);
         let (mut usage, _) = store(home.path());
         usage.save(b"next").unwrap();
-        assert_eq!(read(&directory), (2, value("next")));
+        assert_eq!(read_newest(&directory), (2, value("next")));
     }
 
     #[test]
@@ -271,12 +273,12 @@ mod tests {
         for number in 1..=2 {
             fs::write(directory.join("odd"), "garbage").unwrap();
             let (mut usage, kept) = store(home.path());
-            assert_eq!(kept, Kept::Damaged);
-            let aside = usage.set_aside().unwrap();
+            assert_eq!(kept, StoredJournal::Damaged);
+            let aside = usage.quarantine().unwrap();
             assert_eq!(aside, directory.join(format!("damaged-{number}")));
             assert_eq!(fs::read(aside.join("odd")).unwrap(), b"garbage");
             usage.save(b"new").unwrap();
-            assert_eq!(read(&directory).1, value("new"));
+            assert_eq!(read_newest(&directory).1, value("new"));
         }
     }
 
@@ -285,7 +287,7 @@ mod tests {
     fn an_unreadable_journal_does_not_count_as_empty() {
         let home = tempfile::tempdir().unwrap();
         fs::create_dir_all(home.path().join("usage/odd")).unwrap();
-        assert_eq!(store(home.path()).1, Kept::Damaged);
+        assert_eq!(store(home.path()).1, StoredJournal::Damaged);
     }
 
     /// A value that can't be saved stays in the caller's memory, and is saved once there is room.
@@ -294,12 +296,12 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let (mut usage, _) = store(home.path());
         usage.save(b"one").unwrap();
-        let path = slot(&home.path().join("usage"), 2);
+        let path = slot_path(&home.path().join("usage"), 2);
         fs::create_dir(&path).unwrap();
         usage.save(b"two").unwrap_err();
-        assert_eq!(read(&home.path().join("usage")).1, value("one"));
+        assert_eq!(read_newest(&home.path().join("usage")).1, value("one"));
         fs::remove_dir(&path).unwrap();
         usage.save(b"two").unwrap();
-        assert_eq!(read(&home.path().join("usage")).1, value("two"));
+        assert_eq!(read_newest(&home.path().join("usage")).1, value("two"));
     }
 }

@@ -14,7 +14,9 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use leasehold_core::id::{Incarnation, NodeId};
-use leasehold_storage::{DataDirectory, Entry, Log, LogStore, Purged, Use};
+use leasehold_storage::{
+    DataDirectory, DirectoryOpenOptions, LogStorage, LogStore, PurgeRecord, RawLogEntry,
+};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
@@ -68,7 +70,8 @@ fn writes_until_it_is_killed() {
             log.save_committed(&index.to_be_bytes()).unwrap();
         }
         if index % 1_000 == 999 {
-            let purged = Purged { index: index - 500, content: index.to_string().into_bytes() };
+            let purged =
+                PurgeRecord { index: index - 500, content: index.to_string().into_bytes() };
             log.purge(&purged).unwrap();
         }
     }
@@ -109,7 +112,7 @@ fn verify(home: &Path, acknowledged: Option<u64>, kill: usize) {
 }
 
 fn open(path: &Path) -> LogStore {
-    let by = Use {
+    let by = DirectoryOpenOptions {
         node: NodeId(1),
         incarnation: Incarnation([1; 16]),
         was_moved: false,
@@ -120,7 +123,7 @@ fn open(path: &Path) -> LogStore {
 }
 
 /// An entry of 8 to 519 bytes, made from its index.
-fn entry(index: u64) -> Entry {
+fn entry(index: u64) -> RawLogEntry {
     let mut random = SmallRng::seed_from_u64(index);
     let length = random.random_range(0..512);
     let filler = (0..length).map(|_| random.random::<u8>());

@@ -5,13 +5,13 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use leasehold_core::id::{Incarnation, NodeId};
-use leasehold_storage::{DataDirectory, Log, Use};
+use leasehold_storage::{DataDirectory, DirectoryOpenOptions, LogStorage};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 #[test]
 fn the_log_takes_writes_and_the_newest_snapshot_is_read_without_a_new_file() {
     let home = tempfile::tempdir().unwrap();
-    let by = Use {
+    let by = DirectoryOpenOptions {
         node: NodeId(1),
         incarnation: Incarnation([1; 16]),
         was_moved: false,

@@ -43,7 +43,7 @@ impl PeerCertificate {
     ///
     /// # Errors
     /// The certificate names no node, or another node or cluster than expected.
-    pub fn require(&self, expected: ExpectedPeer) -> Result<NodeId, WrongCertificate> {
+    pub fn verify_identity(&self, expected: ExpectedPeer) -> Result<NodeId, WrongCertificate> {
         let certified = self.node.ok_or(WrongCertificate::NoNode)?;
         if let Some(expected) = expected.node.filter(|expected| *expected != certified) {
             return Err(WrongCertificate::OtherNode { certified, expected });
@@ -68,18 +68,19 @@ pub struct CertificateExpiry {
 const WARNING_MAX_S: u64 = 14 * 86_400;
 /// The warning lasts for at most this part of a lifetime. step-ca and cert-manager renew a certificate
 /// when a third is left, so they have failed if only a quarter is.
-const WARNING_PART: u64 = 4;
+const WARNING_LIFETIME_DIVISOR: u64 = 4;
 
 impl CertificateExpiry {
     /// For a certificate that is valid from `begins_s` to `ends_s`.
     #[must_use]
-    pub fn of(begins_s: u64, ends_s: u64) -> Self {
-        let warning_s = WARNING_MAX_S.min(ends_s.saturating_sub(begins_s) / WARNING_PART);
+    pub fn from_validity(begins_s: u64, ends_s: u64) -> Self {
+        let warning_s =
+            WARNING_MAX_S.min(ends_s.saturating_sub(begins_s) / WARNING_LIFETIME_DIVISOR);
         Self { ends_s, warn_from_s: ends_s - warning_s }
     }
 
     #[must_use]
-    pub fn is_due(self, now_s: u64) -> bool {
+    pub fn is_warning_due(self, now_s: u64) -> bool {
         self.warn_from_s <= now_s
     }
 
@@ -106,16 +107,19 @@ mod tests {
             (90 * DAY_S, 14 * DAY_S),
             (3_650 * DAY_S, 14 * DAY_S),
         ] {
-            let expiry = CertificateExpiry::of(DAY_S, DAY_S + lifetime_s);
+            let expiry = CertificateExpiry::from_validity(DAY_S, DAY_S + lifetime_s);
             let from_s = expiry.ends_s - warning_s;
-            assert!(!expiry.is_due(from_s - 1) && expiry.is_due(from_s), "{lifetime_s}");
+            assert!(
+                !expiry.is_warning_due(from_s - 1) && expiry.is_warning_due(from_s),
+                "{lifetime_s}"
+            );
         }
     }
 
     #[test]
     fn a_fresh_certificate_for_a_day_does_not_hide_that_its_authority_expires() {
-        let authority = CertificateExpiry::of(0, 365 * DAY_S);
-        let own = CertificateExpiry::of(360 * DAY_S, 361 * DAY_S);
+        let authority = CertificateExpiry::from_validity(0, 365 * DAY_S);
+        let own = CertificateExpiry::from_validity(360 * DAY_S, 361 * DAY_S);
         let most_urgent = |now_s| CertificateExpiry::most_urgent([own, authority], now_s);
         assert_eq!(most_urgent(360 * DAY_S), Some(authority));
         assert_eq!(most_urgent(361 * DAY_S - HOUR_S), Some(own));

@@ -19,12 +19,12 @@ pub struct Date {
 
 /// Text that is not a valid date.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("date `{text}` is not valid: expected {EXPECTED}")]
+#[error("date `{text}` is not valid: expected {EXPECTED_FORMAT}")]
 pub struct InvalidDate {
     text: String,
 }
 
-const EXPECTED: &str = "a day of the years 1970 to 9999 in quotes, such as \"2027-12-31\"";
+const EXPECTED_FORMAT: &str = "a day of the years 1970 to 9999 in quotes, such as \"2027-12-31\"";
 const YEAR_MIN: u16 = 1970;
 const DAY_MS: u64 = 86_400_000;
 const MONTH_DAYS: [u8; 12] = [31, 28, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
@@ -35,13 +35,13 @@ impl Date {
     pub fn new(year: u16, month: u8, day: u8) -> Option<Self> {
         let known = (YEAR_MIN..=9999).contains(&year)
             && (1..=12).contains(&month)
-            && (1..=days_in(year, month)).contains(&day);
+            && (1..=days_in_month(year, month)).contains(&day);
         known.then_some(Self { year, month, day })
     }
 
     /// The day that `unix_ms` falls on, if it is within the years 1970 to 9999.
     #[must_use]
-    pub fn of_unix_ms(unix_ms: i64) -> Option<Self> {
+    pub fn from_unix_ms(unix_ms: i64) -> Option<Self> {
         let mut days = u64::try_from(unix_ms).ok()? / DAY_MS + days_before_year(YEAR_MIN);
         // No year is shorter than 365 days, so this guess is never too early, and at most a few
         // years too late.
@@ -51,8 +51,8 @@ impl Date {
         }
         days -= days_before_year(year);
         let mut month = 1;
-        while days >= u64::from(days_in(year, month)) {
-            days -= u64::from(days_in(year, month));
+        while days >= u64::from(days_in_month(year, month)) {
+            days -= u64::from(days_in_month(year, month));
             month += 1;
         }
         Self::new(year, month, u8::try_from(days + 1).ok()?)
@@ -61,7 +61,8 @@ impl Date {
     /// Days from 1970-01-01 to this day.
     #[must_use]
     pub fn days_since_epoch(self) -> u64 {
-        let months = (1..self.month).map(|month| u64::from(days_in(self.year, month))).sum::<u64>();
+        let months =
+            (1..self.month).map(|month| u64::from(days_in_month(self.year, month))).sum::<u64>();
         days_before_year(self.year) - days_before_year(YEAR_MIN) + months + u64::from(self.day) - 1
     }
 
@@ -85,7 +86,7 @@ fn days_before_year(year: u16) -> u64 {
     years * 365 + years / 4 - years / 100 + years / 400
 }
 
-fn days_in(year: u16, month: u8) -> u8 {
+fn days_in_month(year: u16, month: u8) -> u8 {
     let leap = year.is_multiple_of(4) && !year.is_multiple_of(100) || year.is_multiple_of(400);
     MONTH_DAYS[usize::from(month) - 1] + u8::from(leap && month == 2)
 }
@@ -132,7 +133,7 @@ impl<'de> Deserialize<'de> for Date {
             type Value = Date;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(EXPECTED)
+                f.write_str(EXPECTED_FORMAT)
             }
 
             fn visit_str<E: de::Error>(self, text: &str) -> Result<Date, E> {
@@ -217,11 +218,11 @@ mod tests {
         while day.year < 2970 {
             let start = i64::try_from(day.start_ms()).unwrap();
             let end = i64::try_from(day.end_ms()).unwrap();
-            assert_eq!(Date::of_unix_ms(start), Some(day));
-            assert_eq!(Date::of_unix_ms(end - 1), Some(day));
-            day = Date::of_unix_ms(end).unwrap();
+            assert_eq!(Date::from_unix_ms(start), Some(day));
+            assert_eq!(Date::from_unix_ms(end - 1), Some(day));
+            day = Date::from_unix_ms(end).unwrap();
         }
-        assert_eq!(Date::of_unix_ms(-1), None);
-        assert_eq!(Date::of_unix_ms(i64::MAX), None);
+        assert_eq!(Date::from_unix_ms(-1), None);
+        assert_eq!(Date::from_unix_ms(i64::MAX), None);
     }
 }

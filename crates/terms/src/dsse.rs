@@ -27,8 +27,8 @@ pub struct DocumentType {
 /// Why an envelope was not opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DsseError {
-    #[error("{bytes} bytes are too many for {name}: expected at most {most}")]
-    TooLarge { name: &'static str, bytes: usize, most: usize },
+    #[error("{bytes} bytes are too many for {name}: expected at most {max}")]
+    TooLarge { name: &'static str, bytes: usize, max: usize },
     #[error("not {name}, or cut off: {reason}; expected the whole file as the vendor signed it")]
     NotAnEnvelope { name: &'static str, reason: String },
     #[error("payloadType `{found}` is not that of {name}: expected `{expected}`")]
@@ -37,8 +37,8 @@ pub enum DsseError {
     NotBase64 { field: &'static str, reason: String },
     #[error("signatures is empty: expected one by the vendor; ask the vendor for a signed file")]
     NoSignature,
-    #[error("signatures has {count} entries: expected at most {most}")]
-    TooManySignatures { count: usize, most: usize },
+    #[error("signatures has {count} entries: expected at most {max}")]
+    TooManySignatures { count: usize, max: usize },
     #[error(
         "signed with unknown key {found}: trusted are [{trusted}]; ask the vendor which key signs \
          {name}"
@@ -99,7 +99,7 @@ impl DocumentType {
     /// # Errors
     /// The first thing that is wrong, by name and value, and what was expected.
     pub fn verify(&self, envelope: &[u8], trusted: &[[u8; 32]]) -> Result<Vec<u8>, DsseError> {
-        let envelope = self.read(envelope)?;
+        let envelope = self.parse_envelope(envelope)?;
         let payload = envelope.payload()?;
         let signed = self.signed_bytes(&payload);
         let mut wrong = None;
@@ -108,7 +108,7 @@ impl DocumentType {
             else {
                 continue;
             };
-            if is_signature_of(public, &signed, &decode("sig", &signature.sig)?) {
+            if is_valid_signature(public, &signed, &decode_base64("sig", &signature.sig)?) {
                 return Ok(payload);
             }
             wrong = Some(signature.keyid.clone());
@@ -129,25 +129,25 @@ impl DocumentType {
     /// # Errors
     /// The envelope can't be read.
     pub fn read_unverified(&self, envelope: &[u8]) -> Result<(Vec<u8>, Vec<String>), DsseError> {
-        let envelope = self.read(envelope)?;
+        let envelope = self.parse_envelope(envelope)?;
         Ok((envelope.payload()?, envelope.key_ids()))
     }
 
-    fn read(&self, bytes: &[u8]) -> Result<Envelope, DsseError> {
+    fn parse_envelope(&self, bytes: &[u8]) -> Result<Envelope, DsseError> {
         let Self { payload_type: expected, name, bytes_max: most } = *self;
         if bytes.len() > most {
-            return Err(DsseError::TooLarge { name, bytes: bytes.len(), most });
+            return Err(DsseError::TooLarge { name, bytes: bytes.len(), max: most });
         }
         let envelope: Envelope = serde_json::from_slice(bytes)
             .map_err(|error| DsseError::NotAnEnvelope { name, reason: error.to_string() })?;
         if envelope.payload_type != expected {
-            let found = printable(&envelope.payload_type, 80);
+            let found = truncate_and_escape(&envelope.payload_type, 80);
             return Err(DsseError::WrongType { name, found, expected });
         }
         match envelope.signatures.len() {
             0 => Err(DsseError::NoSignature),
             1..=SIGNATURES_MAX => Ok(envelope),
-            count => Err(DsseError::TooManySignatures { count, most: SIGNATURES_MAX }),
+            count => Err(DsseError::TooManySignatures { count, max: SIGNATURES_MAX }),
         }
     }
 
@@ -162,17 +162,17 @@ impl DocumentType {
 
 impl Envelope {
     fn payload(&self) -> Result<Vec<u8>, DsseError> {
-        decode("payload", &self.payload)
+        decode_base64("payload", &self.payload)
     }
 
     fn key_ids(&self) -> Vec<String> {
-        self.signatures.iter().map(|signature| printable(&signature.keyid, 16)).collect()
+        self.signatures.iter().map(|signature| truncate_and_escape(&signature.keyid, 16)).collect()
     }
 }
 
 /// Whether `signature` was made with the key `public` over the bytes `signed`. `verify_strict` also
 /// refuses keys of small order, with which one signature fits any document.
-fn is_signature_of(public: &[u8; 32], signed: &[u8], signature: &[u8]) -> bool {
+fn is_valid_signature(public: &[u8; 32], signed: &[u8], signature: &[u8]) -> bool {
     let (Ok(public), Ok(signature)) =
         (VerifyingKey::from_bytes(public), Signature::from_slice(signature))
     else {
@@ -183,10 +183,10 @@ fn is_signature_of(public: &[u8; 32], signed: &[u8], signature: &[u8]) -> bool {
 
 /// The first `characters` of an unverified text, without control characters, because the text
 /// appears in logs and terminals.
-fn printable(text: &str, characters: usize) -> String {
+fn truncate_and_escape(text: &str, characters: usize) -> String {
     text.chars().take(characters).flat_map(char::escape_debug).collect()
 }
 
-fn decode(field: &'static str, text: &str) -> Result<Vec<u8>, DsseError> {
+fn decode_base64(field: &'static str, text: &str) -> Result<Vec<u8>, DsseError> {
     STANDARD.decode(text).map_err(|error| DsseError::NotBase64 { field, reason: error.to_string() })
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 /// A file that is not text in UTF-8 or UTF-16.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line} has the byte 0x{byte:02X}, which is not UTF-8: save the file as UTF-8")]
-pub struct NotText {
+pub struct TextEncodingError {
     pub line: usize,
     pub byte: u8,
 }
@@ -17,7 +17,7 @@ pub struct NotText {
 ///
 /// # Errors
 /// If the file has another encoding. The error names the line.
-pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
+pub fn decode(bytes: &[u8]) -> Result<String, TextEncodingError> {
     let in_pairs = |of: fn([u8; 2]) -> u16| {
         let units = bytes[2..].chunks_exact(2).map(|pair| of([pair[0], pair[1]]));
         char::decode_utf16(units).map(|it| it.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
@@ -25,23 +25,23 @@ pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
     let text: String = match bytes {
         [0xFF, 0xFE, ..] => in_pairs(u16::from_le_bytes),
         [0xFE, 0xFF, ..] => in_pairs(u16::from_be_bytes),
-        _ => utf_8(bytes.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(bytes))?.to_owned(),
+        _ => decode_utf8(bytes.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(bytes))?.to_owned(),
     };
     // Some old programs end lines with a carriage return alone.
     Ok(if text.contains('\n') { text } else { text.replace('\r', "\n") })
 }
 
-fn utf_8(bytes: &[u8]) -> Result<&str, NotText> {
+fn decode_utf8(bytes: &[u8]) -> Result<&str, TextEncodingError> {
     str::from_utf8(bytes).map_err(|error| {
         let before = &bytes[..error.valid_up_to()];
         let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
-        NotText { line, byte: bytes[error.valid_up_to()] }
+        TextEncodingError { line, byte: bytes[error.valid_up_to()] }
     })
 }
 
 /// Removes empty lines and spaces at the end of lines, which parsers of PEM reject.
 #[must_use]
-pub fn tidy_pem(text: &str) -> String {
+pub fn normalize_pem(text: &str) -> String {
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     lines.map(|line| line.to_owned() + "\n").collect()
 }
@@ -49,7 +49,7 @@ pub fn tidy_pem(text: &str) -> String {
 /// Whether a path begins with a `~` that only shells replace by the home directory. Otherwise a program
 /// would create a folder named `~`. `directory` is where relative paths start.
 #[must_use]
-pub fn is_meant_for_shells(path: &Path, directory: &Path) -> bool {
+pub fn has_unexpanded_tilde(path: &Path, directory: &Path) -> bool {
     let first = path.iter().next().unwrap_or_default();
     first.to_string_lossy().starts_with('~') && !directory.join(first).exists()
 }
@@ -58,9 +58,9 @@ pub fn is_meant_for_shells(path: &Path, directory: &Path) -> bool {
 ///
 /// # Errors
 /// If the path is meant for shells.
-pub fn new_path(text: &str) -> Result<PathBuf, String> {
+pub fn parse_output_path(text: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(text);
-    if is_meant_for_shells(&path, Path::new("")) {
+    if has_unexpanded_tilde(&path, Path::new("")) {
         return Err("only shells replace ~ by your home directory, and not after = or in quotes. Write the \
                     whole path"
             .to_owned());
@@ -71,7 +71,7 @@ pub fn new_path(text: &str) -> Result<PathBuf, String> {
 /// Explains a parser's error in `text`, which it found at the byte `at`. Returns an empty text if
 /// there is nothing to explain.
 #[must_use]
-pub fn explain(text: &str, at: usize, error: &str) -> String {
+pub fn explain_parse_error(text: &str, at: usize, error: &str) -> String {
     let is_number = error.contains("invalid type: string")
         && ["usize", "u64", "u32"].iter().any(|kind| error.ends_with(kind));
     let number = if is_number { "\nwrite a whole number without quotes, such as 5000" } else { "" };
@@ -87,7 +87,8 @@ fn explain_lookalikes(text: &str, at: usize) -> String {
     // A comment may have any characters.
     let line = if line.trim_start().starts_with('#') { "" } else { line };
     let mut explained = String::new();
-    let found = line.chars().zip(1..).find_map(|(it, column)| Some((it, column, meant(it)?)));
+    let found =
+        line.chars().zip(1..).find_map(|(it, column)| Some((it, column, intended_character(it)?)));
     if let Some((character, column, meant)) = found {
         let code = u32::from(character);
         // Writing to a string can't fail.
@@ -97,7 +98,7 @@ fn explain_lookalikes(text: &str, at: usize) -> String {
 }
 
 /// What a person meant to type in place of a character, if the character is easily mistaken.
-fn meant(character: char) -> Option<&'static str> {
+fn intended_character(character: char) -> Option<&'static str> {
     match character {
         '\u{2018}'..='\u{201F}' | '\u{AB}' | '\u{BB}' | '\u{B4}' | '\u{FF02}' => {
             Some("a plain quote, \"")
@@ -132,15 +133,15 @@ mod tests {
         }
         assert_eq!(decode(b"a = 1\rb = 2\r").as_deref(), Ok("a = 1\nb = 2\n"));
         let error = decode(b"a = 1\n# Z\xFCrich\n").unwrap_err();
-        assert_eq!(error, NotText { line: 2, byte: 0xFC });
+        assert_eq!(error, TextEncodingError { line: 2, byte: 0xFC });
         assert_eq!(decode(b""), Ok(String::new()));
     }
 
     #[test]
     fn pem_is_tidied_and_a_quoted_number_is_explained() {
-        assert_eq!(tidy_pem("\n-----BEGIN X-----  \r\nAA\n\n \n"), "-----BEGIN X-----\nAA\n");
+        assert_eq!(normalize_pem("\n-----BEGIN X-----  \r\nAA\n\n \n"), "-----BEGIN X-----\nAA\n");
         let error = "invalid type: string \"5\", expected usize";
-        assert!(explain("n = \"5\"", 4, error).contains("without quotes"));
+        assert!(explain_parse_error("n = \"5\"", 4, error).contains("without quotes"));
     }
 
     #[test]

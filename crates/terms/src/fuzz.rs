@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use proptest::test_runner::Config;
 
 use crate::entitlement::Entitlement;
-use crate::exchange::sealed::{Message, OpeningKey, recipient_of, seal};
+use crate::exchange::sealed::{DecryptionKey, SealedMessageKind, recipient_of, seal};
 use crate::exchange::{
     ActivationCode, KeySet, KeyUse, NamedKey, PublicKey, Report, ReportDigest, ReportVerdict,
     VendorReply,
@@ -20,7 +20,7 @@ const DIGEST: ReportDigest = ReportDigest([2; 32]);
 
 /// One change of a document.
 #[derive(Clone, Debug)]
-enum Change {
+enum DocumentMutation {
     Flip {
         at: usize,
         bits: u8,
@@ -40,36 +40,36 @@ enum Change {
     },
 }
 
-fn changes() -> impl Strategy<Value = Vec<Change>> {
+fn mutation_strategy() -> impl Strategy<Value = Vec<DocumentMutation>> {
     let at = any::<prop::sample::Index>().prop_map(|index| index.index(1 << 14));
     let change = prop_oneof![
-        4 => (at.clone(), 1..=u8::MAX).prop_map(|(at, bits)| Change::Flip { at, bits }),
+        4 => (at.clone(), 1..=u8::MAX).prop_map(|(at, bits)| DocumentMutation::Flip { at, bits }),
         1 => (at.clone(), prop::collection::vec(any::<u8>(), 1..9))
-            .prop_map(|(at, bytes)| Change::Insert { at, bytes }),
-        1 => (at.clone(), 1..99_usize).prop_map(|(at, count)| Change::Remove { at, count }),
-        1 => (at, 1..99_usize).prop_map(|(at, count)| Change::Repeat { at, count }),
+            .prop_map(|(at, bytes)| DocumentMutation::Insert { at, bytes }),
+        1 => (at.clone(), 1..99_usize).prop_map(|(at, count)| DocumentMutation::Remove { at, count }),
+        1 => (at, 1..99_usize).prop_map(|(at, count)| DocumentMutation::Repeat { at, count }),
     ];
     prop::collection::vec(change, 1..4)
 }
 
-fn altered(document: &[u8], changes: &[Change]) -> Vec<u8> {
+fn apply_mutations(document: &[u8], changes: &[DocumentMutation]) -> Vec<u8> {
     let mut bytes = document.to_vec();
     for change in changes {
         let place = |at: usize| at % bytes.len().max(1);
         match change {
-            Change::Flip { at, bits } => {
+            DocumentMutation::Flip { at, bits } => {
                 let at = place(*at);
                 bytes.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= bits);
             }
-            Change::Insert { at, bytes: new } => {
+            DocumentMutation::Insert { at, bytes: new } => {
                 let at = place(*at);
                 bytes.splice(at..at, new.iter().copied());
             }
-            Change::Remove { at, count } => {
+            DocumentMutation::Remove { at, count } => {
                 let at = place(*at);
                 bytes.drain(at..(at + count).min(bytes.len()));
             }
-            Change::Repeat { at, count } => {
+            DocumentMutation::Repeat { at, count } => {
                 let at = place(*at);
                 let again = bytes[at..(at + count).min(bytes.len())].to_vec();
                 bytes.splice(at..at, again);
@@ -96,10 +96,10 @@ proptest! {
 
     #[test]
     fn random_bytes_are_refused(bytes in prop::collection::vec(any::<u8>(), 0..9_000)) {
-        let opening = OpeningKey::of(&[1; 32]);
-        prop_assert!(opening.open(Message::Report, &bytes).is_err());
+        let opening = DecryptionKey::from_seed(&[1; 32]);
+        prop_assert!(opening.open(SealedMessageKind::Report, &bytes).is_err());
         prop_assert!(recipient_of(&bytes).is_err() || bytes.starts_with(b"LHEX"));
-        prop_assert!(Report::decode_unverified(&bytes).is_err() && Report::read(&bytes).is_err());
+        prop_assert!(Report::decode_unverified(&bytes).is_err() && Report::decode_payload(&bytes).is_err());
         prop_assert!(VendorReply::open(&bytes, &[public(1)], CLUSTER, DIGEST).is_err());
         prop_assert!(KeySet::open(&bytes, &[public(1)], 0).is_err());
         prop_assert!(Entitlement::open(&bytes, &[public(1)], CLUSTER, None).is_err());
@@ -108,27 +108,27 @@ proptest! {
     }
 
     #[test]
-    fn altered_documents_are_refused_or_read_as_they_were_signed(changes in changes()) {
-        let opening = OpeningKey::of(&[1; 32]);
-        let sealed = seal(Message::Report, b"a report", &opening.public(), [9; 32]).unwrap();
-        let changed = altered(&sealed, &changes);
-        let opened = opening.open(Message::Report, &changed);
+    fn altered_documents_are_refused_or_read_as_they_were_signed(changes in mutation_strategy()) {
+        let opening = DecryptionKey::from_seed(&[1; 32]);
+        let sealed = seal(SealedMessageKind::Report, b"a report", &opening.public(), [9; 32]).unwrap();
+        let changed = apply_mutations(&sealed, &changes);
+        let opened = opening.open(SealedMessageKind::Report, &changed);
         prop_assert!(opened.is_err() || changed == sealed);
 
         let reply = VendorReply::new(CLUSTER, Series(3), 4, DIGEST, ReportVerdict::Accepted);
-        let changed = altered(&reply.seal(&key(1)), &changes);
+        let changed = apply_mutations(&reply.sign(&key(1)), &changes);
         let opened = VendorReply::open(&changed, &[public(1)], CLUSTER, DIGEST);
         prop_assert!(opened.is_err() || opened == Ok(reply));
 
         let signing = [KeyUse::Entitlement, KeyUse::Reply]
             .map(|used_for| NamedKey { public: PublicKey(public(2)), used_for });
         let keys = KeySet::new(5, signing.to_vec(), vec![opening.public()]);
-        let changed = altered(&keys.seal(&key(1)), &changes);
+        let changed = apply_mutations(&keys.sign(&key(1)), &changes);
         let opened = KeySet::open(&changed, &[public(1)], 4);
         prop_assert!(opened.is_err() || opened == Ok(keys.clone()));
         // The holder of a root key can sign anything, so these decoders must not panic either.
-        let payload = altered(&serde_json::to_vec(&keys).unwrap(), &changes);
+        let payload = apply_mutations(&serde_json::to_vec(&keys).unwrap(), &changes);
         let _ = serde_json::from_slice::<KeySet>(&payload);
-        let _ = Report::read(&payload);
+        let _ = Report::decode_payload(&payload);
     }
 }

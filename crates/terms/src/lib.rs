@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`names`] | names of clusters, nodes, sites, license sets and features |
 //! | [`limits`] | limits on what may be asked for |
-//! | [`promises`] | what every SDK does, and nodes rely on |
+//! | [`sdk_contract`] | what every SDK does, and nodes rely on |
 //! | [`certificate`] | what the certificate of a node must say, and when to warn of its expiry |
 //! | [`file_text`] | text files and paths as people write them |
 //! | [`date`] | the days that contracts are written in |
@@ -36,4 +36,4 @@ pub mod limits;
 pub mod names;
 #[cfg(feature = "documents")]
 pub mod parsers;
-pub mod promises;
+pub mod sdk_contract;

@@ -10,7 +10,7 @@ pub const NODE_NAME_BYTES_MAX: usize = 63;
 /// The host and port of a server: a host name of 255 bytes, a colon and 5 digits.
 pub const ADDRESS_BYTES_MAX: usize = 261;
 /// An operator's comment on a change: one line in a log.
-pub const WORDS_BYTES_MAX: usize = 200;
+pub const SHORT_TEXT_BYTES_MAX: usize = 200;
 /// Features in one all-or-nothing checkout. A call needs ASR, TTS and CPA, and this is twice as
 /// many.
 pub const FEATURES_PER_CHECKOUT_MAX: usize = 6;
@@ -24,8 +24,8 @@ pub const ITEMS_PER_CALL_MAX: usize = 1024;
 /// contain.
 pub const ENGINE_CALL_BYTES_MAX: usize = 1 << 20;
 /// Items of all engines' requests that a node handles at the same time: a tenth of a second's work.
-/// [`share_max`] says how many of these one client may have.
-pub const ITEMS_UNDER_WAY_MAX: usize = 1 << 17;
+/// [`fair_share_limit`] says how many of these one client may have.
+pub const ITEMS_IN_FLIGHT_MAX: usize = 1 << 17;
 /// Units of one feature in a checkout: far above the needs of any engine, far below overflow.
 pub const UNITS_PER_LINE_MAX: u64 = 1_000_000;
 /// Units of one pool: sums over [`POOLS_MAX`] pools stay below `i64::MAX`.
@@ -37,7 +37,7 @@ pub const POOLS_MAX: usize = 2 * SETS_MAX * FEATURES_PER_SET_MAX;
 pub const TRUSTED_KEYS_MAX: usize = 16;
 /// The highest version, epoch and the like. These numbers count up from 0. At a million a second,
 /// they reach this limit in 146,000 years. So a higher number can't come from a correct ledger.
-pub const COUNT_MAX: u64 = 1 << 62;
+pub const SEQUENCE_NUMBER_MAX: u64 = 1 << 62;
 /// Receipt keys at one time. At this number, the next one is made only after an old one was
 /// retired.
 pub const RECEIPT_KEYS_MAX: usize = 16;
@@ -67,7 +67,7 @@ pub const REPORT_BYTES_MAX: usize = 720 << 10;
 pub const REPORT_ENVELOPE_BYTES_MAX: usize = SEALED_REPORT_BYTES_MAX - (8 << 10);
 /// An entitlement that a report shows to the vendor. A longer one is not shown, and the vendor's staff
 /// enters its orders again.
-pub const SHOWN_ENTITLEMENT_BYTES_MAX: usize = 64 << 10;
+pub const REPORTED_ENTITLEMENT_BYTES_MAX: usize = 64 << 10;
 /// Rows of usage in a report, of 230 bytes at most. Further rows follow with the next report.
 pub const REPORT_ROWS_MAX: usize = 2_500;
 /// Series of totals before the current one that a cluster keeps and reports. Each restored copy
@@ -78,7 +78,7 @@ pub const CLOUD_URLS_MAX: usize = 8;
 /// The URL of a License Node.
 pub const URL_BYTES_MAX: usize = 200;
 /// Exchanges and failures with the vendor that the ledger keeps: three months of daily ones.
-pub const EXCHANGES_KEPT_MAX: usize = 100;
+pub const STORED_EXCHANGES_MAX: usize = 100;
 /// Signatures of one document: an old and a new key for each of two issuers, twice over. This
 /// limits the work of checking a stranger's file to half a millisecond.
 pub const SIGNATURES_MAX: usize = 8;
@@ -94,16 +94,16 @@ pub const AUTONOMY_S_MAX: u64 = 86_400;
 pub const SDK_VERSION_BYTES_MAX: usize = 32;
 /// The longest time that an engine may ask to wait in a queue. A caller hangs up long before.
 pub const WAIT_MS_MAX: u64 = 60_000;
-/// Checkouts that may wait at one desk. Beyond this, the desk answers at once, without a queue.
-/// [`share_max`] says how many of these one client may have.
-pub const WAITING_MAX: usize = 10_000;
-/// Different needs of the checkouts that wait. The desk checks each need whenever a unit comes
-/// free. [`share_max`] says how many of these one client may have.
-pub const NEEDS_MAX: usize = 256;
+/// Checkouts that may wait at one grantor. Beyond this, the grantor answers at once, without a queue.
+/// [`fair_share_limit`] says how many of these one client may have.
+pub const WAITERS_MAX: usize = 10_000;
+/// Different needs of the checkouts that wait. The grantor checks each need whenever a unit comes
+/// free. [`fair_share_limit`] says how many of these one client may have.
+pub const QUEUE_KEYS_MAX: usize = 256;
 /// Repeats of one request that may wait for its answer. An engine repeats a request when it gets no
 /// answer.
-pub const ASKERS_PER_REQUEST_MAX: usize = 16;
-/// Checkouts that one desk holds. A million must fit into 200 MB.
+pub const WAITING_RETRIES_PER_REQUEST_MAX: usize = 16;
+/// Checkouts that one grantor holds. A million must fit into 200 MB.
 pub const CHECKOUTS_MAX: usize = 4_000_000;
 /// Actions of one operation. This limits a log entry to tens of KiB.
 pub const ACTIONS_PER_OPERATION_MAX: usize = 512;
@@ -111,7 +111,7 @@ pub const ACTIONS_PER_OPERATION_MAX: usize = 512;
 pub const EVENTS_MAX: usize = 1_000;
 /// How many decisions of operators are safe in the full event log: up to this number, only other
 /// events are deleted to make room. That is enough for years.
-pub const DECISIONS_MAX: usize = EVENTS_MAX / 2;
+pub const OPERATOR_EVENTS_MAX: usize = EVENTS_MAX / 2;
 /// Episodes of backup sets that the ledger keeps, which are the times in which a backup set was
 /// active: those of some years.
 pub const EPISODES_MAX: usize = 1_000;
@@ -141,7 +141,7 @@ pub const REPORTS_WAITING_MAX: usize = 20_000;
 /// Reports of engines in one log entry, which has some 100 bytes for each.
 pub const REPORTS_PER_COMMAND_MAX: usize = 500;
 /// Days whose usage the ledger keeps apart: those of a contract year, and a month to look at them.
-pub const DAYS_KEPT_MAX: usize = 400;
+pub const STORED_DAYS_MAX: usize = 400;
 /// Features in all these days together, with some 50 bytes for each. A cluster with very many features
 /// keeps fewer days.
 pub const DAY_ROWS_MAX: usize = 20_000;
@@ -167,6 +167,6 @@ pub const SEGMENTS_SKIPPED_MAX: u64 = 1 << 32;
 /// Thresholds for Shared-Memory Packet Switches", IEEE/ACM Transactions on Networking 6 (1998),
 /// with α = 1.
 #[must_use]
-pub const fn share_max(most: usize, others: usize) -> usize {
+pub const fn fair_share_limit(most: usize, others: usize) -> usize {
     most.saturating_sub(others).div_ceil(2)
 }

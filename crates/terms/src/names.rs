@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use crate::limits::{
-    ADDRESS_BYTES_MAX, FEATURE_BYTES_MAX, NAME_BYTES_MAX, NODE_NAME_BYTES_MAX, URL_BYTES_MAX,
-    WORDS_BYTES_MAX,
+    ADDRESS_BYTES_MAX, FEATURE_BYTES_MAX, NAME_BYTES_MAX, NODE_NAME_BYTES_MAX,
+    SHORT_TEXT_BYTES_MAX, URL_BYTES_MAX,
 };
 
 /// Makes types that are numbers with a name.
@@ -48,7 +48,7 @@ number! {
 
 impl ClientId {
     /// This bit is set in ids made from names, and not in those made from addresses.
-    const NAMED: u64 = 1 << 63;
+    const NAMED_BIT: u64 = 1 << 63;
 
     /// Stands for other nodes and administrators. They may show the receipts of any client, so
     /// their names don't matter.
@@ -56,24 +56,24 @@ impl ClientId {
 
     /// The client whose certificate has this name.
     #[must_use]
-    pub fn named(name: &str) -> Self {
-        Self(Self::digest(name.as_bytes()) | Self::NAMED)
+    pub fn from_name(name: &str) -> Self {
+        Self(Self::digest(name.as_bytes()) | Self::NAMED_BIT)
     }
 
     /// The client without a certificate at this address. For IPv6 only the /64 network counts,
     /// because the owner of one address has the whole network.
     #[must_use]
-    pub fn at(address: IpAddr) -> Self {
+    pub fn from_address(address: IpAddr) -> Self {
         let network = match address.to_canonical() {
             IpAddr::V4(four) => u64::from(four.to_bits()),
             IpAddr::V6(six) => (six.to_bits() >> 64) as u64,
         };
-        Self(Self::digest(&network.to_be_bytes()) & !Self::NAMED)
+        Self(Self::digest(&network.to_be_bytes()) & !Self::NAMED_BIT)
     }
 
     #[must_use]
     pub fn is_named(self) -> bool {
-        self.0 & Self::NAMED != 0
+        self.0 & Self::NAMED_BIT != 0
     }
 
     /// The first 8 bytes of a SHA-256, so that no client can choose a name that gets another
@@ -143,7 +143,7 @@ pub struct Series(pub u64);
 impl Series {
     /// The series that gets its number from these random bytes.
     #[must_use]
-    pub fn of(random: [u8; 16]) -> Self {
+    pub fn from_random_bytes(random: [u8; 16]) -> Self {
         Self(random.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte)))
     }
 }
@@ -307,18 +307,18 @@ fn is_url(text: &str) -> bool {
 name! {
     /// An operator's comment for others to read later. It may be empty.
     #[derive(Default)]
-    Words, "text", is_words,
+    ShortText, "text", is_short_text,
     "at most 200 bytes on one line"
 }
 
-impl Words {
+impl ShortText {
     /// As much of `text` as fits, on one line.
     #[must_use]
-    pub fn of(text: &str) -> Self {
+    pub fn from_text_lossy(text: &str) -> Self {
         let mut words = String::new();
         for character in text.chars() {
             let character = if character.is_control() { ' ' } else { character };
-            if words.len() + character.len_utf8() > WORDS_BYTES_MAX {
+            if words.len() + character.len_utf8() > SHORT_TEXT_BYTES_MAX {
                 break;
             }
             words.push(character);
@@ -327,8 +327,8 @@ impl Words {
     }
 }
 
-fn is_words(text: &str) -> bool {
-    text.len() <= WORDS_BYTES_MAX && !text.chars().any(char::is_control)
+fn is_short_text(text: &str) -> bool {
+    text.len() <= SHORT_TEXT_BYTES_MAX && !text.chars().any(char::is_control)
 }
 
 fn is_node_name(text: &str) -> bool {
@@ -417,14 +417,14 @@ mod tests {
 
     #[test]
     fn text_becomes_one_line_that_is_cut_between_characters() {
-        let long = "ä".repeat(WORDS_BYTES_MAX);
+        let long = "ä".repeat(SHORT_TEXT_BYTES_MAX);
         for (text, words) in [("", ""), ("why not", "why not"), ("a\nb\u{7f}", "a b ")] {
-            assert_eq!(Words::of(text).as_str(), words);
+            assert_eq!(ShortText::from_text_lossy(text).as_str(), words);
         }
-        assert_eq!(Words::of(&long).as_str().len(), WORDS_BYTES_MAX);
+        assert_eq!(ShortText::from_text_lossy(&long).as_str().len(), SHORT_TEXT_BYTES_MAX);
         for bad in ["a\nb", &long] {
-            assert!(bad.parse::<Words>().is_err(), "{bad:?}");
+            assert!(bad.parse::<ShortText>().is_err(), "{bad:?}");
         }
-        assert_eq!("".parse::<Words>().unwrap(), Words::default());
+        assert_eq!("".parse::<ShortText>().unwrap(), ShortText::default());
     }
 }

@@ -7,9 +7,9 @@
 
 /// The numbers of all parsers of one kind of document, in ascending order. The first one is 1.
 #[derive(Clone, Copy, Debug)]
-pub struct Parsers(pub(crate) &'static [u32]);
+pub struct ParserVersions(pub(crate) &'static [u32]);
 
-impl Parsers {
+impl ParserVersions {
     #[must_use]
     pub fn contains(self, parser: u32) -> bool {
         self.0.contains(&parser)
@@ -34,7 +34,7 @@ mod tests {
 
     #[test]
     fn a_new_parser_keeps_the_old_one_and_is_used_only_from_its_level_on() {
-        let parsers = Parsers(&[1, 3]);
+        let parsers = ParserVersions(&[1, 3]);
         assert_eq!([1, 2, 3].map(|it| parsers.contains(it)), [true, false, true]);
         assert_eq!([0, 1, 2, 3, 4].map(|level| parsers.at_level(level)), [1, 1, 1, 3, 3]);
         assert_eq!(parsers.newest(), 3);

@@ -20,10 +20,10 @@ use hpke::kdf::HkdfSha256;
 use hpke::kem::X25519HkdfSha256;
 use hpke::{Deserializable, Kem, OpModeR, Serializable};
 use leasehold_terms::entitlement::SetKind;
-use leasehold_terms::exchange::sealed::{Message, OpeningKey, seal};
+use leasehold_terms::exchange::sealed::{DecryptionKey, SealedMessageKind, seal};
 use leasehold_terms::exchange::{
-    ActivationCode, BackupUse, EarlierSeries, Host, KeySet, KeyUse, Machine, NamedKey, PublicKey,
-    Reads, Report, ReportVerdict, ReportedUse, VendorReply,
+    ActivationCode, BackupUse, EarlierSeries, KeySet, KeyUse, NamedKey, PublicKey, Report,
+    ReportVerdict, ReportedHost, ReportedNode, ReportedUse, SupportedFormats, VendorReply,
 };
 use leasehold_terms::names::{ClusterId, Series};
 use serde_json::{Value, json};
@@ -47,8 +47,11 @@ fn messages_of_the_first_release_are_opened_and_written_alike() {
         let text = |field: &str| message[field].as_str().unwrap();
         let sealed = STANDARD.decode(text("sealed")).unwrap();
         let (key, kind) = match message["answers"].as_str() {
-            Some(report) => (OpeningKey::of(&SEEDS[1]), Message::Reply(report.parse().unwrap())),
-            None => (OpeningKey::of(&SEEDS[0]), Message::Report),
+            Some(report) => (
+                DecryptionKey::from_seed(&SEEDS[1]),
+                SealedMessageKind::Reply(report.parse().unwrap()),
+            ),
+            None => (DecryptionKey::from_seed(&SEEDS[0]), SealedMessageKind::Report),
         };
         let envelope = key.open(kind, &sealed).unwrap();
         assert_eq!(String::from_utf8(envelope).unwrap(), text("envelope"));
@@ -68,7 +71,7 @@ fn hpke_matches_the_test_vector_of_the_rfc() {
     let sealed = hex(
         "1c5250d8034ec2b784ba2cfd69dbdb8af406cfe3ff938e131f0def8c8b60b4db21993c62ce81883d2dd1b51a28",
     );
-    assert_eq!(OpeningKey::of(&seed.clone().try_into().unwrap()).public().0[..], public);
+    assert_eq!(DecryptionKey::from_seed(&seed.clone().try_into().unwrap()).public().0[..], public);
     let (private, own) = X25519HkdfSha256::derive_keypair(&seed);
     assert_eq!(own.to_bytes()[..], public);
     let opened = hpke::single_shot_open::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>(
@@ -95,8 +98,8 @@ fn public(number: u8) -> PublicKey {
 fn vectors() -> Value {
     let signing = [(2, KeyUse::Entitlement), (3, KeyUse::Reply)]
         .map(|(number, used_for)| NamedKey { public: public(number), used_for });
-    let exchange = OpeningKey::of(&SEEDS[0]).public();
-    let keys = KeySet::new(3, signing.to_vec(), vec![exchange]).seal(&key(1));
+    let exchange = DecryptionKey::from_seed(&SEEDS[0]).public();
+    let keys = KeySet::new(3, signing.to_vec(), vec![exchange]).sign(&key(1));
     let keys = String::from_utf8(keys).unwrap();
     let mut messages = Vec::new();
     for (number, report) in reports().into_iter().enumerate() {
@@ -104,14 +107,19 @@ fn vectors() -> Value {
         let digest = Report::digest(&payload);
         let envelope = Report::sign(&payload, [&key(6)]);
         let random = [u8::try_from(number).unwrap(); 32];
-        messages.push(vector(&envelope, Message::Report, &exchange, random));
+        messages.push(vector(&envelope, SealedMessageKind::Report, &exchange, random));
         let verdict =
             [ReportVerdict::Accepted, ReportVerdict::Fork, ReportVerdict::ActivationRefused]
                 [number];
         let mut reply = VendorReply::new(CLUSTER, report.series, report.seq, digest, verdict);
         reply.keys = (verdict == ReportVerdict::Accepted).then(|| keys.clone());
-        let envelope = reply.seal(&key(3));
-        messages.push(vector(&envelope, Message::Reply(digest), &report.reply_key, random));
+        let envelope = reply.sign(&key(3));
+        messages.push(vector(
+            &envelope,
+            SealedMessageKind::Reply(digest),
+            &report.reply_key,
+            random,
+        ));
     }
     json!({
         "exchange_seed": hex(&SEEDS[0]),
@@ -124,11 +132,11 @@ fn vectors() -> Value {
     })
 }
 
-fn vector(envelope: &[u8], message: Message, to: &PublicKey, random: [u8; 32]) -> Value {
+fn vector(envelope: &[u8], message: SealedMessageKind, to: &PublicKey, random: [u8; 32]) -> Value {
     let sealed = STANDARD.encode(seal(message, envelope, to, random).unwrap());
     let answers = match message {
-        Message::Report => None,
-        Message::Reply(report) => Some(report.to_string()),
+        SealedMessageKind::Report => None,
+        SealedMessageKind::Reply(report) => Some(report.to_string()),
     };
     let envelope = std::str::from_utf8(envelope).unwrap();
     json!({ "answers": answers, "envelope": envelope, "sealed": sealed })
@@ -154,24 +162,24 @@ fn reports() -> [Report; 3] {
         series: Series(0xfe),
         seq: 1,
         replaces: 0,
-        reply_key: OpeningKey::of(&SEEDS[1]).public(),
+        reply_key: DecryptionKey::from_seed(&SEEDS[1]).public(),
         identity: public(6),
         serial: 0,
         keys: 1,
-        reads: Reads { entitlement: 1, keys: 1 },
+        reads: SupportedFormats { entitlement: 1, keys: 1 },
         from: None,
         to: "2026-12-22".parse().ok(),
         test: false,
         retired: false,
-        nodes: vec![Machine { version: "0.1.0".to_owned().into(), host: None }],
+        nodes: vec![ReportedNode { version: "0.1.0".to_owned().into(), host: None }],
         usage: Vec::new(),
         backup: Vec::new(),
         earlier: Vec::new(),
         days: Vec::new(),
         entitlement: None,
-        code: Some(ActivationCode::of([7; 15])),
+        code: Some(ActivationCode::from_random_bytes([7; 15])),
     };
-    let host = Host::new("debian", "12", "6.1.0-31-amd64", "x86_64", 16, 64 << 30);
+    let host = ReportedHost::new("debian", "12", "6.1.0-31-amd64", "x86_64", 16, 64 << 30);
     let backup = BackupUse {
         set: "dr-east".parse().unwrap(),
         activations: 2,
@@ -184,7 +192,7 @@ fn reports() -> [Report; 3] {
         serial: 12,
         from: "2026-12-21".parse().ok(),
         test: true,
-        nodes: vec![Machine { version: "0.1.0".to_owned().into(), host: Some(host) }],
+        nodes: vec![ReportedNode { version: "0.1.0".to_owned().into(), host: Some(host) }],
         usage: usage.clone(),
         backup: vec![backup],
         earlier: vec![EarlierSeries { series: Series(1), usage }],

@@ -15,9 +15,9 @@ use tokio::time::{Instant, Sleep};
 use tokio_rustls::TlsStream;
 
 use crate::Identity;
-use crate::listener::Admission;
-use crate::listener::server::{ServerSettings, ServerTls};
-use crate::listener::visit::Visit;
+use crate::listener::ConnectionPermit;
+use crate::listener::connection_state::ConnectionState;
+use crate::listener::server::{ServerTls, TlsServerSettings};
 
 /// A stream of bytes over TCP.
 #[derive(Debug)]
@@ -33,24 +33,24 @@ pub struct Connection {
     pub(crate) stream: Socket,
     pub(crate) peer: PeerInfo,
     /// `None` for plain text.
-    pub(crate) trust: Option<Trust>,
+    pub(crate) verification: Option<ClientVerification>,
     /// When to check next whether the connection may stay open.
     pub(crate) next_check: Pin<Box<Sleep>>,
     /// Frees the connection's place at the listener when the connection ends.
-    pub(crate) _admission: Admission,
+    pub(crate) _admission: ConnectionPermit,
 }
 
 /// What is needed to verify the client's certificate again after the files have changed.
 #[derive(Debug)]
-pub(crate) struct Trust {
+pub(crate) struct ClientVerification {
     tls: Arc<ServerTls>,
     /// The settings with which the certificate was last verified.
-    verified_with: Arc<ServerSettings>,
+    verified_with: Arc<TlsServerSettings>,
 }
 
-impl Trust {
+impl ClientVerification {
     /// Takes the settings of the current files.
-    pub(crate) fn of(tls: &Arc<ServerTls>) -> Self {
+    pub(crate) fn new(tls: &Arc<ServerTls>) -> Self {
         Self { tls: Arc::clone(tls), verified_with: tls.current() }
     }
 
@@ -59,7 +59,10 @@ impl Trust {
     }
 
     /// Keeps the certificates that a client has shown.
-    pub(crate) fn keep(&self, shown: &[CertificateDer<'static>]) -> ClientCertificate {
+    pub(crate) fn client_certificate(
+        &self,
+        shown: &[CertificateDer<'static>],
+    ) -> ClientCertificate {
         ClientCertificate { tls: Arc::clone(&self.tls), chain: shown.into() }
     }
 
@@ -78,7 +81,7 @@ pub struct PeerInfo {
     /// Only at the operators' port, if it uses TLS.
     pub certificate: Option<ClientCertificate>,
     pub(crate) client: ClientId,
-    pub(crate) visit: Arc<Visit>,
+    pub(crate) connection_state: Arc<ConnectionState>,
 }
 
 /// A client's certificate, for rights that outlast its connection.
@@ -114,12 +117,12 @@ impl Connection {
     /// Whether the client's certificate is still accepted. It is verified again only if the files
     /// have changed since the last time.
     fn is_trusted(&mut self) -> bool {
-        let Some(trust) = &mut self.trust else { return true };
+        let Some(trust) = &mut self.verification else { return true };
         let current = trust.tls.current();
         if Arc::ptr_eq(&current, &trust.verified_with) {
             return true;
         }
-        let is_trusted = current.trusts(self.stream.certificates());
+        let is_trusted = current.trusts(self.stream.peer_certificates());
         trust.verified_with = current;
         is_trusted
     }
@@ -149,7 +152,7 @@ impl Connection {
                     "the client's certificate was revoked, or its authority is no longer trusted";
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
             }
-            let next = self.peer.visit.look(Instant::now());
+            let next = self.peer.connection_state.check_timeouts(Instant::now());
             let next = next.map_err(|reason| io::Error::new(io::ErrorKind::TimedOut, reason))?;
             self.next_check.as_mut().reset(next);
         }
@@ -159,12 +162,12 @@ impl Connection {
 
 impl Socket {
     /// The certificate of the other end, in DER. `None` for plain text.
-    pub(crate) fn certificate(&self) -> Option<&[u8]> {
-        self.certificates().first().map(AsRef::as_ref)
+    pub(crate) fn peer_certificate(&self) -> Option<&[u8]> {
+        self.peer_certificates().first().map(AsRef::as_ref)
     }
 
     /// The certificate of the other end, then those between it and its authority.
-    pub(crate) fn certificates(&self) -> &[CertificateDer<'static>] {
+    pub(crate) fn peer_certificates(&self) -> &[CertificateDer<'static>] {
         match self {
             Self::Plain(_) => &[],
             Self::Tls(stream) => stream.get_ref().1.peer_certificates().unwrap_or_default(),
@@ -245,7 +248,7 @@ impl AsyncRead for Connection {
         }
         let read = Pin::new(&mut this.stream).poll_read(cx, buffer);
         if read.is_ready() {
-            this.peer.visit.hear(now);
+            this.peer.connection_state.record_read(now);
         }
         this.check_if_pending(cx, read)
     }
@@ -295,21 +298,26 @@ mod tests {
     use tokio::io::AsyncReadExt;
 
     use super::*;
-    use crate::{Limits, Listener, ListenerKind, Transport};
+    use crate::{Listener, ListenerKind, ListenerLimits, Transport};
 
     /// gRPC clients may connect long before their first request, and send only pings until then.
     #[tokio::test(start_paused = true)]
     async fn whatever_a_client_sends_shows_that_it_is_alive() {
         const SECOND: Duration = Duration::from_secs(1);
         let (kind, loopback) = (ListenerKind::Http, "127.0.0.1:0".parse().unwrap());
-        let listener = Listener::bind(kind, loopback, Transport::PlainText, Limits::of(kind));
+        let listener =
+            Listener::bind(kind, loopback, Transport::PlainText, ListenerLimits::for_kind(kind));
         let listener = listener.unwrap();
         let mut client = std::net::TcpStream::connect(listener.address()).unwrap();
         let mut connection = listener.incoming().next().await.unwrap();
         client.write_all(b"x").unwrap();
         tokio::time::advance(20 * SECOND).await;
         connection.read_u8().await.unwrap();
-        assert!(connection.peer.visit.look(Instant::now() + 29 * SECOND).is_ok());
-        assert!(connection.peer.visit.look(Instant::now() + 31 * SECOND).is_err());
+        assert!(
+            connection.peer.connection_state.check_timeouts(Instant::now() + 29 * SECOND).is_ok()
+        );
+        assert!(
+            connection.peer.connection_state.check_timeouts(Instant::now() + 31 * SECOND).is_err()
+        );
     }
 }

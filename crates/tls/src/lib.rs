@@ -28,25 +28,30 @@ mod listener;
 
 use std::sync::Arc;
 
-pub use certificates::credentials::{Credentials, Current};
-pub use certificates::files::{Files, TlsError, TlsFiles};
+pub use certificates::credentials::{Credentials, ReloadableConfig};
+pub use certificates::files::{CredentialPaths, TlsError, TlsFiles};
 pub use certificates::identity::{Identity, MalformedCertificate, Role};
-pub use certificates::pem::certificates;
+pub use certificates::pem::parse_certificates;
 pub use connection::{ClientCertificate, Connection, PeerInfo, Socket};
-pub use connector::diagnosis::{ShownCertificate, TlsFault};
-pub use connector::peer::{NotThePeer, PeerConnectError, PeerConnector};
-pub use connector::watched::{CertificateRefusal, LastRefusal, WatchedConnector, WatchedSocket};
+pub use connector::diagnosis::{TlsFault, UnverifiedCertificate};
+pub use connector::peer::{PeerConnectError, PeerConnector, PeerMismatch};
+pub use connector::watched::{
+    CertificateRejection, LastCertificateRejection, WatchedConnector, WatchedSocket,
+};
 pub use connector::{Connector, ConnectorError, was_never_connected};
-pub use listener::budget::{Budget, Share};
-pub use listener::calls::ChargeCalls;
+pub use listener::connection_state::ConnectionTimeouts;
 pub use listener::fair_queue::FairQueue;
-pub use listener::framing::Framing;
-pub use listener::http::{NO_FREE_CONNECTIONS, serve_grpc, serve_http, was_turned_away};
-pub use listener::open_files::{OpenFiles, raise_open_files_limit};
+pub use listener::fair_semaphore::{FairPermit, FairSemaphore};
+pub use listener::framing::GrpcFrameTracker;
+pub use listener::http::{NO_FREE_CONNECTIONS, is_connection_limit_error, serve_grpc, serve_http};
+pub use listener::metering::MeteringLayer;
+pub use listener::open_files::{OpenFileBudget, raise_open_files_limit};
 pub use listener::server::{ListenerKind, ServerTls};
-pub use listener::visit::VisitLimits;
-pub use listener::workers::runtime;
-pub use listener::{BindError, Incoming, Limits, Listener, OnRejected, RecentRejections, Rejected};
+pub use listener::workers::build_runtime;
+pub use listener::{
+    BindError, IncomingConnections, Listener, ListenerLimits, RecentRejections, RejectedClient,
+    RejectionCallback,
+};
 
 /// How a listener's connections are protected.
 #[derive(Clone, Debug)]
@@ -56,7 +61,7 @@ pub enum Transport {
     Tls(Arc<ServerTls>),
 }
 
-fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+fn crypto_provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 

@@ -6,7 +6,7 @@ use std::thread::{self, JoinHandle, ThreadId};
 use std::time::Duration;
 
 use leasehold_embedded::{
-    ClientStatus, EmbeddedClient, InThisProcess, SdkError, locked, spawn_without_signals,
+    ClientStatus, EmbeddedClient, ProcessLocal, SdkError, locked, spawn_without_signals,
 };
 
 use crate::callbacks::{Callback, Callbacks, OnAnswer, User};
@@ -20,7 +20,7 @@ const CLOSE_ON_FREE: Duration = Duration::from_secs(5);
 const LINES_READ_MAX: usize = 1_000;
 
 /// A function clones the `Arc` before it runs callbacks, because one of them may free the client.
-type CClient = InThisProcess<Arc<Parts>>;
+type CClient = ProcessLocal<Arc<Parts>>;
 
 struct Parts {
     client: EmbeddedClient,

@@ -4,7 +4,7 @@ use std::ffi::c_char;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leasehold_embedded::{InThisProcess, License, SdkError, Usage};
+use leasehold_embedded::{License, ProcessLocal, SdkError, Usage};
 
 use crate::callbacks::{Callback, Callbacks, OnChange, User};
 use crate::error::{Error, Out, Status, reported};
@@ -12,12 +12,12 @@ use crate::{c_text, given, utf8};
 
 pub(crate) struct CLicense {
     license: License,
-    callbacks: InThisProcess<Arc<Callbacks>>,
+    callbacks: ProcessLocal<Arc<Callbacks>>,
 }
 
 impl CLicense {
     pub(crate) fn new(license: License, callbacks: &Arc<Callbacks>) -> Box<Self> {
-        Box::new(Self { license, callbacks: InThisProcess::new(Arc::clone(callbacks)) })
+        Box::new(Self { license, callbacks: ProcessLocal::new(Arc::clone(callbacks)) })
     }
 
     fn set_watcher(&self, watcher: Option<Callback<OnChange>>) -> Result<&License, SdkError> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use leasehold_embedded::{
     ClientEvent, ClientSettings, ClientStatus, Deadlines, EmbeddedClient, Endpoint, License,
-    Pending, SdkError, Usage, reason_name,
+    PendingResult, SdkError, Usage, reason_name,
 };
 use pyo3::prelude::*;
 use pyo3::{IntoPyObjectExt, import_exception};
@@ -162,7 +162,7 @@ fn borrowed(lines: &[(String, u64)]) -> Vec<(&str, u64)> {
     lines.iter().map(|(feature, units)| (feature.as_str(), *units)).collect()
 }
 
-fn wait<T: Send>(py: Python<'_>, pending: Result<Pending<T>, SdkError>) -> PyResult<T> {
+fn wait<T: Send>(py: Python<'_>, pending: Result<PendingResult<T>, SdkError>) -> PyResult<T> {
     let mut pending = pending.map_err(raised)?;
     loop {
         match py.detach(|| pending.wait_for(SIGNALS_EVERY)) {

@@ -7,39 +7,39 @@ use std::time::{Duration, SystemTime};
 
 use leasehold_core::entitlement::LicenseSet;
 use leasehold_core::id::{ClusterId, NodeId};
-use leasehold_rig::authority::{DevelopmentCertificates, Validity};
-use leasehold_rig::cluster::Processes;
-use leasehold_rig::layout::{Layout, PlainText, Ports};
+use leasehold_rig::ca::{DevelopmentCertificates, ValidityPeriod};
+use leasehold_rig::cluster::ClusterProcesses;
+use leasehold_rig::layout::{NodeLayout, NodePorts, PlainTextListeners};
 use leasehold_rig::ports::free_address;
-use leasehold_rig::process::{NodeProcess, serve};
+use leasehold_rig::process::{NodeProcess, serve_command};
 use leasehold_tls::Role;
 
-use crate::namespaces::address;
-use crate::operator::sets;
-use crate::process::program;
-use crate::shape::{Shape, Wires};
-use crate::wires::Strung;
+use crate::namespaces::party_address;
+use crate::network::ClusterNetwork;
+use crate::operator::production_sets;
+use crate::process::leasehold_program;
+use crate::settings::{ClusterSettings, NetworkMode};
 
 /// How long to wait for things that a busy machine does within a second or two.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The nodes of a cluster. Dropping this ends every process. After a failed test, the directory
 /// with all logs stays.
 #[derive(Debug)]
 pub struct Cluster {
-    processes: Processes,
-    layouts: BTreeMap<u64, Layout>,
+    processes: ClusterProcesses,
+    layouts: BTreeMap<u64, NodeLayout>,
     /// For each node, the words in front of its command, if any: see [`Cluster::set_launcher`].
     launchers: BTreeMap<u64, Vec<String>>,
     /// The program of the nodes that are started from now on.
     program: PathBuf,
-    pub(crate) shape: Shape,
-    pub(crate) strung: Strung,
+    pub(crate) settings: ClusterSettings,
+    pub(crate) network: ClusterNetwork,
     /// The address at which a party of engines, the first number, reaches a node, the second.
-    pub(crate) proxies: BTreeMap<(u64, u64), SocketAddr>,
+    pub(crate) engine_proxies: BTreeMap<(u64, u64), SocketAddr>,
     pub(crate) id: Option<ClusterId>,
     /// The serial of the newest entitlement.
-    pub(crate) serial: u64,
+    pub(crate) entitlement_serial: u64,
 }
 
 impl Cluster {
@@ -48,7 +48,7 @@ impl Cluster {
     /// # Panics
     /// If the certificates can't be written.
     #[must_use]
-    pub fn prepare(shape: Shape) -> Self {
+    pub fn prepare(shape: ClusterSettings) -> Self {
         let what = DevelopmentCertificates {
             clients: [
                 (Role::Viewer, "viewer"),
@@ -57,24 +57,36 @@ impl Cluster {
             ]
             .map(|(role, name)| (role, name.to_owned()))
             .into(),
-            nodes: (1..=shape.ids).map(|id| (NodeId(id), format!("node-{id}"))).collect(),
-            hosts: match shape.wires {
-                Wires::Direct | Wires::Mesh if shape.has_host_names => {
-                    (1..=shape.ids).map(host_name).collect()
+            nodes: (1..=shape.max_node_id).map(|id| (NodeId(id), format!("node-{id}"))).collect(),
+            hosts: match shape.network_mode {
+                NetworkMode::Direct | NetworkMode::Mesh if shape.has_host_names => {
+                    (1..=shape.max_node_id).map(host_name).collect()
                 }
-                Wires::Direct | Wires::Mesh => Vec::new(),
-                Wires::Namespaces => (1..=shape.ids).map(|id| address(id).to_string()).collect(),
-                Wires::Fixed => {
-                    (1..=shape.ids).map(|id| fixed_ports(id).peers.ip().to_string()).collect()
+                NetworkMode::Direct | NetworkMode::Mesh => Vec::new(),
+                NetworkMode::Namespaces => {
+                    (1..=shape.max_node_id).map(|id| party_address(id).to_string()).collect()
                 }
+                NetworkMode::Fixed => (1..=shape.max_node_id)
+                    .map(|id| fixed_ports(id).peers.ip().to_string())
+                    .collect(),
             },
-            validity: validity(shape.certificate_years),
+            validity: validity_for_years(shape.certificate_years),
         };
-        let processes = Processes::prepare("leasehold-test-", &what).expect("certificates");
-        let (layouts, strung, proxies) = (BTreeMap::new(), Strung::Direct, BTreeMap::new());
+        let processes = ClusterProcesses::prepare("leasehold-test-", &what).expect("certificates");
+        let (layouts, strung, proxies) = (BTreeMap::new(), ClusterNetwork::Direct, BTreeMap::new());
         let launchers = BTreeMap::new();
-        let program = program();
-        Self { processes, layouts, launchers, program, shape, strung, proxies, id: None, serial: 0 }
+        let program = leasehold_program();
+        Self {
+            processes,
+            layouts,
+            launchers,
+            program,
+            settings: shape,
+            network: strung,
+            engine_proxies: proxies,
+            id: None,
+            entitlement_serial: 0,
+        }
     }
 
     /// Starts a cluster of `count` nodes that is entitled to these features and units. All nodes
@@ -82,7 +94,7 @@ impl Cluster {
     ///
     /// # Panics
     /// If a node does not get ready.
-    pub async fn start(shape: Shape, count: u64, features: &[(&str, u64)]) -> Self {
+    pub async fn start(shape: ClusterSettings, count: u64, features: &[(&str, u64)]) -> Self {
         let mut cluster = Self::prepare(shape);
         cluster.form(count, features).await;
         cluster
@@ -93,14 +105,14 @@ impl Cluster {
     /// # Panics
     /// If a node does not get ready.
     pub async fn form(&mut self, count: u64, features: &[(&str, u64)]) {
-        self.form_with_sets(count, sets(features)).await;
+        self.form_with_sets(count, production_sets(features)).await;
     }
 
     /// Like [`Cluster::form`], with these license sets.
     pub(crate) async fn form_with_sets(&mut self, count: u64, sets: Vec<LicenseSet>) {
-        self.connect_parties().await;
+        self.set_up_network().await;
         self.start_node(1);
-        self.found().await;
+        self.bootstrap().await;
         for id in 2..=count {
             self.start_node(id);
         }
@@ -120,8 +132,8 @@ impl Cluster {
     }
 
     /// How others write an address that leads to node `id`: with its host name, if it has one.
-    pub(crate) fn address_of(&self, id: u64, address: SocketAddr) -> String {
-        if self.shape.has_host_names {
+    pub(crate) fn advertised_address(&self, id: u64, address: SocketAddr) -> String {
+        if self.settings.has_host_names {
             format!("{}:{}", host_name(id), address.port())
         } else {
             address.to_string()
@@ -132,35 +144,37 @@ impl Cluster {
     ///
     /// # Panics
     /// If there are no free ports.
-    pub fn layout(&mut self, id: u64) -> Layout {
+    pub fn layout(&mut self, id: u64) -> NodeLayout {
         if let Some(layout) = self.layouts.get(&id) {
             return layout.clone();
         }
         let name = format!("node-{id}");
-        let layout = Layout {
+        let layout = NodeLayout {
             id,
             directory: self.path(&name),
             name,
             site: format!("site-{id}"),
-            certificates: self.processes.certificates(),
-            ports: match self.shape.wires {
-                Wires::Direct | Wires::Mesh => Ports::free().expect("free ports"),
-                Wires::Namespaces => Ports::of(address(id)),
-                Wires::Fixed => fixed_ports(id),
+            certificates_dir: self.processes.certificates_dir(),
+            ports: match self.settings.network_mode {
+                NetworkMode::Direct | NetworkMode::Mesh => {
+                    NodePorts::find_free().expect("free ports")
+                }
+                NetworkMode::Namespaces => NodePorts::in_namespace(party_address(id)),
+                NetworkMode::Fixed => fixed_ports(id),
             },
-            peer_address: (self.shape.wires == Wires::Mesh)
+            peer_address: (self.settings.network_mode == NetworkMode::Mesh)
                 .then(|| free_address().expect("a free port")),
-            timings: Some(self.shape.wire_timings()),
-            snapshot_every: self.shape.snapshot_every,
-            keeps_log: self.shape.keeps_log,
-            cloud: String::new(),
-            plain_text: if self.shape.has_plain_engines {
-                PlainText::HttpAndEngines
+            timings: Some(self.settings.proto_timings()),
+            snapshot_every: self.settings.snapshot_every,
+            keeps_log: self.settings.keeps_log,
+            cloud_section: String::new(),
+            plain_text: if self.settings.has_plain_engines {
+                PlainTextListeners::HttpAndEngines
             } else {
-                PlainText::Http
+                PlainTextListeners::Http
             },
         };
-        layout.write().expect("a file in a temporary directory");
+        layout.write_config().expect("a file in a temporary directory");
         self.layouts.insert(id, layout.clone());
         layout
     }
@@ -171,8 +185,8 @@ impl Cluster {
     /// # Panics
     /// If its configuration can't be written.
     pub fn configure_cloud(&mut self, id: u64, lines: &str) {
-        let layout = Layout { cloud: lines.to_owned(), ..self.layout(id) };
-        layout.write().expect("a file in a temporary directory");
+        let layout = NodeLayout { cloud_section: lines.to_owned(), ..self.layout(id) };
+        layout.write_config().expect("a file in a temporary directory");
         self.layouts.insert(id, layout);
     }
 
@@ -190,7 +204,7 @@ impl Cluster {
     }
 
     /// Nodes use this version of `leasehold` from their next start on.
-    pub fn install_program(&mut self, program: &Path) {
+    pub fn set_program(&mut self, program: &Path) {
         program.clone_into(&mut self.program);
     }
 
@@ -200,14 +214,16 @@ impl Cluster {
     /// If the program can't be run.
     pub fn start_node_with(&mut self, id: u64, arguments: &[&str]) {
         let layout = self.layout(id);
-        let mut launcher = self.in_network_of(id);
+        let mut launcher = self.namespace_launcher(id);
         launcher.extend(self.launchers.get(&id).into_iter().flatten().cloned());
-        let mut command = serve(&launcher, &self.program, &layout.config());
+        let mut command = serve_command(&launcher, &self.program, &layout.config_path());
         command.args(arguments);
         // Nothing listens at this address. The test fails if a node heeds these variables.
         command.env("HTTP_PROXY", "http://127.0.0.1:9").env("HTTPS_PROXY", "http://127.0.0.1:9");
         self.processes.start(&layout, &mut command).expect("the program can be run");
-        if let (Strung::Mesh(mesh), Some(process)) = (&self.strung, self.processes.process_id(id)) {
+        if let (ClusterNetwork::Mesh(mesh), Some(process)) =
+            (&self.network, self.processes.process_id(id))
+        {
             mesh.set_process(id, process);
         }
     }
@@ -222,14 +238,14 @@ impl Cluster {
 
     /// Whether node `id` was started, and has not ended since.
     #[must_use]
-    pub fn runs(&mut self, id: u64) -> bool {
+    pub fn is_running(&mut self, id: u64) -> bool {
         self.processes.process(id).is_some_and(NodeProcess::is_running)
     }
 
     /// The nodes that were started and not discarded since.
     #[must_use]
-    pub fn started(&self) -> Vec<u64> {
-        self.processes.started()
+    pub fn started_nodes(&self) -> Vec<u64> {
+        self.processes.started_nodes()
     }
 
     /// Forgets the process of a node that has ended by itself, or ends it.
@@ -239,12 +255,12 @@ impl Cluster {
 
     /// The length of the log of node `id`, in bytes. See [`Cluster::log_since`].
     pub fn log_length(&mut self, id: u64) -> u64 {
-        std::fs::metadata(self.layout(id).log()).map_or(0, |log| log.len())
+        std::fs::metadata(self.layout(id).log_path()).map_or(0, |log| log.len())
     }
 
     /// What node `id` has written into its log since the log had `length` bytes.
     pub fn log_since(&mut self, id: u64, length: u64) -> String {
-        let log = std::fs::read(self.layout(id).log()).unwrap_or_default();
+        let log = std::fs::read(self.layout(id).log_path()).unwrap_or_default();
         let since = usize::try_from(length).ok().and_then(|length| log.get(length..));
         String::from_utf8_lossy(since.unwrap_or_default()).into_owned()
     }
@@ -273,31 +289,31 @@ fn host_name(id: u64) -> String {
     format!("node-{id}.test")
 }
 
-fn validity(years: u32) -> Validity {
+fn validity_for_years(years: u32) -> ValidityPeriod {
     if years == 0 {
-        return Validity::days(1);
+        return ValidityPeriod::days(1);
     }
     let (now, span) = (SystemTime::now(), years * Duration::from_secs(366 * 86_400));
-    Validity { from: now - span, until: now + span }
+    ValidityPeriod { from: now - span, until: now + span }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            print_place(self.processes.keep());
+            print_kept_directory(self.processes.keep_directory());
         }
     }
 }
 
-/// Where node `id` listens with [`Wires::Fixed`]. Nothing else of this project uses these ports.
-fn fixed_ports(id: u64) -> Ports {
+/// Where node `id` listens with [`NetworkMode::Fixed`]. Nothing else of this project uses these ports.
+fn fixed_ports(id: u64) -> NodePorts {
     let ip = Ipv4Addr::new(127, 9, 0, u8::try_from(id).expect("few nodes"));
     let [engines, admin, peers, http] =
         [11_400, 11_401, 11_402, 11_403].map(|port| SocketAddr::from((ip, port)));
-    Ports { engines, admin, peers, http, dashboard: None }
+    NodePorts { engines, admin, peers, http, dashboard: None }
 }
 
 #[expect(clippy::print_stderr, reason = "a failed test says where its logs are")]
-fn print_place(kept: &Path) {
+fn print_kept_directory(kept: &Path) {
     eprintln!("logs and data are kept in {}", kept.display());
 }

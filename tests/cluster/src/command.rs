@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 ///
 /// # Errors
 /// The command could not be run, or failed. The error has the command and what it has printed.
-pub fn run(line: &str) -> Result<String, String> {
+pub fn run_command(line: &str) -> Result<String, String> {
     let mut words = line.split_whitespace();
     let program = words.next().unwrap_or_default();
     let output = Command::new(program).args(words).stdin(Stdio::null()).output();

@@ -6,39 +6,39 @@ use std::time::{Duration, Instant};
 
 use leasehold_client::{CheckoutError, CheckoutOptions, Client, ClientConfig, Denial};
 use leasehold_clock::Clock;
-use leasehold_rig::dice::Dice;
-use leasehold_rig::record::Record;
+use leasehold_rig::rng::SeededRng;
+use leasehold_rig::use_log::UseLog;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 /// Engines that make calls, and the record of these calls.
 #[derive(Debug)]
-pub struct Engines {
-    record: Arc<Record>,
-    engines: Arc<AtomicUsize>,
-    denials: Denials,
-    waits: Waits,
+pub struct EngineGroup {
+    use_log: Arc<UseLog>,
+    next_engine_id: Arc<AtomicUsize>,
+    errors: CheckoutErrorLog,
+    waits: CheckoutWaits,
     stop: watch::Sender<bool>,
     tasks: JoinSet<()>,
 }
 
 /// The errors of failed checkouts, each with the engine's time. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Denials(Arc<Mutex<Vec<(u64, CheckoutError)>>>);
+pub struct CheckoutErrorLog(Arc<Mutex<Vec<(u64, CheckoutError)>>>);
 
 /// How long engines waited for the checkouts that they were granted. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Waits(Arc<Mutex<Vec<Duration>>>);
+pub struct CheckoutWaits(Arc<Mutex<Vec<Duration>>>);
 
 /// How an engine makes its calls.
 #[derive(Clone, Copy, Debug)]
-pub struct Habits {
+pub struct CallPattern {
     /// The features and units that each call checks out.
     pub features: &'static [(&'static str, u64)],
     /// Calls at the same time.
-    pub calls: usize,
+    pub concurrent_calls: usize,
     /// How long a call takes: at least, at most.
-    pub call_ms: (u64, u64),
+    pub duration_range_ms: (u64, u64),
     /// How long a checkout waits for units that are in use.
     pub wait_ms: u64,
 }
@@ -46,15 +46,15 @@ pub struct Habits {
 /// The pause between a failed checkout and the next attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-impl Engines {
+impl EngineGroup {
     #[must_use]
     pub fn new() -> Self {
         let stop = watch::Sender::new(false);
         Self {
-            record: Arc::default(),
-            engines: Arc::default(),
-            denials: Denials::default(),
-            waits: Waits::default(),
+            use_log: Arc::default(),
+            next_engine_id: Arc::default(),
+            errors: CheckoutErrorLog::default(),
+            waits: CheckoutWaits::default(),
             stop,
             tasks: JoinSet::new(),
         }
@@ -62,28 +62,28 @@ impl Engines {
 
     /// A group without engines yet, with the same record. Its engines replace those of this group.
     #[must_use]
-    pub fn successors(&self) -> Self {
+    pub fn successor_group(&self) -> Self {
         Self {
-            record: Arc::clone(&self.record),
-            engines: Arc::clone(&self.engines),
-            denials: self.denials.clone(),
+            use_log: Arc::clone(&self.use_log),
+            next_engine_id: Arc::clone(&self.next_engine_id),
+            errors: self.errors.clone(),
             waits: self.waits.clone(),
             ..Self::new()
         }
     }
 
     #[must_use]
-    pub fn record(&self) -> &Arc<Record> {
-        &self.record
+    pub fn use_log(&self) -> &Arc<UseLog> {
+        &self.use_log
     }
 
     #[must_use]
-    pub fn denials(&self) -> &Denials {
-        &self.denials
+    pub fn errors(&self) -> &CheckoutErrorLog {
+        &self.errors
     }
 
     #[must_use]
-    pub fn waits(&self) -> &Waits {
+    pub fn waits(&self) -> &CheckoutWaits {
         &self.waits
     }
 
@@ -93,20 +93,20 @@ impl Engines {
     /// If the configuration is wrong.
     #[must_use]
     pub fn client(&self, config: &ClientConfig) -> Client {
-        let witness = self.record.witness(self.engines.fetch_add(1, Ordering::Relaxed));
+        let witness = self.use_log.observer(self.next_engine_id.fetch_add(1, Ordering::Relaxed));
         Client::connect_with(config, Clock::Steady, Some(witness)).expect("a valid configuration")
     }
 
     /// Adds engines, each with a connection of its own.
-    pub fn add(&mut self, engines: usize, config: &ClientConfig, habits: Habits) {
+    pub fn add(&mut self, engines: usize, config: &ClientConfig, habits: CallPattern) {
         for _ in 0..engines {
             let client = self.client(config);
-            for _ in 0..habits.calls {
+            for _ in 0..habits.concurrent_calls {
                 let seed = u64::try_from(self.tasks.len()).expect("few tasks");
-                let caller = Caller {
-                    habits,
-                    dice: Dice::new(seed),
-                    denials: self.denials.clone(),
+                let caller = CallLoop {
+                    pattern: habits,
+                    rng: SeededRng::new(seed),
+                    errors: self.errors.clone(),
                     waits: self.waits.clone(),
                 };
                 self.tasks.spawn(caller.run(client.clone(), self.stop.subscribe()));
@@ -126,16 +126,16 @@ impl Engines {
     }
 }
 
-impl Default for Engines {
+impl Default for EngineGroup {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Denials {
+impl CheckoutErrorLog {
     /// Only the denials by nodes, without other errors.
     #[must_use]
-    pub fn denied(&self) -> Vec<Denial> {
+    pub fn denials(&self) -> Vec<Denial> {
         let is_denial = |(_, error): (u64, CheckoutError)| match error {
             CheckoutError::Denied(denial) => Some(denial),
             CheckoutError::Unavailable { .. }
@@ -157,7 +157,7 @@ impl Denials {
     }
 }
 
-impl Waits {
+impl CheckoutWaits {
     /// The waits since the last call of this function, the shortest first.
     #[must_use]
     pub fn take_sorted(&self) -> Vec<Duration> {
@@ -171,44 +171,44 @@ impl Waits {
     }
 }
 
-struct Caller {
-    habits: Habits,
-    dice: Dice,
-    denials: Denials,
-    waits: Waits,
+struct CallLoop {
+    pattern: CallPattern,
+    rng: SeededRng,
+    errors: CheckoutErrorLog,
+    waits: CheckoutWaits,
 }
 
-impl Caller {
+impl CallLoop {
     async fn run(mut self, client: Client, mut stop: watch::Receiver<bool>) {
         while !*stop.borrow() {
-            let options = CheckoutOptions { wait_ms: self.habits.wait_ms, build_date: None };
+            let options = CheckoutOptions { wait_ms: self.pattern.wait_ms, build_date: None };
             let asked = Instant::now();
-            let pause = match client.checkout_with(self.habits.features, options).await {
+            let pause = match client.checkout_with(self.pattern.features, options).await {
                 Ok(guard) => {
                     self.waits.add(asked.elapsed());
-                    pause(self.call_length(), &mut stop).await;
+                    sleep_unless_stopped(self.next_call_duration(), &mut stop).await;
                     drop(guard);
                     continue;
                 }
                 Err(error) => {
-                    self.denials.add(error);
+                    self.errors.add(error);
                     RETRY_PAUSE
                 }
             };
-            self::pause(pause, &mut stop).await;
+            sleep_unless_stopped(pause, &mut stop).await;
         }
         client.flush().await;
     }
 
     /// The duration of the next call. It is random, but the same in every run.
-    fn call_length(&mut self) -> Duration {
-        let (least, most) = self.habits.call_ms;
-        Duration::from_millis(least + self.dice.below(most - least + 1))
+    fn next_call_duration(&mut self) -> Duration {
+        let (least, most) = self.pattern.duration_range_ms;
+        Duration::from_millis(least + self.rng.below(most - least + 1))
     }
 }
 
 /// Waits for `duration`, or until the engines have to stop.
-async fn pause(duration: Duration, stop: &mut watch::Receiver<bool>) {
+async fn sleep_unless_stopped(duration: Duration, stop: &mut watch::Receiver<bool>) {
     // The result does not matter: the caller looks at `stop` itself.
     let _ = tokio::time::timeout(duration, stop.wait_for(|stopped| *stopped)).await;
 }

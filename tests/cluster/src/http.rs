@@ -8,11 +8,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// How long a page may take. It has a few kilobytes, and comes from this machine.
-const DEADLINE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The status code and body of a page; `None` if there is no answer.
-pub async fn get(address: SocketAddr, path: &str) -> Option<(u16, String)> {
-    let answer = tokio::time::timeout(DEADLINE, fetch(address, path)).await.ok()?.ok()?;
+pub async fn http_get(address: SocketAddr, path: &str) -> Option<(u16, String)> {
+    let answer = tokio::time::timeout(REQUEST_TIMEOUT, fetch(address, path)).await.ok()?.ok()?;
     let (head, body) = answer.split_once("\r\n\r\n")?;
     let status = head.split(' ').nth(1)?.parse().ok()?;
     Some((status, body.to_owned()))
@@ -20,14 +20,14 @@ pub async fn get(address: SocketAddr, path: &str) -> Option<(u16, String)> {
 
 /// The value of a metric on a node's page. `series` is its name with its labels, as on the page.
 /// `None`: the page has no such metric, or the node does not answer.
-pub async fn metric(address: SocketAddr, series: &str) -> Option<u64> {
-    let (_, page) = get(address, "/metrics").await?;
-    value_of(&page, series)
+pub async fn fetch_metric(address: SocketAddr, series: &str) -> Option<u64> {
+    let (_, page) = http_get(address, "/metrics").await?;
+    parse_metric(&page, series)
 }
 
 /// The value of a metric on a page of metrics.
 #[must_use]
-pub fn value_of<Value: FromStr>(page: &str, series: &str) -> Option<Value> {
+pub fn parse_metric<Value: FromStr>(page: &str, series: &str) -> Option<Value> {
     let line = page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '))?;
     line.parse().ok()
 }

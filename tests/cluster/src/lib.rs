@@ -7,12 +7,13 @@
 //!                            └─ Witness ─▶ Record ─▶ assert_clean
 //! ```
 //!
-//! Tests judge a run only by the [`Record`](leasehold_rig::record::Record): the intervals in which
+//! Tests judge a run only by the [`Record`](leasehold_rig::use_log::Record): the intervals in which
 //! engines validly used units, on the engines' own clock. What nodes report proves nothing here.
 
-mod access;
+mod assertions;
 pub mod chaos;
 mod cli;
+mod clients;
 mod cluster;
 mod command;
 mod disk;
@@ -20,29 +21,31 @@ mod engines;
 mod enrolled;
 mod http;
 mod namespaces;
+mod network;
 mod operator;
 mod process;
 mod release;
-mod shape;
+mod settings;
 pub mod surroundings;
-mod verdict;
 mod wait;
-mod wires;
 
-pub use cli::{Output, leasehold, leasehold_as_engine, leasehold_at_engines, order};
+pub use assertions::{assert_no_loss_or_over_issue, assert_none_lost, assert_not_over_issued};
+pub use cli::{CliOutput, run_admin, run_cli, run_engine_cli, run_engine_cli_as};
 pub use cluster::Cluster;
-pub use command::run;
-pub use disk::Disk;
-pub use engines::{Denials, Engines, Habits, Waits};
-pub use enrolled::{SOLD, enrol, enrolled};
-pub use http::{get, metric, value_of};
-pub use leasehold_rig::layout::{Layout, Ports};
+pub use command::run_command;
+pub use disk::LoopDisk;
+pub use engines::{CallPattern, CheckoutErrorLog, CheckoutWaits, EngineGroup};
+pub use enrolled::{SOLD_UNITS, enroll, start_enrolled};
+pub use http::{fetch_metric, http_get, parse_metric};
+pub use leasehold_rig::layout::{NodeLayout, NodePorts};
 pub use leasehold_rig::process::NodeProcess;
-pub use operator::vendor;
+pub use operator::vendor_key;
 pub use process::{
-    Refusal, cpu_time, exit, expect_refusal, expect_refusal_with, program, program_command,
+    StartupFailure, cpu_time, exit, expect_startup_failure, expect_startup_failure_with,
+    leasehold_program, node_command,
 };
-pub use release::{Answers, REQUIRED, Release, differences};
-pub use shape::{Shape, Wires};
-pub use verdict::{assert_clean, assert_none_lost, assert_not_over_issued};
-pub use wait::{pass_time, pass_ttl, until, until_begun, until_running};
+pub use release::{ObservedBehavior, REQUIRED_PREFIX, RecordedRelease, differences};
+pub use settings::{ClusterSettings, NetworkMode};
+pub use wait::{
+    sleep_checkout_ttl, sleep_for, wait_for_running_calls, wait_for_started_calls, wait_until,
+};

@@ -10,14 +10,14 @@ use leasehold_proto::v1;
 use leasehold_proto::v1::admin_client::AdminClient;
 use tonic::transport::Channel;
 
-use crate::cluster::{Cluster, PATIENCE};
-use crate::http::get;
+use crate::cluster::{Cluster, DEFAULT_TIMEOUT};
+use crate::http::http_get;
 use crate::process::exit;
-use crate::shape::Wires;
-use crate::wait::until;
+use crate::settings::NetworkMode;
+use crate::wait::wait_until;
 
 /// How long a removed node may take to learn of its removal, and to end.
-const EXPELLED_WITHIN: Duration = Duration::from_secs(20);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Cluster {
     /// The cluster's id.
@@ -33,13 +33,13 @@ impl Cluster {
     ///
     /// # Panics
     /// If the node refuses.
-    pub async fn found(&mut self) {
-        let trusted_keys = vec![vendor().verifying_key().to_bytes().to_vec().into()];
-        let (timings, reason) = (Some(self.shape.wire_timings()), "a test".to_owned());
-        let contact_day_ms = self.shape.contact_day_ms;
+    pub async fn bootstrap(&mut self) {
+        let trusted_keys = vec![vendor_key().verifying_key().to_bytes().to_vec().into()];
+        let (timings, reason) = (Some(self.settings.proto_timings()), "a test".to_owned());
+        let contact_day_ms = self.settings.contact_day_ms;
         let request =
             v1::InitClusterRequest { timings, trusted_keys, reason, contact_day_ms, force: false };
-        let founded = self.admin(1).await.init_cluster(request).await;
+        let founded = self.admin_client(1).await.init_cluster(request).await;
         let id = founded.expect("a cluster").into_inner().cluster_id;
         self.id = Some(ClusterId(id[..].try_into().expect("16 bytes")));
     }
@@ -59,8 +59,8 @@ impl Cluster {
     /// The refusal.
     pub async fn try_join(&mut self, id: u64, via: u64) -> Result<(), tonic::Status> {
         let via = self.layout(via).ports.peers.to_string();
-        let mut admin = self.admin(id).await;
-        until("an answer to the attempt to join", PATIENCE, async || {
+        let mut admin = self.admin_client(id).await;
+        wait_until("an answer to the attempt to join", DEFAULT_TIMEOUT, async || {
             let reason = "a test".to_owned();
             let request = v1::JoinClusterRequest { via: via.clone(), reason };
             match admin.join_cluster(request).await {
@@ -76,8 +76,8 @@ impl Cluster {
     /// # Panics
     /// If the order does not succeed soon.
     pub async fn remove(&mut self, id: u64, via: u64) {
-        let mut admin = self.admin(via).await;
-        until(&format!("node {id} is removed"), PATIENCE, async || {
+        let mut admin = self.admin_client(via).await;
+        wait_until(&format!("node {id} is removed"), DEFAULT_TIMEOUT, async || {
             admin
                 .remove_node(v1::RemoveNodeRequest { node_id: id, reason: String::new() })
                 .await
@@ -90,10 +90,10 @@ impl Cluster {
     ///
     /// # Panics
     /// If the node does not end, or ends with another exit code than that of a removed node.
-    pub async fn wait_until_expelled(&mut self, id: u64) {
-        let status = self.process(id).ended(EXPELLED_WITHIN).await;
+    pub async fn wait_for_removal_exit(&mut self, id: u64) {
+        let status = self.process(id).wait_for_exit(REMOVAL_TIMEOUT).await;
         let code = status.and_then(|status| status.code());
-        assert_eq!(code, Some(exit::EXPELLED), "node {id} was removed: {status:?}");
+        assert_eq!(code, Some(exit::REMOVED), "node {id} was removed: {status:?}");
         self.discard(id);
     }
 
@@ -101,8 +101,8 @@ impl Cluster {
     ///
     /// # Panics
     /// If the entitlement is refused.
-    pub async fn install(&mut self, features: &[(&str, u64)]) {
-        self.install_sets(sets(features)).await;
+    pub async fn install_features(&mut self, features: &[(&str, u64)]) {
+        self.install_sets(production_sets(features)).await;
     }
 
     /// Installs an entitlement with these sets.
@@ -110,26 +110,31 @@ impl Cluster {
     /// # Panics
     /// If the entitlement is refused.
     pub async fn install_sets(&mut self, sets: Vec<LicenseSet>) {
-        self.serial += 1;
-        let entitlement = self.entitlement_of(sets).seal(&vendor());
+        self.entitlement_serial += 1;
+        let entitlement = self.entitlement_with_sets(sets).sign(&vendor_key());
         let request =
             v1::InstallEntitlementRequest { entitlement: entitlement.into(), ..Default::default() };
-        let via = *self.started().first().expect("a running node");
-        self.admin(via).await.install_entitlement(request).await.expect("a good entitlement");
+        let via = *self.started_nodes().first().expect("a running node");
+        self.admin_client(via)
+            .await
+            .install_entitlement(request)
+            .await
+            .expect("a good entitlement");
     }
 
-    /// The entitlement that [`Cluster::install`] signs.
+    /// The entitlement that [`Cluster::install_features`] signs.
     ///
     /// # Panics
     /// If the cluster is not founded, or a feature's name is invalid.
     #[must_use]
     pub fn entitlement(&self, features: &[(&str, u64)]) -> Entitlement {
-        self.entitlement_of(sets(features))
+        self.entitlement_with_sets(production_sets(features))
     }
 
-    fn entitlement_of(&self, sets: Vec<LicenseSet>) -> Entitlement {
+    fn entitlement_with_sets(&self, sets: Vec<LicenseSet>) -> Entitlement {
         let cluster = self.id.expect("a founded cluster");
-        leasehold_rig::vendor::entitlement(cluster, self.serial, sets).expect("a good entitlement")
+        leasehold_rig::vendor::entitlement(cluster, self.entitlement_serial, sets)
+            .expect("a good entitlement")
     }
 
     /// Waits until the cluster has `count` voters.
@@ -137,7 +142,7 @@ impl Cluster {
     /// # Panics
     /// If it does not have as many soon.
     pub async fn wait_for_voters(&mut self, count: usize) {
-        let via = *self.started().first().expect("a running node");
+        let via = *self.started_nodes().first().expect("a running node");
         self.wait_for_voters_at(via, count).await;
     }
 
@@ -146,8 +151,8 @@ impl Cluster {
     /// # Panics
     /// If node `via` does not know as many voters soon.
     pub async fn wait_for_voters_at(&mut self, via: u64, count: usize) {
-        let mut admin = self.admin(via).await;
-        until(&format!("{count} nodes vote"), PATIENCE, async || {
+        let mut admin = self.admin_client(via).await;
+        wait_until(&format!("{count} nodes vote"), DEFAULT_TIMEOUT, async || {
             let status = admin.status(v1::StatusRequest {}).await.ok()?.into_inner();
             let is_voter = |node: &&v1::NodeStatus| {
                 matches!(node.role(), v1::NodeRole::Leader | v1::NodeRole::Voter)
@@ -164,12 +169,12 @@ impl Cluster {
     pub async fn wait_until_ready(&mut self, id: u64) {
         // The page `/readyz` is in the node's own network namespace, where this process can't reach
         // it.
-        if self.shape.wires == Wires::Namespaces {
+        if self.settings.network_mode == NetworkMode::Namespaces {
             return self.wait_until_live(id).await;
         }
         let http = self.layout(id).ports.http;
-        until(&format!("node {id} is ready"), PATIENCE, async || {
-            get(http, "/readyz").await.filter(|(status, _)| *status == 200)
+        wait_until(&format!("node {id} is ready"), DEFAULT_TIMEOUT, async || {
+            http_get(http, "/readyz").await.filter(|(status, _)| *status == 200)
         })
         .await;
     }
@@ -180,8 +185,8 @@ impl Cluster {
     /// # Panics
     /// If that takes too long.
     pub async fn wait_until_live(&mut self, id: u64) {
-        let mut admin = self.admin(id).await;
-        until(&format!("node {id} has a lease"), PATIENCE, async || {
+        let mut admin = self.admin_client(id).await;
+        wait_until(&format!("node {id} has a lease"), DEFAULT_TIMEOUT, async || {
             is_live(&mut admin, id).await.then_some(())
         })
         .await;
@@ -192,9 +197,9 @@ impl Cluster {
     /// # Panics
     /// If the node does not know one soon.
     pub async fn leader(&mut self, id: u64) -> u64 {
-        let mut admin = self.admin(id).await;
-        let running = self.started();
-        until("a leader is known", PATIENCE, async || {
+        let mut admin = self.admin_client(id).await;
+        let running = self.started_nodes();
+        wait_until("a leader is known", DEFAULT_TIMEOUT, async || {
             let status = admin.status(v1::StatusRequest {}).await.ok()?.into_inner();
             status.leader.filter(|leader| running.contains(leader))
         })
@@ -206,7 +211,7 @@ impl Cluster {
     /// # Panics
     /// If the node does not answer.
     pub async fn status(&mut self, id: u64) -> v1::StatusResponse {
-        let status = self.admin(id).await.status(v1::StatusRequest {}).await;
+        let status = self.admin_client(id).await.status(v1::StatusRequest {}).await;
         status.expect("an answer").into_inner()
     }
 
@@ -219,11 +224,11 @@ impl Cluster {
         pools.into_iter().find(|pool| pool.feature == feature).expect("the feature's pool")
     }
 
-    /// The units that the ledger has allotted to node `lent_to`, as node `id` knows the ledger.
+    /// The units that the ledger has allocated to node `lent_to`, as node `id` knows the ledger.
     ///
     /// # Panics
     /// If node `id` does not answer, or does not know the other node.
-    pub async fn units_lent(&mut self, id: u64, lent_to: u64) -> u64 {
+    pub async fn units_allocated(&mut self, id: u64, lent_to: u64) -> u64 {
         let nodes = self.status(id).await.nodes;
         let node = nodes.into_iter().find(|node| node.node_id == lent_to);
         node.expect("a member").units_lent
@@ -241,18 +246,18 @@ pub(crate) async fn is_live(admin: &mut AdminClient<Channel>, id: u64) -> bool {
 
 /// The vendor's signing key. The clusters of tests trust only this one.
 #[must_use]
-pub fn vendor() -> SigningKey {
+pub fn vendor_key() -> SigningKey {
     SigningKey::from_bytes(&[7; 32])
 }
 
-pub(crate) fn sets(features: &[(&str, u64)]) -> Vec<LicenseSet> {
+pub(crate) fn production_sets(features: &[(&str, u64)]) -> Vec<LicenseSet> {
     let sets = features.chunks(FEATURES_PER_SET_MAX).enumerate();
-    sets.map(|(number, set)| production(number, set)).collect()
+    sets.map(|(number, set)| numbered_production_set(number, set)).collect()
 }
 
 /// The first set is called `production`. The others also have a number in their name.
-fn production(number: usize, features: &[(&str, u64)]) -> LicenseSet {
+fn numbered_production_set(number: usize, features: &[(&str, u64)]) -> LicenseSet {
     let name = if number == 0 { "production".to_owned() } else { format!("production-{number}") };
-    leasehold_rig::vendor::production(&name, None, features.iter().copied())
+    leasehold_rig::vendor::production_set(&name, None, features.iter().copied())
         .expect("names of features")
 }

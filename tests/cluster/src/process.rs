@@ -5,19 +5,19 @@ use std::process::Stdio;
 use std::time::Duration;
 
 /// How long a node may take to refuse to start. It may open RocksDB before that.
-const REFUSAL_DEADLINE: Duration = Duration::from_secs(20);
+const STARTUP_FAILURE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Exit codes of `leasehold serve`, as its help documents them.
 pub mod exit {
     /// The node has failed. Its error says why.
     pub const FAILED: i32 = 1;
     /// The node was removed from its cluster.
-    pub const EXPELLED: i32 = 4;
+    pub const REMOVED: i32 = 4;
 }
 
 /// The exit code of a node that refused to start, and its error.
 #[derive(Debug)]
-pub struct Refusal {
+pub struct StartupFailure {
     pub code: Option<i32>,
     pub stderr: String,
 }
@@ -28,7 +28,7 @@ pub struct Refusal {
 /// # Panics
 /// If no `leasehold` was built there.
 #[must_use]
-pub fn program() -> PathBuf {
+pub fn leasehold_program() -> PathBuf {
     if let Some(program) = std::env::var_os("LEASEHOLD_PROGRAM") {
         return program.into();
     }
@@ -43,27 +43,28 @@ pub fn program() -> PathBuf {
 ///
 /// # Panics
 /// If the node does not end by itself.
-pub async fn expect_refusal(config: &Path) -> Refusal {
-    expect_refusal_with(config, &[]).await
+pub async fn expect_startup_failure(config: &Path) -> StartupFailure {
+    expect_startup_failure_with(config, &[]).await
 }
 
-/// Like [`expect_refusal`], with more arguments for `leasehold serve`.
+/// Like [`expect_startup_failure`], with more arguments for `leasehold serve`.
 ///
 /// # Panics
 /// If the node does not end by itself.
-pub async fn expect_refusal_with(config: &Path, arguments: &[&str]) -> Refusal {
-    let mut command = program_command(config);
+pub async fn expect_startup_failure_with(config: &Path, arguments: &[&str]) -> StartupFailure {
+    let mut command = node_command(config);
     command.args(arguments);
-    let ended = tokio::time::timeout(REFUSAL_DEADLINE, command.kill_on_drop(true).output()).await;
+    let ended =
+        tokio::time::timeout(STARTUP_FAILURE_TIMEOUT, command.kill_on_drop(true).output()).await;
     let output = ended.expect("a node that can't start must end").expect("it can be run");
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    Refusal { code: output.status.code(), stderr }
+    StartupFailure { code: output.status.code(), stderr }
 }
 
 /// The command `leasehold serve --config CONFIG`. The caller may add arguments.
 #[must_use]
-pub fn program_command(config: &Path) -> tokio::process::Command {
-    let mut command = tokio::process::Command::new(program());
+pub fn node_command(config: &Path) -> tokio::process::Command {
+    let mut command = tokio::process::Command::new(leasehold_program());
     command.args(["serve", "--config"]).arg(config).stdin(Stdio::null());
     command
 }

@@ -3,21 +3,21 @@
 use std::time::{Duration, Instant};
 
 use leasehold_clock::Clock;
-use leasehold_rig::record::Record;
+use leasehold_rig::use_log::UseLog;
 
-use crate::shape::Shape;
+use crate::settings::ClusterSettings;
 
 /// The time between two checks. It is much shorter than every duration that a test measures.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How late a machine may wake a task at most.
-const LATE: Duration = Duration::from_secs(10);
+const MAX_WAKE_DELAY: Duration = Duration::from_secs(10);
 
 /// Calls `look` until it returns something, and returns that. `what` names the condition for the
 /// error message.
 ///
 /// # Panics
 /// If `look` has returned nothing after `within`.
-pub async fn until<Found>(
+pub async fn wait_until<Found>(
     what: &str,
     within: Duration,
     mut look: impl AsyncFnMut() -> Option<Found>,
@@ -28,7 +28,7 @@ pub async fn until<Found>(
             return found;
         }
         assert!(began.elapsed() < within, "waited {within:?} in vain for this: {what}");
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -36,9 +36,12 @@ pub async fn until<Found>(
 ///
 /// # Panics
 /// If that clock does not move.
-pub async fn pass_time(time: Duration) {
+pub async fn sleep_for(time: Duration) {
     let end_ms = Clock::Steady.now() + u64::try_from(time.as_millis()).expect("not for ages");
-    until("time passes", time + LATE, async || (Clock::Steady.now() > end_ms).then_some(())).await;
+    wait_until("time passes", time + MAX_WAKE_DELAY, async || {
+        (Clock::Steady.now() > end_ms).then_some(())
+    })
+    .await;
 }
 
 /// Waits for the lifetime of a checkout. After that, every checkout has lapsed that could not be
@@ -46,17 +49,17 @@ pub async fn pass_time(time: Duration) {
 ///
 /// # Panics
 /// If the clock does not move.
-pub async fn pass_ttl(shape: &Shape) {
-    pass_time(Duration::from_millis(shape.timings.checkout_ttl_ms)).await;
+pub async fn sleep_checkout_ttl(shape: &ClusterSettings) {
+    sleep_for(Duration::from_millis(shape.timings.checkout_ttl_ms)).await;
 }
 
 /// Waits until at least `calls` calls run.
 ///
 /// # Panics
 /// If fewer calls run after `within`.
-pub async fn until_running(record: &Record, calls: usize, within: Duration) {
-    until(&format!("{calls} calls run"), within, async || {
-        (record.running(Clock::Steady.now()) >= calls).then_some(())
+pub async fn wait_for_running_calls(record: &UseLog, calls: usize, within: Duration) {
+    wait_until(&format!("{calls} calls run"), within, async || {
+        (record.calls_running(Clock::Steady.now()) >= calls).then_some(())
     })
     .await;
 }
@@ -65,9 +68,9 @@ pub async fn until_running(record: &Record, calls: usize, within: Duration) {
 ///
 /// # Panics
 /// If no more have begun after `within`.
-pub async fn until_begun(record: &Record, calls: usize, within: Duration) {
-    until(&format!("{calls} calls have begun"), within, async || {
-        (record.calls() > calls).then_some(())
+pub async fn wait_for_started_calls(record: &UseLog, calls: usize, within: Duration) {
+    wait_until(&format!("{calls} calls have begun"), within, async || {
+        (record.calls_started() > calls).then_some(())
     })
     .await;
 }

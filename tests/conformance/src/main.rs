@@ -10,10 +10,10 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use leasehold_conformance::{TestStage, play};
+use leasehold_conformance::{ScenarioEnvironment, play_scenario};
 
 #[derive(Parser)]
-enum Task {
+enum ConformanceCommand {
     /// Play scenarios with a runner, and say which of them fail
     Play {
         /// How many scenarios run at the same time. They mostly wait
@@ -33,17 +33,17 @@ enum Task {
 }
 
 fn main() -> ExitCode {
-    let Err(failure) = run(Task::parse()) else { return ExitCode::SUCCESS };
+    let Err(failure) = run(ConformanceCommand::parse()) else { return ExitCode::SUCCESS };
     println!("{failure:#}");
     ExitCode::FAILURE
 }
 
-fn run(task: Task) -> Result<()> {
+fn run(task: ConformanceCommand) -> Result<()> {
     match task {
-        Task::Play { jobs, scenarios, runner } => play_all(jobs, &scenarios, &runner),
-        Task::WithNode { command } => {
-            let stage = TestStage::new()?;
-            let status = command_of(&command).arg(stage.fill_in("$a")).status()?;
+        ConformanceCommand::Play { jobs, scenarios, runner } => play_all(jobs, &scenarios, &runner),
+        ConformanceCommand::WithNode { command } => {
+            let stage = ScenarioEnvironment::new()?;
+            let status = build_command(&command).arg(stage.expand_variables("$a")).status()?;
             ensure!(status.success(), "{} has ended with {status}", command.join(" "));
             Ok(())
         }
@@ -73,15 +73,16 @@ fn play_all(jobs: usize, scenarios: &[PathBuf], runner: &[String]) -> Result<()>
 
 /// What the runner logs is shown only if the scenario fails.
 fn play_file(file: &Path, runner: &[String]) -> Result<()> {
-    let (mut command, log) = (command_of(runner), tempfile::NamedTempFile::new()?);
+    let (mut command, log) = (build_command(runner), tempfile::NamedTempFile::new()?);
     command.stderr(log.reopen()?);
-    let played = play(&std::fs::read_to_string(file).context("reading the scenario")?, command);
+    let played =
+        play_scenario(&std::fs::read_to_string(file).context("reading the scenario")?, command);
     played.map_err(|failure| {
         anyhow::anyhow!("{failure:#}\n{}", std::fs::read_to_string(log.path()).unwrap_or_default())
     })
 }
 
-fn command_of(words: &[String]) -> Command {
+fn build_command(words: &[String]) -> Command {
     let mut command = Command::new(&words[0]);
     command.args(&words[1..]);
     command

@@ -9,15 +9,15 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Enough for the start of a JVM on a busy machine, and for a runner under valgrind.
-const ANSWER_WITHIN: Duration = Duration::from_secs(90);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug)]
-pub struct Runner {
+pub struct SdkRunner {
     process: Child,
-    answers: Receiver<String>,
+    responses: Receiver<String>,
 }
 
-impl Runner {
+impl SdkRunner {
     /// # Errors
     /// The program can't be started.
     pub fn start(command: &mut Command) -> Result<Self> {
@@ -28,15 +28,15 @@ impl Runner {
         std::thread::spawn(move || {
             output.lines().map_while(Result::ok).try_for_each(|it| answer.send(it))
         });
-        Ok(Self { process, answers })
+        Ok(Self { process, responses: answers })
     }
 
     /// # Errors
     /// The runner has ended, or hangs.
-    pub fn ask(&mut self, command: &str) -> Result<String> {
+    pub fn execute(&mut self, command: &str) -> Result<String> {
         writeln!(self.process.stdin.as_ref().context("the runner has ended")?, "{command}")?;
-        self.answers
-            .recv_timeout(ANSWER_WITHIN)
+        self.responses
+            .recv_timeout(RESPONSE_TIMEOUT)
             .with_context(|| format!("no answer to `{command}`"))
     }
 
@@ -44,9 +44,9 @@ impl Runner {
     ///
     /// # Errors
     /// The runner hangs, or ends with an error.
-    pub fn end(&mut self) -> Result<()> {
+    pub fn finish(&mut self) -> Result<()> {
         drop(self.process.stdin.take());
-        match self.answers.recv_timeout(ANSWER_WITHIN) {
+        match self.responses.recv_timeout(RESPONSE_TIMEOUT) {
             Ok(line) => bail!("at its end, the runner printed `{line}`"),
             Err(RecvTimeoutError::Timeout) => bail!("the runner does not end"),
             Err(RecvTimeoutError::Disconnected) => {}
@@ -71,7 +71,7 @@ impl Runner {
     }
 }
 
-impl Drop for Runner {
+impl Drop for SdkRunner {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();

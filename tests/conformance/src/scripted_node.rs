@@ -18,35 +18,35 @@ use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tonic::{Request, Response, Status};
 
-use crate::books::Books;
+use crate::cluster_state::ScriptedClusterState;
 
 pub(crate) struct ScriptedNode {
     pub(crate) address: SocketAddr,
-    service: Service,
+    service: ScriptedService,
     /// `None` while the node is dead.
     runtime: Option<Runtime>,
     /// The node is frozen until this is dropped.
-    frozen: Option<mpsc::Sender<()>>,
+    freeze_guard: Option<mpsc::Sender<()>>,
 }
 
 #[derive(Clone)]
-struct Service {
+struct ScriptedService {
     name: &'static str,
-    script: watch::Sender<Script>,
-    books: watch::Sender<Books>,
+    script: watch::Sender<NodeScript>,
+    cluster_state: watch::Sender<ScriptedClusterState>,
 }
 
 #[derive(Debug, Default)]
-struct Script {
+struct NodeScript {
     lifetime_ms: u64,
     /// The reason with which checkouts are denied. It may be one that no SDK knows.
-    denies: Option<i32>,
+    denial_reason: Option<i32>,
     /// Requests of this kind are done, but their answers wait.
-    holds: String,
+    delayed_kind: String,
     /// Requests of this kind are done, but their answers are lost.
-    loses: String,
+    dropped_kind: String,
     /// How many items of each kind have arrived.
-    counts: BTreeMap<String, usize>,
+    item_counts: BTreeMap<String, usize>,
     tls: Option<Arc<ServerConfig>>,
 }
 
@@ -54,11 +54,16 @@ impl ScriptedNode {
     pub(crate) fn start(
         name: &'static str,
         address: SocketAddr,
-        books: watch::Sender<Books>,
+        books: watch::Sender<ScriptedClusterState>,
     ) -> Result<Self> {
-        let script = watch::Sender::new(Script { lifetime_ms: 60_000, ..Script::default() });
-        let mut node =
-            Self { address, service: Service { name, script, books }, runtime: None, frozen: None };
+        let script =
+            watch::Sender::new(NodeScript { lifetime_ms: 60_000, ..NodeScript::default() });
+        let mut node = Self {
+            address,
+            service: ScriptedService { name, script, cluster_state: books },
+            runtime: None,
+            freeze_guard: None,
+        };
         node.listen()?;
         Ok(node)
     }
@@ -69,24 +74,26 @@ impl ScriptedNode {
     }
 
     /// Does a step of a scenario, and returns its result.
-    pub(crate) fn step(&mut self, words: &[&str]) -> Result<String> {
+    pub(crate) fn run_step(&mut self, words: &[&str]) -> Result<String> {
         let script = self.service.script.clone();
         match *words {
-            ["dies"] => (self.frozen, self.runtime) = (None, None),
+            ["dies"] => (self.freeze_guard, self.runtime) = (None, None),
             ["starts"] => self.listen()?,
             ["freezes"] => self.freeze()?,
             ["grants", "for", ms, "ms"] => {
                 let lifetime_ms = ms.parse()?;
-                script.send_modify(|it| (it.lifetime_ms, it.denies) = (lifetime_ms, None));
+                script.send_modify(|it| (it.lifetime_ms, it.denial_reason) = (lifetime_ms, None));
             }
             ["denies", reason] => {
                 let known = Reason::from_str_name(&format!("REASON_{reason}"));
                 let reason = known.map_or_else(|| reason.parse(), |it| Ok(it.into()))?;
-                script.send_modify(|it| it.denies = Some(reason));
+                script.send_modify(|it| it.denial_reason = Some(reason));
             }
-            ["holds", kind] => script.send_modify(|it| kind.clone_into(&mut it.holds)),
-            ["loses", kind] => script.send_modify(|it| kind.clone_into(&mut it.loses)),
-            ["got", kind] => return Ok(script.borrow().counts.get(kind).unwrap_or(&0).to_string()),
+            ["holds", kind] => script.send_modify(|it| kind.clone_into(&mut it.delayed_kind)),
+            ["loses", kind] => script.send_modify(|it| kind.clone_into(&mut it.dropped_kind)),
+            ["got", kind] => {
+                return Ok(script.borrow().item_counts.get(kind).unwrap_or(&0).to_string());
+            }
             _ => bail!("a node has no such step"),
         }
         Ok("ok".to_owned())
@@ -108,11 +115,11 @@ impl ScriptedNode {
 
     /// Blocks the node's only thread. The kernel still accepts connections, as for a stopped process.
     fn freeze(&mut self) -> Result<()> {
-        let ((thaw, thawed), (froze, has_frozen)) = (mpsc::channel(), mpsc::channel());
+        let ((unfreeze, unfrozen), (froze, has_frozen)) = (mpsc::channel(), mpsc::channel());
         self.runtime.as_ref().context("the node is dead")?.spawn(async move {
-            let _ = (froze.send(()), thawed.recv());
+            let _ = (froze.send(()), unfrozen.recv());
         });
-        self.frozen = Some(thaw);
+        self.freeze_guard = Some(unfreeze);
         Ok(has_frozen.recv()?)
     }
 }
@@ -120,11 +127,11 @@ impl ScriptedNode {
 impl Drop for ScriptedNode {
     fn drop(&mut self) {
         // The runtime waits for its thread.
-        self.frozen = None;
+        self.freeze_guard = None;
     }
 }
 
-impl Service {
+impl ScriptedService {
     async fn serve(self, stream: TcpStream) -> Result<()> {
         stream.set_nodelay(true)?;
         let tls = self.script.borrow().tls.clone();
@@ -141,30 +148,30 @@ impl Service {
     }
 
     /// Does `work` for each item of a request, and returns the answers when the script allows it.
-    async fn each<Item, Answer>(
+    async fn handle_items<Item, Answer>(
         &self,
         kind: &str,
         items: &[Item],
-        work: impl Fn(&Script, &mut Books, &Item) -> Answer,
+        work: impl Fn(&NodeScript, &mut ScriptedClusterState, &Item) -> Answer,
     ) -> Result<Vec<Answer>, Status> {
         let mut answers = Vec::new();
         self.script.send_modify(|script| {
-            *script.counts.entry(kind.to_owned()).or_default() += items.len();
-            self.books.send_modify(|books| {
+            *script.item_counts.entry(kind.to_owned()).or_default() += items.len();
+            self.cluster_state.send_modify(|books| {
                 answers.extend(items.iter().map(|it| work(script, books, it)))
             });
         });
         let is_lost = self
             .script
             .subscribe()
-            .wait_for(|it| it.holds != kind)
+            .wait_for(|it| it.delayed_kind != kind)
             .await
-            .is_ok_and(|it| it.loses == kind);
+            .is_ok_and(|it| it.dropped_kind == kind);
         if is_lost { Err(Status::unavailable("the answer is lost")) } else { Ok(answers) }
     }
 }
 
-fn denied(reason: i32) -> v1::Denied {
+fn sample_denial(reason: i32) -> v1::Denied {
     let (retry_after_ms, feature) = (250, "asr.tier1".to_owned());
     let [units_in_use, units_frozen, units_entitled] = [7, 3, 10];
     v1::Denied {
@@ -178,63 +185,81 @@ fn denied(reason: i32) -> v1::Denied {
     }
 }
 
-type Answered<T> = Result<Response<T>, Status>;
+type ScriptedResponse<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
-impl Licensing for Service {
+impl Licensing for ScriptedService {
     async fn checkout(
         &self,
         request: Request<v1::CheckoutRequest>,
-    ) -> Answered<v1::CheckoutResponse> {
-        let answers = self.each("checkouts", &request.get_ref().items, |script, books, item| {
-            let lifetime = Duration::from_millis(script.lifetime_ms);
-            let answer = match script.denies {
-                Some(reason) => checkout_answer::Answer::Denied(denied(reason)),
-                None => checkout_answer::Answer::Granted(v1::Granted {
-                    receipt: books.check_out(self.name, &item.request_id, lifetime).into(),
-                    valid_for_ms: script.lifetime_ms,
-                    takes_reports: true,
-                }),
-            };
-            v1::CheckoutAnswer { answer: Some(answer) }
-        });
+    ) -> ScriptedResponse<v1::CheckoutResponse> {
+        let answers =
+            self.handle_items("checkouts", &request.get_ref().items, |script, books, item| {
+                let lifetime = Duration::from_millis(script.lifetime_ms);
+                let answer = match script.denial_reason {
+                    Some(reason) => checkout_answer::Answer::Denied(sample_denial(reason)),
+                    None => checkout_answer::Answer::Granted(v1::Granted {
+                        receipt: books.check_out(self.name, &item.request_id, lifetime).into(),
+                        valid_for_ms: script.lifetime_ms,
+                        takes_reports: true,
+                    }),
+                };
+                v1::CheckoutAnswer { answer: Some(answer) }
+            });
         Ok(Response::new(v1::CheckoutResponse { answers: answers.await? }))
     }
 
-    async fn renew(&self, request: Request<v1::RenewRequest>) -> Answered<v1::RenewResponse> {
-        let answers = self.each("renewals", &request.get_ref().items, |script, books, item| {
-            let valid_for_ms = script.lifetime_ms;
-            let answer =
-                match books.renew(self.name, &item.receipt, Duration::from_millis(valid_for_ms)) {
+    async fn renew(
+        &self,
+        request: Request<v1::RenewRequest>,
+    ) -> ScriptedResponse<v1::RenewResponse> {
+        let answers =
+            self.handle_items("renewals", &request.get_ref().items, |script, books, item| {
+                let valid_for_ms = script.lifetime_ms;
+                let answer = match books.renew(
+                    self.name,
+                    &item.receipt,
+                    Duration::from_millis(valid_for_ms),
+                ) {
                     Some(receipt) => renew_answer::Answer::Renewed(v1::Renewed {
                         receipt: receipt.into(),
                         valid_for_ms,
                     }),
-                    None => renew_answer::Answer::Denied(denied(Reason::ReceiptExpired.into())),
+                    None => {
+                        renew_answer::Answer::Denied(sample_denial(Reason::ReceiptExpired.into()))
+                    }
                 };
-            v1::RenewAnswer { answer: Some(answer) }
-        });
+                v1::RenewAnswer { answer: Some(answer) }
+            });
         Ok(Response::new(v1::RenewResponse { answers: answers.await?, uncounted: Vec::new() }))
     }
 
-    async fn checkin(&self, request: Request<v1::CheckinRequest>) -> Answered<v1::CheckinResponse> {
-        let answers = self.each("check-ins", &request.get_ref().items, |_, books, item| {
+    async fn checkin(
+        &self,
+        request: Request<v1::CheckinRequest>,
+    ) -> ScriptedResponse<v1::CheckinResponse> {
+        let answers = self.handle_items("check-ins", &request.get_ref().items, |_, books, item| {
             books.check_in(&item.receipt);
             v1::CheckinAnswer { answer: Some(checkin_answer::Answer::Accepted(v1::Accepted {})) }
         });
         Ok(Response::new(v1::CheckinResponse { answers: answers.await?, uncounted: Vec::new() }))
     }
 
-    async fn report(&self, request: Request<v1::ReportRequest>) -> Answered<v1::ReportResponse> {
-        self.each("reports", &[request.into_inner()], |_, books, report| books.bill(report))
-            .await?;
+    async fn report(
+        &self,
+        request: Request<v1::ReportRequest>,
+    ) -> ScriptedResponse<v1::ReportResponse> {
+        self.handle_items("reports", &[request.into_inner()], |_, books, report| {
+            books.bill(report)
+        })
+        .await?;
         Ok(Response::new(v1::ReportResponse { uncounted: Vec::new(), next_after_ms: 10_000 }))
     }
 
     async fn list_nodes(
         &self,
         _: Request<v1::ListNodesRequest>,
-    ) -> Answered<v1::ListNodesResponse> {
+    ) -> ScriptedResponse<v1::ListNodesResponse> {
         Ok(Response::new(v1::ListNodesResponse::default()))
     }
 }

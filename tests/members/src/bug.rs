@@ -7,7 +7,7 @@ use crate::history::run;
 
 /// The bug of a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bug {
+pub enum InjectedBug {
     /// Disks acknowledge writes before they are synced.
     AcknowledgesBeforeSync,
     /// A node has lost its disk, and the leader has refused its request to join. Still, its new
@@ -16,58 +16,58 @@ pub enum Bug {
     /// A node that is joining a cluster founds another one with the same id.
     InitAfterJoin,
     /// The leader admits a node without calling back at its address.
-    NobodyCallsBack,
+    CallbackSkipped,
     /// A node starts with an old copy of its directory, and votes.
     OldDirectoryVotes,
     /// A second process runs on a copy of a node's directory, and votes, too.
-    TwinVotes,
+    DuplicateProcessVotes,
     /// A member that is told to join does nothing, because it believes that it has joined already.
-    MemberAsksNobody,
+    MemberSkipsJoin,
     /// A node accepts a vote of any term.
-    LastTermIsTaken,
+    MaxTermAccepted,
     /// Two processes with one node id each believe that the other has ended, and end its lease.
-    TwinsFight,
+    DuplicateProcessesFight,
     /// A node grants units at once after an old copy of its directory was restored.
-    RestoredLendsAtOnce,
+    RestoredGrantsAtOnce,
     /// Engines use their units for a while after their checkouts have ended.
     EnginesOverstay,
     /// A member announces a format level that its version does not support, so the cluster raises
     /// its level too far.
-    OldBuildSaysNew,
+    OldBuildAnnouncesNewLevel,
 }
 
 /// The simulator notices every bug within this many seeds.
-pub const SEARCHED: u64 = 500;
+pub const MAX_SEARCHED_SEEDS: u64 = 500;
 
-impl Bug {
+impl InjectedBug {
     /// Each bug with its name, and a seed that notices it, so that the tests need not search for
     /// one.
-    pub const ALL: [(&'static str, Bug, u64); 12] = [
+    pub const ALL: [(&'static str, InjectedBug, u64); 12] = [
         ("acknowledges-before-sync", Self::AcknowledgesBeforeSync, 0),
         ("refused-join-votes", Self::RefusedJoinVotes, 2),
         ("init-after-join", Self::InitAfterJoin, 4),
-        ("nobody-calls-back", Self::NobodyCallsBack, 2),
+        ("nobody-calls-back", Self::CallbackSkipped, 2),
         ("old-directory-votes", Self::OldDirectoryVotes, 59),
-        ("twin-votes", Self::TwinVotes, 1),
-        ("member-asks-nobody", Self::MemberAsksNobody, 5),
-        ("last-term-is-taken", Self::LastTermIsTaken, 2),
-        ("twins-fight", Self::TwinsFight, 1),
-        ("restored-lends-at-once", Self::RestoredLendsAtOnce, 1),
+        ("twin-votes", Self::DuplicateProcessVotes, 1),
+        ("member-asks-nobody", Self::MemberSkipsJoin, 5),
+        ("last-term-is-taken", Self::MaxTermAccepted, 2),
+        ("twins-fight", Self::DuplicateProcessesFight, 1),
+        ("restored-lends-at-once", Self::RestoredGrantsAtOnce, 1),
         ("engines-overstay", Self::EnginesOverstay, 0),
-        ("old-build-says-new", Self::OldBuildSaysNew, 7),
+        ("old-build-says-new", Self::OldBuildAnnouncesNewLevel, 7),
     ];
 }
 
-impl Bug {
+impl InjectedBug {
     /// The first of `seeds` that shows the bug, and the rule that it breaks.
     #[must_use]
-    pub fn first_seen(self, seeds: Range<u64>) -> Option<(u64, anyhow::Error)> {
+    pub fn first_failing_seed(self, seeds: Range<u64>) -> Option<(u64, anyhow::Error)> {
         let mut seeds = seeds;
         seeds.find_map(|seed| Some((seed, run(seed, Some(self), false).err()?)))
     }
 }
 
-impl FromStr for Bug {
+impl FromStr for InjectedBug {
     type Err = anyhow::Error;
 
     fn from_str(name: &str) -> anyhow::Result<Self> {

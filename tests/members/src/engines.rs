@@ -1,5 +1,5 @@
-//! Engines. They can ask any desk that runs, and use what they are granted until it ends by their
-//! own clock. No partition cuts engines off, so that every desk which could grant something wrongly
+//! Engines. They can ask any grantor that runs, and use what they are granted until it ends by their
+//! own clock. No partition cuts engines off, so that every grantor which could grant something wrongly
 //! is asked.
 
 use std::collections::BTreeMap;
@@ -8,94 +8,100 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use leasehold_clock::Clock;
-use leasehold_core::desk::message::{Answer, CheckoutItem, FeatureUnits, Usage};
 use leasehold_core::entitlement::{
     Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
 };
+use leasehold_core::grantor::message::{CheckoutItem, EngineUsage, FeatureUnits, GrantorResponse};
 use leasehold_core::id::{ClientId, ClusterId, RequestId};
 use leasehold_core::ledger::command::Command;
 use leasehold_core::time::Moment;
-use leasehold_node::actors::desk::{Checkin, DeskHandle, Renewal};
+use leasehold_node::actors::grantor::{Checkin, GrantorHandle, Renewal};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::dice::Dice;
-use crate::network::Network;
-use crate::trace::Trace;
+use crate::network::MemoryNetwork;
+use crate::rng::SeededRng;
+use crate::trace::HistoryTrace;
 
 const FEATURE: &str = "asr.tier1";
-const ENTITLED: u64 = 6;
+const ENTITLED_UNITS: u64 = 6;
 /// Together, the engines need more units than there are.
 const ENGINES: u64 = 5;
-const UNITS: u64 = 2;
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const UNITS_PER_CHECKOUT: u64 = 2;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an engine waits after a denial before it asks again.
-const AGAIN_AFTER: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// The number of renewals in the longest call. Each comes after a third of the checkout's lifetime.
-const RENEWALS_MAX: u64 = 8;
-/// How often an engine renews at another desk than before.
-const MOVES_PERCENT: u64 = 15;
+const MAX_RENEWALS: u64 = 8;
+/// How often an engine renews at another grantor than before.
+const MOVE_PERCENT: u64 = 15;
 
 /// The engines of a history. Clones share their state.
 #[derive(Clone)]
-pub(crate) struct Engines {
-    state: Arc<Mutex<State>>,
-    network: Network,
-    trace: Trace,
+pub(crate) struct EngineFleet {
+    state: Arc<Mutex<FleetState>>,
+    network: MemoryNetwork,
+    trace: HistoryTrace,
 }
 
-struct State {
-    dice: Dice,
-    /// The desks that engines can ask, by process.
-    desks: BTreeMap<u64, Desk>,
+struct FleetState {
+    rng: SeededRng,
+    /// The grantors that engines can ask, by process.
+    grantors: BTreeMap<u64, GrantorEndpoint>,
     /// For each engine, its units and until when it uses them.
-    held: BTreeMap<u64, (u64, Instant)>,
+    in_use: BTreeMap<u64, (u64, Instant)>,
     granted: u64,
     over_issue: Option<String>,
     overstay: Duration,
 }
 
-/// The desk of a process, and the clock by which it counts lifetimes.
+/// The grantor of a process, and the clock by which it counts lifetimes.
 #[derive(Clone)]
-pub(crate) struct Desk {
+pub(crate) struct GrantorEndpoint {
     pub(crate) process: u64,
-    pub(crate) handle: DeskHandle,
+    pub(crate) handle: GrantorHandle,
     pub(crate) clock: Clock,
 }
 
-/// One engine, and the desk that it asks.
-struct Engine {
+/// One engine, and the grantor that it asks.
+struct FleetEngine {
     number: u64,
-    engines: Engines,
-    desk: Option<Desk>,
+    fleet: EngineFleet,
+    grantor: Option<GrantorEndpoint>,
 }
 
 /// A checkout, as far as its engine knows.
-struct Checkout {
+struct EngineCheckout {
     receipt: Bytes,
     /// When the engine sent the request. The checkout is valid for `valid_for` after that.
-    since: Instant,
+    sent_at: Instant,
     valid_for: Duration,
 }
 
-impl Engines {
+impl EngineFleet {
     /// `overstay`: how long engines use their units after the checkout has ended. It is 0 except
     /// under the bug `EnginesOverstay`.
-    pub(crate) fn new(dice: Dice, network: Network, trace: Trace, overstay: Duration) -> Self {
-        let (desks, held) = (BTreeMap::new(), BTreeMap::new());
-        let state = State { dice, desks, held, granted: 0, over_issue: None, overstay };
+    pub(crate) fn new(
+        rng: SeededRng,
+        network: MemoryNetwork,
+        trace: HistoryTrace,
+        overstay: Duration,
+    ) -> Self {
+        let (grantors, held) = (BTreeMap::new(), BTreeMap::new());
+        let state =
+            FleetState { rng, grantors, in_use: held, granted: 0, over_issue: None, overstay };
         Self { state: Arc::new(Mutex::new(state)), network, trace }
     }
 
     pub(crate) fn start(&self) {
         for number in 0..ENGINES {
-            let engine = Engine { number, engines: self.clone(), desk: None };
-            tokio::spawn(engine.work());
+            let engine = FleetEngine { number, fleet: self.clone(), grantor: None };
+            tokio::spawn(engine.run_forever());
         }
     }
 
-    /// Lets engines ask this desk from now on.
-    pub(crate) fn may_ask(&self, desk: Desk) {
-        self.lock().desks.insert(desk.process, desk);
+    /// Lets engines ask this grantor from now on.
+    pub(crate) fn add_grantor(&self, grantor: GrantorEndpoint) {
+        self.lock().grantors.insert(grantor.process, grantor);
     }
 
     /// The number of grants so far.
@@ -111,76 +117,78 @@ impl Engines {
         }
     }
 
-    fn hold(&self, engine: u64, units: u64, until: Instant) {
+    fn record_in_use(&self, engine: u64, units: u64, until: Instant) {
         let mut state = self.lock();
         let until = until + state.overstay;
-        state.held.insert(engine, (units, until));
+        state.in_use.insert(engine, (units, until));
         let now = Instant::now();
-        state.held.retain(|_, (_, until)| *until > now);
-        let held: u64 = state.held.values().map(|(units, _)| units).sum();
-        if held > ENTITLED {
-            let over_issue = format!("engines hold {held} units, but {ENTITLED} are entitled");
-            self.trace.note(format_args!("{over_issue}"));
+        state.in_use.retain(|_, (_, until)| *until > now);
+        let held: u64 = state.in_use.values().map(|(units, _)| units).sum();
+        if held > ENTITLED_UNITS {
+            let over_issue =
+                format!("engines hold {held} units, but {ENTITLED_UNITS} are entitled");
+            self.trace.record(format_args!("{over_issue}"));
             state.over_issue.get_or_insert(over_issue);
         }
     }
 
-    fn let_go(&self, engine: u64) {
+    fn record_release(&self, engine: u64) {
         let mut state = self.lock();
         let until = Instant::now() + state.overstay;
-        if let Some(held) = state.held.get_mut(&engine) {
+        if let Some(held) = state.in_use.get_mut(&engine) {
             held.1 = until;
         }
     }
 
-    fn any_desk(&self) -> Option<Desk> {
+    fn random_grantor(&self) -> Option<GrantorEndpoint> {
         let mut state = self.lock();
-        state.desks.retain(|process, _| self.network.is_running(*process));
-        let running: Vec<u64> = state.desks.keys().copied().collect();
-        let process = state.dice.pick(&running)?;
-        state.desks.get(&process).cloned()
+        state.grantors.retain(|process, _| self.network.is_running(*process));
+        let running: Vec<u64> = state.grantors.keys().copied().collect();
+        let process = state.rng.pick(&running)?;
+        state.grantors.get(&process).cloned()
     }
 
-    fn below(&self, end: u64) -> u64 {
-        self.lock().dice.below(end)
+    fn random_below(&self, end: u64) -> u64 {
+        self.lock().rng.below(end)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, FleetState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Engine {
-    async fn work(mut self) {
+impl FleetEngine {
+    async fn run_forever(mut self) {
         loop {
-            sleep(AGAIN_AFTER).await;
-            self.desk = self.engines.any_desk();
-            let drawn = u128::from(self.engines.lock().dice.draw());
+            sleep(RETRY_DELAY).await;
+            self.grantor = self.fleet.random_grantor();
+            let drawn = u128::from(self.fleet.lock().rng.next_u64());
             let item = CheckoutItem {
                 request: RequestId(drawn.to_be_bytes()),
                 client: ClientId(self.number),
-                lines: vec![FeatureUnits { feature: parsed(FEATURE), units: UNITS }],
+                lines: vec![FeatureUnits { feature: parse(FEATURE), units: UNITS_PER_CHECKOUT }],
                 wait_ms: 0,
                 engine_build: None,
             };
             let (client, asked) = (item.client, vec![Ok(item)]);
-            let granted = self.ask(None, async |desk| desk.checkout(client, asked).await.ok());
+            let granted =
+                self.send_request(None, async |grantor| grantor.checkout(client, asked).await.ok());
             let granted = granted.await;
             if let Some(checkout) = granted {
-                self.engines.lock().granted += 1;
-                self.run(checkout).await;
+                self.fleet.lock().granted += 1;
+                self.run_call(checkout).await;
             }
         }
     }
 
-    /// Renews the checkout for a while, then checks in. If no desk renews it in time, it expires.
-    async fn run(&mut self, mut checkout: Checkout) {
-        for _ in 0..self.engines.below(RENEWALS_MAX) {
-            let until = checkout.since + checkout.valid_for;
-            self.engines.hold(self.number, UNITS, until);
+    /// Renews the checkout for a while, then checks in. If no grantor renews it in time, it expires.
+    async fn run_call(&mut self, mut checkout: EngineCheckout) {
+        for _ in 0..self.fleet.random_below(MAX_RENEWALS) {
+            let until = checkout.sent_at + checkout.valid_for;
+            self.fleet.record_in_use(self.number, UNITS_PER_CHECKOUT, until);
             sleep(checkout.valid_for / 3).await;
-            if self.engines.below(100) < MOVES_PERCENT {
-                self.desk = self.engines.any_desk();
+            if self.fleet.random_below(100) < MOVE_PERCENT {
+                self.grantor = self.fleet.random_grantor();
             }
             checkout = loop {
                 if Instant::now() >= until {
@@ -189,57 +197,74 @@ impl Engine {
                 if let Some(renewed) = self.renew(&checkout).await {
                     break renewed;
                 }
-                self.desk = self.engines.any_desk();
-                sleep(AGAIN_AFTER).await;
+                self.grantor = self.fleet.random_grantor();
+                sleep(RETRY_DELAY).await;
             };
         }
-        self.engines.let_go(self.number);
-        let checkin =
-            Checkin { by: ClientId::ANYONE, receipt: checkout.receipt, usage: Usage::default() };
+        self.fleet.record_release(self.number);
+        let checkin = Checkin {
+            bearer: ClientId::ANYONE,
+            receipt: checkout.receipt,
+            usage: EngineUsage::default(),
+        };
         let client = ClientId(self.number);
-        self.ask(None, async |desk| desk.checkin(client, vec![Ok(checkin)]).await.ok()).await;
+        self.send_request(None, async |grantor| {
+            grantor.checkin(client, vec![Ok(checkin)]).await.ok()
+        })
+        .await;
     }
 
-    async fn renew(&self, checkout: &Checkout) -> Option<Checkout> {
-        let age = Instant::now() - checkout.since;
+    async fn renew(&self, checkout: &EngineCheckout) -> Option<EngineCheckout> {
+        let age = Instant::now() - checkout.sent_at;
         let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         let receipt = checkout.receipt.clone();
         let renewal = Renewal {
-            by: ClientId::ANYONE,
+            bearer: ClientId::ANYONE,
             receipt: receipt.clone(),
             age_ms,
-            usage: Usage::default(),
+            usage: EngineUsage::default(),
         };
         let client = ClientId(self.number);
-        self.ask(Some(receipt), async |desk| desk.renew(client, vec![Ok(renewal)]).await.ok()).await
+        self.send_request(Some(receipt), async |grantor| {
+            grantor.renew(client, vec![Ok(renewal)]).await.ok()
+        })
+        .await
     }
 
-    /// Sends a request to the desk, and returns the new state of the checkout. `None`: the desk
+    /// Sends a request to the grantor, and returns the new state of the checkout. `None`: the grantor
     /// denied, a message was lost, or the process has ended. `shown` is the present receipt.
-    async fn ask(
+    async fn send_request(
         &self,
         shown: Option<Bytes>,
-        send: impl AsyncFnOnce(DeskHandle) -> Option<Vec<Answer>>,
-    ) -> Option<Checkout> {
+        send: impl AsyncFnOnce(GrantorHandle) -> Option<Vec<GrantorResponse>>,
+    ) -> Option<EngineCheckout> {
         let since = Instant::now();
-        let Desk { process, handle, clock } = self.desk.clone()?;
-        let network = &self.engines.network;
-        if !network.travel().await || !network.is_running(process) {
+        let GrantorEndpoint { process, handle, clock } = self.grantor.clone()?;
+        let network = &self.fleet.network;
+        if !network.transmit_engine_message().await || !network.is_running(process) {
             return None;
         }
-        let answers = timeout(ANSWER_MAX, send(handle)).await.ok()??;
+        let answers = timeout(RESPONSE_TIMEOUT, send(handle)).await.ok()??;
         // The node computes the remaining lifetime when it writes the answer.
         let now = Moment(clock.reading().0);
-        if !network.is_running(process) || !network.travel().await {
+        if !network.is_running(process) || !network.transmit_engine_message().await {
             return None;
         }
         let (receipt, life) = match answers.into_iter().next()? {
-            Answer::Granted { receipt, life } => (Bytes::from(receipt), life),
-            Answer::Renewed { receipt: Some(receipt), life } => (Bytes::from(receipt), life),
-            Answer::Renewed { receipt: None, life } => (shown?, life),
-            Answer::Accepted | Answer::Denied(_) | Answer::HandOver(_) => return None,
+            GrantorResponse::Granted { receipt, lifetime: life } => (Bytes::from(receipt), life),
+            GrantorResponse::Renewed { receipt: Some(receipt), lifetime: life } => {
+                (Bytes::from(receipt), life)
+            }
+            GrantorResponse::Renewed { receipt: None, lifetime: life } => (shown?, life),
+            GrantorResponse::Accepted
+            | GrantorResponse::Denied(_)
+            | GrantorResponse::HandOver(_) => return None,
         };
-        Some(Checkout { receipt, since, valid_for: Duration::from_millis(life.valid_for_ms(now)) })
+        Some(EngineCheckout {
+            receipt,
+            sent_at: since,
+            valid_for: Duration::from_millis(life.valid_for_ms(now)),
+        })
     }
 }
 
@@ -253,31 +278,31 @@ pub(crate) fn vendor_key() -> [u8; 32] {
 }
 
 /// The command that installs the entitlement.
-pub(crate) fn entitlement(cluster: ClusterId) -> Command {
+pub(crate) fn install_command(cluster: ClusterId) -> Command {
     let set = LicenseSet {
-        name: parsed("floating"),
+        name: parse("floating"),
         kind: SetKind::Production,
         home: None,
         covers: Vec::new(),
-        starts: parsed("1970-01-01"),
-        contract_end: parsed("2028-12-31"),
-        maintenance_until: parsed("2027-06-30"),
+        starts: parse("1970-01-01"),
+        contract_end: parse("2028-12-31"),
+        maintenance_until: parse("2027-06-30"),
         autonomy_s: None,
-        features: vec![FeatureLine { feature: parsed(FEATURE), units: ENTITLED }],
+        features: vec![FeatureLine { feature: parse(FEATURE), units: ENTITLED_UNITS }],
     };
     let entitlement = Entitlement {
         format: FORMAT,
         cluster,
         serial: 1,
-        issued: parsed("1970-01-01"),
+        issued: parse("1970-01-01"),
         customer: "Simulated Bank".to_owned(),
         contact_days: 60,
         sets: vec![set],
     };
-    Command::install(entitlement.seal(&signing_key()))
+    Command::install_entitlement(entitlement.sign(&signing_key()))
 }
 
 /// Parses a constant of the simulator.
-fn parsed<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
+fn parse<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
     text.parse().expect("a constant of the simulator is well-formed")
 }

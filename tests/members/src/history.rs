@@ -5,39 +5,39 @@ use std::time::Duration;
 
 use anyhow::Context;
 
-use crate::bug::Bug;
-use crate::dice::Dice;
-use crate::trace::Trace;
-use crate::world::{Faults, World};
+use crate::bug::InjectedBug;
+use crate::rng::SeededRng;
+use crate::trace::HistoryTrace;
+use crate::world::{FaultCounts, MembersWorld};
 
 /// The result of a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
+pub struct HistoryReport {
     /// Everything that happened, in order, with the times.
     pub trace: Vec<String>,
     pub committed: usize,
     pub acknowledged: usize,
     /// The number of checkouts that engines got.
     pub granted: u64,
-    pub faults: Faults,
+    pub faults: FaultCounts,
 }
 
 /// The number of steps in a history. It is enough for several changes of leaders and members.
 const STEPS: u64 = 60;
-const MEMBERS_AT_FIRST: usize = 3;
+const INITIAL_MEMBERS: usize = 3;
 /// The pause between two steps while the cluster grows.
-const PAUSE: Duration = Duration::from_millis(400);
-const GROWTH_TRIES: u32 = 200;
+const GROWTH_PAUSE: Duration = Duration::from_millis(400);
+const MAX_GROWTH_ATTEMPTS: u32 = 200;
 /// The pauses between two steps: how often each occurs, in percent, and its longest time. The last
 /// one is so long that leases and checkouts end.
-const PAUSES: [(u64, Duration); 3] =
+const STEP_PAUSES: [(u64, Duration); 3] =
     [(40, Duration::from_millis(5)), (52, Duration::from_millis(400)), (8, Duration::from_secs(5))];
 
 /// Runs the history of `seed`.
 ///
 /// # Errors
 /// The first rule that was broken.
-pub fn run(seed: u64, bug: Option<Bug>, is_printed: bool) -> anyhow::Result<Report> {
+pub fn run(seed: u64, bug: Option<InjectedBug>, is_printed: bool) -> anyhow::Result<HistoryReport> {
     leasehold_consensus::testing::seed_thread(seed);
     leasehold_node::testing::seed_thread(seed);
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -46,47 +46,47 @@ pub fn run(seed: u64, bug: Option<Bug>, is_printed: bool) -> anyhow::Result<Repo
         .build()
         .context("making the runtime")?;
     runtime.block_on(async {
-        let trace = Trace::new(is_printed);
-        let mut world = World::new(seed, bug, trace.clone());
+        let trace = HistoryTrace::new(is_printed);
+        let mut world = MembersWorld::new(seed, bug, trace.clone());
         let result = run_history(&mut world).await;
-        trace.note(format_args!("end: {result:?}"));
+        trace.record(format_args!("end: {result:?}"));
         result?;
-        Ok(world.report(trace.take_lines()))
+        Ok(world.into_report(trace.take_lines()))
     })
 }
 
-async fn run_history(world: &mut World) -> anyhow::Result<()> {
-    world.found().await?;
-    for _ in 0..GROWTH_TRIES {
-        if world.voters() >= MEMBERS_AT_FIRST {
+async fn run_history(world: &mut MembersWorld) -> anyhow::Result<()> {
+    world.bootstrap().await?;
+    for _ in 0..MAX_GROWTH_ATTEMPTS {
+        if world.voter_count() >= INITIAL_MEMBERS {
             return run_steps(world).await;
         }
-        world.note_ended_processes();
+        world.reap_ended_processes();
         world.start_all().await?;
         world.grow().await?;
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(GROWTH_PAUSE).await;
     }
-    anyhow::bail!("a cluster of {MEMBERS_AT_FIRST} does not come together")
+    anyhow::bail!("a cluster of {INITIAL_MEMBERS} does not come together")
 }
 
-async fn run_steps(world: &mut World) -> anyhow::Result<()> {
+async fn run_steps(world: &mut MembersWorld) -> anyhow::Result<()> {
     for _ in 0..STEPS {
         world.step().await?;
-        let pause = pause(&mut world.dice);
+        let pause = random_pause(&mut world.rng);
         tokio::time::sleep(pause).await;
         world.check_levels()?;
-        world.note_ended_processes();
-        world.compare()?;
+        world.reap_ended_processes();
+        world.check_safety()?;
     }
-    world.calm_down().await
+    world.heal_and_check_recovery().await
 }
 
-fn pause(dice: &mut Dice) -> Duration {
-    let mut drawn = dice.below(100);
-    for (percent, most) in PAUSES {
+fn random_pause(rng: &mut SeededRng) -> Duration {
+    let mut drawn = rng.below(100);
+    for (percent, most) in STEP_PAUSES {
         if drawn < percent {
             let most_us = u64::try_from(most.as_micros()).unwrap_or(u64::MAX);
-            return Duration::from_micros(dice.below(most_us));
+            return Duration::from_micros(rng.below(most_us));
         }
         drawn -= percent;
     }

@@ -1,6 +1,6 @@
-//! A simulator of whole members: real openraft and our adapters, peer services, membership, desks,
-//! stewards and the ledger. Disks and the network are in memory. The disks lose what was not
-//! synced, time is simulated, and engines can ask any desk.
+//! A simulator of whole members: real openraft and our adapters, peer services, membership, grantors,
+//! allocators and the ledger. Disks and the network are in memory. The disks lose what was not
+//! synced, time is simulated, and engines can ask any grantor.
 //!
 //! ```text
 //!  history (drawn from the seed) ─▶ members ── gRPC requests ─▶ network: late, lost, twice, cut
@@ -19,20 +19,20 @@
 //! All clocks are equal here. `tests/sim` simulates wrong clocks, with a model of consensus.
 
 mod bug;
-mod build;
 mod checks;
-mod dice;
 mod engines;
-mod happenings;
 mod history;
 mod joining;
 mod mistakes;
 mod moves;
 mod network;
 mod node;
+mod rng;
+mod steps;
 mod trace;
+mod upgrades;
 mod world;
 
-pub use bug::{Bug, SEARCHED};
-pub use history::{Report, run};
-pub use world::Faults;
+pub use bug::{InjectedBug, MAX_SEARCHED_SEEDS};
+pub use history::{HistoryReport, run};
+pub use world::FaultCounts;

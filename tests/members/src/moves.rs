@@ -4,30 +4,30 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use leasehold_consensus::testing::last_vote;
+use leasehold_consensus::testing::max_term_vote_request;
 use leasehold_core::id::NodeId;
-use leasehold_core::ledger::command::Order;
+use leasehold_core::ledger::command::OperatorOrder;
 use leasehold_core::ledger::event::EventKind;
-use leasehold_node::membership::Change;
+use leasehold_node::membership::MembershipChange;
 use leasehold_proto::internal::v1::RaftRequest;
 use leasehold_proto::internal::v1::raft_client::RaftClient;
 use tokio::time::{sleep, timeout};
 
-use crate::bug::Bug;
-use crate::world::{Leader, PATIENCE, World};
+use crate::bug::InjectedBug;
+use crate::world::{CurrentLeader, MembersWorld, STEP_TIMEOUT};
 
 /// A process finishes its earlier requests within this time.
-const FAREWELL: Duration = Duration::from_millis(500);
+const DRAIN_TIME: Duration = Duration::from_millis(500);
 /// How long two processes run with one node id. It is longer than a lease.
-const TOGETHER: Duration = Duration::from_secs(6);
+const DUPLICATE_RUN_TIME: Duration = Duration::from_secs(6);
 /// The most leases that two such processes may open in that time. Regression: each ended the lease
 /// of the other 17 times a second.
-const OPENINGS_MAX: usize = 2;
+const MAX_LEASE_OPENINGS: usize = 2;
 /// The longest time between a backup and its restore. Some checkouts end in this time, and some
 /// don't.
-const BACKUP_AGE_MAX_MS: u64 = 9_000;
+const MAX_BACKUP_AGE_MS: u64 = 9_000;
 
-impl World {
+impl MembersWorld {
     /// A member moves to another address, and its operator tells the cluster. Only one member does
     /// so at a time.
     pub(crate) async fn move_address(&mut self) -> anyhow::Result<()> {
@@ -37,31 +37,32 @@ impl World {
             return Ok(());
         }
         let status = &leader.status;
-        let mover = self.pick(|node| node.is_sound && status.member(NodeId(node.id)).is_some());
+        let mover =
+            self.pick_node(|node| node.has_intact_disk && status.member(NodeId(node.id)).is_some());
         let Some(id) = mover else { return Ok(()) };
-        self.count("node moved to another address");
+        self.count_fault("node moved to another address");
         self.crash(id);
         let node = self.nodes.get_mut(&id).context("the moving node is unknown")?;
         let port = node.address.rsplit(':').next().and_then(|port| port.parse::<u16>().ok());
         let new = format!("n{id}:{}", port.context("its address has no port")? + 1);
         node.old_address = Some(std::mem::replace(&mut node.address, new.clone()));
-        node.claimed_address = new;
+        node.advertised_address = new;
         self.start(id).await
     }
 
     /// Tells the cluster the new addresses of nodes that have moved. Until then, a node can also be
     /// reached at its old address.
-    pub(crate) async fn correct_addresses(&mut self, leader: &Leader) {
+    pub(crate) async fn correct_addresses(&mut self, leader: &CurrentLeader) {
         for node in self.nodes.values_mut().filter(|node| node.process.is_some()) {
             let (Some(old), Ok(peer_address)) = (&node.old_address, node.address.parse()) else {
                 continue;
             };
-            let change = Change::SetAddress { peer_address };
+            let change = MembershipChange::SetAddress { peer_address };
             let changed =
-                leader.member.membership.change(NodeId(node.id), change, Order::default());
-            if let Ok(Ok(_)) = timeout(PATIENCE, changed).await {
-                self.trace.note(format_args!("node {} is reached at {}", node.id, node.address));
-                self.network.leave(old);
+                leader.member.membership.change(NodeId(node.id), change, OperatorOrder::default());
+            if let Ok(Ok(_)) = timeout(STEP_TIMEOUT, changed).await {
+                self.trace.record(format_args!("node {} is reached at {}", node.id, node.address));
+                self.network.stop_listening(old);
                 node.old_address = None;
             }
         }
@@ -69,8 +70,8 @@ impl World {
 
     /// A node's directory moves to another disk.
     pub(crate) async fn move_directory(&mut self) -> anyhow::Result<()> {
-        let Some(id) = self.pick(|_| true) else { return Ok(()) };
-        self.count("directory moved to another disk");
+        let Some(id) = self.pick_node(|_| true) else { return Ok(()) };
+        self.count_fault("directory moved to another disk");
         self.crash(id);
         let node = self.nodes.get_mut(&id).context("the moving node is unknown")?;
         node.directory = node.directory.copy();
@@ -81,46 +82,46 @@ impl World {
     /// granted since the backup.
     pub(crate) async fn restore_only_node(&mut self, id: u64) -> anyhow::Result<()> {
         let backup = self.nodes.get(&id).context("the founder is unknown")?.directory.copy();
-        sleep(Duration::from_millis(self.dice.below(BACKUP_AGE_MAX_MS))).await;
-        self.count("only node restored from a backup");
+        sleep(Duration::from_millis(self.rng.below(MAX_BACKUP_AGE_MS))).await;
+        self.count_fault("only node restored from a backup");
         self.crash(id);
-        self.forget_committed();
+        self.reset_applied_history();
         // Under this bug, the node does not know that its directory was restored.
-        let is_marked_restored = self.bug != Some(Bug::RestoredLendsAtOnce);
+        let is_marked_restored = self.bug != Some(InjectedBug::RestoredGrantsAtOnce);
         let node = self.nodes.get_mut(&id).context("the founder is unknown")?;
-        node.directory = if is_marked_restored { backup.restored() } else { backup };
-        self.trace.note(format_args!("node {id} is restored"));
+        node.directory = if is_marked_restored { backup.mark_restored() } else { backup };
+        self.trace.record(format_args!("node {id} is restored"));
         self.start(id).await
     }
 
     /// An operator starts a node from a copy of its directory, although the original process still
     /// runs. For Raft, the two are one voter with two votes, which nothing can repair. So this
     /// happens only while all others run, and no election takes place meanwhile.
-    pub(crate) async fn meet_twin(&mut self) -> anyhow::Result<()> {
-        let Some(id) = self.victim() else { return Ok(()) };
+    pub(crate) async fn run_duplicate_process(&mut self) -> anyhow::Result<()> {
+        let Some(id) = self.pick_expendable_voter() else { return Ok(()) };
         let Some(leader) = self.leader().filter(|leader| leader.id != id) else { return Ok(()) };
         let runs = |id: &NodeId| self.nodes.get(&id.0).is_some_and(|node| node.process.is_some());
         if !leader.status.voters.keys().all(runs) {
             return Ok(());
         }
-        self.count("second process on a copy of a directory");
-        self.network.calm();
+        self.count_fault("second process on a copy of a directory");
+        self.network.stop_faults();
         let node = self.nodes.get_mut(&id).context("the copied node is unknown")?;
         let original = node.process.take().context("the copied node does not run")?;
         for address in node.old_address.iter().chain([&node.address]) {
-            self.network.leave(address);
+            self.network.stop_listening(address);
         }
-        sleep(FAREWELL).await;
+        sleep(DRAIN_TIME).await;
         node.directory = original.directory.copy();
         self.start(id).await?;
-        self.trace.note(format_args!("node {id} has a twin"));
-        let before = openings(&leader, id);
-        sleep(TOGETHER).await;
-        let openings = openings(&leader, id).saturating_sub(before);
+        self.trace.record(format_args!("node {id} has a twin"));
+        let before = count_lease_openings(&leader, id);
+        sleep(DUPLICATE_RUN_TIME).await;
+        let openings = count_lease_openings(&leader, id).saturating_sub(before);
         original.end(&self.network);
-        self.network.rage();
+        self.network.resume_faults();
         anyhow::ensure!(
-            openings <= OPENINGS_MAX,
+            openings <= MAX_LEASE_OPENINGS,
             "two processes of node {id} have opened its lease {openings} times"
         );
         Ok(())
@@ -128,24 +129,25 @@ impl World {
 
     /// A sender with all secrets of a member asks for a vote in the highest possible term. No node
     /// may accept that.
-    pub(crate) async fn ask_for_vote_in_highest_term(&mut self) -> anyhow::Result<()> {
-        let Some(from) = self.pick(|node| node.process.is_some()) else { return Ok(()) };
-        let Some(to) = self.pick(|node| node.id != from) else { return Ok(()) };
+    pub(crate) async fn request_vote_in_max_term(&mut self) -> anyhow::Result<()> {
+        let Some(from) = self.pick_node(|node| node.process.is_some()) else { return Ok(()) };
+        let Some(to) = self.pick_node(|node| node.id != from) else { return Ok(()) };
         let address = self.nodes.get(&to).context("the asked node is unknown")?.address.clone();
         let process = self.nodes.get(&from).and_then(|node| node.process.as_ref());
         let process = process.context("the asking node does not run")?;
-        let Some(header) = process.member.consensus.header(NodeId(to)) else { return Ok(()) };
+        let Some(header) = process.member.consensus.header_for(NodeId(to)) else { return Ok(()) };
         let wire = self.network.dial(process.number)(&address);
-        self.count("vote asked for in the last term there is");
-        let request = RaftRequest { header: Some(header), payload: last_vote()?.into() };
-        let answered = timeout(PATIENCE, RaftClient::new(wire).vote(request)).await;
+        self.count_fault("vote asked for in the last term there is");
+        let request =
+            RaftRequest { header: Some(header), payload: max_term_vote_request()?.into() };
+        let answered = timeout(STEP_TIMEOUT, RaftClient::new(wire).vote(request)).await;
         anyhow::ensure!(!matches!(answered, Ok(Ok(_))), "node {to} accepted the last term");
         Ok(())
     }
 }
 
 /// How often the lease of a node was opened, according to the leader's events.
-fn openings(leader: &Leader, id: u64) -> usize {
+fn count_lease_openings(leader: &CurrentLeader, id: u64) -> usize {
     leader.member.consensus.read(|replica| {
         let events = replica.ledger.events();
         let of_node = |kind: &EventKind| {

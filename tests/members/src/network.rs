@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use http_body_util::{BodyExt, Full};
-use leasehold_consensus::{Wire, WireError};
+use leasehold_consensus::{PeerChannelError, PeerGrpcChannel};
 use leasehold_proto::internal::v1::CallBackResponse;
 use prost::Message;
 use tonic::Status;
@@ -19,83 +19,83 @@ use tonic::body::Body;
 use tonic::codegen::{Bytes, StdError, http};
 use tower::{Service, ServiceExt, service_fn, util::BoxCloneSyncService};
 
-use crate::dice::Dice;
-use crate::trace::Trace;
+use crate::rng::SeededRng;
+use crate::trace::HistoryTrace;
 
 /// The network of a history. Clones share its state.
 #[derive(Clone)]
-pub(crate) struct Network {
-    state: Arc<Mutex<State>>,
-    trace: Trace,
+pub(crate) struct MemoryNetwork {
+    state: Arc<Mutex<NetworkState>>,
+    trace: HistoryTrace,
 }
 
-struct State {
-    dice: Dice,
+struct NetworkState {
+    rng: SeededRng,
     /// For each address, the process that listens there, and its service.
-    listening: BTreeMap<String, (u64, Wire)>,
+    listening: BTreeMap<String, (u64, PeerGrpcChannel)>,
     running: BTreeSet<u64>,
     /// For each process that must end, the number of messages and writes until then.
-    ends_after: BTreeMap<u64, u64>,
+    crash_countdowns: BTreeMap<u64, u64>,
     /// The answer that a leader gets when it calls any node back. It is set only under the bug
     /// `NobodyCallsBack`.
-    called_back: Option<CallBackResponse>,
+    forged_callback: Option<CallBackResponse>,
     /// One side of a partition. These processes can reach only each other.
-    cut_off: BTreeSet<u64>,
-    is_calm: bool,
+    partitioned: BTreeSet<u64>,
+    is_reliable: bool,
 }
 
 /// What happens to one message and its answer.
-struct Fate {
-    there: Duration,
-    back: Duration,
+struct DeliveryPlan {
+    request_delay: Duration,
+    response_delay: Duration,
     is_lost: bool,
-    is_answer_lost: bool,
-    again_after: Option<Duration>,
+    is_response_lost: bool,
+    duplicate_after: Option<Duration>,
 }
 
-const DELAY_MAX_US: u64 = 20_000;
+const MAX_DELAY_US: u64 = 20_000;
 /// How long a sender waits for an answer if its request has no deadline.
-const CALL_MAX: Duration = Duration::from_secs(3);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Network {
-    pub(crate) fn new(dice: Dice, trace: Trace) -> Self {
-        let state = State {
-            dice,
+impl MemoryNetwork {
+    pub(crate) fn new(rng: SeededRng, trace: HistoryTrace) -> Self {
+        let state = NetworkState {
+            rng,
             listening: BTreeMap::new(),
             running: BTreeSet::new(),
-            ends_after: BTreeMap::new(),
-            called_back: None,
-            cut_off: BTreeSet::new(),
-            is_calm: false,
+            crash_countdowns: BTreeMap::new(),
+            forged_callback: None,
+            partitioned: BTreeSet::new(),
+            is_reliable: false,
         };
         Self { state: Arc::new(Mutex::new(state)), trace }
     }
 
     /// The function with which `process` connects to an address.
-    pub(crate) fn dial(&self, process: u64) -> Arc<dyn Fn(&str) -> Wire + Send + Sync> {
+    pub(crate) fn dial(&self, process: u64) -> Arc<dyn Fn(&str) -> PeerGrpcChannel + Send + Sync> {
         self.lock().running.insert(process);
         let network = self.clone();
         Arc::new(move |address| {
             let (network, address) = (network.clone(), address.to_owned());
             BoxCloneSyncService::new(service_fn(move |request| {
-                network.clone().carry(process, address.clone(), request)
+                network.clone().call_with_deadline(process, address.clone(), request)
             }))
         })
     }
 
     /// Ends `process` after `count` more messages and writes.
-    pub(crate) fn end_after(&self, process: u64, count: u64) {
-        self.lock().ends_after.insert(process, count);
+    pub(crate) fn crash_after(&self, process: u64, count: u64) {
+        self.lock().crash_countdowns.insert(process, count);
     }
 
-    pub(crate) fn answer_calls_back(&self, answer: CallBackResponse) {
-        self.lock().called_back = Some(answer);
+    pub(crate) fn forge_callbacks(&self, answer: CallBackResponse) {
+        self.lock().forged_callback = Some(answer);
     }
 
     /// Counts a message or a write of `process`. Returns whether the process still runs.
-    pub(crate) fn passes(&self, process: u64) -> bool {
+    pub(crate) fn survives_crash_point(&self, process: u64) -> bool {
         let mut state = self.lock();
-        let is_last = match state.ends_after.get_mut(&process) {
+        let is_last = match state.crash_countdowns.get_mut(&process) {
             Some(left) => {
                 *left = left.saturating_sub(1);
                 *left == 0
@@ -103,102 +103,102 @@ impl Network {
             None => false,
         };
         if is_last {
-            self.trace.note(format_args!("process {process} ends in the middle of a join"));
-            state.end(process);
+            self.trace.record(format_args!("process {process} ends in the middle of a join"));
+            state.end_process(process);
         }
         state.running.contains(&process)
     }
 
-    pub(crate) fn listen(&self, process: u64, address: &str, service: Wire) {
+    pub(crate) fn listen(&self, process: u64, address: &str, service: PeerGrpcChannel) {
         self.lock().listening.insert(address.to_owned(), (process, service));
     }
 
-    pub(crate) fn end(&self, process: u64) {
-        self.lock().end(process);
+    pub(crate) fn end_process(&self, process: u64) {
+        self.lock().end_process(process);
     }
 
     pub(crate) fn is_running(&self, process: u64) -> bool {
         self.lock().running.contains(&process)
     }
 
-    pub(crate) fn cut(&self, group: BTreeSet<u64>) {
-        self.lock().cut_off = group;
+    pub(crate) fn partition(&self, group: BTreeSet<u64>) {
+        self.lock().partitioned = group;
     }
 
     /// From now on, every message arrives soon, and once.
-    pub(crate) fn calm(&self) {
+    pub(crate) fn stop_faults(&self) {
         let mut state = self.lock();
-        state.cut_off.clear();
-        state.ends_after.clear();
-        state.is_calm = true;
+        state.partitioned.clear();
+        state.crash_countdowns.clear();
+        state.is_reliable = true;
     }
 
-    pub(crate) fn is_calm(&self) -> bool {
-        self.lock().is_calm
+    pub(crate) fn is_reliable(&self) -> bool {
+        self.lock().is_reliable
     }
 
     /// From now on, messages can again be late, lost and repeated.
-    pub(crate) fn rage(&self) {
-        self.lock().is_calm = false;
+    pub(crate) fn resume_faults(&self) {
+        self.lock().is_reliable = false;
     }
 
     /// Removes the listener at `address`.
-    pub(crate) fn leave(&self, address: &str) {
+    pub(crate) fn stop_listening(&self, address: &str) {
         self.lock().listening.remove(address);
     }
 
     /// Carries a message between an engine and a node in one direction. Returns whether it arrives.
-    pub(crate) async fn travel(&self) -> bool {
-        let fate = self.lock().fate();
-        tokio::time::sleep(fate.there).await;
+    pub(crate) async fn transmit_engine_message(&self) -> bool {
+        let fate = self.lock().draw_delivery();
+        tokio::time::sleep(fate.request_delay).await;
         !fate.is_lost
     }
 
     /// Carries a request and its answer. As with a real connection, the sender gets an error at its
     /// deadline.
-    async fn carry(
+    async fn call_with_deadline(
         self,
         from: u64,
         address: String,
         request: http::Request<Body>,
-    ) -> Result<http::Response<Body>, WireError> {
-        let within = deadline_of(request.headers()).unwrap_or(CALL_MAX);
-        match tokio::time::timeout(within, self.carry_whole(from, address, request)).await {
+    ) -> Result<http::Response<Body>, PeerChannelError> {
+        let within = grpc_timeout(request.headers()).unwrap_or(DEFAULT_TIMEOUT);
+        match tokio::time::timeout(within, self.round_trip(from, address, request)).await {
             Ok(answered) => answered,
             Err(_) => Ok(Status::deadline_exceeded("no answer in time").into_http()),
         }
     }
 
-    async fn carry_whole(
+    async fn round_trip(
         self,
         from: u64,
         address: String,
         request: http::Request<Body>,
-    ) -> Result<http::Response<Body>, WireError> {
+    ) -> Result<http::Response<Body>, PeerChannelError> {
         let (head, body) = request.into_parts();
         let body = body.collect().await.map_err(StdError::from)?.to_bytes();
         let kind = head.uri.path().rsplit('/').next().unwrap_or_default().to_owned();
-        let fate = self.lock().fate();
-        self.trace.note(format_args!("{from} -> {address} {kind} {}", digest(&body)));
-        if !self.passes(from) || fate.is_lost {
+        let fate = self.lock().draw_delivery();
+        self.trace.record(format_args!("{from} -> {address} {kind} {}", digest(&body)));
+        if !self.survives_crash_point(from) || fate.is_lost {
             return std::future::pending().await;
         }
-        if let Some(after) = fate.again_after {
-            let again = self.clone().deliver(from, address.clone(), request_of(&head, &body));
+        if let Some(after) = fate.duplicate_after {
+            let again = self.clone().deliver(from, address.clone(), build_request(&head, &body));
             tokio::spawn(async move {
                 tokio::time::sleep(after).await;
                 drop(again.await);
             });
         }
-        tokio::time::sleep(fate.there).await;
-        let response = self.clone().deliver(from, address, request_of(&head, &body)).await?;
+        tokio::time::sleep(fate.request_delay).await;
+        let response = self.clone().deliver(from, address, build_request(&head, &body)).await?;
         if let Some(why) = response.headers().get("grpc-message") {
             self.trace
-                .note(format_args!("{from} is refused: {}", why.to_str().unwrap_or_default()));
+                .record(format_args!("{from} is refused: {}", why.to_str().unwrap_or_default()));
         }
-        tokio::time::sleep(fate.back).await;
-        self.passes(from);
-        if fate.is_answer_lost || !self.lock().running.contains(&from) {
+        tokio::time::sleep(fate.response_delay).await;
+        self.survives_crash_point(from);
+        if fate.is_response_lost || !self.lock().running.contains(&from) {
             return std::future::pending().await;
         }
         Ok(response)
@@ -209,60 +209,60 @@ impl Network {
         from: u64,
         address: String,
         request: http::Request<Body>,
-    ) -> Result<http::Response<Body>, WireError> {
-        let forged = self.lock().called_back;
+    ) -> Result<http::Response<Body>, PeerChannelError> {
+        let forged = self.lock().forged_callback;
         if let Some(answer) = forged.filter(|_| request.uri().path().ends_with("/CallBack")) {
-            return Ok(response_of(&answer));
+            return Ok(build_response(&answer));
         }
         let listener = {
             let state = self.lock();
             let listener = state.listening.get(&address).cloned();
-            listener.filter(|(to, _)| state.reaches(from, *to))
+            listener.filter(|(to, _)| state.can_reach(from, *to))
         };
         let Some((to, mut service)) = listener else { return std::future::pending().await };
-        if !self.passes(to) {
+        if !self.survives_crash_point(to) {
             return std::future::pending().await;
         }
         let response = service.ready().await?.call(request).await?;
-        if self.lock().reaches(to, from) {
+        if self.lock().can_reach(to, from) {
             return Ok(response);
         }
         std::future::pending().await
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, NetworkState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl State {
-    fn end(&mut self, process: u64) {
+impl NetworkState {
+    fn end_process(&mut self, process: u64) {
         self.running.remove(&process);
-        self.ends_after.remove(&process);
-        self.cut_off.remove(&process);
+        self.crash_countdowns.remove(&process);
+        self.partitioned.remove(&process);
         self.listening.retain(|_, (listener, _)| *listener != process);
     }
 
-    fn reaches(&self, from: u64, to: u64) -> bool {
+    fn can_reach(&self, from: u64, to: u64) -> bool {
         let both_run = self.running.contains(&from) && self.running.contains(&to);
-        both_run && self.cut_off.contains(&from) == self.cut_off.contains(&to)
+        both_run && self.partitioned.contains(&from) == self.partitioned.contains(&to)
     }
 
-    fn fate(&mut self) -> Fate {
-        let mut delay = || Duration::from_micros(self.dice.below(DELAY_MAX_US));
+    fn draw_delivery(&mut self) -> DeliveryPlan {
+        let mut delay = || Duration::from_micros(self.rng.below(MAX_DELAY_US));
         let (there, back, again) = (delay(), delay(), delay());
-        let wild = !self.is_calm;
-        Fate {
-            there,
-            back,
-            is_lost: self.dice.percent(2) && wild,
-            is_answer_lost: self.dice.percent(2) && wild,
-            again_after: (self.dice.percent(2) && wild).then_some(again * 20),
+        let wild = !self.is_reliable;
+        DeliveryPlan {
+            request_delay: there,
+            response_delay: back,
+            is_lost: self.rng.chance_percent(2) && wild,
+            is_response_lost: self.rng.chance_percent(2) && wild,
+            duplicate_after: (self.rng.chance_percent(2) && wild).then_some(again * 20),
         }
     }
 }
 
-fn request_of(head: &http::request::Parts, body: &Bytes) -> http::Request<Body> {
+fn build_request(head: &http::request::Parts, body: &Bytes) -> http::Request<Body> {
     let body = Body::new(Full::new(body.clone()));
     let mut request = http::Request::new(body);
     *request.method_mut() = head.method.clone();
@@ -273,7 +273,7 @@ fn request_of(head: &http::request::Parts, body: &Bytes) -> http::Request<Body> 
 }
 
 /// The answer to a gRPC request, as a server writes it.
-fn response_of(message: &impl Message) -> http::Response<Body> {
+fn build_response(message: &impl Message) -> http::Response<Body> {
     let encoded = message.encode_to_vec();
     let length = u32::try_from(encoded.len()).unwrap_or(0).to_be_bytes();
     let frame = Bytes::from([&[0], &length[..], &encoded].concat());
@@ -287,7 +287,7 @@ fn response_of(message: &impl Message) -> http::Response<Body> {
 }
 
 /// The deadline of a gRPC request, from its header.
-fn deadline_of(headers: &http::HeaderMap) -> Option<Duration> {
+fn grpc_timeout(headers: &http::HeaderMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let number: u64 = number.parse().ok()?;

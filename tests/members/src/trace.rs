@@ -8,25 +8,25 @@ use tokio::time::Instant;
 
 /// The trace of a history. Clones share its lines.
 #[derive(Clone)]
-pub(crate) struct Trace {
-    inner: Arc<Mutex<Inner>>,
-    began: Instant,
+pub(crate) struct HistoryTrace {
+    inner: Arc<Mutex<TraceBuffer>>,
+    started_at: Instant,
 }
 
-struct Inner {
+struct TraceBuffer {
     lines: Vec<String>,
     is_printed: bool,
 }
 
-impl Trace {
+impl HistoryTrace {
     pub(crate) fn new(is_printed: bool) -> Self {
-        let inner = Inner { lines: Vec::new(), is_printed };
-        Self { inner: Arc::new(Mutex::new(inner)), began: Instant::now() }
+        let inner = TraceBuffer { lines: Vec::new(), is_printed };
+        Self { inner: Arc::new(Mutex::new(inner)), started_at: Instant::now() }
     }
 
     #[allow(clippy::print_stdout)] // The user has asked for the trace.
-    pub(crate) fn note(&self, what: Arguments<'_>) {
-        let line = format!("{:>9} {what}", self.began.elapsed().as_millis());
+    pub(crate) fn record(&self, what: Arguments<'_>) {
+        let line = format!("{:>9} {what}", self.started_at.elapsed().as_millis());
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         if inner.is_printed {
             println!("{line}");

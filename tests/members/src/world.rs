@@ -4,112 +4,118 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::Context;
-use leasehold_consensus::testing::{Honesty, MemoryDisk};
-use leasehold_consensus::{StartError, Status};
+use leasehold_consensus::testing::{MemoryDisk, SyncBehavior};
+use leasehold_consensus::{ConsensusStartError, ConsensusStatus};
 use leasehold_core::id::{ClusterId, Generation, Incarnation};
-use leasehold_core::ledger::command::Order;
+use leasehold_core::ledger::command::OperatorOrder;
 use leasehold_core::time::Timings;
 use leasehold_node::member::Member;
-use leasehold_storage::DirectoryState;
+use leasehold_storage::MembershipState;
 
-use crate::bug::Bug;
-use crate::build::Build;
-use crate::checks::{Acknowledged, Committed, write};
-use crate::dice::Dice;
-use crate::engines::{Engines, entitlement, vendor_key};
-use crate::history::Report;
-use crate::network::Network;
-use crate::node::{Directory, Node, Process};
-use crate::trace::Trace;
+use crate::bug::InjectedBug;
+use crate::checks::{AcknowledgedWrites, AppliedHistory, marker_write};
+use crate::engines::{EngineFleet, install_command, vendor_key};
+use crate::history::HistoryReport;
+use crate::network::MemoryNetwork;
+use crate::node::{MemberNode, MemberProcess, MemoryDirectory};
+use crate::rng::SeededRng;
+use crate::trace::HistoryTrace;
+use crate::upgrades::SoftwareVersion;
 
 /// The longest sync of a quick disk, and of a slow one.
-const SYNC_MAX: [Duration; 2] = [Duration::from_millis(8), Duration::from_millis(100)];
-/// How long engines overstay under the bug `EnginesOverstay`. It is longer than desks wait after
+const MAX_SYNC_TIMES: [Duration; 2] = [Duration::from_millis(8), Duration::from_millis(100)];
+/// How long engines overstay under the bug `EnginesOverstay`. It is longer than grantors wait after
 /// the end of a checkout.
 const OVERSTAY: Duration = Duration::from_secs(4);
-pub(crate) const NODES_MAX: usize = 6;
-/// The deadline of a step. After the last fault, the cluster has `CALM_TRIES` times as long to
+pub(crate) const MAX_NODES: usize = 6;
+/// The deadline of a step. After the last fault, the cluster has `MAX_RECOVERY_ATTEMPTS` times as long to
 /// serve again.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
-const CALM_TRIES: u32 = 15;
+pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_RECOVERY_ATTEMPTS: u32 = 15;
 
-pub(crate) struct World {
-    pub(crate) dice: Dice,
-    pub(crate) nodes: BTreeMap<u64, Node>,
+pub(crate) struct MembersWorld {
+    pub(crate) rng: SeededRng,
+    pub(crate) nodes: BTreeMap<u64, MemberNode>,
     /// Processes that belong to no node of `nodes`: they run on a copy of a directory, or their
     /// node was removed.
-    pub(crate) served_elsewhere: Vec<(u64, Process)>,
-    pub(crate) network: Network,
-    pub(crate) trace: Trace,
+    pub(crate) stray_processes: Vec<(u64, MemberProcess)>,
+    pub(crate) network: MemoryNetwork,
+    pub(crate) trace: HistoryTrace,
     /// The ids of the cluster whose history this is. A mistake of an operator may found others.
     pub(crate) cluster: ClusterId,
     pub(crate) generation: Generation,
-    pub(crate) engines: Engines,
-    committed: Committed,
-    pub(crate) acknowledged: Acknowledged,
-    honesty: Honesty,
-    pub(crate) bug: Option<Bug>,
-    processes: u64,
-    pub(crate) writes: u64,
+    pub(crate) engines: EngineFleet,
+    applied_history: AppliedHistory,
+    pub(crate) acknowledged: AcknowledgedWrites,
+    sync_behavior: SyncBehavior,
+    pub(crate) bug: Option<InjectedBug>,
+    last_process: u64,
+    pub(crate) last_write: u64,
     /// The faults of the history, and how often each occurred.
-    faults: Faults,
+    faults: FaultCounts,
     next_id: u64,
 }
 
-pub type Faults = BTreeMap<&'static str, u64>;
+pub type FaultCounts = BTreeMap<&'static str, u64>;
 
 /// The leader. If several nodes believe to lead, this is the one with the highest term.
-pub(crate) struct Leader {
+pub(crate) struct CurrentLeader {
     pub(crate) id: u64,
-    pub(crate) number: u64,
+    pub(crate) process_number: u64,
     pub(crate) member: Member,
-    pub(crate) status: Status,
+    pub(crate) status: ConsensusStatus,
 }
 
-impl World {
-    pub(crate) fn new(seed: u64, bug: Option<Bug>, trace: Trace) -> Self {
-        let mut dice = Dice::new(seed);
-        let network = Network::new(Dice::new(dice.draw()), trace.clone());
+impl MembersWorld {
+    pub(crate) fn new(seed: u64, bug: Option<InjectedBug>, trace: HistoryTrace) -> Self {
+        let mut rng = SeededRng::new(seed);
+        let network = MemoryNetwork::new(SeededRng::new(rng.next_u64()), trace.clone());
         let honesty = match bug {
-            Some(Bug::AcknowledgesBeforeSync) => Honesty::Lies,
-            Some(_) | None => Honesty::Keeps,
+            Some(InjectedBug::AcknowledgesBeforeSync) => SyncBehavior::AckBeforeSync,
+            Some(_) | None => SyncBehavior::AckAfterSync,
         };
         let overstay = match bug {
-            Some(Bug::EnginesOverstay) => OVERSTAY,
+            Some(InjectedBug::EnginesOverstay) => OVERSTAY,
             Some(_) | None => Duration::ZERO,
         };
         Self {
             nodes: BTreeMap::new(),
-            served_elsewhere: Vec::new(),
-            engines: Engines::new(Dice::new(dice.draw()), network.clone(), trace.clone(), overstay),
-            dice,
+            stray_processes: Vec::new(),
+            engines: EngineFleet::new(
+                SeededRng::new(rng.next_u64()),
+                network.clone(),
+                trace.clone(),
+                overstay,
+            ),
+            rng,
             network,
             trace,
             cluster: ClusterId::default(),
             generation: Generation([0; 16]),
-            committed: Committed::default(),
-            acknowledged: Acknowledged::default(),
-            honesty,
+            applied_history: AppliedHistory::default(),
+            acknowledged: AcknowledgedWrites::default(),
+            sync_behavior: honesty,
             bug,
-            processes: 0,
-            writes: 0,
-            faults: Faults::new(),
+            last_process: 0,
+            last_write: 0,
+            faults: FaultCounts::new(),
             next_id: 1,
         }
     }
 
-    pub(crate) async fn found(&mut self) -> anyhow::Result<()> {
-        let id = self.add().await?;
+    pub(crate) async fn bootstrap(&mut self) -> anyhow::Result<()> {
+        let id = self.add_node().await?;
         let node = self.nodes.get(&id).context("the founder")?;
         let member = &node.process.as_ref().context("the founder runs")?.member;
-        let founder = member.founder(timings());
-        self.cluster = founder.found(None, vec![vendor_key()], &Order::default()).await?;
-        let generation = node.directory.standing().generation();
+        let founder = member.bootstrapper(timings());
+        self.cluster =
+            founder.bootstrap(None, vec![vendor_key()], &OperatorOrder::default()).await?;
+        let generation = node.directory.membership_state().generation();
         (_, self.generation) = generation.context("a founder belongs to its cluster")?;
-        let install = entitlement(self.cluster);
-        member.consensus.propose(vec![install], PATIENCE).await?;
+        let install = install_command(self.cluster);
+        member.consensus.propose(vec![install], STEP_TIMEOUT).await?;
         self.engines.start();
-        if self.bug == Some(Bug::RestoredLendsAtOnce) || self.dice.percent(20) {
+        if self.bug == Some(InjectedBug::RestoredGrantsAtOnce) || self.rng.chance_percent(20) {
             self.restore_only_node(id).await?;
         }
         Ok(())
@@ -117,90 +123,90 @@ impl World {
 
     /// Forgets the entries that were compared so far. A restored node lacks the entries after its
     /// backup, so the next ones are different.
-    pub(crate) fn forget_committed(&mut self) {
-        self.committed = Committed::default();
+    pub(crate) fn reset_applied_history(&mut self) {
+        self.applied_history = AppliedHistory::default();
     }
 
-    pub(crate) fn count(&mut self, fault: &'static str) {
+    pub(crate) fn count_fault(&mut self, fault: &'static str) {
         *self.faults.entry(fault).or_default() += 1;
     }
 
-    pub(crate) fn report(self, trace: Vec<String>) -> Report {
-        Report {
+    pub(crate) fn into_report(self, trace: Vec<String>) -> HistoryReport {
+        HistoryReport {
             trace,
-            committed: self.committed.len(),
+            committed: self.applied_history.len(),
             acknowledged: self.acknowledged.len(),
             granted: self.engines.granted(),
             faults: self.faults,
         }
     }
 
-    pub(crate) fn voters(&self) -> usize {
+    pub(crate) fn voter_count(&self) -> usize {
         self.leader().map_or(0, |leader| leader.status.voters.len())
     }
 
     /// Checks that all nodes have applied the same entries, and that no unit was granted twice.
-    pub(crate) fn compare(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn check_safety(&mut self) -> anyhow::Result<()> {
         self.engines.check()?;
         let nodes = self.nodes.values_mut();
         let running = nodes.filter_map(|node| Some((node.id, node.process.as_mut()?)));
-        let served_elsewhere = self.served_elsewhere.iter_mut().map(|(id, process)| (*id, process));
+        let served_elsewhere = self.stray_processes.iter_mut().map(|(id, process)| (*id, process));
         for (id, process) in running.chain(served_elsewhere) {
-            self.committed.compare(id, process)?;
+            self.applied_history.compare(id, process)?;
         }
         Ok(())
     }
 
     /// Ends all faults and starts all nodes. Then checks that the cluster grants units, that no
     /// acknowledged write is lost, and that each member gets the log.
-    pub(crate) async fn calm_down(&mut self) -> anyhow::Result<()> {
-        self.trace.note(format_args!("calm"));
-        self.network.calm();
-        self.note_ended_processes();
+    pub(crate) async fn heal_and_check_recovery(&mut self) -> anyhow::Result<()> {
+        self.trace.record(format_args!("calm"));
+        self.network.stop_faults();
+        self.reap_ended_processes();
         self.start_all().await?;
         self.upgrade_all().await?;
         let mut unmet = "no node leads".to_owned();
         let granted = self.engines.granted();
-        for _ in 0..CALM_TRIES {
-            tokio::time::sleep(PATIENCE).await;
+        for _ in 0..MAX_RECOVERY_ATTEMPTS {
+            tokio::time::sleep(STEP_TIMEOUT).await;
             self.check_levels()?;
-            self.note_ended_processes();
-            self.compare()?;
+            self.reap_ended_processes();
+            self.check_safety()?;
             let Some(leader) = self.leader() else { continue };
-            self.writes += 1;
+            self.last_write += 1;
             let consensus = &leader.member.consensus;
-            if consensus.propose(write(self.writes), PATIENCE).await.is_err() {
+            if consensus.propose(marker_write(self.last_write), STEP_TIMEOUT).await.is_err() {
                 unmet = format!("node {} leads and commits nothing", leader.id);
                 continue;
             }
             consensus.read(|replica| self.acknowledged.check(&replica.ledger))?;
-            if let Some(id) = self.unknown_member(&leader) {
+            if let Some(id) = self.find_phantom_member(&leader) {
                 unmet = format!("node {id} believes to be a member, but is none for the leader");
                 self.join(id)?;
                 continue;
             }
             self.correct_addresses(&leader).await;
             leader.raise_level().await;
-            match self.member_behind(&leader).or_else(|| self.level_held_back(&leader)) {
+            match self.find_lagging_member(&leader).or_else(|| self.level_blocker(&leader)) {
                 None if self.engines.granted() > granted => {
-                    self.compare()?;
-                    return self.try_old_build(&leader).await;
+                    self.check_safety()?;
+                    return self.check_old_build_rejected(&leader).await;
                 }
                 None => unmet = "no engine is granted anything".to_owned(),
                 Some(behind) => unmet = behind,
             }
         }
         for node in self.nodes.values() {
-            self.trace.note(format_args!("{}", told(node)));
+            self.trace.record(format_args!("{}", describe_node(node)));
         }
         anyhow::bail!("the cluster did not recover after the last fault: {unmet}")
     }
 
     /// Describes a member that does not get the log, although its directory is sound.
-    fn member_behind(&self, leader: &Leader) -> Option<String> {
-        let Leader { id, status, .. } = leader;
+    fn find_lagging_member(&self, leader: &CurrentLeader) -> Option<String> {
+        let CurrentLeader { id, status, .. } = leader;
         let members = status.voters.keys().chain(status.learners.keys());
-        let mut sound = members.filter(|member| member.0 != *id && self.is_sound(member.0));
+        let mut sound = members.filter(|member| member.0 != *id && self.has_intact_disk(member.0));
         let behind = sound.find(|member| {
             let matched = status.matched.get(*member).copied().flatten();
             matched.is_none_or(|matched| Some(matched + 5) < status.last_log)
@@ -209,24 +215,24 @@ impl World {
     }
 
     /// Adds an empty node that belongs to no cluster yet.
-    pub(crate) async fn add(&mut self) -> anyhow::Result<u64> {
+    pub(crate) async fn add_node(&mut self) -> anyhow::Result<u64> {
         let id = self.next_id;
         self.next_id += 1;
         let directory = self.empty_directory();
-        self.nodes.insert(id, Node::new(id, directory, Build::old(self.bug)));
+        self.nodes.insert(id, MemberNode::new(id, directory, SoftwareVersion::old(self.bug)));
         if id > 1 {
-            self.may_upgrade(id);
+            self.maybe_upgrade(id);
         }
         self.start(id).await?;
         Ok(id)
     }
 
-    pub(crate) fn empty_directory(&mut self) -> Directory {
-        let sync_max = SYNC_MAX[usize::from(self.dice.percent(40))];
-        let disk = MemoryDisk::new(self.dice.draw(), sync_max, self.honesty);
-        let incarnation = Incarnation(u128::from(self.dice.draw()).to_be_bytes());
-        let mut directory = Directory::new(disk, incarnation, DirectoryState::Fresh);
-        directory.is_credulous = self.bug == Some(Bug::TwinsFight);
+    pub(crate) fn empty_directory(&mut self) -> MemoryDirectory {
+        let sync_max = MAX_SYNC_TIMES[usize::from(self.rng.chance_percent(40))];
+        let disk = MemoryDisk::new(self.rng.next_u64(), sync_max, self.sync_behavior);
+        let incarnation = Incarnation(u128::from(self.rng.next_u64()).to_be_bytes());
+        let mut directory = MemoryDirectory::new(disk, incarnation, MembershipState::Fresh);
+        directory.assumes_others_ended = self.bug == Some(InjectedBug::DuplicateProcessesFight);
         directory
     }
 
@@ -237,19 +243,20 @@ impl World {
         };
         if let Err(error) = node.start(number, &self.network).await {
             // The node was removed, so the format level could rise without it.
-            let is_too_old = matches!(error.downcast_ref(), Some(StartError::UnsupportedLevel(_)));
+            let is_too_old =
+                matches!(error.downcast_ref(), Some(ConsensusStartError::UnsupportedLevel(_)));
             anyhow::ensure!(is_too_old, error);
-            self.trace.note(format_args!("node {id} does not start: {error}"));
+            self.trace.record(format_args!("node {id} does not start: {error}"));
             return Ok(());
         }
         if let Some(process) = &node.process {
-            self.engines.may_ask(process.lender());
+            self.engines.add_grantor(process.grantor_endpoint());
         }
         Ok(())
     }
 
     /// Marks nodes as down whose processes have ended by themselves.
-    pub(crate) fn note_ended_processes(&mut self) {
+    pub(crate) fn reap_ended_processes(&mut self) {
         let ended = self.nodes.values().filter(|node| {
             let process = node.process.as_ref();
             process.is_some_and(|process| !self.network.is_running(process.number))
@@ -267,8 +274,8 @@ impl World {
     }
 
     pub(crate) fn next_process(&mut self) -> u64 {
-        self.processes += 1;
-        self.processes
+        self.last_process += 1;
+        self.last_process
     }
 
     pub(crate) fn crash(&mut self, id: u64) {
@@ -277,24 +284,24 @@ impl World {
         }
     }
 
-    pub(crate) fn pick(&mut self, is_meant: impl Fn(&Node) -> bool) -> Option<u64> {
+    pub(crate) fn pick_node(&mut self, is_meant: impl Fn(&MemberNode) -> bool) -> Option<u64> {
         let meant = self.nodes.values().filter(|node| is_meant(node));
         let ids: Vec<u64> = meant.map(|node| node.id).collect();
-        self.dice.pick(&ids)
+        self.rng.pick(&ids)
     }
 
     /// The leader of this cluster. Nodes that have founded another cluster by mistake don't count.
-    pub(crate) fn leader(&self) -> Option<Leader> {
+    pub(crate) fn leader(&self) -> Option<CurrentLeader> {
         let running = self.nodes.values().filter_map(|node| {
             let process = node.process.as_ref()?;
             let ours = Some((self.cluster, self.generation));
-            let is_ours = node.directory.standing().generation() == ours;
+            let is_ours = node.directory.membership_state().generation() == ours;
             let consensus = &process.member.consensus;
             let is_ready =
                 consensus.leadership().borrow().is_ready && self.network.is_running(process.number);
-            (is_ours && is_ready).then(|| Leader {
+            (is_ours && is_ready).then(|| CurrentLeader {
                 id: node.id,
-                number: process.number,
+                process_number: process.number,
                 member: process.member.clone(),
                 status: consensus.status(),
             })
@@ -302,48 +309,48 @@ impl World {
         running.max_by_key(|leader| leader.status.term)
     }
 
-    pub(crate) fn is_sound(&self, id: u64) -> bool {
-        self.nodes.get(&id).is_some_and(|node| node.is_sound)
+    pub(crate) fn has_intact_disk(&self, id: u64) -> bool {
+        self.nodes.get(&id).is_some_and(|node| node.has_intact_disk)
     }
 
     /// Whether a majority of voters has sound disks. Only voters for which `stays` holds count. A
     /// disk is sound only if `keeps` holds, too.
-    pub(crate) fn is_majority_sound(
+    pub(crate) fn has_intact_quorum(
         &self,
-        status: &Status,
+        status: &ConsensusStatus,
         stays: impl Fn(u64) -> bool,
         keeps: impl Fn(u64) -> bool,
     ) -> bool {
         let staying: BTreeSet<u64> =
             status.voters.keys().map(|id| id.0).filter(|id| stays(*id)).collect();
-        let sound = staying.iter().filter(|id| self.is_sound(**id) && keeps(**id)).count();
+        let sound = staying.iter().filter(|id| self.has_intact_disk(**id) && keeps(**id)).count();
         2 * sound > staying.len()
     }
 
     /// A voter whose disk may be lost now: a majority of voters keeps sound disks.
-    pub(crate) fn victim(&mut self) -> Option<u64> {
-        let Leader { status, .. } = self.leader()?;
+    pub(crate) fn pick_expendable_voter(&mut self) -> Option<u64> {
+        let CurrentLeader { status, .. } = self.leader()?;
         let ids: Vec<u64> = status.voters.keys().map(|id| id.0).collect();
-        let id = self.dice.pick(&ids)?;
-        let is_bearable = self.is_majority_sound(&status, |_| true, |voter| voter != id);
+        let id = self.rng.pick(&ids)?;
+        let is_bearable = self.has_intact_quorum(&status, |_| true, |voter| voter != id);
         // During a change of voters, the old voters need a majority, too.
         let is_settled = !status.is_joint && status.committed == status.last_log;
-        (is_bearable && is_settled && self.is_sound(id)).then_some(id)
+        (is_bearable && is_settled && self.has_intact_disk(id)).then_some(id)
     }
 }
 
 /// The state of a node, for people who debug a seed.
-fn told(node: &Node) -> String {
-    let (id, is_sound) = (node.id, node.is_sound);
+fn describe_node(node: &MemberNode) -> String {
+    let (id, is_sound) = (node.id, node.has_intact_disk);
     let Some(process) = &node.process else { return format!("node {id} does not run") };
-    let Status { term, leader, last_log, committed, voters, learners, is_joint, .. } =
+    let ConsensusStatus { term, leader, last_log, committed, voters, learners, is_joint, .. } =
         process.member.consensus.status();
     let voters: Vec<u64> = voters.keys().map(|voter| voter.0).collect();
     let learners: Vec<u64> = learners.keys().map(|learner| learner.0).collect();
     format!(
         "node {id}: sound {is_sound}, {:?}, term {term}, leader {leader:?}, log to {last_log:?}, \
          committed {committed:?}, voters {voters:?}, learners {learners:?}, joint {is_joint}",
-        node.directory.standing()
+        node.directory.membership_state()
     )
 }
 

@@ -4,7 +4,7 @@
 
 use std::{panic, thread};
 
-use leasehold_members_sim::{Bug, SEARCHED, run};
+use leasehold_members_sim::{InjectedBug, MAX_SEARCHED_SEEDS, run};
 
 const SEEDS: u64 = 60;
 
@@ -40,13 +40,14 @@ fn the_simulator_notices_each_bug_that_is_put_back() {
             print(panic);
         }
     }));
-    for (name, bug, known_seed) in Bug::ALL {
-        if bug.first_seen(known_seed..known_seed + 1).is_some() {
+    for (name, bug, known_seed) in InjectedBug::ALL {
+        if bug.first_failing_seed(known_seed..known_seed + 1).is_some() {
             continue;
         }
         // Seeds give other histories when openraft, the simulator or the product changes.
-        let seen = bug.first_seen(0..SEARCHED);
-        let (seed, _) = seen.unwrap_or_else(|| panic!("{name} is not seen in {SEARCHED} seeds"));
+        let seen = bug.first_failing_seed(0..MAX_SEARCHED_SEEDS);
+        let (seed, _) =
+            seen.unwrap_or_else(|| panic!("{name} is not seen in {MAX_SEARCHED_SEEDS} seeds"));
         println!("{name}: change its known seed in bug.rs to {seed}");
     }
 }

@@ -8,7 +8,7 @@
 
 use leasehold_core::time::{Moment, Timings};
 
-/// The number of whole ticks since an event. It stops at [`AGE_MAX`].
+/// The number of whole ticks since an event. It stops at [`MAX_AGE`].
 pub(crate) type Age = u8;
 
 /// A tick is so long that rounding errors never add up to one.
@@ -27,37 +27,37 @@ pub(crate) const TIMINGS: Timings = Timings {
 /// The autonomy in the check that has one: one tick more than a lease.
 pub(crate) const AUTONOMY_MS: u64 = 3 * TICK_MS;
 /// The longest duration of all has passed at this age: the wait before frozen units are released.
-pub(crate) const AGE_MAX: Age = 5;
+pub(crate) const MAX_AGE: Age = 5;
 
 /// What the slowest clock shows after `age` ticks.
-pub(crate) fn slow_ms(age: Age) -> u64 {
-    TIMINGS.shrink(u64::from(age) * TICK_MS)
+pub(crate) fn slowest_clock_ms(age: Age) -> u64 {
+    TIMINGS.shorten_for_drift(u64::from(age) * TICK_MS)
 }
 
 /// What the fastest clock shows after `age` ticks.
-pub(crate) fn fast_ms(age: Age) -> u64 {
-    TIMINGS.stretch(u64::from(age) * TICK_MS)
+pub(crate) fn fastest_clock_ms(age: Age) -> u64 {
+    TIMINGS.extend_for_drift(u64::from(age) * TICK_MS)
 }
 
 /// The time at `tick` on the clock with which a process notes events.
-pub(crate) fn noted_at(tick: u32) -> Moment {
-    Moment(u64::from(tick) * TIMINGS.stretch(TICK_MS))
+pub(crate) fn applied_at(tick: u32) -> Moment {
+    Moment(u64::from(tick) * TIMINGS.extend_for_drift(TICK_MS))
 }
 
-/// The time at `tick` on the same clock, when the steward decides. That reading may be late by m.
-pub(crate) fn judged_at(tick: u32) -> Moment {
-    noted_at(tick) + TIMINGS.margin_ms
+/// The time at `tick` on the same clock, when the allocator decides. That reading may be late by m.
+pub(crate) fn decided_at(tick: u32) -> Moment {
+    applied_at(tick) + TIMINGS.margin_ms
 }
 
 /// Whether an engine may use a checkout `age` ticks after it sent the request that was answered.
 pub(crate) fn is_valid_at_engine(age: Age) -> bool {
-    slow_ms(age) < TIMINGS.shrink(TIMINGS.checkout_ttl_ms)
+    slowest_clock_ms(age) < TIMINGS.shorten_for_drift(TIMINGS.checkout_ttl_ms)
 }
 
-/// Whether a desk may grant the units of a checkout again `age` ticks after it was granted or
+/// Whether a grantor may grant the units of a checkout again `age` ticks after it was granted or
 /// renewed.
-pub(crate) fn is_over_at_desk(age: Age) -> bool {
-    fast_ms(age) >= TIMINGS.stretch(TIMINGS.checkout_ttl_ms)
+pub(crate) fn is_expired_at_grantor(age: Age) -> bool {
+    fastest_clock_ms(age) >= TIMINGS.extend_for_drift(TIMINGS.checkout_ttl_ms)
 }
 
 #[cfg(test)]
@@ -68,12 +68,12 @@ mod tests {
     fn each_wait_ends_at_the_first_tick_that_is_safe() {
         TIMINGS.validate().unwrap();
         assert!(is_valid_at_engine(3) && !is_valid_at_engine(4));
-        assert!(!is_over_at_desk(3) && is_over_at_desk(4));
-        let thaw_at = noted_at(0) + TIMINGS.thaw_after_ms();
-        assert!(judged_at(3) < thaw_at && thaw_at <= judged_at(4));
-        let end_at = noted_at(0) + TIMINGS.end_lease_after_ms();
-        assert!(judged_at(1) < end_at && end_at <= judged_at(2));
-        let end_at = noted_at(0) + TIMINGS.stretch(AUTONOMY_MS);
-        assert!(judged_at(2) < end_at && end_at <= judged_at(3));
+        assert!(!is_expired_at_grantor(3) && is_expired_at_grantor(4));
+        let unfreeze_at = applied_at(0) + TIMINGS.unfreeze_after_ms();
+        assert!(decided_at(3) < unfreeze_at && unfreeze_at <= decided_at(4));
+        let end_at = applied_at(0) + TIMINGS.end_lease_after_ms();
+        assert!(decided_at(1) < end_at && end_at <= decided_at(2));
+        let end_at = applied_at(0) + TIMINGS.extend_for_drift(AUTONOMY_MS);
+        assert!(decided_at(2) < end_at && end_at <= decided_at(3));
     }
 }

@@ -1,9 +1,9 @@
-//! An exhaustive model of the lease protocol: heartbeat, freeze, thaw, reclaim, hand-over and
+//! An exhaustive model of the lease protocol: heartbeat, freeze, unfreeze, reclaim, hand-over and
 //! cover. It has two nodes, two engines, and a leader that changes. Nodes die, return and are cut
 //! off.
 //!
-//! The checker (stateright) visits every state within [`Bounds`]. The ledger, the notes of the
-//! nodes and the steward's decisions are the real code of `core`. Desks and engines are simplified
+//! The checker (stateright) visits every state within [`ModelBounds`]. The ledger, the notes of the
+//! nodes and the allocator's decisions are the real code of `core`. Grantors and engines are simplified
 //! models of the real ones. The number of events is limited, but not the time between them: an age
 //! stops growing when it makes no difference any more.
 //!
@@ -20,10 +20,10 @@
 //! | `runner` | all checks, and their results |
 
 mod bounds;
-mod claims;
+mod checkout_moves;
 mod clocks;
-mod desk;
 mod faults;
+mod grantor;
 mod log;
 mod mutation;
 mod properties;
@@ -32,6 +32,6 @@ pub mod runner;
 mod state;
 mod transition;
 
-pub use bounds::{Bounds, Budget};
-pub use mutation::Mutation;
-pub use protocol::{LeaseModel, Step};
+pub use bounds::{EventBudget, ModelBounds};
+pub use mutation::ModelMutation;
+pub use protocol::{LeaseModel, ModelStep};

@@ -6,121 +6,127 @@ use std::sync::Arc;
 use leasehold_core::entitlement::{
     Date, Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
 };
-use leasehold_core::id::{AllotmentId, CheckoutId, ClusterId, Epoch, ProcessId};
-use leasehold_core::ledger::command::{Action as LedgerAction, Beat, Command, Founding};
-use leasehold_core::ledger::{Levels, Replica};
+use leasehold_core::id::{AllocationId, CheckoutId, ClusterId, Epoch, ProcessId};
+use leasehold_core::ledger::command::{
+    AllocationAction as LedgerAction, BootstrapConfig, Command, Heartbeat,
+};
+use leasehold_core::ledger::{Replica, SupportedLevels};
 use leasehold_core::units::Units;
 use stateright::{Model, Property};
 
-use crate::bounds::Bounds;
-use crate::clocks::{TIMINGS, noted_at};
-use crate::mutation::Mutation;
+use crate::bounds::ModelBounds;
+use crate::clocks::{TIMINGS, applied_at};
+use crate::mutation::ModelMutation;
 use crate::properties;
 use crate::state::{
-    BACKUP, Desk, ENGINES, Engine, EngineIndex, Message, NODES, Node, PRODUCTION, PoolIndex, Rest,
-    State, index_of, node_id, pool_id,
+    ActorStates, BACKUP, ENGINES, EngineIndex, ModelEngine, ModelGrantor, ModelMessage,
+    ModelNodeIndex, ModelState, NODES, PRODUCTION, PoolIndex, node_id, pool_id, pool_index,
 };
-use crate::transition::Seen;
+use crate::transition::TransitionCounts;
 
 #[derive(Clone, Debug)]
 pub struct LeaseModel {
-    pub bounds: Bounds,
-    pub mutation: Option<Mutation>,
-    pub(crate) seen: Arc<Seen>,
+    pub bounds: ModelBounds,
+    pub mutation: Option<ModelMutation>,
+    pub(crate) transitions: Arc<TransitionCounts>,
 }
 
 /// One step. Every possible step may also happen later, or never.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum ModelStep {
     Tick,
-    SendBeat(Node),
-    Draw(Node),
-    GiveBack(Node),
-    Grant(Node, EngineIndex, PoolIndex),
-    Renew(Node, EngineIndex),
-    CheckIn(Node, EngineIndex),
-    Show(Node, EngineIndex),
-    /// The desk asks the ledger for a checkout whose receipt an engine has shown.
-    AskFor(Node, CheckoutId),
+    SendHeartbeat(ModelNodeIndex),
+    Draw(ModelNodeIndex),
+    ReturnUnits(ModelNodeIndex),
+    Grant(ModelNodeIndex, EngineIndex, PoolIndex),
+    Renew(ModelNodeIndex, EngineIndex),
+    CheckIn(ModelNodeIndex, EngineIndex),
+    PresentReceipt(ModelNodeIndex, EngineIndex),
+    /// The grantor asks the ledger for a checkout whose receipt an engine has shown.
+    RequestReclaim(ModelNodeIndex, CheckoutId),
     HandOver {
-        from: Node,
-        to: Node,
+        from: ModelNodeIndex,
+        to: ModelNodeIndex,
         checkout: CheckoutId,
     },
-    Cover(Node, CheckoutId, PoolIndex),
-    TakeIn(Node, AllotmentId),
-    GiveBackBound(Node, AllotmentId),
+    Substitute(ModelNodeIndex, CheckoutId, PoolIndex),
+    AcceptMovedUnits(ModelNodeIndex, AllocationId),
+    ReturnBoundUnits(ModelNodeIndex, AllocationId),
     /// A message arrives. If it is for the ledger, it is committed and applied.
-    Arrive(Message),
-    /// The leader's steward proposes a command.
+    Deliver(ModelMessage),
+    /// The leader's allocator proposes a command.
     Propose(Command),
     /// A node that only believes to be the leader acknowledges a heartbeat. This happens only under
     /// a mutation.
-    AcknowledgeFromMemory(Message),
-    Elect(Node),
-    Crash(Node),
+    AcknowledgeFromMemory(ModelMessage),
+    Elect(ModelNodeIndex),
+    Crash(ModelNodeIndex),
     Restart {
-        node: Node,
+        node: ModelNodeIndex,
         is_proven: bool,
     },
-    Cut(Node),
-    Heal(Node),
-    Fence(Node),
-    Reopen(Node),
+    Partition(ModelNodeIndex),
+    Heal(ModelNodeIndex),
+    Fence(ModelNodeIndex),
+    Reopen(ModelNodeIndex),
 }
 
 impl LeaseModel {
     #[must_use]
-    pub fn new(bounds: Bounds, mutation: Option<Mutation>) -> Self {
-        Self { bounds, mutation, seen: Arc::default() }
+    pub fn new(bounds: ModelBounds, mutation: Option<ModelMutation>) -> Self {
+        Self { bounds, mutation, transitions: Arc::default() }
     }
 
     /// A founded cluster. Both nodes have a lease, and the units that the bounds say.
-    fn first_state(&self) -> State {
+    fn initial_state(&self) -> ModelState {
         let mut replica = Replica::default();
-        let at = noted_at(0);
-        let mut commands = founding(&self.bounds);
+        let at = applied_at(0);
+        let mut commands = bootstrap_commands(&self.bounds);
         for node in 0..NODES {
-            commands.push(Command::Open {
+            commands.push(Command::OpenLease {
                 node: node_id(node),
-                process: ProcessId([process_of(node); 16]),
+                process: ProcessId([first_process_number(node); 16]),
                 after: Epoch::default(),
-                gone: Vec::new(),
-                contest: None,
+                dead_processes: Vec::new(),
+                takeover_seq: None,
             });
         }
         replica.apply(at, &commands);
-        let mut desks = [None, None];
-        for (node, desk) in desks.iter_mut().enumerate() {
-            *desk = Some(self.first_desk(&mut replica, node));
+        let mut grantors = [None, None];
+        for (node, grantor) in grantors.iter_mut().enumerate() {
+            *grantor = Some(self.initial_grantor(&mut replica, node));
         }
         let truth = Arc::new(replica);
-        State {
+        ModelState {
             tick: 0,
             replicas: [Some(Arc::clone(&truth)), Some(Arc::clone(&truth))],
-            truth,
-            rest: Rest {
+            committed: truth,
+            actors: ActorStates {
                 leader: Some(self.bounds.first_leader),
                 deposed: None,
-                is_cut: [false; NODES],
-                desks,
-                engines: [Engine::Idle; ENGINES],
-                wire: BTreeSet::new(),
+                is_partitioned: [false; NODES],
+                grantors,
+                engines: [ModelEngine::Idle; ENGINES],
+                in_flight: BTreeSet::new(),
                 budget: self.bounds.budget,
-                is_covered_where_it_left: false,
+                has_substituted_at_source: false,
                 is_repeat_applied: false,
-                went_back: false,
+                has_regressed: false,
             },
         }
     }
 
-    /// The desk of a node in the first state. Its first heartbeat has just been sent, committed and
+    /// The grantor of a node in the first state. Its first heartbeat has just been sent, committed and
     /// acknowledged.
-    fn first_desk(&self, replica: &mut Replica, node: Node) -> Desk {
+    fn initial_grantor(&self, replica: &mut Replica, node: ModelNodeIndex) -> ModelGrantor {
         let id = node_id(node);
         let epoch = replica.ledger.view(id).newest_epoch;
-        let beats = vec![Beat { node: id, epoch, seq: 1, knows: 0, applied: None }];
-        let drawn = [(PRODUCTION, self.bounds.drawn[node]), (BACKUP, self.bounds.spare[node])];
+        let heartbeats =
+            vec![Heartbeat { node: id, epoch, seq: 1, view_version: 0, applied: None }];
+        let drawn = [
+            (PRODUCTION, self.bounds.production_units[node]),
+            (BACKUP, self.bounds.backup_units[node]),
+        ];
         let drawn = drawn.into_iter().filter(|(_, units)| *units > 0);
         let actions: Vec<LedgerAction> = drawn
             .map(|(pool, units)| LedgerAction::Draw {
@@ -128,23 +134,24 @@ impl LeaseModel {
                 units: Units::new(units).unwrap_or_default(),
             })
             .collect();
-        let mut commands = vec![Command::Beat { beats, wall_ms: WALL_MS, elapsed_ms: 0 }];
-        let mut desk = Desk { last_seq: 1, right: 0, ..Desk::open(epoch) };
+        let mut commands = vec![Command::Heartbeat { heartbeats, wall_ms: WALL_MS, elapsed_ms: 0 }];
+        let mut grantor = ModelGrantor { last_seq: 1, lease_age: 0, ..ModelGrantor::open(epoch) };
         if !actions.is_empty() {
-            desk.operation = 1;
+            grantor.operation = 1;
             commands.push(Command::Operate { node: id, epoch, operation: 1, actions });
         }
-        replica.apply(noted_at(0), &commands);
-        for held in replica.ledger.view(id).held {
-            desk.tills[index_of(held.pool)] = Some((held.allotment, held.units.get()));
+        replica.apply(applied_at(0), &commands);
+        for held in replica.ledger.view(id).allocations {
+            grantor.pool_balances[pool_index(held.pool)] =
+                Some((held.allocation, held.units.get()));
         }
-        let counted = [PRODUCTION, BACKUP].map(|pool| desk.free(pool));
+        let counted = [PRODUCTION, BACKUP].map(|pool| grantor.free_units(pool));
         assert_eq!(
             counted,
-            [self.bounds.drawn[node], self.bounds.spare[node]],
+            [self.bounds.production_units[node], self.bounds.backup_units[node]],
             "a draw of the first state was refused"
         );
-        desk
+        grantor
     }
 }
 
@@ -155,94 +162,94 @@ const SITES: [&str; NODES] = ["east", "west"];
 pub(crate) const WALL_MS: i64 = 1_795_564_800_000;
 
 /// The number of a node's first process. Each later process has a number that is higher by ten.
-pub(crate) fn process_of(node: Node) -> u8 {
+pub(crate) fn first_process_number(node: ModelNodeIndex) -> u8 {
     if node == 0 { 1 } else { 2 }
 }
 
-fn founding(bounds: &Bounds) -> Vec<Command> {
+fn bootstrap_commands(bounds: &ModelBounds) -> Vec<Command> {
     let key = SigningKey::from_bytes(&[7; 32]);
     let cluster = ClusterId([1; 16]);
     let is_homed = bounds.autonomy_ms > 0;
-    let line = |units| vec![FeatureLine { feature: parsed("asr.tier1"), units }];
+    let line = |units| vec![FeatureLine { feature: parse("asr.tier1"), units }];
     let production = LicenseSet {
-        name: parsed("production"),
+        name: parse("production"),
         kind: SetKind::Production,
-        home: is_homed.then(|| parsed(SITES[0])),
+        home: is_homed.then(|| parse(SITES[0])),
         covers: Vec::new(),
-        starts: parsed("2026-01-01"),
-        contract_end: parsed("2028-12-31"),
-        maintenance_until: parsed("2028-12-31"),
+        starts: parse("2026-01-01"),
+        contract_end: parse("2028-12-31"),
+        maintenance_until: parse("2028-12-31"),
         autonomy_s: is_homed.then_some(bounds.autonomy_ms / 1_000),
-        features: line(bounds.drawn.iter().sum()),
+        features: line(bounds.production_units.iter().sum()),
     };
     let spare = LicenseSet {
-        name: parsed("spare"),
+        name: parse("spare"),
         kind: SetKind::Backup,
         home: None,
-        covers: vec![parsed(SITES[0])],
+        covers: vec![parse(SITES[0])],
         autonomy_s: None,
-        features: line(bounds.spare.iter().sum()),
+        features: line(bounds.backup_units.iter().sum()),
         ..production
     };
-    let has_spare = bounds.spare != [0, 0];
+    let has_spare = bounds.backup_units != [0, 0];
     let entitlement = Entitlement {
         format: FORMAT,
         cluster,
         serial: 1,
-        issued: parsed("2026-11-25"),
+        issued: parse("2026-11-25"),
         customer: "Modelled Bank".to_owned(),
         contact_days: 60,
         sets: std::iter::once(production).chain(has_spare.then_some(spare)).collect(),
     };
-    let founding = Founding {
+    let founding = BootstrapConfig {
         cluster,
         timings: TIMINGS,
         receipt_key: [3; 32],
         trusted_keys: vec![key.verifying_key().to_bytes()],
-        level: Levels::OURS.highest,
+        level: SupportedLevels::THIS_BUILD.highest,
         contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
     };
-    let mut commands = vec![Command::Found(founding)];
+    let mut commands = vec![Command::Bootstrap(founding)];
     commands.extend((0..NODES).map(|node| Command::Admit {
         node: node_id(node),
-        site: parsed(SITES[node]),
-        name: parsed(&format!("node-{node}")),
+        site: parse(SITES[node]),
+        name: parse(&format!("node-{node}")),
     }));
-    commands.push(Command::install(entitlement.seal(&key)));
-    if let Some(day) = Date::of_unix_ms(WALL_MS) {
-        commands.push(Command::Day { day });
+    commands.push(Command::install_entitlement(entitlement.sign(&key)));
+    if let Some(day) = Date::from_unix_ms(WALL_MS) {
+        commands.push(Command::SetDay { day });
     }
     if has_spare {
-        let (set, for_ms, is_drill) = (parsed("spare"), None, false);
+        let (set, for_ms, is_drill) = (parse("spare"), None, false);
         commands.push(Command::Activate { set, for_ms, is_drill });
     }
     commands
 }
 
 /// Parses a constant of the model.
-fn parsed<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
+fn parse<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
     text.parse().expect("a constant of the model is well-formed")
 }
 
 impl Model for LeaseModel {
-    type State = State;
-    type Action = Step;
+    type State = ModelState;
+    type Action = ModelStep;
 
-    fn init_states(&self) -> Vec<State> {
-        vec![self.first_state()]
+    fn init_states(&self) -> Vec<ModelState> {
+        vec![self.initial_state()]
     }
 
-    fn actions(&self, state: &State, steps: &mut Vec<Step>) {
-        steps.push(Step::Tick);
-        self.steps_of_desks(state, steps);
-        self.steps_of_the_log(state, steps);
-        self.faults(state, steps);
+    fn actions(&self, state: &ModelState, steps: &mut Vec<ModelStep>) {
+        steps.push(ModelStep::Tick);
+        self.add_grantor_steps(state, steps);
+        self.add_log_steps(state, steps);
+        self.add_fault_steps(state, steps);
     }
 
-    fn next_state(&self, state: &State, step: Step) -> Option<State> {
+    fn next_state(&self, state: &ModelState, step: ModelStep) -> Option<ModelState> {
         let mut next = state.clone();
         self.perform(&mut next, step);
-        self.forget_what_is_over(&mut next);
+        self.prune_state(&mut next);
         Some(next)
     }
 
@@ -252,31 +259,43 @@ impl Model for LeaseModel {
 }
 
 impl LeaseModel {
-    fn perform(&self, state: &mut State, step: Step) {
+    fn perform(&self, state: &mut ModelState, step: ModelStep) {
         match step {
-            Step::Tick => self.tick(state),
-            Step::SendBeat(node) => self.send_beat(state, node),
-            Step::Draw(node) => self.draw(state, node),
-            Step::GiveBack(node) => self.give_back(state, node),
-            Step::Grant(node, engine, pool) => self.grant(state, node, engine, pool),
-            Step::Renew(node, engine) => self.renew(state, node, engine),
-            Step::CheckIn(node, engine) => self.check_in(state, node, engine),
-            Step::Show(node, engine) => self.show(state, node, engine),
-            Step::AskFor(node, checkout) => self.ask_for(state, node, checkout),
-            Step::HandOver { from, to, checkout } => self.start_move(state, from, to, checkout),
-            Step::Cover(node, checkout, pool) => self.cover(state, node, checkout, pool),
-            Step::TakeIn(node, allotment) => self.take_in(state, node, allotment),
-            Step::GiveBackBound(node, allotment) => self.give_back_bound(state, node, allotment),
-            Step::Arrive(message) => self.arrive(state, message),
-            Step::Propose(command) => self.propose(state, &command),
-            Step::AcknowledgeFromMemory(message) => self.acknowledge_from_memory(state, message),
-            Step::Elect(node) => self.elect(state, node),
-            Step::Crash(node) => self.crash(state, node),
-            Step::Restart { node, is_proven } => self.restart(state, node, is_proven),
-            Step::Cut(node) => self.cut(state, node),
-            Step::Heal(node) => self.heal(state, node),
-            Step::Fence(node) => self.fence(state, node),
-            Step::Reopen(node) => self.reopen(state, node),
+            ModelStep::Tick => self.tick(state),
+            ModelStep::SendHeartbeat(node) => self.send_heartbeat(state, node),
+            ModelStep::Draw(node) => self.draw(state, node),
+            ModelStep::ReturnUnits(node) => self.return_units(state, node),
+            ModelStep::Grant(node, engine, pool) => self.grant(state, node, engine, pool),
+            ModelStep::Renew(node, engine) => self.renew(state, node, engine),
+            ModelStep::CheckIn(node, engine) => self.check_in(state, node, engine),
+            ModelStep::PresentReceipt(node, engine) => self.present_receipt(state, node, engine),
+            ModelStep::RequestReclaim(node, checkout) => {
+                self.request_reclaim(state, node, checkout)
+            }
+            ModelStep::HandOver { from, to, checkout } => {
+                self.start_hand_over(state, from, to, checkout)
+            }
+            ModelStep::Substitute(node, checkout, pool) => {
+                self.substitute(state, node, checkout, pool)
+            }
+            ModelStep::AcceptMovedUnits(node, allocation) => {
+                self.accept_moved_units(state, node, allocation)
+            }
+            ModelStep::ReturnBoundUnits(node, allocation) => {
+                self.return_bound_units(state, node, allocation)
+            }
+            ModelStep::Deliver(message) => self.deliver(state, message),
+            ModelStep::Propose(command) => self.propose(state, &command),
+            ModelStep::AcknowledgeFromMemory(message) => {
+                self.acknowledge_from_memory(state, message)
+            }
+            ModelStep::Elect(node) => self.elect(state, node),
+            ModelStep::Crash(node) => self.crash(state, node),
+            ModelStep::Restart { node, is_proven } => self.restart(state, node, is_proven),
+            ModelStep::Partition(node) => self.partition(state, node),
+            ModelStep::Heal(node) => self.heal(state, node),
+            ModelStep::Fence(node) => self.fence(state, node),
+            ModelStep::Reopen(node) => self.reopen(state, node),
         }
     }
 }

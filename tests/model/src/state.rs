@@ -4,24 +4,24 @@ use std::collections::BTreeSet;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use leasehold_core::id::{AllotmentId, CheckoutId, Epoch, NodeId, PoolId};
-use leasehold_core::ledger::{AllotmentState, FrozenLease, Ledger, Replica};
+use leasehold_core::id::{AllocationId, CheckoutId, Epoch, NodeId, PoolId};
+use leasehold_core::ledger::{AllocationState, FrozenLease, Ledger, Replica};
 
-use crate::bounds::Budget;
-use crate::clocks::{AGE_MAX, Age, TIMINGS, noted_at};
+use crate::bounds::EventBudget;
+use crate::clocks::{Age, MAX_AGE, TIMINGS, applied_at};
 
 /// The index of a node. Its node id is higher by one.
-pub(crate) type Node = usize;
+pub(crate) type ModelNodeIndex = usize;
 pub(crate) type EngineIndex = usize;
 
 pub(crate) const NODES: usize = 2;
 pub(crate) const ENGINES: usize = 2;
 
-pub(crate) fn node_id(node: Node) -> NodeId {
+pub(crate) fn node_id(node: ModelNodeIndex) -> NodeId {
     NodeId(node as u64 + 1)
 }
 
-pub(crate) fn place_of(node: NodeId) -> Node {
+pub(crate) fn node_index(node: NodeId) -> ModelNodeIndex {
     usize::from(node == node_id(1))
 }
 
@@ -35,283 +35,291 @@ pub(crate) fn pool_id(pool: PoolIndex) -> PoolId {
     if pool == PRODUCTION { PoolId(0) } else { PoolId(1) }
 }
 
-pub(crate) fn index_of(pool: PoolId) -> PoolIndex {
+pub(crate) fn pool_index(pool: PoolId) -> PoolIndex {
     if pool == pool_id(PRODUCTION) { PRODUCTION } else { BACKUP }
 }
 
 #[derive(Clone, Debug)]
-pub struct State {
+pub struct ModelState {
     /// True time. Two states that differ only in this count as one.
     pub(crate) tick: u32,
     /// The committed log, with the times of its entries. It is the replica of a third voter, which
     /// never leads.
-    pub(crate) truth: Arc<Replica>,
+    pub(crate) committed: Arc<Replica>,
     /// The ledger and the notes of each node. `None` while the node is down or cut off: after that,
     /// it starts from the newest ledger.
     pub(crate) replicas: [Option<Arc<Replica>>; NODES],
-    pub(crate) rest: Rest,
+    pub(crate) actors: ActorStates,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Rest {
-    pub leader: Option<Node>,
+pub(crate) struct ActorStates {
+    pub leader: Option<ModelNodeIndex>,
     /// A former leader that was replaced or is cut off, and does not know that.
-    pub deposed: Option<Node>,
-    pub is_cut: [bool; NODES],
-    pub desks: [Option<Desk>; NODES],
-    pub engines: [Engine; ENGINES],
-    pub wire: BTreeSet<Message>,
-    pub budget: Budget,
-    /// Whether a desk has covered a checkout that it had handed over. Then the checkout has one
-    /// more unit of that allotment.
-    pub is_covered_where_it_left: bool,
+    pub deposed: Option<ModelNodeIndex>,
+    pub is_partitioned: [bool; NODES],
+    pub grantors: [Option<ModelGrantor>; NODES],
+    pub engines: [ModelEngine; ENGINES],
+    pub in_flight: BTreeSet<ModelMessage>,
+    pub budget: EventBudget,
+    /// Whether a grantor has covered a checkout that it had handed over. Then the checkout has one
+    /// more unit of that allocation.
+    pub has_substituted_at_source: bool,
     /// Whether a command changed something when it was applied a second time at once.
     pub is_repeat_applied: bool,
     /// Whether a number of the ledger that may only rise was lowered.
-    pub went_back: bool,
+    pub has_regressed: bool,
 }
 
-/// A simplified desk. Each checkout has one unit.
+/// A simplified grantor. Each checkout has one unit.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Desk {
+pub(crate) struct ModelGrantor {
     pub epoch: Epoch,
     pub last_seq: u64,
     /// Heartbeats without an answer: the number of each, and how long ago it was sent.
-    pub beats: Vec<(u64, Age)>,
-    /// How long ago the newest acknowledged heartbeat was sent. The desk's right to grant depends
+    pub unacked_heartbeats: Vec<(u64, Age)>,
+    /// How long ago the newest acknowledged heartbeat was sent. The grantor's right to grant depends
     /// on it.
-    pub right: Age,
-    /// For each pool, the open allotment and its units, as far as the desk knows.
-    pub tills: [Option<(AllotmentId, u64)>; POOLS],
-    pub book: Vec<Entry>,
-    pub claims: Vec<Claim>,
+    pub lease_age: Age,
+    /// For each pool, the open allocation and its units, as far as the grantor knows.
+    pub pool_balances: [Option<(AllocationId, u64)>; POOLS],
+    pub checkouts: Vec<ModelCheckout>,
+    pub moves: Vec<ModelMove>,
     pub operation: u64,
     /// Whether an operation is in progress.
-    pub is_operating: bool,
-    /// Allotments that arrived for checkouts which were covered before, and how long ago they
+    pub has_operation_in_flight: bool,
+    /// Allocations that arrived for checkouts which were covered before, and how long ago they
     /// arrived.
-    pub superseded: Vec<(AllotmentId, Age)>,
+    pub superseded: Vec<(AllocationId, Age)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Entry {
+pub(crate) struct ModelCheckout {
     pub checkout: CheckoutId,
     pub pool: PoolIndex,
-    pub allotment: AllotmentId,
+    pub allocation: AllocationId,
     /// How long ago the checkout was granted or renewed.
     pub age: Age,
-    /// Whether the desk has asked the ledger to move the checkout.
+    /// Whether the grantor has asked the ledger to move the checkout.
     pub is_departing: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Claim {
+pub(crate) struct ModelMove {
     pub engine: EngineIndex,
-    pub receipt: Receipt,
-    pub phase: Phase,
+    pub receipt: ModelReceipt,
+    pub phase: ModelMovePhase,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Phase {
-    ToAsk,
-    Asked,
+pub(crate) enum ModelMovePhase {
+    Pending,
+    Requested,
     /// The checkout runs at another node. Either that node hands it over, or free units cover it.
     HandingOver,
     Arriving,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Receipt {
+pub struct ModelReceipt {
     pub checkout: CheckoutId,
-    pub node: Node,
+    pub node: ModelNodeIndex,
     pub epoch: Epoch,
     pub pool: PoolIndex,
-    pub allotment: AllotmentId,
+    pub allocation: AllocationId,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Engine {
+pub(crate) enum ModelEngine {
     Idle,
     /// `age`: how long ago the engine sent its request.
-    Asking {
+    Requesting {
         age: Age,
     },
     /// `age`: how long ago the engine sent the request that was answered. `asked`: how long ago it
     /// sent the one in progress.
-    Held {
-        receipt: Receipt,
+    Licensed {
+        receipt: ModelReceipt,
         age: Age,
-        asked: Option<Age>,
+        request_age: Option<Age>,
     },
     Done,
 }
 
 /// A message that was sent. It arrives at any later time, or never.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Message {
-    Beat {
-        node: Node,
+pub enum ModelMessage {
+    Heartbeat {
+        node: ModelNodeIndex,
         epoch: Epoch,
         seq: u64,
     },
-    /// `gone` lists allotments that the node still relies on, although they were frozen while it
+    /// `gone` lists allocations that the node still relies on, although they were frozen while it
     /// was isolated.
     Acknowledged {
-        node: Node,
+        node: ModelNodeIndex,
         epoch: Epoch,
         seq: u64,
-        gone: Vec<AllotmentId>,
+        lost_allocations: Vec<AllocationId>,
     },
     /// The leader has proposed a freeze.
     Freeze {
-        node: Node,
+        node: ModelNodeIndex,
         epoch: Epoch,
         seq: u64,
         silent_ms: u64,
     },
     Reclaim {
-        node: Node,
+        node: ModelNodeIndex,
         epoch: Epoch,
         operation: u64,
-        receipt: Receipt,
+        receipt: ModelReceipt,
     },
     HandOver {
-        node: Node,
+        node: ModelNodeIndex,
         epoch: Epoch,
         operation: u64,
-        receipt: Receipt,
-        to: Node,
+        receipt: ModelReceipt,
+        to: ModelNodeIndex,
     },
     Granted {
         engine: EngineIndex,
-        receipt: Receipt,
+        receipt: ModelReceipt,
     },
     Renewed {
         engine: EngineIndex,
-        receipt: Receipt,
+        receipt: ModelReceipt,
     },
 }
 
-impl Desk {
+impl ModelGrantor {
     pub(crate) fn open(epoch: Epoch) -> Self {
         Self {
             epoch,
             last_seq: 0,
-            beats: Vec::new(),
-            right: AGE_MAX,
-            tills: [None; POOLS],
-            book: Vec::new(),
-            claims: Vec::new(),
+            unacked_heartbeats: Vec::new(),
+            lease_age: MAX_AGE,
+            pool_balances: [None; POOLS],
+            checkouts: Vec::new(),
+            moves: Vec::new(),
             operation: 0,
-            is_operating: false,
+            has_operation_in_flight: false,
             superseded: Vec::new(),
         }
     }
 
-    pub(crate) fn free(&self, pool: PoolIndex) -> u64 {
-        let Some((till, units)) = self.tills[pool] else { return 0 };
-        let lent = self.book.iter().filter(|entry| entry.allotment == till).count() as u64;
+    pub(crate) fn free_units(&self, pool: PoolIndex) -> u64 {
+        let Some((till, units)) = self.pool_balances[pool] else { return 0 };
+        let lent = self.checkouts.iter().filter(|entry| entry.allocation == till).count() as u64;
         units.saturating_sub(lent)
     }
 
-    pub(crate) fn entry(&mut self, checkout: CheckoutId) -> Option<&mut Entry> {
-        self.book.iter_mut().find(|entry| entry.checkout == checkout)
+    pub(crate) fn checkout_mut(&mut self, checkout: CheckoutId) -> Option<&mut ModelCheckout> {
+        self.checkouts.iter_mut().find(|entry| entry.checkout == checkout)
     }
 
     /// Whether units of `allotment` are free as soon as their checkout has ended.
-    pub(crate) fn is_open(&self, allotment: AllotmentId) -> bool {
-        self.tills.iter().flatten().any(|(till, _)| *till == allotment)
+    pub(crate) fn is_open(&self, allocation: AllocationId) -> bool {
+        self.pool_balances.iter().flatten().any(|(till, _)| *till == allocation)
     }
 
-    /// Whether the desk relies on having units of this allotment.
-    pub(crate) fn has_units_of(&self, allotment: AllotmentId) -> bool {
-        let mut tills = self.tills.iter().flatten();
-        tills.any(|(till, units)| *till == allotment && *units > 0)
-            || self.book.iter().any(|entry| entry.allotment == allotment)
+    /// Whether the grantor relies on having units of this allocation.
+    pub(crate) fn has_units_of(&self, allocation: AllocationId) -> bool {
+        let mut tills = self.pool_balances.iter().flatten();
+        tills.any(|(till, units)| *till == allocation && *units > 0)
+            || self.checkouts.iter().any(|entry| entry.allocation == allocation)
     }
 
-    pub(crate) fn knows(&self, checkout: CheckoutId) -> bool {
-        self.book.iter().any(|entry| entry.checkout == checkout)
+    pub(crate) fn has_checkout(&self, checkout: CheckoutId) -> bool {
+        self.checkouts.iter().any(|entry| entry.checkout == checkout)
     }
 }
 
-impl Engine {
-    pub(crate) fn held(&self) -> Option<Receipt> {
+impl ModelEngine {
+    pub(crate) fn receipt(&self) -> Option<ModelReceipt> {
         match self {
-            Engine::Held { receipt, .. } => Some(*receipt),
-            Engine::Idle | Engine::Asking { .. } | Engine::Done => None,
+            ModelEngine::Licensed { receipt, .. } => Some(*receipt),
+            ModelEngine::Idle | ModelEngine::Requesting { .. } | ModelEngine::Done => None,
         }
     }
 }
 
-impl State {
+impl ModelState {
     pub(crate) fn ledger(&self) -> &Ledger {
-        &self.truth.ledger
+        &self.committed.ledger
     }
 
     /// Whether `epoch` is the live lease of `node`.
-    pub(crate) fn is_leased(&self, node: Node, epoch: Epoch) -> bool {
+    pub(crate) fn is_leased(&self, node: ModelNodeIndex, epoch: Epoch) -> bool {
         let lease = self.ledger().node(node_id(node)).and_then(|node| node.lease.as_ref());
         lease.is_some_and(|lease| lease.live && lease.epoch == epoch)
     }
 
-    pub(crate) fn has_same_truth(&self, other: &Self) -> bool {
-        self.digest(&self.truth) == other.digest(&other.truth)
+    pub(crate) fn has_same_committed_state(&self, other: &Self) -> bool {
+        self.digest(&self.committed) == other.digest(&other.committed)
     }
 
-    /// The node's desk, if its lease still has this epoch.
-    pub(crate) fn desk_of(&mut self, node: Node, epoch: Epoch) -> Option<&mut Desk> {
-        self.rest.desks[node].as_mut().filter(|desk| desk.epoch == epoch)
+    /// The node's grantor, if its lease still has this epoch.
+    pub(crate) fn grantor_in_epoch(
+        &mut self,
+        node: ModelNodeIndex,
+        epoch: Epoch,
+    ) -> Option<&mut ModelGrantor> {
+        self.actors.grantors[node].as_mut().filter(|grantor| grantor.epoch == epoch)
     }
 
     /// The parts of a replica that can make a difference later. Moments are given as ages.
     fn digest(&self, replica: &Replica) -> Vec<u64> {
         let ledger = &replica.ledger;
-        let now = noted_at(self.tick);
+        let now = applied_at(self.tick);
         let mut digest = Vec::with_capacity(64);
         digest.extend(ledger.pools().values().map(|pool| pool.reserve.cast_unsigned()));
         for (node, lease) in ledger.leases() {
-            let noted = replica.notes.beat(node, lease.epoch).map(|(_, at)| now.since(at));
-            let waited = noted.map_or(u64::MAX, |ms| ms.min(ledger.longest_promise_ms(node)));
+            let noted = replica
+                .applied_times
+                .last_heartbeat(node, lease.epoch)
+                .map(|(_, at)| now.since(at));
+            let waited = noted.map_or(u64::MAX, |ms| ms.min(ledger.max_grant_window_ms(node)));
             let seen = [node.0, lease.epoch.0, lease.seq, u64::from(lease.live), lease.operation];
             digest.extend(seen);
-            let is_alone = u64::from(lease.is_alone);
-            digest.extend([u64::from(lease.process.0[0]), is_alone, waited]);
+            let is_isolated = u64::from(lease.is_isolated);
+            digest.extend([u64::from(lease.process.0[0]), is_isolated, waited]);
         }
-        for (id, allotment) in ledger.allotments() {
-            let state = match allotment.state {
-                AllotmentState::Live => 0,
-                AllotmentState::Frozen(FrozenLease::Ended) => 1,
-                AllotmentState::Frozen(FrozenLease::MayRun) => 2,
+        for (id, allocation) in ledger.allocations() {
+            let state = match allocation.state {
+                AllocationState::Live => 0,
+                AllocationState::Frozen(FrozenLease::Ended) => 1,
+                AllocationState::Frozen(FrozenLease::MaybeLive) => 2,
             };
-            let bound = allotment.bound.map_or([0, 0], |it| [low(it.checkout), it.origin.0]);
-            let from = replica.notes.frozen(*id);
-            let waited = from.map_or(0, |at| now.since(at).min(TIMINGS.thaw_after_ms()));
+            let bound =
+                allocation.bound.map_or([0, 0], |it| [checkout_low_byte(it.checkout), it.origin.0]);
+            let from = replica.applied_times.frozen_since(*id);
+            let waited = from.map_or(0, |at| now.since(at).min(TIMINGS.unfreeze_after_ms()));
             let ahead = from.map_or(0, |at| at.since(now));
             digest.extend([
                 id.0,
-                allotment.node.0,
-                allotment.epoch.0,
-                allotment.units.get(),
-                allotment.autonomy_ms,
+                allocation.node.0,
+                allocation.epoch.0,
+                allocation.units.get(),
+                allocation.autonomy_ms,
                 state,
             ]);
             digest.extend([bound[0], bound[1], waited, ahead]);
         }
-        // This number separates allotments from moves.
+        // This number separates allocations from moves.
         digest.push(u64::MAX);
-        for ((from, checkout), to) in ledger.moves() {
-            digest.extend([from.0, low(*checkout), to.0]);
+        for ((from, checkout), to) in ledger.forwarding_records() {
+            digest.extend([from.0, checkout_low_byte(*checkout), to.0]);
         }
         digest
     }
 
     /// The digest of the third voter's replica, and those of the nodes that differ from it.
     fn digests(&self) -> (Vec<u64>, [Option<Vec<u64>>; NODES]) {
-        let truth = self.digest(&self.truth);
-        let differing = [0, 1].map(|node: Node| {
+        let truth = self.digest(&self.committed);
+        let differing = [0, 1].map(|node: ModelNodeIndex| {
             let replica = self.replicas[node].as_ref()?;
-            if Arc::ptr_eq(replica, &self.truth) {
+            if Arc::ptr_eq(replica, &self.committed) {
                 return None;
             }
             Some(self.digest(replica)).filter(|digest| *digest != truth)
@@ -320,19 +328,19 @@ impl State {
     }
 }
 
-fn low(checkout: CheckoutId) -> u64 {
+fn checkout_low_byte(checkout: CheckoutId) -> u64 {
     u64::from(checkout.0[15])
 }
 
-impl Hash for State {
+impl Hash for ModelState {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        self.rest.hash(hasher);
+        self.actors.hash(hasher);
         self.digests().hash(hasher);
     }
 }
 
-impl PartialEq for State {
+impl PartialEq for ModelState {
     fn eq(&self, other: &Self) -> bool {
-        self.rest == other.rest && self.digests() == other.digests()
+        self.actors == other.actors && self.digests() == other.digests()
     }
 }

@@ -14,42 +14,42 @@ macro_rules! transitions {
 }
 
 transitions! {
-    BeatSent: "beat sent",
-    BeatApplied: "beat applied",
-    BeatAcknowledged: "beat acknowledged",
+    HeartbeatSent: "beat sent",
+    HeartbeatApplied: "beat applied",
+    HeartbeatAcknowledged: "beat acknowledged",
     LeaseEnded: "lease ended",
-    LeftAlone: "lease ended but for what was promised for longer",
-    HeardAgain: "node that was left alone is heard again",
+    Isolated: "lease ended but for what was promised for longer",
+    Reconnected: "node that was left alone is heard again",
     LeaseEndedByNewLeader: "lease ended after the leader had changed",
     FreezeRefused: "freeze refused, a beat came first",
-    Thawed: "allotments thawed",
+    Unfrozen: "allotments thawed",
     Lapsed: "allotments lapsed",
     Fenced: "node fenced",
     LeaseOpened: "epoch opened anew",
     Drawn: "units drawn",
     Returned: "units returned",
     Granted: "desk granted",
-    GrantedAlone: "desk granted that nobody hears",
+    GrantedIsolated: "desk granted that nobody hears",
     Renewed: "desk renewed",
     CheckedIn: "checked in",
     Expired: "desk let expire",
-    GrantHeard: "engine heard of its grant",
-    RenewalHeard: "engine heard of its renewal",
-    Shown: "receipt shown at another node",
+    GrantReceived: "engine heard of its grant",
+    RenewalReceived: "engine heard of its renewal",
+    ReceiptPresented: "receipt shown at another node",
     Reclaimed: "checkout reclaimed",
     ReclaimedAgain: "checkout reclaimed from the node that had reclaimed it",
     LiveElsewhere: "reclaim while it lives",
     ReclaimRefused: "reclaim refused",
     HandedOver: "checkout handed over",
     HandOverRefused: "hand-over refused",
-    TakenIn: "desk took in a moved checkout",
-    Covered: "desk covered",
-    Forgotten: "moves forgotten",
+    MoveAccepted: "desk took in a moved checkout",
+    Substituted: "desk covered",
+    ForwardingRecordDropped: "moves forgotten",
     Superseded: "covered checkout arrived after all",
     Crashed: "node killed",
     Restarted: "node restarted, predecessor known to be gone",
     RestartedUnproven: "node restarted, predecessor not known to be gone",
-    CutOff: "node cut off",
+    Partitioned: "node cut off",
     Healed: "node heard again",
     LeaderChanged: "leader changed",
     LeaderElected: "leader elected where none was",
@@ -57,15 +57,15 @@ transitions! {
 
 /// The counts of all transitions. All threads of a check share them.
 #[derive(Debug)]
-pub(crate) struct Seen(Vec<AtomicU64>);
+pub(crate) struct TransitionCounts(Vec<AtomicU64>);
 
-impl Default for Seen {
+impl Default for TransitionCounts {
     fn default() -> Self {
         Self(TITLES.iter().map(|_| AtomicU64::new(0)).collect())
     }
 }
 
-impl Seen {
+impl TransitionCounts {
     pub(crate) fn count(&self, transition: Transition) {
         self.0[transition as usize].fetch_add(1, Ordering::Relaxed);
     }

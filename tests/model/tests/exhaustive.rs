@@ -2,20 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_model::{Bounds, Mutation, runner};
+use leasehold_model::{ModelBounds, ModelMutation, runner};
 
 #[test]
 fn no_state_within_the_bounds_breaks_a_rule_and_every_transition_occurs() {
     let mut seen: BTreeMap<&str, u64> = BTreeMap::new();
-    for bounds in Bounds::QUICK {
+    for bounds in ModelBounds::QUICK {
         let checked = runner::check(bounds, None);
         let (states, depth) = (checked.unique_states, checked.depth);
         println!("{}: {states} states, depth {depth}", bounds.name);
-        assert!(checked.broken.is_empty(), "{}: {:#?}", bounds.name, checked.broken);
+        assert!(checked.violations.is_empty(), "{}: {:#?}", bounds.name, checked.violations);
         for (what, times) in checked.transitions {
             *seen.entry(what).or_default() += times;
         }
-        for (what, occurs) in checked.occurs {
+        for (what, occurs) in checked.reached {
             *seen.entry(what).or_default() += u64::from(occurs);
         }
     }
@@ -27,9 +27,9 @@ fn no_state_within_the_bounds_breaks_a_rule_and_every_transition_occurs() {
 
 #[test]
 fn the_checker_refutes_each_model_without_a_rule() {
-    for mutation in Mutation::ALL {
+    for mutation in ModelMutation::ALL {
         let checked = runner::refute(mutation);
-        println!("{mutation:?}: {}", runner::why(&checked));
-        assert!(!checked.broken.is_empty(), "{mutation:?} was not refuted");
+        println!("{mutation:?}: {}", runner::shortest_violation(&checked));
+        assert!(!checked.violations.is_empty(), "{mutation:?} was not refuted");
     }
 }

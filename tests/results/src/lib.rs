@@ -12,7 +12,7 @@ use serde::Serialize;
 
 /// What one layer has shown.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Results {
+pub struct LayerResults {
     pub layer: String,
     /// The command that makes this file again.
     pub command: String,
@@ -32,13 +32,13 @@ pub struct Results {
     pub over_issued_units: u64,
     /// Running calls lost where the design promises that none is.
     pub lost_calls: u64,
-    pub mutations: Vec<Mutation>,
+    pub mutations: Vec<MutationResult>,
     pub not_covered: Vec<String>,
 }
 
 /// A rule that was removed on purpose.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Mutation {
+pub struct MutationResult {
     pub name: String,
     pub caught: bool,
     /// Seeds run (or states seen, in the model) until it was caught.
@@ -47,10 +47,10 @@ pub struct Mutation {
     pub by: String,
 }
 
-impl Results {
+impl LayerResults {
     /// An empty result of a run that ends now on this machine.
     #[must_use]
-    pub fn of(layer: &str, command: &str, took: Duration) -> Self {
+    pub fn new(layer: &str, command: &str, took: Duration) -> Self {
         Self {
             layer: layer.to_owned(),
             command: command.to_owned(),

@@ -3,10 +3,10 @@
 use leasehold_core::time::{Moment, Now};
 
 /// True time in microseconds since the run began.
-pub(crate) type Time = u64;
+pub(crate) type TrueTime = u64;
 
-pub(crate) const MS: Time = 1_000;
-pub(crate) const SECOND: Time = 1_000 * MS;
+pub(crate) const MS: TrueTime = 1_000;
+pub(crate) const SECOND: TrueTime = 1_000 * MS;
 
 /// Noon of 2026-11-25 in Unix milliseconds: far from a change of the calendar day.
 const WALL_START_MS: i64 = 1_795_608_000_000;
@@ -19,55 +19,56 @@ const PPM: i64 = 1_000_000;
 pub(crate) struct LocalClock {
     rate_ppm: i64,
     /// The steady clock stands at `base_steady` until `base_true`, then runs.
-    base_true: Time,
-    base_steady: Time,
+    base_true: TrueTime,
+    base_steady: TrueTime,
     wall_offset_ms: i64,
 }
 
 impl LocalClock {
     /// If `rate_ppm` is above zero, the clock is fast. `offset` is what it shows at the start.
-    pub(crate) fn new(rate_ppm: i64, offset: Time) -> Self {
+    pub(crate) fn new(rate_ppm: i64, offset: TrueTime) -> Self {
         Self { rate_ppm, base_true: 0, base_steady: offset, wall_offset_ms: 0 }
     }
 
-    fn steady(&self, at: Time) -> Time {
+    fn steady(&self, at: TrueTime) -> TrueTime {
         let passed = i128::from(at.saturating_sub(self.base_true));
         let counted = passed * i128::from(PPM + self.rate_ppm) / i128::from(PPM);
-        self.base_steady + Time::try_from(counted).unwrap_or(0)
+        self.base_steady + TrueTime::try_from(counted).unwrap_or(0)
     }
 
-    pub(crate) fn moment(&self, at: Time) -> Moment {
+    pub(crate) fn moment(&self, at: TrueTime) -> Moment {
         Moment(self.steady(at) / MS)
     }
 
-    pub(crate) fn now(&self, at: Time) -> Now {
+    pub(crate) fn now(&self, at: TrueTime) -> Now {
         let since_start = i64::try_from(at / MS).unwrap_or(i64::MAX);
         let wall_ms = WALL_START_MS + self.wall_offset_ms + since_start;
         Now { steady: self.moment(at), wall_ms }
     }
 
     /// The first true time at which this clock shows `moment`, but not before `at`.
-    pub(crate) fn when(&self, moment: Moment, at: Time) -> Time {
+    pub(crate) fn true_time_of(&self, moment: Moment, at: TrueTime) -> TrueTime {
         let target = moment.0.saturating_mul(MS);
         let ahead = i128::from(target.saturating_sub(self.base_steady));
         let rate = i128::from(PPM + self.rate_ppm);
         let needed = (ahead * i128::from(PPM) + rate - 1) / rate;
-        let mut when = self.base_true.saturating_add(Time::try_from(needed).unwrap_or(Time::MAX));
+        let mut when =
+            self.base_true.saturating_add(TrueTime::try_from(needed).unwrap_or(TrueTime::MAX));
         // Rounding of the two divisions differs by a microsecond at most.
-        while when < Time::MAX && self.steady(when) < target {
+        while when < TrueTime::MAX && self.steady(when) < target {
             when += 1;
         }
         when.max(at)
     }
 
     /// The steady clock stands still from `at` for `duration`; the wall clock runs on.
-    pub(crate) fn freeze(&mut self, at: Time, duration: Time) {
+    pub(crate) fn freeze(&mut self, at: TrueTime, duration: TrueTime) {
         self.base_steady = self.steady(at);
         self.base_true = at + duration;
     }
 
     /// If the steady clock stands still, it continues at `at`.
-    pub(crate) fn thaw(&mut self, at: Time) {
+    pub(crate) fn unfreeze(&mut self, at: TrueTime) {
         self.base_true = self.base_true.min(at);
     }
 
@@ -85,7 +86,7 @@ mod tests {
         for rate_ppm in [-100_000, -9_999, 0, 7, 10_000, 100_000] {
             let clock = LocalClock::new(rate_ppm, 12_345_678);
             for ms in [12_346, 12_400, 99_999, 1_234_567] {
-                let when = clock.when(Moment(ms), 0);
+                let when = clock.true_time_of(Moment(ms), 0);
                 assert!(clock.moment(when) >= Moment(ms), "{rate_ppm} ppm, {ms} ms");
                 assert!(clock.moment(when - 1) < Moment(ms), "{rate_ppm} ppm, {ms} ms");
             }

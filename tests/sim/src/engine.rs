@@ -4,62 +4,62 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_core::desk::message::{CheckoutItem, FeatureUnits};
+use leasehold_core::grantor::message::{CheckoutItem, FeatureUnits};
 use leasehold_core::id::{ClientId, NodeId, PoolId, RequestId};
 use leasehold_core::limits::WAIT_MS_MAX;
 use leasehold_core::time::Moment;
 
-use crate::clock::{LocalClock, MS, SECOND, Time};
-use crate::event::{CallId, EngineIndex, EngineQuestion, Event, MachineIndex};
-use crate::excuse::Trouble;
+use crate::clock::{LocalClock, MS, SECOND, TrueTime};
+use crate::event::{CallId, EngineIndex, MachineIndex, SimEngineRequest, SimEvent};
 use crate::mutation::Mutation;
-use crate::network::Fate;
-use crate::plan::{CALL_DEADLINE, Class};
-use crate::trace::shown;
-use crate::world::World;
+use crate::network::DeliveryOutcome;
+use crate::plan::{FaultProfile, REQUEST_TIMEOUT};
+use crate::renewal_failures::FailedRenewal;
+use crate::trace::debug_line;
+use crate::world::SimWorld;
 
 #[derive(Debug)]
-pub(crate) struct Engine {
+pub(crate) struct SimEngine {
     pub(crate) clock: LocalClock,
     /// The nodes that the engine can ask. Those of its own site come first.
     pub(crate) nodes: Vec<NodeId>,
     /// For each node: until when the engine avoids it, because it did not answer.
     pub(crate) avoid_until: Vec<Moment>,
-    pub(crate) stage: Stage,
+    pub(crate) stage: EngineStage,
     pub(crate) calls: BTreeMap<CallId, EngineCall>,
     /// Whether the engine gets answers that arrive after the request's deadline.
-    pub(crate) takes_late_answers: bool,
-    pub(crate) wake_at: Option<Time>,
+    pub(crate) accepts_late_responses: bool,
+    pub(crate) wake_at: Option<TrueTime>,
     /// The last checkout that lapsed. Only the mutation `EngineResurrects` uses it.
-    pub(crate) lapsed: Option<Held>,
+    pub(crate) lapsed: Option<LicensedCall>,
     pub(crate) is_done: bool,
     /// Whether the engine renews late. It does so until all faults are healed.
-    pub(crate) is_tardy: bool,
+    pub(crate) renews_late: bool,
     /// When a message from or to the engine was last lost or late.
-    pub(crate) mishap_at: Option<Time>,
+    pub(crate) last_message_fault_at: Option<TrueTime>,
 }
 
 #[derive(Debug)]
-pub(crate) enum Stage {
-    Idle { until: Time },
-    Asking(Asking),
-    Held(Held),
+pub(crate) enum EngineStage {
+    Idle { until: TrueTime },
+    Requesting(CheckoutAttempt),
+    Licensed(LicensedCall),
 }
 
 #[derive(Debug)]
-pub(crate) struct Asking {
+pub(crate) struct CheckoutAttempt {
     pub(crate) item: CheckoutItem,
     pub(crate) node: usize,
     pub(crate) try_at: Moment,
-    pub(crate) give_up_at: Moment,
+    pub(crate) deadline: Moment,
     pub(crate) call: Option<CallId>,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Held {
+pub(crate) struct LicensedCall {
     pub(crate) receipt: Vec<u8>,
     /// Earlier receipts of the same checkout.
-    pub(crate) earlier: Vec<Vec<u8>>,
+    pub(crate) earlier_receipts: Vec<Vec<u8>>,
     /// The units of the receipt. A real engine can't read them.
     pub(crate) units: BTreeMap<PoolId, u64>,
     pub(crate) node: usize,
@@ -67,14 +67,14 @@ pub(crate) struct Held {
     pub(crate) sent: Moment,
     pub(crate) valid_until: Moment,
     /// `valid_until` in true time.
-    pub(crate) valid_until_true: Time,
-    pub(crate) try_at: Moment,
+    pub(crate) valid_until_true: TrueTime,
+    pub(crate) renew_at: Moment,
     /// Whether the current renewal is later than after a third of the lifetime.
     pub(crate) is_late: bool,
     pub(crate) call: Option<CallId>,
-    pub(crate) ends_at: Time,
+    pub(crate) ends_at: TrueTime,
     /// Failed renewals since the last success.
-    pub(crate) troubles: Vec<Trouble>,
+    pub(crate) failed_renewals: Vec<FailedRenewal>,
 }
 
 #[derive(Clone, Debug)]
@@ -82,11 +82,11 @@ pub(crate) struct EngineCall {
     pub(crate) sent: Moment,
     pub(crate) node: usize,
     pub(crate) kind: CallKind,
-    pub(crate) is_over: bool,
+    pub(crate) has_timed_out: bool,
     /// The machine that the request went to, and when it was sent in true time.
     pub(crate) machine: MachineIndex,
-    pub(crate) sent_at: Time,
-    pub(crate) fate: Fate,
+    pub(crate) sent_at: TrueTime,
+    pub(crate) delivery: DeliveryOutcome,
     pub(crate) is_forged: bool,
 }
 
@@ -101,11 +101,11 @@ pub(crate) enum CallKind {
 /// others.
 const AVOID_MS: u64 = 2_000;
 /// How long an engine tries to get a checkout, in addition to the wait that it asks for.
-const PATIENCE_MS: u64 = 3_000;
+const CHECKOUT_TIMEOUT_MS: u64 = 3_000;
 /// How often an engine tries to check in. After that, the checkout expires.
-const CHECKIN_TRIES: u32 = 4;
+const MAX_CHECKIN_ATTEMPTS: u32 = 4;
 
-impl Engine {
+impl SimEngine {
     /// The node to ask after `node`: the next one that the engine does not avoid. If it avoids all,
     /// simply the next one.
     pub(crate) fn node_after(&self, node: usize, moment: Moment) -> usize {
@@ -120,7 +120,7 @@ impl Engine {
     }
 }
 
-impl World {
+impl SimWorld {
     pub(crate) fn engine_moment(&self, engine: EngineIndex) -> Moment {
         self.engines[engine].clock.moment(self.now)
     }
@@ -133,24 +133,26 @@ impl World {
         woken.wake_at = None;
         let moment = woken.clock.moment(self.now);
         match &self.engines[engine].stage {
-            Stage::Idle { until } if *until <= self.now && !self.engines[engine].is_done => {
-                self.start_asking(engine);
+            EngineStage::Idle { until } if *until <= self.now && !self.engines[engine].is_done => {
+                self.start_random_checkout(engine);
             }
-            Stage::Idle { .. } => {}
-            Stage::Asking(asking) if asking.give_up_at <= moment => {
-                self.tally.count("checkout given up");
+            EngineStage::Idle { .. } => {}
+            EngineStage::Requesting(asking) if asking.deadline <= moment => {
+                self.usage_counts.count("checkout given up");
                 self.become_idle(engine);
             }
-            Stage::Asking(asking) if asking.call.is_none() && asking.try_at <= moment => {
+            EngineStage::Requesting(asking) if asking.call.is_none() && asking.try_at <= moment => {
                 self.send_checkout(engine);
             }
-            Stage::Asking(_) => {}
-            Stage::Held(held) if held.valid_until <= moment => self.lapse(engine, "in time"),
-            Stage::Held(held) if held.ends_at <= self.now => self.end_call(engine),
-            Stage::Held(held) if held.call.is_none() && held.try_at <= moment => {
+            EngineStage::Requesting(_) => {}
+            EngineStage::Licensed(held) if held.valid_until <= moment => {
+                self.lapse(engine, "in time")
+            }
+            EngineStage::Licensed(held) if held.ends_at <= self.now => self.end_call(engine),
+            EngineStage::Licensed(held) if held.call.is_none() && held.renew_at <= moment => {
                 self.send_renewal(engine);
             }
-            Stage::Held(_) => {}
+            EngineStage::Licensed(_) => {}
         }
         self.set_engine_wake(engine);
     }
@@ -160,83 +162,87 @@ impl World {
         let set = &mut self.engines[engine];
         let clock = &set.clock;
         let at = match &set.stage {
-            Stage::Idle { .. } if set.is_done => return,
-            Stage::Idle { until } => *until,
-            Stage::Asking(asking) => {
-                let try_at = if asking.call.is_none() { asking.try_at } else { asking.give_up_at };
-                clock.when(try_at.min(asking.give_up_at), now)
+            EngineStage::Idle { .. } if set.is_done => return,
+            EngineStage::Idle { until } => *until,
+            EngineStage::Requesting(asking) => {
+                let try_at = if asking.call.is_none() { asking.try_at } else { asking.deadline };
+                clock.true_time_of(try_at.min(asking.deadline), now)
             }
-            Stage::Held(held) => {
-                let try_at = if held.call.is_none() { held.try_at } else { held.valid_until };
-                clock.when(try_at.min(held.valid_until), now).min(held.ends_at)
+            EngineStage::Licensed(held) => {
+                let try_at = if held.call.is_none() { held.renew_at } else { held.valid_until };
+                clock.true_time_of(try_at.min(held.valid_until), now).min(held.ends_at)
             }
         };
         let at = at.max(now + MS / 4);
         if set.wake_at.is_none_or(|set_at| set_at <= now || set_at > at) {
             set.wake_at = Some(at);
-            self.queue.push(at, Event::EngineWake { engine });
+            self.queue.push(at, SimEvent::EngineWake { engine });
         }
     }
 
     pub(crate) fn become_idle(&mut self, engine: EngineIndex) {
         let lease = self.plan.timings.lease_ms * MS;
-        let until = self.now + self.dice.between(10 * MS, lease);
-        self.engines[engine].stage = Stage::Idle { until };
+        let until = self.now + self.rng.between(10 * MS, lease);
+        self.engines[engine].stage = EngineStage::Idle { until };
     }
 
-    fn start_asking(&mut self, engine: EngineIndex) {
+    fn start_random_checkout(&mut self, engine: EngineIndex) {
         let features = self.features.clone();
         let mut lines: Vec<FeatureUnits> = Vec::new();
-        for _ in 0..self.dice.between(1, 3) {
-            let mut feature = &features[self.dice.index(features.len())];
-            if self.dice.chance(20) {
-                feature = &self.denied_features[self.dice.index(self.denied_features.len())];
+        for _ in 0..self.rng.between(1, 3) {
+            let mut feature = &features[self.rng.index(features.len())];
+            if self.rng.chance(20) {
+                feature = &self.denied_features[self.rng.index(self.denied_features.len())];
             }
             if lines.iter().all(|line| line.feature != *feature) {
-                let units = if self.dice.chance(150) { 2 } else { 1 };
+                let units = if self.rng.chance(150) { 2 } else { 1 };
                 lines.push(FeatureUnits { feature: feature.clone(), units });
             }
         }
-        let waits = self.plan.class == Class::Hostile || self.dice.chance(500);
-        let mut wait_ms = if waits { self.dice.below(1_500) } else { 0 };
+        let waits = self.plan.profile == FaultProfile::LongPartitions || self.rng.chance(500);
+        let mut wait_ms = if waits { self.rng.below(1_500) } else { 0 };
         // The wait must end before all faults are healed. Otherwise the units would be in use when
         // the final check expects them to be free.
         let longest_ms = (self.plan.heal_at.saturating_sub(self.now) / MS).min(WAIT_MS_MAX);
         let half_ms = self.plan.timings.checkout_ttl_ms / 2;
-        if self.plan.class == Class::Wild && longest_ms > half_ms && self.dice.chance(30) {
-            self.tally.count("wait of longer than half a lifetime");
-            wait_ms = self.dice.between(half_ms, longest_ms);
+        if self.plan.profile == FaultProfile::Overlapping
+            && longest_ms > half_ms
+            && self.rng.chance(30)
+        {
+            self.usage_counts.count("wait of longer than half a lifetime");
+            wait_ms = self.rng.between(half_ms, longest_ms);
         }
-        if self.dice.chance(100) {
-            wait_ms = self.dice.between(1_500, 9_000).min(longest_ms);
+        if self.rng.chance(100) {
+            wait_ms = self.rng.between(1_500, 9_000).min(longest_ms);
         }
-        let engine_build = self.dice.chance(10).then_some(self.late_build);
-        let request = RequestId(self.dice.bytes16());
+        let engine_build = self.rng.chance(10).then_some(self.unmaintained_build);
+        let request = RequestId(self.rng.bytes16());
         let client = ClientId(engine as u64);
         let item = CheckoutItem { request, client, lines, wait_ms, engine_build };
-        self.ask_for(engine, item, 0);
+        self.start_checkout(engine, item, 0);
     }
 
-    pub(crate) fn ask_for(&mut self, engine: EngineIndex, item: CheckoutItem, node: usize) {
+    pub(crate) fn start_checkout(&mut self, engine: EngineIndex, item: CheckoutItem, node: usize) {
         let moment = self.engine_moment(engine);
-        let give_up_at = moment + item.wait_ms + PATIENCE_MS;
-        let asking = Asking { item, node, try_at: moment, give_up_at, call: None };
-        self.engines[engine].stage = Stage::Asking(asking);
+        let give_up_at = moment + item.wait_ms + CHECKOUT_TIMEOUT_MS;
+        let asking =
+            CheckoutAttempt { item, node, try_at: moment, deadline: give_up_at, call: None };
+        self.engines[engine].stage = EngineStage::Requesting(asking);
         self.send_checkout(engine);
     }
 
     fn send_checkout(&mut self, engine: EngineIndex) {
-        let Stage::Asking(asking) = &self.engines[engine].stage else { return };
+        let EngineStage::Requesting(asking) = &self.engines[engine].stage else { return };
         let (mut item, node) = (asking.item.clone(), asking.node);
         if !self.is_healed {
             // Some engines are careless: they use a request id twice, or ask for no feature.
-            match self.dice.below(200) {
+            match self.rng.below(200) {
                 0..=2 => {
-                    self.tally.count("fault request id may be used twice");
+                    self.usage_counts.count("fault request id may be used twice");
                     item.lines[0].units += 1;
                 }
                 3 => {
-                    self.tally.count("fault request for nothing");
+                    self.usage_counts.count("fault request for nothing");
                     item.lines.clear();
                 }
                 _ => {}
@@ -244,31 +250,37 @@ impl World {
         }
         let wait = item.wait_ms * MS;
         let kind = CallKind::Checkout { request: item.request };
-        let call =
-            self.call(engine, node, kind, EngineQuestion::Checkout(item), CALL_DEADLINE + wait);
-        if let Stage::Asking(asking) = &mut self.engines[engine].stage {
+        let call = self.send_engine_request(
+            engine,
+            node,
+            kind,
+            SimEngineRequest::Checkout(item),
+            REQUEST_TIMEOUT + wait,
+        );
+        if let EngineStage::Requesting(asking) = &mut self.engines[engine].stage {
             asking.call = Some(call);
         }
     }
 
     fn send_renewal(&mut self, engine: EngineIndex) {
         let moment = self.engine_moment(engine);
-        let Stage::Held(held) = &self.engines[engine].stage else { return };
+        let EngineStage::Licensed(held) = &self.engines[engine].stage else { return };
         let (mut receipt, node) = (held.receipt.clone(), held.node);
         let age_ms = moment.since(held.sent);
         let kind = CallKind::Renew { receipt: receipt.clone() };
-        let is_forged = !self.is_healed && self.plan.class == Class::Wild && self.dice.chance(3);
+        let is_forged =
+            !self.is_healed && self.plan.profile == FaultProfile::Overlapping && self.rng.chance(3);
         if is_forged {
-            self.tally.count("fault receipt forged");
+            self.usage_counts.count("fault receipt forged");
             let last = receipt.len() - 1;
             receipt[last] ^= 1;
         }
-        let asked = EngineQuestion::Renew { receipt, age_ms };
-        let call = self.call(engine, node, kind, asked, CALL_DEADLINE);
+        let asked = SimEngineRequest::Renew { receipt, age_ms };
+        let call = self.send_engine_request(engine, node, kind, asked, REQUEST_TIMEOUT);
         if let Some(call) = self.engines[engine].calls.get_mut(&call) {
             call.is_forged = is_forged;
         }
-        if let Stage::Held(held) = &mut self.engines[engine].stage {
+        if let EngineStage::Licensed(held) = &mut self.engines[engine].stage {
             held.call = Some(call);
         }
     }
@@ -280,37 +292,45 @@ impl World {
         node: usize,
         tries: u32,
     ) {
-        if tries >= CHECKIN_TRIES {
+        if tries >= MAX_CHECKIN_ATTEMPTS {
             return;
         }
         let kind = CallKind::Checkin { receipt: receipt.clone(), tries };
-        self.call(engine, node, kind, EngineQuestion::Checkin { receipt }, CALL_DEADLINE);
+        self.send_engine_request(
+            engine,
+            node,
+            kind,
+            SimEngineRequest::Checkin { receipt },
+            REQUEST_TIMEOUT,
+        );
     }
 
-    fn call(
+    fn send_engine_request(
         &mut self,
         engine: EngineIndex,
         node: usize,
         kind: CallKind,
-        asked: EngineQuestion,
-        deadline: Time,
+        asked: SimEngineRequest,
+        deadline: TrueTime,
     ) -> CallId {
-        let call = self.new_call();
+        let call = self.next_call_id();
         let at = self.engines[engine].nodes[node];
-        self.trace(|| format!("engine {engine} asks node {at}, call {call}: {}", shown(&asked)));
+        self.trace(|| {
+            format!("engine {engine} asks node {at}, call {call}: {}", debug_line(&asked))
+        });
         let machine = self.machine_for(engine, node);
         let made = EngineCall {
             sent: self.engine_moment(engine),
             node,
             kind,
-            is_over: false,
+            has_timed_out: false,
             machine,
             sent_at: self.now,
-            fate: Fate::Delivered,
+            delivery: DeliveryOutcome::Delivered,
             is_forged: false,
         };
         self.engines[engine].calls.insert(call, made);
-        self.queue.push(self.now + deadline, Event::EngineCallOver { engine, call });
+        self.queue.push(self.now + deadline, SimEvent::EngineTimeout { engine, call });
         self.send_to_machine(engine, machine, call, asked);
         call
     }
@@ -318,20 +338,21 @@ impl World {
     /// Ends the call of this checkout, and checks in. Some engines fail to check in, or do it twice
     /// or at another node.
     fn end_call(&mut self, engine: EngineIndex) {
-        let idle = Stage::Idle { until: self.now + self.dice.below(SECOND) };
-        let Stage::Held(held) = std::mem::replace(&mut self.engines[engine].stage, idle) else {
+        let idle = EngineStage::Idle { until: self.now + self.rng.below(SECOND) };
+        let EngineStage::Licensed(held) = std::mem::replace(&mut self.engines[engine].stage, idle)
+        else {
             return;
         };
         self.trace(|| format!("engine {engine} ends its call"));
-        match self.dice.below(20) {
-            0 => self.tally.count("fault engine gone without check-in"),
+        match self.rng.below(20) {
+            0 => self.usage_counts.count("fault engine gone without check-in"),
             1 => {
-                self.tally.count("fault check-in sent twice");
+                self.usage_counts.count("fault check-in sent twice");
                 self.check_in(engine, held.receipt.clone(), held.node, 0);
                 self.check_in(engine, held.receipt, held.node, 0);
             }
             2 => {
-                self.tally.count("fault check-in at another node");
+                self.usage_counts.count("fault check-in at another node");
                 let other = (held.node + 1) % self.engines[engine].nodes.len();
                 self.check_in(engine, held.receipt, other, 0);
             }
@@ -342,11 +363,11 @@ impl World {
     /// Restarts an engine. It forgets its checkout and its requests, so it ignores the answers.
     pub(crate) fn crash_engine(&mut self, engine: EngineIndex) {
         let name = match &self.engines[engine].stage {
-            Stage::Idle { .. } => "fault engine crashed, idle",
-            Stage::Asking(_) => "fault engine crashed, asking",
-            Stage::Held(_) => "fault engine crashed, in a call",
+            EngineStage::Idle { .. } => "fault engine crashed, idle",
+            EngineStage::Requesting(_) => "fault engine crashed, asking",
+            EngineStage::Licensed(_) => "fault engine crashed, in a call",
         };
-        self.tally.count(name);
+        self.usage_counts.count(name);
         self.engines[engine].calls.clear();
         self.become_idle(engine);
         self.set_engine_wake(engine);
@@ -354,12 +375,12 @@ impl World {
 
     /// Handles a license that ends during a call. That counts as a lost call.
     pub(crate) fn lapse(&mut self, engine: EngineIndex, cause: &str) {
-        let Stage::Held(held) = &self.engines[engine].stage else { return };
+        let EngineStage::Licensed(held) = &self.engines[engine].stage else { return };
         let held = held.clone();
         self.trace(|| format!("engine {engine} lost its call: {cause}"));
-        self.count_loss(engine, &held, cause);
-        let until = self.now + self.dice.below(SECOND);
-        self.engines[engine].stage = Stage::Idle { until };
+        self.record_lost_call(engine, &held, cause);
+        let until = self.now + self.rng.below(SECOND);
+        self.engines[engine].stage = EngineStage::Idle { until };
         self.check_in(engine, held.receipt.clone(), held.node, 0);
         if self.mutation == Some(Mutation::EngineResurrects) {
             self.engines[engine].lapsed = Some(held);

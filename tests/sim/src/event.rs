@@ -4,12 +4,14 @@
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
-use leasehold_core::desk::message::{CheckoutItem, Denial, Operation, Recall, Reply};
+use leasehold_core::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
+use leasehold_core::grantor::message::{
+    CheckoutItem, Denial, LedgerOperation, PeerResponse, Recall,
+};
 use leasehold_core::id::{NodeId, PoolId};
-use leasehold_core::steward::message::{BeatRequest, OpenRequest};
 
-use crate::clock::{MS, Time};
-use crate::fault::Fault;
+use crate::clock::{MS, TrueTime};
+use crate::fault::SimFault;
 
 /// The index of a process in the list of all processes that ever ran.
 pub(crate) type ProcessIndex = usize;
@@ -19,28 +21,28 @@ pub(crate) type EngineIndex = usize;
 pub(crate) type CallId = u64;
 
 #[derive(Clone, Debug)]
-pub(crate) enum Event {
+pub(crate) enum SimEvent {
     /// A message arrives at the process that runs on the machine at this moment.
     AtMachine {
         machine: MachineIndex,
         from: EngineIndex,
-        message: FromEngine,
+        message: EngineEnvelope,
     },
     AtProcess {
         process: ProcessIndex,
-        message: FromPeer,
+        message: SimPeerMessage,
     },
     AtEngine {
         engine: EngineIndex,
         call: CallId,
-        reply: EngineReply,
+        reply: SimEngineResponse,
     },
     /// A process stops waiting for the answer to a call.
-    CallOver {
+    PeerTimeout {
         process: ProcessIndex,
         call: CallId,
     },
-    EngineCallOver {
+    EngineTimeout {
         engine: EngineIndex,
         call: CallId,
     },
@@ -64,8 +66,8 @@ pub(crate) enum Event {
         up_to: usize,
         by_snapshot: bool,
     },
-    /// The desk reads the ledger of its own node.
-    DeskLooks {
+    /// The grantor reads the ledger of its own node.
+    RefreshView {
         process: ProcessIndex,
     },
     /// The proposer learns the outcome of its proposal. `index` is the log entry that was applied,
@@ -76,56 +78,56 @@ pub(crate) enum Event {
         token: u64,
         index: Option<usize>,
     },
-    Fault(Fault),
+    Fault(SimFault),
     Restart {
         machine: MachineIndex,
     },
     /// A drained process gives up its lease and ends.
     Stop {
         process: ProcessIndex,
-        down: Time,
+        downtime: TrueTime,
     },
     /// The older of two machines with one node id stops for good.
     Retire {
         machine: MachineIndex,
     },
-    Probe(Probe),
+    FinalCheck(FinalCheckStep),
 }
 
 /// The steps of the final check, after the last fault.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Probe {
+pub(crate) enum FinalCheckStep {
     /// All faults are healed, and engines make no new checkouts.
     Heal,
     /// Operators undo their orders, such as fences.
-    LetAllIn,
-    /// Checks that all units are accounted for: none is frozen, and desks count only the units that
+    UndoOverrides,
+    /// Checks that all units are accounted for: none is frozen, and grantors count only the units that
     /// engines use.
-    Account,
+    CheckAccounting,
     /// An engine asks for all free units at once.
-    AskForAll {
+    RequestAllFree {
         pass: usize,
     },
-    Judge {
+    CheckAllGranted {
         pass: usize,
     },
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct FromEngine {
+pub(crate) struct EngineEnvelope {
     pub(crate) call: CallId,
-    pub(crate) asked: EngineQuestion,
+    pub(crate) request: SimEngineRequest,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum EngineQuestion {
+pub(crate) enum SimEngineRequest {
     Checkout(CheckoutItem),
     Renew { receipt: Vec<u8>, age_ms: u64 },
     Checkin { receipt: Vec<u8> },
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum EngineReply {
+pub(crate) enum SimEngineResponse {
     Granted {
         receipt: Vec<u8>,
         valid_for_ms: u64,
@@ -141,79 +143,79 @@ pub(crate) enum EngineReply {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum FromPeer {
-    Question { from: ProcessIndex, call: CallId, question: PeerQuestion },
-    Answer { call: CallId, answer: PeerAnswer },
+pub(crate) enum SimPeerMessage {
+    Request { from: ProcessIndex, call: CallId, request: SimPeerRequest },
+    Response { call: CallId, response: SimPeerResponse },
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum PeerQuestion {
-    Open(OpenRequest),
-    Beat(Box<BeatRequest>),
-    Operate { node: NodeId, operation: Operation },
+pub(crate) enum SimPeerRequest {
+    Open(OpenLeaseRequest),
+    Heartbeat(Box<HeartbeatRequest>),
+    Operate { node: NodeId, operation: LedgerOperation },
     HandOver { receipt: Vec<u8>, to: NodeId },
     Recall { recalls: Vec<Recall> },
     Checkin { receipt: Vec<u8> },
 }
 
-impl PeerQuestion {
+impl SimPeerRequest {
     /// How long the real node's peers wait for an answer.
-    pub(crate) fn deadline(&self) -> Time {
+    pub(crate) fn timeout(&self) -> TrueTime {
         match self {
-            PeerQuestion::Open(_) | PeerQuestion::Beat(_) | PeerQuestion::Operate { .. } => {
-                3_000 * MS
-            }
-            PeerQuestion::HandOver { .. } | PeerQuestion::Checkin { .. } => 700 * MS,
-            PeerQuestion::Recall { .. } => 300 * MS,
+            SimPeerRequest::Open(_)
+            | SimPeerRequest::Heartbeat(_)
+            | SimPeerRequest::Operate { .. } => 3_000 * MS,
+            SimPeerRequest::HandOver { .. } | SimPeerRequest::Checkin { .. } => 700 * MS,
+            SimPeerRequest::Recall { .. } => 300 * MS,
         }
     }
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum PeerAnswer {
-    ToDesk(Reply),
+pub(crate) enum SimPeerResponse {
+    ToGrantor(PeerResponse),
     Recalled(Vec<(PoolId, u64)>),
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Queue {
-    heap: BinaryHeap<Scheduled>,
+pub(crate) struct SimEventQueue {
+    heap: BinaryHeap<ScheduledEvent>,
     count: u64,
 }
 
 #[derive(Debug)]
-struct Scheduled {
-    at: Time,
+struct ScheduledEvent {
+    at: TrueTime,
     number: u64,
-    event: Event,
+    event: SimEvent,
 }
 
-impl Queue {
-    pub(crate) fn push(&mut self, at: Time, event: Event) {
+impl SimEventQueue {
+    pub(crate) fn push(&mut self, at: TrueTime, event: SimEvent) {
         self.count += 1;
-        self.heap.push(Scheduled { at, number: self.count, event });
+        self.heap.push(ScheduledEvent { at, number: self.count, event });
     }
 
-    pub(crate) fn pop(&mut self) -> Option<(Time, Event)> {
+    pub(crate) fn pop(&mut self) -> Option<(TrueTime, SimEvent)> {
         self.heap.pop().map(|scheduled| (scheduled.at, scheduled.event))
     }
 }
 
-impl PartialEq for Scheduled {
+impl PartialEq for ScheduledEvent {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other) == Ordering::Equal
     }
 }
 
-impl Eq for Scheduled {}
+impl Eq for ScheduledEvent {}
 
-impl PartialOrd for Scheduled {
+impl PartialOrd for ScheduledEvent {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Scheduled {
+impl Ord for ScheduledEvent {
     /// The order is reversed, because the heap returns the greatest element first.
     fn cmp(&self, other: &Self) -> Ordering {
         (other.at, other.number).cmp(&(self.at, self.number))

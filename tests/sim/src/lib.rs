@@ -1,5 +1,5 @@
 //! A deterministic simulator of a whole cluster with its engines. It drives the real machines of
-//! `core`: ledger, desks and stewards. Everything runs in one thread. Only the simulator knows the
+//! `core`: ledger, grantors and allocators. Everything runs in one thread. Only the simulator knows the
 //! true time.
 //!
 //! The seed determines everything: the cluster, its clocks, its network and its faults. Equal seeds
@@ -11,12 +11,12 @@
 //! | `world`, `event` | the loop and its queue |
 //! | `clock` | true time, and the clocks that machines read |
 //! | `network`, `raft` | messages; an abstract replicated log |
-//! | `process`, `leader`, `wake` | a node: desk, replica and steward |
+//! | `process`, `leader`, `wake` | a node: grantor, replica and allocator |
 //! | `engine`, `answers` | an honest engine |
-//! | `harm`, `probe` | how faults are carried out; the final check after the last fault |
+//! | `fault_injection`, `probe` | how faults are carried out; the final check after the last fault |
 //! | `members`, `market` | changes of the members; entitlements |
 //! | `checks`, `lease_checks` | rules that must hold at any time |
-//! | `excuse`, `health` | faults that may explain a failed renewal |
+//! | `renewal_failures`, `health` | faults that may explain a failed renewal |
 //! | `failover` | operators' orders for sites and backup sets, and when a set must be active |
 //! | `waiters` | waiting requests, which must not be denied idle units |
 //! | `tally`, `known` | how often each kind of event occurred, and all kinds that can occur |
@@ -29,41 +29,44 @@
 //! **Not simulated:** Raft, whose guarantees are assumed; disks; wire formats. Only `crowd` runs
 //! the real SDK. The other engines follow the same rules in code of their own.
 
-mod answers;
 mod checks;
 mod clock;
+mod coverage;
 pub mod crowd;
-mod dice;
 mod engine;
+mod engine_responses;
+mod entitlements;
 mod event;
-mod excuse;
+mod event_counts;
 mod failover;
 mod fault;
-mod forgery;
-mod harm;
+mod fault_injection;
+mod final_check;
 mod health;
-mod known;
 mod leader;
 mod lease_checks;
-mod market;
 mod members;
+mod message_mutations;
 mod metering;
 mod mutation;
 mod network;
 mod plan;
-mod probe;
 mod process;
 mod raft;
+mod renewal_failures;
 pub mod results;
+mod rng;
 mod runner;
-mod tally;
 mod trace;
 pub mod vendor;
 mod waiters;
 mod wake;
 mod world;
 
-pub use known::{missing, unknown};
+pub use coverage::{missing_kinds, unknown_kinds};
+pub use event_counts::EventCounts;
 pub use mutation::Mutation;
-pub use runner::{Report, SEEDS_MAX, Summary, digest, hunt, meter_many, run, run_many, run_traced};
-pub use tally::Tally;
+pub use runner::{
+    MAX_SEEDS, SeedReport, SeedsSummary, digest, find_detecting_seed, run, run_many,
+    run_metering_many, run_traced,
+};

@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_results::{Mutation as Caught, Results};
+use leasehold_results::{LayerResults, MutationResult as Caught};
 
 use crate::clock::SECOND;
-use crate::excuse::LOST;
-use crate::known::kinds;
+use crate::coverage::known_kinds;
+use crate::final_check::LOST_TO_ONE_FAULT;
 use crate::mutation::Mutation;
-use crate::probe::LOST_TO_ONE_FAULT;
-use crate::runner::{Report, SEEDS_MAX, Summary};
+use crate::renewal_failures::LOST_CALL_PREFIX;
+use crate::runner::{MAX_SEEDS, SeedReport, SeedsSummary};
 use crate::vendor;
 
-const FAULT: &str = "fault ";
+const FAULT_PREFIX: &str = "fault ";
 
 /// The rules that the simulator checks. Each text ends with the moments at which the rule is
 /// checked.
@@ -62,18 +62,18 @@ const NOT_COVERED: [&str; 7] = [
 
 /// The results of the simulation. `begun` has the time, the machine and the version of the run.
 #[must_use]
-pub fn simulation(begun: Results, summary: &Summary) -> Results {
+pub fn simulation(begun: LayerResults, summary: &SeedsSummary) -> LayerResults {
     let mut faults: BTreeMap<String, u64> = BTreeMap::new();
     let mut transitions = faults.clone();
-    let known = kinds().map(|what| (what, 0));
-    let counted = summary.tally.iter().map(|(what, times)| (what.to_owned(), times));
+    let known = known_kinds().map(|what| (what, 0));
+    let counted = summary.usage_counts.iter().map(|(what, times)| (what.to_owned(), times));
     for (what, times) in known.chain(counted) {
-        match what.strip_prefix(FAULT) {
+        match what.strip_prefix(FAULT_PREFIX) {
             Some(fault) => *faults.entry(fault.to_owned()).or_default() += times,
             None => *transitions.entry(what).or_default() += times,
         }
     }
-    Results {
+    LayerResults {
         volume: volume(summary),
         faults,
         transitions,
@@ -88,11 +88,11 @@ pub fn simulation(begun: Results, summary: &Summary) -> Results {
 
 /// The results of the simulation of billed usage.
 #[must_use]
-pub fn metering(begun: Results, summary: &Summary) -> Results {
-    let faults = summary.tally.iter().filter_map(|(what, times)| {
-        Some((what.strip_prefix(FAULT)?.strip_prefix("metering ")?.to_owned(), times))
+pub fn metering(begun: LayerResults, summary: &SeedsSummary) -> LayerResults {
+    let faults = summary.usage_counts.iter().filter_map(|(what, times)| {
+        Some((what.strip_prefix(FAULT_PREFIX)?.strip_prefix("metering ")?.to_owned(), times))
     });
-    Results {
+    LayerResults {
         volume: BTreeMap::from([("seeds".to_owned(), summary.seeds)]),
         faults: faults.collect(),
         checks: METERING_CHECKS.map(str::to_owned).to_vec(),
@@ -105,15 +105,15 @@ pub fn metering(begun: Results, summary: &Summary) -> Results {
 }
 
 #[must_use]
-pub fn vendor(begun: Results, summary: &Summary) -> Results {
-    let faults = summary.tally.iter().filter_map(|(what, times)| {
-        Some((what.strip_prefix(FAULT)?.strip_prefix("vendor ")?.to_owned(), times))
+pub fn vendor(begun: LayerResults, summary: &SeedsSummary) -> LayerResults {
+    let faults = summary.usage_counts.iter().filter_map(|(what, times)| {
+        Some((what.strip_prefix(FAULT_PREFIX)?.strip_prefix("vendor ")?.to_owned(), times))
     });
-    Results {
+    LayerResults {
         volume: BTreeMap::from([
             ("seeds".to_owned(), summary.seeds),
             ("virtual days".to_owned(), summary.seeds * vendor::DAYS),
-            ("replies settled".to_owned(), summary.tally.get("vendor reply settled")),
+            ("replies settled".to_owned(), summary.usage_counts.get("vendor reply settled")),
         ]),
         faults: faults.collect(),
         checks: VENDOR_CHECKS.map(str::to_owned).to_vec(),
@@ -146,41 +146,41 @@ const METERING_CHECKS: [&str; 5] = [
 
 /// Running calls that were lost although the design promises to keep them. Only the violation of a
 /// seed reports such calls.
-fn lost_calls(report: &Report) -> u64 {
+fn lost_calls(report: &SeedReport) -> u64 {
     match report.violation.as_deref() {
-        Some(it) if it.starts_with(LOST_TO_ONE_FAULT) => report.losses.len() as u64,
-        Some(it) if it.starts_with(LOST) => 1,
+        Some(it) if it.starts_with(LOST_TO_ONE_FAULT) => report.lost_calls.len() as u64,
+        Some(it) if it.starts_with(LOST_CALL_PREFIX) => 1,
         Some(_) | None => 0,
     }
 }
 
-fn volume(summary: &Summary) -> BTreeMap<String, u64> {
-    let tally = |what| summary.tally.get(what);
+fn volume(summary: &SeedsSummary) -> BTreeMap<String, u64> {
+    let usage_counts = |what| summary.usage_counts.get(what);
     BTreeMap::from([
         ("seeds".to_owned(), summary.seeds),
-        ("simulated hours".to_owned(), summary.lasted / SECOND / 3_600),
-        ("calls begun".to_owned(), tally("call begun")),
-        ("renewals".to_owned(), tally("renewed")),
+        ("simulated hours".to_owned(), summary.duration / SECOND / 3_600),
+        ("calls begun".to_owned(), usage_counts("call begun")),
+        ("renewals".to_owned(), usage_counts("renewed")),
     ])
 }
 
-/// Which seed noticed each mutation, if one of the first [`SEEDS_MAX`] did.
+/// Which seed noticed each mutation, if one of the first [`MAX_SEEDS`] did.
 #[must_use]
-pub fn mutations(begun: Results, found: &[(Mutation, Option<Report>)]) -> Results {
-    let caught = |(mutation, report): &(Mutation, Option<Report>)| {
+pub fn mutations(begun: LayerResults, found: &[(Mutation, Option<SeedReport>)]) -> LayerResults {
+    let caught = |(mutation, report): &(Mutation, Option<SeedReport>)| {
         let by = report.as_ref().map(|report| {
             format!("seed {}: {}", report.seed, report.violation.as_deref().unwrap_or_default())
         });
         Caught {
             name: mutation.name().to_owned(),
             caught: by.is_some(),
-            seeds: report.as_ref().map_or(SEEDS_MAX, |report| report.seed + 1),
+            seeds: report.as_ref().map_or(MAX_SEEDS, |report| report.seed + 1),
             by: by.unwrap_or_default(),
         }
     };
     let mutations: Vec<Caught> = found.iter().map(caught).collect();
     let seeds = mutations.iter().map(|it| it.seeds).sum();
-    Results {
+    LayerResults {
         volume: BTreeMap::from([("seeds".to_owned(), seeds)]),
         checks: vec![
             "each rule, removed alone, is noticed by a check of the simulation".to_owned(),

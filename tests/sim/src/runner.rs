@@ -10,52 +10,52 @@ use std::thread;
 
 use leasehold_results::revision;
 
-use crate::clock::Time;
+use crate::clock::TrueTime;
+use crate::event_counts::EventCounts;
 use crate::metering;
 use crate::mutation::Mutation;
-use crate::tally::Tally;
-use crate::world::World;
+use crate::world::SimWorld;
 
 /// The result of one seed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Report {
+pub struct SeedReport {
     pub seed: u64,
     /// The first broken rule, if any.
     pub violation: Option<String>,
-    pub tally: Tally,
+    pub usage_counts: EventCounts,
     /// Running calls that ended because no renewal succeeded, each with the reasons.
-    pub losses: Vec<String>,
+    pub lost_calls: Vec<String>,
     /// The most units of a pool in use beyond those lent out.
     pub over_issued: u64,
     /// How long the run lasted in true time, in microseconds.
-    pub lasted: Time,
+    pub duration: TrueTime,
     pub trace: Vec<String>,
 }
 
 /// The results of many seeds.
 #[derive(Clone, Debug, Default)]
-pub struct Summary {
+pub struct SeedsSummary {
     pub seeds: u64,
-    pub tally: Tally,
+    pub usage_counts: EventCounts,
     pub over_issued: u64,
-    pub lasted: Time,
+    pub duration: TrueTime,
     /// The failures, lowest seed first.
-    pub failures: Vec<Report>,
+    pub failures: Vec<SeedReport>,
 }
 
 /// Called after each seed, with its report and the summary of all seeds so far.
-pub(crate) type Progress<'a> = &'a (dyn Fn(&Report, &Summary) + Sync);
+pub(crate) type SeedProgressFn<'a> = &'a (dyn Fn(&SeedReport, &SeedsSummary) + Sync);
 
 /// If this many seeds don't notice a mutation, it has survived. All known mutations need far fewer.
-pub const SEEDS_MAX: u64 = 2_000;
+pub const MAX_SEEDS: u64 = 2_000;
 /// After this many failures, the remaining seeds are not run.
-const FAILURES_MAX: usize = 20;
+const MAX_FAILURES: usize = 20;
 
-impl Report {
+impl SeedReport {
     /// The broken rule, the version, and the command that replays the seed.
     #[must_use]
-    pub fn story(&self) -> String {
-        let Report { seed, violation, .. } = self;
+    pub fn describe_failure(&self) -> String {
+        let SeedReport { seed, violation, .. } = self;
         let violation = violation.as_deref().unwrap_or_default();
         format!(
             "seed {seed} at {}: {violation}\n  replay: cargo run -p leasehold-sim -- --seed {seed} \
@@ -65,12 +65,12 @@ impl Report {
     }
 }
 
-impl Summary {
-    fn add(&mut self, report: &Report) {
+impl SeedsSummary {
+    fn add(&mut self, report: &SeedReport) {
         self.seeds += 1;
-        self.tally.merge(&report.tally);
+        self.usage_counts.merge(&report.usage_counts);
         self.over_issued = self.over_issued.max(report.over_issued);
-        self.lasted += report.lasted;
+        self.duration += report.duration;
         if report.violation.is_some() {
             self.failures.push(report.clone());
             self.failures.sort_by_key(|report| report.seed);
@@ -79,22 +79,22 @@ impl Summary {
 }
 
 #[must_use]
-pub fn run(seed: u64, mutation: Option<Mutation>) -> Report {
+pub fn run(seed: u64, mutation: Option<Mutation>) -> SeedReport {
     run_world(seed, mutation, false)
 }
 
 #[must_use]
-pub fn run_traced(seed: u64, mutation: Option<Mutation>) -> Report {
+pub fn run_traced(seed: u64, mutation: Option<Mutation>) -> SeedReport {
     run_world(seed, mutation, true)
 }
 
-fn run_world(seed: u64, mutation: Option<Mutation>, is_traced: bool) -> Report {
-    let mut world = World::new(seed, mutation, is_traced);
-    let is_of_metering = mutation.is_some_and(Mutation::is_of_metering);
+fn run_world(seed: u64, mutation: Option<Mutation>, is_traced: bool) -> SeedReport {
+    let mut world = SimWorld::new(seed, mutation, is_traced);
+    let is_of_metering = mutation.is_some_and(Mutation::affects_metering);
     // A failed assertion of a machine counts as a violation, too.
     let panicked = catch_unwind(AssertUnwindSafe(|| {
         if is_of_metering || mutation.is_none() {
-            world.violation = metering::run(seed, mutation, &mut world.tally);
+            world.violation = metering::run(seed, mutation, &mut world.usage_counts);
         }
         if !is_of_metering && world.violation.is_none() {
             world.run();
@@ -108,46 +108,46 @@ fn run_world(seed: u64, mutation: Option<Mutation>, is_traced: bool) -> Report {
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
         format!("panic: {}", text.unwrap_or_default())
     });
-    Report {
+    SeedReport {
         seed,
         violation: panicked.or(world.violation),
-        tally: world.tally,
-        losses: world.losses.into_iter().map(|loss| loss.story).collect(),
+        usage_counts: world.usage_counts,
+        lost_calls: world.lost_calls.into_iter().map(|loss| loss.description).collect(),
         over_issued: world.over_issued,
-        lasted: world.now,
-        trace: world.lines.unwrap_or_default(),
+        duration: world.now,
+        trace: world.trace_lines.unwrap_or_default(),
     }
 }
 
 /// Runs seeds in turn, on all cores.
 #[must_use]
-pub fn run_many(seeds: Range<u64>, on_progress: Progress<'_>) -> Summary {
+pub fn run_many(seeds: Range<u64>, on_progress: SeedProgressFn<'_>) -> SeedsSummary {
     run_each(seeds, |seed| run(seed, None), on_progress)
 }
 
 /// Runs only the simulation of billed usage, on all cores.
 #[must_use]
-pub fn meter_many(seeds: Range<u64>, on_progress: Progress<'_>) -> Summary {
+pub fn run_metering_many(seeds: Range<u64>, on_progress: SeedProgressFn<'_>) -> SeedsSummary {
     let meter = |seed| {
-        let mut tally = Tally::default();
-        let violation = metering::run(seed, None, &mut tally);
-        Report { seed, violation, tally, ..Report::default() }
+        let mut usage_counts = EventCounts::default();
+        let violation = metering::run(seed, None, &mut usage_counts);
+        SeedReport { seed, violation, usage_counts, ..SeedReport::default() }
     };
     run_each(seeds, meter, on_progress)
 }
 
 pub(crate) fn run_each(
     seeds: Range<u64>,
-    run: impl Fn(u64) -> Report + Sync,
-    on_progress: Progress<'_>,
-) -> Summary {
-    let summary = Mutex::new(Summary::default());
+    run: impl Fn(u64) -> SeedReport + Sync,
+    on_progress: SeedProgressFn<'_>,
+) -> SeedsSummary {
+    let summary = Mutex::new(SeedsSummary::default());
     on_all_cores(seeds, |seed| {
         let report = run(seed);
         let mut summary = summary.lock().unwrap_or_else(PoisonError::into_inner);
         summary.add(&report);
         on_progress(&report, &summary);
-        summary.failures.len() < FAILURES_MAX
+        summary.failures.len() < MAX_FAILURES
     });
     summary.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
@@ -188,8 +188,8 @@ fn on_all_cores(seeds: Range<u64>, work: impl Fn(u64) -> bool + Sync) {
     });
 }
 
-/// Runs seeds in turn, at most [`SEEDS_MAX`], until one of them notices that a rule is missing.
+/// Runs seeds in turn, at most [`MAX_SEEDS`], until one of them notices that a rule is missing.
 #[must_use]
-pub fn hunt(mutation: Mutation) -> Option<Report> {
-    (0..SEEDS_MAX).map(|seed| run(seed, Some(mutation))).find(|report| report.violation.is_some())
+pub fn find_detecting_seed(mutation: Mutation) -> Option<SeedReport> {
+    (0..MAX_SEEDS).map(|seed| run(seed, Some(mutation))).find(|report| report.violation.is_some())
 }

@@ -3,30 +3,30 @@
 use leasehold_core::time::Moment;
 
 use crate::clock::MS;
-use crate::event::{Event, ProcessIndex};
-use crate::world::{Unseen, World};
+use crate::event::{ProcessIndex, SimEvent};
+use crate::world::{SimWorld, UnobservedClockFaults};
 
-/// If a desk asks to be woken again at once this often in a row, it is in a busy loop.
-const IDLE_WAKES_MAX: u32 = 50;
+/// If a grantor asks to be woken again at once this often in a row, it is in a busy loop.
+const MAX_IDLE_WAKES: u32 = 50;
 
-impl World {
+impl SimWorld {
     pub(crate) fn set_wake(&mut self, process: ProcessIndex) {
         let now = self.now;
         let machine = self.processes[process].machine;
         let asked = &mut self.processes[process];
-        let mut moment = asked.desk.next_wake();
-        if let Some(lead) = &asked.lead {
-            moment = moment.min(lead.steward.next_wake());
+        let mut moment = asked.grantor.next_wake();
+        if let Some(lead) = &asked.leader_state {
+            moment = moment.min(lead.allocator.next_wake());
         }
         if moment == Moment(u64::MAX) {
-            // A retired desk has nothing more to do.
+            // A retired grantor has nothing more to do.
             return;
         }
         // Timers have a resolution of a millisecond.
-        let at = self.machines[machine].clock.when(moment, now).max(now + MS);
+        let at = self.machines[machine].clock.true_time_of(moment, now).max(now + MS);
         if asked.wake_at.is_none_or(|set| set <= now || set > at) {
             asked.wake_at = Some(at);
-            self.queue.push(at, Event::ProcessWake { process });
+            self.queue.push(at, SimEvent::ProcessWake { process });
         }
     }
 
@@ -39,36 +39,40 @@ impl World {
         }
         woken.wake_at = None;
         let mut is_ticked = false;
-        if woken.desk.next_wake() <= now.steady {
-            woken.desk.on_tick(now);
-            self.machines[woken.machine].unseen = Unseen::default();
-            let is_idle = woken.desk.next_wake() <= now.steady;
+        if woken.grantor.next_wake() <= now.steady {
+            woken.grantor.on_tick(now);
+            self.machines[woken.machine].clock_faults = UnobservedClockFaults::default();
+            let is_idle = woken.grantor.next_wake() <= now.steady;
             woken.idle_wakes = if is_idle { woken.idle_wakes + 1 } else { 0 };
-            if woken.idle_wakes > IDLE_WAKES_MAX {
-                self.violate(format!("the desk of process {process} asks to be woken at once"));
+            if woken.idle_wakes > MAX_IDLE_WAKES {
+                self.record_violation(format!(
+                    "the desk of process {process} asks to be woken at once"
+                ));
                 return;
             }
             is_ticked = true;
         }
-        self.tick_steward(process);
-        self.settle(process);
+        self.tick_allocator(process);
+        self.run_until_idle(process);
         if is_ticked {
-            self.check_book(process);
-            self.check_tickets(process);
+            self.check_checkout_table(process);
+            self.check_request_deadlines(process);
         }
     }
 
-    /// Checks that the desk has answered every request in time.
-    fn check_tickets(&mut self, process: ProcessIndex) {
+    /// Checks that the grantor has answered every request in time.
+    fn check_request_deadlines(&mut self, process: ProcessIndex) {
         if self.is_paused(process) {
             // The process was paused in this step, before it could answer.
             return;
         }
         let now = self.clock_of(process).steady;
-        let late = self.processes[process].tickets.iter().find(|(_, asker)| asker.due < now);
+        let late = self.processes[process].requests.iter().find(|(_, asker)| asker.deadline < now);
         if let Some((ticket, asker)) = late {
-            let late_ms = now.since(asker.due);
-            self.violate(format!("process {process}: ticket {ticket} is {late_ms} ms overdue"));
+            let late_ms = now.since(asker.deadline);
+            self.record_violation(format!(
+                "process {process}: ticket {ticket} is {late_ms} ms overdue"
+            ));
         }
     }
 }

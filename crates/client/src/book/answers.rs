@@ -1,11 +1,11 @@
 //! What an answer, or a missing answer, does to a session.
 
 use leasehold_proto::v1::{self, checkin_answer, checkout_answer, renew_answer};
-use leasehold_terms::promises::RENEWALS_PER_LIFE;
+use leasehold_terms::sdk_contract::RENEWALS_PER_TTL;
 
-use super::session::{Held, Stage};
+use super::session::{HeldStage, SessionStage};
 use super::verdict::{self, CheckoutVerdict, RenewVerdict};
-use super::{Answers, Book, CallFailed, CallId, Key, Notice, Outstanding};
+use super::{Answers, Book, CallFailed, CallId, InFlightCall, Key, Notice};
 use crate::error::{CheckinError, CheckoutError, Denial};
 use crate::router::NodeIndex;
 
@@ -16,7 +16,7 @@ const RETRY_MS_DEFAULT: u64 = 1_000;
 
 /// The request that an answer belongs to.
 #[derive(Clone, Copy)]
-struct Source {
+struct AnsweredRequest {
     call: CallId,
     node: NodeIndex,
     sent_ms: u64,
@@ -30,14 +30,14 @@ impl Book {
         call: CallId,
         result: Result<Answers, CallFailed>,
     ) {
-        let Some(Outstanding { node, sent_ms, keys }) = self.outstanding.remove(&call) else {
+        let Some(InFlightCall { node, sent_ms, keys }) = self.in_flight.remove(&call) else {
             return;
         };
-        let source = Source { call, node, sent_ms };
+        let source = AnsweredRequest { call, node, sent_ms };
         match result {
             Ok(answers) => {
                 if self.router.on_success(node) {
-                    self.bring_forward(now_ms);
+                    self.retry_deferred_sessions(now_ms);
                 }
                 self.on_answers(now_ms, source, &keys, answers);
             }
@@ -52,15 +52,15 @@ impl Book {
         self.tick(now_ms);
     }
 
-    fn on_answers(&mut self, now_ms: u64, source: Source, keys: &[Key], answers: Answers) {
+    fn on_answers(&mut self, now_ms: u64, source: AnsweredRequest, keys: &[Key], answers: Answers) {
         let answered = match answers {
-            Answers::Checkout(answers) => each(keys, answers, |key, answer| {
+            Answers::Checkout(answers) => for_each_answer(keys, answers, |key, answer| {
                 self.on_checkout_answer(now_ms, source, key, answer);
             }),
-            Answers::Renew(answers) => each(keys, answers, |key, answer| {
+            Answers::Renew(answers) => for_each_answer(keys, answers, |key, answer| {
                 self.on_renew_answer(now_ms, source, key, answer);
             }),
-            Answers::Checkin(answers) => each(keys, answers, |key, answer| {
+            Answers::Checkin(answers) => for_each_answer(keys, answers, |key, answer| {
                 self.on_checkin_answer(now_ms, source, key, answer);
             }),
             Answers::Health { is_serving } => {
@@ -83,11 +83,11 @@ impl Book {
     fn on_checkout_answer(
         &mut self,
         now_ms: u64,
-        source: Source,
+        source: AnsweredRequest,
         key: Key,
         answer: v1::CheckoutAnswer,
     ) {
-        let is_awaited = self.end_call(key, source.call);
+        let is_awaited = self.clear_in_flight_call(key, source.call);
         match answer.answer {
             Some(checkout_answer::Answer::Granted(granted)) => {
                 let valid_until_ms = verdict::valid_until(source.sent_ms, granted.valid_for_ms);
@@ -96,10 +96,10 @@ impl Book {
                     self.become_held(now_ms, source, key, granted.receipt.into(), valid_until_ms);
                     if let Some(session) = self.sessions.get_mut(&key).filter(|_| takes_reports) {
                         session.has_numbered_reports = true;
-                        self.reports.expect_work();
+                        self.reports.expect_usage();
                     }
                 } else {
-                    self.give_back(now_ms, granted.receipt.into(), source.node);
+                    self.check_in_orphan(now_ms, granted.receipt.into(), source.node);
                     self.on_late_grant(now_ms, key, is_awaited);
                 }
             }
@@ -111,55 +111,61 @@ impl Book {
             }
             Some(checkout_answer::Answer::Denied(_)) | None => {}
         }
-        self.end_if_departed(now_ms, key);
+        self.check_in_if_guard_dropped(now_ms, key);
     }
 
     /// Handles a license that had expired before its answer arrived. This happens if the engine was
     /// stalled for a checkout's whole lifetime. If the session still waits for a license, it asks
     /// again, with a new request id.
     fn on_late_grant(&mut self, now_ms: u64, key: Key, is_awaited: bool) {
-        let request_id = self.request_id();
+        let request_id = self.new_request_id();
         let Some(session) = self.sessions.get_mut(&key).filter(|_| is_awaited) else { return };
-        session.try_at(now_ms + RETRY_MS_MIN);
+        session.set_next_attempt(now_ms + RETRY_MS_MIN);
         match &mut session.stage {
-            Stage::Asking(asking) => {
+            SessionStage::Asking(asking) => {
                 asking.request_id = request_id;
                 asking.last_failure = "the license expired before the answer arrived".to_owned();
             }
-            Stage::Lapsed(lapsed) => lapsed.request_id = request_id,
-            Stage::Held(_) | Stage::Ending(_) => {}
+            SessionStage::Lapsed(lapsed) => lapsed.request_id = request_id,
+            SessionStage::Held(_) | SessionStage::Ending(_) => {}
         }
         self.reschedule(key);
     }
 
-    fn on_checkout_denied(&mut self, now_ms: u64, source: Source, key: Key, denial: Denial) {
-        let request_id = self.request_id();
-        let verdict = verdict::of_checkout(denial.reason);
+    fn on_checkout_denied(
+        &mut self,
+        now_ms: u64,
+        source: AnsweredRequest,
+        key: Key,
+        denial: Denial,
+    ) {
+        let request_id = self.new_request_id();
+        let verdict = verdict::for_checkout(denial.reason);
         let pause_ms = match verdict {
-            CheckoutVerdict::Final => self.router.jitter(retry_ms(&denial)),
-            CheckoutVerdict::Elsewhere | CheckoutVerdict::ServesNobody => 0,
+            CheckoutVerdict::Final => self.router.jitter(retry_delay_ms(&denial)),
+            CheckoutVerdict::TryOtherNode | CheckoutVerdict::AvoidNode => 0,
         };
         let Some(session) = self.sessions.get_mut(&key) else { return };
         match verdict {
             CheckoutVerdict::Final => {}
-            CheckoutVerdict::Elsewhere => {
-                session.denied.insert(source.node, now_ms + retry_ms(&denial));
+            CheckoutVerdict::TryOtherNode => {
+                session.denied_until.insert(source.node, now_ms + retry_delay_ms(&denial));
             }
-            CheckoutVerdict::ServesNobody => {
-                self.router.avoid(now_ms, source.node, retry_ms(&denial));
+            CheckoutVerdict::AvoidNode => {
+                self.router.avoid(now_ms, source.node, retry_delay_ms(&denial));
             }
         }
-        session.try_at(now_ms + pause_ms);
+        session.set_next_attempt(now_ms + pause_ms);
         match &mut session.stage {
-            Stage::Asking(_) if verdict == CheckoutVerdict::Final => {
-                self.refuse(key, CheckoutError::Denied(denial));
+            SessionStage::Asking(_) if verdict == CheckoutVerdict::Final => {
+                self.fail_checkout(key, CheckoutError::Denied(denial));
             }
             // A retry needs a new request id, because the old one would get the same denial.
-            Stage::Asking(asking) => {
+            SessionStage::Asking(asking) => {
                 asking.request_id = request_id;
                 asking.last_denial = Some(denial);
             }
-            Stage::Lapsed(lapsed) => {
+            SessionStage::Lapsed(lapsed) => {
                 // With the same id, nodes count all attempts as one caller that waits for a unit.
                 if denial.reason != v1::Reason::Exhausted {
                     lapsed.request_id = request_id;
@@ -167,7 +173,7 @@ impl Book {
                 let since_ms = lapsed.since_ms;
                 self.notices.push(Notice::Lapsed { key, since_ms, denied: Some(denial) });
             }
-            Stage::Held(_) | Stage::Ending(_) => {}
+            SessionStage::Held(_) | SessionStage::Ending(_) => {}
         }
         self.reschedule(key);
     }
@@ -175,36 +181,42 @@ impl Book {
     fn become_held(
         &mut self,
         now_ms: u64,
-        source: Source,
+        source: AnsweredRequest,
         key: Key,
         receipt: Vec<u8>,
         valid_until_ms: u64,
     ) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
         // If the guard is gone, `Book::depart` has counted the overrun already.
-        if let Stage::Lapsed(lapsed) = &session.stage
-            && !session.is_departed
+        if let SessionStage::Lapsed(lapsed) = &session.stage
+            && !session.is_guard_dropped
         {
             session.overrun_ms += now_ms.saturating_sub(lapsed.since_ms);
         }
         let sent_ms = source.sent_ms;
-        session.stage = Stage::Held(Held {
+        session.stage = SessionStage::Held(HeldStage {
             receipt,
             node: source.node,
             extension_sent_ms: sent_ms,
             valid_until_ms,
-            next_try_ms: renew_at(sent_ms, valid_until_ms),
-            planned: None,
+            next_try_ms: renewal_time_ms(sent_ms, valid_until_ms),
+            planned_move: None,
         });
-        session.denied.clear();
-        if !session.is_departed {
+        session.denied_until.clear();
+        if !session.is_guard_dropped {
             self.notices.push(Notice::Granted { key, sent_ms, valid_until_ms });
         }
         self.reschedule(key);
     }
 
-    fn on_renew_answer(&mut self, now_ms: u64, source: Source, key: Key, answer: v1::RenewAnswer) {
-        let is_awaited = self.end_call(key, source.call);
+    fn on_renew_answer(
+        &mut self,
+        now_ms: u64,
+        source: AnsweredRequest,
+        key: Key,
+        answer: v1::RenewAnswer,
+    ) {
+        let is_awaited = self.clear_in_flight_call(key, source.call);
         match answer.answer {
             Some(renew_answer::Answer::Renewed(renewed)) => {
                 self.on_renewed(now_ms, source, key, is_awaited, renewed);
@@ -217,13 +229,13 @@ impl Book {
             }
             Some(renew_answer::Answer::Denied(_)) | None => {}
         }
-        self.end_if_departed(now_ms, key);
+        self.check_in_if_guard_dropped(now_ms, key);
     }
 
     fn on_renewed(
         &mut self,
         now_ms: u64,
-        source: Source,
+        source: AnsweredRequest,
         key: Key,
         is_awaited: bool,
         renewed: v1::Renewed,
@@ -231,23 +243,25 @@ impl Book {
         let promised_until_ms = verdict::valid_until(source.sent_ms, renewed.valid_for_ms);
         let has_new_receipt = !renewed.receipt.is_empty();
         let Some(session) = self.sessions.get_mut(&key) else {
-            return self.give_back_if_any(now_ms, source, renewed.receipt.into());
+            return self.check_in_orphan_if_any(now_ms, source, renewed.receipt.into());
         };
-        let is_departed = session.is_departed;
+        let is_departed = session.is_guard_dropped;
         match &mut session.stage {
             // A renewal counts if its answer arrived before the deadline. If the guard is gone, the
             // deadline does not matter: the receipt is needed only for the check-in.
-            Stage::Held(held) if is_awaited && (now_ms < held.valid_until_ms || is_departed) => {
+            SessionStage::Held(held)
+                if is_awaited && (now_ms < held.valid_until_ms || is_departed) =>
+            {
                 if has_new_receipt {
                     held.receipt = renewed.receipt.into();
                 }
                 if held.node != source.node {
-                    (held.node, held.planned) = (source.node, None);
+                    (held.node, held.planned_move) = (source.node, None);
                 }
                 held.extension_sent_ms = source.sent_ms;
                 held.valid_until_ms = held.valid_until_ms.max(promised_until_ms);
-                held.next_try_ms = renew_at(source.sent_ms, held.valid_until_ms);
-                session.denied.clear();
+                held.next_try_ms = renewal_time_ms(source.sent_ms, held.valid_until_ms);
+                session.denied_until.clear();
                 let valid_until_ms = held.valid_until_ms;
                 if !is_departed {
                     self.notices.push(Notice::Extended { key, valid_until_ms });
@@ -256,51 +270,60 @@ impl Book {
             }
             // The answer arrived after the deadline. The node has extended the checkout all the
             // same, so the book checks it in.
-            Stage::Held(held) if is_awaited => {
+            SessionStage::Held(held) if is_awaited => {
                 let (since_ms, old) = (held.valid_until_ms, held.receipt.clone());
                 let receipt = if has_new_receipt { renewed.receipt.into() } else { old };
-                self.give_back_if_any(now_ms, source, receipt);
+                self.check_in_orphan_if_any(now_ms, source, receipt);
                 self.become_lapsed(now_ms, key, since_ms);
             }
             // The answer arrived after the license had lapsed. The node has extended the old
             // receipt, so the book checks that receipt in.
-            Stage::Lapsed(lapsed) if !has_new_receipt => {
+            SessionStage::Lapsed(lapsed) if !has_new_receipt => {
                 let receipt = lapsed.receipt.clone();
-                self.give_back_if_any(now_ms, source, receipt);
+                self.check_in_orphan_if_any(now_ms, source, receipt);
             }
             // The session no longer waits for this answer. If there is a new receipt, the book
             // checks it in.
-            Stage::Lapsed(_) | Stage::Held(_) | Stage::Asking(_) | Stage::Ending(_) => {
-                self.give_back_if_any(now_ms, source, renewed.receipt.into());
+            SessionStage::Lapsed(_)
+            | SessionStage::Held(_)
+            | SessionStage::Asking(_)
+            | SessionStage::Ending(_) => {
+                self.check_in_orphan_if_any(now_ms, source, renewed.receipt.into());
             }
         }
     }
 
-    fn give_back_if_any(&mut self, now_ms: u64, source: Source, receipt: Vec<u8>) {
+    fn check_in_orphan_if_any(&mut self, now_ms: u64, source: AnsweredRequest, receipt: Vec<u8>) {
         if !receipt.is_empty() {
-            self.give_back(now_ms, receipt, source.node);
+            self.check_in_orphan(now_ms, receipt, source.node);
         }
     }
 
-    fn on_renewal_denied(&mut self, now_ms: u64, source: Source, key: Key, denial: &Denial) {
+    fn on_renewal_denied(
+        &mut self,
+        now_ms: u64,
+        source: AnsweredRequest,
+        key: Key,
+        denial: &Denial,
+    ) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
-        session.take_report_back();
-        let is_departed = session.is_departed;
-        let Stage::Held(held) = &mut session.stage else { return };
+        session.restore_in_flight_usage();
+        let is_departed = session.is_guard_dropped;
+        let SessionStage::Held(held) = &mut session.stage else { return };
         if held.is_moving(source.sent_ms) {
-            held.on_move_denied(now_ms, denial.reason, retry_ms(denial), &mut self.router);
+            held.on_move_denied(now_ms, denial.reason, retry_delay_ms(denial), &mut self.router);
             self.reschedule(key);
             return;
         }
-        match verdict::of_renewal(denial.reason) {
+        match verdict::for_renewal(denial.reason) {
             // The guard is gone, so the caller goes on with the check-in.
-            RenewVerdict::Dead if is_departed => {}
-            RenewVerdict::Dead => {
+            RenewVerdict::CheckoutEnded if is_departed => {}
+            RenewVerdict::CheckoutEnded => {
                 let since_ms = held.valid_until_ms.min(now_ms);
                 self.become_lapsed(now_ms, key, since_ms);
             }
-            RenewVerdict::Elsewhere => {
-                session.denied.insert(source.node, now_ms + retry_ms(denial));
+            RenewVerdict::TryOtherNode => {
+                session.denied_until.insert(source.node, now_ms + retry_delay_ms(denial));
                 held.next_try_ms = now_ms;
                 self.reschedule(key);
             }
@@ -310,11 +333,11 @@ impl Book {
     fn on_checkin_answer(
         &mut self,
         now_ms: u64,
-        source: Source,
+        source: AnsweredRequest,
         key: Key,
         answer: v1::CheckinAnswer,
     ) {
-        self.end_call(key, source.call);
+        self.clear_in_flight_call(key, source.call);
         let Some(checkin_answer::Answer::Denied(denied)) = answer.answer else {
             return self.finish_checkin(key, Ok(()));
         };
@@ -323,49 +346,50 @@ impl Book {
             return self.finish_checkin(key, Err(CheckinError::Denied(denial)));
         }
         let Some(session) = self.sessions.get_mut(&key) else { return };
-        session.take_report_back();
-        if let Stage::Ending(ending) = &mut session.stage {
-            session.denied.retain(|_, until_ms| *until_ms > now_ms);
-            session.denied.insert(source.node, now_ms + retry_ms(&denial));
+        session.restore_in_flight_usage();
+        if let SessionStage::Ending(ending) = &mut session.stage {
+            session.denied_until.retain(|_, until_ms| *until_ms > now_ms);
+            session.denied_until.insert(source.node, now_ms + retry_delay_ms(&denial));
             ending.next_try_ms = now_ms;
             ending.last_failure = denial.to_string();
         }
         self.reschedule(key);
     }
 
-    fn on_failed(&mut self, now_ms: u64, source: Source, key: Key, failure: &CallFailed) {
-        if !self.end_call(key, source.call) {
+    fn on_failed(&mut self, now_ms: u64, source: AnsweredRequest, key: Key, failure: &CallFailed) {
+        if !self.clear_in_flight_call(key, source.call) {
             return;
         }
         let Some(session) = self.sessions.get_mut(&key) else { return };
-        session.try_at(now_ms);
+        session.set_next_attempt(now_ms);
         match &mut session.stage {
-            Stage::Asking(asking) => asking.last_failure.clone_from(&failure.detail),
-            Stage::Ending(ending) => ending.last_failure.clone_from(&failure.detail),
-            Stage::Held(held) => held.forget_due_move(now_ms),
-            Stage::Lapsed(_) => {}
+            SessionStage::Asking(asking) => asking.last_failure.clone_from(&failure.detail),
+            SessionStage::Ending(ending) => ending.last_failure.clone_from(&failure.detail),
+            SessionStage::Held(held) => held.cancel_due_move(now_ms),
+            SessionStage::Lapsed(_) => {}
         }
         if failure.was_not_done {
-            session.take_report_back();
+            session.restore_in_flight_usage();
         }
         self.reschedule(key);
-        self.end_if_departed(now_ms, key);
+        self.check_in_if_guard_dropped(now_ms, key);
     }
 
     /// Records that the request has ended. Returns whether the session was still waiting for it.
-    fn end_call(&mut self, key: Key, call: CallId) -> bool {
+    fn clear_in_flight_call(&mut self, key: Key, call: CallId) -> bool {
         let Some(session) = self.sessions.get_mut(&key) else { return false };
-        let is_awaited = session.call == Some(call);
+        let is_awaited = session.in_flight_call == Some(call);
         if is_awaited {
-            session.call = None;
+            session.in_flight_call = None;
             self.reschedule(key);
         }
         is_awaited
     }
 
     /// Begins the check-in if the guard is gone and no request is in progress.
-    fn end_if_departed(&mut self, now_ms: u64, key: Key) {
-        let can_end = |session: &super::Session| session.is_departed && session.call.is_none();
+    fn check_in_if_guard_dropped(&mut self, now_ms: u64, key: Key) {
+        let can_end =
+            |session: &super::Session| session.is_guard_dropped && session.in_flight_call.is_none();
         if self.sessions.get(&key).is_some_and(can_end) {
             self.become_ending(now_ms, key);
             self.reschedule(key);
@@ -373,15 +397,15 @@ impl Book {
     }
 
     /// Retries at once all sessions that were waiting for a node, because a node has recovered.
-    fn bring_forward(&mut self, now_ms: u64) {
+    fn retry_deferred_sessions(&mut self, now_ms: u64) {
         let waiting_key = |(key, session): (&Key, &super::Session)| {
-            (session.is_put_off && session.call.is_none()).then_some(*key)
+            (session.is_deferred && session.in_flight_call.is_none()).then_some(*key)
         };
         let keys: Vec<Key> = self.sessions.iter().filter_map(waiting_key).collect();
         for key in keys {
             if let Some(session) = self.sessions.get_mut(&key) {
-                session.is_put_off = false;
-                session.try_at(now_ms);
+                session.is_deferred = false;
+                session.set_next_attempt(now_ms);
             }
             self.reschedule(key);
         }
@@ -389,7 +413,11 @@ impl Book {
 }
 
 /// Calls `on` for each key with its answer. Returns how many keys have an answer.
-fn each<Answer>(keys: &[Key], answers: Vec<Answer>, mut on: impl FnMut(Key, Answer)) -> usize {
+fn for_each_answer<Answer>(
+    keys: &[Key],
+    answers: Vec<Answer>,
+    mut on: impl FnMut(Key, Answer),
+) -> usize {
     let answered = keys.len().min(answers.len());
     for (key, answer) in keys.iter().zip(answers) {
         on(*key, answer);
@@ -397,11 +425,11 @@ fn each<Answer>(keys: &[Key], answers: Vec<Answer>, mut on: impl FnMut(Key, Answ
     answered
 }
 
-fn renew_at(sent_ms: u64, valid_until_ms: u64) -> u64 {
-    sent_ms + valid_until_ms.saturating_sub(sent_ms) / RENEWALS_PER_LIFE
+fn renewal_time_ms(sent_ms: u64, valid_until_ms: u64) -> u64 {
+    sent_ms + valid_until_ms.saturating_sub(sent_ms) / RENEWALS_PER_TTL
 }
 
-fn retry_ms(denial: &Denial) -> u64 {
+fn retry_delay_ms(denial: &Denial) -> u64 {
     match denial.retry_after_ms {
         0 => RETRY_MS_DEFAULT,
         asked_ms => asked_ms.clamp(RETRY_MS_MIN, RETRY_MS_MAX),

@@ -38,9 +38,9 @@ use crate::error::{CheckinError, CheckoutError, Denial};
 pub use crate::router::{NodeIndex, Router};
 pub use crate::usage::Unreported;
 pub use reports::ReportAnswer;
-use reports::Reports;
+use reports::ReportOutbox;
 pub use session::Terms;
-use session::{Asking, Ending, Lapsed, Session, Stage};
+use session::{AskingStage, EndingStage, LapsedStage, Session, SessionStage};
 
 /// The number of a session within its client. The session's guard has the same number.
 pub type Key = u64;
@@ -140,26 +140,26 @@ pub struct Patience {
 
 #[derive(Debug)]
 pub struct Book {
-    patience: Patience,
+    timeouts: Patience,
     router: Router,
     sessions: BTreeMap<Key, Session>,
     /// When each session is due: the time, then the session.
     schedule: BTreeSet<(u64, Key)>,
-    outstanding: BTreeMap<CallId, Outstanding>,
+    in_flight: BTreeMap<CallId, InFlightCall>,
     next_key: Key,
     next_call: CallId,
     /// When to look next for better nodes for running calls.
-    next_look_ms: u64,
+    next_health_check_ms: u64,
     /// Request ids count up from a random 128-bit number, so that no two engines use the same id.
-    next_request: u128,
-    reports: Reports,
+    next_request_id: u128,
+    reports: ReportOutbox,
     calls: Vec<Call>,
     notices: Vec<Notice>,
 }
 
 /// A request that has no answer yet.
 #[derive(Debug)]
-struct Outstanding {
+struct InFlightCall {
     node: NodeIndex,
     sent_ms: u64,
     /// The sessions that the request is for, in the order of its items.
@@ -167,24 +167,24 @@ struct Outstanding {
 }
 
 /// The most checkouts that may wait for an answer. The queue of a node has the same limit.
-pub(crate) const ASKING_MAX: usize = 10_000;
+pub(crate) const MAX_PENDING_CHECKOUTS: usize = 10_000;
 /// How long the client tries to check in. This is the default lifetime of a checkout, after which
 /// the units become free anyway.
-const CHECKIN_FOR_MS: u64 = 30_000;
+const CHECKIN_TIMEOUT_MS: u64 = 30_000;
 
 impl Book {
     pub fn new(patience: Patience, router: Router, first_request: u128) -> Self {
         Self {
-            patience,
+            timeouts: patience,
             router,
             sessions: BTreeMap::new(),
             schedule: BTreeSet::new(),
-            outstanding: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             next_key: 1,
             next_call: 1,
-            next_look_ms: 0,
-            next_request: first_request,
-            reports: Reports::default(),
+            next_health_check_ms: 0,
+            next_request_id: first_request,
+            reports: ReportOutbox::default(),
             calls: Vec::new(),
             notices: Vec::new(),
         }
@@ -197,22 +197,22 @@ impl Book {
 
     /// Starts a checkout. Returns `None` if too many are already waiting.
     pub fn checkout(&mut self, now_ms: u64, terms: Terms) -> Option<Key> {
-        let is_asking = |session: &&Session| matches!(session.stage, Stage::Asking(_));
-        // Counting visits all sessions, so it is done only if there are at least `ASKING_MAX`.
-        if self.sessions.len() >= ASKING_MAX
-            && self.sessions.values().filter(is_asking).count() >= ASKING_MAX
+        let is_asking = |session: &&Session| matches!(session.stage, SessionStage::Asking(_));
+        // Counting visits all sessions, so it is done only if there are at least `MAX_PENDING_CHECKOUTS`.
+        if self.sessions.len() >= MAX_PENDING_CHECKOUTS
+            && self.sessions.values().filter(is_asking).count() >= MAX_PENDING_CHECKOUTS
         {
             return None;
         }
-        let asking = Asking {
-            request_id: self.request_id(),
-            asked_ms: now_ms,
-            give_up_ms: now_ms + terms.wait_ms + self.patience.checkout_ms,
+        let asking = AskingStage {
+            request_id: self.new_request_id(),
+            started_ms: now_ms,
+            deadline_ms: now_ms + terms.wait_ms + self.timeouts.checkout_ms,
             next_try_ms: now_ms,
             last_denial: None,
             last_failure: "all license servers failed lately, and none may be asked yet".to_owned(),
         };
-        let key = self.add(Session::new(terms, Stage::Asking(asking)));
+        let key = self.add_session(Session::new(terms, SessionStage::Asking(asking)));
         self.tick(now_ms);
         Some(key)
     }
@@ -225,22 +225,22 @@ impl Book {
     /// Ends a session, because its guard is gone.
     pub fn depart(&mut self, now_ms: u64, key: Key) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
-        if session.is_departed {
+        if session.is_guard_dropped {
             return;
         }
         // Time since the deadline is overrun. The deadline may have passed since the last `tick`.
-        if let Stage::Held(held) = &session.stage
+        if let SessionStage::Held(held) = &session.stage
             && now_ms >= held.valid_until_ms
         {
             session.overrun_ms += now_ms - held.valid_until_ms;
         }
-        if let Stage::Lapsed(lapsed) = &session.stage {
+        if let SessionStage::Lapsed(lapsed) = &session.stage {
             session.overrun_ms += now_ms.saturating_sub(lapsed.since_ms);
         }
-        session.is_departed = true;
+        session.is_guard_dropped = true;
         self.notices.push(Notice::Ended { key });
         // Otherwise, the check-in follows when the request in progress has ended.
-        if session.call.is_none() {
+        if session.in_flight_call.is_none() {
             self.become_ending(now_ms, key);
         }
         self.reschedule(key);
@@ -249,7 +249,7 @@ impl Book {
 
     /// Does everything that is due. Call it at [`Book::next_wake`] at the latest.
     pub fn tick(&mut self, now_ms: u64) {
-        self.look_for_better_nodes(now_ms);
+        self.check_better_nodes(now_ms);
         let mut renewals = BTreeMap::<NodeIndex, Vec<(Key, v1::RenewItem)>>::new();
         let mut checkins = BTreeMap::<NodeIndex, Vec<(Key, v1::CheckinItem)>>::new();
         let mut targets = BTreeMap::new();
@@ -262,18 +262,20 @@ impl Book {
             // Each branch schedules the session again, ends it, or adds it to a batch. Sending the
             // batch then schedules it.
             match &session.stage {
-                Stage::Asking(_) => self.ask(now_ms, key),
-                Stage::Lapsed(_) => self.ask_anew(now_ms, key),
-                Stage::Held(held) if held.valid_until_ms <= now_ms => {
+                SessionStage::Asking(_) => self.send_checkout(now_ms, key),
+                SessionStage::Lapsed(_) => self.send_checkout_after_lapse(now_ms, key),
+                SessionStage::Held(held) if held.valid_until_ms <= now_ms => {
                     let since_ms = held.valid_until_ms;
                     self.become_lapsed(now_ms, key, since_ms);
                 }
-                Stage::Held(_) => self.gather_renewal(now_ms, key, &mut targets, &mut renewals),
-                Stage::Ending(_) => self.gather_checkin(now_ms, key, &mut checkins),
+                SessionStage::Held(_) => {
+                    self.batch_renewal(now_ms, key, &mut targets, &mut renewals)
+                }
+                SessionStage::Ending(_) => self.batch_checkin(now_ms, key, &mut checkins),
             }
         }
         if !renewals.is_empty() {
-            self.gather_early_renewals(now_ms, &mut targets, &mut renewals);
+            self.batch_early_renewals(now_ms, &mut targets, &mut renewals);
         }
         self.send_batches(now_ms, renewals, Items::Renew);
         self.send_batches(now_ms, checkins, Items::Checkin);
@@ -284,7 +286,7 @@ impl Book {
     /// change that.
     pub fn next_wake(&self) -> Option<u64> {
         let session = self.schedule.first().map(|(due_ms, _)| *due_ms);
-        session.into_iter().chain(self.next_report()).min()
+        session.into_iter().chain(self.next_report_ms()).min()
     }
 
     /// Takes the requests to send. Send them at once, because renewals contain the age of their
@@ -304,7 +306,9 @@ impl Book {
     /// Whether there are check-ins that no node has acknowledged yet.
     pub fn has_endings(&self) -> bool {
         let mut sessions = self.sessions.values();
-        sessions.any(|session| session.is_departed || matches!(session.stage, Stage::Ending(_)))
+        sessions.any(|session| {
+            session.is_guard_dropped || matches!(session.stage, SessionStage::Ending(_))
+        })
     }
 
     /// Returns how many sessions are asking, held, lapsed and ending.
@@ -312,69 +316,74 @@ impl Book {
         let mut counts = [0; 4];
         for session in self.sessions.values() {
             counts[match session.stage {
-                Stage::Asking(_) => 0,
-                Stage::Held(_) => 1,
-                Stage::Lapsed(_) => 2,
-                Stage::Ending(_) => 3,
+                SessionStage::Asking(_) => 0,
+                SessionStage::Held(_) => 1,
+                SessionStage::Lapsed(_) => 2,
+                SessionStage::Ending(_) => 3,
             }] += 1;
         }
         counts
     }
 
     fn become_lapsed(&mut self, now_ms: u64, key: Key, since_ms: u64) {
-        let request_id = self.request_id();
+        let request_id = self.new_request_id();
         let Some(session) = self.sessions.get_mut(&key) else { return };
-        let Stage::Held(held) = &mut session.stage else { return };
+        let SessionStage::Held(held) = &mut session.stage else { return };
         let receipt = std::mem::take(&mut held.receipt);
         let node = held.node;
         if session.has_numbered_reports {
-            self.reports.add_all(&receipt, session);
+            self.reports.add_session_usage(&receipt, session);
         }
-        session.stage =
-            Stage::Lapsed(Lapsed { since_ms, receipt, node, request_id, next_try_ms: now_ms });
-        session.denied.clear();
+        session.stage = SessionStage::Lapsed(LapsedStage {
+            since_ms,
+            receipt,
+            node,
+            request_id,
+            next_try_ms: now_ms,
+        });
+        session.denied_until.clear();
         // The session stops waiting for a renewal in progress, because its answer can't extend this
         // license any more.
-        session.call = None;
+        session.in_flight_call = None;
         self.notices.push(Notice::Lapsed { key, since_ms, denied: None });
-        self.ask_anew(now_ms, key);
+        self.send_checkout_after_lapse(now_ms, key);
     }
 
     fn become_ending(&mut self, now_ms: u64, key: Key) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
         let (receipt, node) = match &mut session.stage {
-            Stage::Held(held) => (std::mem::take(&mut held.receipt), held.node),
-            Stage::Lapsed(lapsed) => (std::mem::take(&mut lapsed.receipt), lapsed.node),
-            Stage::Asking(_) | Stage::Ending(_) => return,
+            SessionStage::Held(held) => (std::mem::take(&mut held.receipt), held.node),
+            SessionStage::Lapsed(lapsed) => (std::mem::take(&mut lapsed.receipt), lapsed.node),
+            SessionStage::Asking(_) | SessionStage::Ending(_) => return,
         };
-        // From here on, the stage `Ending` says that the guard is gone.
-        session.is_departed = false;
-        session.denied.clear();
+        // From here on, the stage `EndingStage` says that the guard is gone.
+        session.is_guard_dropped = false;
+        session.denied_until.clear();
         if session.has_numbered_reports {
-            self.reports.add_all(&receipt, session);
+            self.reports.add_session_usage(&receipt, session);
         }
-        session.stage = Stage::Ending(Ending::new(now_ms, receipt, node));
+        session.stage = SessionStage::Ending(EndingStage::new(now_ms, receipt, node));
     }
 
     /// Checks in what a node granted or renewed in an answer that arrived too late. This takes a
     /// session of its own, which has no guard.
-    fn give_back(&mut self, now_ms: u64, receipt: Vec<u8>, node: NodeIndex) {
+    fn check_in_orphan(&mut self, now_ms: u64, receipt: Vec<u8>, node: NodeIndex) {
         let terms = Terms { lines: Vec::new(), wait_ms: 0, build_date: String::new() };
-        let ending = Ending::new(now_ms, receipt, node);
-        self.add(Session::new(terms, Stage::Ending(ending)));
+        let ending = EndingStage::new(now_ms, receipt, node);
+        self.add_session(Session::new(terms, SessionStage::Ending(ending)));
     }
 
-    fn refuse(&mut self, key: Key, error: CheckoutError) {
-        self.remove(key);
+    fn fail_checkout(&mut self, key: Key, error: CheckoutError) {
+        self.remove_session(key);
         self.notices.push(Notice::Refused { key, error });
     }
 
     fn finish_checkin(&mut self, key: Key, result: Result<(), CheckinError>) {
-        self.remove(key);
+        self.remove_session(key);
         self.notices.push(Notice::CheckedIn { key, result });
     }
 
-    fn add(&mut self, session: Session) -> Key {
+    fn add_session(&mut self, session: Session) -> Key {
         let key = self.next_key;
         self.next_key += 1;
         self.sessions.insert(key, session);
@@ -382,7 +391,7 @@ impl Book {
         key
     }
 
-    fn remove(&mut self, key: Key) {
+    fn remove_session(&mut self, key: Key) {
         if let Some(Session { due_ms: Some(due_ms), .. }) = self.sessions.remove(&key) {
             self.schedule.remove(&(due_ms, key));
         }
@@ -390,7 +399,7 @@ impl Book {
 
     fn reschedule(&mut self, key: Key) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
-        let wants_at = session.wants_at();
+        let wants_at = session.next_due_ms();
         if session.due_ms == wants_at {
             return;
         }
@@ -403,19 +412,19 @@ impl Book {
         }
     }
 
-    fn request_id(&mut self) -> [u8; 16] {
-        let id = self.next_request;
-        self.next_request = self.next_request.wrapping_add(1);
+    fn new_request_id(&mut self) -> [u8; 16] {
+        let id = self.next_request_id;
+        self.next_request_id = self.next_request_id.wrapping_add(1);
         id.to_be_bytes()
     }
 }
 
-impl Ending {
+impl EndingStage {
     fn new(now_ms: u64, receipt: Vec<u8>, node: NodeIndex) -> Self {
         Self {
             receipt,
             node,
-            give_up_ms: now_ms + CHECKIN_FOR_MS,
+            deadline_ms: now_ms + CHECKIN_TIMEOUT_MS,
             next_try_ms: now_ms,
             last_failure: "all license servers failed lately".to_owned(),
         }

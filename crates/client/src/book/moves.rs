@@ -14,51 +14,51 @@ use std::collections::BTreeSet;
 
 use leasehold_proto::v1::Reason;
 
-use super::session::{Held, Stage};
+use super::session::{HeldStage, SessionStage};
 use super::{Book, Items};
 use crate::router::{NodeIndex, Router};
 
 /// A planned move of a call to a better node.
 #[derive(Debug)]
-pub(super) struct Move {
+pub(super) struct PlannedMove {
     pub(super) at_ms: u64,
     /// Until when the better node may answer that the checkout has not arrived yet.
-    give_up_ms: u64,
+    deadline_ms: u64,
 }
 
 /// How often the client checks the health of better nodes, while calls run elsewhere. Ten thousand
 /// engines that wait for a node then send it 2,000 checks per second.
-const LOOK_EVERY_MS: u64 = 5_000;
-/// The calls of an engine move within this time, in steps of `STEP_MS`. Each move costs both nodes
+const HEALTH_CHECK_INTERVAL_MS: u64 = 5_000;
+/// The calls of an engine move within this time, in steps of `MOVE_STEP_MS`. Each move costs both nodes
 /// an entry in the ledger, so all calls of a site must not move at once.
-const SPREAD_MS: u64 = 30_000;
+const MOVE_SPREAD_MS: u64 = 30_000;
 /// Calls that move in the same step share a message.
-const STEP_MS: u64 = 1_000;
+const MOVE_STEP_MS: u64 = 1_000;
 /// How long a checkout may take to arrive at the better node. A node answers after a second at the
 /// latest, and the checkout may arrive just after that. Two thirds of the license's lifetime are
 /// left when the move begins.
-const ARRIVE_WITHIN_MS: u64 = 3_000;
+const MOVE_TIMEOUT_MS: u64 = 3_000;
 /// A call that could not move stays at its node for this long, and for up to twice as long.
-const STAY_MS: u64 = 60_000;
+const MOVE_BACKOFF_MS: u64 = 60_000;
 
 impl Book {
     /// Checks the health of nodes that are better than those where calls run, and plans the moves
     /// to such a node.
-    pub(super) fn look_for_better_nodes(&mut self, now_ms: u64) {
-        if now_ms < self.next_look_ms {
+    pub(super) fn check_better_nodes(&mut self, now_ms: u64) {
+        if now_ms < self.next_health_check_ms {
             return;
         }
-        self.next_look_ms = now_ms + LOOK_EVERY_MS;
+        self.next_health_check_ms = now_ms + HEALTH_CHECK_INTERVAL_MS;
         let held = self.sessions.values().filter_map(|session| session.stage.held());
         let current: BTreeSet<NodeIndex> = held.map(|held| held.node).collect();
         let better = current.iter().flat_map(|node| self.router.better_than(*node));
         let checked: BTreeSet<NodeIndex> = better.chain(self.router.untried().to_vec()).collect();
-        let deadline_ms = self.patience.call_ms.min(LOOK_EVERY_MS);
+        let deadline_ms = self.timeouts.call_ms.min(HEALTH_CHECK_INTERVAL_MS);
         for node in checked {
             self.send(now_ms, node, deadline_ms, Vec::new(), Items::Health);
         }
         for node in current {
-            if self.router.home(now_ms, node).is_some() {
+            if self.router.move_target(now_ms, node).is_some() {
                 self.plan_moves(now_ms, node);
             }
         }
@@ -68,12 +68,12 @@ impl Book {
     fn plan_moves(&mut self, now_ms: u64, node: NodeIndex) {
         let mut planned = Vec::new();
         for (key, session) in &mut self.sessions {
-            if let Stage::Held(held) = &mut session.stage
+            if let SessionStage::Held(held) = &mut session.stage
                 && held.node == node
-                && held.planned.is_none()
+                && held.planned_move.is_none()
             {
-                let steps = self.router.random(SPREAD_MS / STEP_MS);
-                held.planned = Some(Move::at(now_ms + steps * STEP_MS));
+                let steps = self.router.random_up_to(MOVE_SPREAD_MS / MOVE_STEP_MS);
+                held.planned_move = Some(PlannedMove::at(now_ms + steps * MOVE_STEP_MS));
                 planned.push(*key);
             }
         }
@@ -81,26 +81,26 @@ impl Book {
     }
 }
 
-impl Move {
+impl PlannedMove {
     fn at(at_ms: u64) -> Self {
-        Self { at_ms, give_up_ms: at_ms + ARRIVE_WITHIN_MS }
+        Self { at_ms, deadline_ms: at_ms + MOVE_TIMEOUT_MS }
     }
 }
 
-impl Held {
+impl HeldStage {
     /// The node to which this call has to move now, if any.
-    pub(super) fn due_move(&mut self, now_ms: u64, router: &Router) -> Option<NodeIndex> {
-        self.planned.as_ref().filter(|planned| planned.at_ms <= now_ms)?;
-        let home = router.home(now_ms, self.node);
+    pub(super) fn due_move_target(&mut self, now_ms: u64, router: &Router) -> Option<NodeIndex> {
+        self.planned_move.as_ref().filter(|planned| planned.at_ms <= now_ms)?;
+        let home = router.move_target(now_ms, self.node);
         if home.is_none() {
-            self.planned = None;
+            self.planned_move = None;
         }
         home
     }
 
     /// Whether the renewal that was sent at `sent_ms` was to move this call.
     pub(super) fn is_moving(&self, sent_ms: u64) -> bool {
-        self.planned.as_ref().is_some_and(|planned| planned.at_ms <= sent_ms)
+        self.planned_move.as_ref().is_some_and(|planned| planned.at_ms <= sent_ms)
     }
 
     /// Handles the denial of a better node. If the checkout may still be on its way there, the call
@@ -112,18 +112,19 @@ impl Held {
         retry_ms: u64,
         router: &mut Router,
     ) {
-        let Some(planned) = &mut self.planned else { return };
-        if reason == Reason::NotReady && now_ms + retry_ms <= planned.give_up_ms {
+        let Some(planned) = &mut self.planned_move else { return };
+        if reason == Reason::NotReady && now_ms + retry_ms <= planned.deadline_ms {
             planned.at_ms = now_ms + retry_ms;
             self.next_try_ms = planned.at_ms;
         } else {
-            *planned = Move::at(now_ms + STAY_MS + router.random(STAY_MS));
+            *planned =
+                PlannedMove::at(now_ms + MOVE_BACKOFF_MS + router.random_up_to(MOVE_BACKOFF_MS));
             self.next_try_ms = now_ms;
         }
     }
 
     /// Drops a move whose renewal failed, so that the call renews at its present node.
-    pub(super) fn forget_due_move(&mut self, now_ms: u64) {
-        self.planned.take_if(|planned| planned.at_ms <= now_ms);
+    pub(super) fn cancel_due_move(&mut self, now_ms: u64) {
+        self.planned_move.take_if(|planned| planned.at_ms <= now_ms);
     }
 }

@@ -18,19 +18,19 @@ const TTL_MS: u64 = 30_000;
 const USABLE_MS: u64 = 29_700;
 /// The client renews after a third of `USABLE_MS`.
 const RENEW_AFTER_MS: u64 = 9_900;
-/// The time at which [`book_with_license`] requests its license, and gets it.
+/// The time at which [`machine_with_license`] requests its license, and gets it.
 const GRANTED_MS: u64 = 1_000;
 /// The time at which this license expires without a renewal.
 const DEADLINE_MS: u64 = GRANTED_MS + USABLE_MS;
 
-fn book_with_nodes(nodes: usize) -> Book {
+fn machine_with_nodes(nodes: usize) -> Book {
     let patience = Patience { call_ms: 2_000, checkout_ms: 5_000 };
     // Only node 0 is in the engine's own site, so it gets the first requests.
     let is_near: Vec<bool> = (0..nodes).map(|node| node == 0).collect();
     Book::new(patience, Router::new(&is_near, 2_000, 1), 1)
 }
 
-fn terms() -> Terms {
+fn checkout_request() -> Terms {
     let line = CheckoutLine { feature: "asr.tier1".to_owned(), units: 1 };
     Terms { lines: vec![line], wait_ms: 0, build_date: String::new() }
 }
@@ -128,9 +128,9 @@ fn checkins(call: &Call) -> &[v1::CheckinItem] {
 }
 
 /// Returns a book with a valid license, and the key of its session.
-fn book_with_license(nodes: usize) -> (Book, Key) {
-    let mut book = book_with_nodes(nodes);
-    let key = book.checkout(GRANTED_MS, terms()).unwrap();
+fn machine_with_license(nodes: usize) -> (Book, Key) {
+    let mut book = machine_with_nodes(nodes);
+    let key = book.checkout(GRANTED_MS, checkout_request()).unwrap();
     let call = only_call(&mut book);
     book.on_call_ended(GRANTED_MS, call.id, Ok(granted("first")));
     let (sent_ms, valid_until_ms) = (GRANTED_MS, DEADLINE_MS);
@@ -140,8 +140,8 @@ fn book_with_license(nodes: usize) -> (Book, Key) {
 
 #[test]
 fn a_lifetime_counts_from_when_the_answered_attempt_was_sent() {
-    let mut book = book_with_nodes(1);
-    let key = book.checkout(1_000, terms()).unwrap();
+    let mut book = machine_with_nodes(1);
+    let key = book.checkout(1_000, checkout_request()).unwrap();
     let first = only_call(&mut book);
     book.on_call_ended(3_000, first.id, no_answer());
     let (sent_ms, second) = next_call(&mut book);
@@ -154,8 +154,8 @@ fn a_lifetime_counts_from_when_the_answered_attempt_was_sent() {
 
 #[test]
 fn a_license_that_expired_before_its_answer_came_is_checked_in_and_requested_again() {
-    let mut book = book_with_nodes(1);
-    book.checkout(1_000, terms()).unwrap();
+    let mut book = machine_with_nodes(1);
+    book.checkout(1_000, checkout_request()).unwrap();
     let first = only_call(&mut book);
     let granted = Granted { receipt: "late".into(), valid_for_ms: 1_000, takes_reports: false };
     let answer = Some(checkout_answer::Answer::Granted(granted));
@@ -170,11 +170,11 @@ fn a_license_that_expired_before_its_answer_came_is_checked_in_and_requested_aga
 
 #[test]
 fn renewals_that_are_due_within_a_second_share_one_message() {
-    let (mut book, _) = book_with_license(1);
-    book.checkout(1_700, terms()).unwrap();
+    let (mut book, _) = machine_with_license(1);
+    book.checkout(1_700, checkout_request()).unwrap();
     let call = only_call(&mut book);
     book.on_call_ended(1_800, call.id, Ok(granted("second")));
-    book.checkout(4_000, terms()).unwrap();
+    book.checkout(4_000, checkout_request()).unwrap();
     let call = only_call(&mut book);
     book.on_call_ended(4_000, call.id, Ok(granted("third")));
 
@@ -187,7 +187,7 @@ fn renewals_that_are_due_within_a_second_share_one_message() {
 
 #[test]
 fn a_renewal_extends_the_license_and_may_bring_a_new_receipt() {
-    let (mut book, key) = book_with_license(1);
+    let (mut book, key) = machine_with_license(1);
     for (receipt, shown) in [("", "first"), ("second", "first"), ("", "second")] {
         let (sent_ms, call) = next_call(&mut book);
         assert_eq!(&renewals(&call)[0].receipt[..], shown.as_bytes());
@@ -199,7 +199,7 @@ fn a_renewal_extends_the_license_and_may_bring_a_new_receipt() {
 
 #[test]
 fn a_renewal_answered_after_the_deadline_extends_nothing_and_is_checked_in() {
-    let (mut book, key) = book_with_license(1);
+    let (mut book, key) = machine_with_license(1);
     let (_, renewal) = next_call(&mut book);
     // The process was paused, so the book gets the answer before it has noticed the deadline.
     book.on_call_ended(DEADLINE_MS, renewal.id, Ok(Answers::Renew(vec![renewed("second")])));
@@ -213,7 +213,7 @@ fn a_renewal_answered_after_the_deadline_extends_nothing_and_is_checked_in() {
 
 #[test]
 fn a_late_answer_to_a_renewal_does_not_revive_a_lapsed_license() {
-    let (mut book, key) = book_with_license(1);
+    let (mut book, key) = machine_with_license(1);
     let (_, renewal) = next_call(&mut book);
     book.tick(DEADLINE_MS);
     let since_ms = DEADLINE_MS;
@@ -234,11 +234,11 @@ fn a_late_answer_to_a_renewal_does_not_revive_a_lapsed_license() {
 
 #[test]
 fn the_time_between_lapse_and_new_license_is_reported_once_as_overrun() {
-    let (mut book, _) = book_with_license(1);
+    let (mut book, _) = machine_with_license(1);
     let (_, renewal) = next_call(&mut book);
     book.tick(DEADLINE_MS);
     let checkout = only_call(&mut book);
-    assert!(book.outstanding.contains_key(&renewal.id));
+    assert!(book.in_flight.contains_key(&renewal.id));
     book.on_call_ended(DEADLINE_MS + 700, checkout.id, Ok(granted("new")));
 
     let (sent_ms, call) = next_call(&mut book);
@@ -253,7 +253,7 @@ fn the_time_between_lapse_and_new_license_is_reported_once_as_overrun() {
 
 #[test]
 fn a_guard_that_is_dropped_while_lapsed_reports_overrun_with_the_expired_receipt() {
-    let (mut book, key) = book_with_license(1);
+    let (mut book, key) = machine_with_license(1);
     book.tick(DEADLINE_MS);
     let checkout = only_call(&mut book);
     book.on_call_ended(DEADLINE_MS + 10, checkout.id, Ok(checkout_denied(Reason::Exhausted)));
@@ -267,7 +267,7 @@ fn a_guard_that_is_dropped_while_lapsed_reports_overrun_with_the_expired_receipt
 
 #[test]
 fn a_lapsed_session_keeps_its_request_id_only_while_no_unit_is_free() {
-    let (mut book, key) = book_with_license(1);
+    let (mut book, key) = machine_with_license(1);
     book.tick(DEADLINE_MS);
     let first = only_call(&mut book);
     book.take_notices();
@@ -290,8 +290,8 @@ fn a_lapsed_session_keeps_its_request_id_only_while_no_unit_is_free() {
 
 #[test]
 fn when_a_node_fails_its_renewals_move_together_to_another_node_and_stay_there() {
-    let (mut book, _) = book_with_license(2);
-    book.checkout(1_000, terms()).unwrap();
+    let (mut book, _) = machine_with_license(2);
+    book.checkout(1_000, checkout_request()).unwrap();
     let call = only_call(&mut book);
     book.on_call_ended(1_000, call.id, Ok(granted("second")));
 
@@ -308,7 +308,7 @@ fn when_a_node_fails_its_renewals_move_together_to_another_node_and_stay_there()
 
 #[test]
 fn renewals_are_retried_until_the_only_node_has_restarted() {
-    let (mut book, key) = book_with_license(1);
+    let (mut book, key) = machine_with_license(1);
     let (mut now_ms, mut call) = next_call(&mut book);
     let back_at_ms = now_ms + 3_000;
     let mut attempts = 0;
@@ -329,7 +329,7 @@ fn renewals_are_retried_until_the_only_node_has_restarted() {
 #[test]
 fn a_denied_renewal_goes_to_the_other_node_and_then_to_the_first_one_again() {
     for reason in [Reason::CutOff, Reason::NotReady, Reason::Draining, Reason::Exhausted] {
-        let (mut book, _) = book_with_license(2);
+        let (mut book, _) = machine_with_license(2);
         let (now_ms, call) = next_call(&mut book);
         book.on_call_ended(now_ms, call.id, Ok(renewal_denied(reason)));
         let elsewhere = only_call(&mut book);
@@ -344,13 +344,13 @@ fn a_denied_renewal_goes_to_the_other_node_and_then_to_the_first_one_again() {
 #[test]
 fn receipt_expired_ends_a_license_and_receipt_invalid_does_not() {
     // A node of another cluster gives this reason, if the client's configuration lists such a node.
-    let (mut book, _) = book_with_license(2);
+    let (mut book, _) = machine_with_license(2);
     let (now_ms, call) = next_call(&mut book);
     book.on_call_ended(now_ms, call.id, Ok(renewal_denied(Reason::ReceiptInvalid)));
     assert_eq!(book.take_notices(), []);
     assert_eq!(only_call(&mut book).node, 1);
 
-    let (mut book, key) = book_with_license(1);
+    let (mut book, key) = machine_with_license(1);
     let (now_ms, call) = next_call(&mut book);
     book.on_call_ended(now_ms, call.id, Ok(renewal_denied(Reason::ReceiptExpired)));
     let lapsed = Notice::Lapsed { key, since_ms: now_ms, denied: None };
@@ -363,7 +363,7 @@ fn receipt_expired_ends_a_license_and_receipt_invalid_does_not() {
 /// Otherwise an engine waits for dead nodes again and again, until its license has expired.
 #[test]
 fn a_renewal_waits_only_once_for_a_dead_node() {
-    let (mut book, _) = book_with_license(2);
+    let (mut book, _) = machine_with_license(2);
     let (mut now_ms, mut call) = next_call(&mut book);
     let begun_ms = now_ms;
     let mut asked = [0, 0];
@@ -398,8 +398,8 @@ fn a_checkout_with_a_definite_denial_fails_without_a_retry() {
         Reason::BadRequest,
         Reason::RequestReused,
     ] {
-        let mut book = book_with_nodes(2);
-        let key = book.checkout(1_000, terms()).unwrap();
+        let mut book = machine_with_nodes(2);
+        let key = book.checkout(1_000, checkout_request()).unwrap();
         let call = only_call(&mut book);
         book.on_call_ended(1_020, call.id, Ok(checkout_denied(reason)));
         let notices = book.take_notices();
@@ -423,21 +423,21 @@ fn a_checkout_that_a_node_cannot_serve_goes_to_another_node() {
         (Reason::Quarantined, true),
     ];
     for (reason, is_avoided) in cases {
-        let mut book = book_with_nodes(2);
-        book.checkout(1_000, terms()).unwrap();
+        let mut book = machine_with_nodes(2);
+        book.checkout(1_000, checkout_request()).unwrap();
         let call = only_call(&mut book);
         assert_eq!(call.node, 0);
         book.on_call_ended(1_010, call.id, Ok(checkout_denied(reason)));
         assert_eq!(only_call(&mut book).node, 1, "{reason:?}");
-        book.checkout(1_020, terms()).unwrap();
+        book.checkout(1_020, checkout_request()).unwrap();
         assert_eq!(only_call(&mut book).node, usize::from(is_avoided), "{reason:?}");
     }
 }
 
 #[test]
 fn a_checkout_that_no_node_can_serve_ends_at_its_deadline_with_the_last_denial() {
-    let mut book = book_with_nodes(1);
-    let key = book.checkout(1_000, terms()).unwrap();
+    let mut book = machine_with_nodes(1);
+    let key = book.checkout(1_000, checkout_request()).unwrap();
     let mut call = only_call(&mut book);
     let mut now_ms = 1_000;
     let notices = loop {
@@ -459,8 +459,8 @@ fn a_checkout_that_no_node_can_serve_ends_at_its_deadline_with_the_last_denial()
 
 #[test]
 fn a_checkout_that_no_node_answers_ends_at_its_deadline_and_names_the_last_error() {
-    let mut book = book_with_nodes(1);
-    book.checkout(1_000, terms()).unwrap();
+    let mut book = machine_with_nodes(1);
+    book.checkout(1_000, checkout_request()).unwrap();
     let mut call = only_call(&mut book);
     let mut now_ms = 1_000;
     let notices = loop {
@@ -491,14 +491,14 @@ fn a_checkout_that_no_node_answers_ends_at_its_deadline_and_names_the_last_error
 
 #[test]
 fn the_deadline_of_a_request_includes_the_wait_for_units() {
-    let mut book = book_with_nodes(1);
-    book.checkout(1_000, Terms { wait_ms: 60_000, ..terms() }).unwrap();
+    let mut book = machine_with_nodes(1);
+    book.checkout(1_000, Terms { wait_ms: 60_000, ..checkout_request() }).unwrap();
     assert_eq!(only_call(&mut book).deadline_ms, 62_000);
 }
 
 #[test]
 fn the_check_in_of_a_dropped_guard_is_repeated_until_a_node_acknowledges_it() {
-    let (mut book, key) = book_with_license(1);
+    let (mut book, key) = machine_with_license(1);
     book.depart(2_000, key);
     assert_eq!(book.take_notices(), [Notice::Ended { key }]);
     assert!(book.has_endings());
@@ -517,7 +517,7 @@ fn the_check_in_of_a_dropped_guard_is_repeated_until_a_node_acknowledges_it() {
 fn usage_is_reported_again_only_if_no_node_can_have_counted_it() {
     let denied = || Ok(checkin_denied(Reason::CutOff));
     for (end, is_repeated) in [(no_answer(), false), (not_sent(), true), (denied(), true)] {
-        let (mut book, key) = book_with_license(2);
+        let (mut book, key) = machine_with_license(2);
         let usage = add_recognitions(&book, key, 1);
         book.depart(2_000, key);
         let first = only_call(&mut book);
@@ -531,7 +531,7 @@ fn usage_is_reported_again_only_if_no_node_can_have_counted_it() {
 
 #[test]
 fn a_renewal_reports_the_usage_since_the_last_counted_report() {
-    let (mut book, key) = book_with_license(1);
+    let (mut book, key) = machine_with_license(1);
     for recognitions in [2, 3] {
         let usage = add_recognitions(&book, key, recognitions);
         let (now_ms, call) = next_call(&mut book);
@@ -553,7 +553,7 @@ fn a_renewal_reports_the_usage_since_the_last_counted_report() {
 
 #[test]
 fn a_guard_that_is_dropped_during_a_renewal_is_checked_in_with_the_new_receipt() {
-    let (mut book, key) = book_with_license(1);
+    let (mut book, key) = machine_with_license(1);
     let (now_ms, renewal) = next_call(&mut book);
     book.depart(now_ms + 1, key);
     assert!(book.take_calls().is_empty(), "the renewal may bring a new receipt");
@@ -565,7 +565,7 @@ fn a_guard_that_is_dropped_during_a_renewal_is_checked_in_with_the_new_receipt()
 
 #[test]
 fn a_check_in_is_given_up_after_the_lifetime_of_a_checkout() {
-    let (mut book, key) = book_with_license(1);
+    let (mut book, key) = machine_with_license(1);
     book.depart(2_000, key);
     let mut call = only_call(&mut book);
     book.take_notices();
@@ -584,7 +584,7 @@ fn a_check_in_is_given_up_after_the_lifetime_of_a_checkout() {
             break;
         }
     }
-    assert_eq!(now_ms, 2_000 + CHECKIN_FOR_MS);
+    assert_eq!(now_ms, 2_000 + CHECKIN_TIMEOUT_MS);
     let last = "connection refused".to_owned();
     let result = Err(CheckinError::Unavailable { last });
     assert_eq!(book.take_notices(), [Notice::CheckedIn { key, result }]);
@@ -592,11 +592,11 @@ fn a_check_in_is_given_up_after_the_lifetime_of_a_checkout() {
 
 #[test]
 fn when_the_only_node_recovers_all_waiting_requests_are_sent_at_once() {
-    let (mut book, _) = book_with_license(1);
+    let (mut book, _) = machine_with_license(1);
     let (now_ms, renewal) = next_call(&mut book);
     book.on_call_ended(now_ms, renewal.id, not_sent());
     for _ in 0..3 {
-        book.checkout(now_ms, terms()).unwrap();
+        book.checkout(now_ms, checkout_request()).unwrap();
     }
     assert!(book.take_calls().is_empty());
     let (probe_ms, probe) = next_call(&mut book);
@@ -615,8 +615,8 @@ fn when_the_only_node_recovers_all_waiting_requests_are_sent_at_once() {
 
 #[test]
 fn renewals_without_an_answer_are_sent_again() {
-    let (mut book, first) = book_with_license(1);
-    book.checkout(1_000, terms()).unwrap();
+    let (mut book, first) = machine_with_license(1);
+    book.checkout(1_000, checkout_request()).unwrap();
     let call = only_call(&mut book);
     book.on_call_ended(1_000, call.id, Ok(granted("second")));
     book.take_notices();
@@ -629,9 +629,9 @@ fn renewals_without_an_answer_are_sent_again() {
 
 #[test]
 fn a_message_has_no_more_renewals_than_a_node_accepts() {
-    let mut book = book_with_nodes(1);
-    for _ in 0..RENEWALS {
-        book.checkout(1_000, terms()).unwrap();
+    let mut book = machine_with_nodes(1);
+    for _ in 0..RENEWAL_COUNT {
+        book.checkout(1_000, checkout_request()).unwrap();
     }
     for call in book.take_calls() {
         book.on_call_ended(1_000, call.id, Ok(granted("any")));
@@ -641,4 +641,4 @@ fn a_message_has_no_more_renewals_than_a_node_accepts() {
     assert_eq!(sizes, [1024, 76]);
 }
 
-const RENEWALS: usize = 1_100;
+const RENEWAL_COUNT: usize = 1_100;

@@ -1,7 +1,7 @@
 //! What a node's denial means for the engine.
 
 use leasehold_proto::v1::Reason;
-use leasehold_terms::promises::usable_ms;
+use leasehold_terms::sdk_contract::usable_ms;
 
 /// Returns when a license expires. `valid_for_ms` is the lifetime that the node promised. `sent_ms`
 /// is when the client sent the attempt that the node answered.
@@ -16,22 +16,22 @@ pub(crate) enum CheckoutVerdict {
     /// lapsed, the client retries after a pause.
     Final,
     /// This node can't serve this request now: ask another node.
-    Elsewhere,
+    TryOtherNode,
     /// This node can't serve any request now: all requests avoid it for a while.
-    ServesNobody,
+    AvoidNode,
 }
 
 /// What to do after a denied renewal. Only `Dead` ends a license before its deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RenewVerdict {
     /// The checkout has ended and can't be renewed: check out again.
-    Dead,
+    CheckoutEnded,
     /// Send the renewal to another node now, and to this node again later.
-    Elsewhere,
+    TryOtherNode,
 }
 
 /// What a reason means for each kind of request.
-struct Advice {
+struct DenialPolicy {
     checkout: CheckoutVerdict,
     renewal: RenewVerdict,
     /// Whether another node might accept a check-in that was denied for this reason, or the same
@@ -40,19 +40,19 @@ struct Advice {
 }
 
 /// One row for each group of reasons, so that none is forgotten.
-fn advice(reason: Reason) -> Advice {
+fn denial_policy(reason: Reason) -> DenialPolicy {
     let (checkout, renewal, checkin_may_be_retried) = match reason {
         // With `CutOff`, the node can't reach the leader. It may still grant units of its own site
         // to other requests, and it may be the only node that the client reaches. So other requests
         // don't avoid it.
         Reason::CutOff | Reason::NotReady => {
-            (CheckoutVerdict::Elsewhere, RenewVerdict::Elsewhere, true)
+            (CheckoutVerdict::TryOtherNode, RenewVerdict::TryOtherNode, true)
         }
         Reason::Draining | Reason::Quarantined => {
-            (CheckoutVerdict::ServesNobody, RenewVerdict::Elsewhere, true)
+            (CheckoutVerdict::AvoidNode, RenewVerdict::TryOtherNode, true)
         }
-        Reason::Unspecified => (CheckoutVerdict::Final, RenewVerdict::Elsewhere, true),
-        Reason::ReceiptExpired => (CheckoutVerdict::Final, RenewVerdict::Dead, false),
+        Reason::Unspecified => (CheckoutVerdict::Final, RenewVerdict::TryOtherNode, true),
+        Reason::ReceiptExpired => (CheckoutVerdict::Final, RenewVerdict::CheckoutEnded, false),
         // `ReceiptInvalid` may come from a node of another cluster, if the configuration lists one
         // by mistake. This denial must not end a license that the right cluster would renew.
         Reason::ReceiptInvalid
@@ -64,21 +64,21 @@ fn advice(reason: Reason) -> Advice {
         | Reason::MaintenanceEnded
         | Reason::ContactLapsed
         | Reason::RequestReused
-        | Reason::BadRequest => (CheckoutVerdict::Final, RenewVerdict::Elsewhere, false),
+        | Reason::BadRequest => (CheckoutVerdict::Final, RenewVerdict::TryOtherNode, false),
     };
-    Advice { checkout, renewal, checkin_may_be_retried }
+    DenialPolicy { checkout, renewal, checkin_may_be_retried }
 }
 
-pub(crate) fn of_checkout(reason: Reason) -> CheckoutVerdict {
-    advice(reason).checkout
+pub(crate) fn for_checkout(reason: Reason) -> CheckoutVerdict {
+    denial_policy(reason).checkout
 }
 
-pub(crate) fn of_renewal(reason: Reason) -> RenewVerdict {
-    advice(reason).renewal
+pub(crate) fn for_renewal(reason: Reason) -> RenewVerdict {
+    denial_policy(reason).renewal
 }
 
 pub(crate) fn checkin_may_be_retried(reason: Reason) -> bool {
-    advice(reason).checkin_may_be_retried
+    denial_policy(reason).checkin_may_be_retried
 }
 
 #[cfg(test)]

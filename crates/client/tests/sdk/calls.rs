@@ -7,14 +7,14 @@ use leasehold_client::{
 use leasehold_proto::v1::{CheckinItem, CheckoutItem, CheckoutLine, RenewItem};
 
 /// The units that one phone call needs.
-const CALL: &[(&str, u64)] = &[("asr.tier1", 1), ("tts.chris", 1)];
+const CALL_FEATURES: &[(&str, u64)] = &[("asr.tier1", 1), ("tts.chris", 1)];
 
 #[tokio::test]
 async fn a_check_in_reports_the_usage_of_the_checkout() {
     let node = FakeNode::start("a", 30_000).await;
     let (client, recorder) = client(&[&node]);
     let options = CheckoutOptions { wait_ms: 0, build_date: Some("2026-11-25".to_owned()) };
-    let guard = client.checkout_with(CALL, options).await.unwrap();
+    let guard = client.checkout_with(CALL_FEATURES, options).await.unwrap();
     assert!(matches!(guard.state(), GuardState::Active { .. }));
     assert_eq!(client.status().await.active, 1);
     guard.usage("asr.tier1", Usage { recognitions: 2, ..Usage::default() });
@@ -25,7 +25,7 @@ async fn a_check_in_reports_the_usage_of_the_checkout() {
     let script = node.script();
     let asked = &script.checkouts[0];
     let lines: Vec<_> = asked.lines.iter().map(|l| (l.feature.as_str(), l.units)).collect();
-    assert_eq!(lines, CALL);
+    assert_eq!(lines, CALL_FEATURES);
     assert_eq!((asked.request_id.len(), asked.engine_build_date.as_str()), (16, "2026-11-25"));
     let usage: Vec<_> = script.checkins[0]
         .usage
@@ -42,7 +42,7 @@ async fn a_check_in_reports_the_usage_of_the_checkout() {
 #[tokio::test]
 async fn a_report_without_an_answer_is_repeated_with_its_number() {
     let node = FakeNode::start("first", 30_000).await;
-    node.set(|script| script.reports_unanswered = Some(2));
+    node.update_script(|script| script.reports_unanswered = Some(2));
     let (client, _) = client(&[&node]);
     let options = CheckoutOptions::default();
     let guard = client.checkout_with(&[("asr.tier1", 1)], options).await.unwrap();
@@ -65,34 +65,34 @@ async fn a_report_without_an_answer_is_repeated_with_its_number() {
 async fn a_dropped_guard_and_an_abandoned_checkout_are_checked_in() {
     let node = FakeNode::start("a", 30_000).await;
     let (client, _) = client(&[&node]);
-    drop(client.checkout(CALL).await.unwrap());
+    drop(client.checkout(CALL_FEATURES).await.unwrap());
     client.flush().await;
     assert_eq!(node.script().checkins.len(), 1);
 
     let asking = client.clone();
-    let abandoned = tokio::spawn(async move { asking.checkout(CALL).await.map(drop) });
-    node.until(|script| script.checkouts.len() == 2).await;
+    let abandoned = tokio::spawn(async move { asking.checkout(CALL_FEATURES).await.map(drop) });
+    node.wait_until(|script| script.checkouts.len() == 2).await;
     abandoned.abort();
-    node.until(|script| script.checkins.len() == 2).await;
+    node.wait_until(|script| script.checkins.len() == 2).await;
 }
 
 #[tokio::test]
 async fn a_guard_is_checked_in_even_if_the_client_was_dropped_before() {
     let node = FakeNode::start("a", 30_000).await;
     let (client, _) = client(&[&node]);
-    let guard = client.checkout(CALL).await.unwrap();
+    let guard = client.checkout(CALL_FEATURES).await.unwrap();
     drop(client);
     drop(guard);
-    node.until(|script| script.checkins.len() == 1).await;
+    node.wait_until(|script| script.checkins.len() == 1).await;
 }
 
 #[tokio::test]
 async fn renewals_keep_licenses_alive_for_many_lifetimes() {
     let node = FakeNode::start("a", 2_000).await;
     let (client, recorder) = client(&[&node]);
-    let first = client.checkout(CALL).await.unwrap();
-    let second = client.checkout(CALL).await.unwrap();
-    let script = node.until(|script| script.renewals.len() >= 6).await;
+    let first = client.checkout(CALL_FEATURES).await.unwrap();
+    let second = client.checkout(CALL_FEATURES).await.unwrap();
+    let script = node.wait_until(|script| script.renewals.len() >= 6).await;
     for guard in [&first, &second] {
         assert!(matches!(guard.state(), GuardState::Active { .. }), "{:?}", guard.state());
     }
@@ -106,12 +106,12 @@ async fn when_a_node_fails_another_node_renews_its_licenses() {
     let near = FakeNode::start("near", 3_000).await;
     let far = FakeNode::start("far", 3_000).await;
     let (client, recorder) = client(&[&near, &far]);
-    let guard = client.checkout(CALL).await.unwrap();
+    let guard = client.checkout(CALL_FEATURES).await.unwrap();
     assert_eq!(near.script().checkouts.len(), 1, "the node of the own site gets the checkout");
-    near.set(|script| script.is_down = true);
-    let script = far.until(|script| !script.renewals.is_empty()).await;
+    near.update_script(|script| script.is_down = true);
+    let script = far.wait_until(|script| !script.renewals.is_empty()).await;
     assert_eq!(&script.renewals[0][0].receipt[..], b"near-0");
-    far.until(|script| script.renewals.len() == 2).await;
+    far.wait_until(|script| script.renewals.len() == 2).await;
     assert!(matches!(guard.state(), GuardState::Active { .. }));
     assert!(!recorder.events().iter().any(|event| matches!(event, Use::Lapsed { .. })));
     guard.checkin().await.unwrap();
@@ -121,19 +121,19 @@ async fn when_a_node_fails_another_node_renews_its_licenses() {
 #[tokio::test]
 async fn a_license_that_cannot_be_renewed_lapses_and_becomes_active_again() {
     let node = FakeNode::start("a", 600).await;
-    node.set(|script| script.hangs_on_renew = true);
+    node.update_script(|script| script.hangs_on_renew = true);
     let (client, recorder) = client(&[&node]);
-    let guard = client.checkout(CALL).await.unwrap();
-    node.set(|script| script.denies = Some(Reason::Exhausted));
+    let guard = client.checkout(CALL_FEATURES).await.unwrap();
+    node.update_script(|script| script.denies = Some(Reason::Exhausted));
     let since_ms = guard.lapsed().await;
-    node.until(|script| script.checkouts.len() >= 2).await;
-    node.set(|script| {
+    node.wait_until(|script| script.checkouts.len() >= 2).await;
+    node.update_script(|script| {
         script.denies = None;
         script.hangs_on_renew = false;
     });
     let valid_until_ms = guard.active().await;
     assert!(valid_until_ms > since_ms);
-    let script = node.until(|script| script.renewals.len() >= 2).await;
+    let script = node.wait_until(|script| script.renewals.len() >= 2).await;
     let overrun_ms = script.renewals.last().unwrap()[0].overrun_ms;
     let events = recorder.events();
     let [Use::Began { .. }, Use::Lapsed { at_ms, .. }, Use::Began { at_ms: again_ms, .. }, ..] =
@@ -148,9 +148,9 @@ async fn a_license_that_cannot_be_renewed_lapses_and_becomes_active_again() {
 #[tokio::test]
 async fn a_denial_names_the_feature_and_its_units() {
     let node = FakeNode::start("a", 30_000).await;
-    node.set(|script| script.denies = Some(Reason::Exhausted));
+    node.update_script(|script| script.denies = Some(Reason::Exhausted));
     let (client, _) = client(&[&node]);
-    let error = client.checkout(CALL).await.unwrap_err();
+    let error = client.checkout(CALL_FEATURES).await.unwrap_err();
     assert_eq!(
         error.to_string(),
         "checkout denied: no unit is free: feature `asr.tier1`, 10 of 10 units in use; \
@@ -163,9 +163,9 @@ async fn a_denial_names_the_feature_and_its_units() {
 async fn a_checkout_that_a_cut_off_node_denies_goes_to_another_node() {
     let near = FakeNode::start("near", 30_000).await;
     let far = FakeNode::start("far", 30_000).await;
-    near.set(|script| script.denies = Some(Reason::CutOff));
+    near.update_script(|script| script.denies = Some(Reason::CutOff));
     let (client, _) = client(&[&near, &far]);
-    let _guard = client.checkout(CALL).await.unwrap();
+    let _guard = client.checkout(CALL_FEATURES).await.unwrap();
     assert_eq!((near.script().checkouts.len(), far.script().checkouts.len()), (1, 1));
 }
 
@@ -175,7 +175,7 @@ async fn a_checkout_that_reaches_no_node_fails_with_the_last_error() {
     // Nothing listens on port 1.
     "127.0.0.1:1".clone_into(&mut node.address);
     let (client, _) = client(&[&node]);
-    let error = client.checkout(CALL).await.unwrap_err().to_string();
+    let error = client.checkout(CALL_FEATURES).await.unwrap_err().to_string();
     assert!(error.contains("127.0.0.1:1: Unavailable"), "{error}");
     assert!(error.to_lowercase().contains("refused"), "{error}");
 }
@@ -196,7 +196,7 @@ async fn a_connection_sends_checkouts_renewals_and_check_ins_without_a_client() 
     let item = CheckinItem { receipt: "a-0".into(), ..CheckinItem::default() };
     assert_eq!(connection.checkin(vec![item]).await.unwrap().len(), 1);
 
-    node.set(|script| script.is_down = true);
+    node.update_script(|script| script.is_down = true);
     let error = connection.renew(Vec::new()).await.unwrap_err();
     assert_eq!(error.code, tonic::Code::Unavailable);
     assert!(!error.was_not_done, "the node has answered, so it may have done something");
@@ -207,10 +207,12 @@ async fn a_connection_sends_checkouts_renewals_and_check_ins_without_a_client() 
 #[tokio::test]
 async fn the_client_finds_new_nodes_through_those_in_its_configuration() {
     let (known, new) = (FakeNode::start("a", 30_000).await, FakeNode::start("b", 30_000).await);
-    known.set(|script| script.others = vec![known.address.clone(), new.address.clone()]);
+    known.update_script(|script| {
+        script.listed_nodes = vec![known.address.clone(), new.address.clone()]
+    });
     let (client, _) = client(&[&known]);
     client.checkout(&[("cpa", 1)]).await.unwrap().checkin().await.unwrap();
-    known.set(|script| script.is_down = true);
+    known.update_script(|script| script.is_down = true);
     client.checkout(&[("cpa", 1)]).await.unwrap();
     assert_eq!(new.script().checkouts.len(), 1);
 }

@@ -1,4 +1,4 @@
-//! A fake node, which answers as a test's [`Script`] says. It listens on a free loopback port.
+//! A fake node, which answers as a test's [`FakeNodeScript`] says. It listens on a free loopback port.
 
 use std::sync::{Arc, Mutex};
 
@@ -14,12 +14,12 @@ use tonic::{Request, Response, Status};
 
 /// How the fake node answers, and the requests that it has received.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Script {
+pub(crate) struct FakeNodeScript {
     pub(crate) is_down: bool,
     pub(crate) hangs_on_renew: bool,
     pub(crate) denies: Option<Reason>,
     pub(crate) valid_for_ms: u64,
-    pub(crate) granted: u64,
+    pub(crate) grant_count: u64,
     pub(crate) checkouts: Vec<CheckoutItem>,
     pub(crate) renewals: Vec<Vec<RenewItem>>,
     pub(crate) checkins: Vec<CheckinItem>,
@@ -28,30 +28,30 @@ pub(crate) struct Script {
     pub(crate) reports_unanswered: Option<usize>,
     pub(crate) reports: Vec<ReportRequest>,
     /// The addresses that the node lists if an engine asks for the cluster's nodes.
-    pub(crate) others: Vec<String>,
+    pub(crate) listed_nodes: Vec<String>,
 }
 
 #[derive(Clone)]
 pub(crate) struct FakeNode {
     pub(crate) address: String,
     name: &'static str,
-    script: Arc<watch::Sender<Script>>,
+    script: Arc<watch::Sender<FakeNodeScript>>,
 }
 
 impl FakeNode {
     /// Starts a node without TLS. Its receipts begin with `name`, and are valid for `valid_for_ms`.
     pub(crate) async fn start(name: &'static str, valid_for_ms: u64) -> Self {
-        Self::start_behind(Server::builder(), name, valid_for_ms).await
+        Self::start_with_server(Server::builder(), name, valid_for_ms).await
     }
 
-    pub(crate) async fn start_behind(
+    pub(crate) async fn start_with_server(
         mut server: Server,
         name: &'static str,
         valid_for_ms: u64,
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let script = Script { valid_for_ms, ..Script::default() };
+        let script = FakeNodeScript { valid_for_ms, ..FakeNodeScript::default() };
         let node = Self { address, name, script: Arc::new(watch::Sender::new(script)) };
         let service = LicensingServer::new(node.clone());
         let server = server.add_service(service);
@@ -59,19 +59,22 @@ impl FakeNode {
         node
     }
 
-    pub(crate) fn set(&self, change: impl FnOnce(&mut Script)) {
+    pub(crate) fn update_script(&self, change: impl FnOnce(&mut FakeNodeScript)) {
         self.script.send_modify(change);
     }
 
-    pub(crate) fn script(&self) -> Script {
+    pub(crate) fn script(&self) -> FakeNodeScript {
         self.script.borrow().clone()
     }
 
-    pub(crate) async fn until(&self, is_met: impl FnMut(&Script) -> bool) -> Script {
+    pub(crate) async fn wait_until(
+        &self,
+        is_met: impl FnMut(&FakeNodeScript) -> bool,
+    ) -> FakeNodeScript {
         self.script.subscribe().wait_for(is_met).await.unwrap().clone()
     }
 
-    fn check(&self) -> Result<Script, Status> {
+    fn script_if_up(&self) -> Result<FakeNodeScript, Status> {
         let script = self.script();
         if script.is_down { Err(Status::unavailable("down by script")) } else { Ok(script) }
     }
@@ -94,12 +97,12 @@ impl Licensing for FakeNode {
         &self,
         request: Request<CheckoutRequest>,
     ) -> Result<Response<CheckoutResponse>, Status> {
-        let script = self.check()?;
+        let script = self.script_if_up()?;
         let answer = |_: &CheckoutItem| {
             let answer = match script.denies {
                 Some(reason) => checkout_answer::Answer::Denied(Self::denied(reason)),
                 None => checkout_answer::Answer::Granted(Granted {
-                    receipt: format!("{}-{}", self.name, script.granted).into(),
+                    receipt: format!("{}-{}", self.name, script.grant_count).into(),
                     valid_for_ms: script.valid_for_ms,
                     takes_reports: script.reports_unanswered.is_some(),
                 }),
@@ -108,8 +111,8 @@ impl Licensing for FakeNode {
         };
         let items = request.into_inner().items;
         let answers = items.iter().map(answer).collect();
-        self.set(|script| {
-            script.granted += 1;
+        self.update_script(|script| {
+            script.grant_count += 1;
             script.checkouts.extend(items);
         });
         Ok(Response::new(CheckoutResponse { answers }))
@@ -119,7 +122,7 @@ impl Licensing for FakeNode {
         &self,
         request: Request<RenewRequest>,
     ) -> Result<Response<RenewResponse>, Status> {
-        let script = self.check()?;
+        let script = self.script_if_up()?;
         let items = request.into_inner().items;
         let answer = |item: &RenewItem| {
             let is_own = item.receipt.starts_with(self.name.as_bytes());
@@ -130,7 +133,7 @@ impl Licensing for FakeNode {
             RenewAnswer { answer: Some(renew_answer::Answer::Renewed(renewed)) }
         };
         let answers = items.iter().map(answer).collect();
-        self.set(|script| script.renewals.push(items));
+        self.update_script(|script| script.renewals.push(items));
         if script.hangs_on_renew {
             std::future::pending::<()>().await;
         }
@@ -141,12 +144,12 @@ impl Licensing for FakeNode {
         &self,
         request: Request<CheckinRequest>,
     ) -> Result<Response<CheckinResponse>, Status> {
-        self.check()?;
+        self.script_if_up()?;
         let items = request.into_inner().items;
         let accepted =
             CheckinAnswer { answer: Some(checkin_answer::Answer::Accepted(Accepted {})) };
         let answers = vec![accepted; items.len()];
-        self.set(|script| script.checkins.extend(items));
+        self.update_script(|script| script.checkins.extend(items));
         Ok(Response::new(CheckinResponse { answers, uncounted: Vec::new() }))
     }
 
@@ -154,8 +157,8 @@ impl Licensing for FakeNode {
         &self,
         request: Request<ReportRequest>,
     ) -> Result<Response<ReportResponse>, Status> {
-        let script = self.check()?;
-        self.set(|script| script.reports.push(request.into_inner()));
+        let script = self.script_if_up()?;
+        self.update_script(|script| script.reports.push(request.into_inner()));
         // As if the connection broke when the node had kept the report.
         if script.reports.len() < script.reports_unanswered.unwrap_or(0) {
             return Err(Status::unavailable("no answer by script"));
@@ -167,7 +170,7 @@ impl Licensing for FakeNode {
         &self,
         _request: Request<ListNodesRequest>,
     ) -> Result<Response<ListNodesResponse>, Status> {
-        let nodes = self.check()?.others.into_iter();
+        let nodes = self.script_if_up()?.listed_nodes.into_iter();
         let nodes = nodes.map(|address| EngineNode { address, site: String::new() }).collect();
         Ok(Response::new(ListNodesResponse { nodes }))
     }
@@ -175,15 +178,15 @@ impl Licensing for FakeNode {
 
 /// Records every change that the client reports to its observer.
 #[derive(Clone, Default)]
-pub(crate) struct Recorder(Arc<Mutex<Vec<Use>>>);
+pub(crate) struct RecordingObserver(Arc<Mutex<Vec<Use>>>);
 
-impl Observer for Recorder {
+impl Observer for RecordingObserver {
     fn on_use(&self, event: &Use) {
         self.0.lock().unwrap().push(event.clone());
     }
 }
 
-impl Recorder {
+impl RecordingObserver {
     pub(crate) fn events(&self) -> Vec<Use> {
         self.0.lock().unwrap().clone()
     }
@@ -205,8 +208,8 @@ pub(crate) fn config(nodes: &[&FakeNode]) -> ClientConfig {
     }
 }
 
-pub(crate) fn client(nodes: &[&FakeNode]) -> (Client, Recorder) {
-    let recorder = Recorder::default();
+pub(crate) fn client(nodes: &[&FakeNode]) -> (Client, RecordingObserver) {
+    let recorder = RecordingObserver::default();
     let observer = Arc::new(recorder.clone());
     let client = Client::connect_with(&config(nodes), Clock::default(), Some(observer)).unwrap();
     (client, recorder)

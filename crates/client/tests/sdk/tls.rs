@@ -7,30 +7,34 @@ use leasehold_client::{Client, ClientConfig, InvalidConfig, Security, TlsFiles};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use tonic::transport::{Certificate, Identity, Server, ServerTlsConfig};
 
-type Authority = CertifiedIssuer<'static, KeyPair>;
+type SelfSignedCa = CertifiedIssuer<'static, KeyPair>;
 
-fn authority() -> Authority {
+fn new_ca() -> SelfSignedCa {
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
-fn identity(authority: &Authority, name: &str) -> (String, String) {
+fn issue_certificate(authority: &SelfSignedCa, name: &str) -> (String, String) {
     let key = KeyPair::generate().unwrap();
     let params = CertificateParams::new([name.to_owned()]).unwrap();
     (params.signed_by(&key, authority).unwrap().pem(), key.serialize_pem())
 }
 
 /// Starts a fake node that accepts only engines with a certificate of the same authority.
-async fn node(authority: &Authority) -> FakeNode {
-    let (certificate, key) = identity(authority, "127.0.0.1");
+async fn start_tls_node(authority: &SelfSignedCa) -> FakeNode {
+    let (certificate, key) = issue_certificate(authority, "127.0.0.1");
     let tls = ServerTlsConfig::new()
         .identity(Identity::from_pem(certificate, key))
         .client_ca_root(Certificate::from_pem(authority.pem()));
-    FakeNode::start_behind(Server::builder().tls_config(tls).unwrap(), "a", 30_000).await
+    FakeNode::start_with_server(Server::builder().tls_config(tls).unwrap(), "a", 30_000).await
 }
 
-fn tls(directory: &Path, authority: &Authority, engine: Option<(String, String)>) -> Security {
+fn write_tls_files(
+    directory: &Path,
+    authority: &SelfSignedCa,
+    engine: Option<(String, String)>,
+) -> Security {
     let write = |name: &str, text: &str| -> PathBuf {
         let path = directory.join(name);
         std::fs::write(&path, text).unwrap();
@@ -42,30 +46,30 @@ fn tls(directory: &Path, authority: &Authority, engine: Option<(String, String)>
     Security::Tls(TlsFiles { ca, identity, server_name: None })
 }
 
-fn config_of(node: &FakeNode, security: Security) -> ClientConfig {
+fn config_with_security(node: &FakeNode, security: Security) -> ClientConfig {
     ClientConfig { security, ..config(&[node]) }
 }
 
 #[tokio::test]
 async fn an_engine_with_a_certificate_is_served() {
-    let authority = authority();
-    let node = node(&authority).await;
+    let authority = new_ca();
+    let node = start_tls_node(&authority).await;
     let directory = tempfile::tempdir().unwrap();
-    let engine = identity(&authority, "engine");
-    let security = tls(directory.path(), &authority, Some(engine));
-    let client = Client::connect(&config_of(&node, security)).unwrap();
+    let engine = issue_certificate(&authority, "engine");
+    let security = write_tls_files(directory.path(), &authority, Some(engine));
+    let client = Client::connect(&config_with_security(&node, security)).unwrap();
     client.checkout(&[("cpa", 1)]).await.unwrap().checkin().await.unwrap();
     assert_eq!(node.script().checkins.len(), 1);
 }
 
 #[tokio::test]
 async fn a_node_with_a_certificate_of_another_authority_is_rejected() {
-    let node = node(&authority()).await;
-    let stranger = authority();
+    let node = start_tls_node(&new_ca()).await;
+    let stranger = new_ca();
     let directory = tempfile::tempdir().unwrap();
-    let engine = identity(&stranger, "engine");
-    let security = tls(directory.path(), &stranger, Some(engine));
-    let client = Client::connect(&config_of(&node, security)).unwrap();
+    let engine = issue_certificate(&stranger, "engine");
+    let security = write_tls_files(directory.path(), &stranger, Some(engine));
+    let client = Client::connect(&config_with_security(&node, security)).unwrap();
     let error = client.checkout(&[("cpa", 1)]).await.unwrap_err().to_string();
     assert!(error.contains("certificate"), "{error}");
     assert!(node.script().checkouts.is_empty());
@@ -73,12 +77,12 @@ async fn a_node_with_a_certificate_of_another_authority_is_rejected() {
 
 #[tokio::test]
 async fn the_error_for_a_missing_file_names_the_file() {
-    let authority = authority();
-    let node = node(&authority).await;
+    let authority = new_ca();
+    let node = start_tls_node(&authority).await;
     let directory = tempfile::tempdir().unwrap();
-    let security = tls(directory.path(), &authority, None);
+    let security = write_tls_files(directory.path(), &authority, None);
     std::fs::remove_file(directory.path().join("ca.pem")).unwrap();
-    let error = Client::connect(&config_of(&node, security)).unwrap_err();
+    let error = Client::connect(&config_with_security(&node, security)).unwrap_err();
     assert!(matches!(error, InvalidConfig::Tls(_)));
     assert!(error.to_string().contains("ca.pem can't be read"), "{error}");
 }

@@ -20,48 +20,64 @@ use openraft::raft::{
 use openraft::{OptionalSend, RaftNetworkFactory, network::v2::RaftNetworkV2};
 use tonic::codegen::Bytes;
 
-use super::call::{self, Append, Appended, Call, RpcError, has_answered};
-use super::contact::{Contact, Kind};
-use super::convert::transfer_response;
-use super::majority::Majority;
-use super::message::{self, Terms};
-use super::{CHUNK_BYTES, MESSAGE_BYTES_MAX, Route, Transport, Wire, WireError};
+use super::convert::transfer_response_from_wire;
+use super::health::{PeerHealthTracker, RaftRpcKind};
+use super::message::{self, HasRaftTerms};
+use super::quorum::QuorumMonitor;
+use super::rpc::{self, AppendOutcome, PendingAppend, RaftRpcCall, RpcError, has_peer_responded};
+use super::{
+    MESSAGE_BYTES_MAX, PeerAuthenticator, PeerChannelError, PeerChannelFactory, PeerGrpcChannel,
+    SNAPSHOT_CHUNK_BYTES,
+};
 use crate::codec;
 use crate::types::{Peer, Snapshot, SnapshotData, TypeConfig, Vote};
 
 /// Gives openraft its clients. All clients for one peer share the peer's channel.
 #[derive(Clone)]
-pub(crate) struct Network {
-    route: Route,
-    transport: Transport,
-    majority: Majority,
-    channels: Channels,
+pub(crate) struct PeerNetwork {
+    authenticator: PeerAuthenticator,
+    transport: PeerChannelFactory,
+    quorum: QuorumMonitor,
+    channels: PeerChannelCache,
 }
 
 /// The channel to each peer, by node id, and whether the peer answers. Clones share the channels.
 #[derive(Clone, Default)]
-pub(crate) struct Channels {
-    peers: Arc<Mutex<BTreeMap<u64, Channel>>>,
+pub(crate) struct PeerChannelCache {
+    peers: Arc<Mutex<BTreeMap<u64, CachedChannel>>>,
 }
 
-struct Channel {
+struct CachedChannel {
     peer: Peer,
-    wire: Wire,
+    channel: PeerGrpcChannel,
     /// `None` until Raft sends to the peer. Before that, the metrics say nothing about it.
-    contact: Option<Contact>,
+    health: Option<PeerHealthTracker>,
 }
 
-impl Network {
-    pub(crate) fn new(route: Route, transport: Transport, majority: Majority) -> Self {
-        Self { route, transport, majority, channels: Channels::default() }
+impl PeerNetwork {
+    pub(crate) fn new(
+        route: PeerAuthenticator,
+        transport: PeerChannelFactory,
+        majority: QuorumMonitor,
+    ) -> Self {
+        Self {
+            authenticator: route,
+            transport,
+            quorum: majority,
+            channels: PeerChannelCache::default(),
+        }
     }
 
-    pub(crate) fn channels(&self) -> Channels {
+    pub(crate) fn channels(&self) -> PeerChannelCache {
         self.channels.clone()
     }
 
-    fn client(&self, target: u64, peer: &Peer) -> Result<(Contact, RaftClient<Wire>), WireError> {
-        let (contact, channel) = self.channel(target, peer)?;
+    fn client(
+        &self,
+        target: u64,
+        peer: &Peer,
+    ) -> Result<(PeerHealthTracker, RaftClient<PeerGrpcChannel>), PeerChannelError> {
+        let (contact, channel) = self.channel_with_health(target, peer)?;
         let client = RaftClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -69,14 +85,23 @@ impl Network {
     }
 
     /// The channel to a peer, for requests that are not Raft's.
-    pub(crate) fn wire(&self, target: u64, peer: &Peer) -> Result<Wire, WireError> {
-        self.with_channel(target, peer, |channel| channel.wire.clone())
+    pub(crate) fn peer_channel(
+        &self,
+        target: u64,
+        peer: &Peer,
+    ) -> Result<PeerGrpcChannel, PeerChannelError> {
+        self.with_channel(target, peer, |channel| channel.channel.clone())
     }
 
-    fn channel(&self, target: u64, peer: &Peer) -> Result<(Contact, Wire), WireError> {
-        let contact = || Contact::new(NodeId(target), peer.clone(), self.majority.election_max());
+    fn channel_with_health(
+        &self,
+        target: u64,
+        peer: &Peer,
+    ) -> Result<(PeerHealthTracker, PeerGrpcChannel), PeerChannelError> {
+        let contact =
+            || PeerHealthTracker::new(NodeId(target), peer.clone(), self.quorum.election_max());
         self.with_channel(target, peer, |channel| {
-            (channel.contact.get_or_insert_with(contact).clone(), channel.wire.clone())
+            (channel.health.get_or_insert_with(contact).clone(), channel.channel.clone())
         })
     }
 
@@ -85,32 +110,32 @@ impl Network {
         &self,
         target: u64,
         peer: &Peer,
-        read: impl FnOnce(&mut Channel) -> T,
-    ) -> Result<T, WireError> {
+        read: impl FnOnce(&mut CachedChannel) -> T,
+    ) -> Result<T, PeerChannelError> {
         let mut peers = self.channels.lock();
         if let Some(channel) = peers.get_mut(&target).filter(|channel| channel.peer == *peer) {
             return Ok(read(channel));
         }
-        let wire = (self.transport)(self.route.expected(Some(NodeId(target))), peer)?;
-        let channel = Channel { peer: peer.clone(), wire, contact: None };
+        let wire = (self.transport)(self.authenticator.expected_peer(Some(NodeId(target))), peer)?;
+        let channel = CachedChannel { peer: peer.clone(), channel: wire, health: None };
         Ok(read(peers.entry(target).insert_entry(channel).get_mut()))
     }
 }
 
-impl Channels {
+impl PeerChannelCache {
     /// Drops the channel to a node that is no longer a member, so that it isn't reported as silent.
     pub(crate) fn remove(&self, peer: u64) {
-        if let Some(Channel { contact: Some(contact), .. }) = self.lock().remove(&peer) {
-            contact.clear_silence();
+        if let Some(CachedChannel { health: Some(contact), .. }) = self.lock().remove(&peer) {
+            contact.reset();
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Channel>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, CachedChannel>> {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl RaftNetworkFactory<TypeConfig> for Network {
+impl RaftNetworkFactory<TypeConfig> for PeerNetwork {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: u64, node: &Peer) -> PeerClient {
@@ -126,12 +151,12 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
 /// A client for one peer. Each of openraft's tasks that send to the peer has its own client.
 pub(crate) struct PeerClient {
-    network: Network,
+    network: PeerNetwork,
     target: u64,
     peer: Peer,
     /// An error if the peer's address is invalid. The error stays until a change of the membership
     /// corrects the address.
-    client: Result<(Contact, RaftClient<Wire>), WireError>,
+    client: Result<(PeerHealthTracker, RaftClient<PeerGrpcChannel>), PeerChannelError>,
     /// Whether this client only sends heartbeats.
     is_for_heartbeats: bool,
 }
@@ -142,25 +167,29 @@ impl PeerClient {
     /// When a member's address is corrected, openraft keeps using the old client. So this function
     /// looks up the address in the log for each message. The entry with the correction may not be
     /// committed yet, because its commit may need the acknowledgment of this very member.
-    fn open(&mut self, kind: (RPCTypes, Kind), within: Duration) -> Result<Call, RpcError> {
-        if let Some(peer) = self.network.majority.peer(self.target).filter(|it| *it != self.peer) {
+    fn prepare_call(
+        &mut self,
+        kind: (RPCTypes, RaftRpcKind),
+        within: Duration,
+    ) -> Result<RaftRpcCall, RpcError> {
+        if let Some(peer) = self.network.quorum.peer(self.target).filter(|it| *it != self.peer) {
             self.client = self.network.client(self.target, &peer);
             self.peer = peer;
         }
         let (contact, client) = self.client.as_ref().map_err(Unreachable::new)?;
-        let route = &self.network.route;
-        let header = route.header(NodeId(self.target), contact.peer().incarnation);
+        let route = &self.network.authenticator;
+        let header = route.header_for(NodeId(self.target), contact.peer().incarnation);
         let header = header
             .ok_or_else(|| Unreachable::from_string("this node belongs to no cluster yet"))?;
         let (contact, client) = (contact.clone(), client.clone());
-        Ok(Call {
-            route: route.clone(),
+        Ok(RaftRpcCall {
+            authenticator: route.clone(),
             target: self.target,
-            contact,
+            health: contact,
             client,
             header,
             kind,
-            within,
+            timeout: within,
         })
     }
 
@@ -169,17 +198,17 @@ impl PeerClient {
     /// openraft's deadline is meant for heartbeats, which write nothing to the peer's disk. With
     /// this deadline, a peer with a slow disk would get the same entries again and again. So
     /// entries may take as long as an election. A peer that takes even longer is useless anyway.
-    fn open_append(&mut self, option: &RPCOption) -> Result<Call, RpcError> {
-        let election_max = self.network.majority.election_max();
+    fn prepare_append(&mut self, option: &RPCOption) -> Result<RaftRpcCall, RpcError> {
+        let election_max = self.network.quorum.election_max();
         let (kind, within) = match self.is_for_heartbeats {
-            true => (Kind::Heartbeat, option.hard_ttl()),
-            false => (Kind::Other, option.hard_ttl().max(election_max)),
+            true => (RaftRpcKind::Heartbeat, option.hard_ttl()),
+            false => (RaftRpcKind::Other, option.hard_ttl().max(election_max)),
         };
-        if self.network.majority.must_pause() {
+        if self.network.quorum.must_pause() {
             let why = "not sent: no majority answers, so this leader pauses for an election";
             return Err(Unreachable::from_string(why).into());
         }
-        self.open((RPCTypes::AppendEntries, kind), within)
+        self.prepare_call((RPCTypes::AppendEntries, kind), within)
     }
 }
 
@@ -191,9 +220,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
-        let call = self.open_append(&option)?;
-        let appended: message::Appended =
-            call.send(&message::Append::from(request), call::send_append).await?;
+        let call = self.prepare_append(&option)?;
+        let appended: message::WireAppendResponse =
+            call.send(&message::WireAppendRequest::from(request), rpc::send_append).await?;
         Ok(appended.into())
     }
 
@@ -201,14 +230,14 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &'s mut self,
         requests: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Appended>, RpcError>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendOutcome>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         let appends = requests.enumerate().map(move |(earlier, request)| {
-            Append::new(self.open_append(&option)?, request, earlier > 0)
+            PendingAppend::new(self.prepare_append(&option)?, request, earlier > 0)
         });
-        Box::pin(std::future::ready(Ok(call::send_all(appends))))
+        Box::pin(std::future::ready(Ok(rpc::pipeline_appends(appends))))
     }
 
     async fn vote(
@@ -216,9 +245,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        let send = async |mut client: RaftClient<Wire>, request| client.vote(request).await;
-        let call = self.open((RPCTypes::Vote, Kind::Other), option.hard_ttl())?;
-        let voted: message::Voted = call.send(&message::AskVote::from(request), send).await?;
+        let send =
+            async |mut client: RaftClient<PeerGrpcChannel>, request| client.vote(request).await;
+        let call = self.prepare_call((RPCTypes::Vote, RaftRpcKind::Other), option.hard_ttl())?;
+        let voted: message::WireVoteResponse =
+            call.send(&message::WireVoteRequest::from(request), send).await?;
         Ok(voted.into())
     }
 
@@ -227,9 +258,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        let send = async |mut client: RaftClient<Wire>, request| client.pre_vote(request).await;
-        let call = self.open((RPCTypes::Vote, Kind::Other), option.hard_ttl())?;
-        let voted: message::Voted = call.send(&message::AskVote::from(request), send).await?;
+        let send =
+            async |mut client: RaftClient<PeerGrpcChannel>, request| client.pre_vote(request).await;
+        let call = self.prepare_call((RPCTypes::Vote, RaftRpcKind::Other), option.hard_ttl())?;
+        let voted: message::WireVoteResponse =
+            call.send(&message::WireVoteRequest::from(request), send).await?;
         Ok(voted.into())
     }
 
@@ -240,22 +273,23 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let mut call = self.open((RPCTypes::InstallSnapshot, Kind::Other), option.hard_ttl())?;
-        let description = message::Description::new(vote, snapshot.meta);
+        let mut call =
+            self.prepare_call((RPCTypes::InstallSnapshot, RaftRpcKind::Other), option.hard_ttl())?;
+        let description = message::WireSnapshotHeader::new(vote, snapshot.meta);
         let own_term = description.highest_term();
         let description = codec::encode(&description).map_err(|error| NetworkError::new(&error))?;
-        let attempt = call.contact.attempt(Kind::Other, snapshot.snapshot.len());
-        let chunks = chunks(call.header.clone(), description, snapshot.snapshot);
+        let attempt = call.health.start_rpc(RaftRpcKind::Other, snapshot.snapshot.len());
+        let chunks = split_snapshot(call.header.clone(), description, snapshot.snapshot);
         let sent = call.client.snapshot(stream::iter(chunks));
-        let sent = tokio::time::timeout(call.within, sent);
+        let sent = tokio::time::timeout(call.timeout, sent);
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),
             answer = sent => {
-                if has_answered(&answer) {
-                    attempt.answered();
+                if has_peer_responded(&answer) {
+                    attempt.record_response();
                 }
-                let installed: message::Installed = call.read(own_term, answer)?;
+                let installed: message::WireSnapshotResponse = call.decode_response(own_term, answer)?;
                 Ok(installed.into())
             }
         }
@@ -266,16 +300,18 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
-        let send =
-            async |mut client: RaftClient<Wire>, request| client.transfer_leader(request).await;
-        let call = self.open((RPCTypes::TransferLeader, Kind::Other), option.hard_ttl())?;
-        let answer = call.send(&message::Transfer::from(request), send).await?;
-        Ok(transfer_response(answer))
+        let send = async |mut client: RaftClient<PeerGrpcChannel>, request| {
+            client.transfer_leader(request).await
+        };
+        let call =
+            self.prepare_call((RPCTypes::TransferLeader, RaftRpcKind::Other), option.hard_ttl())?;
+        let answer = call.send(&message::WireTransferLeaderRequest::from(request), send).await?;
+        Ok(transfer_response_from_wire(answer))
     }
 }
 
 /// Splits a snapshot into chunks. The first chunk only describes the snapshot.
-fn chunks(
+fn split_snapshot(
     header: Header,
     description: Vec<u8>,
     content: SnapshotData,
@@ -287,9 +323,9 @@ fn chunks(
         content_bytes: content.len() as u64,
         ..SnapshotChunk::default()
     };
-    let starts = (0..content.len()).step_by(CHUNK_BYTES);
+    let starts = (0..content.len()).step_by(SNAPSHOT_CHUNK_BYTES);
     let rest = starts.map(move |start| SnapshotChunk {
-        content: content.slice(start..content.len().min(start + CHUNK_BYTES)),
+        content: content.slice(start..content.len().min(start + SNAPSHOT_CHUNK_BYTES)),
         ..SnapshotChunk::default()
     });
     std::iter::once(first).chain(rest)
@@ -308,8 +344,8 @@ mod tests {
     use tokio_stream::wrappers::TcpListenerStream;
     use tonic::{Request, Response, Status, Streaming};
 
+    use super::super::authenticator::tests::member_authenticator;
     use super::super::connect_plaintext;
-    use super::super::route::tests::member;
     use super::*;
     use crate::types::{Entry, LogId};
 
@@ -320,7 +356,7 @@ mod tests {
     /// each attempt was abandoned shortly before its answer.
     #[tokio::test]
     async fn entries_may_be_answered_later_than_heartbeats() {
-        let mut client = client_of(|_| async {
+        let mut client = client_with_mock_peer(|_| async {
             tokio::time::sleep(4 * HEARTBEAT).await;
             AppendEntriesResponse::Success
         })
@@ -340,7 +376,7 @@ mod tests {
     async fn an_entry_is_sent_before_earlier_entries_are_answered() {
         let (accepted, _) = watch::channel(None);
         let (refused, _) = watch::channel(false);
-        let mut client = client_of(move |request: AppendEntriesRequest<TypeConfig>| {
+        let mut client = client_with_mock_peer(move |request: AppendEntriesRequest<TypeConfig>| {
             let (accepted, refused) = (accepted.clone(), refused.clone());
             async move {
                 if request.prev_log_id.is_none() {
@@ -375,7 +411,7 @@ mod tests {
     }
 
     /// A client for a peer that answers appends with `answer` until the test ends.
-    async fn client_of<F, R>(answer: F) -> PeerClient
+    async fn client_with_mock_peer<F, R>(answer: F) -> PeerClient
     where
         F: Fn(AppendEntriesRequest<TypeConfig>) -> R + Send + Sync + 'static,
         R: Future<Output = AppendEntriesResponse<TypeConfig>> + Send + 'static,
@@ -383,18 +419,20 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let peer = Peer { address: listener.local_addr().unwrap().to_string(), ..Peer::default() };
         let server = tonic::transport::Server::builder()
-            .add_service(RaftServer::new(Appender(answer)))
+            .add_service(RaftServer::new(MockAppendPeer(answer)))
             .serve_with_incoming(TcpListenerStream::new(listener));
         tokio::spawn(server);
-        let majority = Majority::new(Duration::from_secs(1));
-        Network::new(member(1), connect_plaintext(), majority).new_client(2, &peer).await
+        let majority = QuorumMonitor::new(Duration::from_secs(1));
+        PeerNetwork::new(member_authenticator(1), connect_plaintext(), majority)
+            .new_client(2, &peer)
+            .await
     }
 
     /// A peer that only supports appends.
-    struct Appender<F>(F);
+    struct MockAppendPeer<F>(F);
 
     #[tonic::async_trait]
-    impl<F, R> Raft for Appender<F>
+    impl<F, R> Raft for MockAppendPeer<F>
     where
         F: Fn(AppendEntriesRequest<TypeConfig>) -> R + Send + Sync + 'static,
         R: Future<Output = AppendEntriesResponse<TypeConfig>> + Send + 'static,
@@ -403,9 +441,10 @@ mod tests {
             &self,
             request: Request<RaftRequest>,
         ) -> Result<Response<RaftResponse>, Status> {
-            let append: message::Append =
+            let append: message::WireAppendRequest =
                 codec::decode(&request.get_ref().payload, "an append").unwrap();
-            let answer = message::Appended::from((self.0)(append.try_into().unwrap()).await);
+            let answer =
+                message::WireAppendResponse::from((self.0)(append.try_into().unwrap()).await);
             Ok(Response::new(RaftResponse { payload: codec::encode(&answer).unwrap().into() }))
         }
 

@@ -11,76 +11,78 @@ use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, Membership};
 
 use super::message::{
-    Append, Appended, AskVote, Description, Entry, Installed, Leader, LogId, Members,
-    NotTransferred, Payload, StoredMembers, Transfer, Transferred, Vote, Voted,
+    WireAppendRequest, WireAppendResponse, WireEntry, WireEntryPayload, WireLeaderId, WireLogId,
+    WireMembership, WireSnapshotHeader, WireSnapshotResponse, WireStoredMembership,
+    WireTransferLeaderError, WireTransferLeaderRequest, WireTransferLeaderResponse, WireVote,
+    WireVoteRequest, WireVoteResponse,
 };
 use crate::codec;
 use crate::types::{self, Peer, SnapshotMeta, TypeConfig};
 
-impl From<types::Vote> for Vote {
+impl From<types::Vote> for WireVote {
     fn from(vote: types::Vote) -> Self {
         let LeaderId { term, node_id } = vote.leader_id;
-        Self { leader_id: Leader { term, node_id }, committed: vote.committed }
+        Self { leader_id: WireLeaderId { term, node_id }, committed: vote.committed }
     }
 }
 
-impl From<Vote> for types::Vote {
-    fn from(Vote { leader_id: Leader { term, node_id }, committed }: Vote) -> Self {
+impl From<WireVote> for types::Vote {
+    fn from(WireVote { leader_id: WireLeaderId { term, node_id }, committed }: WireVote) -> Self {
         if committed { Self::new_committed(term, node_id) } else { Self::new(term, node_id) }
     }
 }
 
-impl From<types::LogId> for LogId {
+impl From<types::LogId> for WireLogId {
     fn from(id: types::LogId) -> Self {
         let leader = id.committed_leader_id();
-        let leader_id = Leader { term: leader.term, node_id: leader.node_id };
+        let leader_id = WireLeaderId { term: leader.term, node_id: leader.node_id };
         Self { leader_id, index: id.index() }
     }
 }
 
-impl From<LogId> for types::LogId {
-    fn from(LogId { leader_id: Leader { term, node_id }, index }: LogId) -> Self {
+impl From<WireLogId> for types::LogId {
+    fn from(WireLogId { leader_id: WireLeaderId { term, node_id }, index }: WireLogId) -> Self {
         Self::new(LeaderId { term, node_id }.to_committed(), index)
     }
 }
 
-impl From<Membership<u64, Peer>> for Members {
+impl From<Membership<u64, Peer>> for WireMembership {
     fn from(membership: Membership<u64, Peer>) -> Self {
         let nodes = membership.nodes().map(|(id, peer)| (*id, peer.clone())).collect();
         Self { configs: membership.get_joint_config().clone(), nodes }
     }
 }
 
-impl TryFrom<Members> for Membership<u64, Peer> {
+impl TryFrom<WireMembership> for Membership<u64, Peer> {
     type Error = io::Error;
 
-    fn try_from(Members { configs, nodes }: Members) -> io::Result<Self> {
+    fn try_from(WireMembership { configs, nodes }: WireMembership) -> io::Result<Self> {
         Self::new(configs, nodes)
-            .map_err(|error| codec::invalid(format!("the membership is not valid: {error}")))
+            .map_err(|error| codec::invalid_data(format!("the membership is not valid: {error}")))
     }
 }
 
-impl From<types::Entry> for Entry {
+impl From<types::Entry> for WireEntry {
     fn from(entry: types::Entry) -> Self {
         let payload = match entry.payload {
-            EntryPayload::Blank => Payload::Blank,
-            EntryPayload::Normal(batch) => Payload::Normal(batch),
-            EntryPayload::Membership(membership) => Payload::Membership(membership.into()),
+            EntryPayload::Blank => WireEntryPayload::Blank,
+            EntryPayload::Normal(batch) => WireEntryPayload::Normal(batch),
+            EntryPayload::Membership(membership) => WireEntryPayload::Membership(membership.into()),
         };
         Self { log_id: entry.log_id.into(), payload }
     }
 }
 
-fn entry(Entry { log_id, payload }: Entry) -> io::Result<types::Entry> {
+fn entry_from_wire(WireEntry { log_id, payload }: WireEntry) -> io::Result<types::Entry> {
     let payload = match payload {
-        Payload::Blank => EntryPayload::Blank,
-        Payload::Normal(batch) => EntryPayload::Normal(batch),
-        Payload::Membership(members) => EntryPayload::Membership(members.try_into()?),
+        WireEntryPayload::Blank => EntryPayload::Blank,
+        WireEntryPayload::Normal(batch) => EntryPayload::Normal(batch),
+        WireEntryPayload::Membership(members) => EntryPayload::Membership(members.try_into()?),
     };
     Ok(types::Entry { log_id: log_id.into(), payload })
 }
 
-impl From<AppendEntriesRequest<TypeConfig>> for Append {
+impl From<AppendEntriesRequest<TypeConfig>> for WireAppendRequest {
     fn from(request: AppendEntriesRequest<TypeConfig>) -> Self {
         Self {
             vote: request.vote.into(),
@@ -91,11 +93,11 @@ impl From<AppendEntriesRequest<TypeConfig>> for Append {
     }
 }
 
-impl TryFrom<Append> for AppendEntriesRequest<TypeConfig> {
+impl TryFrom<WireAppendRequest> for AppendEntriesRequest<TypeConfig> {
     type Error = io::Error;
 
-    fn try_from(append: Append) -> io::Result<Self> {
-        let entries: io::Result<_> = append.entries.into_iter().map(entry).collect();
+    fn try_from(append: WireAppendRequest) -> io::Result<Self> {
+        let entries: io::Result<_> = append.entries.into_iter().map(entry_from_wire).collect();
         Ok(Self {
             vote: append.vote.into(),
             prev_log_id: append.prev_log_id.map(Into::into),
@@ -105,7 +107,7 @@ impl TryFrom<Append> for AppendEntriesRequest<TypeConfig> {
     }
 }
 
-impl From<AppendEntriesResponse<TypeConfig>> for Appended {
+impl From<AppendEntriesResponse<TypeConfig>> for WireAppendResponse {
     fn from(response: AppendEntriesResponse<TypeConfig>) -> Self {
         match response {
             AppendEntriesResponse::Success => Self::Success,
@@ -118,50 +120,52 @@ impl From<AppendEntriesResponse<TypeConfig>> for Appended {
     }
 }
 
-impl From<Appended> for AppendEntriesResponse<TypeConfig> {
-    fn from(appended: Appended) -> Self {
+impl From<WireAppendResponse> for AppendEntriesResponse<TypeConfig> {
+    fn from(appended: WireAppendResponse) -> Self {
         match appended {
-            Appended::Success => Self::Success,
-            Appended::PartialSuccess(matched) => Self::PartialSuccess(matched.map(Into::into)),
-            Appended::Conflict => Self::Conflict,
-            Appended::HigherVote(vote) => Self::HigherVote(vote.into()),
+            WireAppendResponse::Success => Self::Success,
+            WireAppendResponse::PartialSuccess(matched) => {
+                Self::PartialSuccess(matched.map(Into::into))
+            }
+            WireAppendResponse::Conflict => Self::Conflict,
+            WireAppendResponse::HigherVote(vote) => Self::HigherVote(vote.into()),
         }
     }
 }
 
-impl From<VoteRequest<TypeConfig>> for AskVote {
+impl From<VoteRequest<TypeConfig>> for WireVoteRequest {
     fn from(request: VoteRequest<TypeConfig>) -> Self {
         let VoteRequest { vote, last_log_id, leadership_transfer } = request;
         Self { vote: vote.into(), last_log_id: last_log_id.map(Into::into), leadership_transfer }
     }
 }
 
-impl From<AskVote> for VoteRequest<TypeConfig> {
-    fn from(AskVote { vote, last_log_id, leadership_transfer }: AskVote) -> Self {
+impl From<WireVoteRequest> for VoteRequest<TypeConfig> {
+    fn from(WireVoteRequest { vote, last_log_id, leadership_transfer }: WireVoteRequest) -> Self {
         Self { vote: vote.into(), last_log_id: last_log_id.map(Into::into), leadership_transfer }
     }
 }
 
-impl From<VoteResponse<TypeConfig>> for Voted {
+impl From<VoteResponse<TypeConfig>> for WireVoteResponse {
     fn from(VoteResponse { vote, vote_granted, last_log_id }: VoteResponse<TypeConfig>) -> Self {
         Self { vote: vote.into(), vote_granted, last_log_id: last_log_id.map(Into::into) }
     }
 }
 
-impl From<Voted> for VoteResponse<TypeConfig> {
-    fn from(Voted { vote, vote_granted, last_log_id }: Voted) -> Self {
+impl From<WireVoteResponse> for VoteResponse<TypeConfig> {
+    fn from(WireVoteResponse { vote, vote_granted, last_log_id }: WireVoteResponse) -> Self {
         Self { vote: vote.into(), vote_granted, last_log_id: last_log_id.map(Into::into) }
     }
 }
 
-impl Description {
+impl WireSnapshotHeader {
     pub(super) fn new(vote: types::Vote, meta: SnapshotMeta) -> Self {
         let membership = meta.last_membership;
         let log_id = membership.log_id().as_ref().map(|id| (*id).into());
         Self {
             vote: vote.into(),
             last_log_id: meta.last_log_id.map(Into::into),
-            last_membership: StoredMembers {
+            last_membership: WireStoredMembership {
                 log_id,
                 membership: membership.membership().clone().into(),
             },
@@ -169,7 +173,7 @@ impl Description {
     }
 
     pub(super) fn into_parts(self) -> io::Result<(types::Vote, SnapshotMeta)> {
-        let StoredMembers { log_id, membership } = self.last_membership;
+        let WireStoredMembership { log_id, membership } = self.last_membership;
         let last_membership =
             types::Membership::new(log_id.map(Into::into), membership.try_into()?);
         let last_log_id = self.last_log_id.map(Into::into);
@@ -177,19 +181,19 @@ impl Description {
     }
 }
 
-impl From<SnapshotResponse<TypeConfig>> for Installed {
+impl From<SnapshotResponse<TypeConfig>> for WireSnapshotResponse {
     fn from(response: SnapshotResponse<TypeConfig>) -> Self {
         Self { vote: response.vote.into() }
     }
 }
 
-impl From<Installed> for SnapshotResponse<TypeConfig> {
-    fn from(installed: Installed) -> Self {
+impl From<WireSnapshotResponse> for SnapshotResponse<TypeConfig> {
+    fn from(installed: WireSnapshotResponse) -> Self {
         Self::new(installed.vote.into())
     }
 }
 
-impl From<TransferLeaderRequest<TypeConfig>> for Transfer {
+impl From<TransferLeaderRequest<TypeConfig>> for WireTransferLeaderRequest {
     fn from(request: TransferLeaderRequest<TypeConfig>) -> Self {
         Self {
             from_leader: (*request.from_leader()).into(),
@@ -199,33 +203,46 @@ impl From<TransferLeaderRequest<TypeConfig>> for Transfer {
     }
 }
 
-impl From<Transfer> for TransferLeaderRequest<TypeConfig> {
-    fn from(Transfer { from_leader, to_node_id, last_log_id }: Transfer) -> Self {
+impl From<WireTransferLeaderRequest> for TransferLeaderRequest<TypeConfig> {
+    fn from(
+        WireTransferLeaderRequest { from_leader, to_node_id, last_log_id }: WireTransferLeaderRequest,
+    ) -> Self {
         Self::new(from_leader.into(), to_node_id, last_log_id.map(Into::into))
     }
 }
 
-pub(super) fn transferred(response: TransferLeaderResponse<TypeConfig>) -> Transferred {
+pub(super) fn transfer_response_to_wire(
+    response: TransferLeaderResponse<TypeConfig>,
+) -> WireTransferLeaderResponse {
     response.map_err(|error| match error {
         TransferLeaderError::VoteChanged { expected, actual } => {
-            NotTransferred::VoteChanged { expected: expected.into(), actual: actual.into() }
+            WireTransferLeaderError::VoteChanged {
+                expected: expected.into(),
+                actual: actual.into(),
+            }
         }
-        TransferLeaderError::LogNotFlushed { expected, actual } => NotTransferred::LogNotFlushed {
-            expected: expected.map(Into::into),
-            actual: actual.map(Into::into),
-        },
+        TransferLeaderError::LogNotFlushed { expected, actual } => {
+            WireTransferLeaderError::LogNotFlushed {
+                expected: expected.map(Into::into),
+                actual: actual.map(Into::into),
+            }
+        }
     })
 }
 
-pub(super) fn transfer_response(transferred: Transferred) -> TransferLeaderResponse<TypeConfig> {
+pub(super) fn transfer_response_from_wire(
+    transferred: WireTransferLeaderResponse,
+) -> TransferLeaderResponse<TypeConfig> {
     transferred.map_err(|error| match error {
-        NotTransferred::VoteChanged { expected, actual } => {
+        WireTransferLeaderError::VoteChanged { expected, actual } => {
             TransferLeaderError::VoteChanged { expected: expected.into(), actual: actual.into() }
         }
-        NotTransferred::LogNotFlushed { expected, actual } => TransferLeaderError::LogNotFlushed {
-            expected: expected.map(Into::into),
-            actual: actual.map(Into::into),
-        },
+        WireTransferLeaderError::LogNotFlushed { expected, actual } => {
+            TransferLeaderError::LogNotFlushed {
+                expected: expected.map(Into::into),
+                actual: actual.map(Into::into),
+            }
+        }
     })
 }
 
@@ -241,7 +258,7 @@ mod tests {
     use serde::de::DeserializeOwned;
 
     use super::*;
-    use crate::types::Batch;
+    use crate::types::CommandBatch;
 
     const LOG_ID: &str = r"\x82\xa9leader_id\x82\xa4term\x04\xa7node_id\x01\xa5index\t";
     const VOTE: &str = r"\x82\xa9leader_id\x82\xa4term\x05\xa7node_id\x01\xa9committed\xc3";
@@ -255,7 +272,7 @@ mod tests {
     );
 
     fn id(term: u64) -> types::LogId {
-        LogId { leader_id: Leader { term, node_id: 1 }, index: 9 }.into()
+        WireLogId { leader_id: WireLeaderId { term, node_id: 1 }, index: 9 }.into()
     }
 
     fn members() -> Membership<u64, Peer> {
@@ -270,7 +287,7 @@ mod tests {
     }
 
     /// Checks that the message is encoded as these bytes, and decoded from them again.
-    fn assert_sent<T>(message: &T, bytes: &str)
+    fn assert_wire_bytes<T>(message: &T, bytes: &str)
     where
         T: Serialize + DeserializeOwned + PartialEq + Debug,
     {
@@ -281,7 +298,7 @@ mod tests {
 
     #[test]
     fn an_append_is_sent_as_the_first_release_sends_it() {
-        let commands = Batch(vec![Command::Unfence { node: NodeId(2) }]);
+        let commands = CommandBatch(vec![Command::Unfence { node: NodeId(2) }]);
         let request = AppendEntriesRequest {
             vote: types::Vote::new_committed(5, 1),
             prev_log_id: Some(id(4)),
@@ -297,8 +314,8 @@ mod tests {
             format!(r"{ENTRY}\x81\xa6Normal\x91\x81\xa7Unfence\x81\xa4node\x02"),
             format!(r"{ENTRY}\x81\xaaMembership{}", members_bytes()),
         ];
-        let append = Append::from(request);
-        assert_sent(
+        let append = WireAppendRequest::from(request);
+        assert_wire_bytes(
             &append,
             &format!(
                 r"\x84\xa4vote{VOTE}\xabprev_log_id{LOG_ID}\xa7entries\x93{}\xadleader_commit\xc0",
@@ -306,7 +323,7 @@ mod tests {
             ),
         );
         let back = AppendEntriesRequest::try_from(append.clone()).unwrap();
-        assert_eq!(Append::from(back), append);
+        assert_eq!(WireAppendRequest::from(back), append);
     }
 
     #[test]
@@ -319,8 +336,8 @@ mod tests {
             (AppendEntriesResponse::Conflict, r"\xa8Conflict"),
             (AppendEntriesResponse::HigherVote(types::Vote::new(6, 2)), &higher),
         ] {
-            let appended = Appended::from(response.clone());
-            assert_sent(&appended, bytes);
+            let appended = WireAppendResponse::from(response.clone());
+            assert_wire_bytes(&appended, bytes);
             assert_eq!(AppendEntriesResponse::from(appended), response);
         }
     }
@@ -329,36 +346,36 @@ mod tests {
     fn votes_and_snapshots_are_sent_as_the_first_release_sends_them() {
         let mut request = VoteRequest::new(types::Vote::new(6, 2), Some(id(4)));
         request.leadership_transfer = true;
-        let ask = AskVote::from(request.clone());
+        let ask = WireVoteRequest::from(request.clone());
         let asked = format!(r"\xa4vote{OTHER_VOTE}\xablast_log_id{LOG_ID}");
-        assert_sent(&ask, &format!(r"\x83{asked}\xb3leadership_transfer\xc3"));
+        assert_wire_bytes(&ask, &format!(r"\x83{asked}\xb3leadership_transfer\xc3"));
         assert_eq!(VoteRequest::from(ask), request);
 
         let response = VoteResponse::new(types::Vote::new(6, 2), None, true);
-        let voted = Voted::from(response.clone());
+        let voted = WireVoteResponse::from(response.clone());
         let answered = format!(r"\x83\xa4vote{OTHER_VOTE}\xacvote_granted\xc3\xablast_log_id\xc0");
-        assert_sent(&voted, &answered);
+        assert_wire_bytes(&voted, &answered);
         assert_eq!(VoteResponse::from(voted), response);
 
-        let installed = Installed::from(SnapshotResponse::new(types::Vote::new(6, 2)));
-        assert_sent(&installed, &format!(r"\x81\xa4vote{OTHER_VOTE}"));
+        let installed = WireSnapshotResponse::from(SnapshotResponse::new(types::Vote::new(6, 2)));
+        assert_wire_bytes(&installed, &format!(r"\x81\xa4vote{OTHER_VOTE}"));
 
         let last_membership = types::Membership::new(Some(id(4)), members());
         let meta = SnapshotMeta { last_log_id: Some(id(4)), last_membership };
         let vote = types::Vote::new_committed(5, 1);
-        let description = Description::new(vote, meta.clone());
+        let description = WireSnapshotHeader::new(vote, meta.clone());
         let described = format!(r"\x83\xa4vote{VOTE}\xablast_log_id{LOG_ID}\xaflast_membership");
         let stored = format!(r"\x82\xa6log_id{LOG_ID}\xaamembership{}", members_bytes());
-        assert_sent(&description, &format!("{described}{stored}"));
+        assert_wire_bytes(&description, &format!("{described}{stored}"));
         assert_eq!(description.into_parts().unwrap(), (vote, meta));
     }
 
     #[test]
     fn a_transfer_is_sent_as_the_first_release_sends_it() {
         let request = TransferLeaderRequest::new(types::Vote::new_committed(5, 1), 3, Some(id(4)));
-        let transfer = Transfer::from(request.clone());
+        let transfer = WireTransferLeaderRequest::from(request.clone());
         let bytes = format!(r"\x83\xabfrom_leader{VOTE}\xaato_node_id\x03\xablast_log_id{LOG_ID}");
-        assert_sent(&transfer, &bytes);
+        assert_wire_bytes(&transfer, &bytes);
         assert_eq!(TransferLeaderRequest::from(transfer), request);
 
         let (expected, actual) = (types::Vote::new_committed(5, 1), types::Vote::new(6, 2));
@@ -374,9 +391,9 @@ mod tests {
                 &behind,
             ),
         ] {
-            let answer = transferred(response.clone());
-            assert_sent(&answer, bytes);
-            assert_eq!(transfer_response(answer), response);
+            let answer = transfer_response_to_wire(response.clone());
+            assert_wire_bytes(&answer, bytes);
+            assert_eq!(transfer_response_from_wire(answer), response);
         }
     }
 }

@@ -5,136 +5,136 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Batch, Peer};
+use crate::types::{CommandBatch, Peer};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Leader {
+pub(super) struct WireLeaderId {
     pub(super) term: u64,
     pub(super) node_id: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Vote {
-    pub(super) leader_id: Leader,
+pub(super) struct WireVote {
+    pub(super) leader_id: WireLeaderId,
     /// A majority has granted this vote, so the node that it names is the leader.
     pub(super) committed: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LogId {
-    pub(super) leader_id: Leader,
+pub(super) struct WireLogId {
+    pub(super) leader_id: WireLeaderId,
     pub(super) index: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Entry {
-    pub(super) log_id: LogId,
-    pub(super) payload: Payload,
+pub(super) struct WireEntry {
+    pub(super) log_id: WireLogId,
+    pub(super) payload: WireEntryPayload,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Payload {
+pub(super) enum WireEntryPayload {
     Blank,
-    Normal(Batch),
-    Membership(Members),
+    Normal(CommandBatch),
+    Membership(WireMembership),
 }
 
 /// The voters, and a description of each member. There are two sets of voters while they change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Members {
+pub(super) struct WireMembership {
     pub(super) configs: Vec<BTreeSet<u64>>,
     pub(super) nodes: BTreeMap<u64, Peer>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct StoredMembers {
+pub(super) struct WireStoredMembership {
     /// The log entry that set these members.
-    pub(super) log_id: Option<LogId>,
-    pub(super) membership: Members,
+    pub(super) log_id: Option<WireLogId>,
+    pub(super) membership: WireMembership,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Append {
-    pub(super) vote: Vote,
+pub(super) struct WireAppendRequest {
+    pub(super) vote: WireVote,
     /// The entry that comes directly before `entries`.
-    pub(super) prev_log_id: Option<LogId>,
-    pub(super) entries: Vec<Entry>,
-    pub(super) leader_commit: Option<LogId>,
+    pub(super) prev_log_id: Option<WireLogId>,
+    pub(super) entries: Vec<WireEntry>,
+    pub(super) leader_commit: Option<WireLogId>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Appended {
+pub(super) enum WireAppendResponse {
     Success,
     /// The peer's log matches only up to this entry.
-    PartialSuccess(Option<LogId>),
+    PartialSuccess(Option<WireLogId>),
     /// The peer's log doesn't contain `prev_log_id`.
     Conflict,
     /// The peer has accepted this vote, which is higher than the sender's.
-    HigherVote(Vote),
+    HigherVote(WireVote),
 }
 
 /// A request for a vote or a pre-vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct AskVote {
-    pub(super) vote: Vote,
-    pub(super) last_log_id: Option<LogId>,
+pub(super) struct WireVoteRequest {
+    pub(super) vote: WireVote,
+    pub(super) last_log_id: Option<WireLogId>,
     /// The leader has asked this candidate to take over, so the election is wanted.
     #[serde(default)]
     pub(super) leadership_transfer: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Voted {
-    pub(super) vote: Vote,
+pub(super) struct WireVoteResponse {
+    pub(super) vote: WireVote,
     pub(super) vote_granted: bool,
-    pub(super) last_log_id: Option<LogId>,
+    pub(super) last_log_id: Option<WireLogId>,
 }
 
 /// Comes with a snapshot: the sender's vote, and the snapshot's last entry and members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Description {
-    pub(super) vote: Vote,
-    pub(super) last_log_id: Option<LogId>,
-    pub(super) last_membership: StoredMembers,
+pub(super) struct WireSnapshotHeader {
+    pub(super) vote: WireVote,
+    pub(super) last_log_id: Option<WireLogId>,
+    pub(super) last_membership: WireStoredMembership,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Installed {
-    pub(super) vote: Vote,
+pub(super) struct WireSnapshotResponse {
+    pub(super) vote: WireVote,
 }
 
 /// A leader asks another node to lead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Transfer {
-    pub(super) from_leader: Vote,
+pub(super) struct WireTransferLeaderRequest {
+    pub(super) from_leader: WireVote,
     pub(super) to_node_id: u64,
     /// The new leader must have all entries up to this one.
-    pub(super) last_log_id: Option<LogId>,
+    pub(super) last_log_id: Option<WireLogId>,
 }
 
-pub(super) type Transferred = Result<(), NotTransferred>;
+pub(super) type WireTransferLeaderResponse = Result<(), WireTransferLeaderError>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum NotTransferred {
-    VoteChanged { expected: Vote, actual: Vote },
-    LogNotFlushed { expected: Option<LogId>, actual: Option<LogId> },
+pub(super) enum WireTransferLeaderError {
+    VoteChanged { expected: WireVote, actual: WireVote },
+    LogNotFlushed { expected: Option<WireLogId>, actual: Option<WireLogId> },
 }
 
 /// A message or an answer with Raft terms that this node would store. Terms number the elections.
 /// If a node stored the highest possible term, no later election would be possible. So before a
-/// node stores anything from a message, `Route::check_term` refuses terms that are too far ahead.
-pub(super) trait Terms {
+/// node stores anything from a message, `PeerAuthenticator::check_term` refuses terms that are too far ahead.
+pub(super) trait HasRaftTerms {
     /// The highest of all terms in the message. 0 if the message has none.
     fn highest_term(&self) -> u64;
 }
 
-impl Terms for AskVote {
+impl HasRaftTerms for WireVoteRequest {
     fn highest_term(&self) -> u64 {
         vote_term(&self.vote).max(log_id_term(self.last_log_id.as_ref()))
     }
 }
 
-impl Terms for Append {
+impl HasRaftTerms for WireAppendRequest {
     fn highest_term(&self) -> u64 {
         let entries = self.entries.iter().map(|entry| log_id_term(Some(&entry.log_id)));
         let ids = [&self.prev_log_id, &self.leader_commit].map(|id| log_id_term(id.as_ref()));
@@ -142,13 +142,13 @@ impl Terms for Append {
     }
 }
 
-impl Terms for Transfer {
+impl HasRaftTerms for WireTransferLeaderRequest {
     fn highest_term(&self) -> u64 {
         vote_term(&self.from_leader).max(log_id_term(self.last_log_id.as_ref()))
     }
 }
 
-impl Terms for Description {
+impl HasRaftTerms for WireSnapshotHeader {
     fn highest_term(&self) -> u64 {
         let ids =
             [self.last_log_id.as_ref(), self.last_membership.log_id.as_ref()].map(log_id_term);
@@ -156,7 +156,7 @@ impl Terms for Description {
     }
 }
 
-impl Terms for Appended {
+impl HasRaftTerms for WireAppendResponse {
     fn highest_term(&self) -> u64 {
         match self {
             Self::Success | Self::Conflict => 0,
@@ -166,33 +166,35 @@ impl Terms for Appended {
     }
 }
 
-impl Terms for Voted {
+impl HasRaftTerms for WireVoteResponse {
     fn highest_term(&self) -> u64 {
         vote_term(&self.vote).max(log_id_term(self.last_log_id.as_ref()))
     }
 }
 
-impl Terms for Installed {
+impl HasRaftTerms for WireSnapshotResponse {
     fn highest_term(&self) -> u64 {
         vote_term(&self.vote)
     }
 }
 
-impl Terms for Transferred {
+impl HasRaftTerms for WireTransferLeaderResponse {
     fn highest_term(&self) -> u64 {
         match self {
             Ok(()) => 0,
-            Err(NotTransferred::VoteChanged { actual, .. }) => vote_term(actual),
-            Err(NotTransferred::LogNotFlushed { actual, .. }) => log_id_term(actual.as_ref()),
+            Err(WireTransferLeaderError::VoteChanged { actual, .. }) => vote_term(actual),
+            Err(WireTransferLeaderError::LogNotFlushed { actual, .. }) => {
+                log_id_term(actual.as_ref())
+            }
         }
     }
 }
 
-fn vote_term(vote: &Vote) -> u64 {
+fn vote_term(vote: &WireVote) -> u64 {
     vote.leader_id.term
 }
 
-fn log_id_term(id: Option<&LogId>) -> u64 {
+fn log_id_term(id: Option<&WireLogId>) -> u64 {
     id.map_or(0, |id| id.leader_id.term)
 }
 
@@ -201,62 +203,63 @@ mod tests {
     use super::*;
 
     /// The highest possible term.
-    const FAR: u64 = u64::MAX;
+    const MAX_TERM: u64 = u64::MAX;
 
-    fn id(term: u64) -> LogId {
-        LogId { leader_id: Leader { term, node_id: 1 }, index: 9 }
+    fn id(term: u64) -> WireLogId {
+        WireLogId { leader_id: WireLeaderId { term, node_id: 1 }, index: 9 }
     }
 
-    fn vote(term: u64) -> Vote {
-        Vote { leader_id: Leader { term, node_id: 1 }, committed: false }
+    fn vote(term: u64) -> WireVote {
+        WireVote { leader_id: WireLeaderId { term, node_id: 1 }, committed: false }
     }
 
     #[test]
     fn the_highest_term_of_a_message_is_found_in_every_field() {
-        let entry = |term| Entry { log_id: id(term), payload: Payload::Blank };
+        let entry = |term| WireEntry { log_id: id(term), payload: WireEntryPayload::Blank };
         let append = |vote, prev_log_id, entries, leader_commit| {
-            Append { vote, prev_log_id, entries, leader_commit }.highest_term()
+            WireAppendRequest { vote, prev_log_id, entries, leader_commit }.highest_term()
         };
         assert_eq!(append(vote(5), Some(id(4)), vec![entry(5)], Some(id(3))), 5);
-        assert_eq!(append(vote(FAR), None, vec![], None), FAR);
-        assert_eq!(append(vote(5), Some(id(FAR)), vec![], None), FAR);
-        assert_eq!(append(vote(5), None, vec![entry(FAR)], None), FAR);
-        assert_eq!(append(vote(5), None, vec![], Some(id(FAR))), FAR);
+        assert_eq!(append(vote(MAX_TERM), None, vec![], None), MAX_TERM);
+        assert_eq!(append(vote(5), Some(id(MAX_TERM)), vec![], None), MAX_TERM);
+        assert_eq!(append(vote(5), None, vec![entry(MAX_TERM)], None), MAX_TERM);
+        assert_eq!(append(vote(5), None, vec![], Some(id(MAX_TERM))), MAX_TERM);
 
         let ask = |vote, last_log_id| {
-            AskVote { vote, last_log_id, leadership_transfer: false }.highest_term()
+            WireVoteRequest { vote, last_log_id, leadership_transfer: false }.highest_term()
         };
         assert_eq!(ask(vote(5), None), 5);
-        assert_eq!(ask(vote(FAR), None), FAR);
-        assert_eq!(ask(vote(5), Some(id(FAR))), FAR);
+        assert_eq!(ask(vote(MAX_TERM), None), MAX_TERM);
+        assert_eq!(ask(vote(5), Some(id(MAX_TERM))), MAX_TERM);
 
         let transfer = |from_leader, last_log_id| {
-            Transfer { from_leader, to_node_id: 2, last_log_id }.highest_term()
+            WireTransferLeaderRequest { from_leader, to_node_id: 2, last_log_id }.highest_term()
         };
-        assert_eq!(transfer(vote(FAR), None), FAR);
-        assert_eq!(transfer(vote(5), Some(id(FAR))), FAR);
+        assert_eq!(transfer(vote(MAX_TERM), None), MAX_TERM);
+        assert_eq!(transfer(vote(5), Some(id(MAX_TERM))), MAX_TERM);
 
         let describe = |vote, last_log_id, log_id| {
-            let membership = Members { configs: Vec::new(), nodes: [].into() };
-            let last_membership = StoredMembers { log_id, membership };
-            Description { vote, last_log_id, last_membership }.highest_term()
+            let membership = WireMembership { configs: Vec::new(), nodes: [].into() };
+            let last_membership = WireStoredMembership { log_id, membership };
+            WireSnapshotHeader { vote, last_log_id, last_membership }.highest_term()
         };
         assert_eq!(describe(vote(5), Some(id(6)), None), 6);
-        assert_eq!(describe(vote(FAR), None, None), FAR);
-        assert_eq!(describe(vote(5), None, Some(id(FAR))), FAR);
+        assert_eq!(describe(vote(MAX_TERM), None, None), MAX_TERM);
+        assert_eq!(describe(vote(5), None, Some(id(MAX_TERM))), MAX_TERM);
     }
 
     #[test]
     fn the_highest_term_of_an_answer_is_found_in_every_field() {
-        assert_eq!(Appended::HigherVote(vote(FAR)).highest_term(), FAR);
-        assert_eq!(Appended::PartialSuccess(Some(id(FAR))).highest_term(), FAR);
-        let voted =
-            |vote, last_log_id| Voted { vote, vote_granted: false, last_log_id }.highest_term();
-        assert_eq!(voted(vote(FAR), None), FAR);
-        assert_eq!(voted(vote(5), Some(id(FAR))), FAR);
-        assert_eq!(Installed { vote: vote(FAR) }.highest_term(), FAR);
-        let refused: Transferred =
-            Err(NotTransferred::VoteChanged { expected: vote(5), actual: vote(FAR) });
-        assert_eq!(refused.highest_term(), FAR);
+        assert_eq!(WireAppendResponse::HigherVote(vote(MAX_TERM)).highest_term(), MAX_TERM);
+        assert_eq!(WireAppendResponse::PartialSuccess(Some(id(MAX_TERM))).highest_term(), MAX_TERM);
+        let voted = |vote, last_log_id| {
+            WireVoteResponse { vote, vote_granted: false, last_log_id }.highest_term()
+        };
+        assert_eq!(voted(vote(MAX_TERM), None), MAX_TERM);
+        assert_eq!(voted(vote(5), Some(id(MAX_TERM))), MAX_TERM);
+        assert_eq!(WireSnapshotResponse { vote: vote(MAX_TERM) }.highest_term(), MAX_TERM);
+        let refused: WireTransferLeaderResponse =
+            Err(WireTransferLeaderError::VoteChanged { expected: vote(5), actual: vote(MAX_TERM) });
+        assert_eq!(refused.highest_term(), MAX_TERM);
     }
 }

@@ -3,13 +3,13 @@
 //! Every message names its cluster, its sender and its receiver, because an address may meanwhile
 //! belong to another node or another cluster.
 
-mod call;
+mod authenticator;
 mod client;
-mod contact;
 mod convert;
-mod majority;
+mod health;
 mod message;
-mod route;
+mod quorum;
+mod rpc;
 mod server;
 
 use std::sync::Arc;
@@ -24,55 +24,61 @@ use tower::util::BoxCloneSyncService;
 
 use crate::types::Peer;
 
-pub(crate) use self::client::{Channels, Network};
-pub(crate) use self::majority::Majority;
-pub use self::route::{FORMAT, LostMembership, removed, says_removed};
-pub(crate) use self::route::{Own, Reached, Record, Route};
-pub(crate) use self::server::server;
-pub use self::server::{Admitted, Certified, RaftService};
+pub(crate) use self::authenticator::{
+    LocalNodeIdentity, MemberRecord, PeerAuthenticator, ReceiverRole,
+};
+pub use self::authenticator::{
+    LostMembership, MESSAGE_FORMAT, is_node_removed_status, node_removed_status,
+};
+pub(crate) use self::client::{PeerChannelCache, PeerNetwork};
+pub(crate) use self::quorum::QuorumMonitor;
+pub(crate) use self::server::new_raft_server;
+pub use self::server::{AdmissionCallback, PeerCertificateExtractor, RaftService};
 pub use leasehold_terms::certificate::{ExpectedPeer, PeerCertificate, WrongCertificate};
 
 /// A channel to one peer, over TCP or over a simulated network. It carries whole gRPC requests, so
 /// the code at both ends is the same for both networks.
-pub type Wire = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, WireError>;
+pub type PeerGrpcChannel =
+    BoxCloneSyncService<http::Request<Body>, http::Response<Body>, PeerChannelError>;
 
 /// Why a message could not be carried.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
-pub struct WireError(#[from] StdError);
+pub struct PeerChannelError(#[from] StdError);
 
 /// A function that creates the channel to a peer. In production, the `node` crate supplies it. Its
 /// channels use mutual TLS, and check that the expected peer is at the other end.
-pub type Transport = Arc<dyn Fn(ExpectedPeer, &Peer) -> Result<Wire, WireError> + Send + Sync>;
+pub type PeerChannelFactory =
+    Arc<dyn Fn(ExpectedPeer, &Peer) -> Result<PeerGrpcChannel, PeerChannelError> + Send + Sync>;
 
 /// A wire that sends over `channel`.
 #[must_use]
-pub fn wire(channel: Channel) -> Wire {
-    BoxCloneSyncService::new(channel.map_err(broken))
+pub fn box_channel(channel: Channel) -> PeerGrpcChannel {
+    BoxCloneSyncService::new(channel.map_err(to_channel_error))
 }
 
-fn broken(error: tonic::transport::Error) -> WireError {
-    WireError(error.into())
+fn to_channel_error(error: tonic::transport::Error) -> PeerChannelError {
+    PeerChannelError(error.into())
 }
 
 /// The sender that a header names, or 0 if there is no header.
-fn sender(header: Option<&Header>) -> u64 {
+fn sender_id(header: Option<&Header>) -> u64 {
     header.map_or(0, |header| header.from_node)
 }
 
 /// Creates channels without TLS, which connect when the first message is sent. They are for nodes
 /// on one machine, and for tests.
 #[must_use]
-pub fn connect_plaintext() -> Transport {
+pub fn connect_plaintext() -> PeerChannelFactory {
     Arc::new(|_, peer| {
         let endpoint = Endpoint::from_shared(format!("http://{}", peer.address))
-            .map_err(broken)?
+            .map_err(to_channel_error)?
             .connect_timeout(CONNECT_TIMEOUT)
-            .http2_keep_alive_interval(KEEP_ALIVE)
-            .keep_alive_timeout(KEEP_ALIVE)
+            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+            .keep_alive_timeout(KEEP_ALIVE_INTERVAL)
             .keep_alive_while_idle(true)
             .tcp_nodelay(true);
-        Ok(wire(endpoint.connect_lazy()))
+        Ok(box_channel(endpoint.connect_lazy()))
     })
 }
 
@@ -80,8 +86,8 @@ pub fn connect_plaintext() -> Transport {
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval of pings, and the wait for each reply. So a node notices within about 10 s that a
 /// partition has cut a connection, and opens another one.
-const KEEP_ALIVE: Duration = Duration::from_secs(5);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Room for an append: one entry of the largest size, or a few small ones, and some overhead.
 const MESSAGE_BYTES_MAX: usize = 8 << 20;
 /// The size of a snapshot chunk: below gRPC's default limit, and small enough to cancel quickly.
-const CHUNK_BYTES: usize = 256 << 10;
+const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;

@@ -21,27 +21,27 @@ use rand::rngs::SmallRng;
 use self::watch::OrderedWatch;
 
 thread_local! {
-    static SEEDED: RefCell<Option<SmallRng>> = const { RefCell::new(None) };
+    static SEEDED_RNG: RefCell<Option<SmallRng>> = const { RefCell::new(None) };
 }
 
 /// Makes all later random numbers of this thread follow from `seed`.
 pub(crate) fn seed_thread(seed: u64) {
-    SEEDED.set(Some(SmallRng::seed_from_u64(seed)));
+    SEEDED_RNG.set(Some(SmallRng::seed_from_u64(seed)));
 }
 
-fn next_generator() -> SmallRng {
-    SEEDED.with_borrow_mut(|seeded| match seeded {
+fn next_rng() -> SmallRng {
+    SEEDED_RNG.with_borrow_mut(|seeded| match seeded {
         Some(seeded) => SmallRng::from_rng(seeded),
         None => SmallRng::from_rng(&mut rand::rng()),
     })
 }
 
 #[derive(Debug)]
-pub struct Runtime {
+pub struct DeterministicRuntime {
     tokio: TokioRuntime,
 }
 
-impl AsyncRuntime for Runtime {
+impl AsyncRuntime for DeterministicRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
@@ -91,7 +91,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn thread_rng() -> SmallRng {
-        next_generator()
+        next_rng()
     }
 
     fn new(threads: usize) -> Self {
@@ -116,14 +116,14 @@ mod tests {
     fn equal_seeds_give_equal_random_numbers() {
         let generate = |seed| {
             seed_thread(seed);
-            [next_generator().next_u64(), next_generator().next_u64()]
+            [next_rng().next_u64(), next_rng().next_u64()]
         };
         let numbers = std::thread::spawn(move || (generate(7), generate(7), generate(8)));
         let numbers = numbers.join().unwrap();
         assert_eq!(numbers.0, numbers.1);
         assert_ne!(numbers.0[0], numbers.0[1]);
         assert_ne!(numbers.0, numbers.2);
-        let unseeded = || next_generator().next_u64();
+        let unseeded = || next_rng().next_u64();
         assert_ne!(unseeded(), unseeded(), "this thread has no seed");
     }
 }

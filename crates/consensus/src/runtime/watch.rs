@@ -15,55 +15,60 @@ pub struct OrderedWatch;
 /// The order of the fields matters. When the last sender is dropped, `values` is dropped first,
 /// which closes the channel. Then `bell` is dropped, which wakes the waiters. So the waiters find
 /// the channel closed.
-pub struct Sender<T> {
+pub struct OrderedWatchSender<T> {
     values: watch::Sender<T>,
-    bell: Bell,
+    notifier: NotifyOnDrop,
 }
 
-pub struct Receiver<T> {
+pub struct OrderedWatchReceiver<T> {
     values: watch::Receiver<T>,
     changed: Arc<Notify>,
 }
 
 /// Wakes all waiters when it is dropped. After each change of the value, the sender wakes them,
 /// too.
-struct Bell(Arc<Notify>);
+struct NotifyOnDrop(Arc<Notify>);
 
-impl Drop for Bell {
+impl Drop for NotifyOnDrop {
     fn drop(&mut self) {
         self.0.notify_waiters();
     }
 }
 
-impl<T> Clone for Sender<T> {
+impl<T> Clone for OrderedWatchSender<T> {
     fn clone(&self) -> Self {
-        Self { values: self.values.clone(), bell: Bell(Arc::clone(&self.bell.0)) }
+        Self { values: self.values.clone(), notifier: NotifyOnDrop(Arc::clone(&self.notifier.0)) }
     }
 }
 
-impl<T> Clone for Receiver<T> {
+impl<T> Clone for OrderedWatchReceiver<T> {
     fn clone(&self) -> Self {
         Self { values: self.values.clone(), changed: Arc::clone(&self.changed) }
     }
 }
 
 impl Watch for OrderedWatch {
-    type Sender<T: OptionalSend + OptionalSync> = Sender<T>;
-    type Receiver<T: OptionalSend + OptionalSync> = Receiver<T>;
+    type Sender<T: OptionalSend + OptionalSync> = OrderedWatchSender<T>;
+    type Receiver<T: OptionalSend + OptionalSync> = OrderedWatchReceiver<T>;
     type Ref<'a, T: OptionalSend + 'a> = watch::Ref<'a, T>;
 
-    fn channel<T: OptionalSend + OptionalSync>(init: T) -> (Sender<T>, Receiver<T>) {
+    fn channel<T: OptionalSend + OptionalSync>(
+        init: T,
+    ) -> (OrderedWatchSender<T>, OrderedWatchReceiver<T>) {
         let (sender, receiver) = watch::channel(init);
         let changed = Arc::new(Notify::new());
-        let bell = Bell(Arc::clone(&changed));
-        (Sender { values: sender, bell }, Receiver { values: receiver, changed })
+        let bell = NotifyOnDrop(Arc::clone(&changed));
+        (
+            OrderedWatchSender { values: sender, notifier: bell },
+            OrderedWatchReceiver { values: receiver, changed },
+        )
     }
 }
 
-impl<T: OptionalSend + OptionalSync> WatchSender<OrderedWatch, T> for Sender<T> {
+impl<T: OptionalSend + OptionalSync> WatchSender<OrderedWatch, T> for OrderedWatchSender<T> {
     fn send(&self, value: T) -> Result<(), SendError<T>> {
         self.values.send(value).map_err(|unsent| SendError(unsent.0))?;
-        self.bell.0.notify_waiters();
+        self.notifier.0.notify_waiters();
         Ok(())
     }
 
@@ -73,7 +78,7 @@ impl<T: OptionalSend + OptionalSync> WatchSender<OrderedWatch, T> for Sender<T> 
     {
         let is_modified = self.values.send_if_modified(modify);
         if is_modified {
-            self.bell.0.notify_waiters();
+            self.notifier.0.notify_waiters();
         }
         is_modified
     }
@@ -82,12 +87,15 @@ impl<T: OptionalSend + OptionalSync> WatchSender<OrderedWatch, T> for Sender<T> 
         self.values.borrow()
     }
 
-    fn subscribe(&self) -> Receiver<T> {
-        Receiver { values: self.values.subscribe(), changed: Arc::clone(&self.bell.0) }
+    fn subscribe(&self) -> OrderedWatchReceiver<T> {
+        OrderedWatchReceiver {
+            values: self.values.subscribe(),
+            changed: Arc::clone(&self.notifier.0),
+        }
     }
 }
 
-impl<T: OptionalSend + OptionalSync> WatchReceiver<OrderedWatch, T> for Receiver<T> {
+impl<T: OptionalSend + OptionalSync> WatchReceiver<OrderedWatch, T> for OrderedWatchReceiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
         loop {
             // `notified` is created before the checks. So a change that comes after a check still

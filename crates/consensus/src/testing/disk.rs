@@ -16,116 +16,122 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use leasehold_storage::{Entry, OnDurable, Purged, Snapshot, StorageError};
+use leasehold_storage::{OnDurable, PurgeRecord, RawLogEntry, Snapshot, StorageError};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::disk::{Disk, Log, Snapshots};
+use crate::disk::{LogStorage, RaftStores, SnapshotStorage};
 
 /// Whether the disk acknowledges a write only after it is synced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Honesty {
+pub enum SyncBehavior {
     /// Acknowledged writes survive a crash.
     #[default]
-    Keeps,
+    AckAfterSync,
     /// Acknowledges a write at once, and syncs it later. This is a bug that a simulation has to
     /// find.
-    Lies,
+    AckBeforeSync,
 }
 
 /// Log and snapshots of one node. Clones share them. `crash` returns what a power cut would leave.
 #[derive(Clone)]
 pub struct MemoryDisk {
-    shared: Arc<Shared>,
+    shared: Arc<MemoryDiskShared>,
 }
 
-struct Shared {
-    state: Mutex<State>,
+struct MemoryDiskShared {
+    state: Mutex<MemoryDiskState>,
     /// Wakes the task that syncs.
-    sync_wanted: Notify,
+    sync_requested: Notify,
     failed: watch::Sender<Option<StorageError>>,
 }
 
-struct State {
-    current: Content,
-    durable: Content,
+struct MemoryDiskState {
+    current: MemoryLogContent,
+    durable: MemoryLogContent,
     /// The writes that `current` has and `durable` lacks, in order.
-    unsynced: VecDeque<Write>,
+    unsynced: VecDeque<MemoryLogWrite>,
     snapshots: BTreeMap<u64, Vec<u8>>,
     /// Completions that wait, each with the number of writes that must be durable first.
-    waiting: VecDeque<(u64, OnDurable)>,
+    pending_callbacks: VecDeque<(u64, OnDurable)>,
     /// The number of all writes.
-    writes: u64,
+    write_count: u64,
     /// The number of writes that are durable.
-    synced: u64,
-    sync_began: Option<Instant>,
-    sync_max: Duration,
-    honesty: Honesty,
-    dice: SmallRng,
+    synced_count: u64,
+    sync_started_at: Option<Instant>,
+    max_sync_latency: Duration,
+    sync_behavior: SyncBehavior,
+    rng: SmallRng,
 }
 
 #[derive(Clone, Default)]
-struct Content {
+struct MemoryLogContent {
     entries: BTreeMap<u64, Vec<u8>>,
     vote: Option<Vec<u8>>,
     committed: Option<Vec<u8>>,
-    purged: Option<Purged>,
+    purged: Option<PurgeRecord>,
 }
 
 #[derive(Clone)]
-enum Write {
-    Entries(Vec<Entry>),
+enum MemoryLogWrite {
+    Entries(Vec<RawLogEntry>),
     Vote(Vec<u8>),
     Committed(Vec<u8>),
     TruncateFrom(u64),
-    Purge(Purged),
+    Purge(PurgeRecord),
 }
 
 /// Snapshots that are kept, as on a real disk.
-const SNAPSHOTS_KEPT: usize = 2;
+const RETAINED_SNAPSHOTS: usize = 2;
 
 impl MemoryDisk {
-    /// An empty disk. Each sync takes a random time up to `sync_max`, which follows from `seed`.
+    /// An empty disk. Each sync takes a random time up to `max_sync_latency`, which follows from `seed`.
     #[must_use]
-    pub fn new(seed: u64, sync_max: Duration, honesty: Honesty) -> Self {
-        Self::holding(Content::default(), BTreeMap::new(), (seed, sync_max, honesty))
+    pub fn new(seed: u64, sync_max: Duration, honesty: SyncBehavior) -> Self {
+        Self::with_content(MemoryLogContent::default(), BTreeMap::new(), (seed, sync_max, honesty))
     }
 
-    fn holding(
-        content: Content,
+    fn with_content(
+        content: MemoryLogContent,
         snapshots: BTreeMap<u64, Vec<u8>>,
-        (seed, sync_max, honesty): (u64, Duration, Honesty),
+        (seed, sync_max, honesty): (u64, Duration, SyncBehavior),
     ) -> Self {
-        let state = State {
+        let state = MemoryDiskState {
             current: content.clone(),
             durable: content,
             unsynced: VecDeque::new(),
             snapshots,
-            waiting: VecDeque::new(),
-            writes: 0,
-            synced: 0,
-            sync_began: None,
-            sync_max,
-            honesty,
-            dice: SmallRng::seed_from_u64(seed),
+            pending_callbacks: VecDeque::new(),
+            write_count: 0,
+            synced_count: 0,
+            sync_started_at: None,
+            max_sync_latency: sync_max,
+            sync_behavior: honesty,
+            rng: SmallRng::seed_from_u64(seed),
         };
         let (sync_wanted, failed) = (Notify::new(), watch::Sender::new(None));
-        Self { shared: Arc::new(Shared { state: Mutex::new(state), sync_wanted, failed }) }
+        Self {
+            shared: Arc::new(MemoryDiskShared {
+                state: Mutex::new(state),
+                sync_requested: sync_wanted,
+                failed,
+            }),
+        }
     }
 
-    /// From now on a sync takes up to `sync_max`.
-    pub fn slow_down(&self, sync_max: Duration) {
-        self.shared.lock().sync_max = sync_max;
+    /// From now on a sync takes up to `max_sync_latency`.
+    pub fn set_max_sync_latency(&self, sync_max: Duration) {
+        self.shared.lock().max_sync_latency = sync_max;
     }
 
     /// Opens the stores. Call this once for each start of a simulated node, inside the runtime,
     /// which does the syncs.
     #[must_use]
-    pub fn open(&self) -> Disk {
-        tokio::spawn(flush(Arc::downgrade(&self.shared)));
-        Disk { log: Arc::new(self.clone()), snapshots: Arc::new(self.clone()) }
+    pub fn open(&self) -> RaftStores {
+        tokio::spawn(run_sync_loop(Arc::downgrade(&self.shared)));
+        RaftStores { log: Arc::new(self.clone()), snapshots: Arc::new(self.clone()) }
     }
 
     /// The disk after a power cut at this moment: all synced writes, and a random prefix of the
@@ -140,23 +146,29 @@ impl MemoryDisk {
             content.apply(write);
         }
         let seed = state.random_below(u64::MAX);
-        Self::holding(content, state.snapshots.clone(), (seed, state.sync_max, state.honesty))
+        Self::with_content(
+            content,
+            state.snapshots.clone(),
+            (seed, state.max_sync_latency, state.sync_behavior),
+        )
     }
 
     /// The bytes of each entry that is there, with its index, from `start` on.
     #[must_use]
-    pub fn entries_from(&self, start: u64) -> Vec<Entry> {
+    pub fn entries_from(&self, start: u64) -> Vec<RawLogEntry> {
         let state = self.shared.lock();
         state.current.entries.range(start..).map(|(at, entry)| (*at, entry.clone())).collect()
     }
 }
 
 /// Syncs while completions wait. Ends when all handles to the disk are dropped.
-async fn flush(shared: Weak<Shared>) {
+async fn run_sync_loop(shared: Weak<MemoryDiskShared>) {
     while let Some(disk) = shared.upgrade() {
         let Some((goal, takes)) = disk.begin_sync() else {
             // The timeout lets this task notice that all other handles are gone.
-            drop(tokio::time::timeout(Duration::from_secs(1), disk.sync_wanted.notified()).await);
+            drop(
+                tokio::time::timeout(Duration::from_secs(1), disk.sync_requested.notified()).await,
+            );
             continue;
         };
         tokio::time::sleep(takes).await;
@@ -166,8 +178,8 @@ async fn flush(shared: Weak<Shared>) {
     }
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl MemoryDiskShared {
+    fn lock(&self) -> MutexGuard<'_, MemoryDiskState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -175,65 +187,65 @@ impl Shared {
     /// after the sync, and how long it takes.
     fn begin_sync(&self) -> Option<(u64, Duration)> {
         let mut state = self.lock();
-        state.waiting.front()?;
-        state.sync_began = Some(Instant::now());
-        let micros = u64::try_from(state.sync_max.as_micros()).unwrap_or(u64::MAX);
+        state.pending_callbacks.front()?;
+        state.sync_started_at = Some(Instant::now());
+        let micros = u64::try_from(state.max_sync_latency.as_micros()).unwrap_or(u64::MAX);
         let takes = state.random_below(micros.max(1));
-        Some((state.writes, Duration::from_micros(takes)))
+        Some((state.write_count, Duration::from_micros(takes)))
     }
 
     /// Makes the first `goal` writes durable. Returns the completions that waited for them.
     fn end_sync(&self, goal: u64) -> Vec<OnDurable> {
         let mut state = self.lock();
-        state.sync_began = None;
-        while state.synced < goal {
+        state.sync_started_at = None;
+        while state.synced_count < goal {
             let Some(write) = state.unsynced.pop_front() else { break };
             state.durable.apply(&write);
-            state.synced += 1;
+            state.synced_count += 1;
         }
-        let done = state.waiting.iter().take_while(|(needs, _)| *needs <= goal).count();
-        state.waiting.drain(..done).map(|(_, on_durable)| on_durable).collect()
+        let done = state.pending_callbacks.iter().take_while(|(needs, _)| *needs <= goal).count();
+        state.pending_callbacks.drain(..done).map(|(_, on_durable)| on_durable).collect()
     }
 
-    fn write(&self, write: Write, on_durable: Option<OnDurable>) {
+    fn write(&self, write: MemoryLogWrite, on_durable: Option<OnDurable>) {
         let mut state = self.lock();
         state.current.apply(&write);
         state.unsynced.push_back(write);
-        state.writes += 1;
+        state.write_count += 1;
         let Some(on_durable) = on_durable else { return };
-        match state.honesty {
-            Honesty::Keeps => {
-                let needs = state.writes;
-                state.waiting.push_back((needs, on_durable));
+        match state.sync_behavior {
+            SyncBehavior::AckAfterSync => {
+                let needs = state.write_count;
+                state.pending_callbacks.push_back((needs, on_durable));
             }
-            Honesty::Lies => {
-                let needs = state.writes;
+            SyncBehavior::AckBeforeSync => {
+                let needs = state.write_count;
                 // An empty completion waits in place of the real one, so that the write is still
                 // synced.
-                state.waiting.push_back((needs, Box::new(|_| {})));
+                state.pending_callbacks.push_back((needs, Box::new(|_| {})));
                 drop(state);
                 on_durable(Ok(()));
             }
         }
-        self.sync_wanted.notify_one();
+        self.sync_requested.notify_one();
     }
 }
 
-impl State {
+impl MemoryDiskState {
     /// A random number below `end`, or 0 if `end` is 0.
     fn random_below(&mut self, end: u64) -> u64 {
-        self.dice.random_range(0..end.max(1))
+        self.rng.random_range(0..end.max(1))
     }
 }
 
-impl Content {
-    fn apply(&mut self, write: &Write) {
+impl MemoryLogContent {
+    fn apply(&mut self, write: &MemoryLogWrite) {
         match write {
-            Write::Entries(entries) => self.entries.extend(entries.iter().cloned()),
-            Write::Vote(vote) => self.vote = Some(vote.clone()),
-            Write::Committed(committed) => self.committed = Some(committed.clone()),
-            Write::TruncateFrom(index) => drop(self.entries.split_off(index)),
-            Write::Purge(purged) => {
+            MemoryLogWrite::Entries(entries) => self.entries.extend(entries.iter().cloned()),
+            MemoryLogWrite::Vote(vote) => self.vote = Some(vote.clone()),
+            MemoryLogWrite::Committed(committed) => self.committed = Some(committed.clone()),
+            MemoryLogWrite::TruncateFrom(index) => drop(self.entries.split_off(index)),
+            MemoryLogWrite::Purge(purged) => {
                 self.entries = self.entries.split_off(&(purged.index + 1));
                 self.purged = Some(purged.clone());
             }
@@ -241,27 +253,27 @@ impl Content {
     }
 
     /// The index that the next entry must have. `None`: the very first entry may have any.
-    fn next(&self) -> Option<u64> {
+    fn next_index(&self) -> Option<u64> {
         let last = self.entries.last_key_value().map(|(index, _)| *index);
         last.or(self.purged.as_ref().map(|purged| purged.index)).map(|last| last + 1)
     }
 }
 
-impl Log for MemoryDisk {
-    fn append(&self, entries: &[Entry], on_durable: OnDurable) -> Result<(), StorageError> {
-        let mut next = self.shared.lock().current.next();
+impl LogStorage for MemoryDisk {
+    fn append(&self, entries: &[RawLogEntry], on_durable: OnDurable) -> Result<(), StorageError> {
+        let mut next = self.shared.lock().current.next_index();
         for (index, _) in entries {
             if let Some(next) = next.filter(|next| next != index) {
                 return Err(StorageError::Gap { index: *index, last: next.saturating_sub(1) });
             }
             next = Some(index + 1);
         }
-        self.shared.write(Write::Entries(entries.to_vec()), Some(on_durable));
+        self.shared.write(MemoryLogWrite::Entries(entries.to_vec()), Some(on_durable));
         Ok(())
     }
 
     fn save_vote(&self, vote: &[u8], on_durable: OnDurable) -> Result<(), StorageError> {
-        self.shared.write(Write::Vote(vote.to_vec()), Some(on_durable));
+        self.shared.write(MemoryLogWrite::Vote(vote.to_vec()), Some(on_durable));
         Ok(())
     }
 
@@ -270,7 +282,7 @@ impl Log for MemoryDisk {
     }
 
     fn save_committed(&self, committed: &[u8]) -> Result<(), StorageError> {
-        self.shared.write(Write::Committed(committed.to_vec()), None);
+        self.shared.write(MemoryLogWrite::Committed(committed.to_vec()), None);
         Ok(())
     }
 
@@ -279,20 +291,20 @@ impl Log for MemoryDisk {
     }
 
     fn truncate_from(&self, index: u64) -> Result<(), StorageError> {
-        self.shared.write(Write::TruncateFrom(index), None);
+        self.shared.write(MemoryLogWrite::TruncateFrom(index), None);
         Ok(())
     }
 
-    fn purge(&self, purged: &Purged) -> Result<(), StorageError> {
-        self.shared.write(Write::Purge(purged.clone()), None);
+    fn purge(&self, purged: &PurgeRecord) -> Result<(), StorageError> {
+        self.shared.write(MemoryLogWrite::Purge(purged.clone()), None);
         Ok(())
     }
 
-    fn purged(&self) -> Result<Option<Purged>, StorageError> {
+    fn purged(&self) -> Result<Option<PurgeRecord>, StorageError> {
         Ok(self.shared.lock().current.purged.clone())
     }
 
-    fn read(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {
+    fn read(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<RawLogEntry>, StorageError> {
         let state = self.shared.lock();
         let mut bytes = 0;
         let mut read = Vec::new();
@@ -309,7 +321,7 @@ impl Log for MemoryDisk {
         Ok(read)
     }
 
-    fn last(&self) -> Result<Option<Entry>, StorageError> {
+    fn last(&self) -> Result<Option<RawLogEntry>, StorageError> {
         let state = self.shared.lock();
         let last = state.current.entries.last_key_value();
         Ok(last.map(|(index, content)| (*index, content.clone())))
@@ -319,16 +331,16 @@ impl Log for MemoryDisk {
         self.shared.failed.subscribe()
     }
 
-    fn sync_running_for(&self) -> Duration {
-        self.shared.lock().sync_began.map_or(Duration::ZERO, |began| began.elapsed())
+    fn current_sync_duration(&self) -> Duration {
+        self.shared.lock().sync_started_at.map_or(Duration::ZERO, |began| began.elapsed())
     }
 }
 
-impl Snapshots for MemoryDisk {
+impl SnapshotStorage for MemoryDisk {
     fn save(&self, index: u64, content: Vec<u8>, on_durable: OnDurable) {
         let mut state = self.shared.lock();
         state.snapshots.insert(index, content);
-        while state.snapshots.len() > SNAPSHOTS_KEPT {
+        while state.snapshots.len() > RETAINED_SNAPSHOTS {
             state.snapshots.pop_first();
         }
         drop(state);
@@ -354,7 +366,7 @@ mod tests {
 
     const SYNC_MAX: Duration = Duration::from_millis(5);
 
-    fn entry(index: u64) -> Entry {
+    fn entry(index: u64) -> RawLogEntry {
         (index, vec![7])
     }
 
@@ -362,7 +374,7 @@ mod tests {
     async fn a_crash_keeps_acknowledged_writes_and_a_prefix_of_the_others() {
         let mut kept = std::collections::BTreeSet::new();
         for seed in 0..50 {
-            let disk = MemoryDisk::new(seed, SYNC_MAX, Honesty::Keeps);
+            let disk = MemoryDisk::new(seed, SYNC_MAX, SyncBehavior::AckAfterSync);
             let log = disk.open().log;
             let (sender, durable) = tokio::sync::oneshot::channel();
             let on_durable = Box::new(move |result| drop(sender.send(result)));
@@ -380,7 +392,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn completions_come_in_order_and_only_after_a_sync() {
-        let disk = MemoryDisk::new(1, SYNC_MAX, Honesty::Keeps);
+        let disk = MemoryDisk::new(1, SYNC_MAX, SyncBehavior::AckAfterSync);
         let log = disk.open().log;
         let (sender, mut done) = tokio::sync::mpsc::unbounded_channel();
         for index in 0..9 {

@@ -6,26 +6,26 @@ mod disk;
 
 use std::io;
 
-use leasehold_storage::{Log, LogStore};
+use leasehold_storage::{LogStorage, LogStore};
 use openraft::EntryPayload;
 use openraft::raft::VoteRequest;
 
 use crate::codec;
 use crate::consensus::Consensus;
-use crate::skip::Skip;
-use crate::types::{Batch, Entry, TypeConfig, Vote};
+use crate::skip::EntrySkip;
+use crate::types::{CommandBatch, Entry, TypeConfig, Vote};
 
-pub use disk::{Honesty, MemoryDisk};
+pub use disk::{MemoryDisk, SyncBehavior};
 
 /// The skip for the newest entry with commands.
 ///
 /// # Errors
 /// The log can't be read.
-pub fn newest_skip(log: &LogStore) -> io::Result<Option<Skip>> {
+pub fn skip_for_newest_entry(log: &LogStore) -> io::Result<Option<EntrySkip>> {
     for (index, bytes) in log.read(log.indexes(), usize::MAX)?.iter().rev() {
         let entry: Entry = codec::decode(bytes, "a log entry")?;
-        if let EntryPayload::Normal(Batch(commands)) = entry.payload {
-            return Ok(Some(Skip::of(*index, &commands)));
+        if let EntryPayload::Normal(CommandBatch(commands)) = entry.payload {
+            return Ok(Some(EntrySkip::for_entry(*index, &commands)));
         }
     }
     Ok(None)
@@ -36,16 +36,16 @@ pub fn newest_skip(log: &LogStore) -> io::Result<Option<Skip>> {
 ///
 /// # Errors
 /// None: this message can always be encoded.
-pub fn last_vote() -> io::Result<Vec<u8>> {
+pub fn max_term_vote_request() -> io::Result<Vec<u8>> {
     codec::encode(&VoteRequest::<TypeConfig>::new(Vote::new(u64::MAX, 1), None))
 }
 
-/// Makes a node accept the message of [`last_vote`] without checking its term. This is a bug that a
+/// Makes a node accept the message of [`max_term_vote_request`] without checking its term. This is a bug that a
 /// simulation has to find.
 ///
 /// # Errors
 /// The payload is not a vote request.
-pub async fn take_vote_unchecked(consensus: &Consensus, payload: &[u8]) -> io::Result<()> {
+pub async fn accept_vote_unchecked(consensus: &Consensus, payload: &[u8]) -> io::Result<()> {
     let request: VoteRequest<TypeConfig> = codec::decode(payload, "a vote")?;
     // The answer doesn't matter.
     drop(consensus.inner.raft.vote(request).await);

@@ -5,24 +5,26 @@ use std::time::{Duration, Instant};
 
 use leasehold_clock::Clock;
 use leasehold_consensus::{
-    Config, Consensus, FatalError, InitializeError, ProposeError, Skip, StartError,
-    connect_plaintext,
+    Consensus, ConsensusConfig, ConsensusStartError, EntrySkip, FatalError, InitializeError,
+    ProposeError, connect_plaintext,
 };
 use leasehold_core::id::{Incarnation, NodeId};
-use leasehold_core::ledger::command::{Command, Outcome};
+use leasehold_core::ledger::command::{Command, CommandOutcome};
 use leasehold_core::ledger::event::EventKind;
-use leasehold_core::ledger::{Level, Levels};
-use leasehold_storage::{DataDirectory, Use};
+use leasehold_core::ledger::{Level, SupportedLevels};
+use leasehold_storage::{DataDirectory, DirectoryOpenOptions};
 
-use crate::support::{self, Home, TestNode, admit, config, found, start_single};
+use crate::support::{
+    self, TestDataRoot, TestNode, admit_command, bootstrap_command, config, start_single,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn committed_commands_survive_a_restart() {
-    let home = Home::new();
+    let home = TestDataRoot::new();
     let node = start_single(config(1), &home).await;
-    assert_eq!(node.propose(found()).await, Ok(Outcome::Done));
+    assert_eq!(node.propose(bootstrap_command()).await, Ok(CommandOutcome::Done));
     for id in 1..=20 {
-        assert_eq!(node.propose(admit(id)).await, Ok(Outcome::Done), "node {id}");
+        assert_eq!(node.propose(admit_command(id)).await, Ok(CommandOutcome::Done), "node {id}");
     }
     let before = node.consensus.read(|replica| replica.ledger.clone());
     let applied = *node.consensus.subscribe_applied().borrow();
@@ -36,24 +38,24 @@ async fn committed_commands_survive_a_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_of_one_proposal_share_an_entry_and_each_has_an_outcome() {
-    let home = Home::new();
+    let home = TestDataRoot::new();
     let node = start_single(config(1), &home).await;
     let before = *node.consensus.subscribe_applied().borrow();
-    let commands = vec![found(), admit(1), found()];
+    let commands = vec![bootstrap_command(), admit_command(1), bootstrap_command()];
     let outcomes = node.consensus.propose(commands, Duration::from_secs(5)).await.unwrap();
-    assert_eq!(outcomes[..2], [Outcome::Done, Outcome::Done]);
-    assert!(matches!(outcomes[2], Outcome::Refused(_)), "{outcomes:?}");
+    assert_eq!(outcomes[..2], [CommandOutcome::Done, CommandOutcome::Done]);
+    assert!(matches!(outcomes[2], CommandOutcome::Refused(_)), "{outcomes:?}");
     assert_eq!(*node.consensus.subscribe_applied().borrow(), before + 1);
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn impossible_requests_return_an_error_that_says_why() {
-    let home = Home::new();
+    let home = TestDataRoot::new();
     let listener = support::listener().await;
     let address = listener.local_addr().unwrap();
-    let node = TestNode::start(config(1), &home.of(1), listener).await;
-    let error = node.propose(found()).await.unwrap_err();
+    let node = TestNode::start(config(1), &home.node_directory(1), listener).await;
+    let error = node.propose(bootstrap_command()).await.unwrap_err();
     assert!(matches!(error, ProposeError::NotLeader { leader: None }), "{error}");
 
     let members = [(NodeId(2), support::peer(2, address))].into();
@@ -65,12 +67,13 @@ async fn impossible_requests_return_an_error_that_says_why() {
     let error = node.consensus.initialize(members.into()).await.unwrap_err();
     assert_eq!(error, InitializeError::AlreadyInitialized);
 
-    let huge = Command::install(vec![0xff; 2 << 20]);
+    let huge = Command::install_entitlement(vec![0xff; 2 << 20]);
     let error = node.propose(huge).await.unwrap_err();
     assert!(matches!(error, ProposeError::TooLarge { .. }), "{error}");
     let consensus = node.consensus.clone();
     node.stop().await;
-    let error = consensus.propose(vec![found()], Duration::from_secs(5)).await.unwrap_err();
+    let error =
+        consensus.propose(vec![bootstrap_command()], Duration::from_secs(5)).await.unwrap_err();
     assert_eq!(error, ProposeError::Stopped);
 }
 
@@ -78,17 +81,20 @@ async fn impossible_requests_return_an_error_that_says_why() {
 /// restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_entry_that_operators_name_is_skipped_and_an_event_says_so() {
-    let home = Home::new();
+    let home = TestDataRoot::new();
     let node = start_single(config(1), &home).await;
-    node.propose(found()).await.unwrap();
-    node.propose(admit(1)).await.unwrap();
-    node.propose(admit(2)).await.unwrap();
+    node.propose(bootstrap_command()).await.unwrap();
+    node.propose(admit_command(1)).await.unwrap();
+    node.propose(admit_command(2)).await.unwrap();
     let index = *node.consensus.subscribe_applied().borrow() - 1;
     node.stop().await;
 
-    let (right, wrong) = (Skip::of(index, &[admit(2)]), Skip::of(index, &[admit(3)]));
+    let (right, wrong) = (
+        EntrySkip::for_entry(index, &[admit_command(2)]),
+        EntrySkip::for_entry(index, &[admit_command(3)]),
+    );
     for (skip, knows_second) in [(wrong, true), (right, false)] {
-        let node = start_single(Config { skip: Some(skip), ..config(1) }, &home).await;
+        let node = start_single(ConsensusConfig { skip: Some(skip), ..config(1) }, &home).await;
         let (nodes, events) = node.consensus.read(|replica| {
             let nodes = [1, 2].map(|id| replica.ledger.node(NodeId(id)).is_some());
             let skipped = EventKind::EntrySkipped { index };
@@ -103,63 +109,66 @@ async fn the_entry_that_operators_name_is_skipped_and_an_event_says_so() {
 /// too.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_can_not_write_its_snapshot_reports_a_fatal_error() {
-    let home = Home::new();
-    let node = start_single(Config { snapshot_after_entries: 50, ..config(1) }, &home).await;
+    let home = TestDataRoot::new();
+    let node =
+        start_single(ConsensusConfig { snapshot_after_entries: 50, ..config(1) }, &home).await;
     let leadership = node.consensus.leadership();
-    std::fs::remove_dir_all(home.of(1).join("snapshots")).unwrap();
+    std::fs::remove_dir_all(home.node_directory(1).join("snapshots")).unwrap();
     for _ in 0..60 {
-        if node.propose(found()).await.is_err() {
+        if node.propose(bootstrap_command()).await.is_err() {
             break;
         }
     }
-    let cause = tokio::time::timeout(support::PATIENCE, node.consensus.fatal()).await.unwrap();
+    let cause = tokio::time::timeout(support::TEST_TIMEOUT, node.consensus.wait_for_failure())
+        .await
+        .unwrap();
     assert!(matches!(cause, FatalError::Core { .. }), "{cause}");
     assert!(!leadership.borrow().is_leader, "a node without a Raft core does not lead");
-    assert_eq!(node.propose(found()).await, Err(ProposeError::Stopped));
+    assert_eq!(node.propose(bootstrap_command()).await, Err(ProposeError::Stopped));
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_snapshots_are_gone_does_not_start_with_an_empty_ledger() {
-    let home = Home::new();
-    let config = with_purged_log(&home).await;
-    std::fs::remove_dir_all(home.of(1).join("snapshots")).unwrap();
-    let error = refused_start(config, &home).await;
-    assert!(matches!(error, StartError::SnapshotMissing { newest: None, .. }), "{error}");
+    let home = TestDataRoot::new();
+    let config = run_until_log_purged(&home).await;
+    std::fs::remove_dir_all(home.node_directory(1).join("snapshots")).unwrap();
+    let error = expect_start_error(config, &home).await;
+    assert!(matches!(error, ConsensusStartError::SnapshotMissing { newest: None, .. }), "{error}");
 }
 
 /// This happens after a downgrade, for example.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_version_that_is_too_old_for_the_snapshot_on_disk_does_not_start() {
-    let home = Home::new();
-    let config = with_purged_log(&home).await;
-    let levels = Levels { lowest: Level(1), highest: Level(1) };
-    let error = refused_start(Config { levels, ..config }, &home).await;
-    assert!(matches!(error, StartError::UnsupportedLevel(_)), "{error}");
+    let home = TestDataRoot::new();
+    let config = run_until_log_purged(&home).await;
+    let levels = SupportedLevels { lowest: Level(1), highest: Level(1) };
+    let error = expect_start_error(ConsensusConfig { levels, ..config }, &home).await;
+    assert!(matches!(error, ConsensusStartError::UnsupportedLevel(_)), "{error}");
 }
 
 /// Runs a node until its oldest entries are only in snapshots.
-async fn with_purged_log(home: &Home) -> Config {
-    let config = Config { snapshot_after_entries: 50, entries_kept: 10, ..config(1) };
+async fn run_until_log_purged(home: &TestDataRoot) -> ConsensusConfig {
+    let config = ConsensusConfig { snapshot_after_entries: 50, retained_entries: 10, ..config(1) };
     let node = start_single(config.clone(), home).await;
     // openraft purges a few hundred entries at a time.
     while node.consensus.status().snapshot < Some(600) {
-        node.propose(found()).await.unwrap();
+        node.propose(bootstrap_command()).await.unwrap();
     }
     node.stop().await;
     config
 }
 
-async fn refused_start(config: Config, home: &Home) -> StartError {
+async fn expect_start_error(config: ConsensusConfig, home: &TestDataRoot) -> ConsensusStartError {
     let incarnation = Incarnation([1; 16]);
-    let by = Use {
+    let by = DirectoryOpenOptions {
         node: NodeId(1),
         incarnation,
         was_moved: false,
         was_restored: false,
         is_rehearsal: false,
     };
-    let directory = DataDirectory::open(&home.of(1), by).unwrap();
+    let directory = DataDirectory::open(&home.node_directory(1), by).unwrap();
     let started = Consensus::start(config, &directory, Clock::Steady, connect_plaintext()).await;
     started.unwrap_err()
 }
@@ -178,12 +187,12 @@ async fn answered_writes_survive_restarts_and_snapshots_for_ten_minutes() {
 /// Writes commands as fast as the node can, and restarts the node after each `life`. Everything
 /// that the node has answered must be there after a restart, though most of the log is purged.
 async fn write_and_restart(total: Duration, life: Duration) {
-    let home = Home::new();
-    let config = Config { snapshot_after_entries: 200, entries_kept: 50, ..config(1) };
+    let home = TestDataRoot::new();
+    let config = ConsensusConfig { snapshot_after_entries: 200, retained_entries: 50, ..config(1) };
     let end = Instant::now() + total;
     let mut admitted = 0;
     let node = start_single(config.clone(), &home).await;
-    assert_eq!(node.propose(found()).await, Ok(Outcome::Done));
+    assert_eq!(node.propose(bootstrap_command()).await, Ok(CommandOutcome::Done));
     node.stop().await;
     while Instant::now() < end {
         let node = start_single(config.clone(), &home).await;
@@ -204,14 +213,17 @@ async fn write_for(node: &TestNode, life: Duration, mut done: u64) -> u64 {
     const WRITERS: u64 = 16;
     let end = Instant::now() + life;
     while Instant::now() < end && done < NODES_MAX {
-        let round = (done + 1..=done + WRITERS).map(|id| node.propose(admit(id)));
+        let round = (done + 1..=done + WRITERS).map(|id| node.propose(admit_command(id)));
         let outcomes = futures::future::join_all(round).await;
-        assert!(outcomes.iter().all(|outcome| *outcome == Ok(Outcome::Done)), "{outcomes:?}");
+        assert!(
+            outcomes.iter().all(|outcome| *outcome == Ok(CommandOutcome::Done)),
+            "{outcomes:?}"
+        );
         done += WRITERS;
     }
     // Then commands that change nothing fill the log until the end of `life`.
     while Instant::now() < end {
-        let round = (0..WRITERS).map(|_| node.propose(found()));
+        let round = (0..WRITERS).map(|_| node.propose(bootstrap_command()));
         let outcomes = futures::future::join_all(round).await;
         assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
     }

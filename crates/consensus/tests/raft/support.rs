@@ -9,14 +9,15 @@ use std::time::Duration;
 use leasehold_clock::Clock;
 use leasehold_consensus::testing::MemoryDisk;
 use leasehold_consensus::{
-    Admitted, Config, Consensus, Identity, Leadership, Peer, ProposeError, connect_plaintext,
+    AdmissionCallback, Consensus, ConsensusConfig, DirectoryIdentity, Leadership, Peer,
+    ProposeError, connect_plaintext,
 };
 use leasehold_core::id::{ClusterId, Generation, Incarnation, NodeId};
-use leasehold_core::ledger::Levels;
-use leasehold_core::ledger::command::{Command, Founding, Outcome};
+use leasehold_core::ledger::SupportedLevels;
+use leasehold_core::ledger::command::{BootstrapConfig, Command, CommandOutcome};
 use leasehold_core::time::Timings;
 use leasehold_rig::ports::free_address;
-use leasehold_storage::{DataDirectory, DirectoryState, Stamped, Use};
+use leasehold_storage::{DataDirectory, DirectoryOpenOptions, MembershipState, MembershipStore};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -25,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
 const GENERATION: Generation = Generation([8; 16]);
 /// A deadline that correct nodes keep even on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct TestNode {
     pub(crate) consensus: Consensus,
@@ -35,13 +36,13 @@ pub(crate) struct TestNode {
 
 impl TestNode {
     /// Starts a node with the data directory `home`. Its peers reach it through `listener`.
-    pub(crate) async fn start(config: Config, home: &Path, listener: TcpListener) -> Self {
+    pub(crate) async fn start(config: ConsensusConfig, home: &Path, listener: TcpListener) -> Self {
         let incarnation = incarnation(config.node.0);
         // One test copies a directory in place of a disk that was set back. The node refuses
         // copies, so each start has the flag `--moved`, and the record of an earlier one is
         // deleted.
         let _ = std::fs::remove_file(home.join("said-moved"));
-        let by = Use {
+        let by = DirectoryOpenOptions {
             node: config.node,
             incarnation,
             was_moved: true,
@@ -49,7 +50,7 @@ impl TestNode {
             is_rehearsal: false,
         };
         let mut directory = DataDirectory::open(home, by).unwrap();
-        if directory.standing() == DirectoryState::Fresh {
+        if directory.membership_state() == MembershipState::Fresh {
             directory.begin_joining(CLUSTER).unwrap();
             directory.become_member(CLUSTER, GENERATION).unwrap();
         }
@@ -58,18 +59,26 @@ impl TestNode {
     }
 
     /// Starts a member on a disk in memory.
-    pub(crate) async fn start_on(config: Config, disk: &MemoryDisk, listener: TcpListener) -> Self {
-        let standing = DirectoryState::Member { cluster: CLUSTER, generation: GENERATION };
-        let identity = Identity { incarnation: incarnation(config.node.0), standing };
+    pub(crate) async fn start_in_memory(
+        config: ConsensusConfig,
+        disk: &MemoryDisk,
+        listener: TcpListener,
+    ) -> Self {
+        let standing = MembershipState::Member { cluster: CLUSTER, generation: GENERATION };
+        let identity = DirectoryIdentity {
+            incarnation: incarnation(config.node.0),
+            membership_state: standing,
+        };
         let (disk, wires) = (disk.open(), connect_plaintext());
-        let consensus = Consensus::start_on(config, identity, disk, Clock::Steady, wires).await;
+        let consensus =
+            Consensus::start_with_stores(config, identity, disk, Clock::Steady, wires).await;
         Self::serve(consensus.unwrap(), listener)
     }
 
     fn serve(consensus: Consensus, listener: TcpListener) -> Self {
         let stop = CancellationToken::new();
         let server = tonic::transport::Server::builder()
-            .add_service(consensus.peer_service(|_| None, nobody_joins()))
+            .add_service(consensus.peer_service(|_| None, reject_admissions()))
             .serve_with_incoming_shutdown(
                 TcpListenerStream::new(listener),
                 stop.clone().cancelled_owned(),
@@ -89,7 +98,7 @@ impl TestNode {
 
     pub(crate) async fn wait_until(&self, what: &str, is_so: impl FnMut(&Leadership) -> bool) {
         let mut leadership = self.consensus.leadership();
-        let waited = tokio::time::timeout(PATIENCE, leadership.wait_for(is_so)).await;
+        let waited = tokio::time::timeout(TEST_TIMEOUT, leadership.wait_for(is_so)).await;
         assert!(waited.is_ok(), "{what}: {:?}", self.consensus.status());
     }
 
@@ -98,26 +107,26 @@ impl TestNode {
     }
 
     /// Waits until this node has applied what `other` has.
-    pub(crate) async fn wait_until_equal(&self, other: &Self) {
+    pub(crate) async fn wait_until_caught_up(&self, other: &Self) {
         let goal = *other.consensus.subscribe_applied().borrow();
         let mut applied = self.consensus.subscribe_applied();
-        let waited = tokio::time::timeout(PATIENCE, applied.wait_for(|at| *at >= goal)).await;
+        let waited = tokio::time::timeout(TEST_TIMEOUT, applied.wait_for(|at| *at >= goal)).await;
         assert!(waited.is_ok(), "goal {goal}: {:?}", self.consensus.status());
     }
 
-    pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
+    pub(crate) async fn propose(&self, command: Command) -> Result<CommandOutcome, ProposeError> {
         let mut outcomes = self.consensus.propose(vec![command], Duration::from_secs(5)).await?;
         Ok(outcomes.pop().expect("one command, one outcome"))
     }
 }
 
 /// Settings with short elections, because all nodes run on one machine.
-pub(crate) fn config(node: u64) -> Config {
-    Config {
+pub(crate) fn config(node: u64) -> ConsensusConfig {
+    ConsensusConfig {
         heartbeat_ms: 100,
         election_min_ms: 300,
         election_max_ms: 600,
-        ..Config::new(NodeId(node))
+        ..ConsensusConfig::new(NodeId(node))
     }
 }
 
@@ -132,7 +141,7 @@ fn incarnation(node: u64) -> Incarnation {
 }
 
 /// These nodes are members from the start.
-fn nobody_joins() -> Admitted {
+fn reject_admissions() -> AdmissionCallback {
     Arc::new(|_, _| Box::pin(async { Err("no node joins here".to_owned()) }))
 }
 
@@ -140,41 +149,41 @@ pub(crate) async fn listener() -> TcpListener {
     TcpListener::bind(free_address().unwrap()).await.unwrap()
 }
 
-pub(crate) fn found() -> Command {
-    Command::Found(Founding {
+pub(crate) fn bootstrap_command() -> Command {
+    Command::Bootstrap(BootstrapConfig {
         cluster: CLUSTER,
         timings: Timings::default(),
         receipt_key: [1; 32],
         trusted_keys: Vec::new(),
-        level: Levels::OURS.highest,
+        level: SupportedLevels::THIS_BUILD.highest,
         contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
     })
 }
 
-pub(crate) fn admit(node: u64) -> Command {
+pub(crate) fn admit_command(node: u64) -> Command {
     let site = "east".parse().unwrap();
     Command::Admit { node: NodeId(node), site, name: format!("node-{node}").parse().unwrap() }
 }
 
-pub(crate) struct Home {
+pub(crate) struct TestDataRoot {
     directory: tempfile::TempDir,
 }
 
-impl Home {
+impl TestDataRoot {
     pub(crate) fn new() -> Self {
         Self { directory: tempfile::tempdir().unwrap() }
     }
 
-    pub(crate) fn of(&self, node: u64) -> PathBuf {
+    pub(crate) fn node_directory(&self, node: u64) -> PathBuf {
         self.directory.path().join(node.to_string())
     }
 }
 
 /// Starts a cluster of one node. The first start also founds it.
-pub(crate) async fn start_single(config: Config, home: &Home) -> TestNode {
+pub(crate) async fn start_single(config: ConsensusConfig, home: &TestDataRoot) -> TestNode {
     let listener = listener().await;
     let members = BTreeMap::from([(NodeId(1), peer(1, listener.local_addr().unwrap()))]);
-    let node = TestNode::start(config, &home.of(1), listener).await;
+    let node = TestNode::start(config, &home.node_directory(1), listener).await;
     if !node.consensus.is_initialized().await.unwrap() {
         node.consensus.initialize(members).await.unwrap();
     }

@@ -5,64 +5,71 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use leasehold_consensus::testing::{Honesty, MemoryDisk};
-use leasehold_consensus::{Config, Peer, ProposeError};
+use leasehold_consensus::testing::{MemoryDisk, SyncBehavior};
+use leasehold_consensus::{ConsensusConfig, Peer, ProposeError};
 use leasehold_core::id::NodeId;
-use leasehold_core::ledger::command::Outcome;
+use leasehold_core::ledger::command::CommandOutcome;
 use tokio::net::TcpListener;
 
-use crate::support::{self, Home, PATIENCE, TestNode, admit, config, found, listener, peer};
+use crate::support::{
+    self, TEST_TIMEOUT, TestDataRoot, TestNode, admit_command, bootstrap_command, config, listener,
+    peer,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nodes_keep_working_after_their_leader_stops() {
-    let home = Home::new();
+    let home = TestDataRoot::new();
     let (mut nodes, members) = start_three(&home, config).await;
-    let first = leader(&nodes).await;
-    nodes[&first].propose(found()).await.unwrap();
+    let first = wait_for_leader(&nodes).await;
+    nodes[&first].propose(bootstrap_command()).await.unwrap();
     for id in 1..=50 {
-        assert_eq!(nodes[&first].propose(admit(id)).await, Ok(Outcome::Done));
+        assert_eq!(nodes[&first].propose(admit_command(id)).await, Ok(CommandOutcome::Done));
     }
     assert_all_equal(&nodes, first).await;
 
     let follower = nodes.keys().copied().find(|node| *node != first).unwrap();
-    let error = nodes[&follower].propose(admit(99)).await.unwrap_err();
+    let error = nodes[&follower].propose(admit_command(99)).await.unwrap_err();
     let leader_peer = members[&NodeId(first)].clone();
     let expected = ProposeError::NotLeader { leader: Some((NodeId(first), leader_peer.clone())) };
     assert_eq!(error, expected);
 
     nodes.remove(&first).unwrap().stop().await;
-    let second = leader(&nodes).await;
+    let second = wait_for_leader(&nodes).await;
     assert_ne!(second, first);
     for id in 51..=60 {
-        assert_eq!(nodes[&second].propose(admit(id)).await, Ok(Outcome::Done));
+        assert_eq!(nodes[&second].propose(admit_command(id)).await, Ok(CommandOutcome::Done));
     }
 
     let listener = TcpListener::bind(&leader_peer.address).await.unwrap();
-    let back = TestNode::start(config(first), &home.of(first), listener).await;
+    let back = TestNode::start(config(first), &home.node_directory(first), listener).await;
     back.wait_until("follows", |leadership| leadership.leader.is_some()).await;
     nodes.insert(first, back);
     assert_all_equal(&nodes, second).await;
-    stop(nodes).await;
+    stop_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_lacks_purged_entries_gets_a_snapshot() {
-    let home = Home::new();
-    let small = |node| Config { snapshot_after_entries: 100, entries_kept: 10, ..config(node) };
+    let home = TestDataRoot::new();
+    let small = |node| ConsensusConfig {
+        snapshot_after_entries: 100,
+        retained_entries: 10,
+        ..config(node)
+    };
     let (mut nodes, members) = start_three(&home, small).await;
-    let first = leader(&nodes).await;
-    nodes[&first].propose(found()).await.unwrap();
+    let first = wait_for_leader(&nodes).await;
+    nodes[&first].propose(bootstrap_command()).await.unwrap();
     let away = nodes.keys().copied().find(|node| *node != first).unwrap();
     nodes.remove(&away).unwrap().stop().await;
     for id in 1..=500 {
-        assert_eq!(nodes[&first].propose(admit(id)).await, Ok(Outcome::Done));
+        assert_eq!(nodes[&first].propose(admit_command(id)).await, Ok(CommandOutcome::Done));
     }
     let listener = TcpListener::bind(&members[&NodeId(away)].address).await.unwrap();
-    let back = TestNode::start(small(away), &home.of(away), listener).await;
+    let back = TestNode::start(small(away), &home.node_directory(away), listener).await;
     nodes.insert(away, back);
-    let now = leader(&nodes).await;
+    let now = wait_for_leader(&nodes).await;
     assert_all_equal(&nodes, now).await;
-    stop(nodes).await;
+    stop_all(nodes).await;
 }
 
 /// The leader must keep running, and send the lost entries again. Regression: the leader ended
@@ -70,50 +77,50 @@ async fn a_node_that_lacks_purged_entries_gets_a_snapshot() {
 /// entries.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_stays_and_updates_a_follower_whose_disk_was_set_back() {
-    let home = Home::new();
+    let home = TestDataRoot::new();
     let (mut nodes, members) = start_three(&home, config).await;
-    let first = leader(&nodes).await;
-    nodes[&first].propose(found()).await.unwrap();
+    let first = wait_for_leader(&nodes).await;
+    nodes[&first].propose(bootstrap_command()).await.unwrap();
     let restored = nodes.keys().copied().find(|node| *node != first).unwrap();
     let again = async || {
         let address = &members[&NodeId(restored)].address;
         let listener = TcpListener::bind(address).await.unwrap();
-        TestNode::start(config(restored), &home.of(restored), listener).await
+        TestNode::start(config(restored), &home.node_directory(restored), listener).await
     };
-    nodes[&restored].wait_until_equal(&nodes[&first]).await;
+    nodes[&restored].wait_until_caught_up(&nodes[&first]).await;
     nodes.remove(&restored).unwrap().stop().await;
-    let backup = Home::new();
-    copy(&home.of(restored), &backup.of(restored));
+    let backup = TestDataRoot::new();
+    copy_directory(&home.node_directory(restored), &backup.node_directory(restored));
     nodes.insert(restored, again().await);
     for id in 1..=50 {
-        assert_eq!(nodes[&first].propose(admit(id)).await, Ok(Outcome::Done));
+        assert_eq!(nodes[&first].propose(admit_command(id)).await, Ok(CommandOutcome::Done));
     }
-    nodes[&restored].wait_until_equal(&nodes[&first]).await;
+    nodes[&restored].wait_until_caught_up(&nodes[&first]).await;
     let term = nodes[&first].consensus.status().term;
 
     nodes.remove(&restored).unwrap().stop().await;
-    std::fs::remove_dir_all(home.of(restored)).unwrap();
-    copy(&backup.of(restored), &home.of(restored));
+    std::fs::remove_dir_all(home.node_directory(restored)).unwrap();
+    copy_directory(&backup.node_directory(restored), &home.node_directory(restored));
     nodes.insert(restored, again().await);
     let what = "the leader knows that the follower has the whole log again";
-    until(what, async || {
+    poll_until(what, async || {
         let status = nodes[&first].consensus.status();
         status.matched[&NodeId(restored)] == status.last_log
     })
     .await;
     assert_all_equal(&nodes, first).await;
-    assert_eq!(nodes[&first].propose(admit(51)).await, Ok(Outcome::Done));
+    assert_eq!(nodes[&first].propose(admit_command(51)).await, Ok(CommandOutcome::Done));
     let status = nodes[&first].consensus.status();
     assert_eq!((status.leader, status.term), (Some(NodeId(first)), term), "no other node has led");
-    stop(nodes).await;
+    stop_all(nodes).await;
 }
 
-fn copy(from: &Path, to: &Path) {
+fn copy_directory(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
         let (path, name) = entry.map(|it| (it.path(), it.file_name())).unwrap();
         if path.is_dir() {
-            copy(&path, &to.join(name));
+            copy_directory(&path, &to.join(name));
         } else {
             std::fs::copy(&path, to.join(name)).unwrap();
         }
@@ -122,115 +129,118 @@ fn copy(from: &Path, to: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_hands_over_leadership_on_request() {
-    let home = Home::new();
+    let home = TestDataRoot::new();
     let (nodes, _) = start_three(&home, config).await;
-    let first = leader(&nodes).await;
+    let first = wait_for_leader(&nodes).await;
     let next = nodes.keys().copied().find(|node| *node != first).unwrap();
-    nodes[&next].wait_until_equal(&nodes[&first]).await;
+    nodes[&next].wait_until_caught_up(&nodes[&first]).await;
     assert_eq!(nodes[&first].consensus.transfer_leader(NodeId(next)).await, Ok(true));
     nodes[&next].wait_until_ready().await;
-    stop(nodes).await;
+    stop_all(nodes).await;
 }
 
 /// Without this election, openraft's leader would commit nothing until another node leads.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_starts_an_election_if_its_successor_is_down() {
-    let home = Home::new();
+    let home = TestDataRoot::new();
     // `transfer_leader` waits this long for the election, which must end before, even on a busy
     // machine.
-    let patient = |node| Config { election_max_ms: 3_000, ..config(node) };
+    let patient = |node| ConsensusConfig { election_max_ms: 3_000, ..config(node) };
     let (mut nodes, _) = start_three(&home, patient).await;
-    let first = leader(&nodes).await;
+    let first = wait_for_leader(&nodes).await;
     let gone = nodes.keys().copied().find(|node| *node != first).unwrap();
     nodes.remove(&gone).unwrap().stop().await;
     let term = nodes[&first].consensus.status().term;
     assert_eq!(nodes[&first].consensus.transfer_leader(NodeId(gone)).await, Ok(false));
     let known = nodes[&first].consensus.leadership().borrow().clone();
     assert!(known.term > term && known.leader.is_some(), "the election is over: {known:?}");
-    let next = leader(&nodes).await;
-    nodes[&next].propose(found()).await.unwrap();
-    stop(nodes).await;
+    let next = wait_for_leader(&nodes).await;
+    nodes[&next].propose(bootstrap_command()).await.unwrap();
+    stop_all(nodes).await;
 }
 
 /// The answer to a heartbeat waits only for the entry that the heartbeat names. Regression: the
 /// answer waited until all entries that had arrived before were on disk.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_keeps_leading_while_its_followers_disks_are_slow() {
-    let disks: Vec<_> =
-        (1..=3).map(|seed| MemoryDisk::new(seed, Duration::ZERO, Honesty::Keeps)).collect();
+    let disks: Vec<_> = (1..=3)
+        .map(|seed| MemoryDisk::new(seed, Duration::ZERO, SyncBehavior::AckAfterSync))
+        .collect();
     let (mut nodes, mut members) = (Nodes::new(), BTreeMap::new());
     for (id, disk) in (1..).zip(&disks) {
         let listener = listener().await;
         members.insert(NodeId(id), peer(id, listener.local_addr().unwrap()));
-        nodes.insert(id, TestNode::start_on(config(id), disk, listener).await);
+        nodes.insert(id, TestNode::start_in_memory(config(id), disk, listener).await);
     }
     nodes[&1].consensus.initialize(members).await.unwrap();
-    let first = leader(&nodes).await;
-    nodes[&first].propose(found()).await.unwrap();
+    let first = wait_for_leader(&nodes).await;
+    nodes[&first].propose(bootstrap_command()).await.unwrap();
     let term = nodes[&first].consensus.status().term;
     for (id, disk) in (1..).zip(&disks) {
         if id != first {
-            disk.slow_down(Duration::from_secs(3));
+            disk.set_max_sync_latency(Duration::from_secs(3));
         }
     }
     for id in 1..=3 {
-        let admitted = nodes[&first].consensus.propose(vec![admit(id)], PATIENCE).await;
-        assert_eq!(admitted, Ok(vec![Outcome::Done]));
+        let admitted = nodes[&first].consensus.propose(vec![admit_command(id)], TEST_TIMEOUT).await;
+        assert_eq!(admitted, Ok(vec![CommandOutcome::Done]));
     }
     assert_eq!(nodes[&first].consensus.status().term, term, "no other node was elected");
-    disks.iter().for_each(|disk| disk.slow_down(Duration::ZERO));
-    stop(nodes).await;
+    disks.iter().for_each(|disk| disk.set_max_sync_latency(Duration::ZERO));
+    stop_all(nodes).await;
 }
 
 /// `Status::leader` keeps naming a dead leader, so it is no sign of contact. Regression: an alert
 /// relied on it, and never fired.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_without_a_majority_reports_no_leader() {
-    let home = Home::new();
+    let home = TestDataRoot::new();
     let (mut nodes, _) = start_three(&home, config).await;
-    let first = leader(&nodes).await;
+    let first = wait_for_leader(&nodes).await;
     for node in nodes.values() {
-        until("each node has a leader", async || node.consensus.has_live_leader().await).await;
+        poll_until("each node has a leader", async || node.consensus.has_live_leader().await).await;
     }
-    let alone = nodes.keys().copied().find(|node| *node != first).unwrap();
-    let others: Vec<u64> = nodes.keys().copied().filter(|node| *node != alone).collect();
+    let isolated = nodes.keys().copied().find(|node| *node != first).unwrap();
+    let others: Vec<u64> = nodes.keys().copied().filter(|node| *node != isolated).collect();
     for other in others {
         nodes.remove(&other).unwrap().stop().await;
     }
-    let node = &nodes[&alone];
-    until("the last node has no leader", async || !node.consensus.has_live_leader().await).await;
-    stop(nodes).await;
+    let node = &nodes[&isolated];
+    poll_until("the last node has no leader", async || !node.consensus.has_live_leader().await)
+        .await;
+    stop_all(nodes).await;
 }
 
 /// Regression: a leader without a majority still counted itself as the leader, and reported that it
 /// was ready.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_without_a_majority_reports_no_leader() {
-    let home = Home::new();
+    let home = TestDataRoot::new();
     let (mut nodes, _) = start_three(&home, config).await;
-    let first = leader(&nodes).await;
-    until("the leader leads", async || nodes[&first].consensus.has_live_leader().await).await;
+    let first = wait_for_leader(&nodes).await;
+    poll_until("the leader leads", async || nodes[&first].consensus.has_live_leader().await).await;
     let others: Vec<u64> = nodes.keys().copied().filter(|node| *node != first).collect();
     for other in others {
         nodes.remove(&other).unwrap().stop().await;
     }
     let node = &nodes[&first];
-    until("the leader misses its majority", async || !node.consensus.has_live_leader().await).await;
-    stop(nodes).await;
+    poll_until("the leader misses its majority", async || !node.consensus.has_live_leader().await)
+        .await;
+    stop_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_grows_from_one_to_three_and_shrinks_again() {
-    let home = Home::new();
+    let home = TestDataRoot::new();
     let one = support::start_single(config(1), &home).await;
-    one.propose(found()).await.unwrap();
+    one.propose(bootstrap_command()).await.unwrap();
     let mut nodes = BTreeMap::from([(1, one)]);
     for id in 2..=3 {
         let listener = listener().await;
         let peer = peer(id, listener.local_addr().unwrap());
-        let node = TestNode::start(config(id), &home.of(id), listener).await;
+        let node = TestNode::start(config(id), &home.node_directory(id), listener).await;
         nodes[&1].consensus.add_learner(NodeId(id), peer).await.unwrap();
-        node.wait_until_equal(&nodes[&1]).await;
+        node.wait_until_caught_up(&nodes[&1]).await;
         nodes[&1].consensus.promote(NodeId(id)).await.unwrap();
         nodes.insert(id, node);
     }
@@ -240,31 +250,34 @@ async fn a_cluster_grows_from_one_to_three_and_shrinks_again() {
     let status = nodes[&1].consensus.status();
     assert_eq!(status.voters.keys().copied().collect::<Vec<_>>(), [NodeId(1), NodeId(2)]);
     assert!(status.learners.is_empty(), "{status:?}");
-    stop(nodes).await;
+    stop_all(nodes).await;
 }
 
 /// A change of voters needs two commits. If the leader is lost after the first one, each commit
 /// needs a majority of both the old and the new voters, until another leader completes the change.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_leader_completes_an_unfinished_change_of_voters() {
-    let home = Home::new();
+    let home = TestDataRoot::new();
     let (mut nodes, members) = start_three(&home, config).await;
-    let first = leader(&nodes).await;
-    nodes[&first].propose(found()).await.unwrap();
+    let first = wait_for_leader(&nodes).await;
+    nodes[&first].propose(bootstrap_command()).await.unwrap();
     let mut others = nodes.keys().copied().filter(|node| *node != first);
     let (second, third) = (others.next().unwrap(), others.next().unwrap());
-    nodes[&second].wait_until_equal(&nodes[&first]).await;
+    nodes[&second].wait_until_caught_up(&nodes[&first]).await;
 
     // Without the second node, the first step gets into the log, but can't be committed.
     nodes.remove(&second).unwrap().stop().await;
-    leave_half_done(&nodes[&first], third).await;
+    interrupt_voter_removal(&nodes[&first], third).await;
     let listener = TcpListener::bind(&members[&NodeId(second)].address).await.unwrap();
-    nodes.insert(second, TestNode::start(config(second), &home.of(second), listener).await);
-    until("the second node has the first step", async || {
+    nodes.insert(
+        second,
+        TestNode::start(config(second), &home.node_directory(second), listener).await,
+    );
+    poll_until("the second node has the first step", async || {
         nodes[&second].consensus.status().is_joint
     })
     .await;
-    until("the second node leads", async || {
+    poll_until("the second node leads", async || {
         let is_leader = |node: &TestNode| node.consensus.leadership().borrow().is_leader;
         if let Some(other) = nodes.values().find(|node| is_leader(node))
             && !is_leader(&nodes[&second])
@@ -276,16 +289,16 @@ async fn another_leader_completes_an_unfinished_change_of_voters() {
     })
     .await;
     assert!(nodes[&second].consensus.status().is_joint);
-    nodes[&second].consensus.finish_change().await.unwrap();
+    nodes[&second].consensus.finish_joint_consensus().await.unwrap();
     let status = nodes[&second].consensus.status();
     let left: Vec<u64> = status.voters.keys().map(|node| node.0).collect();
     assert_eq!((status.is_joint, left.len(), left.contains(&third)), (false, 2, false));
     assert!(status.learners.is_empty(), "{status:?}");
-    stop(nodes).await;
+    stop_all(nodes).await;
 }
 
 /// Begins to remove a voter, and cancels the request as soon as the first step is in the log.
-async fn leave_half_done(leader: &TestNode, voter: u64) {
+async fn interrupt_voter_removal(leader: &TestNode, voter: u64) {
     let joint = async {
         while !leader.consensus.status().is_joint {
             tokio::task::yield_now().await;
@@ -301,22 +314,22 @@ async fn leave_half_done(leader: &TestNode, voter: u64) {
 type Nodes = BTreeMap<u64, TestNode>;
 
 async fn start_three(
-    home: &Home,
-    config: impl Fn(u64) -> Config,
+    home: &TestDataRoot,
+    config: impl Fn(u64) -> ConsensusConfig,
 ) -> (Nodes, BTreeMap<NodeId, Peer>) {
     let mut nodes = Nodes::new();
     let mut members = BTreeMap::new();
     for id in 1..=3 {
         let listener = listener().await;
         members.insert(NodeId(id), peer(id, listener.local_addr().expect("an address")));
-        nodes.insert(id, TestNode::start(config(id), &home.of(id), listener).await);
+        nodes.insert(id, TestNode::start(config(id), &home.node_directory(id), listener).await);
     }
     nodes[&1].consensus.initialize(members.clone()).await.expect("a new cluster");
     (nodes, members)
 }
 
 /// Waits until a node leads and is ready, and returns this node.
-async fn leader(nodes: &Nodes) -> u64 {
+async fn wait_for_leader(nodes: &Nodes) -> u64 {
     let ready = nodes.iter().map(|(id, node)| {
         let mut leadership = node.consensus.leadership();
         Box::pin(async move {
@@ -325,28 +338,31 @@ async fn leader(nodes: &Nodes) -> u64 {
         })
     });
     let first = futures::future::select_all(ready);
-    tokio::time::timeout(PATIENCE, first).await.expect("a leader").0
+    tokio::time::timeout(TEST_TIMEOUT, first).await.expect("a leader").0
 }
 
-async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
+async fn poll_until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
     let polls = async {
         while !is_so().await {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    assert!(tokio::time::timeout(PATIENCE, polls).await.is_ok(), "not in {PATIENCE:?}: {what}");
+    assert!(
+        tokio::time::timeout(TEST_TIMEOUT, polls).await.is_ok(),
+        "not in {TEST_TIMEOUT:?}: {what}"
+    );
 }
 
 async fn assert_all_equal(nodes: &Nodes, to: u64) {
     let expected = nodes[&to].consensus.read(|replica| replica.ledger.clone());
     for (id, node) in nodes {
-        node.wait_until_equal(&nodes[&to]).await;
+        node.wait_until_caught_up(&nodes[&to]).await;
         let ledger = node.consensus.read(|replica| replica.ledger.clone());
         assert!(ledger == expected, "node {id} differs from node {to}");
     }
 }
 
-async fn stop(nodes: Nodes) {
+async fn stop_all(nodes: Nodes) {
     for node in nodes.into_values() {
         node.stop().await;
     }

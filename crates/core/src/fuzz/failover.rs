@@ -6,12 +6,18 @@ use proptest::prelude::*;
 
 use super::arbitrary::{number, set, site};
 use crate::ledger::command::Command;
-use crate::ledger::{Away, Home, Mode, Placement};
+use crate::ledger::{AwayPolicy, FailoverMode, HomeSetting, Placement};
 
 fn placement() -> impl Strategy<Value = Placement> {
-    let home = option::of(option::of(site()).prop_map(|at| at.map_or(Home::Floating, Home::At)));
-    let away = option::of(prop::sample::select(vec![Away::Never, Away::HomeDown, Away::Idle]));
-    let mode = || option::of(prop::sample::select(vec![Mode::Auto, Mode::Manual]));
+    let home = option::of(
+        option::of(site()).prop_map(|at| at.map_or(HomeSetting::Floating, HomeSetting::At)),
+    );
+    let away = option::of(prop::sample::select(vec![
+        AwayPolicy::Never,
+        AwayPolicy::HomeDown,
+        AwayPolicy::Idle,
+    ]));
+    let mode = || option::of(prop::sample::select(vec![FailoverMode::Auto, FailoverMode::Manual]));
     let production = (home, away, option::of(number()), option::of(0..100_000_000_u64)).prop_map(
         |(home, away, keep, autonomy_ms)| Placement {
             home,
@@ -27,7 +33,7 @@ fn placement() -> impl Strategy<Value = Placement> {
             covers,
             serves_sites,
             activation,
-            standing_down,
+            deactivation: standing_down,
             activate_after_ms,
             ..Placement::default()
         },

@@ -13,17 +13,17 @@
 //! `make sim T=fuzz CASES=100000` sets how many cases each test runs. The default takes some
 //! seconds.
 
+mod allocator;
 mod arbitrary;
 mod cloud;
-mod desk;
 mod failover;
+mod grantor;
 mod ledger;
-mod steward;
 
 use proptest::test_runner::Config;
 
 /// The number of cases that `make sim T=fuzz` was asked for, or else `usual`.
-fn cases(usual: u32) -> Config {
+fn proptest_config(usual: u32) -> Config {
     // The variable is read when the tests are built, because nothing in this crate reads the
     // environment while it runs.
     let asked = option_env!("LEASEHOLD_FUZZ_CASES");

@@ -1,7 +1,7 @@
 //! The history of use: how many units of each feature were in use, minute by minute.
 //!
-//! The leader samples the reports of all nodes ([`Recorder`]) and makes one [`UseRecord`] a minute. Every
-//! node keeps all records, packed into blocks ([`Block`]).
+//! The leader samples the reports of all nodes ([`HistoryRecorder`]) and makes one [`UseRecord`] a minute. Every
+//! node keeps all records, packed into blocks ([`HistoryBlock`]).
 //!
 //! A number is only recorded for the time in which it was known. While a node is silent or isolated,
 //! nothing is known of its site, and so of the whole cluster.
@@ -14,13 +14,16 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-pub use block::{Block, Malformed, Places, SLOTS_MAX, UseBySlot};
-pub use recorder::{Counted, Minute, NodeUse, Recorder, Roster, SAMPLE_MS};
+pub use block::{HistoryBlock, LocationFilter, MAX_SLOTS, MalformedHistory, UseBySlot};
+pub use recorder::{
+    ClusterRoster, HistoryRecorder, LatestNodeReport, MinuteRecord, SAMPLE_INTERVAL_MS,
+    UnlicensedTotals,
+};
 
 use crate::id::{FeatureId, SiteName};
 
 /// A site, or the whole cluster (`None`).
-pub type Place = Option<SiteName>;
+pub type HistoryLocation = Option<SiteName>;
 
 /// The use of one feature at one place over some time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,16 +35,18 @@ pub struct UsedUnits {
     /// The most units that requests waited for at the same time.
     pub waiting: u64,
     /// Callers that went without a license.
-    pub without: u64,
+    #[serde(rename = "without")]
+    pub unlicensed_callers: u64,
 }
 
 /// What was used in a minute, or in another length of time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UseRecord {
     /// For how many seconds the use is known. A place that is not here is not known at all.
-    pub known_s: BTreeMap<Place, u64>,
+    #[serde(rename = "known_s")]
+    pub coverage_s: BTreeMap<HistoryLocation, u64>,
     /// A feature that is not here was not used at any known time.
-    pub used: BTreeMap<FeatureId, BTreeMap<Place, UsedUnits>>,
+    pub used: BTreeMap<FeatureId, BTreeMap<HistoryLocation, UsedUnits>>,
 }
 
 impl UsedUnits {
@@ -49,15 +54,15 @@ impl UsedUnits {
         self.unit_s = self.unit_s.saturating_add(other.unit_s);
         self.peak = self.peak.max(other.peak);
         self.waiting = self.waiting.max(other.waiting);
-        self.without = self.without.saturating_add(other.without);
+        self.unlicensed_callers = self.unlicensed_callers.saturating_add(other.unlicensed_callers);
     }
 }
 
 impl UseRecord {
     /// Adds what was used at another time.
     pub fn add(&mut self, other: &Self) {
-        for (place, known_s) in &other.known_s {
-            *self.known_s.entry(place.clone()).or_default() += known_s;
+        for (place, known_s) in &other.coverage_s {
+            *self.coverage_s.entry(place.clone()).or_default() += known_s;
         }
         for (feature, places) in &other.used {
             let used = self.used.entry(feature.clone()).or_default();

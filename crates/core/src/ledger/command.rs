@@ -1,19 +1,19 @@
 //! Commands to the ledger, their outcomes, and why the ledger refused one. All are stored or sent:
 //! add variants and fields, never change existing ones.
 
-use leasehold_terms::exchange::Host;
+use leasehold_terms::exchange::ReportedHost;
 use serde::{Deserialize, Serialize};
 
 use super::cloud::command::{CloudCommand, CloudRefusal};
 use super::record::digest::Checkpoint;
 use super::record::level::Level;
-use super::sites::placement::{Misplaced, Placement};
+use super::sites::placement::{Placement, PlacementError};
 use crate::entitlement::Date;
 use crate::id::{
-    Address, AllotmentId, CheckoutId, ClusterId, Epoch, NodeId, NodeName, PoolId, ProcessId,
-    SetName, SiteName, Words,
+    Address, AllocationId, CheckoutId, ClusterId, Epoch, NodeId, NodeName, PoolId, ProcessId,
+    SetName, ShortText, SiteName,
 };
-use crate::journal::Dropped;
+use crate::journal::DroppedSegments;
 use crate::time::Timings;
 use crate::units::Units;
 use crate::usage::{EngineReport, Segment};
@@ -22,14 +22,15 @@ use crate::usage::{EngineReport, Segment};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// The first command of a cluster.
-    Found(Founding),
+    #[serde(rename = "Found")]
+    Bootstrap(BootstrapConfig),
     /// Adds a node to the members. Only members can open a lease.
     Admit { node: NodeId, site: SiteName, name: NodeName },
     /// Replaces the entitlement by a newer one. `envelope` is the document as the vendor signed it.
     /// `parser` is the number of the rules for verifying and reading the document. With these
     /// rules, nodes of all versions get the same result.
     InstallEntitlement { envelope: Vec<u8>, parser: u32 },
-    /// Opens a new epoch of a node's lease, and freezes the allotments of its earlier epochs.
+    /// Opens a new epoch of a node's lease, and freezes the allocations of its earlier epochs.
     /// Nothing is opened while another process of the node holds a live lease. So if two processes
     /// run under one node id, the younger one has to wait. `gone` and `contest` are the exceptions.
     ///
@@ -42,12 +43,15 @@ pub enum Command {
     /// * `contest` is set if the leader has received no heartbeat from the holder of the live lease
     ///   for longer than an election takes. It is the number of the newest heartbeat received. If
     ///   the ledger has no newer one, the lease is opened although the holder may still run.
-    Open {
+    #[serde(rename = "Open")]
+    OpenLease {
         node: NodeId,
         process: ProcessId,
         after: Epoch,
-        gone: Vec<ProcessId>,
-        contest: Option<u64>,
+        #[serde(rename = "gone")]
+        dead_processes: Vec<ProcessId>,
+        #[serde(rename = "contest")]
+        takeover_seq: Option<u64>,
     },
     /// Renews leases. The leader gathers the heartbeats of all nodes into one entry.
     ///
@@ -55,51 +59,70 @@ pub enum Command {
     ///   for people, and the ledger decides nothing by it.
     /// * `elapsed_ms` advances the ledger's clock. It is the time on the leader's steady clock that
     ///   no earlier entry has reported.
-    Beat { beats: Vec<Beat>, wall_ms: i64, elapsed_ms: u64 },
-    /// Changes a node's allotments at its request. `operation` is the number of this request: one
+    #[serde(rename = "Beat")]
+    Heartbeat {
+        #[serde(rename = "beats")]
+        heartbeats: Vec<Heartbeat>,
+        wall_ms: i64,
+        elapsed_ms: u64,
+    },
+    /// Changes a node's allocations at its request. `operation` is the number of this request: one
     /// more than that of the last operation applied.
-    Operate { node: NodeId, epoch: Epoch, operation: u64, actions: Vec<Action> },
+    Operate { node: NodeId, epoch: Epoch, operation: u64, actions: Vec<AllocationAction> },
     /// Ends a lease, unless a heartbeat later than `seq` was applied. `silent_ms` have certainly
     /// passed since that heartbeat, even by the clock of the node. If the node may grant some units
     /// for longer than that, it keeps these units and its epoch.
     Freeze { node: NodeId, epoch: Epoch, seq: u64, silent_ms: u64 },
     /// Moves units from the reserve to a node in advance, before engines ask for them there.
-    Allot { node: NodeId, epoch: Epoch, pool: PoolId, units: Units },
+    #[serde(rename = "Allot")]
+    Allocate { node: NodeId, epoch: Epoch, pool: PoolId, units: Units },
     /// Ends a lease by an operator's order, and keeps the node from opening another. If the
     /// operator confirms that the machine is off, the node's checkouts may move at once. Otherwise
     /// they may move when the lease would have ended. `epoch` is the newest epoch of the node (0
     /// for none), even if it has ended.
     Fence { node: NodeId, epoch: Epoch, powered_off: bool },
-    /// Reports that the leases of these frozen allotments have certainly ended. They might still
-    /// have been running when the allotments froze.
-    Lapse { allotments: Vec<AllotmentId> },
+    /// Reports that the leases of these frozen allocations have certainly ended. They might still
+    /// have been running when the allocations froze.
+    #[serde(rename = "Lapse")]
+    ConfirmLeaseEnd {
+        #[serde(rename = "allotments")]
+        allocations: Vec<AllocationId>,
+    },
     /// Returns frozen units to the reserve, once every checkout that may use them must have ended.
-    Thaw { allotments: Vec<AllotmentId> },
-    /// Removes a node from the cluster. Its allotments freeze, and their units are released as
+    #[serde(rename = "Thaw")]
+    Unfreeze {
+        #[serde(rename = "allotments")]
+        allocations: Vec<AllocationId>,
+    },
+    /// Removes a node from the cluster. Its allocations freeze, and their units are released as
     /// after the failure of a node. The node knows the receipt key, so a new key is made as soon as
     /// the node no longer receives the log.
     Remove { node: NodeId },
     /// Adds a receipt key, which authenticates all receipts made from now on. `secret` is random.
     /// Does nothing unless a node was removed since the last key was made.
-    DrawReceiptKey { secret: [u8; 32] },
+    #[serde(rename = "DrawReceiptKey")]
+    RotateReceiptKey { secret: [u8; 32] },
     /// Deletes the receipt keys that are older than the key with the number `before`, once every
     /// receipt made with them has expired.
     RetireKeys { before: u64 },
     /// The leader's calendar day has changed: contracts may start or end.
-    Day { day: Date },
+    #[serde(rename = "Day")]
+    SetDay { day: Date },
     /// Ends a lease at its holder's request: the node is stopping, and grants and renews nothing
     /// more. `used` lists the units that checkouts still use. Of the units that the node drew,
     /// these freeze, and the others return to the reserve. For a checkout that is being merged,
-    /// `used` may name its old or its new allotment.
-    Close { node: NodeId, epoch: Epoch, used: Vec<LoanLine> },
+    /// `used` may name its old or its new allocation.
+    #[serde(rename = "Close")]
+    CloseLease { node: NodeId, epoch: Epoch, used: Vec<AllocationLine> },
     /// The operator lets a fenced node open leases again.
     Unfence { node: NodeId },
     /// Stores what a node reports about itself when it has started.
     Announce { node: NodeId, announcement: Announcement },
     /// Records a change of a member in the event log. The ledger decides nothing by it.
-    Note { node: NodeId, change: MemberChange },
+    #[serde(rename = "Note")]
+    RecordMemberChange { node: NodeId, change: MemberChange },
     /// An operator's command. Its events name the operator and the reason.
-    Ordered { order: Order, command: Box<Command> },
+    Ordered { order: OperatorOrder, command: Box<Command> },
     /// Raises the ledger's format level, so that the ledger uses what the new level adds. Refused
     /// unless the level is still `from`, and every member can apply `to`.
     RaiseLevel { from: Level, to: Level },
@@ -109,7 +132,8 @@ pub enum Command {
     SetTimings { after: u64, timings: Timings },
     /// Ends a change of the timings: every lease and checkout that was granted by earlier timings
     /// has expired or was renewed.
-    Settle { change: u64 },
+    #[serde(rename = "Settle")]
+    FinishTimingsChange { change: u64 },
     /// Sets where a license set may be granted, by an operator's order. `after` is the number of
     /// the newest placement of the set that the operator knows of (0 for none). If the ledger has a
     /// newer one, the command is refused.
@@ -127,7 +151,8 @@ pub enum Command {
     ResumeSite { site: SiteName, drain: u64 },
     /// Adds a segment of a node's usage to the totals, unless they already contain this segment or
     /// a later one of that node. Segments of removed nodes count, too.
-    Fold { node: NodeId, segment: Segment },
+    #[serde(rename = "Fold")]
+    AggregateUsage { node: NodeId, segment: Segment },
     /// A command about the connection to the vendor.
     Cloud(CloudCommand),
     /// Adds reports of engines to the totals, which this node has received. A report that the totals
@@ -153,15 +178,15 @@ pub struct CommandRules {
     /// ledger below that level, no node proposes or applies the command.
     pub level: Level,
     pub proposer: Proposer,
-    /// Whether the command may come with an [`Order`], because operators decide it.
-    pub is_order: bool,
+    /// Whether the command may come with an [`OperatorOrder`], because operators decide it.
+    pub allows_order: bool,
 }
 
 impl Command {
     /// Installs an entitlement by the first parser, which every level has. Nodes use
     /// [`Ledger::entitlement_parser`](crate::ledger::Ledger::entitlement_parser) instead.
     #[must_use]
-    pub fn install(envelope: Vec<u8>) -> Self {
+    pub fn install_entitlement(envelope: Vec<u8>) -> Self {
         Self::InstallEntitlement { envelope, parser: 1 }
     }
 
@@ -171,22 +196,22 @@ impl Command {
     pub fn rules(&self) -> CommandRules {
         use Proposer::{AnyNode, Leader, Node};
         let (level, proposer, is_order) = match self {
-            Self::Found(_)
+            Self::Bootstrap(_)
             | Self::Admit { .. }
             | Self::Fence { .. }
             | Self::Unfence { .. }
             | Self::Remove { .. } => (1, Leader, true),
-            Self::Open { .. }
-            | Self::Beat { .. }
+            Self::OpenLease { .. }
+            | Self::Heartbeat { .. }
             | Self::Operate { .. }
             | Self::Freeze { .. }
-            | Self::Allot { .. }
-            | Self::Lapse { .. }
-            | Self::Thaw { .. }
-            | Self::DrawReceiptKey { .. }
+            | Self::Allocate { .. }
+            | Self::ConfirmLeaseEnd { .. }
+            | Self::Unfreeze { .. }
+            | Self::RotateReceiptKey { .. }
             | Self::RetireKeys { .. }
-            | Self::Day { .. }
-            | Self::Settle { .. } => (1, Leader, false),
+            | Self::SetDay { .. }
+            | Self::FinishTimingsChange { .. } => (1, Leader, false),
             // The number of a parser is the format level that introduced the parser.
             Self::InstallEntitlement { parser, .. } => (*parser, AnyNode, true),
             Self::SetTimings { .. }
@@ -196,40 +221,39 @@ impl Command {
             | Self::DrainSite { .. }
             | Self::ResumeSite { .. } => (1, AnyNode, true),
             Self::RaiseLevel { .. } => (1, AnyNode, false),
-            Self::Close { node, .. } => (1, Node(*node), false),
-            Self::Fold { node, segment } => {
+            Self::CloseLease { node, .. } => (1, Node(*node), false),
+            Self::AggregateUsage { node, segment } => {
                 (if segment.day.is_some() { 2 } else { 1 }, Node(*node), false)
             }
             Self::CountReports { node, .. } => (2, Node(*node), false),
             Self::Announce { node, announcement } => {
-                (if announcement.has_old_flag { 2 } else { 1 }, Node(*node), false)
+                (if announcement.has_stale_start_flag { 2 } else { 1 }, Node(*node), false)
             }
-            Self::Note { node, change } => match change {
+            Self::RecordMemberChange { node, change } => match change {
                 MemberChange::UsageDropped(_) | MemberChange::JournalSetAside => {
                     (1, Node(*node), true)
                 }
                 MemberChange::Promoted
-                | MemberChange::Reached { .. }
-                | MemberChange::Leads { .. } => (1, Leader, true),
+                | MemberChange::AddressChanged { .. }
+                | MemberChange::BecameLeader { .. } => (1, Leader, true),
                 MemberChange::ClockWrong { .. } | MemberChange::ClockRight => (2, Leader, true),
             },
             Self::Cloud(command) => match command {
-                CloudCommand::InstallKeys { parser, .. } | CloudCommand::Settle { parser, .. } => {
-                    (*parser, AnyNode, true)
-                }
-                CloudCommand::NoteFailures { .. } => (1, Leader, true),
-                CloudCommand::Enrol { .. }
-                | CloudCommand::Cut { .. }
+                CloudCommand::InstallKeys { parser, .. }
+                | CloudCommand::ApplyReply { parser, .. } => (*parser, AnyNode, true),
+                CloudCommand::RecordFailures { .. } => (1, Leader, true),
+                CloudCommand::Enroll { .. }
+                | CloudCommand::PrepareReport { .. }
                 | CloudCommand::Rekey { .. }
-                | CloudCommand::Ask
-                | CloudCommand::Reach { .. } => (1, AnyNode, true),
+                | CloudCommand::RequestExchange
+                | CloudCommand::SetUrls { .. } => (1, AnyNode, true),
             },
             // An order has the rules of its command, but must not contain another order.
             Self::Ordered { command, .. } => {
-                return CommandRules { is_order: false, ..command.rules() };
+                return CommandRules { allows_order: false, ..command.rules() };
             }
         };
-        CommandRules { level: Level(level), proposer, is_order }
+        CommandRules { level: Level(level), proposer, allows_order: is_order }
     }
 }
 
@@ -239,12 +263,14 @@ pub enum MemberChange {
     /// The member votes from now on.
     Promoted,
     /// The other nodes reach the member at this address from now on.
-    Reached { at: Address },
+    #[serde(rename = "Reached")]
+    AddressChanged { at: Address },
     /// The member was elected leader. No operator decided that.
-    Leads { term: u64 },
+    #[serde(rename = "Leads")]
+    BecameLeader { term: u64 },
     /// Usage segments of the member were dropped. The totals already contain later segments, or
     /// other ones with the same numbers, or they lack the series of these segments.
-    UsageDropped(Dropped),
+    UsageDropped(DroppedSegments),
     /// The member's usage journal was damaged. The member set it aside and began another.
     JournalSetAside,
     /// The member's wall clock differs from most others. `ahead_s` is negative if it is behind
@@ -258,7 +284,7 @@ pub enum MemberChange {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Announcement {
     /// The version of the node's software.
-    pub build: Words,
+    pub build: ShortText,
     /// The highest format level that this version can apply.
     pub level: Level,
     /// Where engines reach the node.
@@ -266,17 +292,18 @@ pub struct Announcement {
     /// Where operators reach the node.
     pub admin_address: Option<Address>,
     /// Whether the node grants licenses: a witness only votes.
-    pub lends: bool,
+    #[serde(rename = "lends")]
+    pub grants_licenses: bool,
     /// Identifies the start, so that a repeated announcement counts once.
     pub process: ProcessId,
     pub provenance: Provenance,
     /// What the vendor may know about the machine.
     #[serde(default)]
-    pub host: Option<Host>,
+    pub host: Option<ReportedHost>,
     /// The node was started with `--moved` or `--restored`, though an earlier start had already
     /// applied that flag. If true, the command needs format level 2.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_old_flag: bool,
+    #[serde(rename = "has_old_flag", default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_stale_start_flag: bool,
 }
 
 /// Whether a node's data directory was moved or restored, as its operator stated at the start.
@@ -292,16 +319,16 @@ pub enum Provenance {
 
 /// The operator who gave an order, and the reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Order {
+pub struct OperatorOrder {
     /// The name in the operator's certificate.
-    pub by: Words,
+    pub by: ShortText,
     /// The reason, in the operator's words.
-    pub reason: Words,
+    pub reason: ShortText,
 }
 
 /// What the founder decides for the new cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Founding {
+pub struct BootstrapConfig {
     pub cluster: ClusterId,
     pub timings: Timings,
     /// Authenticates receipts. The founder made it at random.
@@ -317,12 +344,13 @@ pub struct Founding {
 
 /// A heartbeat, by which a node renews its lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Beat {
+pub struct Heartbeat {
     pub node: NodeId,
     pub epoch: Epoch,
     pub seq: u64,
-    /// The version of the newest view of its allotments that the sender follows.
-    pub knows: u64,
+    /// The version of the newest view of its allocations that the sender follows.
+    #[serde(rename = "knows")]
+    pub view_version: u64,
     /// The version and digest of the sender's replica. Other nodes compare them with their own. The
     /// ledger decides nothing by them.
     pub applied: Option<Checkpoint>,
@@ -330,50 +358,61 @@ pub struct Beat {
 
 /// One step of an operation; the steps of one operation are applied in order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Action {
-    /// Moves up to `units` from the reserve to the node's allotment.
+pub enum AllocationAction {
+    /// Moves up to `units` from the reserve to the node's allocation.
     Draw { pool: PoolId, units: Units },
-    /// Gives units back to the reserve. Units that are bound to a checkout go back to the allotment
+    /// Gives units back to the reserve. Units that are bound to a checkout go back to the allocation
     /// that they were first taken from, while that is frozen.
-    Return { allotment: AllotmentId, units: Units },
+    Return {
+        #[serde(rename = "allotment")]
+        allocation: AllocationId,
+        units: Units,
+    },
     /// Takes over a checkout from a node whose lease has ended: all its lines, or none.
-    Reclaim { checkout: CheckoutId, lines: Vec<LoanLine> },
+    Reclaim { checkout: CheckoutId, lines: Vec<AllocationLine> },
     /// Gives a running checkout to another node: all its lines, or none.
-    HandOver { checkout: CheckoutId, to: NodeId, lines: Vec<LoanLine> },
+    HandOver { checkout: CheckoutId, to: NodeId, lines: Vec<AllocationLine> },
     /// Deletes the traces of handed-over checkouts, once their old receipts must have expired.
     Forget { checkouts: Vec<CheckoutId> },
     /// Adds the units that came with a checkout to those that the node drew itself: all lines of
     /// the checkout, or none. This is possible only when no valid receipt names an earlier
-    /// allotment of the checkout. A trace leads from each merged allotment to the one that has its
+    /// allocation of the checkout. A trace leads from each merged allocation to the one that has its
     /// units afterwards.
-    Merge { checkout: CheckoutId, allotments: Vec<AllotmentId> },
+    Merge {
+        checkout: CheckoutId,
+        #[serde(rename = "allotments")]
+        allocations: Vec<AllocationId>,
+    },
 }
 
-/// One line of a checkout: the units that it has from one allotment.
+/// One line of a checkout: the units that it has from one allocation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LoanLine {
-    pub allotment: AllotmentId,
+pub struct AllocationLine {
+    #[serde(rename = "allotment")]
+    pub allocation: AllocationId,
     pub units: Units,
 }
 
 /// What one command did.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Outcome {
+pub enum CommandOutcome {
     /// Applied as asked.
     Done,
     /// A lease was opened, or the same process had opened it before.
     Opened { epoch: Epoch },
     /// Nothing was opened, because process `by` of the same node has a live lease and may still
     /// run.
-    Held { by: ProcessId },
+    #[serde(rename = "Held")]
+    LeaseHeld { by: ProcessId },
     /// For each heartbeat, in order: whether the lease is live.
-    Beaten(Vec<bool>),
+    #[serde(rename = "Beaten")]
+    LeasesRenewed(Vec<bool>),
     /// For each action, in order: what became of it. A repeated operation gets the same answer.
     Operated(Vec<ActionOutcome>),
     /// The entitlement with this serial is now in force.
     Installed { serial: u64 },
     /// Nothing was changed.
-    Refused(Refusal),
+    Refused(CommandRefusal),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -388,14 +427,15 @@ pub enum ActionOutcome {
         node: NodeId,
     },
     /// Nothing was moved, because a node that can't be reached may still be granting the units of
-    /// these allotments. The checkout needs other units for these lines. The units of its other
+    /// these allocations. The checkout needs other units for these lines. The units of its other
     /// lines can still be reclaimed.
     Withheld {
-        allotments: Vec<AllotmentId>,
+        #[serde(rename = "allotments")]
+        allocations: Vec<AllocationId>,
     },
-    /// For each allotment, in order: where its units are now.
+    /// For each allocation, in order: where its units are now.
     Merged {
-        into: Vec<AllotmentId>,
+        into: Vec<AllocationId>,
     },
     Refused(ActionRefusal),
 }
@@ -407,7 +447,8 @@ pub enum ActionRefusal {
     #[error("nodes of this site may not draw from this pool now")]
     NotServedHere,
     #[error("no such allotment: its units were released")]
-    UnknownAllotment,
+    #[serde(rename = "UnknownAllotment")]
+    UnknownAllocation,
     #[error("the allotment belongs to another node or lease")]
     NotYours,
     #[error("the allotment holds fewer units")]
@@ -417,7 +458,8 @@ pub enum ActionRefusal {
     #[error(
         "the node sent no heartbeat for longer than a lease: try again after its next heartbeat"
     )]
-    Alone,
+    #[serde(rename = "Alone")]
+    Isolated,
     #[error("the other node has no live lease")]
     NoLease,
     #[error("each number of units must be above zero, and each line must name another allotment")]
@@ -425,15 +467,18 @@ pub enum ActionRefusal {
     #[error("the checkout has more lines than a receipt can hold")]
     TooManyLines,
     #[error("a receipt that names an earlier allotment of the checkout may still be valid")]
-    StillKnownElsewhere,
+    #[serde(rename = "StillKnownElsewhere")]
+    OldReceiptMayBeValid,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refusal {
+pub enum CommandRefusal {
     #[error("the cluster has not been founded: run `leasehold cluster init`")]
-    NotFounded,
+    #[serde(rename = "NotFounded")]
+    NotBootstrapped,
     #[error("the cluster has already been founded as {cluster}")]
-    AlreadyFounded { cluster: ClusterId },
+    #[serde(rename = "AlreadyFounded")]
+    AlreadyBootstrapped { cluster: ClusterId },
     #[error("timings refused: {reason}")]
     InvalidTimings { reason: String },
     #[error("node {node} is not a member of this cluster")]
@@ -445,7 +490,8 @@ pub enum Refusal {
     #[error("entitlement refused: {reason}")]
     Entitlement { reason: String },
     #[error("the node's newest epoch is {epoch}, opened by process {process}")]
-    EpochIs { epoch: Epoch, process: ProcessId },
+    #[serde(rename = "EpochIs")]
+    EpochMismatch { epoch: Epoch, process: ProcessId },
     #[error("epoch {epoch} has ended")]
     LeaseEnded { epoch: Epoch },
     #[error(
@@ -462,24 +508,29 @@ pub enum Refusal {
         "the totals already contain this node's usage up to segment {number}: the node's directory \
          was set back or copied, or this is a late repeat"
     )]
-    FoldedBefore { number: u64, digest: u64 },
+    #[serde(rename = "FoldedBefore")]
+    AlreadyAggregated { number: u64, digest: u64 },
     #[error("operators have ordered every node to skip log entry {index}")]
     Skipped { index: u64 },
-    /// The command came with an [`Order`], but operators don't decide it.
+    /// The command came with an [`OperatorOrder`], but operators don't decide it.
     #[error("this command can't name an operator, because operators don't decide it")]
-    NoOrder,
+    #[serde(rename = "NoOrder")]
+    OrderNotAllowed,
     #[error("more than {most} trusted keys")]
     TooManyKeys { most: usize },
     #[error("more than {most} pools, with those of earlier entitlements")]
     TooManyPools { most: usize },
     #[error("more than {most} earlier processes are listed as ended")]
-    TooManyGone { most: usize },
+    #[serde(rename = "TooManyGone")]
+    TooManyDeadProcesses { most: usize },
     #[error(
         "this needs format level {needs}, and the ledger is at {level}: upgrade all nodes first"
     )]
-    NotYetKnown { needs: Level, level: Level },
+    #[serde(rename = "NotYetKnown")]
+    LevelTooLow { needs: Level, level: Level },
     #[error("the ledger is at format level {level}, and can only be raised to a higher one")]
-    LevelIs { level: Level },
+    #[serde(rename = "LevelIs")]
+    LevelMismatch { level: Level },
     #[error(
         "node {node} can apply format levels up to {highest}, and this needs {level}: install a \
          newer version on it"
@@ -493,7 +544,8 @@ pub enum Refusal {
     #[error("no license set is called {set}: see `leasehold set list`")]
     UnknownSet { set: SetName },
     #[error("set {set} can't be placed so: {flaw}")]
-    Misplaced { set: SetName, flaw: Misplaced },
+    #[serde(rename = "Misplaced")]
+    InvalidPlacement { set: SetName, flaw: PlacementError },
     #[error(
         "the placement of set {set} was changed meanwhile: look at it with `leasehold set show \
          {set}`, and decide again"
@@ -504,7 +556,8 @@ pub enum Refusal {
     )]
     NotBackup { set: SetName },
     #[error("set {set} is on standby already: you can't cancel a future activation in advance")]
-    StandsBy { set: SetName },
+    #[serde(rename = "StandsBy")]
+    AlreadyOnStandby { set: SetName },
     #[error(
         "no site is called {site}, or none of its nodes has had a lease yet: see `leasehold \
          failover status`"

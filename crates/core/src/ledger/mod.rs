@@ -3,16 +3,16 @@
 //!
 //! [`Ledger::apply`] never fails, and gives the same result at every node: it reads no clock, uses
 //! no randomness and no hash order, and returns a refusal as a value. Other modules, such as the
-//! steward, decide when to propose a command. The ledger only guarantees that no sequence of
+//! allocator, decide when to propose a command. The ledger only guarantees that no sequence of
 //! commands, however late or repeated, breaks these invariants:
 //!
-//! * **conservation**: in each pool, the reserve and the units of all live and frozen allotments
+//! * **conservation**: in each pool, the reserve and the units of all live and frozen allocations
 //!   add up to the entitled units;
-//! * **identity**: each epoch and each allotment has its own number, which is never reused.
+//! * **identity**: each epoch and each allocation has its own number, which is never reused.
 //!
 //! ```text
-//!             Draw                 Freeze, Open, Close              Thaw
-//!  reserve ──────────▶ live allotment ──────────────▶ frozen ────────────────▶ reserve
+//!             Draw                 Freeze, Open, Close              Unfreeze
+//!  reserve ──────────▶ live allocation ──────────────▶ frozen ────────────────▶ reserve
 //!     ▲       Return        │  ▲                        │
 //!     └─────────────────────┘  └────────────────────────┘
 //!                            Reclaim: one checkout's units, bound to it
@@ -35,63 +35,69 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::entitlement::Date;
-use crate::id::{AllotmentId, CheckoutId, Epoch, NodeId, NodeName, PoolId, ProcessId, SiteName};
+use crate::id::{AllocationId, CheckoutId, Epoch, NodeId, NodeName, PoolId, ProcessId, SiteName};
 use crate::limits::TRUSTED_KEYS_MAX;
 use crate::units::Units;
 use crate::usage::Series;
-use cloud::Cloud;
-use command::{ActionOutcome, Announcement, Command, Founding, Order, Outcome, Refusal};
-pub use invariant::{Violation, check_transition};
-use leases::autonomy::Shortened;
-use leases::receipt_keys::ReceiptKeys;
-pub use leases::retiming::Retiming;
-pub use record::agreement::{Agreement, Divergence};
-pub use record::days::Days;
+use cloud::VendorState;
+use command::{
+    ActionOutcome, Announcement, BootstrapConfig, Command, CommandOutcome, CommandRefusal,
+    OperatorOrder,
+};
+pub use invariant::{InvariantViolation, check_transition};
+use leases::autonomy::PendingAutonomyReductions;
+use leases::receipt_keys::StoredReceiptKeys;
+pub use leases::timings_change::TimingsChange;
+pub use record::days::UsageByDay;
 pub use record::digest::Checkpoint;
+pub use record::divergence::{Divergence, DivergenceDetector};
 pub use record::event;
-use record::event::{EventKind, EventLog, Override};
-pub use record::level::{Level, Levels, UnsupportedLevel};
-pub use record::report_numbers::ReportNumbers;
-pub use record::usage::{Folds, Totals};
-pub use replica::{Notes, Replica};
-use sites::failover::Backups;
-pub use sites::failover::{Backup, Cause, Episode};
-pub use sites::overrides::Overridden;
+use record::event::{EventKind, EventLog, OperatorOverride};
+pub use record::level::{Level, SupportedLevels, UnsupportedLevel};
+pub use record::report_dedup::ReportDeduplicator;
+pub use record::usage::{AggregatedUsage, SeriesUsageTotals};
+pub use replica::{AppliedTimes, Replica};
+use sites::failover::BackupSets;
+pub use sites::failover::{ActivationCause, ActivationEpisode, BackupSetState};
+pub use sites::overrides::OverrideTarget;
 use sites::placement::Placements;
-pub use sites::placement::{Away, Home, Misplaced, Mode, Placement};
-pub use sites::sets::{Contract, Installed, NotServed, SetRecord, SetState, Sets, Term};
+pub use sites::placement::{AwayPolicy, FailoverMode, HomeSetting, Placement, PlacementError};
+pub use sites::sets::{
+    ContractPhase, ExpiryKind, InstalledEntitlement, NotServedReason, SetRecord, SetState, SetTable,
+};
 use sites::site::Sites;
-pub use sites::site::{Drain, Outage, Site};
-use units::allotments::Allotments;
-use units::moves::Moves;
-use units::pools::Pools;
-pub use units::pools::{Pool, PoolTerms};
-pub use view::{Catalog, Held, NodeView, PoolTotals};
+pub use sites::site::{DrainOrder, Outage, SiteHealthRecord};
+use units::allocations::AllocationTable;
+use units::moves::ForwardingRecords;
+use units::pools::PoolTable;
+pub use units::pools::{Pool, PoolSpec};
+pub use view::{AllocationView, Catalog, NodeView, PoolTotals};
 
 /// The shortest `contact_day_ms` that a cluster may be founded with. Tests use such short "days",
 /// because they have to wait until sixty of them have passed.
-const CONTACT_DAY_MS_LEAST: u64 = 100;
-/// Debug builds check the invariants after each command. In a ledger with this many allotments,
-/// they do so only once in [`CHECK_LARGE_EVERY`] commands.
-const LARGE: usize = 2_000;
-const CHECK_LARGE_EVERY: u64 = 256;
+const MIN_CONTACT_DAY_MS: u64 = 100;
+/// Debug builds check the invariants after each command. In a ledger with this many allocations,
+/// they do so only once in [`LARGE_LEDGER_CHECK_INTERVAL`] commands.
+const LARGE_LEDGER_ALLOCATIONS: usize = 2_000;
+const LARGE_LEDGER_CHECK_INTERVAL: u64 = 256;
 
 /// The replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledger {
-    founding: Option<Founding>,
+    #[serde(rename = "founding")]
+    bootstrap_config: Option<BootstrapConfig>,
     level: Level,
     /// The newest change of the founder's timings, if there was any.
-    #[serde(default)]
-    retiming: Option<Retiming>,
+    #[serde(rename = "retiming", default)]
+    last_timings_change: Option<TimingsChange>,
     /// The version of the ledger, which is the number of commands applied, and their digest. The
     /// version orders the views that nodes receive.
     checkpoint: Checkpoint,
-    /// The last number that was given out. Epochs, allotments and changes of the timings share one
+    /// The last number that was given out. Epochs, allocations and changes of the timings share one
     /// counter.
     last_number: u64,
-    receipt_keys: ReceiptKeys,
-    entitlement: Option<Installed>,
+    receipt_keys: StoredReceiptKeys,
+    entitlement: Option<InstalledEntitlement>,
     /// Rises with every change of the catalog.
     catalog_version: u64,
     /// The leader's calendar day. Contracts start and end by it; no lease depends on it.
@@ -99,37 +105,40 @@ pub struct Ledger {
     /// The ledger's clock: milliseconds that leaders have reported as elapsed.
     clock_ms: u64,
     sites: Sites,
-    sets: Sets,
+    sets: SetTable,
     placements: Placements,
-    backups: Backups,
-    pools: Pools,
-    nodes: BTreeMap<NodeId, Node>,
-    allotments: Allotments,
+    backups: BackupSets,
+    pools: PoolTable,
+    nodes: BTreeMap<NodeId, NodeRecord>,
+    #[serde(rename = "allotments")]
+    allocations: AllocationTable,
     /// Nodes that might not know yet that they may grant some units for a shorter time than before.
-    shortened: Shortened,
-    /// For each checkout that left an allotment: where it went. Such a trace is kept no longer than
-    /// the allotment that the checkout left.
-    moved: Moves,
-    usage: Folds,
-    cloud: Cloud,
+    #[serde(rename = "shortened")]
+    autonomy_reductions: PendingAutonomyReductions,
+    /// For each checkout that left an allocation: where it went. Such a trace is kept no longer than
+    /// the allocation that the checkout left.
+    #[serde(rename = "moved")]
+    forwarding: ForwardingRecords,
+    usage: AggregatedUsage,
+    cloud: VendorState,
     events: EventLog,
 }
 
 /// A node that was admitted to the cluster. A removed node stays in the ledger, so that its id is
 /// never used again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Node {
+pub struct NodeRecord {
     pub site: SiteName,
     pub name: NodeName,
     pub removed: bool,
-    pub lease: Option<Lease>,
+    pub lease: Option<LeaseRecord>,
     /// The operator's order that fences the node: it can't open leases.
-    pub fence: Option<Override>,
+    pub fence: Option<OperatorOverride>,
     /// What the node reported at its last start.
     pub announced: Option<Announcement>,
 }
 
-impl Node {
+impl NodeRecord {
     fn new(site: SiteName, name: NodeName) -> Self {
         Self { site, name, removed: false, lease: None, fence: None, announced: None }
     }
@@ -137,7 +146,7 @@ impl Node {
 
 /// A node's newest lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lease {
+pub struct LeaseRecord {
     pub epoch: Epoch,
     pub process: ProcessId,
     /// The number of the newest heartbeat applied.
@@ -145,32 +154,37 @@ pub struct Lease {
     pub live: bool,
     /// The node is isolated: none of its heartbeats arrived for as long as a lease lasts. It may
     /// keep granting units of some sets.
-    pub is_alone: bool,
-    /// The ledger's version at which some of the node's allotments last froze although the lease
+    #[serde(rename = "is_alone")]
+    pub is_isolated: bool,
+    /// The ledger's version at which some of the node's allocations last froze although the lease
     /// continued. 0 if that never happened.
-    pub(crate) cut_at: u64,
+    #[serde(rename = "cut_at")]
+    pub(crate) partial_freeze_version: u64,
     /// The number of the newest operation applied. Its `answer` is kept in case the node repeats
     /// the operation.
     pub operation: u64,
-    pub(crate) answer: Vec<ActionOutcome>,
+    #[serde(rename = "answer")]
+    pub(crate) operation_outcomes: Vec<ActionOutcome>,
     /// The first other process of this node that asked for a lease while this lease was live.
-    pub(crate) rival: Option<Rival>,
+    #[serde(rename = "rival")]
+    pub(crate) competing_process: Option<CompetingProcess>,
 }
 
 /// Another process of the same node, which asked for a lease while the holder had a live one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Rival {
+pub(crate) struct CompetingProcess {
     process: ProcessId,
     /// The number of the holder's newest heartbeat when the rival asked.
     seq: u64,
     /// Whether the event log has reported the rival. It does so once for each lease, however often
     /// the rival asks.
-    is_told: bool,
+    #[serde(rename = "is_told")]
+    is_reported: bool,
 }
 
-/// Units of a pool allotted to one node for one epoch.
+/// Units of a pool allocated to one node for one epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Allotment {
+pub struct Allocation {
     pub node: NodeId,
     pub epoch: Epoch,
     pub pool: PoolId,
@@ -178,136 +192,150 @@ pub struct Allotment {
     /// The node may grant the units for this long after its last heartbeat, or for as long as a
     /// lease lasts, if that is longer.
     pub autonomy_ms: u64,
-    pub state: AllotmentState,
+    pub state: AllocationState,
     /// Set when the units belong to one checkout that was reclaimed or handed over.
-    pub bound: Option<Bound>,
+    pub bound: Option<CheckoutBinding>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum AllotmentState {
+pub enum AllocationState {
     Live,
     Frozen(FrozenLease),
 }
 
-/// The state of the lease that an allotment was frozen with.
+/// The state of the lease that an allocation was frozen with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum FrozenLease {
-    /// The lease had ended, or the process that held it was gone. The checkouts of the allotment
+    /// The lease had ended, or the process that held it was gone. The checkouts of the allocation
     /// may move to other nodes. Once all of them must have ended, the units return to the reserve.
     Ended,
     /// The process that held the lease may still be granting these units. If a checkout moved to
     /// another node with some of them, the process could grant the same units again. So nothing
     /// moves before the lease has certainly ended.
-    MayRun,
+    #[serde(rename = "MayRun")]
+    MaybeLive,
 }
 
-/// The checkout that the units of an allotment belong to.
+/// The checkout that the units of an allocation belong to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Bound {
+pub struct CheckoutBinding {
     pub checkout: CheckoutId,
-    /// The allotment that the units were first taken from.
-    pub origin: AllotmentId,
+    /// The allocation that the units were first taken from.
+    pub origin: AllocationId,
 }
 
 impl Ledger {
     /// Applies one command. Never fails: a command that can't be applied is refused in the outcome.
-    pub fn apply(&mut self, command: &Command) -> Outcome {
-        self.begin();
-        let outcome = self.try_apply(command).unwrap_or_else(Outcome::Refused);
+    pub fn apply(&mut self, command: &Command) -> CommandOutcome {
+        self.begin_command();
+        let outcome = self.try_apply(command).unwrap_or_else(CommandOutcome::Refused);
         self.update_derived_state(command);
-        self.checkpoint.digest = record::digest::next(self.checkpoint, command, &outcome);
+        self.checkpoint.digest = record::digest::next_digest(self.checkpoint, command, &outcome);
         if cfg!(debug_assertions) && self.is_check_due() {
-            assert_eq!(self.check(), Ok(()), "after {command:?}");
+            assert_eq!(self.check_invariants(), Ok(()), "after {command:?}");
         }
         outcome
     }
 
     /// Counts one more command. The changes of the command are noted under the new version.
-    fn begin(&mut self) {
+    fn begin_command(&mut self) {
         self.checkpoint.version += 1;
-        self.allotments.begin(self.checkpoint.version);
+        self.allocations.begin_command(self.checkpoint.version);
     }
 
     /// Whether to check the invariants after this command. A check takes time in proportion to the
-    /// allotments, so a large ledger is checked less often.
+    /// allocations, so a large ledger is checked less often.
     fn is_check_due(&self) -> bool {
-        self.allotments.len() < LARGE || self.version().is_multiple_of(CHECK_LARGE_EVERY)
+        self.allocations.len() < LARGE_LEDGER_ALLOCATIONS
+            || self.version().is_multiple_of(LARGE_LEDGER_CHECK_INTERVAL)
     }
 
     /// Skips a command of log entry `index`, as operators have ordered every node to do. The
     /// command changes nothing, so there is no derived state to update.
-    pub fn skip(&mut self, index: u64, command: &Command) -> Outcome {
-        self.begin();
-        let outcome = Outcome::Refused(Refusal::Skipped { index });
-        self.checkpoint.digest = record::digest::next(self.checkpoint, command, &outcome);
-        self.record(EventKind::EntrySkipped { index });
+    pub fn skip(&mut self, index: u64, command: &Command) -> CommandOutcome {
+        self.begin_command();
+        let outcome = CommandOutcome::Refused(CommandRefusal::Skipped { index });
+        self.checkpoint.digest = record::digest::next_digest(self.checkpoint, command, &outcome);
+        self.record_event(EventKind::EntrySkipped { index });
         outcome
     }
 
-    fn try_apply(&mut self, command: &Command) -> Result<Outcome, Refusal> {
-        let may_be_first = matches!(command, Command::Found(_) | Command::Ordered { .. });
-        if self.founding.is_none() && !may_be_first {
-            return Err(Refusal::NotFounded);
+    fn try_apply(&mut self, command: &Command) -> Result<CommandOutcome, CommandRefusal> {
+        let may_be_first = matches!(command, Command::Bootstrap(_) | Command::Ordered { .. });
+        if self.bootstrap_config.is_none() && !may_be_first {
+            return Err(CommandRefusal::NotBootstrapped);
         }
-        self.require_known(command)?;
+        self.check_command_level(command)?;
         match command {
-            Command::Found(founding) => self.found(founding)?,
+            Command::Bootstrap(founding) => self.bootstrap(founding)?,
             Command::Admit { node, site, name } => self.admit(*node, site, name)?,
-            Command::Remove { node } => self.remove(*node)?,
-            Command::DrawReceiptKey { secret } => self.draw_receipt_key(*secret),
+            Command::Remove { node } => self.remove_member(*node)?,
+            Command::RotateReceiptKey { secret } => self.rotate_receipt_key(*secret),
             Command::RetireKeys { before } => self.retire_keys(*before),
             Command::RaiseLevel { from, to } => self.raise_level(*from, *to)?,
             Command::InstallEntitlement { envelope, parser } => {
                 return self.install_entitlement(envelope, *parser);
             }
-            Command::Day { day } => self.set_day(*day),
-            Command::Open { node, process, after, gone, contest } => {
-                return self.open(*node, *process, *after, gone, *contest);
+            Command::SetDay { day } => self.set_day(*day),
+            Command::OpenLease {
+                node,
+                process,
+                after,
+                dead_processes: gone,
+                takeover_seq: contest,
+            } => {
+                return self.open_lease(*node, *process, *after, gone, *contest);
             }
-            Command::Beat { beats, wall_ms, elapsed_ms } => {
-                return Ok(self.beat(beats, *wall_ms, *elapsed_ms));
+            Command::Heartbeat { heartbeats, wall_ms, elapsed_ms } => {
+                return Ok(self.apply_heartbeats(heartbeats, *wall_ms, *elapsed_ms));
             }
             Command::Operate { node, epoch, operation, actions } => {
-                return self.operate(*node, *epoch, *operation, actions);
+                return self.apply_operation(*node, *epoch, *operation, actions);
             }
             Command::Freeze { node, epoch, seq, silent_ms } => {
                 self.freeze(*node, *epoch, *seq, *silent_ms)?;
             }
-            Command::Allot { node, epoch, pool, units } => {
-                self.allot_to(*node, *epoch, *pool, *units)?;
+            Command::Allocate { node, epoch, pool, units } => {
+                self.preallocate(*node, *epoch, *pool, *units)?;
             }
-            Command::Close { node, epoch, used } => self.close(*node, *epoch, used)?,
+            Command::CloseLease { node, epoch, used } => self.close_lease(*node, *epoch, used)?,
             Command::Fence { node, epoch, powered_off } => {
                 self.fence(*node, *epoch, *powered_off)?
             }
             Command::Unfence { node } => self.unfence(*node)?,
             Command::Announce { node, announcement } => self.announce(*node, announcement)?,
-            Command::Note { node, change } => {
+            Command::RecordMemberChange { node, change } => {
                 self.member_mut(*node)?;
-                self.record(EventKind::MemberChanged { node: *node, change: change.clone() });
+                self.record_event(EventKind::MemberChanged { node: *node, change: change.clone() });
             }
             Command::SetTimings { after, timings } => self.set_timings(*after, *timings)?,
-            Command::Settle { change } => self.finish_retiming(*change),
+            Command::FinishTimingsChange { change } => self.finish_timings_change(*change),
             Command::Ordered { order, command } => return self.apply_ordered(order, command),
-            Command::Place { set, after, placement } => self.place(set, *after, placement)?,
+            Command::Place { set, after, placement } => {
+                self.set_placement(set, *after, placement)?
+            }
             Command::Activate { set, for_ms, is_drill } => {
                 self.activate(set, *for_ms, *is_drill)?
             }
             Command::StandDown { set } => self.stand_down(set)?,
             Command::DrainSite { site, for_ms } => self.drain_site(site, *for_ms)?,
             Command::ResumeSite { site, drain } => self.resume_site(site, *drain)?,
-            Command::Lapse { allotments } => self.lapse(allotments),
-            Command::Thaw { allotments } => self.thaw(allotments),
-            Command::Fold { node, segment } => self.fold(*node, segment)?,
+            Command::ConfirmLeaseEnd { allocations } => self.confirm_lease_end(allocations),
+            Command::Unfreeze { allocations } => self.unfreeze(allocations),
+            Command::AggregateUsage { node, segment } => self.aggregate_segment(*node, segment)?,
             Command::CountReports { node, reports } => self.count_reports(*node, reports)?,
-            Command::Cloud(command) => self.apply_cloud(command).map_err(Refusal::Cloud)?,
+            Command::Cloud(command) => self.apply_cloud(command).map_err(CommandRefusal::Cloud)?,
         }
-        Ok(Outcome::Done)
+        Ok(CommandOutcome::Done)
     }
 
-    fn apply_ordered(&mut self, order: &Order, command: &Command) -> Result<Outcome, Refusal> {
-        if !command.rules().is_order {
-            return Err(Refusal::NoOrder);
+    fn apply_ordered(
+        &mut self,
+        order: &OperatorOrder,
+        command: &Command,
+    ) -> Result<CommandOutcome, CommandRefusal> {
+        if !command.rules().allows_order {
+            return Err(CommandRefusal::OrderNotAllowed);
         }
         self.events.begin_order(order);
         let outcome = self.try_apply(command);
@@ -315,39 +343,43 @@ impl Ledger {
         outcome
     }
 
-    fn found(&mut self, founding: &Founding) -> Result<(), Refusal> {
-        if let Some(existing) = &self.founding {
-            return Err(Refusal::AlreadyFounded { cluster: existing.cluster });
+    fn bootstrap(&mut self, founding: &BootstrapConfig) -> Result<(), CommandRefusal> {
+        if let Some(existing) = &self.bootstrap_config {
+            return Err(CommandRefusal::AlreadyBootstrapped { cluster: existing.cluster });
         }
         if founding.trusted_keys.len() > TRUSTED_KEYS_MAX {
-            return Err(Refusal::TooManyKeys { most: TRUSTED_KEYS_MAX });
+            return Err(CommandRefusal::TooManyKeys { most: TRUSTED_KEYS_MAX });
         }
         founding
             .timings
             .validate()
-            .map_err(|invalid| Refusal::InvalidTimings { reason: invalid.to_string() })?;
-        if !(CONTACT_DAY_MS_LEAST..=cloud::DAY_MS).contains(&founding.contact_day_ms) {
+            .map_err(|invalid| CommandRefusal::InvalidTimings { reason: invalid.to_string() })?;
+        if !(MIN_CONTACT_DAY_MS..=cloud::DAY_MS).contains(&founding.contact_day_ms) {
             let (value, most) = (founding.contact_day_ms, cloud::DAY_MS);
-            let range = format!("expected {CONTACT_DAY_MS_LEAST} to {most}");
-            return Err(Refusal::InvalidTimings {
+            let range = format!("expected {MIN_CONTACT_DAY_MS} to {most}");
+            return Err(CommandRefusal::InvalidTimings {
                 reason: format!("contact_day_ms = {value}: {range}"),
             });
         }
-        self.founding = Some(founding.clone());
+        self.bootstrap_config = Some(founding.clone());
         self.level = founding.level;
-        self.receipt_keys = ReceiptKeys::of(founding);
-        self.usage.begin(Series::of(founding.cluster.0), self.level);
+        self.receipt_keys = StoredReceiptKeys::from_bootstrap(founding);
+        self.usage.begin_series(Series::from_random_bytes(founding.cluster.0), self.level);
         self.catalog_version += 1;
-        self.record(EventKind::Founded { cluster: founding.cluster });
+        self.record_event(EventKind::Bootstrapped { cluster: founding.cluster });
         Ok(())
     }
 
     /// The live lease of `node`, if its epoch is `epoch`.
-    fn lease_mut(&mut self, node: NodeId, epoch: Epoch) -> Result<&mut Lease, Refusal> {
+    fn live_lease_mut(
+        &mut self,
+        node: NodeId,
+        epoch: Epoch,
+    ) -> Result<&mut LeaseRecord, CommandRefusal> {
         let lease = self.member_mut(node)?.lease.as_mut();
         lease
             .filter(|lease| lease.live && lease.epoch == epoch)
-            .ok_or(Refusal::LeaseEnded { epoch })
+            .ok_or(CommandRefusal::LeaseEnded { epoch })
     }
 
     fn next_number(&mut self) -> u64 {
@@ -356,11 +388,11 @@ impl Ledger {
     }
 
     /// Who ordered the command that is being applied, when and why.
-    fn current_override(&self) -> Override {
+    fn current_override(&self) -> OperatorOverride {
         self.events.current_override(self.checkpoint.version)
     }
 
-    fn record(&mut self, kind: EventKind) {
+    fn record_event(&mut self, kind: EventKind) {
         self.events.push(self.checkpoint.version, kind);
     }
 }

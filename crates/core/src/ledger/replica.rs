@@ -9,9 +9,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::command::{Command, Outcome};
-use super::{Agreement, AllotmentState, FrozenLease, Ledger, Level, Levels};
-use crate::id::{AllotmentId, Epoch, NodeId};
+use super::command::{Command, CommandOutcome};
+use super::{AllocationState, DivergenceDetector, FrozenLease, Ledger, Level, SupportedLevels};
+use crate::id::{AllocationId, Epoch, NodeId};
 use crate::limits::ELAPSED_MS_MAX;
 use crate::time::Moment;
 
@@ -19,21 +19,21 @@ use crate::time::Moment;
 #[derive(Clone, Debug, Default)]
 pub struct Replica {
     pub ledger: Ledger,
-    pub notes: Notes,
-    pub agreement: Agreement,
+    pub applied_times: AppliedTimes,
+    pub divergence_detector: DivergenceDetector,
     /// The format levels that this process can apply.
-    pub levels: Levels,
+    pub supported_levels: SupportedLevels,
 }
 
 /// When this process applied heartbeats and freezes, on its own clock.
 #[derive(Clone, Debug, Default)]
-pub struct Notes {
+pub struct AppliedTimes {
     /// The newest heartbeat of each node.
-    beats: BTreeMap<NodeId, BeatNote>,
-    /// For each frozen allotment: the state of its lease, and when the wait before a thaw begins.
-    frozen: BTreeMap<AllotmentId, (FrozenLease, Moment)>,
+    heartbeats: BTreeMap<NodeId, AppliedHeartbeat>,
+    /// For each frozen allocation: the state of its lease, and when the wait before an unfreeze begins.
+    frozen_since: BTreeMap<AllocationId, (FrozenLease, Moment)>,
     /// The notes of `frozen`, sorted by the state of the lease and then by time.
-    frozen_from: BTreeSet<(FrozenLease, Moment, AllotmentId)>,
+    frozen_by_time: BTreeSet<(FrozenLease, Moment, AllocationId)>,
     /// The number of the newest receipt key, and since when it has been the newest.
     receipt_key: Option<(u64, Moment)>,
     /// When the ledger's clock last advanced.
@@ -43,7 +43,7 @@ pub struct Notes {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct BeatNote {
+struct AppliedHeartbeat {
     epoch: Epoch,
     seq: u64,
     at: Moment,
@@ -51,25 +51,27 @@ struct BeatNote {
 
 impl Replica {
     /// Applies the commands of one log entry in order.
-    pub fn apply(&mut self, now: Moment, commands: &[Command]) -> Vec<Outcome> {
+    pub fn apply(&mut self, now: Moment, commands: &[Command]) -> Vec<CommandOutcome> {
         let mut outcomes = Vec::with_capacity(commands.len());
         for command in commands {
             let outcome = self.ledger.apply(command);
-            self.agreement.note(self.ledger.checkpoint());
-            if let (Command::Beat { beats, .. }, Outcome::Beaten(renewed)) = (command, &outcome) {
-                self.agreement.compare(&self.ledger, beats, renewed);
+            self.divergence_detector.record_checkpoint(self.ledger.checkpoint());
+            if let (Command::Heartbeat { heartbeats, .. }, CommandOutcome::LeasesRenewed(renewed)) =
+                (command, &outcome)
+            {
+                self.divergence_detector.compare(&self.ledger, heartbeats, renewed);
             }
-            self.notes.note_changes(&self.ledger, command, now);
+            self.applied_times.record_changes(&self.ledger, command, now);
             outcomes.push(outcome);
         }
         outcomes
     }
 
     /// Skips the commands of log entry `index`.
-    pub fn skip(&mut self, index: u64, commands: &[Command]) -> Vec<Outcome> {
+    pub fn skip(&mut self, index: u64, commands: &[Command]) -> Vec<CommandOutcome> {
         let skipped = commands.iter().map(|command| {
             let outcome = self.ledger.skip(index, command);
-            self.agreement.note(self.ledger.checkpoint());
+            self.divergence_detector.record_checkpoint(self.ledger.checkpoint());
             outcome
         });
         skipped.collect()
@@ -79,7 +81,7 @@ impl Replica {
     /// decides by its own clock.
     #[must_use]
     pub fn clock_ms(&self, now: Moment) -> u64 {
-        let unreported_ms = now.since(self.notes.clock_advanced_at).min(ELAPSED_MS_MAX);
+        let unreported_ms = now.since(self.applied_times.clock_advanced_at).min(ELAPSED_MS_MAX);
         self.ledger.clock_ms().saturating_add(unreported_ms)
     }
 
@@ -87,35 +89,35 @@ impl Replica {
     /// applied now.
     pub fn install(&mut self, ledger: Ledger, now: Moment) {
         self.ledger = ledger;
-        self.agreement.restart(self.ledger.checkpoint());
-        self.notes = Notes::default();
-        self.notes.note_all(&self.ledger, now);
+        self.divergence_detector.reset(self.ledger.checkpoint());
+        self.applied_times = AppliedTimes::default();
+        self.applied_times.record_all(&self.ledger, now);
     }
 }
 
-impl Notes {
+impl AppliedTimes {
     /// The number of the newest heartbeat in `node`'s epoch, and when this process applied it.
     #[must_use]
-    pub fn beat(&self, node: NodeId, epoch: Epoch) -> Option<(u64, Moment)> {
-        let note = self.beats.get(&node).filter(|note| note.epoch == epoch)?;
+    pub fn last_heartbeat(&self, node: NodeId, epoch: Epoch) -> Option<(u64, Moment)> {
+        let note = self.heartbeats.get(&node).filter(|note| note.epoch == epoch)?;
         Some((note.seq, note.at))
     }
 
-    /// When the wait before a thaw begins: when the allotment froze or, if its lease may still run,
+    /// When the wait before an unfreeze begins: when the allocation froze or, if its lease may still run,
     /// when that lease will have ended.
     #[must_use]
-    pub fn frozen(&self, allotment: AllotmentId) -> Option<Moment> {
-        self.frozen.get(&allotment).map(|(_, from)| *from)
+    pub fn frozen_since(&self, allocation: AllocationId) -> Option<Moment> {
+        self.frozen_since.get(&allocation).map(|(_, from)| *from)
     }
 
-    /// Allotments frozen in this lease state whose wait began at `from` or before, oldest first.
-    pub(crate) fn frozen_by(
+    /// Allocations frozen in this lease state whose wait began at `from` or before, oldest first.
+    pub(crate) fn frozen_at_or_before(
         &self,
         lease: FrozenLease,
         from: Moment,
-    ) -> impl Iterator<Item = AllotmentId> {
-        let all = (lease, Moment(0), AllotmentId(0))..=(lease, from, AllotmentId(u64::MAX));
-        self.frozen_from.range(all).map(|(_, _, id)| *id)
+    ) -> impl Iterator<Item = AllocationId> {
+        let all = (lease, Moment(0), AllocationId(0))..=(lease, from, AllocationId(u64::MAX));
+        self.frozen_by_time.range(all).map(|(_, _, id)| *id)
     }
 
     /// The newest receipt key, and since when this process knows of it.
@@ -137,118 +139,120 @@ impl Notes {
     }
 
     /// Notes the whole ledger, as if all of it had been applied now.
-    fn note_all(&mut self, ledger: &Ledger, now: Moment) {
+    fn record_all(&mut self, ledger: &Ledger, now: Moment) {
         self.clock_advanced_at = now;
-        self.note_next_level(ledger, now);
-        self.note_receipt_key(ledger, now);
-        for id in ledger.frozen() {
-            self.note_freeze(ledger, id, now);
+        self.record_next_level(ledger, now);
+        self.record_receipt_key(ledger, now);
+        for id in ledger.frozen_allocations() {
+            self.record_freeze(ledger, id, now);
         }
         for (node, _) in ledger.leases() {
-            self.note_beat(ledger, node, now);
+            self.record_heartbeat(ledger, node, now);
         }
     }
 
     /// Notes what the last command has changed. Takes time in proportion to the changes.
-    fn note_changes(&mut self, ledger: &Ledger, command: &Command, now: Moment) {
-        self.note_receipt_key(ledger, now);
-        // Freezes come first, because they need the note of the last heartbeat, which `note_beat`
+    fn record_changes(&mut self, ledger: &Ledger, command: &Command, now: Moment) {
+        self.record_receipt_key(ledger, now);
+        // Freezes come first, because they need the note of the last heartbeat, which `record_heartbeat`
         // may replace below.
-        for id in ledger.touched() {
-            self.note_freeze(ledger, *id, now);
+        for id in ledger.touched_allocations() {
+            self.record_freeze(ledger, *id, now);
         }
         match command {
-            Command::Beat { beats, elapsed_ms, .. } => {
-                beats.iter().for_each(|beat| self.note_beat(ledger, beat.node, now));
+            Command::Heartbeat { heartbeats, elapsed_ms, .. } => {
+                heartbeats
+                    .iter()
+                    .for_each(|heartbeat| self.record_heartbeat(ledger, heartbeat.node, now));
                 if *elapsed_ms > 0 {
                     self.clock_advanced_at = now;
                 }
             }
-            Command::Open { node, .. } => self.note_beat(ledger, *node, now),
-            Command::Found(_)
+            Command::OpenLease { node, .. } => self.record_heartbeat(ledger, *node, now),
+            Command::Bootstrap(_)
             | Command::Admit { .. }
             | Command::Remove { .. }
             | Command::Announce { .. }
             | Command::RaiseLevel { .. }
-            | Command::Ordered { .. } => self.note_next_level(ledger, now),
+            | Command::Ordered { .. } => self.record_next_level(ledger, now),
             Command::InstallEntitlement { .. }
             | Command::Operate { .. }
             | Command::Freeze { .. }
-            | Command::Allot { .. }
+            | Command::Allocate { .. }
             | Command::Fence { .. }
-            | Command::Lapse { .. }
-            | Command::Thaw { .. }
-            | Command::DrawReceiptKey { .. }
+            | Command::ConfirmLeaseEnd { .. }
+            | Command::Unfreeze { .. }
+            | Command::RotateReceiptKey { .. }
             | Command::RetireKeys { .. }
-            | Command::Day { .. }
-            | Command::Close { .. }
+            | Command::SetDay { .. }
+            | Command::CloseLease { .. }
             | Command::Unfence { .. }
-            | Command::Note { .. }
+            | Command::RecordMemberChange { .. }
             | Command::SetTimings { .. }
-            | Command::Settle { .. }
+            | Command::FinishTimingsChange { .. }
             | Command::Place { .. }
             | Command::Activate { .. }
             | Command::StandDown { .. }
             | Command::DrainSite { .. }
             | Command::ResumeSite { .. }
-            | Command::Fold { .. }
+            | Command::AggregateUsage { .. }
             | Command::CountReports { .. }
             | Command::Cloud(_) => {}
         }
     }
 
-    fn note_next_level(&mut self, ledger: &Ledger, now: Moment) {
+    fn record_next_level(&mut self, ledger: &Ledger, now: Moment) {
         let next = ledger.next_level();
         if self.next_level.map(|(level, _)| level) != next {
             self.next_level = next.map(|level| (level, now));
         }
     }
 
-    fn note_receipt_key(&mut self, ledger: &Ledger, now: Moment) {
-        let newest = ledger.receipt_keys.newest();
+    fn record_receipt_key(&mut self, ledger: &Ledger, now: Moment) {
+        let newest = ledger.receipt_keys.newest_number();
         if self.receipt_key.map(|(number, _)| number) != newest {
             self.receipt_key = newest.map(|number| (number, now));
         }
     }
 
-    fn note_freeze(&mut self, ledger: &Ledger, id: AllotmentId, now: Moment) {
-        let Some(allotment) = ledger.allotment(id) else {
-            self.forget_freeze(id);
+    fn record_freeze(&mut self, ledger: &Ledger, id: AllocationId, now: Moment) {
+        let Some(allocation) = ledger.allocation(id) else {
+            self.remove_freeze(id);
             return;
         };
-        let AllotmentState::Frozen(lease_state) = allotment.state else { return };
-        if self.frozen.get(&id).is_some_and(|(noted, _)| *noted == lease_state) {
+        let AllocationState::Frozen(lease_state) = allocation.state else { return };
+        if self.frozen_since.get(&id).is_some_and(|(noted, _)| *noted == lease_state) {
             return;
         }
         let from = match lease_state {
             FrozenLease::Ended => now,
-            FrozenLease::MayRun => {
-                let promise_ms = ledger.promised().map_or(0, |promised| {
-                    promised.stretch(allotment.promise_ms(promised.lease_ms))
+            FrozenLease::MaybeLive => {
+                let promise_ms = ledger.wait_timings().map_or(0, |promised| {
+                    promised.extend_for_drift(allocation.grant_window_ms(promised.lease_ms))
                 });
-                let noted = self.beat(allotment.node, allotment.epoch);
+                let noted = self.last_heartbeat(allocation.node, allocation.epoch);
                 let beaten_at = noted.map_or(now, |(_, at)| at);
                 now.max(beaten_at + promise_ms)
             }
         };
-        self.forget_freeze(id);
-        self.frozen.insert(id, (lease_state, from));
-        self.frozen_from.insert((lease_state, from, id));
+        self.remove_freeze(id);
+        self.frozen_since.insert(id, (lease_state, from));
+        self.frozen_by_time.insert((lease_state, from, id));
     }
 
-    fn forget_freeze(&mut self, id: AllotmentId) {
-        if let Some((lease_state, from)) = self.frozen.remove(&id) {
-            self.frozen_from.remove(&(lease_state, from, id));
+    fn remove_freeze(&mut self, id: AllocationId) {
+        if let Some((lease_state, from)) = self.frozen_since.remove(&id) {
+            self.frozen_by_time.remove(&(lease_state, from, id));
         }
     }
 
-    fn note_beat(&mut self, ledger: &Ledger, node: NodeId, now: Moment) {
+    fn record_heartbeat(&mut self, ledger: &Ledger, node: NodeId, now: Moment) {
         let lease = ledger.lease(node);
         let Some((epoch, seq)) = lease.map(|lease| (lease.epoch, lease.seq)) else { return };
         let is_noted =
-            self.beats.get(&node).is_some_and(|note| note.epoch == epoch && note.seq == seq);
+            self.heartbeats.get(&node).is_some_and(|note| note.epoch == epoch && note.seq == seq);
         if !is_noted {
-            self.beats.insert(node, BeatNote { epoch, seq, at: now });
+            self.heartbeats.insert(node, AppliedHeartbeat { epoch, seq, at: now });
         }
     }
 }

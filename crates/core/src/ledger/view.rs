@@ -1,20 +1,22 @@
-//! What nodes and services read from the ledger: a node's allotments, the catalog of pools, totals.
+//! What nodes and services read from the ledger: a node's allocations, the catalog of pools, totals.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::command::Founding;
+use super::command::BootstrapConfig;
 use super::record::digest::Checkpoint;
-use super::record::event::Event;
-use super::{Allotment, AllotmentState, Lease, Ledger, Node, Pool, PoolTerms, Sets};
+use super::record::event::LedgerEvent;
+use super::{
+    Allocation, AllocationState, LeaseRecord, Ledger, NodeRecord, Pool, PoolSpec, SetTable,
+};
 use crate::entitlement::Date;
-use crate::id::{AllotmentId, CheckoutId, ClusterId, Epoch, NodeId, PoolId, SiteName};
+use crate::id::{AllocationId, CheckoutId, ClusterId, Epoch, NodeId, PoolId, SiteName};
 use crate::time::Timings;
 use crate::units::Units;
 
-/// What one node holds after `version` commands: all of its allotments, or only those that have
+/// What one node holds after `version` commands: all of its allocations, or only those that have
 /// changed since a version that the node already knows.
 ///
-/// A desk relies on views alone, and ignores a view that is older than the newest one received.
+/// A grantor relies on views alone, and ignores a view that is older than the newest one received.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct NodeView {
     /// Commands applied when the view was taken.
@@ -23,29 +25,30 @@ pub struct NodeView {
     pub newest_epoch: Epoch,
     /// Whether the lease of `newest_epoch` is live.
     pub live: bool,
-    /// The ledger's version at which some of the node's allotments last froze although the lease
+    /// The ledger's version at which some of the node's allocations last froze although the lease
     /// continued. A heartbeat does not renew these, so it counts only once the node has a view of
     /// this version or a later one.
-    #[serde(default)]
-    pub cut_at: u64,
+    #[serde(rename = "cut_at", default)]
+    pub partial_freeze_version: u64,
     /// The number of the newest operation applied in `newest_epoch`.
     pub operation: u64,
     /// If this is not 0, `held` and `gone` contain only what has changed since this version.
     #[serde(default)]
     pub since: u64,
-    /// The live allotments of `newest_epoch`: all, or those that have changed.
-    pub held: Vec<Held>,
-    /// Changed allotments that are no longer live.
-    #[serde(default)]
-    pub gone: Vec<AllotmentId>,
-    /// Pools with more units allotted than entitled, after a reduction. The node grants no more
+    /// The live allocations of `newest_epoch`: all, or those that have changed.
+    #[serde(rename = "held")]
+    pub allocations: Vec<AllocationView>,
+    /// Changed allocations that are no longer live.
+    #[serde(rename = "gone", default)]
+    pub removed: Vec<AllocationId>,
+    /// Pools with more units allocated than entitled, after a reduction. The node grants no more
     /// units of them, and returns free ones.
     pub overdrawn: Vec<PoolId>,
     /// The version of the catalog that belongs to this view.
     pub catalog_version: u64,
-    /// A copy of [`Catalog::promised`], because the view may arrive before its catalog.
-    #[serde(default)]
-    pub promised: Option<Box<Timings>>,
+    /// A copy of [`Catalog::wait_timings`], because the view may arrive before its catalog.
+    #[serde(rename = "promised", default)]
+    pub wait_timings: Option<Box<Timings>>,
     /// An operator has fenced this node: it can't open a lease.
     pub fenced: bool,
     /// The epochs of all live leases, except for those of isolated nodes. Units under any other
@@ -53,10 +56,11 @@ pub struct NodeView {
     pub live_epochs: BTreeMap<NodeId, Epoch>,
 }
 
-/// A live allotment, as its node sees it.
+/// A live allocation, as its node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Held {
-    pub allotment: AllotmentId,
+pub struct AllocationView {
+    #[serde(rename = "allotment")]
+    pub allocation: AllocationId,
     pub pool: PoolId,
     pub units: Units,
     /// The node may grant the units for this long after its last heartbeat, or for as long as a
@@ -66,7 +70,7 @@ pub struct Held {
     pub bound: Option<CheckoutId>,
 }
 
-/// What a desk needs to know in addition to its allotments. Changes rarely.
+/// What a grantor needs to know in addition to its allocations. Changes rarely.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Catalog {
     pub version: u64,
@@ -76,16 +80,18 @@ pub struct Catalog {
     pub timings_change: u64,
     /// The longest of each timing that a node or an engine may still rely on. `None` if that is
     /// `timings`.
-    pub promised: Option<Timings>,
+    #[serde(rename = "promised")]
+    pub wait_timings: Option<Timings>,
     /// Keys that verify receipts. The last one makes new receipts.
     pub receipt_keys: Vec<[u8; 32]>,
     /// Whether an entitlement is installed.
     pub entitled: bool,
     /// Whether the vendor has not answered for too long, so that nodes grant nothing new.
-    pub has_lapsed: bool,
+    #[serde(rename = "has_lapsed")]
+    pub has_contact_lapsed: bool,
     /// The license sets, which decide who may draw from the pools.
-    pub sets: Sets,
-    pub pools: BTreeMap<PoolId, PoolTerms>,
+    pub sets: SetTable,
+    pub pools: BTreeMap<PoolId, PoolSpec>,
 }
 
 /// Where the units of one pool are.
@@ -116,17 +122,17 @@ impl Ledger {
             return NodeView { version: self.version(), fenced, ..NodeView::default() };
         };
         let changed = Some(since).filter(|since| *since > 0);
-        let changed = changed.and_then(|since| self.allotments.changed_since(node, since));
+        let changed = changed.and_then(|since| self.allocations.changed_since(node, since));
         let (since, held, gone) = match changed {
             Some(changed) => {
-                let held = changed.iter().filter_map(|id| self.held(node, *id));
-                let held: Vec<Held> = held.collect();
-                let is_gone = |id: &AllotmentId| self.held(node, *id).is_none();
+                let held = changed.iter().filter_map(|id| self.allocation_view(node, *id));
+                let held: Vec<AllocationView> = held.collect();
+                let is_gone = |id: &AllocationId| self.allocation_view(node, *id).is_none();
                 (since, held, changed.into_iter().filter(is_gone).collect())
             }
             None => {
-                let live = self.allotments.live_of(node);
-                (0, live.filter_map(|id| self.held(node, id)).collect(), Vec::new())
+                let live = self.allocations.live_of(node);
+                (0, live.filter_map(|id| self.allocation_view(node, id)).collect(), Vec::new())
             }
         };
         let live = self.leases().filter(|(_, lease)| lease.is_live_and_connected());
@@ -134,14 +140,14 @@ impl Ledger {
             version: self.version(),
             newest_epoch: lease.epoch,
             live: lease.live,
-            cut_at: lease.cut_at,
+            partial_freeze_version: lease.partial_freeze_version,
             operation: lease.operation,
             since,
-            held,
-            gone,
+            allocations: held,
+            removed: gone,
             overdrawn: self.pools.overdrawn().collect(),
             catalog_version: self.catalog_version,
-            promised: self.unsettled().map(|(_, promised)| Box::new(promised)),
+            wait_timings: self.pending_timings_change().map(|(_, promised)| Box::new(promised)),
             fenced,
             live_epochs: live.map(|(node, lease)| (node, lease.epoch)).collect(),
         }
@@ -149,18 +155,18 @@ impl Ledger {
 
     #[must_use]
     pub fn catalog(&self) -> Catalog {
-        let founding = self.founding.as_ref();
+        let founding = self.bootstrap_config.as_ref();
         Catalog {
             version: self.catalog_version,
             cluster: founding.map(|founding| founding.cluster).unwrap_or_default(),
             timings: self.timings().unwrap_or_default(),
-            timings_change: self.timings_change(),
-            promised: self.unsettled().map(|(_, promised)| promised),
+            timings_change: self.timings_change_number(),
+            wait_timings: self.pending_timings_change().map(|(_, promised)| promised),
             receipt_keys: self.receipt_keys.secrets(),
             entitled: self.entitlement.is_some(),
-            has_lapsed: self.has_lapsed(),
+            has_contact_lapsed: self.has_contact_lapsed(),
             sets: self.sets.clone(),
-            pools: self.pools.iter().map(|(id, pool)| (*id, pool.terms.clone())).collect(),
+            pools: self.pools.iter().map(|(id, pool)| (*id, pool.spec.clone())).collect(),
         }
     }
 
@@ -171,8 +177,8 @@ impl Ledger {
     }
 
     #[must_use]
-    pub fn founding(&self) -> Option<&Founding> {
-        self.founding.as_ref()
+    pub fn bootstrap_config(&self) -> Option<&BootstrapConfig> {
+        self.bootstrap_config.as_ref()
     }
 
     /// The time of day at the newest heartbeat, as Unix time; 0 before the first.
@@ -200,27 +206,27 @@ impl Ledger {
     }
 
     #[must_use]
-    pub fn node(&self, node: NodeId) -> Option<&Node> {
+    pub fn node(&self, node: NodeId) -> Option<&NodeRecord> {
         self.nodes.get(&node)
     }
 
     /// A member's newest lease, even if it has ended.
-    pub(crate) fn lease(&self, node: NodeId) -> Option<&Lease> {
+    pub(crate) fn lease(&self, node: NodeId) -> Option<&LeaseRecord> {
         self.nodes.get(&node)?.lease.as_ref()
     }
 
     /// Whether a node has a live lease and is not isolated.
     #[must_use]
     pub fn is_live_and_connected(&self, node: NodeId) -> bool {
-        self.lease(node).is_some_and(Lease::is_live_and_connected)
+        self.lease(node).is_some_and(LeaseRecord::is_live_and_connected)
     }
 
-    pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &Node)> {
+    pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &NodeRecord)> {
         self.nodes.iter().map(|(id, node)| (*id, node))
     }
 
     /// The newest lease of every node that opened one.
-    pub fn leases(&self) -> impl Iterator<Item = (NodeId, &Lease)> {
+    pub fn leases(&self) -> impl Iterator<Item = (NodeId, &LeaseRecord)> {
         self.nodes().filter_map(|(id, node)| node.lease.as_ref().map(|lease| (id, lease)))
     }
 
@@ -230,27 +236,29 @@ impl Ledger {
     }
 
     #[must_use]
-    pub fn allotment(&self, id: AllotmentId) -> Option<&Allotment> {
-        self.allotments.get(id)
+    pub fn allocation(&self, id: AllocationId) -> Option<&Allocation> {
+        self.allocations.get(id)
     }
 
-    pub(crate) fn frozen(&self) -> impl Iterator<Item = AllotmentId> {
-        self.allotments.frozen()
+    pub(crate) fn frozen_allocations(&self) -> impl Iterator<Item = AllocationId> {
+        self.allocations.frozen()
     }
 
-    /// Allotments that the last command has made, changed or removed.
-    pub(crate) fn touched(&self) -> &BTreeSet<AllotmentId> {
-        self.allotments.touched()
+    /// Allocations that the last command has made, changed or removed.
+    pub(crate) fn touched_allocations(&self) -> &BTreeSet<AllocationId> {
+        self.allocations.touched()
     }
 
-    pub fn allotments(&self) -> impl Iterator<Item = (&AllotmentId, &Allotment)> {
-        self.allotments.iter()
+    pub fn allocations(&self) -> impl Iterator<Item = (&AllocationId, &Allocation)> {
+        self.allocations.iter()
     }
 
-    /// For each checkout that left an allotment: where it went, as ((former allotment, checkout),
-    /// next allotment).
-    pub fn moves(&self) -> impl Iterator<Item = (&(AllotmentId, CheckoutId), &AllotmentId)> {
-        self.moved.iter()
+    /// For each checkout that left an allocation: where it went, as ((former allocation, checkout),
+    /// next allocation).
+    pub fn forwarding_records(
+        &self,
+    ) -> impl Iterator<Item = (&(AllocationId, CheckoutId), &AllocationId)> {
+        self.forwarding.iter()
     }
 
     #[must_use]
@@ -259,26 +267,26 @@ impl Ledger {
     }
 
     /// The events kept, oldest first.
-    pub fn events(&self) -> impl DoubleEndedIterator<Item = &Event> {
-        self.events.kept.iter()
+    pub fn events(&self) -> impl DoubleEndedIterator<Item = &LedgerEvent> {
+        self.events.entries.iter()
     }
 
     #[must_use]
-    pub fn totals(&self) -> BTreeMap<PoolId, PoolTotals> {
-        self.pools.keys().filter_map(|id| Some((*id, self.totals_of(*id)?))).collect()
+    pub fn all_pool_totals(&self) -> BTreeMap<PoolId, PoolTotals> {
+        self.pools.keys().filter_map(|id| Some((*id, self.pool_totals(*id)?))).collect()
     }
 
     /// The live and the frozen units of a node, over all pools.
     #[must_use]
-    pub fn units_of(&self, node: NodeId) -> (u64, u64) {
-        self.allotments.units_of(node)
+    pub fn live_and_frozen_units(&self, node: NodeId) -> (u64, u64) {
+        self.allocations.units_of(node)
     }
 
     /// Where the units of one pool are.
     #[must_use]
-    pub fn totals_of(&self, pool: PoolId) -> Option<PoolTotals> {
-        let Pool { terms, reserve, .. } = self.pools.get(&pool)?;
-        let lent = self.allotments.lent(pool);
+    pub fn pool_totals(&self, pool: PoolId) -> Option<PoolTotals> {
+        let Pool { spec: terms, reserve, .. } = self.pools.get(&pool)?;
+        let lent = self.allocations.pool_sums(pool);
         let (live, frozen) = (lent.live(), lent.frozen());
         Some(PoolTotals { entitled: terms.entitled, reserve: *reserve, live, frozen })
     }
@@ -286,20 +294,20 @@ impl Ledger {
     /// Whether a node holds units of the pool that are bound to no checkout.
     #[must_use]
     pub fn has_drawn(&self, node: NodeId, pool: PoolId) -> bool {
-        let mut open = self.allotments.open_of(node, pool);
-        open.any(|id| self.allotments.get(id).is_some_and(|it| !it.units.is_zero()))
+        let mut open = self.allocations.unbound_of(node, pool);
+        open.any(|id| self.allocations.get(id).is_some_and(|it| !it.units.is_zero()))
     }
 
-    fn held(&self, node: NodeId, id: AllotmentId) -> Option<Held> {
-        let allotment = self.allotments.get(id)?;
-        let is_held = allotment.node == node && allotment.state == AllotmentState::Live;
-        is_held.then_some(Held {
-            allotment: id,
-            pool: allotment.pool,
-            units: allotment.units,
-            // The allotment may still have a longer time: see `leases/autonomy.rs`.
-            autonomy_ms: self.autonomy_at(node, allotment.pool),
-            bound: allotment.bound.map(|bound| bound.checkout),
+    fn allocation_view(&self, node: NodeId, id: AllocationId) -> Option<AllocationView> {
+        let allocation = self.allocations.get(id)?;
+        let is_held = allocation.node == node && allocation.state == AllocationState::Live;
+        is_held.then_some(AllocationView {
+            allocation: id,
+            pool: allocation.pool,
+            units: allocation.units,
+            // The allocation may still have a longer time: see `leases/autonomy.rs`.
+            autonomy_ms: self.configured_autonomy_ms(node, allocation.pool),
+            bound: allocation.bound.map(|bound| bound.checkout),
         })
     }
 }

@@ -16,20 +16,20 @@ use crate::time::Moment;
 #[derive(Clone)]
 pub struct ReceiptKey {
     pub(super) id: u8,
-    pub(super) keyed: Hmac<Sha256>,
+    pub(super) prefixed_mac: Hmac<Sha256>,
 }
 
 /// All keys that may have made a cluster's valid receipts. After the removal of a node, the cluster
 /// makes a new key, so that the removed node can't make receipts. Older keys check receipts until
 /// the last one made with them has expired.
 #[derive(Clone, Debug, Default)]
-pub struct ReceiptKeys {
+pub struct ReceiptKeyring {
     /// The newest last.
-    known: Vec<Known>,
+    entries: Vec<KeyringEntry>,
 }
 
 #[derive(Clone)]
-struct Known {
+struct KeyringEntry {
     key: ReceiptKey,
     secret: [u8; 32],
     /// Receipts issued from this moment on are made with this key, or with a later one.
@@ -44,13 +44,13 @@ impl ReceiptKey {
         // The prefix is exactly one SHA-256 block. So it is hashed here, and not again for each
         // receipt.
         let mut prefix = [0; 64];
-        prefix[..PURPOSE.len()].copy_from_slice(PURPOSE);
+        prefix[..DOMAIN_SEPARATOR.len()].copy_from_slice(DOMAIN_SEPARATOR);
         prefix[64 - 16..].copy_from_slice(&cluster.0);
         keyed.update(&prefix);
-        let mut key = Self { id: 0, keyed };
+        let mut key = Self { id: 0, prefixed_mac: keyed };
         // The key's id is the first byte of a MAC over `key id`. That can't be the MAC of a
         // receipt, because a receipt begins with its version.
-        key.id = key.authenticate(b"key id").finalize().into_bytes()[0];
+        key.id = key.mac_over(b"key id").finalize().into_bytes()[0];
         key
     }
 
@@ -61,8 +61,8 @@ impl ReceiptKey {
         self.id
     }
 
-    pub(super) fn authenticate(&self, body: &[u8]) -> Hmac<Sha256> {
-        let mut mac = self.keyed.clone();
+    pub(super) fn mac_over(&self, body: &[u8]) -> Hmac<Sha256> {
+        let mut mac = self.prefixed_mac.clone();
         mac.update(body);
         mac
     }
@@ -70,7 +70,7 @@ impl ReceiptKey {
 
 /// Begins the text under each MAC, so that a MAC that is made for another purpose with the same
 /// secret is never valid here.
-const PURPOSE: &[u8; 20] = b"leasehold receipt v1";
+const DOMAIN_SEPARATOR: &[u8; 20] = b"leasehold receipt v1";
 
 impl fmt::Debug for ReceiptKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -78,13 +78,13 @@ impl fmt::Debug for ReceiptKey {
     }
 }
 
-impl ReceiptKeys {
+impl ReceiptKeyring {
     /// Replaces the keys by those of `cluster` with these `secrets`, the newest last.
     pub fn update(&mut self, cluster: ClusterId, secrets: &[[u8; 32]], now: Moment) {
-        let before = std::mem::take(&mut self.known);
-        self.known.extend(secrets.iter().map(|secret| {
+        let before = std::mem::take(&mut self.entries);
+        self.entries.extend(secrets.iter().map(|secret| {
             let known = before.iter().find(|known| known.secret == *secret);
-            known.cloned().unwrap_or_else(|| Known {
+            known.cloned().unwrap_or_else(|| KeyringEntry {
                 key: ReceiptKey::new(cluster, secret),
                 secret: *secret,
                 // Some receipts of this millisecond may already be under the previous key.
@@ -96,21 +96,22 @@ impl ReceiptKeys {
     /// The key that makes receipts; `None` before any is known.
     #[must_use]
     pub fn newest(&self) -> Option<&ReceiptKey> {
-        self.known.last().map(|known| &known.key)
+        self.entries.last().map(|known| &known.key)
     }
 
     /// The key for a receipt that was issued at this moment. If an engine repeats its request, the
-    /// desk makes the receipt again with this key, so that it is the same.
+    /// grantor makes the receipt again with this key, so that it is the same.
     #[must_use]
-    pub fn of(&self, issued: Moment) -> Option<&ReceiptKey> {
-        let known = self.known.iter().rev().find(|known| known.since <= issued);
-        known.or(self.known.first()).map(|known| &known.key)
+    pub fn key_at(&self, issued: Moment) -> Option<&ReceiptKey> {
+        let known = self.entries.iter().rev().find(|known| known.since <= issued);
+        known.or(self.entries.first()).map(|known| &known.key)
     }
 
-    /// Whether this receipt, which [`ReceiptKeys::open`] has accepted, is under the newest key.
+    /// Whether this receipt, which [`ReceiptKeyring::open`] has accepted, is under the newest key.
     #[must_use]
-    pub fn is_under_newest(&self, bytes: &[u8]) -> bool {
-        self.known.len() == 1 || self.newest().is_some_and(|key| Receipt::open(bytes, key).is_ok())
+    pub fn uses_newest_key(&self, bytes: &[u8]) -> bool {
+        self.entries.len() == 1
+            || self.newest().is_some_and(|key| Receipt::open(bytes, key).is_ok())
     }
 
     /// Reads a receipt that an engine shows, whichever of the keys it is under.
@@ -119,7 +120,7 @@ impl ReceiptKeys {
     /// If the receipt is under none of the keys: the error of [`Receipt::open`] with the newest.
     pub fn open(&self, bytes: &[u8]) -> Result<Receipt, ReceiptError> {
         let mut refusal = ReceiptError::Forged;
-        for (age, known) in self.known.iter().rev().enumerate() {
+        for (age, known) in self.entries.iter().rev().enumerate() {
             match Receipt::open(bytes, &known.key) {
                 Ok(receipt) => return Ok(receipt),
                 Err(error) if age == 0 => refusal = error,
@@ -130,7 +131,7 @@ impl ReceiptKeys {
     }
 }
 
-impl fmt::Debug for Known {
+impl fmt::Debug for KeyringEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Known").field("key", &self.key).finish_non_exhaustive()
     }
@@ -139,7 +140,7 @@ impl fmt::Debug for Known {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::id::{AllotmentId, CheckoutId, ClientId, Epoch, NodeId, PoolId};
+    use crate::id::{AllocationId, CheckoutId, ClientId, Epoch, NodeId, PoolId};
     use crate::receipt::{ReceiptLine, ReceiptLines};
     use crate::units::Units;
 
@@ -148,9 +149,9 @@ mod tests {
         let cluster = ClusterId([1; 16]);
         let secrets = [[7; 32], [8; 32], [9; 32]];
         let line =
-            ReceiptLine { pool: PoolId(1), allotment: AllotmentId(2), units: Units::from(3_u32) };
+            ReceiptLine { pool: PoolId(1), allocation: AllocationId(2), units: Units::from(3_u32) };
         let receipt = Receipt {
-            checkout: CheckoutId::of(Epoch(3), 4),
+            checkout: CheckoutId::new(Epoch(3), 4),
             node: NodeId(5),
             epoch: Epoch(3),
             issued_ms: 6,
@@ -158,7 +159,7 @@ mod tests {
             lines: ReceiptLines::new(vec![line]).unwrap(),
         };
         let keys = |secrets: &[[u8; 32]]| {
-            let mut keys = ReceiptKeys::default();
+            let mut keys = ReceiptKeyring::default();
             keys.update(cluster, secrets, Moment(5));
             keys
         };
@@ -177,16 +178,16 @@ mod tests {
     #[test]
     fn a_receipt_that_is_made_again_keeps_its_key_after_a_change_of_keys() {
         let cluster = ClusterId([1; 16]);
-        let mut keys = ReceiptKeys::default();
+        let mut keys = ReceiptKeyring::default();
         keys.update(cluster, &[[7; 32]], Moment(100));
-        let first = keys.of(Moment(0)).unwrap().id();
+        let first = keys.key_at(Moment(0)).unwrap().id();
         keys.update(cluster, &[[7; 32], [8; 32]], Moment(200));
         let second = keys.newest().unwrap().id();
         assert_ne!(first, second);
         for (issued, expected) in [(0, first), (200, first), (201, second)] {
-            assert_eq!(keys.of(Moment(issued)).unwrap().id(), expected, "{issued}");
+            assert_eq!(keys.key_at(Moment(issued)).unwrap().id(), expected, "{issued}");
         }
         keys.update(cluster, &[[8; 32]], Moment(300));
-        assert_eq!(keys.of(Moment(0)).unwrap().id(), second, "the first one is retired");
+        assert_eq!(keys.key_at(Moment(0)).unwrap().id(), second, "the first one is retired");
     }
 }

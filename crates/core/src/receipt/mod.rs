@@ -2,12 +2,12 @@
 //! enough to take the checkout over.
 //!
 //! A receipt names the checkout, the node and the epoch that granted it, the time of issue on that
-//! node's own clock, the client, and every line (pool, allotment, units). It is authenticated, not
-//! secret. A receipt does not say whether the checkout is still valid. The desk and the ledger
+//! node's own clock, the client, and every line (pool, allocation, units). It is authenticated, not
+//! secret. A receipt does not say whether the checkout is still valid. The grantor and the ledger
 //! decide that.
 //!
 //! ```text
-//! version  key id  checkout  node  epoch  issued_ms  client  1..=8 × (pool  allotment  units)  MAC
+//! version  key id  checkout  node  epoch  issued_ms  client  1..=8 × (pool  allocation  units)  MAC
 //!    1        1       16      8      8        8        8              4        8        8      16
 //! ```
 //!
@@ -20,10 +20,10 @@ mod keys;
 use hmac::Mac;
 use smallvec::SmallVec;
 
-use crate::id::{AllotmentId, CheckoutId, ClientId, Epoch, NodeId, PoolId};
+use crate::id::{AllocationId, CheckoutId, ClientId, Epoch, NodeId, PoolId};
 use crate::limits::{LINES_PER_RECEIPT_MAX, RECEIPT_BYTES_MAX};
 use crate::units::Units;
-pub use keys::{ReceiptKey, ReceiptKeys};
+pub use keys::{ReceiptKey, ReceiptKeyring};
 
 /// The content of a receipt: what a node granted. The engine may show it to any node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,24 +37,24 @@ pub struct Receipt {
     pub lines: ReceiptLines,
 }
 
-/// The lines of a receipt: 1 to [`LINES_PER_RECEIPT_MAX`], with units in each. Desks hold checkouts
+/// The lines of a receipt: 1 to [`LINES_PER_RECEIPT_MAX`], with units in each. Grantors hold checkouts
 /// only as this type, so a receipt can be written for every checkout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReceiptLines(SmallVec<[ReceiptLine; 1]>);
 
-/// Units of one pool, granted out of one allotment.
+/// Units of one pool, granted out of one allocation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReceiptLine {
     pub pool: PoolId,
-    pub allotment: AllotmentId,
+    pub allocation: AllocationId,
     pub units: Units,
 }
 
 /// Why a receipt is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReceiptError {
-    #[error("receipt of {bytes} bytes is too long: expected at most {most}, as it was granted")]
-    TooLong { bytes: usize, most: usize },
+    #[error("receipt of {bytes} bytes is too long: expected at most {max}, as it was granted")]
+    TooLong { bytes: usize, max: usize },
     #[error("receipt of {bytes} bytes is cut off or padded: send it back exactly as granted")]
     Truncated { bytes: usize },
     #[error(
@@ -69,7 +69,7 @@ pub enum ReceiptError {
     #[error("receipt was altered, or made by another cluster: request a new checkout")]
     Forged,
     #[error("receipt names no units, or units that no pool has: request a new checkout")]
-    Nonsense,
+    InvalidUnits,
 }
 
 /// The first byte of a receipt: the version of its format. When you change the format, note that a
@@ -96,13 +96,13 @@ impl ReceiptLines {
         is_good.then(|| Self(SmallVec::from_slice(&lines)))
     }
 
-    /// Like [`ReceiptLines::new`], after joining lines of the same allotment.
+    /// Like [`ReceiptLines::new`], after joining lines of the same allocation.
     #[must_use]
-    pub fn joined(lines: Vec<ReceiptLine>) -> Option<Self> {
+    pub fn coalesce(lines: Vec<ReceiptLine>) -> Option<Self> {
         let mut joined: Vec<ReceiptLine> = Vec::with_capacity(lines.len());
         for line in lines {
-            match joined.iter_mut().find(|it| it.allotment == line.allotment) {
-                // The sum always fits: no pool has more units than one allotment can hold.
+            match joined.iter_mut().find(|it| it.allocation == line.allocation) {
+                // The sum always fits: no pool has more units than one allocation can hold.
                 Some(same) => same.units = same.units.checked_add(line.units).unwrap_or(same.units),
                 None => joined.push(line),
             }
@@ -133,10 +133,10 @@ impl Receipt {
         bytes.extend_from_slice(&self.client.0.to_be_bytes());
         for line in self.lines.iter() {
             bytes.extend_from_slice(&line.pool.0.to_be_bytes());
-            bytes.extend_from_slice(&line.allotment.0.to_be_bytes());
+            bytes.extend_from_slice(&line.allocation.0.to_be_bytes());
             bytes.extend_from_slice(&line.units.get().to_be_bytes());
         }
-        let mac = key.authenticate(&bytes).finalize().into_bytes();
+        let mac = key.mac_over(&bytes).finalize().into_bytes();
         bytes.extend_from_slice(&mac[..MAC_BYTES]);
         bytes
     }
@@ -148,7 +148,7 @@ impl Receipt {
     /// compared in constant time, and before any field is used.
     pub fn open(bytes: &[u8], key: &ReceiptKey) -> Result<Self, ReceiptError> {
         if bytes.len() > RECEIPT_BYTES_MAX {
-            return Err(ReceiptError::TooLong { bytes: bytes.len(), most: RECEIPT_BYTES_MAX });
+            return Err(ReceiptError::TooLong { bytes: bytes.len(), max: RECEIPT_BYTES_MAX });
         }
         let truncated = ReceiptError::Truncated { bytes: bytes.len() };
         // The version comes first: another version may have other lengths.
@@ -161,8 +161,8 @@ impl Receipt {
         if body[1] != key.id {
             return Err(ReceiptError::UnknownKey { found: body[1], expected: key.id });
         }
-        key.authenticate(body).verify_truncated_left(mac).map_err(|_| ReceiptError::Forged)?;
-        read(&body[2..], line_count).ok_or(ReceiptError::Nonsense)
+        key.mac_over(body).verify_truncated_left(mac).map_err(|_| ReceiptError::Forged)?;
+        parse_body(&body[2..], line_count).ok_or(ReceiptError::InvalidUnits)
     }
 }
 
@@ -174,25 +174,25 @@ fn line_count(bytes: usize) -> Option<usize> {
     fits.then_some(count)
 }
 
-fn read(mut rest: &[u8], line_count: usize) -> Option<Receipt> {
-    let checkout = CheckoutId(take(&mut rest)?);
-    let node = NodeId(u64::from_be_bytes(take(&mut rest)?));
-    let epoch = Epoch(u64::from_be_bytes(take(&mut rest)?));
-    let issued_ms = u64::from_be_bytes(take(&mut rest)?);
-    let client = ClientId(u64::from_be_bytes(take(&mut rest)?));
+fn parse_body(mut rest: &[u8], line_count: usize) -> Option<Receipt> {
+    let checkout = CheckoutId(take_array(&mut rest)?);
+    let node = NodeId(u64::from_be_bytes(take_array(&mut rest)?));
+    let epoch = Epoch(u64::from_be_bytes(take_array(&mut rest)?));
+    let issued_ms = u64::from_be_bytes(take_array(&mut rest)?);
+    let client = ClientId(u64::from_be_bytes(take_array(&mut rest)?));
     let mut lines = Vec::with_capacity(line_count);
     for _ in 0..line_count {
         lines.push(ReceiptLine {
-            pool: PoolId(u32::from_be_bytes(take(&mut rest)?)),
-            allotment: AllotmentId(u64::from_be_bytes(take(&mut rest)?)),
-            units: Units::new(u64::from_be_bytes(take(&mut rest)?)).ok()?,
+            pool: PoolId(u32::from_be_bytes(take_array(&mut rest)?)),
+            allocation: AllocationId(u64::from_be_bytes(take_array(&mut rest)?)),
+            units: Units::new(u64::from_be_bytes(take_array(&mut rest)?)).ok()?,
         });
     }
     let lines = ReceiptLines::new(lines)?;
     Some(Receipt { checkout, node, epoch, issued_ms, client, lines })
 }
 
-fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
+fn take_array<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
     let (chunk, tail) = rest.split_first_chunk::<N>()?;
     *rest = tail;
     Some(*chunk)
@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn the_bytes_of_a_receipt_never_change() {
-        let sealed = example(2).seal(&key());
+        let sealed = example_receipt(2).seal(&key());
         assert_eq!(
             hex(&sealed),
             concat!(
@@ -223,20 +223,20 @@ mod tests {
                 "582732bae92650ddabeda7d28e72769a",
             )
         );
-        assert_eq!(Receipt::open(&sealed, &key()), Ok(example(2)));
+        assert_eq!(Receipt::open(&sealed, &key()), Ok(example_receipt(2)));
     }
 
     #[test]
     fn the_longest_receipt_is_not_longer_than_promised() {
-        let sealed = example(LINES_PER_RECEIPT_MAX).seal(&key());
+        let sealed = example_receipt(LINES_PER_RECEIPT_MAX).seal(&key());
         assert_eq!(sealed.len(), 226);
         assert!(sealed.len() <= RECEIPT_BYTES_MAX);
-        assert_eq!(Receipt::open(&sealed, &key()), Ok(example(LINES_PER_RECEIPT_MAX)));
+        assert_eq!(Receipt::open(&sealed, &key()), Ok(example_receipt(LINES_PER_RECEIPT_MAX)));
     }
 
     #[test]
     fn each_refusal_says_what_is_wrong() {
-        let good = example(1).seal(&key());
+        let good = example_receipt(1).seal(&key());
         let altered = |at: usize| {
             let mut bytes = good.clone();
             bytes[at] ^= 1;
@@ -250,7 +250,7 @@ mod tests {
             ("a byte more", [&good[..], &[0]].concat(), ReceiptError::Truncated { bytes: 87 }),
             ("no line", good[..66].to_vec(), ReceiptError::Truncated { bytes: 66 }),
             ("nine lines", [&good[..], &[0; 160]].concat(), ReceiptError::Truncated { bytes: 246 }),
-            ("far too long", vec![VERSION; 257], ReceiptError::TooLong { bytes: 257, most: 256 }),
+            ("far too long", vec![VERSION; 257], ReceiptError::TooLong { bytes: 257, max: 256 }),
             ("version", altered(0), ReceiptError::UnknownVersion { version: 3 }),
             ("key", altered(1), ReceiptError::UnknownKey { found: id ^ 1, expected: id }),
             ("units", altered(69), ReceiptError::Forged),
@@ -262,7 +262,7 @@ mod tests {
 
     #[test]
     fn a_receipt_of_another_cluster_or_secret_is_refused() {
-        let sealed = example(1).seal(&key());
+        let sealed = example_receipt(1).seal(&key());
         for other in
             [ReceiptKey::new(ClusterId([2; 16]), &[7; 32]), ReceiptKey::new(CLUSTER, &[8; 32])]
         {
@@ -281,20 +281,20 @@ mod tests {
     /// units overflowed.
     #[test]
     fn an_authentic_receipt_with_an_impossible_number_of_units_is_refused() {
-        let sealed = example(1).seal(&key());
+        let sealed = example_receipt(1).seal(&key());
         for units in [0, Units::MAX.get() + 1, u64::MAX] {
             let mut body = sealed[..sealed.len() - MAC_BYTES].to_vec();
             let at = body.len() - 8;
             body[at..].copy_from_slice(&units.to_be_bytes());
-            let mac = key().authenticate(&body).finalize().into_bytes();
+            let mac = key().mac_over(&body).finalize().into_bytes();
             body.extend_from_slice(&mac[..MAC_BYTES]);
-            assert_eq!(Receipt::open(&body, &key()), Err(ReceiptError::Nonsense), "{units}");
+            assert_eq!(Receipt::open(&body, &key()), Err(ReceiptError::InvalidUnits), "{units}");
         }
     }
 
     #[test]
     fn lines_that_fit_no_receipt_are_none() {
-        let line = example(1).lines[0];
+        let line = example_receipt(1).lines[0];
         assert!(ReceiptLines::new(vec![line; LINES_PER_RECEIPT_MAX]).is_some());
         let without_units = ReceiptLine { units: Units::ZERO, ..line };
         for bad in [vec![], vec![line; LINES_PER_RECEIPT_MAX + 1], vec![line, without_units]] {
@@ -309,13 +309,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_receipt_is_read_back_from_its_bytes(receipt in receipts()) {
+        fn a_receipt_is_read_back_from_its_bytes(receipt in any_receipt()) {
             prop_assert_eq!(Receipt::open(&receipt.seal(&key()), &key()), Ok(receipt));
         }
 
         #[test]
         fn any_changed_byte_is_refused(
-            receipt in receipts(),
+            receipt in any_receipt(),
             at in any::<prop::sample::Index>(),
             flip in 1..=u8::MAX,
         ) {
@@ -340,15 +340,15 @@ mod tests {
         ReceiptKey::new(CLUSTER, &[7; 32])
     }
 
-    fn example(lines: usize) -> Receipt {
+    fn example_receipt(lines: usize) -> Receipt {
         let line = |number: u32| ReceiptLine {
             pool: PoolId(number),
-            allotment: AllotmentId(0x1000 + u64::from(number)),
+            allocation: AllocationId(0x1000 + u64::from(number)),
             units: Units::from(1 + number),
         };
         let lines = (0..u32::try_from(lines).unwrap()).map(line).collect();
         Receipt {
-            checkout: CheckoutId::of(Epoch(3), 99),
+            checkout: CheckoutId::new(Epoch(3), 99),
             node: NodeId(2),
             epoch: Epoch(3),
             issued_ms: 123_456,
@@ -357,11 +357,11 @@ mod tests {
         }
     }
 
-    fn receipts() -> impl Strategy<Value = Receipt> {
+    fn any_receipt() -> impl Strategy<Value = Receipt> {
         let line =
-            (any::<u32>(), any::<u64>(), 1..=u32::MAX).prop_map(|(pool, allotment, units)| {
+            (any::<u32>(), any::<u64>(), 1..=u32::MAX).prop_map(|(pool, allocation, units)| {
                 let units = Units::from(units);
-                ReceiptLine { pool: PoolId(pool), allotment: AllotmentId(allotment), units }
+                ReceiptLine { pool: PoolId(pool), allocation: AllocationId(allocation), units }
             });
         let header = any::<([u8; 16], u64, u64, u64, u64)>();
         (header, vec(line, 1..=LINES_PER_RECEIPT_MAX)).prop_map(

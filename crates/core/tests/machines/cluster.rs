@@ -1,91 +1,92 @@
-//! A whole cluster in one thread: desks, a steward and a ledger. It measures the CPU time that each
+//! A whole cluster in one thread: grantors, an allocator and a ledger. It measures the CPU time that each
 //! of them takes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use leasehold_core::desk::message::{
-    Answer, Asked, CheckoutItem, Effect as DeskEffect, FeatureUnits, Question, Reply, Ticket, Usage,
-};
-use leasehold_core::desk::{Desk, DeskConfig};
+use leasehold_core::allocator::Allocator;
+use leasehold_core::allocator::message::{AllocatorEffect, HeartbeatRequest, OpenLeaseRequest};
 use leasehold_core::entitlement::{
     Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
 };
+use leasehold_core::grantor::message::{
+    CheckoutItem, EngineUsage, FeatureUnits, GrantorEffect, GrantorResponse, PeerRequest,
+    PeerRequestKey, PeerResponse, ResponseTicket,
+};
+use leasehold_core::grantor::{Grantor, GrantorConfig};
 use leasehold_core::id::{CheckoutId, ClientId, ClusterId, NodeId, PoolId, ProcessId, RequestId};
-use leasehold_core::ledger::command::{Action, Command, Founding, Outcome};
-use leasehold_core::ledger::{Levels, Replica};
-use leasehold_core::steward::Steward;
-use leasehold_core::steward::message::{BeatRequest, Effect as StewardEffect, OpenRequest};
+use leasehold_core::ledger::command::{AllocationAction, BootstrapConfig, Command, CommandOutcome};
+use leasehold_core::ledger::{Replica, SupportedLevels};
 use leasehold_core::time::{Moment, Now, Timings};
 use rustix::time::{ClockId, clock_gettime};
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 const TICK_MS: u64 = 50;
 /// How long a node waits for the answer of another node.
-const PEER_CALL_MS: u64 = 700;
+const PEER_TIMEOUT_MS: u64 = 700;
 /// How many renewals an engine sends in one request.
-pub(crate) const BATCH: usize = 512;
+pub(crate) const RENEWAL_BATCH_SIZE: usize = 512;
 
 /// Messages between these nodes arrive at once, and commits take no time.
-pub(crate) struct Cluster {
+pub(crate) struct MeasuredCluster {
     now_ms: u64,
     features: usize,
     units: u64,
     serial: u64,
     pub(crate) replica: Replica,
-    steward: Steward,
-    pub(crate) desks: BTreeMap<NodeId, Desk>,
+    allocator: Allocator,
+    pub(crate) grantors: BTreeMap<NodeId, Grantor>,
     /// Nodes that don't answer other nodes, as if their machine were off. A node that asks one of
     /// them waits until its deadline.
-    pub(crate) mute: BTreeSet<NodeId>,
+    pub(crate) unresponsive: BTreeSet<NodeId>,
     /// Requests to such nodes to hand over a checkout: when the asking node gives up, that node,
     /// and the checkout.
-    unanswered: VecDeque<(u64, NodeId, CheckoutId)>,
-    asked: BTreeMap<Ticket, (NodeId, Asked)>,
-    last_ticket: Ticket,
-    pub(crate) answers: BTreeMap<Ticket, Answer>,
-    /// CPU time of each node's desk, and of ledger and steward together.
-    pub(crate) desk_cost: BTreeMap<NodeId, Duration>,
+    pending_timeouts: VecDeque<(u64, NodeId, CheckoutId)>,
+    in_flight: BTreeMap<ResponseTicket, (NodeId, PeerRequestKey)>,
+    last_ticket: ResponseTicket,
+    pub(crate) answers: BTreeMap<ResponseTicket, GrantorResponse>,
+    /// CPU time of each node's grantor, and of ledger and allocator together.
+    pub(crate) grantor_cost: BTreeMap<NodeId, Duration>,
     pub(crate) ledger_cost: Duration,
-    pub(crate) largest_operation: usize,
+    pub(crate) max_operation_actions: usize,
     /// How often a node was asked to hand over a checkout, and the ledger to reclaim one.
     pub(crate) hand_overs: usize,
     pub(crate) reclaims: usize,
     /// Units that nodes have returned since a test last read this.
-    pub(crate) returned: Vec<(PoolId, u64)>,
+    pub(crate) returned_units: Vec<(PoolId, u64)>,
 }
 
-pub(crate) fn cpu() -> Duration {
+pub(crate) fn thread_cpu_time() -> Duration {
     let now = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap())
 }
 
 /// Work that is due now must not wait for the next tick.
-fn tick_if_due(desk: &mut Desk, now: Now) {
-    if desk.next_wake() <= now.steady {
-        desk.on_tick(now);
+fn tick_if_due(grantor: &mut Grantor, now: Now) {
+    if grantor.next_wake() <= now.steady {
+        grantor.on_tick(now);
     }
 }
 
-impl Cluster {
+impl MeasuredCluster {
     /// Makes a cluster with the nodes 1 to `nodes`. It has `units` units of each feature.
     pub(crate) fn new(nodes: u64, features: usize, units: u64) -> Self {
         let key = SigningKey::from_bytes(&[3; 32]);
-        let founding = Founding {
+        let founding = BootstrapConfig {
             cluster: CLUSTER,
             timings: Timings::default(),
             receipt_key: [1; 32],
             trusted_keys: vec![key.verifying_key().to_bytes()],
-            level: Levels::OURS.highest,
+            level: SupportedLevels::THIS_BUILD.highest,
             contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
         };
-        let mut commands = vec![Command::Found(founding)];
+        let mut commands = vec![Command::Bootstrap(founding)];
         commands.extend((1..=nodes).map(|node| Command::Admit {
             node: NodeId(node),
             site: "east".parse().unwrap(),
             name: format!("node-{node}").parse().unwrap(),
         }));
-        commands.push(entitle(1, "set", features, units));
+        commands.push(install_command(1, "set", features, units));
         let now_ms = 1_000;
         let mut replica = Replica::default();
         replica.apply(Moment(now_ms), &commands);
@@ -95,27 +96,30 @@ impl Cluster {
             units,
             serial: 1,
             replica,
-            steward: Steward::new(now(now_ms)),
-            desks: BTreeMap::new(),
-            mute: BTreeSet::new(),
-            unanswered: VecDeque::new(),
-            asked: BTreeMap::new(),
+            allocator: Allocator::new(now(now_ms)),
+            grantors: BTreeMap::new(),
+            unresponsive: BTreeSet::new(),
+            pending_timeouts: VecDeque::new(),
+            in_flight: BTreeMap::new(),
             last_ticket: 1 << 40,
             answers: BTreeMap::new(),
-            desk_cost: BTreeMap::new(),
+            grantor_cost: BTreeMap::new(),
             ledger_cost: Duration::ZERO,
-            largest_operation: 0,
+            max_operation_actions: 0,
             hand_overs: 0,
             reclaims: 0,
-            returned: Vec::new(),
+            returned_units: Vec::new(),
         };
         for node in (1..=nodes).map(NodeId) {
-            let mut desk =
-                Desk::new(DeskConfig { node, site: "east".parse().unwrap(), units_max: None });
-            desk.on_catalog(now(now_ms), cluster.replica.ledger.catalog());
-            cluster.desks.insert(node, desk);
+            let mut grantor = Grantor::new(GrantorConfig {
+                node,
+                site: "east".parse().unwrap(),
+                max_units_per_client: None,
+            });
+            grantor.on_catalog(now(now_ms), cluster.replica.ledger.catalog());
+            cluster.grantors.insert(node, grantor);
         }
-        cluster.pass(1_000);
+        cluster.advance(1_000);
         cluster
     }
 
@@ -123,35 +127,37 @@ impl Cluster {
         now(self.now_ms)
     }
 
-    pub(crate) fn pass(&mut self, ms: u64) {
+    pub(crate) fn advance(&mut self, ms: u64) {
         let until = self.now_ms + ms;
         while self.now_ms < until {
             self.now_ms += TICK_MS;
-            self.give_up_asking();
-            for node in self.desks.keys().copied().collect::<Vec<_>>() {
-                self.at_desk(node, |desk, now| {
-                    if desk.next_wake() <= now.steady {
-                        desk.on_tick(now);
+            self.time_out_hand_overs();
+            for node in self.grantors.keys().copied().collect::<Vec<_>>() {
+                self.with_grantor(node, |grantor, now| {
+                    if grantor.next_wake() <= now.steady {
+                        grantor.on_tick(now);
                     }
                 });
             }
-            self.at_steward(|steward, now, replica| {
-                if steward.next_wake() <= now.steady {
-                    steward.on_tick(now, replica);
+            self.with_allocator(|allocator, now, replica| {
+                if allocator.next_wake() <= now.steady {
+                    allocator.on_tick(now, replica);
                 }
             });
-            self.settle();
+            self.run_until_idle();
         }
     }
 
-    fn give_up_asking(&mut self) {
-        while let Some((at, node, checkout)) = self.unanswered.front().copied()
+    fn time_out_hand_overs(&mut self) {
+        while let Some((at, node, checkout)) = self.pending_timeouts.front().copied()
             && at <= self.now_ms
         {
-            self.unanswered.pop_front();
-            if self.desks.contains_key(&node) {
-                let asked = Asked::HandOver(checkout);
-                self.at_desk(node, |desk, now| desk.on_reply(now, asked, Reply::Unknown));
+            self.pending_timeouts.pop_front();
+            if self.grantors.contains_key(&node) {
+                let asked = PeerRequestKey::HandOver(checkout);
+                self.with_grantor(node, |grantor, now| {
+                    grantor.on_peer_response(now, asked, PeerResponse::NoResponse)
+                });
             }
         }
     }
@@ -159,57 +165,61 @@ impl Cluster {
     /// Installs an entitlement with other names for the same sets. The old pools are left without
     /// entitled units, although their units are still in use.
     pub(crate) fn rename_sets(&mut self) {
-        self.entitle_anew("other");
+        self.reinstall_entitlement("other");
     }
 
-    pub(crate) fn name_sets_as_before(&mut self) {
-        self.entitle_anew("set");
+    pub(crate) fn restore_set_names(&mut self) {
+        self.reinstall_entitlement("set");
     }
 
-    fn entitle_anew(&mut self, name: &str) {
+    fn reinstall_entitlement(&mut self, name: &str) {
         self.serial += 1;
-        let command = entitle(self.serial, name, self.features, self.units);
+        let command = install_command(self.serial, name, self.features, self.units);
         let outcomes = self.replica.apply(Moment(self.now_ms), &[command]);
-        assert!(matches!(outcomes[..], [Outcome::Installed { .. }]), "{outcomes:?}");
+        assert!(matches!(outcomes[..], [CommandOutcome::Installed { .. }]), "{outcomes:?}");
         let catalog = self.replica.ledger.catalog();
-        for node in self.desks.keys().copied().collect::<Vec<_>>() {
-            self.at_desk(node, |desk, now| desk.on_catalog(now, catalog.clone()));
+        for node in self.grantors.keys().copied().collect::<Vec<_>>() {
+            self.with_grantor(node, |grantor, now| grantor.on_catalog(now, catalog.clone()));
         }
-        self.settle();
+        self.run_until_idle();
     }
 
-    pub(crate) fn at_desk<R>(&mut self, node: NodeId, work: impl FnOnce(&mut Desk, Now) -> R) -> R {
+    pub(crate) fn with_grantor<R>(
+        &mut self,
+        node: NodeId,
+        work: impl FnOnce(&mut Grantor, Now) -> R,
+    ) -> R {
         let now = self.now();
-        let desk = self.desks.get_mut(&node).unwrap();
-        let began = cpu();
-        let result = work(desk, now);
-        tick_if_due(desk, now);
-        *self.desk_cost.entry(node).or_default() += cpu() - began;
+        let grantor = self.grantors.get_mut(&node).unwrap();
+        let began = thread_cpu_time();
+        let result = work(grantor, now);
+        tick_if_due(grantor, now);
+        *self.grantor_cost.entry(node).or_default() += thread_cpu_time() - began;
         result
     }
 
-    fn at_steward(&mut self, work: impl FnOnce(&mut Steward, Now, &mut Replica)) {
+    fn with_allocator(&mut self, work: impl FnOnce(&mut Allocator, Now, &mut Replica)) {
         let now = self.now();
-        let began = cpu();
-        work(&mut self.steward, now, &mut self.replica);
-        self.ledger_cost += cpu() - began;
+        let began = thread_cpu_time();
+        work(&mut self.allocator, now, &mut self.replica);
+        self.ledger_cost += thread_cpu_time() - began;
     }
 
     /// Performs all effects, until no machine has another one.
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         loop {
             let mut is_idle = true;
-            for node in self.desks.keys().copied().collect::<Vec<_>>() {
-                for effect in self.at_desk(node, |desk, _| desk.take_effects()) {
+            for node in self.grantors.keys().copied().collect::<Vec<_>>() {
+                for effect in self.with_grantor(node, |grantor, _| grantor.take_effects()) {
                     is_idle = false;
-                    self.perform(node, effect);
+                    self.perform_grantor_effect(node, effect);
                 }
             }
             let mut effects = VecDeque::new();
-            self.at_steward(|steward, _, _| effects = steward.take_effects());
+            self.with_allocator(|allocator, _, _| effects = allocator.take_effects());
             for effect in effects {
                 is_idle = false;
-                self.perform_for_steward(effect);
+                self.perform_allocator_effect(effect);
             }
             if is_idle {
                 return;
@@ -217,115 +227,142 @@ impl Cluster {
         }
     }
 
-    fn perform(&mut self, node: NodeId, effect: DeskEffect) {
+    fn perform_grantor_effect(&mut self, node: NodeId, effect: GrantorEffect) {
         match effect {
-            DeskEffect::Answer { ticket, answer } => {
-                if self.asked.contains_key(&ticket) {
-                    self.reply(ticket, Reply::of_desk(&answer));
+            GrantorEffect::Answer { ticket, answer } => {
+                if self.in_flight.contains_key(&ticket) {
+                    self.deliver_response(ticket, PeerResponse::from_grantor_response(&answer));
                 } else {
                     self.answers.insert(ticket, answer);
                 }
             }
-            DeskEffect::Ask(question) => self.ask_others(node, question),
+            GrantorEffect::SendRequest(question) => self.send_peer_request(node, question),
         }
     }
 
-    fn ask_others(&mut self, node: NodeId, question: Question) {
+    fn send_peer_request(&mut self, node: NodeId, question: PeerRequest) {
         self.last_ticket += 1;
-        let (ticket, asked) = (self.last_ticket, question.asked());
-        self.asked.insert(ticket, (node, asked));
+        let (ticket, asked) = (self.last_ticket, question.key());
+        self.in_flight.insert(ticket, (node, asked));
         match question {
-            Question::Open { after } => {
+            PeerRequest::OpenLease { after } => {
                 let process = ProcessId(u128::from(node.0).to_be_bytes());
-                let request = OpenRequest { node, process, after, gone: Vec::new() };
-                self.at_steward(|it, now, replica| it.handle_open(now, replica, request, ticket));
-            }
-            Question::Beat { epoch, seq, heard, since, report } => {
-                let applied = Some(self.replica.ledger.checkpoint());
                 let request =
-                    BeatRequest { node, epoch, seq, heard, since, applied, report: *report };
-                self.at_steward(|it, now, replica| it.handle_beat(now, replica, request, ticket));
+                    OpenLeaseRequest { node, process, after, ended_processes: Vec::new() };
+                self.with_allocator(|it, now, replica| {
+                    it.handle_open(now, replica, request, ticket)
+                });
             }
-            Question::Operate(operation) => {
-                self.largest_operation = self.largest_operation.max(operation.actions.len());
-                let is_reclaim = |it: &&Action| matches!(it, Action::Reclaim { .. });
+            PeerRequest::Heartbeat { epoch, seq, last_answered_seq: heard, since, report } => {
+                let applied = Some(self.replica.ledger.checkpoint());
+                let request = HeartbeatRequest {
+                    node,
+                    epoch,
+                    seq,
+                    last_answered_seq: heard,
+                    since,
+                    applied,
+                    report: *report,
+                };
+                self.with_allocator(|it, now, replica| {
+                    it.handle_heartbeat(now, replica, request, ticket)
+                });
+            }
+            PeerRequest::Operate(operation) => {
+                self.max_operation_actions =
+                    self.max_operation_actions.max(operation.actions.len());
+                let is_reclaim =
+                    |it: &&AllocationAction| matches!(it, AllocationAction::Reclaim { .. });
                 self.reclaims += operation.actions.iter().filter(is_reclaim).count();
                 for action in &operation.actions {
-                    if let Action::Return { allotment, units } = action {
-                        let pool = self.replica.ledger.allotment(*allotment).unwrap().pool;
-                        self.returned.push((pool, units.get()));
+                    if let AllocationAction::Return { allocation, units } = action {
+                        let pool = self.replica.ledger.allocation(*allocation).unwrap().pool;
+                        self.returned_units.push((pool, units.get()));
                     }
                 }
-                self.at_steward(|it, _, replica| {
+                self.with_allocator(|it, _, replica| {
                     it.handle_operate(replica, node, operation, ticket);
                 });
             }
-            Question::HandOver { from, checkout, receipt } => {
+            PeerRequest::HandOver { from, checkout, receipt } => {
                 self.hand_overs += 1;
-                if self.mute.contains(&from) || !self.desks.contains_key(&from) {
-                    let give_up_at = self.now_ms + PEER_CALL_MS;
-                    self.unanswered.push_back((give_up_at, node, checkout));
+                if self.unresponsive.contains(&from) || !self.grantors.contains_key(&from) {
+                    let give_up_at = self.now_ms + PEER_TIMEOUT_MS;
+                    self.pending_timeouts.push_back((give_up_at, node, checkout));
                     return;
                 }
-                self.at_desk(from, |desk, now| desk.handle_hand_over(now, &receipt, node, ticket));
-            }
-            Question::PassCheckin { to, receipt, .. } => {
-                if !self.mute.contains(&to) && self.desks.contains_key(&to) {
-                    self.at_desk(to, |desk, now| desk.handle_passed_checkin(now, &receipt, ticket));
-                }
-            }
-        }
-    }
-
-    fn reply(&mut self, ticket: Ticket, reply: Reply) {
-        let Some((node, asked)) = self.asked.remove(&ticket) else { return };
-        if self.desks.contains_key(&node) {
-            self.at_desk(node, |desk, now| desk.on_reply(now, asked, reply));
-        }
-    }
-
-    fn perform_for_steward(&mut self, effect: StewardEffect) {
-        match effect {
-            StewardEffect::Propose { token, commands } => {
-                self.at_steward(|steward, now, replica| {
-                    let outcomes = replica.apply(now.steady, &commands);
-                    steward.on_proposed(now, replica, token, Some(&outcomes));
+                self.with_grantor(from, |grantor, now| {
+                    grantor.handle_hand_over(now, &receipt, node, ticket)
                 });
-                for node in self.desks.keys().copied().collect::<Vec<_>>() {
-                    let covered = self.desks[&node].covered_version();
-                    let view = self.replica.ledger.view_since(node, covered);
-                    self.at_desk(node, |desk, now| desk.on_view(now, &view));
+            }
+            PeerRequest::ForwardCheckin { to, receipt, .. } => {
+                if !self.unresponsive.contains(&to) && self.grantors.contains_key(&to) {
+                    self.with_grantor(to, |grantor, now| {
+                        grantor.handle_forwarded_checkin(now, &receipt, ticket)
+                    });
                 }
             }
-            StewardEffect::Recall { node, recalls } => {
-                let returning = self
-                    .desks
-                    .contains_key(&node)
-                    .then(|| self.at_desk(node, |desk, now| desk.handle_recall(now, &recalls)));
-                let ids: Vec<_> = recalls.iter().map(|recall| recall.pool).collect();
-                self.at_steward(|it, _, _| it.on_recalled(node, &ids, returning.as_deref()));
+        }
+    }
+
+    fn deliver_response(&mut self, ticket: ResponseTicket, reply: PeerResponse) {
+        let Some((node, asked)) = self.in_flight.remove(&ticket) else { return };
+        if self.grantors.contains_key(&node) {
+            self.with_grantor(node, |grantor, now| grantor.on_peer_response(now, asked, reply));
+        }
+    }
+
+    fn perform_allocator_effect(&mut self, effect: AllocatorEffect) {
+        match effect {
+            AllocatorEffect::Propose { token, commands } => {
+                self.with_allocator(|allocator, now, replica| {
+                    let outcomes = replica.apply(now.steady, &commands);
+                    allocator.on_proposed(now, replica, token, Some(&outcomes));
+                });
+                for node in self.grantors.keys().copied().collect::<Vec<_>>() {
+                    let covered = self.grantors[&node].synced_version();
+                    let view = self.replica.ledger.view_since(node, covered);
+                    self.with_grantor(node, |grantor, now| grantor.on_view(now, &view));
+                }
             }
-            StewardEffect::Reply { ticket, reply } => self.reply(ticket, reply),
+            AllocatorEffect::Recall { node, recalls } => {
+                let returning = self.grantors.contains_key(&node).then(|| {
+                    self.with_grantor(node, |grantor, now| grantor.handle_recall(now, &recalls))
+                });
+                let ids: Vec<_> = recalls.iter().map(|recall| recall.pool).collect();
+                self.with_allocator(|it, _, _| {
+                    it.on_recall_response(node, &ids, returning.as_deref())
+                });
+            }
+            AllocatorEffect::Respond { ticket, response: reply } => {
+                self.deliver_response(ticket, reply)
+            }
         }
     }
 
     /// Checks out `count` times at `node`: one unit of each of these features. Returns the
     /// receipts.
-    pub(crate) fn lend(&mut self, node: u64, count: usize, features: &[usize]) -> Vec<Vec<u8>> {
+    pub(crate) fn check_out(
+        &mut self,
+        node: u64,
+        count: usize,
+        features: &[usize],
+    ) -> Vec<Vec<u8>> {
         let mut receipts = Vec::with_capacity(count);
         while receipts.len() < count {
-            let batch = BATCH.min(count - receipts.len());
-            let tickets: Vec<Ticket> = (0..batch).map(|_| self.ask(node, features)).collect();
+            let batch = RENEWAL_BATCH_SIZE.min(count - receipts.len());
+            let tickets: Vec<ResponseTicket> =
+                (0..batch).map(|_| self.request_checkout(node, features)).collect();
             for _ in 0..20 {
-                self.settle();
+                self.run_until_idle();
                 if tickets.iter().all(|ticket| self.answers.contains_key(ticket)) {
                     break;
                 }
-                self.pass(TICK_MS);
+                self.advance(TICK_MS);
             }
             for ticket in tickets {
                 match self.answers.remove(&ticket) {
-                    Some(Answer::Granted { receipt, .. }) => receipts.push(receipt),
+                    Some(GrantorResponse::Granted { receipt, .. }) => receipts.push(receipt),
                     other => panic!("{other:?}"),
                 }
             }
@@ -333,10 +370,10 @@ impl Cluster {
         receipts
     }
 
-    fn ask(&mut self, node: u64, features: &[usize]) -> Ticket {
+    fn request_checkout(&mut self, node: u64, features: &[usize]) -> ResponseTicket {
         self.last_ticket += 1;
         let ticket = self.last_ticket;
-        let line = |feature: &usize| FeatureUnits { feature: name(*feature), units: 1 };
+        let line = |feature: &usize| FeatureUnits { feature: feature_id(*feature), units: 1 };
         let item = CheckoutItem {
             request: RequestId(u128::from(ticket).to_be_bytes()),
             client: ClientId(1),
@@ -344,28 +381,35 @@ impl Cluster {
             wait_ms: 5_000,
             engine_build: None,
         };
-        self.at_desk(NodeId(node), |desk, now| desk.handle_checkout(now, item, ticket));
+        self.with_grantor(NodeId(node), |grantor, now| grantor.handle_checkout(now, item, ticket));
         ticket
     }
 
     /// Renews the receipts at `node`, and returns how many of them were renewed.
     pub(crate) fn renew(&mut self, node: u64, receipts: &[Vec<u8>]) -> usize {
         let mut renewed = 0;
-        for batch in receipts.chunks(BATCH) {
+        for batch in receipts.chunks(RENEWAL_BATCH_SIZE) {
             let first = self.last_ticket + 1;
             self.last_ticket += batch.len() as u64;
             // One measurement for the batch: on some machines, reading the clock takes longer than a
             // renewal.
-            self.at_desk(NodeId(node), |desk, now| {
+            self.with_grantor(NodeId(node), |grantor, now| {
                 for (ticket, receipt) in (first..).zip(batch) {
-                    desk.handle_renew(now, ClientId::ANYONE, receipt, 1, &Usage::default(), ticket);
-                    tick_if_due(desk, now);
+                    grantor.handle_renew(
+                        now,
+                        ClientId::ANYONE,
+                        receipt,
+                        1,
+                        &EngineUsage::default(),
+                        ticket,
+                    );
+                    tick_if_due(grantor, now);
                 }
             });
-            self.settle();
+            self.run_until_idle();
             for ticket in (first..).take(batch.len()) {
                 let answer = self.answers.remove(&ticket);
-                renewed += usize::from(matches!(answer, Some(Answer::Renewed { .. })));
+                renewed += usize::from(matches!(answer, Some(GrantorResponse::Renewed { .. })));
             }
         }
         renewed
@@ -378,50 +422,54 @@ impl Cluster {
         let began = self.now_ms;
         let spread = |index: usize| began + (10_000 * index / receipts.len()) as u64;
         let mut calls: Vec<MovingCall> = (0..receipts.len())
-            .map(|index| MovingCall { index, tries: index, stage: Stage::AsksAt(spread(index)) })
+            .map(|index| MovingCall {
+                index,
+                attempts: index,
+                stage: RenewalStage::SendAt(spread(index)),
+            })
             .collect();
         while !calls.is_empty() && self.now_ms < began + ms {
-            calls.retain_mut(|call| !self.read_renewal(call, nodes.len()));
-            for batch in calls.chunks_mut(BATCH) {
+            calls.retain_mut(|call| !self.poll_renewal(call, nodes.len()));
+            for batch in calls.chunks_mut(RENEWAL_BATCH_SIZE) {
                 for call in batch {
-                    if let Stage::AsksAt(at) = call.stage
+                    if let RenewalStage::SendAt(at) = call.stage
                         && at <= self.now_ms
                     {
                         self.last_ticket += 1;
                         let (ticket, receipt) = (self.last_ticket, &receipts[call.index]);
-                        let node = NodeId(nodes[call.tries % nodes.len()]);
-                        call.tries += 1;
-                        call.stage = Stage::Asked(ticket);
-                        self.at_desk(node, |desk, now| {
-                            desk.handle_renew(
+                        let node = NodeId(nodes[call.attempts % nodes.len()]);
+                        call.attempts += 1;
+                        call.stage = RenewalStage::InFlight(ticket);
+                        self.with_grantor(node, |grantor, now| {
+                            grantor.handle_renew(
                                 now,
                                 ClientId::ANYONE,
                                 receipt,
                                 10_000,
-                                &Usage::default(),
+                                &EngineUsage::default(),
                                 ticket,
                             );
                         });
                     }
                 }
-                self.settle();
+                self.run_until_idle();
             }
-            self.pass(TICK_MS);
+            self.advance(TICK_MS);
         }
         calls.len()
     }
 
     /// Reads the answer to a renewal, if there is one. After a denial, the engine asks the next
     /// node at once. When all nodes have denied, it waits for as long as the last one asked.
-    fn read_renewal(&mut self, call: &mut MovingCall, nodes: usize) -> bool {
-        let Stage::Asked(ticket) = call.stage else { return false };
+    fn poll_renewal(&mut self, call: &mut MovingCall, nodes: usize) -> bool {
+        let RenewalStage::InFlight(ticket) = call.stage else { return false };
         match self.answers.remove(&ticket) {
-            Some(Answer::Renewed { .. }) => return true,
-            Some(Answer::Denied(denial)) => {
+            Some(GrantorResponse::Renewed { .. }) => return true,
+            Some(GrantorResponse::Denied(denial)) => {
                 assert!(denial.retry_after_ms > 0, "a node denied a running call for good");
-                let has_asked_all = call.tries.is_multiple_of(nodes);
+                let has_asked_all = call.attempts.is_multiple_of(nodes);
                 let pause_ms = if has_asked_all { denial.retry_after_ms } else { 0 };
-                call.stage = Stage::AsksAt(self.now_ms + pause_ms);
+                call.stage = RenewalStage::SendAt(self.now_ms + pause_ms);
             }
             Some(other) => panic!("{other:?}"),
             None => {}
@@ -430,32 +478,32 @@ impl Cluster {
     }
 
     /// Starts all measurements again from 0.
-    pub(crate) fn measure_from_here(&mut self) {
-        self.desk_cost.clear();
+    pub(crate) fn reset_measurements(&mut self) {
+        self.grantor_cost.clear();
         self.ledger_cost = Duration::ZERO;
         (self.hand_overs, self.reclaims) = (0, 0);
     }
 
     pub(crate) fn cost(&self) -> Duration {
-        self.desk_cost.values().sum::<Duration>() + self.ledger_cost
+        self.grantor_cost.values().sum::<Duration>() + self.ledger_cost
     }
 
     pub(crate) fn epoch(&self, node: u64) -> u64 {
-        self.desks[&NodeId(node)].status().epoch.unwrap().0
+        self.grantors[&NodeId(node)].status().epoch.unwrap().0
     }
 }
 
 /// A running call that needs a new node.
 struct MovingCall {
     index: usize,
-    tries: usize,
-    stage: Stage,
+    attempts: usize,
+    stage: RenewalStage,
 }
 
-enum Stage {
+enum RenewalStage {
     /// Its engine asks a node at this time.
-    AsksAt(u64),
-    Asked(Ticket),
+    SendAt(u64),
+    InFlight(ResponseTicket),
 }
 
 fn now(ms: u64) -> Now {
@@ -463,12 +511,12 @@ fn now(ms: u64) -> Now {
     Now { steady: Moment(ms), wall_ms: 1_795_564_800_000 + i64::try_from(ms).unwrap() }
 }
 
-pub(crate) fn name(feature: usize) -> leasehold_core::id::FeatureId {
+pub(crate) fn feature_id(feature: usize) -> leasehold_core::id::FeatureId {
     format!("asr.tier{feature}").parse().unwrap()
 }
 
 /// An entitlement with these features, in sets of at most 250.
-fn entitle(serial: u64, name_of_sets: &str, features: usize, units: u64) -> Command {
+fn install_command(serial: u64, name_of_sets: &str, features: usize, units: u64) -> Command {
     let all: Vec<usize> = (0..features).collect();
     let sets = all.chunks(250).enumerate().map(|(number, features)| LicenseSet {
         name: format!("{name_of_sets}-{number}").parse().unwrap(),
@@ -479,7 +527,10 @@ fn entitle(serial: u64, name_of_sets: &str, features: usize, units: u64) -> Comm
         contract_end: "2028-12-31".parse().unwrap(),
         maintenance_until: "2028-12-31".parse().unwrap(),
         autonomy_s: None,
-        features: features.iter().map(|it| FeatureLine { feature: name(*it), units }).collect(),
+        features: features
+            .iter()
+            .map(|it| FeatureLine { feature: feature_id(*it), units })
+            .collect(),
     });
     let entitlement = Entitlement {
         format: FORMAT,
@@ -490,6 +541,6 @@ fn entitle(serial: u64, name_of_sets: &str, features: usize, units: u64) -> Comm
         contact_days: 60,
         sets: sets.collect(),
     };
-    let envelope = entitlement.seal(&SigningKey::from_bytes(&[3; 32]));
-    Command::install(envelope)
+    let envelope = entitlement.sign(&SigningKey::from_bytes(&[3; 32]));
+    Command::install_entitlement(envelope)
 }

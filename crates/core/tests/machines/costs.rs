@@ -1,47 +1,52 @@
 //! Measures the CPU time of the machines at several sizes. `make bench` runs these tests in a
 //! release build and records the results. A test fails if a cost is above its limit.
 //!
-//! Commits take no time here, and the reserve always has the units that a desk asks for.
+//! Commits take no time here, and the reserve always has the units that a grantor asks for.
 
 #![allow(clippy::print_stdout)] // Figures for people.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leasehold_core::desk::message::{
-    Answer, BeatAnswer, CheckoutItem, DeskReport, Effect, FeatureUnits, OpenAnswer, Opening,
-    Operated, Operation, PoolUse, Question, Reply, Supply, Usage, Want,
-};
-use leasehold_core::desk::{Desk, DeskConfig};
+use leasehold_core::allocator::Allocator;
+use leasehold_core::allocator::message::{AllocatorEffect, HeartbeatRequest};
 use leasehold_core::entitlement::{
     Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
 };
+use leasehold_core::grantor::message::{
+    AllocationRequest, AllocationResult, CheckoutItem, EngineUsage, FeatureUnits, GrantorEffect,
+    GrantorReport, GrantorResponse, HeartbeatAck, LedgerOperation, OpenLeaseOutcome,
+    OpenLeaseResponse, OperationResponse, PeerRequest, PeerResponse, PoolUse,
+};
+use leasehold_core::grantor::{Grantor, GrantorConfig};
 use leasehold_core::id::{
     ClientId, ClusterId, Epoch, FeatureId, NodeId, PoolId, RequestId, SiteName,
 };
-use leasehold_core::ledger::command::{Action, Beat, Command, Founding, Outcome};
-use leasehold_core::ledger::{Home, Levels, NodeView, Placement, Replica, SetState};
+use leasehold_core::ledger::command::{
+    AllocationAction, BootstrapConfig, Command, CommandOutcome, Heartbeat,
+};
+use leasehold_core::ledger::{
+    HomeSetting, NodeView, Placement, Replica, SetState, SupportedLevels,
+};
 use leasehold_core::limits::ACTIONS_PER_OPERATION_MAX;
-use leasehold_core::steward::Steward;
-use leasehold_core::steward::message::{BeatRequest, Effect as StewardEffect};
 use leasehold_core::time::{Moment, Now, Timings};
 use leasehold_core::units::Units;
-use leasehold_core::usage::{Counter, Counts, Segment, Tally};
+use leasehold_core::usage::{CounterValues, Segment, UsageCounter, UsageCounts};
 use rustix::time::{ClockId, clock_gettime};
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 /// How many renewals an engine sends in one request.
-const BATCH: usize = 512;
+const RENEWAL_BATCH_SIZE: usize = 512;
 /// The lifetime of checkouts. It is so long that none ends during a measurement.
 const TTL_MS: u64 = 3_600_000;
 
-/// A ledger, and the desks of some of its nodes.
-struct World {
+/// A ledger, and the grantors of some of its nodes.
+struct CostWorld {
     now_ms: u64,
     replica: Replica,
-    desks: BTreeMap<NodeId, Desk>,
-    answers: Vec<Answer>,
-    tickets: u64,
+    grantors: BTreeMap<NodeId, Grantor>,
+    answers: Vec<GrantorResponse>,
+    last_ticket: u64,
 }
 
 fn now(ms: u64) -> Now {
@@ -49,77 +54,87 @@ fn now(ms: u64) -> Now {
     Now { steady: Moment(ms), wall_ms: 1_795_564_800_000 + i64::try_from(ms).unwrap() }
 }
 
-fn cpu() -> Duration {
+fn thread_cpu_time() -> Duration {
     let now = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap())
 }
 
-impl World {
+impl CostWorld {
     /// Makes a cluster of `nodes` nodes with `units` units of each feature. Only the first `desks`
-    /// nodes have a desk.
-    fn new(nodes: u64, desks: u64, features: usize, units: u64) -> Self {
-        Self::entitled(nodes, desks, &entitled(features, units))
+    /// nodes have a grantor.
+    fn new(nodes: u64, grantors: u64, features: usize, units: u64) -> Self {
+        Self::with_entitlement(nodes, grantors, &floating_entitlement(features, units))
     }
 
     /// If sets have homes, each site has three nodes. Otherwise, all nodes are at one site.
-    fn entitled(nodes: u64, desks: u64, entitlement: &Entitlement) -> Self {
+    fn with_entitlement(nodes: u64, grantors: u64, entitlement: &Entitlement) -> Self {
         let has_sites = entitlement.sets.iter().any(|set| set.home == Some(site(1)));
         let site_of = |node: u64| site(if has_sites { (node - 1) / 3 } else { 0 });
         let key = SigningKey::from_bytes(&[3; 32]);
-        let founding = Founding {
+        let founding = BootstrapConfig {
             cluster: CLUSTER,
             timings: Timings { checkout_ttl_ms: TTL_MS, ..Timings::default() },
             receipt_key: [1; 32],
             trusted_keys: vec![key.verifying_key().to_bytes()],
-            level: Levels::OURS.highest,
+            level: SupportedLevels::THIS_BUILD.highest,
             contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
         };
-        let mut commands = vec![Command::Found(founding)];
+        let mut commands = vec![Command::Bootstrap(founding)];
         commands.extend((1..=nodes).map(|node| Command::Admit {
             node: NodeId(node),
             site: site_of(node),
             name: format!("node-{node}").parse().unwrap(),
         }));
-        commands.push(Command::install(entitlement.seal(&key)));
+        commands.push(Command::install_entitlement(entitlement.sign(&key)));
         let (now_ms, mut replica) = (1_000, Replica::default());
         replica.apply(Moment(now_ms), &commands);
-        let desk = |node| {
-            Desk::new(DeskConfig { node: NodeId(node), site: site_of(node), units_max: None })
+        let grantor = |node| {
+            Grantor::new(GrantorConfig {
+                node: NodeId(node),
+                site: site_of(node),
+                max_units_per_client: None,
+            })
         };
-        let desks = (1..=desks).map(|node| (NodeId(node), desk(node))).collect();
-        let mut world = Self { now_ms, replica, desks, answers: Vec::new(), tickets: 0 };
-        // The first lease of a site opens the sets of this site. The desks learn that from another
+        let grantors = (1..=grantors).map(|node| (NodeId(node), grantor(node))).collect();
+        let mut world = Self { now_ms, replica, grantors, answers: Vec::new(), last_ticket: 0 };
+        // The first lease of a site opens the sets of this site. The grantors learn that from another
         // catalog.
         for _ in 0..2 {
             world.now_ms += 1_000;
             let (now, catalog) = (now(world.now_ms), world.replica.ledger.catalog());
-            world.desks.values_mut().for_each(|it| it.on_catalog(now, catalog.clone()));
-            world.settle();
+            world.grantors.values_mut().for_each(|it| it.on_catalog(now, catalog.clone()));
+            world.run_until_idle();
         }
         world
     }
 
-    fn apply(&mut self, command: Command) -> Outcome {
+    fn apply(&mut self, command: Command) -> CommandOutcome {
         self.replica.apply(Moment(self.now_ms), &[command]).remove(0)
     }
 
-    fn open(&mut self, node: NodeId, after: Epoch) -> Epoch {
+    fn open_lease(&mut self, node: NodeId, after: Epoch) -> Epoch {
         let process = leasehold_core::id::ProcessId(u128::from(node.0).to_be_bytes());
-        let open = Command::Open { node, process, after, gone: Vec::new(), contest: None };
+        let open = Command::OpenLease {
+            node,
+            process,
+            after,
+            dead_processes: Vec::new(),
+            takeover_seq: None,
+        };
         let outcome = self.apply(open);
-        let Outcome::Opened { epoch } = outcome else { panic!("{outcome:?}") };
+        let CommandOutcome::Opened { epoch } = outcome else { panic!("{outcome:?}") };
         epoch
     }
 
-    /// Performs the effects of all desks until there are none left. Returns the CPU time of the
-    /// desks.
-    fn settle(&mut self) -> Duration {
+    /// Performs the effects of all grantors until there are none left. Returns the CPU time of the
+    /// grantors.
+    fn run_until_idle(&mut self) -> Duration {
         let mut cost = Duration::ZERO;
-        let nodes: Vec<NodeId> = self.desks.keys().copied().collect();
+        let nodes: Vec<NodeId> = self.grantors.keys().copied().collect();
         loop {
             let mut is_idle = true;
             for node in &nodes {
-                let effects = self.desks.get_mut(node).unwrap().take_effects();
+                let effects = self.grantors.get_mut(node).unwrap().take_effects();
                 for effect in effects {
                     is_idle = false;
                     cost += self.perform(*node, effect);
@@ -131,91 +146,108 @@ impl World {
         }
     }
 
-    fn perform(&mut self, node: NodeId, effect: Effect) -> Duration {
+    fn perform(&mut self, node: NodeId, effect: GrantorEffect) -> Duration {
         match effect {
-            Effect::Answer { answer, .. } => {
+            GrantorEffect::Answer { answer, .. } => {
                 self.answers.push(answer);
                 Duration::ZERO
             }
-            Effect::Ask(question) => {
-                let asked = question.asked();
-                let reply = self.reply(node, question);
-                self.at_desk(node, |desk, now| desk.on_reply(now, asked, reply))
+            GrantorEffect::SendRequest(question) => {
+                let asked = question.key();
+                let reply = self.respond(node, question);
+                self.time_grantor(node, |grantor, now| grantor.on_peer_response(now, asked, reply))
             }
         }
     }
 
-    fn reply(&mut self, node: NodeId, question: Question) -> Reply {
+    fn respond(&mut self, node: NodeId, question: PeerRequest) -> PeerResponse {
         match question {
-            Question::Open { after } => {
-                let opening = Opening::Opened(self.open(node, after));
-                Reply::Open(OpenAnswer { opening, view: self.replica.ledger.view(node) })
+            PeerRequest::OpenLease { after } => {
+                let opening = OpenLeaseOutcome::Opened(self.open_lease(node, after));
+                PeerResponse::OpenLease(OpenLeaseResponse {
+                    outcome: opening,
+                    view: self.replica.ledger.view(node),
+                })
             }
-            Question::Beat { epoch, seq, since, .. } => {
-                let beat = Beat { node, epoch, seq, knows: 0, applied: None };
-                self.apply(Command::Beat { beats: vec![beat], wall_ms: 0, elapsed_ms: 0 });
+            PeerRequest::Heartbeat { epoch, seq, since, .. } => {
+                let heartbeat = Heartbeat { node, epoch, seq, view_version: 0, applied: None };
+                self.apply(Command::Heartbeat {
+                    heartbeats: vec![heartbeat],
+                    wall_ms: 0,
+                    elapsed_ms: 0,
+                });
                 let view = self.replica.ledger.view_since(node, since);
-                Reply::Beat(BeatAnswer { live: true, is_renewed: true, view })
+                PeerResponse::Heartbeat(HeartbeatAck { live: true, is_renewed: true, view })
             }
-            Question::Operate(operation) => Reply::Operated(self.operate(node, operation)),
-            Question::HandOver { .. } | Question::PassCheckin { .. } => panic!("{question:?}"),
+            PeerRequest::Operate(operation) => {
+                PeerResponse::Operated(self.operate(node, operation))
+            }
+            PeerRequest::HandOver { .. } | PeerRequest::ForwardCheckin { .. } => {
+                panic!("{question:?}")
+            }
         }
     }
 
-    fn operate(&mut self, node: NodeId, asked: Operation) -> Operated {
-        let Operation { epoch, number, since, mut actions, wants } = asked;
+    fn operate(&mut self, node: NodeId, asked: LedgerOperation) -> OperationResponse {
+        let LedgerOperation { epoch, number, since, mut actions, requests: wants } = asked;
         let own = actions.len();
         let ledger = &self.replica.ledger;
-        let draw = |want: &Want| {
+        let draw = |want: &AllocationRequest| {
             let pool = want.pools[0];
-            let units = (want.need + want.spare).min(ledger.reserve(pool).get());
-            Action::Draw { pool, units: Units::new(units).unwrap() }
+            let units = (want.needed_units + want.headroom_units).min(ledger.reserve(pool).get());
+            AllocationAction::Draw { pool, units: Units::new(units).unwrap() }
         };
         actions.extend(wants.iter().map(draw));
         let outcome = self.apply(Command::Operate { node, epoch, operation: number, actions });
-        let Outcome::Operated(mut outcomes) = outcome else { panic!("{outcome:?}") };
+        let CommandOutcome::Operated(mut outcomes) = outcome else { panic!("{outcome:?}") };
         outcomes.truncate(own);
-        let supplies = vec![Supply::Met; wants.len()];
+        let supplies = vec![AllocationResult::Fulfilled; wants.len()];
         let view = self.replica.ledger.view_since(node, since);
-        Operated::Applied { outcomes, supplies, view }
+        OperationResponse::Applied { outcomes, results: supplies, view }
     }
 
-    fn at_desk(&mut self, node: NodeId, work: impl FnOnce(&mut Desk, Now)) -> Duration {
-        let desk = self.desks.get_mut(&node).unwrap();
-        let began = cpu();
-        work(desk, now(self.now_ms));
-        cpu() - began
+    fn time_grantor(&mut self, node: NodeId, work: impl FnOnce(&mut Grantor, Now)) -> Duration {
+        let grantor = self.grantors.get_mut(&node).unwrap();
+        let began = thread_cpu_time();
+        work(grantor, now(self.now_ms));
+        thread_cpu_time() - began
     }
 
     /// Checks out `count` times: one unit of each of these features. Returns the receipts, and the
-    /// CPU time of the desk.
-    fn lend(&mut self, node: NodeId, count: usize, features: &[usize]) -> (Vec<Vec<u8>>, Duration) {
+    /// CPU time of the grantor.
+    fn check_out(
+        &mut self,
+        node: NodeId,
+        count: usize,
+        features: &[usize],
+    ) -> (Vec<Vec<u8>>, Duration) {
         let (mut receipts, mut cost) = (Vec::with_capacity(count), Duration::ZERO);
         while receipts.len() < count {
-            let batch = BATCH.min(count - receipts.len());
-            let items: Vec<CheckoutItem> = (0..batch).map(|_| self.item(features)).collect();
-            cost += self.at_desk(node, |desk, now| {
-                items.into_iter().for_each(|item| desk.handle_checkout(now, item, 0));
+            let batch = RENEWAL_BATCH_SIZE.min(count - receipts.len());
+            let items: Vec<CheckoutItem> =
+                (0..batch).map(|_| self.checkout_item(features)).collect();
+            cost += self.time_grantor(node, |grantor, now| {
+                items.into_iter().for_each(|item| grantor.handle_checkout(now, item, 0));
             });
-            cost += self.settle();
+            cost += self.run_until_idle();
             while self.answers.len() < batch {
                 self.now_ms += 50;
-                cost += self.at_desk(node, Desk::on_tick);
-                cost += self.settle();
+                cost += self.time_grantor(node, Grantor::on_tick);
+                cost += self.run_until_idle();
             }
             receipts.extend(self.answers.drain(..).map(|answer| {
-                let Answer::Granted { receipt, .. } = answer else { panic!("{answer:?}") };
+                let GrantorResponse::Granted { receipt, .. } = answer else { panic!("{answer:?}") };
                 receipt
             }));
         }
         (receipts, cost)
     }
 
-    fn item(&mut self, features: &[usize]) -> CheckoutItem {
-        self.tickets += 1;
-        let line = |feature: &usize| FeatureUnits { feature: name(*feature), units: 1 };
+    fn checkout_item(&mut self, features: &[usize]) -> CheckoutItem {
+        self.last_ticket += 1;
+        let line = |feature: &usize| FeatureUnits { feature: feature_id(*feature), units: 1 };
         CheckoutItem {
-            request: RequestId(u128::from(self.tickets).to_be_bytes()),
+            request: RequestId(u128::from(self.last_ticket).to_be_bytes()),
             client: ClientId(1),
             lines: features.iter().map(line).collect(),
             wait_ms: 60_000,
@@ -223,31 +255,34 @@ impl World {
         }
     }
 
-    /// Renews all receipts at `node`, in batches. Returns the CPU time of its desk.
+    /// Renews all receipts at `node`, in batches. Returns the CPU time of its grantor.
     fn renew(&mut self, node: NodeId, receipts: &[Vec<u8>]) -> Duration {
         let mut cost = Duration::ZERO;
-        for batch in receipts.chunks(BATCH) {
-            cost += self.at_desk(node, |desk, now| {
-                let usage = Usage::default();
+        for batch in receipts.chunks(RENEWAL_BATCH_SIZE) {
+            cost += self.time_grantor(node, |grantor, now| {
+                let usage = EngineUsage::default();
                 batch.iter().for_each(|receipt| {
-                    desk.handle_renew(now, ClientId::ANYONE, receipt, 1, &usage, 0)
+                    grantor.handle_renew(now, ClientId::ANYONE, receipt, 1, &usage, 0)
                 });
             });
-            cost += self.settle();
+            cost += self.run_until_idle();
         }
-        let renewed = self.answers.drain(..).filter(|it| matches!(it, Answer::Renewed { .. }));
+        let renewed =
+            self.answers.drain(..).filter(|it| matches!(it, GrantorResponse::Renewed { .. }));
         assert_eq!(renewed.count(), receipts.len());
         cost
     }
 
-    /// Draws two units of every pool for each of these nodes, which have no desk.
-    fn spread(&mut self, nodes: std::ops::RangeInclusive<u64>) {
+    /// Draws two units of every pool for each of these nodes, which have no grantor.
+    fn draw_from_all_pools(&mut self, nodes: std::ops::RangeInclusive<u64>) {
         let pools: Vec<PoolId> = self.replica.ledger.pools().keys().copied().collect();
         for node in nodes.map(NodeId) {
-            let epoch = self.open(node, Epoch::default());
+            let epoch = self.open_lease(node, Epoch::default());
             for (number, pools) in (1..).zip(pools.chunks(ACTIONS_PER_OPERATION_MAX)) {
-                let draw =
-                    |pool: &PoolId| Action::Draw { pool: *pool, units: Units::new(2).unwrap() };
+                let draw = |pool: &PoolId| AllocationAction::Draw {
+                    pool: *pool,
+                    units: Units::new(2).unwrap(),
+                };
                 let actions = pools.iter().map(draw).collect();
                 self.apply(Command::Operate { node, epoch, operation: number, actions });
             }
@@ -255,7 +290,7 @@ impl World {
     }
 }
 
-fn name(feature: usize) -> FeatureId {
+fn feature_id(feature: usize) -> FeatureId {
     format!("asr.tier{feature}").parse().unwrap()
 }
 
@@ -264,12 +299,12 @@ fn site(number: u64) -> SiteName {
 }
 
 /// An entitlement with these features, in sets of at most 250. The sets have no home.
-fn entitled(features: usize, units: u64) -> Entitlement {
-    entitled_at(&[None], features, units)
+fn floating_entitlement(features: usize, units: u64) -> Entitlement {
+    homed_entitlement(&[None], features, units)
 }
 
 /// An entitlement with `features` features for each home. A set with a home also has an autonomy.
-fn entitled_at(homes: &[Option<u64>], features: usize, units: u64) -> Entitlement {
+fn homed_entitlement(homes: &[Option<u64>], features: usize, units: u64) -> Entitlement {
     let all: Vec<usize> = (0..features * homes.len()).collect();
     let of_homes = homes.iter().zip(all.chunks(features));
     let parts = of_homes.flat_map(|(home, all)| all.chunks(250).map(move |it| (*home, it)));
@@ -282,7 +317,10 @@ fn entitled_at(homes: &[Option<u64>], features: usize, units: u64) -> Entitlemen
         contract_end: "2028-12-31".parse().unwrap(),
         maintenance_until: "2028-12-31".parse().unwrap(),
         autonomy_s: home.map(|_| 900),
-        features: features.iter().map(|it| FeatureLine { feature: name(*it), units }).collect(),
+        features: features
+            .iter()
+            .map(|it| FeatureLine { feature: feature_id(*it), units })
+            .collect(),
     });
     Entitlement {
         format: FORMAT,
@@ -295,47 +333,47 @@ fn entitled_at(homes: &[Option<u64>], features: usize, units: u64) -> Entitlemen
     }
 }
 
-/// The leader's machines: a steward, and the ledger that its proposals go to.
-struct Leader<'a> {
-    steward: Steward,
-    world: &'a mut World,
+/// The leader's machines: an allocator, and the ledger that its proposals go to.
+struct MeasuredLeader<'a> {
+    allocator: Allocator,
+    world: &'a mut CostWorld,
 }
 
-impl Leader<'_> {
-    /// Performs the steward's effects. Returns the number of commands in each log entry, and the
+impl MeasuredLeader<'_> {
+    /// Performs the allocator's effects. Returns the number of commands in each log entry, and the
     /// number of recalls.
-    fn settle(&mut self) -> (Vec<usize>, usize) {
+    fn run_until_idle(&mut self) -> (Vec<usize>, usize) {
         let now = now(self.world.now_ms);
         let replica = &mut self.world.replica;
         let (mut entries, mut recalls) = (Vec::new(), 0);
         loop {
-            let effects = self.steward.take_effects();
+            let effects = self.allocator.take_effects();
             if effects.is_empty() {
                 return (entries, recalls);
             }
             for effect in effects {
                 match effect {
-                    StewardEffect::Propose { token, commands } => {
+                    AllocatorEffect::Propose { token, commands } => {
                         entries.push(commands.len());
                         let outcomes = replica.apply(now.steady, &commands);
-                        self.steward.on_proposed(now, replica, token, Some(&outcomes));
+                        self.allocator.on_proposed(now, replica, token, Some(&outcomes));
                     }
-                    StewardEffect::Recall { .. } => recalls += 1,
-                    StewardEffect::Reply { .. } => {}
+                    AllocatorEffect::Recall { .. } => recalls += 1,
+                    AllocatorEffect::Respond { .. } => {}
                 }
             }
         }
     }
 
     /// The CPU time of one node's heartbeat, if the heartbeats of all nodes share a log entry.
-    fn beat(&mut self, seq: u64) -> Duration {
+    fn heartbeat(&mut self, seq: u64) -> Duration {
         let usage = PoolUse { in_use: 1, free: 1 };
         let pools = self.world.replica.ledger.pools().keys().map(|it| (*it, usage));
         let pools: BTreeMap<PoolId, PoolUse> = pools.collect();
-        self.beat_with(seq, |_| pools.clone())
+        self.heartbeat_with(seq, |_| pools.clone())
     }
 
-    fn beat_with(
+    fn heartbeat_with(
         &mut self,
         seq: u64,
         pools: impl Fn(NodeId) -> BTreeMap<PoolId, PoolUse>,
@@ -344,51 +382,57 @@ impl Leader<'_> {
         let now = now(self.world.now_ms);
         let ledger = &self.world.replica.ledger;
         let (applied, since) = (Some(ledger.checkpoint()), ledger.version());
-        let beat = |(node, lease): (NodeId, &leasehold_core::ledger::Lease)| {
-            let report = DeskReport { pools: pools(node).into(), ..DeskReport::default() };
+        let heartbeat = |(node, lease): (NodeId, &leasehold_core::ledger::LeaseRecord)| {
+            let report = GrantorReport { pools: pools(node).into(), ..GrantorReport::default() };
             let (epoch, heard) = (lease.epoch, seq - 1);
-            BeatRequest { node, epoch, seq, heard, since, applied, report }
+            HeartbeatRequest { node, epoch, seq, last_answered_seq: heard, since, applied, report }
         };
-        let beats: Vec<BeatRequest> = ledger.leases().map(beat).collect();
-        let count = u32::try_from(beats.len()).unwrap();
-        let began = cpu();
-        for beat in beats {
-            self.steward.handle_beat(now, &self.world.replica, beat, 0);
+        let heartbeats: Vec<HeartbeatRequest> = ledger.leases().map(heartbeat).collect();
+        let count = u32::try_from(heartbeats.len()).unwrap();
+        let began = thread_cpu_time();
+        for heartbeat in heartbeats {
+            self.allocator.handle_heartbeat(now, &self.world.replica, heartbeat, 0);
         }
-        self.settle();
-        (cpu() - began) / count
+        self.run_until_idle();
+        (thread_cpu_time() - began) / count
     }
 
     fn draw(&mut self, node: NodeId, pool: PoolId) -> Duration {
         let ledger = &self.world.replica.ledger;
         let lease = ledger.node(node).and_then(|node| node.lease.as_ref()).unwrap();
-        let wants = vec![Want { pools: vec![pool], need: 1, spare: 0, waited_ms: 0 }];
+        let wants = vec![AllocationRequest {
+            pools: vec![pool],
+            needed_units: 1,
+            headroom_units: 0,
+            waited_ms: 0,
+        }];
         let (epoch, number, since) = (lease.epoch, lease.operation + 1, ledger.version());
-        let operation = Operation { epoch, number, since, actions: Vec::new(), wants };
-        let began = cpu();
-        self.steward.handle_operate(&self.world.replica, node, operation, 0);
-        self.settle();
-        cpu() - began
+        let operation =
+            LedgerOperation { epoch, number, since, actions: Vec::new(), requests: wants };
+        let began = thread_cpu_time();
+        self.allocator.handle_operate(&self.world.replica, node, operation, 0);
+        self.run_until_idle();
+        thread_cpu_time() - began
     }
 
     fn tick(&mut self) -> Duration {
         self.world.now_ms += 100;
-        let began = cpu();
-        self.steward.on_tick(now(self.world.now_ms), &self.world.replica);
-        let took = cpu() - began;
-        self.settle();
+        let began = thread_cpu_time();
+        self.allocator.on_tick(now(self.world.now_ms), &self.world.replica);
+        let took = thread_cpu_time() - began;
+        self.run_until_idle();
         took
     }
 }
 
 /// A table of `docs/performance.md`: a row for each cost, and a column for each size.
-struct Table {
+struct CostTable {
     name: &'static str,
-    head: String,
+    header: String,
     rows: Vec<(&'static str, Vec<f64>, Option<f64>)>,
 }
 
-impl Table {
+impl CostTable {
     fn add(&mut self, what: &'static str, limit: Option<f64>, measured: f64) {
         match self.rows.iter_mut().find(|(name, ..)| *name == what) {
             Some((_, all, _)) => all.push(measured),
@@ -397,10 +441,10 @@ impl Table {
     }
 
     /// Prints the table. Fails if a cost at the largest size is above its limit.
-    fn finish(self) {
+    fn print_and_check(self) {
         let say = |line: String| println!("{}: {line}", self.name);
-        say(format!("{} | limit |", self.head));
-        say(format!("|---|{}---:|", "---:|".repeat(self.head.matches('|').count() - 1)));
+        say(format!("{} | limit |", self.header));
+        say(format!("|---|{}---:|", "---:|".repeat(self.header.matches('|').count() - 1)));
         let mut missed = Vec::new();
         for (what, measured, limit) in &self.rows {
             let cells: String = measured.iter().map(|it| format!(" {it:.2} |")).collect();
@@ -418,7 +462,7 @@ impl Table {
 fn median_us(tries: usize, mut measure: impl FnMut() -> Duration) -> f64 {
     let mut all: Vec<Duration> = (0..tries).map(|_| measure()).collect();
     all.sort_unstable();
-    us(all[tries / 2])
+    as_micros(all[tries / 2])
 }
 
 /// The size of a value in the log and in snapshots.
@@ -426,45 +470,50 @@ fn kilobytes(written: &impl serde::Serialize) -> f64 {
     rmp_serde::to_vec_named(written).unwrap().len() as f64 / 1_000.0
 }
 
-fn us(took: Duration) -> f64 {
+fn as_micros(took: Duration) -> f64 {
     took.as_secs_f64() * 1e6
 }
 
-const FIRST: NodeId = NodeId(1);
-const SECOND: NodeId = NodeId(2);
+const FIRST_NODE: NodeId = NodeId(1);
+const SECOND_NODE: NodeId = NodeId(2);
 
-impl World {
+impl CostWorld {
     /// Gives every set a home site that was down and is healthy again, while nodes elsewhere still
     /// hold units of each pool. The backup set stays active until these units are back.
     fn keep_backup_set_active(&mut self, features: usize, units: u64) {
-        let mut entitlement = entitled(features, units);
+        let mut entitlement = floating_entitlement(features, units);
         let (home, lost) = ("north", NodeId(100_000));
         let homed: Vec<_> = entitlement.sets.iter().map(|set| set.name.clone()).collect();
         let spare = LicenseSet {
             name: "spare".parse().unwrap(),
             kind: SetKind::Backup,
             covers: vec![home.parse().unwrap()],
-            features: vec![FeatureLine { feature: name(0), units }],
+            features: vec![FeatureLine { feature: feature_id(0), units }],
             ..entitlement.sets[0].clone()
         };
         entitlement.serial = 2;
         entitlement.sets.push(spare);
-        self.apply(Command::install(entitlement.seal(&SigningKey::from_bytes(&[3; 32]))));
+        self.apply(Command::install_entitlement(
+            entitlement.sign(&SigningKey::from_bytes(&[3; 32])),
+        ));
         let node = "lost".parse().unwrap();
         self.apply(Command::Admit { node: lost, site: home.parse().unwrap(), name: node });
         for set in homed {
-            let home = Some(Home::At(home.parse().unwrap()));
+            let home = Some(HomeSetting::At(home.parse().unwrap()));
             let placement = Placement { home, ..Placement::default() };
-            assert_eq!(self.apply(Command::Place { set, after: 0, placement }), Outcome::Done);
+            assert_eq!(
+                self.apply(Command::Place { set, after: 0, placement }),
+                CommandOutcome::Done
+            );
         }
-        let epoch = self.open(lost, Epoch::default());
+        let epoch = self.open_lease(lost, Epoch::default());
         assert_eq!(
             self.apply(Command::Freeze { node: lost, epoch, seq: 0, silent_ms: 0 }),
-            Outcome::Done
+            CommandOutcome::Done
         );
-        self.tell_time(60_000);
-        self.open(lost, epoch);
-        (0..=TTL_MS / 60_000).for_each(|_| self.tell_time(60_000));
+        self.advance_ledger_clock(60_000);
+        self.open_lease(lost, epoch);
+        (0..=TTL_MS / 60_000).for_each(|_| self.advance_ledger_clock(60_000));
         let spare = self.replica.ledger.sets().get(&"spare".parse().unwrap()).unwrap();
         assert_eq!(spare.state, SetState::Active);
         assert!(self.replica.ledger.sites().all(|(_, site)| site.outage.is_none()));
@@ -475,44 +524,44 @@ impl World {
         (lease.epoch, lease.seq)
     }
 
-    fn beat(&mut self, node: NodeId, epoch: Epoch, seq: u64) -> Duration {
-        let beats = vec![Beat { node, epoch, seq, knows: 0, applied: None }];
-        let began = cpu();
-        self.apply(Command::Beat { beats, wall_ms: 0, elapsed_ms: 0 });
-        cpu() - began
+    fn heartbeat(&mut self, node: NodeId, epoch: Epoch, seq: u64) -> Duration {
+        let heartbeats = vec![Heartbeat { node, epoch, seq, view_version: 0, applied: None }];
+        let began = thread_cpu_time();
+        self.apply(Command::Heartbeat { heartbeats, wall_ms: 0, elapsed_ms: 0 });
+        thread_cpu_time() - began
     }
 
-    fn tell_time(&mut self, elapsed_ms: u64) {
-        self.apply(Command::Beat { beats: Vec::new(), wall_ms: 0, elapsed_ms });
+    fn advance_ledger_clock(&mut self, elapsed_ms: u64) {
+        self.apply(Command::Heartbeat { heartbeats: Vec::new(), wall_ms: 0, elapsed_ms });
     }
 }
 
-/// Regression: with 10,000 waiting requests of different needs, the desk took 7 ms to reject an
+/// Regression: with 10,000 waiting requests of different needs, the grantor took 7 ms to reject an
 /// invalid receipt, and 1.4 ms for the checkout of another engine. A flood of such requests ended
 /// running calls.
 #[test]
-fn thousands_of_different_needs_take_little_time_of_the_desk() {
+fn thousands_of_different_needs_take_little_time_of_the_grantor() {
     let (node, units) = (NodeId(1), 20_000);
-    let mut world = World::new(1, 1, 2, units);
+    let mut world = CostWorld::new(1, 1, 2, units);
     let mut asked = |client, units| {
-        let lines = vec![FeatureUnits { feature: name(0), units }];
-        CheckoutItem { client: ClientId(client), lines, ..world.item(&[0]) }
+        let lines = vec![FeatureUnits { feature: feature_id(0), units }];
+        CheckoutItem { client: ClientId(client), lines, ..world.checkout_item(&[0]) }
     };
     let all = asked(1, units);
     let more: Vec<_> = (1..=5_000).flat_map(|units| [asked(2, units), asked(3, units)]).collect();
-    let others: Vec<_> = (0..2_000).map(|_| world.item(&[1])).collect();
-    world.at_desk(node, |desk, now| desk.handle_checkout(now, all, 0));
-    world.settle();
-    let mut cost = world.at_desk(node, |desk, now| {
-        more.into_iter().for_each(|item| desk.handle_checkout(now, item, 0));
+    let others: Vec<_> = (0..2_000).map(|_| world.checkout_item(&[1])).collect();
+    world.time_grantor(node, |grantor, now| grantor.handle_checkout(now, all, 0));
+    world.run_until_idle();
+    let mut cost = world.time_grantor(node, |grantor, now| {
+        more.into_iter().for_each(|item| grantor.handle_checkout(now, item, 0));
     });
-    cost += world.at_desk(node, |desk, now| {
+    cost += world.time_grantor(node, |grantor, now| {
         for item in others {
-            desk.handle_checkin(now, ClientId::ANYONE, b"", &Usage::default(), 0);
-            desk.handle_checkout(now, item, 0);
+            grantor.handle_checkin(now, ClientId::ANYONE, b"", &EngineUsage::default(), 0);
+            grantor.handle_checkout(now, item, 0);
         }
     });
-    cost += world.settle();
+    cost += world.run_until_idle();
     // With the regression, this takes 20 s.
     assert!(cost < Duration::from_secs(1), "{cost:?}");
 }
@@ -521,21 +570,25 @@ fn thousands_of_different_needs_take_little_time_of_the_desk() {
 #[ignore = "measures a release build: make bench"]
 fn cost_of_heartbeats_with_and_without_an_active_backup_set() {
     let head = "| µs of CPU | 3 nodes, 10 pools | 10, 100 | 100, 1,000".to_owned();
-    let mut table = Table { name: "by sites", head, rows: Vec::new() };
+    let mut table = CostTable { name: "by sites", header: head, rows: Vec::new() };
     for (nodes, pools) in [(3, 10), (10, 100), (100, 1_000)] {
-        let mut world = World::new(nodes, 0, pools, 10_000);
-        world.spread(1..=nodes);
-        let beats = |world: &mut World| {
-            let began = cpu();
-            (0..20).for_each(|_| world.tell_time(50));
-            (cpu() - began) / 20
+        let mut world = CostWorld::new(nodes, 0, pools, 10_000);
+        world.draw_from_all_pools(1..=nodes);
+        let heartbeats = |world: &mut CostWorld| {
+            let began = thread_cpu_time();
+            (0..20).for_each(|_| world.advance_ledger_clock(50));
+            (thread_cpu_time() - began) / 20
         };
-        table.add("entry of beats, nothing out", Some(20.0), median_us(21, || beats(&mut world)));
+        table.add(
+            "entry of beats, nothing out",
+            Some(20.0),
+            median_us(21, || heartbeats(&mut world)),
+        );
         world.keep_backup_set_active(pools, 10_000);
         let what = "entry of beats, a backup set lends";
-        table.add(what, Some(20.0), median_us(21, || beats(&mut world)));
+        table.add(what, Some(20.0), median_us(21, || heartbeats(&mut world)));
     }
-    table.finish();
+    table.print_and_check();
 }
 
 /// The first node may keep half of its units for as long as a lease lasts, and the other half for
@@ -544,70 +597,71 @@ fn cost_of_heartbeats_with_and_without_an_active_backup_set() {
 #[ignore = "measures a release build: make bench"]
 fn cost_of_a_node_that_becomes_isolated_and_returns() {
     let head = "| µs of CPU, pools of either promise | 5 | 50 | 500".to_owned();
-    let mut table = Table { name: "by promises", head, rows: Vec::new() };
+    let mut table = CostTable { name: "by promises", header: head, rows: Vec::new() };
     for pools in [5, 50, 500] {
-        let mut world = World::entitled(3, 1, &entitled_at(&[Some(0), None], pools, 1_000));
+        let mut world =
+            CostWorld::with_entitlement(3, 1, &homed_entitlement(&[Some(0), None], pools, 1_000));
         let mut lend = |features: std::ops::Range<usize>| -> Vec<Vec<u8>> {
-            features.flat_map(|feature| world.lend(FIRST, 10, &[feature]).0).collect()
+            features.flat_map(|feature| world.check_out(FIRST_NODE, 10, &[feature]).0).collect()
         };
         let (own, others) = (lend(0..pools), lend(pools..2 * pools));
-        let renewal = median_us(21, || world.renew(FIRST, &others)) / others.len() as f64;
-        let (epoch, mut seq) = world.lease_of(FIRST);
+        let renewal = median_us(21, || world.renew(FIRST_NODE, &others)) / others.len() as f64;
+        let (epoch, mut seq) = world.lease_of(FIRST_NODE);
         table.add("entry of a beat", Some(20.0), {
             median_us(201, || {
                 seq += 1;
-                world.beat(FIRST, epoch, seq)
+                world.heartbeat(FIRST_NODE, epoch, seq)
             })
         });
         let silent_ms = Timings::default().lease_ms;
-        let began = cpu();
-        world.apply(Command::Freeze { node: FIRST, epoch, seq, silent_ms });
-        table.add("entry that leaves the node alone", None, us(cpu() - began));
-        let heard = world.beat(FIRST, epoch, seq + 1);
-        table.add("entry when the node is back", None, us(heard));
+        let began = thread_cpu_time();
+        world.apply(Command::Freeze { node: FIRST_NODE, epoch, seq, silent_ms });
+        table.add("entry that leaves the node alone", None, as_micros(thread_cpu_time() - began));
+        let heard = world.heartbeat(FIRST_NODE, epoch, seq + 1);
+        table.add("entry when the node is back", None, as_micros(heard));
         world.now_ms += Timings::default().heartbeat_ms;
-        world.at_desk(FIRST, Desk::on_tick);
-        world.settle();
-        let mended = us(world.renew(FIRST, &others)) / others.len() as f64;
-        world.renew(FIRST, &own);
+        world.time_grantor(FIRST_NODE, Grantor::on_tick);
+        world.run_until_idle();
+        let mended = as_micros(world.renew(FIRST_NODE, &others)) / others.len() as f64;
+        world.renew(FIRST_NODE, &own);
         table.add("renewal, at the desk", None, renewal);
         table.add("renewal that mends what was frozen", None, mended);
     }
-    table.finish();
+    table.print_and_check();
 }
 
-/// Makes ten sites of three nodes. The reserve has the units of each site's pools, and the steward
+/// Makes ten sites of three nodes. The reserve has the units of each site's pools, and the allocator
 /// has to spread them evenly over the nodes at home. Returns the number of commands in each log
-/// entry, and the CPU time of the steward's longest tick.
-fn fill_homes(pools: usize) -> (Vec<usize>, Duration) {
+/// entry, and the CPU time of the allocator's longest tick.
+fn preallocate_at_home_sites(pools: usize) -> (Vec<usize>, Duration) {
     let homes: Vec<Option<u64>> = (0..10).map(Some).collect();
-    let mut world = World::entitled(30, 0, &entitled_at(&homes, pools, 300));
+    let mut world = CostWorld::with_entitlement(30, 0, &homed_entitlement(&homes, pools, 300));
     for node in 1..=30 {
-        world.open(NodeId(node), Epoch::default());
+        world.open_lease(NodeId(node), Epoch::default());
     }
-    let steward = Steward::new(now(world.now_ms));
-    let mut leader = Leader { steward, world: &mut world };
+    let allocator = Allocator::new(now(world.now_ms));
+    let mut leader = MeasuredLeader { allocator, world: &mut world };
     let (mut seq, mut entries, mut longest, mut quiet) = (0, Vec::new(), Duration::ZERO, 0);
     while quiet < 5 {
         seq += 1;
         let ledger = leader.world.replica.ledger.clone();
-        leader.beat_with(seq, |node| {
-            let held = ledger.view(node).held;
+        leader.heartbeat_with(seq, |node| {
+            let held = ledger.view(node).allocations;
             let free = |units| PoolUse { in_use: 0, free: units };
             held.iter().map(|it| (it.pool, free(it.units.get()))).collect()
         });
         leader.world.now_ms += 1_000;
-        let began = cpu();
-        leader.steward.on_tick(now(leader.world.now_ms), &leader.world.replica);
-        longest = longest.max(cpu() - began);
-        let (proposed, recalls) = leader.settle();
+        let began = thread_cpu_time();
+        leader.allocator.on_tick(now(leader.world.now_ms), &leader.world.replica);
+        longest = longest.max(thread_cpu_time() - began);
+        let (proposed, recalls) = leader.run_until_idle();
         assert_eq!(recalls, 0, "the steward moves units that are spread evenly");
         quiet = if proposed.is_empty() { quiet + 1 } else { 0 };
         entries.extend(proposed);
     }
     let ledger = &leader.world.replica.ledger;
     let held: Vec<u64> = (1..=30)
-        .flat_map(|node| ledger.view(NodeId(node)).held)
+        .flat_map(|node| ledger.view(NodeId(node)).allocations)
         .map(|held| held.units.get())
         .collect();
     assert_eq!(held, vec![100; 30 * pools], "units for each node and pool");
@@ -616,7 +670,7 @@ fn fill_homes(pools: usize) -> (Vec<usize>, Duration) {
 
 #[test]
 fn the_units_of_a_thousand_pools_move_home_in_a_few_small_log_entries() {
-    let (entries, _) = fill_homes(100);
+    let (entries, _) = preallocate_at_home_sites(100);
     assert!(entries.len() <= 5 && entries.iter().all(|commands| *commands < 1_100), "{entries:?}");
 }
 
@@ -624,98 +678,106 @@ fn the_units_of_a_thousand_pools_move_home_in_a_few_small_log_entries() {
 #[ignore = "measures a release build: make bench"]
 fn cost_of_moving_all_units_to_their_home_sites() {
     let head = "| ten sites of three nodes, pools of each site | 10 | 100".to_owned();
-    let mut table = Table { name: "by homes", head, rows: Vec::new() };
+    let mut table = CostTable { name: "by homes", header: head, rows: Vec::new() };
     for pools in [10, 100] {
-        let (entries, longest) = fill_homes(pools);
+        let (entries, longest) = preallocate_at_home_sites(pools);
         table.add("entries until all lies at home", Some(10.0), entries.len() as f64);
         table.add("commands in these", None, entries.iter().sum::<usize>() as f64);
-        table.add("ms of CPU of the leader's longest tick", Some(20.0), us(longest) / 1e3);
+        table.add("ms of CPU of the leader's longest tick", Some(20.0), as_micros(longest) / 1e3);
     }
-    table.finish();
+    table.print_and_check();
 }
 
 #[test]
 #[ignore = "measures a release build: make bench"]
 fn cost_of_each_step_by_number_of_nodes_and_pools() {
     let head = "| µs of CPU | 3 nodes, 10 pools | 10, 100 | 100, 1,000".to_owned();
-    let mut table = Table { name: "by size", head, rows: Vec::new() };
+    let mut table = CostTable { name: "by size", header: head, rows: Vec::new() };
     for (nodes, pools) in [(3, 10), (10, 100), (100, 1_000)] {
-        let mut world = World::new(nodes, 1, pools, 10_000);
-        world.spread(2..=nodes);
+        let mut world = CostWorld::new(nodes, 1, pools, 10_000);
+        world.draw_from_all_pools(2..=nodes);
         let mut receipts = Vec::new();
         for feature in 0..pools {
-            receipts.extend(world.lend(FIRST, 1, &[feature]).0);
+            receipts.extend(world.check_out(FIRST_NODE, 1, &[feature]).0);
         }
         let renewals = receipts.len() as f64;
         table.add(
             "renewal, at the desk",
             Some(2.0),
-            median_us(21, || world.renew(FIRST, &receipts)) / renewals,
+            median_us(21, || world.renew(FIRST_NODE, &receipts)) / renewals,
         );
         table.add(
             "checkout, at the desk",
             None,
-            median_us(21, || world.lend(FIRST, 64, &[0]).1) / 64.0,
+            median_us(21, || world.check_out(FIRST_NODE, 64, &[0]).1) / 64.0,
         );
         let all: Vec<PoolId> = world.replica.ledger.pools().keys().copied().collect();
-        let steward = Steward::new(now(world.now_ms));
-        let mut leader = Leader { steward, world: &mut world };
+        let allocator = Allocator::new(now(world.now_ms));
+        let mut leader = MeasuredLeader { allocator, world: &mut world };
         let mut seq = 1_000;
         table.add("beat, at the leader", Some(20.0), {
             median_us(21, || {
                 seq += 1;
-                leader.beat(seq)
+                leader.heartbeat(seq)
             })
         });
         let mut pool = all.iter().cycle();
         table.add(
             "draw, at the leader",
             Some(20.0),
-            median_us(201, || leader.draw(SECOND, *pool.next().unwrap())),
+            median_us(201, || leader.draw(SECOND_NODE, *pool.next().unwrap())),
         );
         table.add("tick of the leader", None, median_us(201, || leader.tick()));
         table.add("view of an entry, at each node", Some(20.0), {
             median_us(201, || {
-                leader.draw(SECOND, *pool.next().unwrap());
-                let began = cpu();
-                let covered = leader.world.desks[&FIRST].covered_version();
-                let view = leader.world.replica.ledger.view_since(FIRST, covered);
-                leader.world.at_desk(FIRST, |desk, now| desk.on_view(now, &view));
-                let took = cpu() - began;
-                leader.world.settle();
+                leader.draw(SECOND_NODE, *pool.next().unwrap());
+                let began = thread_cpu_time();
+                let covered = leader.world.grantors[&FIRST_NODE].synced_version();
+                let view = leader.world.replica.ledger.view_since(FIRST_NODE, covered);
+                leader.world.time_grantor(FIRST_NODE, |grantor, now| grantor.on_view(now, &view));
+                let took = thread_cpu_time() - began;
+                leader.world.run_until_idle();
                 took
             })
         });
-        table.add("tick of a desk", None, median_us(201, || world.at_desk(FIRST, Desk::on_tick)));
+        table.add(
+            "tick of a desk",
+            None,
+            median_us(201, || world.time_grantor(FIRST_NODE, Grantor::on_tick)),
+        );
         table.add("snapshot: copied while nothing is applied", None, {
             median_us(11, || {
-                let began = cpu();
+                let began = thread_cpu_time();
                 let copy = world.replica.ledger.clone();
-                let took = cpu() - began;
+                let took = thread_cpu_time() - began;
                 drop(copy);
                 took
             })
         });
     }
-    table.finish();
+    table.print_and_check();
 }
 
 #[test]
 #[ignore = "measures a release build: make bench"]
 fn cost_of_requests_by_number_of_outstanding_checkouts() {
     let head = "| µs of the desk's CPU | 100 outstanding | 10,000 | 1,000,000".to_owned();
-    let mut table = Table { name: "by checkouts", head, rows: Vec::new() };
+    let mut table = CostTable { name: "by checkouts", header: head, rows: Vec::new() };
     for outstanding in [100, 10_000, 1_000_000] {
-        let mut world = World::new(1, 1, 1, 2_000_000);
-        let (receipts, _) = world.lend(FIRST, outstanding, &[0]);
+        let mut world = CostWorld::new(1, 1, 1, 2_000_000);
+        let (receipts, _) = world.check_out(FIRST_NODE, outstanding, &[0]);
         let some: Vec<Vec<u8>> =
             receipts.iter().step_by(outstanding.div_ceil(5_000)).cloned().collect();
         let renewals = some.len() as f64;
-        table.add("renewal", Some(2.0), median_us(21, || world.renew(FIRST, &some)) / renewals);
+        table.add(
+            "renewal",
+            Some(2.0),
+            median_us(21, || world.renew(FIRST_NODE, &some)) / renewals,
+        );
         let mut lent = Vec::new();
         table.add("checkout", None, {
             median_us(21, || {
-                let (receipts, took) = world.lend(FIRST, 512, &[0]);
+                let (receipts, took) = world.check_out(FIRST_NODE, 512, &[0]);
                 lent.push(receipts);
                 took
             }) / 512.0
@@ -724,102 +786,108 @@ fn cost_of_requests_by_number_of_outstanding_checkouts() {
         table.add("check-in", None, {
             median_us(21, || {
                 let receipts = lent.next().unwrap();
-                let took = world.at_desk(FIRST, |desk, now| {
-                    let usage = Usage::default();
-                    receipts
-                        .iter()
-                        .for_each(|it| desk.handle_checkin(now, ClientId::ANYONE, it, &usage, 0));
+                let took = world.time_grantor(FIRST_NODE, |grantor, now| {
+                    let usage = EngineUsage::default();
+                    receipts.iter().for_each(|it| {
+                        grantor.handle_checkin(now, ClientId::ANYONE, it, &usage, 0)
+                    });
                 });
-                let took = took + world.settle();
+                let took = took + world.run_until_idle();
                 world.answers.clear();
                 took
             }) / 512.0
         });
-        table.add("tick", None, median_us(201, || world.at_desk(FIRST, Desk::on_tick)));
+        table.add(
+            "tick",
+            None,
+            median_us(201, || world.time_grantor(FIRST_NODE, Grantor::on_tick)),
+        );
     }
-    table.finish();
+    table.print_and_check();
 }
 
-/// While the desk takes a step, no engine gets an answer. A step of engines has 64 items.
+/// While the grantor takes a step, no engine gets an answer. A step of engines has 64 items.
 #[test]
 #[ignore = "measures a release build: make bench"]
-fn longest_steps_of_the_desk() {
+fn longest_steps_of_the_grantor() {
     let head =
         "| ms of CPU of the desk's longest step | 1,000,000 known requests | 2,000,000".to_owned();
-    let mut table = Table { name: "by steps", head, rows: Vec::new() };
+    let mut table = CostTable { name: "by steps", header: head, rows: Vec::new() };
     for known in [1_000_000, 2_000_000] {
-        let runs: Vec<_> = (0..5).map(|_| steps_with(known)).collect();
+        let runs: Vec<_> = (0..5).map(|_| longest_steps(known)).collect();
         for (row, (name, _)) in runs[0].iter().enumerate() {
             let mut runs = runs.iter();
             table.add(name, Some(10.0), median_us(5, || runs.next().unwrap()[row].1) / 1_000.0);
         }
     }
-    table.finish();
+    table.print_and_check();
 }
 
-/// Takes a desk through all its steps with so many checkouts. Returns the longest one of each kind.
-fn steps_with(known: usize) -> Vec<(&'static str, Duration)> {
-    let (mut world, usage) = (World::new(1, 1, 1, 4_000_000), Usage::default());
+/// Takes a grantor through all its steps with so many checkouts. Returns the longest one of each kind.
+fn longest_steps(known: usize) -> Vec<(&'static str, Duration)> {
+    let (mut world, usage) = (CostWorld::new(1, 1, 1, 4_000_000), EngineUsage::default());
     let mut receipts = Vec::new();
-    let growing = longest(known / 64, |_| {
-        let (lent, took) = world.lend(FIRST, 64, &[0]);
+    let growing = max_duration(known / 64, |_| {
+        let (lent, took) = world.check_out(FIRST_NODE, 64, &[0]);
         receipts.extend(lent);
         took
     });
     let some = |turn: usize| &receipts[turn * 640..][..64];
     let mut steps = vec![("checkouts, while the tables grow", growing)];
-    steps.push(("renewals", longest(1_000, |turn| world.renew(FIRST, some(turn)))));
+    steps.push(("renewals", max_duration(1_000, |turn| world.renew(FIRST_NODE, some(turn)))));
     steps.push((
         "check-ins",
-        longest(1_000, |turn| {
-            world.at_desk(FIRST, |desk, now| {
+        max_duration(1_000, |turn| {
+            world.time_grantor(FIRST_NODE, |grantor, now| {
                 some(turn)
                     .iter()
-                    .for_each(|it| desk.handle_checkin(now, ClientId::ANYONE, it, &usage, 0));
-            }) + world.settle()
+                    .for_each(|it| grantor.handle_checkin(now, ClientId::ANYONE, it, &usage, 0));
+            }) + world.run_until_idle()
         }),
     ));
     let mut from = Some(0);
     let reading = std::iter::from_fn(|| {
         let position = from?;
-        Some(world.at_desk(FIRST, |desk, _| from = desk.read_book(position).next))
+        Some(world.time_grantor(FIRST_NODE, |grantor, _| {
+            from = grantor.read_checkout_page(position).next
+        }))
     });
     steps.push(("a part of `leasehold who`", reading.max().unwrap()));
     let catalog = world.replica.ledger.catalog();
-    let view = world.replica.ledger.view(FIRST);
+    let view = world.replica.ledger.view(FIRST_NODE);
     steps.push((
         "status, usage, and a view of the ledger",
-        world.at_desk(FIRST, |desk, now| {
-            drop((desk.status(), desk.take_usage(), desk.take_checked_in()));
-            desk.on_catalog(now, catalog);
-            desk.on_view(now, &view);
+        world.time_grantor(FIRST_NODE, |grantor, now| {
+            drop((grantor.status(), grantor.take_usage(), grantor.take_checked_in()));
+            grantor.on_catalog(now, catalog);
+            grantor.on_view(now, &view);
         }),
     ));
     steps.push((
         "tick with a heartbeat",
-        longest(10, |_| {
+        max_duration(10, |_| {
             world.now_ms += 1_000;
-            world.at_desk(FIRST, Desk::on_tick) + world.settle()
+            world.time_grantor(FIRST_NODE, Grantor::on_tick) + world.run_until_idle()
         }),
     ));
     world.now_ms += 2 * TTL_MS;
     steps.push((
         "tick after a pause in which all expired",
-        longest(500, |_| world.at_desk(FIRST, Desk::on_tick)),
+        max_duration(500, |_| world.time_grantor(FIRST_NODE, Grantor::on_tick)),
     ));
     let mut discarded = None;
     steps.push((
         "end of the node's lease",
-        world.at_desk(FIRST, |desk, now| {
-            desk.on_view(now, &NodeView { version: u64::MAX, live: false, ..view });
-            discarded = desk.take_discarded();
+        world.time_grantor(FIRST_NODE, |grantor, now| {
+            grantor.on_view(now, &NodeView { version: u64::MAX, live: false, ..view });
+            discarded = grantor.take_discarded();
         }),
     ));
     assert!(discarded.is_some(), "the lease has not ended");
     steps
 }
 
-fn longest(times: usize, step: impl FnMut(usize) -> Duration) -> Duration {
+fn max_duration(times: usize, step: impl FnMut(usize) -> Duration) -> Duration {
     (0..times).map(step).max().unwrap()
 }
 
@@ -828,15 +896,15 @@ fn longest(times: usize, step: impl FnMut(usize) -> Duration) -> Duration {
 #[ignore = "measures a release build: make bench"]
 fn cost_of_usage_by_number_of_features() {
     let head = "| 100 nodes, features in use | 20 | 200 | 1,000".to_owned();
-    let mut table = Table { name: "by features used", head, rows: Vec::new() };
+    let mut table = CostTable { name: "by features used", header: head, rows: Vec::new() };
     for features in [20, 200, 1_000] {
-        let mut world = World::new(100, 0, features, 1_000);
-        let mut counted = Tally::default();
+        let mut world = CostWorld::new(100, 0, features, 1_000);
+        let mut counted = UsageCounts::default();
         for feature in 0..features {
-            let mut counts = Counts::of(Counter::Checkouts, 90);
-            counts.count(Counter::UnitMilliseconds, 2_700_000);
-            counts.count(Counter::Recognitions, 800);
-            counted.add(&name(feature), SetKind::Production, &counts);
+            let mut counts = CounterValues::single(UsageCounter::Checkouts, 90);
+            counts.increment(UsageCounter::UnitMilliseconds, 2_700_000);
+            counts.increment(UsageCounter::Recognitions, 800);
+            counted.add(&feature_id(feature), SetKind::Production, &counts);
         }
         let before = kilobytes(&world.replica.ledger);
         let series = world.replica.ledger.usage().totals.series;
@@ -844,41 +912,41 @@ fn cost_of_usage_by_number_of_features() {
         table.add("µs of CPU to add a segment", Some(2_000.0), {
             median_us(100, || {
                 let segment = Segment { series, number: 1, counted: counted.clone(), day: None };
-                let fold = Command::Fold { node: nodes.next().unwrap(), segment };
+                let fold = Command::AggregateUsage { node: nodes.next().unwrap(), segment };
                 log_kb = kilobytes(&fold);
-                let began = cpu();
-                assert_eq!(world.apply(fold), Outcome::Done);
-                cpu() - began
+                let began = thread_cpu_time();
+                assert_eq!(world.apply(fold), CommandOutcome::Done);
+                thread_cpu_time() - began
             })
         });
         table.add("kB of the log for a segment", Some(64.0), log_kb);
         let kept = kilobytes(&world.replica.ledger) - before;
         table.add("kB that the ledger keeps", Some(800.0), kept);
     }
-    table.finish();
+    table.print_and_check();
 }
 
 #[test]
 #[ignore = "measures a release build: make bench"]
 fn cost_of_a_takeover_by_number_of_calls() {
     let head = "| s of CPU, calls of two features | 100 calls | 10,000 | 100,000".to_owned();
-    let mut table = Table { name: "by calls", head, rows: Vec::new() };
+    let mut table = CostTable { name: "by calls", header: head, rows: Vec::new() };
     for calls in [100, 10_000, 100_000] {
-        let mut world = World::new(2, 2, 2, calls as u64 + 1_000);
-        let (receipts, _) = world.lend(FIRST, calls, &[0, 1]);
-        let epoch = world.desks.remove(&FIRST).unwrap().status().epoch.unwrap();
-        let (seq, _) = world.replica.notes.beat(FIRST, epoch).unwrap();
+        let mut world = CostWorld::new(2, 2, 2, calls as u64 + 1_000);
+        let (receipts, _) = world.check_out(FIRST_NODE, calls, &[0, 1]);
+        let epoch = world.grantors.remove(&FIRST_NODE).unwrap().status().epoch.unwrap();
+        let (seq, _) = world.replica.applied_times.last_heartbeat(FIRST_NODE, epoch).unwrap();
         assert_eq!(
-            world.apply(Command::Freeze { node: FIRST, epoch, seq, silent_ms: 0 }),
-            Outcome::Done
+            world.apply(Command::Freeze { node: FIRST_NODE, epoch, seq, silent_ms: 0 }),
+            CommandOutcome::Done
         );
-        let view = world.replica.ledger.view(SECOND);
-        world.at_desk(SECOND, |desk, now| desk.on_view(now, &view));
-        let began = cpu();
-        let at_desk = world.renew(SECOND, &receipts);
-        let all = cpu() - began;
-        table.add("takeover, at the desk that takes over", Some(3.0), at_desk.as_secs_f64());
+        let view = world.replica.ledger.view(SECOND_NODE);
+        world.time_grantor(SECOND_NODE, |grantor, now| grantor.on_view(now, &view));
+        let began = thread_cpu_time();
+        let at_grantor = world.renew(SECOND_NODE, &receipts);
+        let all = thread_cpu_time() - began;
+        table.add("takeover, at the desk that takes over", Some(3.0), at_grantor.as_secs_f64());
         table.add("takeover, with the ledger", None, all.as_secs_f64());
     }
-    table.finish();
+    table.print_and_check();
 }

@@ -20,20 +20,24 @@ use leasehold_core::entitlement::{
     Date, Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
 };
 use leasehold_core::id::{
-    AllotmentId, CheckoutId, ClusterId, EngineId, Epoch, NodeId, PoolId, ProcessId, Secret,
-    SetName, SiteName, Url, Words,
+    AllocationId, CheckoutId, ClusterId, EngineId, Epoch, NodeId, PoolId, ProcessId, Secret,
+    SetName, ShortText, SiteName, Url,
 };
-use leasehold_core::journal::Dropped;
-use leasehold_core::ledger::cloud::command::{CloudCommand, FailedAttempt, Step};
+use leasehold_core::journal::DroppedSegments;
+use leasehold_core::ledger::cloud::command::{CloudCommand, ExchangeStep, FailedAttempt};
 use leasehold_core::ledger::command::{
-    Action, Announcement, Beat, Command, Founding, LoanLine, MemberChange, Order, Provenance,
+    AllocationAction, AllocationLine, Announcement, BootstrapConfig, Command, Heartbeat,
+    MemberChange, OperatorOrder, Provenance,
 };
 use leasehold_core::ledger::{
-    Away, Catalog, Home, Ledger, Level, Levels, Mode, NodeView, Placement,
+    AwayPolicy, Catalog, FailoverMode, HomeSetting, Ledger, Level, NodeView, Placement,
+    SupportedLevels,
 };
 use leasehold_core::time::Timings;
 use leasehold_core::units::Units;
-use leasehold_core::usage::{Counter, Counts, EngineReport, Segment, Series, Tally};
+use leasehold_core::usage::{
+    CounterValues, EngineReport, Segment, Series, UsageCounter, UsageCounts,
+};
 use leasehold_terms::exchange::{ActivationCode, PublicKey};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -45,40 +49,42 @@ const HOLDER: (NodeId, u64) = (NodeId(1), 20);
 
 #[test]
 fn each_format_level_keeps_its_bytes_and_the_result_of_its_log() {
-    assert_as_before(1, &history());
-    assert_as_before(2, &history_of_level_2());
+    assert_matches_golden(1, &history_of_level_1());
+    assert_matches_golden(2, &history_of_level_2());
 }
 
-fn assert_as_before(level: u32, commands: &[Command]) {
+fn assert_matches_golden(level: u32, commands: &[Command]) {
     let file = format!("tests/golden/level-{level}.txt");
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
-    let ledger = replayed(commands);
-    let is_newest = Level(level) == Levels::OURS.highest;
+    let ledger = replay(commands);
+    let is_newest = Level(level) == SupportedLevels::THIS_BUILD.highest;
     if is_newest && std::env::var_os("LEASEHOLD_WRITE_GOLDEN").is_some() {
-        std::fs::write(&path, text(commands, &ledger)).unwrap();
+        std::fs::write(&path, golden_text(commands, &ledger)).unwrap();
     }
     let golden = std::fs::read_to_string(&path).unwrap();
     let rows = golden.lines().map(split_row);
-    for ((name, is), (_, was)) in text(commands, &ledger).lines().map(split_row).zip(rows.clone()) {
+    for ((name, is), (_, was)) in
+        golden_text(commands, &ledger).lines().map(split_row).zip(rows.clone())
+    {
         assert_eq!(is, was, "the bytes of {name} have changed");
     }
     let mut read = Vec::new();
     for (name, hex) in rows {
         match name {
             "digest" => {
-                let ledger = replayed(&read);
+                let ledger = replay(&read);
                 assert_eq!(ledger.checkpoint().digest.to_string(), hex, "`apply` has changed");
             }
-            "ledger" => assert_eq!(decoded::<Ledger>(hex).checkpoint(), ledger.checkpoint()),
-            "view" => drop(decoded::<NodeView>(hex)),
-            "catalog" => assert_eq!(decoded::<Catalog>(hex), ledger.catalog()),
-            _ => read.push(decoded::<Command>(hex)),
+            "ledger" => assert_eq!(decode_hex::<Ledger>(hex).checkpoint(), ledger.checkpoint()),
+            "view" => drop(decode_hex::<NodeView>(hex)),
+            "catalog" => assert_eq!(decode_hex::<Catalog>(hex), ledger.catalog()),
+            _ => read.push(decode_hex::<Command>(hex)),
         }
     }
     assert_eq!(read, commands);
 }
 
-fn replayed(commands: &[Command]) -> Ledger {
+fn replay(commands: &[Command]) -> Ledger {
     let mut ledger = Ledger::default();
     for command in commands {
         let outcome = ledger.apply(command);
@@ -89,17 +95,17 @@ fn replayed(commands: &[Command]) -> Ledger {
 }
 
 /// The text of the golden file: a row for each command, and rows for the resulting ledger.
-fn text(commands: &[Command], ledger: &Ledger) -> String {
+fn golden_text(commands: &[Command], ledger: &Ledger) -> String {
     let mut text = String::new();
     let mut row = |name: &str, hex: &str| writeln!(text, "{name} {hex}").unwrap();
     for command in commands {
-        row(&name_of(command), &encoded(command));
+        row(&variant_name(command), &encode_hex(command));
     }
     row("digest", &ledger.checkpoint().digest.to_string());
-    row("ledger", &encoded(ledger));
-    row("view", &encoded(&ledger.view(HOLDER.0)));
-    row("view", &encoded(&ledger.view_since(HOLDER.0, HOLDER.1)));
-    row("catalog", &encoded(&ledger.catalog()));
+    row("ledger", &encode_hex(ledger));
+    row("view", &encode_hex(&ledger.view(HOLDER.0)));
+    row("view", &encode_hex(&ledger.view_since(HOLDER.0, HOLDER.1)));
+    row("catalog", &encode_hex(&ledger.catalog()));
     text
 }
 
@@ -108,17 +114,17 @@ fn split_row(row: &str) -> (&str, &str) {
 }
 
 /// The name under which a command is stored: the first string of its JSON.
-fn name_of(command: &Command) -> String {
+fn variant_name(command: &Command) -> String {
     serde_json::to_string(command).unwrap().split('"').nth(1).unwrap().to_owned()
 }
 
 /// The encoding of the log, of snapshots and of messages between nodes, as hex digits.
-pub(crate) fn encoded(value: &impl Serialize) -> String {
+pub(crate) fn encode_hex(value: &impl Serialize) -> String {
     let bytes = rmp_serde::to_vec_named(value).unwrap();
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-pub(crate) fn decoded<T: DeserializeOwned>(hex: &str) -> T {
+pub(crate) fn decode_hex<T: DeserializeOwned>(hex: &str) -> T {
     let digits = hex.as_bytes().chunks(2).map(|pair| std::str::from_utf8(pair).unwrap());
     let bytes: Vec<u8> = digits.map(|pair| u8::from_str_radix(pair, 16).unwrap()).collect();
     rmp_serde::from_slice(&bytes).unwrap()
@@ -127,24 +133,33 @@ pub(crate) fn decoded<T: DeserializeOwned>(hex: &str) -> T {
 /// A history with everything that level 2 has added.
 pub(crate) fn history_of_level_2() -> Vec<Command> {
     let [east, west, away] = [NodeId(1), NodeId(2), NodeId(3)];
-    let mut commands = begun([(east, "east"), (west, "west"), (away, "west")]);
+    let mut commands = bootstrap_commands([(east, "east"), (west, "west"), (away, "west")]);
     let wrong = MemberChange::ClockWrong { ahead_s: -31_536_000 };
     commands.extend([
         Command::RaiseLevel { from: Level(1), to: Level(2) },
         open(east, 1, 0, None),
-        beat(east, 1, 1),
-        Command::Note { node: west, change: wrong },
-        Command::Note { node: west, change: MemberChange::ClockRight },
+        heartbeat(east, 1, 1),
+        Command::RecordMemberChange { node: west, change: wrong },
+        Command::RecordMemberChange { node: west, change: MemberChange::ClockRight },
     ]);
     // A contract ends soon, and an override lasts. Then there is no leader for ten minutes.
-    let everywhere = Placement { home: Some(Home::Floating), ..Placement::default() };
+    let everywhere = Placement { home: Some(HomeSetting::Floating), ..Placement::default() };
     let later = 1_795_608_000_000 + 2 * 86_400_000;
-    let beats = |seq| vec![Beat { node: east, epoch: Epoch(1), seq, knows: 0, applied: None }];
+    let heartbeats =
+        |seq| vec![Heartbeat { node: east, epoch: Epoch(1), seq, view_version: 0, applied: None }];
     commands.extend([
-        ordered(Command::Place { set: "all".parse().unwrap(), after: 0, placement: everywhere }),
-        Command::Beat { beats: beats(2), wall_ms: later, elapsed_ms: 1_000 },
-        Command::Day { day: "2027-12-10".parse().unwrap() },
-        Command::Beat { beats: beats(600), wall_ms: later + 600_000, elapsed_ms: 60_000 },
+        by_operator(Command::Place {
+            set: "all".parse().unwrap(),
+            after: 0,
+            placement: everywhere,
+        }),
+        Command::Heartbeat { heartbeats: heartbeats(2), wall_ms: later, elapsed_ms: 1_000 },
+        Command::SetDay { day: "2027-12-10".parse().unwrap() },
+        Command::Heartbeat {
+            heartbeats: heartbeats(600),
+            wall_ms: later + 600_000,
+            elapsed_ms: 60_000,
+        },
     ]);
     let today: Date = "2027-12-10".parse().unwrap();
     // 18 series of usage: more than fit into one report to the vendor.
@@ -152,25 +167,29 @@ pub(crate) fn history_of_level_2() -> Vec<Command> {
         let announced = Announcement {
             process: process(100 + start),
             provenance: Provenance::Restored,
-            has_old_flag: true,
+            has_stale_start_flag: true,
             ..announcement()
         };
         commands.push(Command::Announce { node: east, announcement: announced });
-        let mut counted = Tally::default();
-        let counts = Counts::of(Counter::Recognitions, 1);
+        let mut counted = UsageCounts::default();
+        let counts = CounterValues::single(UsageCounter::Recognitions, 1);
         counted.add(&"cpa".parse().unwrap(), SetKind::Production, &counts);
-        let series = Series::of(process(100 + start).0);
+        let series = Series::from_random_bytes(process(100 + start).0);
         let segment = Segment { series, number: u64::from(start) + 1, counted, day: Some(today) };
-        commands.push(Command::Fold { node: east, segment });
+        commands.push(Command::AggregateUsage { node: east, segment });
     }
     // Two nodes have the same report of an engine.
-    let mut counted = Tally::default();
-    counted.add(&"cpa".parse().unwrap(), SetKind::Backup, &Counts::of(Counter::CpaResults, 3));
+    let mut counted = UsageCounts::default();
+    counted.add(
+        &"cpa".parse().unwrap(),
+        SetKind::Backup,
+        &CounterValues::single(UsageCounter::CpaResults, 3),
+    );
     let report = EngineReport {
         engine: EngineId([5; 16]),
         number: 7,
         received_ms: 0,
-        series: Series::of(process(117).0),
+        series: Series::from_random_bytes(process(117).0),
         counted,
         day: None,
     };
@@ -179,133 +198,150 @@ pub(crate) fn history_of_level_2() -> Vec<Command> {
     }
     // The only node of site east restarts. So the ledger stores how long the site was down.
     commands.extend([
-        Command::Close { node: east, epoch: Epoch(1), used: vec![] },
-        Command::Beat { beats: vec![], wall_ms: later + 601_000, elapsed_ms: 1_000 },
+        Command::CloseLease { node: east, epoch: Epoch(1), used: vec![] },
+        Command::Heartbeat { heartbeats: vec![], wall_ms: later + 601_000, elapsed_ms: 1_000 },
         open(east, 2, 1, None),
     ]);
     // A node can't reach the vendor.
-    let [enrol, _, fail, ..] = cloud();
+    let [enrol, _, fail, ..] = vendor_commands();
     commands.extend([enrol, fail].map(Command::Cloud));
     commands
 }
 
 /// A history with every command and every action of level 1. The ledger refuses none of them.
-pub(crate) fn history() -> Vec<Command> {
+pub(crate) fn history_of_level_1() -> Vec<Command> {
     let [east, west, away] = [NodeId(1), NodeId(2), NodeId(3)];
     let (first, second) = (PoolId(0), PoolId(1));
-    let mut commands = begun([(east, "east"), (west, "west"), (away, "west")]);
+    let mut commands = bootstrap_commands([(east, "east"), (west, "west"), (away, "west")]);
     commands.extend([
         open(east, 1, 0, None),
         open(west, 2, 0, None),
-        beat(east, 1, 1),
+        heartbeat(east, 1, 1),
         operate(east, 1, 1, vec![draw(first, 10), draw(second, 3)]),
         operate(west, 2, 1, vec![draw(first, 5)]),
-        operate(east, 1, 2, vec![give_back(3, 1), hand_over(1, west, 3)]),
-        operate(east, 1, 3, vec![Action::Forget { checkouts: vec![checkout(1)] }]),
+        operate(east, 1, 2, vec![return_units(3, 1), hand_over(1, west, 3)]),
+        operate(east, 1, 3, vec![AllocationAction::Forget { checkouts: vec![checkout(1)] }]),
         operate(west, 2, 2, vec![merge(1, 6)]),
         open(west, 3, 2, Some(0)),
-        Command::Lapse { allotments: vec![AllotmentId(5)] },
+        Command::ConfirmLeaseEnd { allocations: vec![AllocationId(5)] },
         operate(east, 1, 4, vec![reclaim(7, 5)]),
-        Command::Thaw { allotments: vec![AllotmentId(5)] },
+        Command::Unfreeze { allocations: vec![AllocationId(5)] },
         Command::Fence { node: west, epoch: Epoch(7), powered_off: true },
         Command::Unfence { node: west },
         open(west, 3, 7, None),
         operate(west, 9, 1, vec![draw(first, 4)]),
-        Command::Close { node: west, epoch: Epoch(9), used: vec![line(10, 2)] },
-        ordered(Command::Remove { node: away }),
-        Command::DrawReceiptKey { secret: [4; 32] },
+        Command::CloseLease { node: west, epoch: Epoch(9), used: vec![line(10, 2)] },
+        by_operator(Command::Remove { node: away }),
+        Command::RotateReceiptKey { secret: [4; 32] },
         Command::RetireKeys { before: 1 },
-        retime(0, 40_000),
-        Command::Settle { change: 11 },
-        retime(11, 30_000),
+        set_checkout_ttl(0, 40_000),
+        Command::FinishTimingsChange { change: 11 },
+        set_checkout_ttl(11, 30_000),
         Command::RaiseLevel { from: Level(1), to: Level(2) },
     ]);
-    commands.extend(failover(west));
-    commands.extend(cloud().map(Command::Cloud));
+    commands.extend(failover_commands(west));
+    commands.extend(vendor_commands().map(Command::Cloud));
     commands
 }
 
 /// The commands about the vendor, without those that contain a document signed by the vendor.
-fn cloud() -> [CloudCommand; 6] {
+fn vendor_commands() -> [CloudCommand; 6] {
     let urls: Vec<Url> = vec!["https://licenses.example".parse().unwrap()];
     let [one, two, three] = [1, 2, 3].map(|byte| Secret([byte; 32]));
-    let code = ActivationCode::of([1; 15]);
+    let code = ActivationCode::from_random_bytes([1; 15]);
     let identity = PublicKey(SigningKey::from_bytes(&one.0).verifying_key().to_bytes());
     let body = format!(
         r#"{{"format":1,"cluster":"{CLUSTER}","series":"{}","seq":1,"reply_key":"{two}","identity":"{identity}",
         "serial":1,"keys":0,"reads":{{"entitlement":1,"keys":1}},"from":null,"to":"2026-11-25","nodes":[],
         "usage":[],"backup":[],"code":"{code}"}}"#,
-        Series::of(CLUSTER.0),
+        Series::from_random_bytes(CLUSTER.0),
         two = "02".repeat(32),
     );
-    let words = Words::of("refused");
-    let failure =
-        FailedAttempt { node: NodeId(1), url: urls[0].clone(), step: Step::Connect, words };
+    let words = ShortText::from_text_lossy("refused");
+    let failure = FailedAttempt {
+        node: NodeId(1),
+        url: urls[0].clone(),
+        step: ExchangeStep::Connect,
+        message: words,
+    };
     [
-        CloudCommand::Enrol { urls, code, identity: one },
-        CloudCommand::Cut { seq: 1, body: body.into_bytes(), reply_seed: two },
-        CloudCommand::NoteFailures { failures: vec![failure] },
+        CloudCommand::Enroll { urls, code, identity: one },
+        CloudCommand::PrepareReport { seq: 1, body: body.into_bytes(), reply_seed: two },
+        CloudCommand::RecordFailures { failures: vec![failure] },
         CloudCommand::Rekey { identity: three },
-        CloudCommand::Ask,
-        CloudCommand::Reach { urls: Vec::new() },
+        CloudCommand::RequestExchange,
+        CloudCommand::SetUrls { urls: Vec::new() },
     ]
 }
 
 /// Operators' orders for sets and sites, and commands that let time pass and record usage.
-fn failover(west: NodeId) -> [Command; 11] {
+fn failover_commands(west: NodeId) -> [Command; 11] {
     let [all, spare]: [SetName; 2] = ["all", "spare"].map(|set| set.parse().unwrap());
     let site: SiteName = "east".parse().unwrap();
     let at_home = Placement {
-        home: Some(Home::At(site.clone())),
-        away: Some(Away::Idle),
+        home: Some(HomeSetting::At(site.clone())),
+        away: Some(AwayPolicy::Idle),
         keep: Some(4),
         ..Placement::default()
     };
     let by_hand = Placement {
         covers: Some(vec![site.clone()]),
-        activation: Some(Mode::Manual),
-        standing_down: Some(Mode::Auto),
+        activation: Some(FailoverMode::Manual),
+        deactivation: Some(FailoverMode::Auto),
         activate_after_ms: Some(60_000),
         ..Placement::default()
     };
     [
         Command::Place { set: all, after: 0, placement: at_home },
-        ordered(Command::Activate { set: spare.clone(), for_ms: Some(600_000), is_drill: false }),
+        by_operator(Command::Activate {
+            set: spare.clone(),
+            for_ms: Some(600_000),
+            is_drill: false,
+        }),
         open(west, 4, 9, None),
         operate(west, 13, 1, vec![draw(PoolId(2), 2)]),
         Command::StandDown { set: spare.clone() },
-        ordered(Command::DrainSite { site: site.clone(), for_ms: Some(5_000) }),
+        by_operator(Command::DrainSite { site: site.clone(), for_ms: Some(5_000) }),
         Command::ResumeSite { site, drain: 40 },
         Command::Place { set: spare, after: 0, placement: by_hand },
-        Command::Beat { beats: Vec::new(), wall_ms: 1_795_608_060_000, elapsed_ms: 60_000 },
-        fold(),
-        Command::Note {
+        Command::Heartbeat {
+            heartbeats: Vec::new(),
+            wall_ms: 1_795_608_060_000,
+            elapsed_ms: 60_000,
+        },
+        aggregate_usage(),
+        Command::RecordMemberChange {
             node: NodeId(2),
-            change: MemberChange::UsageDropped(Dropped { first: 3, last: 4 }),
+            change: MemberChange::UsageDropped(DroppedSegments { first: 3, last: 4 }),
         },
     ]
 }
 
-fn fold() -> Command {
-    let mut counted = Tally::default();
+fn aggregate_usage() -> Command {
+    let mut counted = UsageCounts::default();
     for kind in [SetKind::Production, SetKind::Backup] {
-        counted.add(&"cpa".parse().unwrap(), kind, &Counts::of(Counter::Recognitions, 70_000));
+        counted.add(
+            &"cpa".parse().unwrap(),
+            kind,
+            &CounterValues::single(UsageCounter::Recognitions, 70_000),
+        );
     }
-    let segment = Segment { series: Series::of(CLUSTER.0), number: 1, counted, day: None };
-    Command::Fold { node: NodeId(2), segment }
+    let segment =
+        Segment { series: Series::from_random_bytes(CLUSTER.0), number: 1, counted, day: None };
+    Command::AggregateUsage { node: NodeId(2), segment }
 }
 
-fn retime(after: u64, checkout_ttl_ms: u64) -> Command {
-    ordered(Command::SetTimings {
+fn set_checkout_ttl(after: u64, checkout_ttl_ms: u64) -> Command {
+    by_operator(Command::SetTimings {
         after,
         timings: Timings { checkout_ttl_ms, ..Timings::default() },
     })
 }
 
 /// The commands from the founding to the first lease.
-fn begun(nodes: [(NodeId, &str); 3]) -> Vec<Command> {
+fn bootstrap_commands(nodes: [(NodeId, &str); 3]) -> Vec<Command> {
     let key = SigningKey::from_bytes(&[7; 32]);
-    let founding = Founding {
+    let founding = BootstrapConfig {
         cluster: CLUSTER,
         timings: Timings::default(),
         receipt_key: [3; 32],
@@ -313,31 +349,31 @@ fn begun(nodes: [(NodeId, &str); 3]) -> Vec<Command> {
         level: Level(1),
         contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
     };
-    let mut commands = vec![ordered(Command::Found(founding))];
+    let mut commands = vec![by_operator(Command::Bootstrap(founding))];
     for (node, site) in nodes {
         commands.push(Command::Admit { node, site: site.parse().unwrap(), name: node.into() });
         commands.push(Command::Announce { node, announcement: announcement() });
     }
-    let change = MemberChange::Reached { at: "east-1.example:7402".parse().unwrap() };
+    let change = MemberChange::AddressChanged { at: "east-1.example:7402".parse().unwrap() };
     commands.extend([
-        Command::Note { node: NodeId(1), change },
-        Command::install(entitlement().seal(&key)),
-        Command::Day { day: "2026-11-25".parse().unwrap() },
+        Command::RecordMemberChange { node: NodeId(1), change },
+        Command::install_entitlement(entitlement().sign(&key)),
+        Command::SetDay { day: "2026-11-25".parse().unwrap() },
     ]);
     commands
 }
 
 fn announcement() -> Announcement {
     Announcement {
-        build: Words::of("0.1.0"),
+        build: ShortText::from_text_lossy("0.1.0"),
         level: Level(2),
         engine_address: "east-1.example:7400".parse().ok(),
         admin_address: None,
-        lends: true,
+        grants_licenses: true,
         process: process(1),
         provenance: Provenance::Moved,
         host: None,
-        has_old_flag: false,
+        has_stale_start_flag: false,
     }
 }
 
@@ -372,56 +408,68 @@ fn entitlement() -> Entitlement {
     }
 }
 
-fn ordered(command: Command) -> Command {
-    let order = Order { by: Words::of("anna"), reason: Words::of("a new rack") };
+fn by_operator(command: Command) -> Command {
+    let order = OperatorOrder {
+        by: ShortText::from_text_lossy("anna"),
+        reason: ShortText::from_text_lossy("a new rack"),
+    };
     Command::Ordered { order, command: Box::new(command) }
 }
 
 fn open(node: NodeId, by: u8, after: u64, contest: Option<u64>) -> Command {
     let (process, after) = (process(by), Epoch(after));
-    Command::Open { node, process, after, gone: vec![ProcessId([9; 16])], contest }
+    Command::OpenLease {
+        node,
+        process,
+        after,
+        dead_processes: vec![ProcessId([9; 16])],
+        takeover_seq: contest,
+    }
 }
 
-fn beat(node: NodeId, epoch: u64, seq: u64) -> Command {
+fn heartbeat(node: NodeId, epoch: u64, seq: u64) -> Command {
     let applied = Some(Ledger::default().checkpoint());
-    let beats = vec![Beat { node, epoch: Epoch(epoch), seq, knows: 0, applied }];
-    Command::Beat { beats, wall_ms: 1_795_608_000_000, elapsed_ms: 0 }
+    let heartbeats = vec![Heartbeat { node, epoch: Epoch(epoch), seq, view_version: 0, applied }];
+    Command::Heartbeat { heartbeats, wall_ms: 1_795_608_000_000, elapsed_ms: 0 }
 }
 
-fn operate(node: NodeId, epoch: u64, operation: u64, actions: Vec<Action>) -> Command {
+fn operate(node: NodeId, epoch: u64, operation: u64, actions: Vec<AllocationAction>) -> Command {
     Command::Operate { node, epoch: Epoch(epoch), operation, actions }
 }
 
-fn draw(pool: PoolId, units: u64) -> Action {
-    Action::Draw { pool, units: some(units) }
+fn draw(pool: PoolId, units: u64) -> AllocationAction {
+    AllocationAction::Draw { pool, units: to_units(units) }
 }
 
-fn give_back(allotment: u64, units: u64) -> Action {
-    Action::Return { allotment: AllotmentId(allotment), units: some(units) }
+fn return_units(allocation: u64, units: u64) -> AllocationAction {
+    AllocationAction::Return { allocation: AllocationId(allocation), units: to_units(units) }
 }
 
-fn hand_over(counter: u64, to: NodeId, allotment: u64) -> Action {
-    Action::HandOver { checkout: checkout(counter), to, lines: vec![line(allotment, 2)] }
+fn hand_over(counter: u64, to: NodeId, allocation: u64) -> AllocationAction {
+    AllocationAction::HandOver { checkout: checkout(counter), to, lines: vec![line(allocation, 2)] }
 }
 
-fn reclaim(counter: u64, allotment: u64) -> Action {
-    Action::Reclaim { checkout: checkout(counter), lines: vec![line(allotment, 2)] }
+fn reclaim(counter: u64, allocation: u64) -> AllocationAction {
+    AllocationAction::Reclaim { checkout: checkout(counter), lines: vec![line(allocation, 2)] }
 }
 
-fn merge(counter: u64, allotment: u64) -> Action {
-    Action::Merge { checkout: checkout(counter), allotments: vec![AllotmentId(allotment)] }
+fn merge(counter: u64, allocation: u64) -> AllocationAction {
+    AllocationAction::Merge {
+        checkout: checkout(counter),
+        allocations: vec![AllocationId(allocation)],
+    }
 }
 
-fn line(allotment: u64, units: u64) -> LoanLine {
-    LoanLine { allotment: AllotmentId(allotment), units: some(units) }
+fn line(allocation: u64, units: u64) -> AllocationLine {
+    AllocationLine { allocation: AllocationId(allocation), units: to_units(units) }
 }
 
-fn some(units: u64) -> Units {
+fn to_units(units: u64) -> Units {
     Units::new(units).unwrap()
 }
 
 fn checkout(counter: u64) -> CheckoutId {
-    CheckoutId::of(Epoch(1), counter)
+    CheckoutId::new(Epoch(1), counter)
 }
 
 fn process(number: u8) -> ProcessId {

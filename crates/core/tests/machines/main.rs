@@ -1,4 +1,4 @@
-//! Tests of ledger, steward and desks through their public API.
+//! Tests of ledger, allocator and grantors through their public API.
 
 #![expect(clippy::unwrap_used, reason = "a failed unwrap is how a test helper fails its test")]
 

@@ -6,36 +6,41 @@
 
 use std::fmt::Debug;
 
-use leasehold_core::desk::message::{
-    BeatAnswer, ConnectionUse, DeskReport, HandOver, Holdings, OpenAnswer, Opening, Operated,
-    PoolUse, Recall, RejectedEngines, Supply, WallClock, Want,
+use leasehold_core::allocator::message::OpenLeaseRequest;
+use leasehold_core::grantor::message::{
+    AllocationRequest, AllocationResult, ConnectionUse, GrantorReport, HandOverOutcome,
+    HeartbeatAck, OpenLeaseOutcome, OpenLeaseResponse, OperationResponse, PoolUse, Recall,
+    RejectedEngines, UnitBreakdown, WallClockReport,
 };
-use leasehold_core::history::{Minute, UseRecord, UsedUnits};
-use leasehold_core::id::{AllotmentId, Epoch, NodeId, PoolId, ProcessId};
+use leasehold_core::history::{MinuteRecord, UseRecord, UsedUnits};
+use leasehold_core::id::{AllocationId, Epoch, NodeId, PoolId, ProcessId};
 use leasehold_core::journal::Journal;
-use leasehold_core::ledger::command::{Action, ActionOutcome};
+use leasehold_core::ledger::command::{ActionOutcome, AllocationAction};
 use leasehold_core::ledger::{Checkpoint, Ledger, NodeView};
-use leasehold_core::steward::message::OpenRequest;
 use leasehold_core::units::Units;
 use leasehold_terms::certificate::CertificateExpiry;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::golden::{decoded, encoded, history, history_of_level_2};
+use crate::golden::{decode_hex, encode_hex, history_of_level_1, history_of_level_2};
 
 const GOLDEN: &str = include_str!("../golden/messages.txt");
 
 #[test]
 fn messages_that_open_a_lease_keep_their_bytes() {
-    let request = OpenRequest {
+    let request = OpenLeaseRequest {
         node: NodeId(1),
         process: ProcessId([2; 16]),
         after: Epoch(3),
-        gone: vec![ProcessId([4; 16])],
+        ended_processes: vec![ProcessId([4; 16])],
     };
     assert_golden("open-request", &request);
-    let answers = [Opening::Opened(Epoch(4)), Opening::Outdated, Opening::Held]
-        .map(|opening| OpenAnswer { opening, view: empty_view() });
+    let answers = [
+        OpenLeaseOutcome::Opened(Epoch(4)),
+        OpenLeaseOutcome::Outdated,
+        OpenLeaseOutcome::HeldByOtherProcess,
+    ]
+    .map(|opening| OpenLeaseResponse { outcome: opening, view: empty_view() });
     assert_golden("open-answers", &answers);
 }
 
@@ -43,24 +48,32 @@ fn messages_that_open_a_lease_keep_their_bytes() {
 fn heartbeats_keep_their_bytes() {
     let applied = Checkpoint { version: 7, ..Checkpoint::default() };
     assert_golden("heartbeat-request", &(full_report(), Some(applied), 6_u64));
-    assert_golden("empty-heartbeat-request", &(DeskReport::default(), None::<Checkpoint>, 0_u64));
-    let answer = BeatAnswer { live: true, is_renewed: false, view: empty_view() };
+    assert_golden(
+        "empty-heartbeat-request",
+        &(GrantorReport::default(), None::<Checkpoint>, 0_u64),
+    );
+    let answer = HeartbeatAck { live: true, is_renewed: false, view: empty_view() };
     assert_golden("heartbeat-answer", &answer);
 }
 
 #[test]
 fn operations_keep_their_bytes() {
     let units = Units::new(2).unwrap();
-    let actions = vec![Action::Return { allotment: AllotmentId(1), units }];
-    let request = Want { pools: vec![PoolId(1), PoolId(2)], need: 3, spare: 4, waited_ms: 5 };
+    let actions = vec![AllocationAction::Return { allocation: AllocationId(1), units }];
+    let request = AllocationRequest {
+        pools: vec![PoolId(1), PoolId(2)],
+        needed_units: 3,
+        headroom_units: 4,
+        waited_ms: 5,
+    };
     assert_golden("operate-request", &(actions, vec![request], 6_u64));
 
-    let holdings = Holdings { in_use: 1, frozen: 2, entitled: 3, more_in_ms: 4 };
+    let holdings = UnitBreakdown { in_use: 1, frozen: 2, entitled: 3, backup_activates_in_ms: 4 };
     let results = vec![
-        Supply::Met,
-        Supply::Recalling(holdings),
-        Supply::Exhausted(holdings),
-        Supply::NotServed,
+        AllocationResult::Fulfilled,
+        AllocationResult::Recalling(holdings),
+        AllocationResult::Exhausted(holdings),
+        AllocationResult::NotServed,
     ];
     let outcomes = vec![
         ActionOutcome::Done,
@@ -68,9 +81,9 @@ fn operations_keep_their_bytes() {
         ActionOutcome::LiveAt { node: NodeId(2) },
     ];
     let answers = [
-        Operated::Applied { outcomes, supplies: results.clone(), view: empty_view() },
-        Operated::Unapplied { supplies: results, view: empty_view() },
-        Operated::Refused { view: empty_view() },
+        OperationResponse::Applied { outcomes, results: results.clone(), view: empty_view() },
+        OperationResponse::InquiryAnswered { results, view: empty_view() },
+        OperationResponse::Refused { view: empty_view() },
     ];
     assert_golden("operate-answers", &answers);
 }
@@ -78,12 +91,17 @@ fn operations_keep_their_bytes() {
 #[test]
 fn recalls_and_hand_overs_keep_their_bytes() {
     assert_golden("recall-request", &vec![Recall { pool: PoolId(1), units: 2, waited_ms: 3 }]);
-    assert_golden("hand-over-answers", &[HandOver::Coming, HandOver::Ended, HandOver::NotNow]);
+    assert_golden(
+        "hand-over-answers",
+        &[HandOverOutcome::Moved, HandOverOutcome::Ended, HandOverOutcome::NotNow],
+    );
 }
 
 #[test]
 fn outcomes_of_forwarded_proposals_keep_their_bytes() {
-    for (name, commands) in [("outcomes-1", history()), ("outcomes-2", history_of_level_2())] {
+    for (name, commands) in
+        [("outcomes-1", history_of_level_1()), ("outcomes-2", history_of_level_2())]
+    {
         let mut ledger = Ledger::default();
         let outcomes: Vec<_> = commands.iter().map(|command| ledger.apply(command)).collect();
         assert_golden(name, &outcomes);
@@ -95,23 +113,23 @@ fn usage_and_history_keep_their_bytes() {
     assert_golden("usage-answer", &Journal::new(NodeId(1), 2));
 
     let site = Some("east".parse().unwrap());
-    let used = UsedUnits { unit_s: 1, peak: 2, waiting: 3, without: 4 };
+    let used = UsedUnits { unit_s: 1, peak: 2, waiting: 3, unlicensed_callers: 4 };
     let record = UseRecord {
-        known_s: [(site.clone(), 60)].into(),
+        coverage_s: [(site.clone(), 60)].into(),
         used: [("cpa".parse().unwrap(), [(site, used)].into())].into(),
     };
-    assert_golden("history-minute", &Minute { number: 5, record, ..Minute::default() });
+    assert_golden("history-minute", &MinuteRecord { number: 5, record, ..MinuteRecord::default() });
 }
 
 /// Asserts that `message` is written as the row `name`, and that the row is read as `message`.
 fn assert_golden<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, message: &T) {
-    let row = format!("{name} {}", encoded(message));
+    let row = format!("{name} {}", encode_hex(message));
     let Some(golden) = GOLDEN.lines().find_map(|line| line.strip_prefix(&format!("{name} ")))
     else {
         panic!("golden/messages.txt has no row `{name}`. Add:\n{row}");
     };
-    assert_eq!(encoded(message), golden, "the bytes of {name} have changed");
-    assert_eq!(&decoded::<T>(golden), message);
+    assert_eq!(encode_hex(message), golden, "the bytes of {name} have changed");
+    assert_eq!(&decode_hex::<T>(golden), message);
 }
 
 /// The level files pin the content of views.
@@ -120,24 +138,24 @@ fn empty_view() -> NodeView {
 }
 
 /// A report in which no field has its default, so that none is skipped.
-fn full_report() -> DeskReport {
+fn full_report() -> GrantorReport {
     let by_feature = |count| [("cpa".parse().unwrap(), count)].into();
     let text = |text: &str| text.parse().unwrap();
-    DeskReport {
+    GrantorReport {
         pools: [(PoolId(1), PoolUse { in_use: 2, free: 3 })].into_iter().collect(),
         waiting: by_feature(4),
-        lives_by: 5,
+        timings_change: 5,
         running: 6,
         denied: by_feature(7),
-        went_without: by_feature(8),
+        unserved_callers: by_feature(8),
         overrun_ms: [(PoolId(1), 9)].into(),
-        clock: WallClock { ms: 10, jumped_ms: -11 },
+        clock: WallClockReport { ms: 10, jumped_ms: -11 },
         peaks: [(PoolId(1), 12)].into(),
         engine_sites: [("east".parse().unwrap(), 13)].into(),
         certificate_ends_s: 14,
-        urgent_certificate: Some(CertificateExpiry::of(1, 14)),
+        urgent_certificate: Some(CertificateExpiry::from_validity(1, 14)),
         wrong_addresses: vec![text("address")],
-        connections: Some(ConnectionUse { open: 15, room: 16 }),
+        connections: Some(ConnectionUse { open: 15, available: 16 }),
         disk_sync_us: Some(17),
         rejected_engines: vec![RejectedEngines {
             address: text("192.0.2.1"),

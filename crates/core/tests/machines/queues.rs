@@ -4,9 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::{self, Cluster};
-use leasehold_core::desk::Desk;
-use leasehold_core::desk::message::{Answer, CheckoutItem, FeatureUnits, Reason, Ticket, Usage};
+use crate::cluster::{self, MeasuredCluster};
+use leasehold_core::grantor::Grantor;
+use leasehold_core::grantor::message::{
+    CheckoutItem, DenialKind, EngineUsage, FeatureUnits, GrantorResponse, ResponseTicket,
+};
 use leasehold_core::id::{ClientId, NodeId, PoolId, RequestId};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -17,45 +19,45 @@ const UNITS: u64 = 3;
 const TICK_MS: u64 = 50;
 /// If there have been enough units for all requests for longer than this, no request may be denied
 /// or still wait. The time is 8 round trips, each of which takes a tick here, and 0.3 s.
-const IDLE_MS_MAX: u64 = 300 + 8 * TICK_MS;
+const MAX_IDLE_MS: u64 = 300 + 8 * TICK_MS;
 /// A request may overtake one at another node if that one has waited at most twice as long, plus
 /// this time.
-const AHEAD_MS_MAX: u64 = 2_000;
+const OVERTAKE_MARGIN_MS: u64 = 2_000;
 
 #[derive(Clone, Debug)]
-struct Call {
+struct PlannedCall {
     node: u64,
     /// One unit of each of these features.
     features: Vec<usize>,
-    comes_at: u64,
+    arrives_at: u64,
     wait_ms: u64,
-    lasts_ms: u64,
+    duration_ms: u64,
 }
 
 #[derive(Debug)]
-enum Stage {
-    Coming,
+enum CallStage {
+    NotStarted,
     Waiting,
     Running { receipt: Vec<u8>, until: u64 },
-    Over,
+    Ended,
 }
 
-struct Market {
-    cluster: Cluster,
+struct QueueHarness {
+    cluster: MeasuredCluster,
     now: u64,
-    calls: Vec<(Call, Stage)>,
+    calls: Vec<(PlannedCall, CallStage)>,
     /// For each feature: when the requests last needed more units than there are.
-    short_at: [u64; FEATURES],
+    last_shortage_at: [u64; FEATURES],
     /// By feature and node: since when a unit has been free there. Node 0 is the reserve.
     free_since: BTreeMap<(usize, u64), u64>,
     /// Returns to the reserve in the last second: when, the pool, and the units.
     returns: Vec<(u64, PoolId, u64)>,
     /// By node: since when a request there has waited too long compared with a request that another
     /// node served. It ends when this node serves a request.
-    passed_at: BTreeMap<u64, u64>,
+    overtaken_at: BTreeMap<u64, u64>,
 }
 
-fn mixed_calls() -> impl Strategy<Value = Vec<Call>> {
+fn mixed_calls() -> impl Strategy<Value = Vec<PlannedCall>> {
     calls(prop_oneof![
         4 => Just(vec![0]),
         1 => Just(vec![1]),
@@ -63,48 +65,48 @@ fn mixed_calls() -> impl Strategy<Value = Vec<Call>> {
     ])
 }
 
-fn calls(features: impl Strategy<Value = Vec<usize>>) -> impl Strategy<Value = Vec<Call>> {
+fn calls(features: impl Strategy<Value = Vec<usize>>) -> impl Strategy<Value = Vec<PlannedCall>> {
     // Two of the three nodes get more requests than the third.
     let node = prop_oneof![3 => Just(1), 3 => Just(2), 1 => Just(3)];
     let wait_ms = prop_oneof![1 => Just(0), 3 => 1_000_u64..14_000];
     let call = (node, features, 0_u64..12_000, wait_ms, 100_u64..2_500);
-    let call = call.prop_map(|(node, features, comes_at, wait_ms, lasts_ms)| Call {
+    let call = call.prop_map(|(node, features, comes_at, wait_ms, lasts_ms)| PlannedCall {
         node,
         features,
-        comes_at,
+        arrives_at: comes_at,
         wait_ms,
-        lasts_ms,
+        duration_ms: lasts_ms,
     });
     vec(call, 1..90)
 }
 
-impl Market {
-    fn new(calls: Vec<Call>) -> Self {
-        let calls = calls.into_iter().map(|call| (call, Stage::Coming)).collect();
-        let cluster = Cluster::new(NODES, FEATURES, UNITS);
+impl QueueHarness {
+    fn new(calls: Vec<PlannedCall>) -> Self {
+        let calls = calls.into_iter().map(|call| (call, CallStage::NotStarted)).collect();
+        let cluster = MeasuredCluster::new(NODES, FEATURES, UNITS);
         Self {
             cluster,
             now: 0,
             calls,
-            short_at: [0; FEATURES],
+            last_shortage_at: [0; FEATURES],
             free_since: BTreeMap::new(),
             returns: Vec::new(),
-            passed_at: BTreeMap::new(),
+            overtaken_at: BTreeMap::new(),
         }
     }
 
     fn run(&mut self) -> Result<(), TestCaseError> {
-        while self.calls.iter().any(|(_, stage)| !matches!(stage, Stage::Over)) {
+        while self.calls.iter().any(|(_, stage)| !matches!(stage, CallStage::Ended)) {
             self.start_and_end_calls();
-            self.note_free();
-            self.note_shortage();
-            self.cluster.pass(TICK_MS);
+            self.record_free_units();
+            self.record_shortage();
+            self.cluster.advance(TICK_MS);
             self.now += TICK_MS;
             // A unit that a request has got in this tick was not there for the others.
-            self.note_free();
+            self.record_free_units();
             self.take_answers()?;
             self.check_idle()?;
-            self.check_passed()?;
+            self.check_overtaken()?;
             self.check_returns()?;
         }
         Ok(())
@@ -114,29 +116,42 @@ impl Market {
         for (ticket, (call, stage)) in (1..).zip(&mut self.calls) {
             let node = NodeId(call.node);
             match stage {
-                Stage::Coming if call.comes_at <= self.now => {
-                    let item = item(ticket, call);
-                    self.cluster.at_desk(node, |desk, now| desk.handle_checkout(now, item, ticket));
-                    *stage = Stage::Waiting;
-                }
-                Stage::Running { receipt, until } if *until <= self.now => {
-                    self.cluster.at_desk(node, |desk, now| {
-                        desk.handle_checkin(now, ClientId::ANYONE, receipt, &Usage::default(), 0);
+                CallStage::NotStarted if call.arrives_at <= self.now => {
+                    let item = checkout_item(ticket, call);
+                    self.cluster.with_grantor(node, |grantor, now| {
+                        grantor.handle_checkout(now, item, ticket)
                     });
-                    *stage = Stage::Over;
+                    *stage = CallStage::Waiting;
                 }
-                Stage::Coming | Stage::Waiting | Stage::Running { .. } | Stage::Over => {}
+                CallStage::Running { receipt, until } if *until <= self.now => {
+                    self.cluster.with_grantor(node, |grantor, now| {
+                        grantor.handle_checkin(
+                            now,
+                            ClientId::ANYONE,
+                            receipt,
+                            &EngineUsage::default(),
+                            0,
+                        );
+                    });
+                    *stage = CallStage::Ended;
+                }
+                CallStage::NotStarted
+                | CallStage::Waiting
+                | CallStage::Running { .. }
+                | CallStage::Ended => {}
             }
         }
     }
 
-    fn note_free(&mut self) {
+    fn record_free_units(&mut self) {
         for feature in 0..FEATURES {
             let pool = PoolId(u32::try_from(feature).unwrap());
-            let at_desk =
-                |(node, desk): (&NodeId, &Desk)| (node.0, desk.status().report.pools.of(pool).free);
+            let at_grantor = |(node, grantor): (&NodeId, &Grantor)| {
+                (node.0, grantor.status().report.pools.get_or_default(pool).free)
+            };
             let reserve = self.cluster.replica.ledger.reserve(pool).get();
-            for (place, free) in self.cluster.desks.iter().map(at_desk).chain([(0, reserve)]) {
+            for (place, free) in self.cluster.grantors.iter().map(at_grantor).chain([(0, reserve)])
+            {
                 if free == 0 {
                     self.free_since.remove(&(feature, place));
                 } else {
@@ -146,44 +161,49 @@ impl Market {
         }
     }
 
-    fn note_shortage(&mut self) {
+    fn record_shortage(&mut self) {
         for feature in 0..FEATURES {
-            let is_wanted = |(call, stage): &&(Call, Stage)| {
-                matches!(stage, Stage::Waiting | Stage::Running { .. })
+            let is_wanted = |(call, stage): &&(PlannedCall, CallStage)| {
+                matches!(stage, CallStage::Waiting | CallStage::Running { .. })
                     && call.features.contains(&feature)
             };
             if self.calls.iter().filter(is_wanted).count() as u64 > UNITS {
-                self.short_at[feature] = self.now;
+                self.last_shortage_at[feature] = self.now;
             }
         }
     }
 
-    fn had_enough(&self, call: &Call) -> bool {
+    fn had_enough_units(&self, call: &PlannedCall) -> bool {
         call.features.iter().all(|feature| {
             let places = self.free_since.range((*feature, 0)..=(*feature, NODES));
             let since = places.map(|(_, since)| *since).min().unwrap_or(self.now);
-            since.max(self.short_at[*feature]) + IDLE_MS_MAX < self.now
+            since.max(self.last_shortage_at[*feature]) + MAX_IDLE_MS < self.now
         })
     }
 
     fn take_answers(&mut self) -> Result<(), TestCaseError> {
-        let (mut granted, oldest_ms) = (Vec::new(), self.oldest_ms());
+        let (mut granted, oldest_ms) = (Vec::new(), self.longest_waits_ms());
         for index in 0..self.calls.len() {
-            let Some(answer) = self.cluster.answers.remove(&(index as Ticket + 1)) else {
+            let Some(answer) = self.cluster.answers.remove(&(index as ResponseTicket + 1)) else {
                 continue;
             };
             let (call, now) = (&self.calls[index].0, self.now);
             let stage = match answer {
-                Answer::Granted { receipt, .. } => {
+                GrantorResponse::Granted { receipt, .. } => {
                     granted.push(index);
-                    Stage::Running { receipt, until: now + call.lasts_ms }
+                    CallStage::Running { receipt, until: now + call.duration_ms }
                 }
-                Answer::Denied(denial) => {
-                    prop_assert_eq!(denial.reason, Reason::Exhausted);
-                    prop_assert!(!self.had_enough(call), "{now}: {call:?} was denied needlessly");
-                    Stage::Over
+                GrantorResponse::Denied(denial) => {
+                    prop_assert_eq!(denial.reason, DenialKind::Exhausted);
+                    prop_assert!(
+                        !self.had_enough_units(call),
+                        "{now}: {call:?} was denied needlessly"
+                    );
+                    CallStage::Ended
                 }
-                Answer::Renewed { .. } | Answer::Accepted | Answer::HandOver(_) => {
+                GrantorResponse::Renewed { .. }
+                | GrantorResponse::Accepted
+                | GrantorResponse::HandOver(_) => {
                     unreachable!("no request asks for this")
                 }
             };
@@ -191,51 +211,54 @@ impl Market {
         }
         let is_alike = self.calls.iter().all(|(call, _)| call.features == [0]);
         for index in &granted {
-            self.check_turn(&self.calls[*index].0)?;
+            self.check_fifo_order(&self.calls[*index].0)?;
             if is_alike {
-                self.note_passed(*index, &oldest_ms);
+                self.record_overtaken(*index, &oldest_ms);
             }
         }
         for index in granted {
-            self.passed_at.remove(&self.calls[index].0.node);
+            self.overtaken_at.remove(&self.calls[index].0.node);
         }
         Ok(())
     }
 
     /// Notes the nodes whose first request has waited much longer than all requests at the node
     /// that has served one now. That is only compared if all requests ask for the same feature.
-    fn note_passed(&mut self, served: usize, oldest_ms: &BTreeMap<u64, u64>) {
+    fn record_overtaken(&mut self, served: usize, oldest_ms: &BTreeMap<u64, u64>) {
         let there_ms = oldest_ms.get(&self.calls[served].0.node).copied().unwrap_or(0);
-        for (node, _) in oldest_ms.iter().filter(|(_, ms)| **ms > 2 * there_ms + AHEAD_MS_MAX) {
-            self.passed_at.entry(*node).or_insert(self.now);
+        for (node, _) in oldest_ms.iter().filter(|(_, ms)| **ms > 2 * there_ms + OVERTAKE_MARGIN_MS)
+        {
+            self.overtaken_at.entry(*node).or_insert(self.now);
         }
     }
 
     /// A request that another node's request has overtaken must get its unit soon.
-    fn check_passed(&mut self) -> Result<(), TestCaseError> {
-        let oldest_ms = self.oldest_ms();
-        self.passed_at.retain(|node, _| oldest_ms.contains_key(node));
-        let late = self.passed_at.iter().find(|(_, at)| **at + IDLE_MS_MAX < self.now);
+    fn check_overtaken(&mut self) -> Result<(), TestCaseError> {
+        let oldest_ms = self.longest_waits_ms();
+        self.overtaken_at.retain(|node, _| oldest_ms.contains_key(node));
+        let late = self.overtaken_at.iter().find(|(_, at)| **at + MAX_IDLE_MS < self.now);
         prop_assert_eq!(late, None, "{}: a request was overtaken at (node, time)", self.now);
         Ok(())
     }
 
     /// By node: the longest time that a request has waited there.
-    fn oldest_ms(&self) -> BTreeMap<u64, u64> {
+    fn longest_waits_ms(&self) -> BTreeMap<u64, u64> {
         let mut oldest_ms = BTreeMap::new();
-        for (call, _) in self.calls.iter().filter(|(_, stage)| matches!(stage, Stage::Waiting)) {
+        for (call, _) in self.calls.iter().filter(|(_, stage)| matches!(stage, CallStage::Waiting))
+        {
             let oldest = oldest_ms.entry(call.node).or_default();
-            *oldest = (self.now - call.comes_at).max(*oldest);
+            *oldest = (self.now - call.arrives_at).max(*oldest);
         }
         oldest_ms
     }
 
     /// A node serves equal requests in the order in which they came.
-    fn check_turn(&self, served: &Call) -> Result<(), TestCaseError> {
-        let waiting = self.calls.iter().filter(|(_, stage)| matches!(stage, Stage::Waiting));
-        let like = |call: &Call| call.node == served.node && call.features == served.features;
+    fn check_fifo_order(&self, served: &PlannedCall) -> Result<(), TestCaseError> {
+        let waiting = self.calls.iter().filter(|(_, stage)| matches!(stage, CallStage::Waiting));
+        let like =
+            |call: &PlannedCall| call.node == served.node && call.features == served.features;
         for (call, _) in waiting.filter(|(call, _)| like(call)) {
-            let is_first = served.comes_at <= call.comes_at + TICK_MS;
+            let is_first = served.arrives_at <= call.arrives_at + TICK_MS;
             prop_assert!(is_first, "{}: {served:?} was served before {call:?}", self.now);
         }
         Ok(())
@@ -244,7 +267,7 @@ impl Market {
     /// Units must not move back and forth between the nodes all the time.
     fn check_returns(&mut self) -> Result<(), TestCaseError> {
         let now = self.now;
-        let returned = std::mem::take(&mut self.cluster.returned);
+        let returned = std::mem::take(&mut self.cluster.returned_units);
         self.returns.extend(returned.into_iter().map(|(pool, units)| (now, pool, units)));
         self.returns.retain(|(at, ..)| at + 1_000 > now);
         for pool in (0..FEATURES).map(|feature| PoolId(u32::try_from(feature).unwrap())) {
@@ -257,17 +280,17 @@ impl Market {
 
     fn check_idle(&self) -> Result<(), TestCaseError> {
         for (call, stage) in &self.calls {
-            let is_left = matches!(stage, Stage::Waiting)
-                && call.comes_at + IDLE_MS_MAX < self.now
-                && self.had_enough(call);
+            let is_left = matches!(stage, CallStage::Waiting)
+                && call.arrives_at + MAX_IDLE_MS < self.now
+                && self.had_enough_units(call);
             prop_assert!(!is_left, "{}: {call:?} waits although units are idle", self.now);
         }
         Ok(())
     }
 }
 
-fn item(ticket: Ticket, call: &Call) -> CheckoutItem {
-    let line = |it: &usize| FeatureUnits { feature: cluster::name(*it), units: 1 };
+fn checkout_item(ticket: ResponseTicket, call: &PlannedCall) -> CheckoutItem {
+    let line = |it: &usize| FeatureUnits { feature: cluster::feature_id(*it), units: 1 };
     CheckoutItem {
         request: RequestId(u128::from(ticket).to_be_bytes()),
         client: ClientId(ticket),
@@ -282,14 +305,14 @@ fn item(ticket: Ticket, call: &Call) -> CheckoutItem {
 #[test]
 fn a_unit_counts_as_idle_for_only_one_request() {
     let calls = [(1, 0, 1_101), (3, 451, 451), (1, 1_101, 100), (1, 1_101, 100)];
-    let call = |(node, comes_at, lasts_ms)| Call {
+    let call = |(node, comes_at, lasts_ms)| PlannedCall {
         node,
         features: vec![0],
-        comes_at,
+        arrives_at: comes_at,
         wait_ms: 0,
-        lasts_ms,
+        duration_ms: lasts_ms,
     };
-    Market::new(calls.map(call).into()).run().unwrap();
+    QueueHarness::new(calls.map(call).into()).run().unwrap();
 }
 
 proptest! {
@@ -297,11 +320,11 @@ proptest! {
 
     #[test]
     fn no_request_waits_for_idle_units_and_equal_ones_are_served_in_turn(calls in mixed_calls()) {
-        Market::new(calls).run()?;
+        QueueHarness::new(calls).run()?;
     }
 
     #[test]
     fn no_request_waits_much_longer_than_those_at_other_nodes(calls in calls(Just(vec![0]))) {
-        Market::new(calls).run()?;
+        QueueHarness::new(calls).run()?;
     }
 }

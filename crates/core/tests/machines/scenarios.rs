@@ -1,4 +1,4 @@
-//! Scenarios as text. Each file in `scenarios/` drives a ledger, a steward, desks and engines in
+//! Scenarios as text. Each file in `scenarios/` drives a ledger, an allocator, grantors and engines in
 //! one process, on one manual clock. Lines that begin with `=>` are the expected output.
 //!
 //! `UPDATE=1 cargo test -p leasehold-core --test machines scenarios` writes the real output into

@@ -8,13 +8,13 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use leasehold_proto::v1;
 use tonic::Status;
 
-use crate::api::Api;
-use crate::overview::Overview;
-use crate::pages::Context;
-use crate::query::{Query, url};
+use crate::api::InProcessApi;
+use crate::overview::ClusterOverview;
+use crate::pages::PageContext;
+use crate::query::{PageQuery, build_url};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Change {
+pub(crate) enum OperatorAction {
     Fence {
         node: u64,
         powered_off: bool,
@@ -44,49 +44,49 @@ pub(crate) enum Change {
     Install {
         file: String,
     },
-    AskVendor,
+    SyncWithVendor,
     EndSession {
         number: u64,
     },
 }
 
 /// A change that was made.
-pub(crate) struct Performed {
+pub(crate) struct OperatorActionOutcome {
     pub(crate) notice: String,
     /// The page that shows the result.
-    pub(crate) next: &'static str,
+    pub(crate) result_page: &'static str,
 }
 
 /// Makes the change that a posted form describes.
-pub(crate) async fn perform(context: &Context) -> Result<Performed, Status> {
+pub(crate) async fn perform(context: &PageContext) -> Result<OperatorActionOutcome, Status> {
     let form = &context.query;
-    let change =
-        Change::of(form).ok_or_else(|| Status::invalid_argument("there is no such change"))?;
+    let change = OperatorAction::from_query(form)
+        .ok_or_else(|| Status::invalid_argument("there is no such change"))?;
     // A person who lacks the role goes on to the API, so that the attempt is in the audit trail.
-    if context.lacks(change.method()).is_none() {
+    if context.missing_role(change.rpc_method()).is_none() {
         if form.text("reason").is_empty() {
             return Err(Status::invalid_argument("give a reason: it goes into the audit trail"));
         }
-        let name = change.name_to_type(&context.overview);
+        let name = change.confirmation_name(&context.overview);
         if let Some(name) = name.filter(|name| name != form.text("confirm")) {
             return Err(Status::invalid_argument(format!("to confirm this, type the name {name}")));
         }
     }
     Box::pin(change.send(&context.api, form.text("reason").to_owned(), form.number("for_ms")))
         .await?;
-    Ok(Performed {
+    Ok(OperatorActionOutcome {
         notice: format!("Done: {}.", change.label(&context.overview)),
-        next: change.next(),
+        result_page: change.result_page(),
     })
 }
 
-impl Change {
+impl OperatorAction {
     pub(crate) fn activate(set: &str) -> Self {
         Self::Activate { set: set.to_owned() }
     }
 
-    /// Reads what [`Change::fields`] wrote.
-    fn of(query: &Query) -> Option<Self> {
+    /// Reads what [`OperatorAction::form_fields`] wrote.
+    fn from_query(query: &PageQuery) -> Option<Self> {
         let (node, name) = (query.number("of"), query.text("of").to_owned());
         Some(match query.text("what") {
             "fence" => Self::Fence { node, powered_off: false },
@@ -99,14 +99,14 @@ impl Change {
             "activate" => Self::Activate { set: name },
             "stand-down" => Self::StandDown { set: name },
             "install" => Self::Install { file: query.text("file").to_owned() },
-            "sync" => Self::AskVendor,
+            "sync" => Self::SyncWithVendor,
             "end-session" => Self::EndSession { number: node },
             _ => return None,
         })
     }
 
     /// The fields that name this change in a URL or a form.
-    pub(crate) fn fields(&self) -> Vec<(String, String)> {
+    pub(crate) fn form_fields(&self) -> Vec<(String, String)> {
         let (what, field, value) = match self {
             Self::Fence { node, powered_off: false } => ("fence", "of", node.to_string()),
             Self::Fence { node, powered_off: true } => ("fence-off", "of", node.to_string()),
@@ -118,7 +118,7 @@ impl Change {
             Self::Activate { set } => ("activate", "of", set.clone()),
             Self::StandDown { set } => ("stand-down", "of", set.clone()),
             Self::Install { file } => ("install", "file", file.clone()),
-            Self::AskVendor => ("sync", "of", String::new()),
+            Self::SyncWithVendor => ("sync", "of", String::new()),
             Self::EndSession { number } => ("end-session", "of", number.to_string()),
         };
         let fields = [("what".to_owned(), what.to_owned()), (field.to_owned(), value)];
@@ -126,13 +126,16 @@ impl Change {
     }
 
     /// The address of the preview.
-    pub(crate) fn url(&self) -> String {
-        let fields = self.fields();
-        url("/change", &fields.iter().map(|(name, value)| (&**name, &**value)).collect::<Vec<_>>())
+    pub(crate) fn preview_url(&self) -> String {
+        let fields = self.form_fields();
+        build_url(
+            "/change",
+            &fields.iter().map(|(name, value)| (&**name, &**value)).collect::<Vec<_>>(),
+        )
     }
 
-    pub(crate) fn label(&self, overview: &Overview) -> String {
-        let name = |node: &u64| overview.name_of(*node);
+    pub(crate) fn label(&self, overview: &ClusterOverview) -> String {
+        let name = |node: &u64| overview.node_name(*node);
         match self {
             Self::Fence { node, powered_off: false } => format!("Fence {}", name(node)),
             Self::Fence { node, powered_off: true } => {
@@ -146,13 +149,13 @@ impl Change {
             Self::Activate { set } => format!("Activate {set}"),
             Self::StandDown { set } => format!("Return {set} to standby"),
             Self::Install { .. } => "Install the entitlement".to_owned(),
-            Self::AskVendor => "Send a report now".to_owned(),
+            Self::SyncWithVendor => "Send a report now".to_owned(),
             Self::EndSession { number } => format!("End session {number}"),
         }
     }
 
     /// The service and method of the API that makes this change.
-    pub(crate) fn method(&self) -> &'static str {
+    pub(crate) fn rpc_method(&self) -> &'static str {
         match self {
             Self::Fence { .. } => "Admin/FenceNode",
             Self::Unfence { .. } => "Admin/UnfenceNode",
@@ -163,12 +166,12 @@ impl Change {
             Self::Activate { .. } => "Failover/ActivateSet",
             Self::StandDown { .. } => "Failover/StandDownSet",
             Self::Install { .. } => "Admin/InstallEntitlement",
-            Self::AskVendor => "Cloud/AskVendor",
+            Self::SyncWithVendor => "Cloud/AskVendor",
             Self::EndSession { .. } => "Dashboard/EndSession",
         }
     }
 
-    fn next(&self) -> &'static str {
+    fn result_page(&self) -> &'static str {
         match self {
             Self::Fence { .. }
             | Self::Unfence { .. }
@@ -177,21 +180,21 @@ impl Change {
             | Self::Drain { .. }
             | Self::Resume { .. } => "/nodes",
             Self::Activate { .. } | Self::StandDown { .. } => "/sets",
-            Self::Install { .. } | Self::AskVendor => "/vendor",
+            Self::Install { .. } | Self::SyncWithVendor => "/vendor",
             Self::EndSession { .. } => "/settings",
         }
     }
 
     /// The name that a person must type, because a mistake in this change can't be taken back.
-    fn name_to_type(&self, overview: &Overview) -> Option<String> {
+    fn confirmation_name(&self, overview: &ClusterOverview) -> Option<String> {
         let (Self::Remove { node } | Self::Fence { node, powered_off: true }) = self else {
             return None;
         };
-        Some(overview.name_of(*node))
+        Some(overview.node_name(*node))
     }
 
     /// `for_ms` is how long a drain or an activation lasts. 0: until an operator ends it.
-    async fn send(&self, api: &Api, reason: String, for_ms: u64) -> Result<(), Status> {
+    async fn send(&self, api: &InProcessApi, reason: String, for_ms: u64) -> Result<(), Status> {
         let (mut admin, mut failover) = (api.admin(), api.failover());
         match self.clone() {
             Self::Fence { node: node_id, powered_off } => admin
@@ -222,11 +225,11 @@ impl Change {
                 failover.stand_down_set(v1::StandDownSetRequest { set, reason }).await.map(drop)
             }
             Self::Install { file } => {
-                let entitlement = decoded(&file)?.into();
+                let entitlement = decode_upload(&file)?.into();
                 let request = v1::InstallEntitlementRequest { entitlement, reason, force: false };
                 admin.install_entitlement(request).await.map(drop)
             }
-            Self::AskVendor => {
+            Self::SyncWithVendor => {
                 api.cloud().ask_vendor(v1::AskVendorRequest { reason }).await.map(drop)
             }
             Self::EndSession { number } => api
@@ -238,7 +241,7 @@ impl Change {
     }
 }
 
-fn decoded(file: &str) -> Result<Vec<u8>, Status> {
+fn decode_upload(file: &str) -> Result<Vec<u8>, Status> {
     URL_SAFE_NO_PAD
         .decode(file)
         .map_err(|_| Status::invalid_argument("the file has not arrived whole"))

@@ -3,33 +3,37 @@
 use leasehold_proto::v1::{self, DeniedCaller};
 use tonic::Status;
 
-use super::{ASKED_NOW, Context, or_dash};
-use crate::view::{Block, Cell, Concern, Field, Input, Page, Section, Table, Tone};
-use crate::words::{self, duration, listed, plain, sentence, time};
+use super::{JUST_FETCHED_TEXT, PageContext, or_dash};
+use crate::display::{
+    self, format_duration, format_enum_name, format_list, format_time, to_sentence,
+};
+use crate::view::{Block, Cell, Concern, FormField, Input, Page, Section, Table, Tone};
 
 /// Each node sends this many, so more would cost much in a large cluster.
-const DENIALS_SHOWN: u32 = 100;
+const MAX_DENIALS_SHOWN: u32 = 100;
 
-pub(super) async fn page(context: &Context) -> Page {
+pub(super) async fn page(context: &PageContext) -> Page {
     let text = |name| context.query.text(name);
     let fields = vec![
-        Field::new("feature", "Feature", text("feature"), Input::Required),
-        Field::new("units", "Units (1 if empty)", text("units"), Input::Optional),
-        Field::new("site", "Site (all if empty)", text("site"), Input::Optional),
+        FormField::new("feature", "Feature", text("feature"), Input::Required),
+        FormField::new("units", "Units (1 if empty)", text("units"), Input::Optional),
+        FormField::new("site", "Site (all if empty)", text("site"), Input::Optional),
     ];
-    let mut blocks = vec![context.question(fields, "Explain")];
+    let mut blocks = vec![context.query_form(fields, "Explain")];
     if !text("feature").is_empty() {
-        blocks
-            .extend(explain(context).await.unwrap_or_else(|status| vec![Block::failure(&status)]));
+        blocks.extend(
+            explain_blocks(context).await.unwrap_or_else(|status| vec![Block::failure(&status)]),
+        );
     }
     let sections = [
-        Section::new("What would a checkout be told now?", blocks).aged(ASKED_NOW),
-        Section::of("Last denials", denials(context).await).aged(ASKED_NOW),
+        Section::new("What would a checkout be told now?", blocks).with_age(JUST_FETCHED_TEXT),
+        Section::from_result("Last denials", denial_blocks(context).await)
+            .with_age(JUST_FETCHED_TEXT),
     ];
     Page::new("Denials and explain", sections)
 }
 
-async fn explain(context: &Context) -> Result<Vec<Block>, Status> {
+async fn explain_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
     let text = |name| context.query.text(name).to_owned();
     if !text("units").is_empty() && context.query.number("units") == 0 {
         return Err(Status::invalid_argument("the units must be a whole number above 0"));
@@ -46,22 +50,22 @@ async fn explain(context: &Context) -> Result<Vec<Block>, Status> {
                 set.units_in_use.into(),
                 set.units_free.into(),
                 set.units_frozen.into(),
-                words::serves(set.obstacle()).into(),
+                display::describe_obstacle(set.obstacle()).into(),
             ]
         })
     });
     let heads = ["Site", "Set", "#Entitled", "#In use", "#Free", "#Frozen", "Serves the engine"];
-    let sets = Table::new("sets", &heads, rows).or("No license set has this feature.");
+    let sets = Table::new("sets", &heads, rows).with_empty_text("No license set has this feature.");
     let blocks = [
-        Block::Concerns(answer.sites.iter().map(verdict).collect()),
-        Block::Table(sets.arranged(&context.query)),
+        Block::Concerns(answer.sites.iter().map(site_verdict).collect()),
+        Block::Table(sets.apply_query(&context.query)),
         // The API has accepted the name, so it has nothing that a shell would interpret.
         Block::command(format!("explain {}", text("feature"))),
     ];
-    Ok(context.silent(&answer.silent_nodes).into_iter().chain(blocks).collect())
+    Ok(context.silent_nodes_notice(&answer.silent_nodes).into_iter().chain(blocks).collect())
 }
 
-fn verdict(outlook: &v1::SiteOutlook) -> Concern {
+fn site_verdict(outlook: &v1::SiteOutlook) -> Concern {
     let site = &outlook.site;
     if outlook.node_id == 0 {
         return Concern::new(
@@ -73,8 +77,10 @@ fn verdict(outlook: &v1::SiteOutlook) -> Concern {
     if outlook.granted {
         return Concern::new(Tone::Good, format!("At {site}, the checkout is granted."), "");
     }
-    let (name, meaning) = (reason(outlook.reason()), words::meaning(outlook.reason()));
-    let expected = words::expected(outlook).map(|text| sentence(&text)).unwrap_or_default();
+    let (name, meaning) =
+        (reason_name(outlook.reason()), display::describe_reason(outlook.reason()));
+    let expected =
+        display::describe_expectation(outlook).map(|text| to_sentence(&text)).unwrap_or_default();
     Concern::new(
         Tone::Bad,
         format!("At {site}, the checkout is denied as {name}: {meaning}."),
@@ -82,9 +88,9 @@ fn verdict(outlook: &v1::SiteOutlook) -> Concern {
     )
 }
 
-async fn denials(context: &Context) -> Result<Vec<Block>, Status> {
+async fn denial_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
     let feature = context.query.text("feature").to_owned();
-    let request = v1::ListDenialsRequest { feature, limit: DENIALS_SHOWN };
+    let request = v1::ListDenialsRequest { feature, limit: MAX_DENIALS_SHOWN };
     let answer = context.api.engines().list_denials(request).await?.into_inner();
     let callers = |caller| {
         Cell::from(answer.denials.iter().filter(|it| it.caller() == caller).count() as u64)
@@ -95,38 +101,42 @@ async fn denials(context: &Context) -> Result<Vec<Block>, Status> {
         ("Got it soon after", callers(DeniedCaller::GotItLater)),
     ]);
     let heads = ["Time", "Client", "Wanted", "Reason", "#In use then", "Node", "The caller"];
-    let table =
-        Table::new("denials", &heads, answer.denials.iter().rev().map(|it| row(context, it)));
-    let table =
-        table.or("The nodes know of no such denial since they started.").arranged(&context.query);
+    let table = Table::new(
+        "denials",
+        &heads,
+        answer.denials.iter().rev().map(|it| denial_row(context, it)),
+    );
+    let table = table
+        .with_empty_text("The nodes know of no such denial since they started.")
+        .apply_query(&context.query);
     let blocks = [sums, Block::Table(table), Block::command("denials")];
-    Ok(context.silent(&answer.silent_nodes).into_iter().chain(blocks).collect())
+    Ok(context.silent_nodes_notice(&answer.silent_nodes).into_iter().chain(blocks).collect())
 }
 
-fn row(context: &Context, denied: &v1::DeniedCheckout) -> [Cell; 7] {
+fn denial_row(context: &PageContext, denied: &v1::DeniedCheckout) -> [Cell; 7] {
     let times = if denied.times > 1 { format!(" ({} times)", denied.times) } else { String::new() };
     let in_use = format!("{} of {}", denied.units_in_use, denied.units_entitled);
-    let caller = plain(denied.caller().as_str_name(), "DENIED_CALLER_");
+    let caller = format_enum_name(denied.caller().as_str_name(), "DENIED_CALLER_");
     let caller = match denied.caller() {
         DeniedCaller::GotItLater => {
-            format!("got it {} later", duration(denied.got_it_after_ms)).into()
+            format!("got it {} later", format_duration(denied.got_it_after_ms)).into()
         }
-        DeniedCaller::WentWithout => Cell::from(caller).toned(Tone::Bad),
+        DeniedCaller::WentWithout => Cell::from(caller).with_tone(Tone::Bad),
         DeniedCaller::Undecided | DeniedCaller::AskedElsewhere | DeniedCaller::Unspecified => {
             caller.into()
         }
     };
     [
-        time(denied.unix_ms).into(),
+        format_time(denied.unix_ms).into(),
         or_dash(&denied.client),
-        listed(denied.wanted.iter().map(|it| format!("{} {}", it.units, it.feature))).into(),
-        (reason(denied.reason()).to_owned() + &times).into(),
+        format_list(denied.wanted.iter().map(|it| format!("{} {}", it.units, it.feature))).into(),
+        (reason_name(denied.reason()).to_owned() + &times).into(),
         (denied.units_entitled > 0).then_some(in_use).into(),
         context.node_cell(denied.node_id),
         caller,
     ]
 }
 
-fn reason(reason: v1::Reason) -> &'static str {
+fn reason_name(reason: v1::Reason) -> &'static str {
     reason.as_str_name().trim_start_matches("REASON_")
 }

@@ -3,20 +3,20 @@
 use leasehold_proto::v1;
 use tonic::Status;
 
-use super::{ASKED_NOW, Context, feature_cell, or_dash};
-use crate::concerns::repair_of;
-use crate::view::{Block, Cell, Field, Input, Page, ROWS_PER_PAGE, Section, Table};
-use crate::words::{ms_since, roughly};
+use super::{JUST_FETCHED_TEXT, PageContext, feature_cell, or_dash};
+use crate::concerns::rejection_advice;
+use crate::display::{format_rough_duration, ms_since};
+use crate::view::{Block, Cell, FormField, Input, Page, ROWS_PER_PAGE, Section, Table};
 
-pub(super) async fn page(context: &Context) -> Page {
+pub(super) async fn page(context: &PageContext) -> Page {
     let text = |name| context.query.text(name);
     let orders = [("", "most units first"), ("oldest", "oldest checkout first")];
     let orders = orders.map(|(value, label)| (value.to_owned(), label.to_owned())).into();
     let fields = vec![
-        Field::new("client", "Client name or address", text("client"), Input::Optional),
-        Field::new("feature", "Feature", text("feature"), Input::Optional),
-        Field::new("site", "Site", text("site"), Input::Optional),
-        Field::new("order", "Order", text("order"), Input::Choice(orders)),
+        FormField::new("client", "Client name or address", text("client"), Input::Optional),
+        FormField::new("feature", "Feature", text("feature"), Input::Optional),
+        FormField::new("site", "Site", text("site"), Input::Optional),
+        FormField::new("order", "Order", text("order"), Input::Choice(orders)),
     ];
     let request = v1::ListHoldersRequest {
         client: text("client").to_owned(),
@@ -25,28 +25,28 @@ pub(super) async fn page(context: &Context) -> Page {
         oldest_first: !text("order").is_empty(),
         ..v1::ListHoldersRequest::default()
     };
-    let mut blocks = vec![context.question(fields, "Show")];
-    match holders(context, request).await {
+    let mut blocks = vec![context.query_form(fields, "Show")];
+    match fetch_holders(context, request).await {
         Ok((answer, table)) => {
-            blocks.extend(context.silent(&answer.silent_nodes));
+            blocks.extend(context.silent_nodes_notice(&answer.silent_nodes));
             blocks.extend([table, Block::command("who")]);
         }
         Err(status) => blocks.push(Block::failure(&status)),
     }
     let sections = [
-        Section::new("Who holds licenses", blocks).aged(ASKED_NOW),
-        Section::new("Rejected connections", [rejected(context)])
-            .aged("A row stays for a minute after the last attempt."),
+        Section::new("Who holds licenses", blocks).with_age(JUST_FETCHED_TEXT),
+        Section::new("Rejected connections", [rejections_table(context)])
+            .with_age("A row stays for a minute after the last attempt."),
     ];
     Page::new("Engines", sections)
 }
 
 /// Asks for the page of holders that the URL names.
-pub(super) async fn holders(
-    context: &Context,
+pub(super) async fn fetch_holders(
+    context: &PageContext,
     request: v1::ListHoldersRequest,
 ) -> Result<(v1::ListHoldersResponse, Block), Status> {
-    let page = Table::page("holders", &context.query);
+    let page = Table::requested_page("holders", &context.query);
     let [skip, limit] =
         [page * ROWS_PER_PAGE, ROWS_PER_PAGE].map(|it| u32::try_from(it).unwrap_or(u32::MAX));
     let without_sums = request.feature.is_empty();
@@ -60,24 +60,33 @@ pub(super) async fn holders(
             context.node_cell(holder.node_id),
             holder.units.into(),
             holder.checkouts.into(),
-            roughly(ms_since(holder.since_unix_ms)).into(),
+            format_rough_duration(ms_since(holder.since_unix_ms)).into(),
         ]
     });
     let heads = ["Client", "Feature", "Site", "Node", "#Units", "#Checkouts", "#Oldest checkout"];
     let count = usize::try_from(answer.count).unwrap_or(usize::MAX);
-    let table = Table::new("holders", &heads, rows).or("No such client holds a license.");
-    Ok((answer, Block::Table(table.paged(&context.query, page, count))))
+    let table =
+        Table::new("holders", &heads, rows).with_empty_text("No such client holds a license.");
+    Ok((answer, Block::Table(table.with_pagination(&context.query, page, count))))
 }
 
-fn rejected(context: &Context) -> Block {
+fn rejections_table(context: &PageContext) -> Block {
     let rows = context.overview.nodes().flat_map(|node| {
         node.rejected_engines.iter().map(|it| {
             let node = context.node_cell(node.node_id);
-            [Cell::from(&it.address), node, it.times.into(), (&it.why).into(), repair_of(it).into()]
+            [
+                Cell::from(&it.address),
+                node,
+                it.times.into(),
+                (&it.why).into(),
+                rejection_advice(it).into(),
+            ]
         })
     });
     let table = Table::new("rejections", &["From", "Node", "#Times", "Why", "What to do"], rows);
     Block::Table(
-        table.or("No node has rejected an engine in the last minute.").arranged(&context.query),
+        table
+            .with_empty_text("No node has rejected an engine in the last minute.")
+            .apply_query(&context.query),
     )
 }

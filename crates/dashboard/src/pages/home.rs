@@ -2,19 +2,19 @@
 
 use leasehold_proto::v1;
 
-use super::{Context, features, nodes};
+use super::{PageContext, features, nodes};
 use crate::concerns;
+use crate::display::format_rough_duration;
 use crate::view::{Block, Cell, Page, Section};
-use crate::words::roughly;
 
 /// More would hide the rest of the page. The worst ones come first.
-const CONCERNS_MAX: usize = 20;
-const FEATURES_SHOWN: usize = 8;
+const MAX_CONCERNS_SHOWN: usize = 20;
+const MAX_FEATURES_SHOWN: usize = 8;
 
-pub(super) async fn page(context: &Context) -> Page {
-    let mut concerns = concerns::all(context).await;
-    let more = concerns.len().saturating_sub(CONCERNS_MAX);
-    concerns.truncate(CONCERNS_MAX);
+pub(super) async fn page(context: &PageContext) -> Page {
+    let mut concerns = concerns::collect_all(context).await;
+    let more = concerns.len().saturating_sub(MAX_CONCERNS_SHOWN);
+    concerns.truncate(MAX_CONCERNS_SHOWN);
     let mut needs = vec![match concerns.len() {
         0 => Block::text("Nothing needs you."),
         _ => Block::Concerns(concerns),
@@ -22,18 +22,21 @@ pub(super) async fn page(context: &Context) -> Page {
     needs.extend(
         (more > 0).then(|| Block::text(format!("There are {more} more. See the other pages."))),
     );
-    let mut tightest = features::table(context);
-    tightest.rows.truncate(FEATURES_SHOWN);
-    let tightest = features::with_last_day(context, tightest).await;
+    let mut tightest = features::features_table(context);
+    tightest.rows.truncate(MAX_FEATURES_SHOWN);
+    let tightest = features::with_last_day_peaks(context, tightest).await;
     let sections = [
         Section::new("Needs you", needs),
-        Section::new("Now", [figures(context), nodes::sites(context), Block::command("status")]),
+        Section::new(
+            "Now",
+            [key_figures(context), nodes::sites_table(context), Block::command("status")],
+        ),
         Section::new("Tightest features", [tightest]),
     ];
     Page::new("Overview", sections)
 }
 
-fn figures(context: &Context) -> Block {
+fn key_figures(context: &PageContext) -> Block {
     let overview = &context.overview;
     let features = || overview.features.values();
     let sum =
@@ -42,8 +45,9 @@ fn figures(context: &Context) -> Block {
     let cloud = &overview.cloud;
     let is_counted =
         !matches!(cloud.contact(), v1::ContactState::NotCounted | v1::ContactState::Unspecified);
-    let left =
-        is_counted.then(|| roughly(cloud.contact_limit_ms.saturating_sub(cloud.contact_age_ms)));
+    let left = is_counted.then(|| {
+        format_rough_duration(cloud.contact_limit_ms.saturating_sub(cloud.contact_age_ms))
+    });
     Block::Facts(vec![
         ("Running checkouts", sum(&mut overview.status.sites.iter().map(|site| site.checkouts))),
         ("Units in use", sum(&mut features().map(|it| it.in_use))),

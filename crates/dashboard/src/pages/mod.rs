@@ -21,15 +21,15 @@ use leasehold_proto::v1;
 use leasehold_tls::Role;
 use tonic::Status;
 
-use crate::Backend;
-use crate::api::Api;
-use crate::changes::Change;
-use crate::overview::Overview;
-use crate::query::{Query, url};
-use crate::server::Visitor;
+use crate::DashboardBackend;
+use crate::api::InProcessApi;
+use crate::changes::OperatorAction;
+use crate::display::format_list;
+use crate::overview::ClusterOverview;
+use crate::query::{PageQuery, build_url};
+use crate::server::SignedInUser;
 use crate::sessions::Session;
-use crate::view::{Block, Button, Cell, Chart, Field, Form, Page, Tone};
-use crate::words::listed;
+use crate::view::{Block, Button, Cell, Chart, Form, FormField, Page, Tone};
 
 /// The path and title of each page in the menu.
 pub(crate) const MENU: [(&str, &str); 11] = [
@@ -48,17 +48,17 @@ pub(crate) const MENU: [(&str, &str); 11] = [
 
 const DAY_S: u64 = 86_400;
 /// The age of what all nodes were asked for this page.
-const ASKED_NOW: &str = "The nodes were asked for this at the time above.";
+const JUST_FETCHED_TEXT: &str = "The nodes were asked for this at the time above.";
 
 /// Makes the page that the URL asks for. `None`: there is no such page.
-pub(crate) async fn render(context: &Context) -> Option<Page> {
+pub(crate) async fn render(context: &PageContext) -> Option<Page> {
     // Boxed, because each page keeps the answers of several requests while it waits.
     Some(match context.query.path.as_str() {
         "/" => Box::pin(home::page(context)).await,
-        "/features" => Box::pin(features::all(context)).await,
-        "/feature" => Box::pin(features::one(context)).await?,
-        "/nodes" => nodes::all(context),
-        "/node" => Box::pin(nodes::one(context)).await?,
+        "/features" => Box::pin(features::list_page(context)).await,
+        "/feature" => Box::pin(features::detail_page(context)).await?,
+        "/nodes" => nodes::list_page(context),
+        "/node" => Box::pin(nodes::detail_page(context)).await?,
         "/sets" => Box::pin(sets::page(context)).await,
         "/engines" => Box::pin(engines::page(context)).await,
         "/denials" => Box::pin(denials::page(context)).await,
@@ -72,66 +72,70 @@ pub(crate) async fn render(context: &Context) -> Option<Page> {
 }
 
 /// Who asks for which page, and what is known of the cluster.
-pub(crate) struct Context {
-    pub(crate) api: Api,
+pub(crate) struct PageContext {
+    pub(crate) api: InProcessApi,
     pub(crate) session: Arc<Session>,
-    pub(crate) query: Query,
-    pub(crate) overview: Arc<Overview>,
-    least_role: fn(&str) -> Role,
+    pub(crate) query: PageQuery,
+    pub(crate) overview: Arc<ClusterOverview>,
+    required_role: fn(&str) -> Role,
 }
 
 /// The history of some features.
 #[derive(Default)]
-pub(crate) struct PastUse {
+pub(crate) struct FeatureHistory {
     rows: BTreeMap<String, Vec<v1::HistoryRow>>,
     time_zone: Option<TimeZone>,
 }
 
-impl Context {
+impl PageContext {
     pub(crate) fn new(
-        backend: &Backend,
-        visitor: &Visitor,
-        query: Query,
-        overview: Arc<Overview>,
+        backend: &DashboardBackend,
+        visitor: &SignedInUser,
+        query: PageQuery,
+        overview: Arc<ClusterOverview>,
     ) -> Self {
         let (api, session) = (visitor.api.clone(), Arc::clone(&visitor.session));
-        Self { api, session, query, overview, least_role: backend.least_role }
+        Self { api, session, query, overview, required_role: backend.required_role }
     }
 
     /// The role that a request needs, if this person lacks it. The API checks the role in any case.
-    pub(crate) fn lacks(&self, method: &str) -> Option<Role> {
-        let least = (self.least_role)(&format!("/leasehold.v1.{method}"));
-        (self.session.person.role() < least).then_some(least)
+    pub(crate) fn missing_role(&self, method: &str) -> Option<Role> {
+        let least = (self.required_role)(&format!("/leasehold.v1.{method}"));
+        (self.session.user.role() < least).then_some(least)
     }
 
     /// The button that leads to the preview of a change.
-    pub(crate) fn button(&self, change: &Change) -> Button {
+    pub(crate) fn action_button(&self, change: &OperatorAction) -> Button {
         let label = change.label(&self.overview) + "…";
-        Button { label, href: change.url(), lacks: self.lacks(change.method()) }
+        Button {
+            label,
+            href: change.preview_url(),
+            missing_role: self.missing_role(change.rpc_method()),
+        }
     }
 
     /// A form that is posted to `action`.
-    pub(crate) fn form(&self, action: &str, fields: Vec<Field>, submit: &str) -> Form {
-        let (action, token) = (action.to_owned(), Some(self.session.form_token.clone()));
+    pub(crate) fn post_form(&self, action: &str, fields: Vec<FormField>, submit: &str) -> Form {
+        let (action, token) = (action.to_owned(), Some(self.session.csrf_token.clone()));
         Form { action, token, fields, submit: submit.to_owned(), hidden: Vec::new() }
     }
 
     /// A form that asks for this page with other fields.
-    fn question(&self, fields: Vec<Field>, submit: &str) -> Block {
+    fn query_form(&self, fields: Vec<FormField>, submit: &str) -> Block {
         let (action, submit) = (self.query.path.clone(), submit.to_owned());
         Block::Form(Form { action, fields, submit, ..Form::default() })
     }
 
     /// The use of features in the last seconds.
-    pub(crate) async fn history<'a>(
+    pub(crate) async fn fetch_history<'a>(
         &self,
         features: impl Iterator<Item = &'a str>,
         last_s: u64,
         step: v1::HistoryStep,
-    ) -> Result<PastUse, Status> {
+    ) -> Result<FeatureHistory, Status> {
         let more_features: Vec<String> = features.map(str::to_owned).collect();
         if more_features.is_empty() {
-            return Ok(PastUse::default());
+            return Ok(FeatureHistory::default());
         }
         let request = v1::ShowHistoryRequest {
             more_features,
@@ -143,7 +147,7 @@ impl Context {
     }
 
     /// The event log, the newest event first.
-    async fn events(&self) -> Result<Vec<v1::Event>, Status> {
+    async fn fetch_events(&self) -> Result<Vec<v1::Event>, Status> {
         let request = v1::EventsRequest { since: 0, follow: false };
         let mut stream = self.api.admin().events(request).await?.into_inner();
         let mut events = Vec::new();
@@ -155,18 +159,18 @@ impl Context {
     }
 
     /// Says which nodes are missing in an answer, if any are.
-    fn silent(&self, nodes: &[u64]) -> Option<Block> {
-        let names = listed(nodes.iter().map(|id| self.overview.name_of(*id)));
+    fn silent_nodes_notice(&self, nodes: &[u64]) -> Option<Block> {
+        let names = format_list(nodes.iter().map(|id| self.overview.node_name(*id)));
         let text = format!("These nodes did not answer, so their part is missing: {names}.");
         (!nodes.is_empty()).then(|| Block::notice(Tone::Warn, text))
     }
 
     fn node_cell(&self, id: u64) -> Cell {
-        Cell::from(self.overview.name_of(id)).linked(node_url(id))
+        Cell::from(self.overview.node_name(id)).with_link(node_url(id))
     }
 }
 
-impl From<v1::ShowHistoryResponse> for PastUse {
+impl From<v1::ShowHistoryResponse> for FeatureHistory {
     fn from(answer: v1::ShowHistoryResponse) -> Self {
         let mut rows: BTreeMap<String, Vec<v1::HistoryRow>> = BTreeMap::new();
         for row in answer.rows {
@@ -176,32 +180,34 @@ impl From<v1::ShowHistoryResponse> for PastUse {
     }
 }
 
-impl PastUse {
-    pub(crate) fn of(&self, feature: &str) -> Vec<&v1::HistoryRow> {
+impl FeatureHistory {
+    pub(crate) fn feature_rows(&self, feature: &str) -> Vec<&v1::HistoryRow> {
         self.rows.get(feature).into_iter().flatten().collect()
     }
 
     /// A time in the time zone of the node's configuration.
-    fn time(&self, unix_s: i64) -> String {
+    fn format_time(&self, unix_s: i64) -> String {
         let at = Timestamp::from_second(unix_s).unwrap_or_default();
         let at = self.time_zone.as_ref().unwrap_or(&TimeZone::UTC).to_datetime(at);
         at.strftime("%Y-%m-%d %H:%M").to_string()
     }
 
-    fn age(&self) -> String {
+    fn freshness_text(&self) -> String {
         let zone = self.time_zone.as_ref().and_then(TimeZone::iana_name).unwrap_or("UTC");
         format!("Sampled every 2 s, up to the time above. Times are in {zone}.")
     }
 
-    fn chart(&self, context: &Context, feature: &str) -> Block {
+    fn chart(&self, context: &PageContext, feature: &str) -> Block {
         let entitled = context.overview.features.get(feature).map_or(0, |it| it.entitled);
         let title = format!("{feature} in use");
-        Block::Chart(Chart::new(title, &self.of(feature), entitled, |at| self.time(at)))
+        Block::Chart(Chart::new(title, &self.feature_rows(feature), entitled, |at| {
+            self.format_time(at)
+        }))
     }
 }
 
 pub(crate) fn feature_url(name: &str) -> String {
-    url("/feature", &[("name", name)])
+    build_url("/feature", &[("name", name)])
 }
 
 pub(crate) fn node_url(id: u64) -> String {
@@ -209,7 +215,7 @@ pub(crate) fn node_url(id: u64) -> String {
 }
 
 fn feature_cell(name: &str) -> Cell {
-    Cell::from(name).linked(feature_url(name))
+    Cell::from(name).with_link(feature_url(name))
 }
 
 /// A text, or a dash if it is empty.

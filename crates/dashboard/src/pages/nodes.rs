@@ -2,24 +2,24 @@
 
 use leasehold_proto::v1::{self, LeaseState};
 
-use super::{Context, events, or_dash};
-use crate::changes::Change;
+use super::{PageContext, events, or_dash};
+use crate::changes::OperatorAction;
 use crate::concerns::{self, SLOW_SYNC_US};
+use crate::display::{format_enum_name, format_rough_duration, format_us_as_ms};
 use crate::view::{Block, Cell, Page, Section, Table, Tone};
-use crate::words::{milliseconds, plain, roughly};
 
-pub(super) fn all(context: &Context) -> Page {
+pub(super) fn list_page(context: &PageContext) -> Page {
     let rows = context.overview.nodes().map(|node| {
         [
             context.node_cell(node.node_id),
             (&node.site).into(),
-            role(node),
-            lease(context, node),
-            heartbeat(node),
+            role_cell(node),
+            lease_cell(context, node),
+            heartbeat_cell(node),
             node.checkouts.into(),
             node.units_in_use.into(),
             Cell::from(node.units_frozen).warn_if_any(),
-            disk(node),
+            disk_sync_cell(node),
             or_dash(&node.software_version),
         ]
     });
@@ -35,15 +35,15 @@ pub(super) fn all(context: &Context) -> Page {
         "#Disk sync",
         "Version",
     ];
-    let nodes = Block::Table(Table::new("nodes", &heads, rows).arranged(&context.query));
+    let nodes = Block::Table(Table::new("nodes", &heads, rows).apply_query(&context.query));
     let sections = [
-        Section::new("Sites", [sites(context)]),
+        Section::new("Sites", [sites_table(context)]),
         Section::new("Nodes", [nodes, Block::command("node list")]),
     ];
     Page::new("Sites and nodes", sections)
 }
 
-pub(super) fn sites(context: &Context) -> Block {
+pub(super) fn sites_table(context: &PageContext) -> Block {
     let rows = context.overview.status.sites.iter().map(|site| {
         let (state, tone) = match site {
             _ if context.overview.leaderless.is_some() => ("not known", Tone::Warn),
@@ -53,35 +53,41 @@ pub(super) fn sites(context: &Context) -> Block {
             v1::SiteStatus { .. } => ("down", Tone::Bad),
         };
         let name = site.name.clone();
-        let change =
-            if site.drained { Change::Resume { site: name } } else { Change::Drain { site: name } };
+        let change = if site.drained {
+            OperatorAction::Resume { site: name }
+        } else {
+            OperatorAction::Drain { site: name }
+        };
         [
             (&site.name).into(),
-            Cell::from(state).toned(tone),
-            Cell::sorted(format!("{} of {}", site.live_nodes, site.nodes), site.live_nodes.into()),
+            Cell::from(state).with_tone(tone),
+            Cell::with_sort_key(
+                format!("{} of {}", site.live_nodes, site.nodes),
+                site.live_nodes.into(),
+            ),
             Some(site.checkouts).filter(|_| site.live_nodes > 0).into(),
             site.units_lent.into(),
-            Cell::buttons([context.button(&change)]),
+            Cell::buttons([context.action_button(&change)]),
         ]
     });
     let heads = ["Site", "State", "#Live nodes", "#Checkouts", "#Units at its nodes", "Change"];
-    Block::Table(Table::new("sites", &heads, rows).arranged(&context.query))
+    Block::Table(Table::new("sites", &heads, rows).apply_query(&context.query))
 }
 
-pub(super) async fn one(context: &Context) -> Option<Page> {
+pub(super) async fn detail_page(context: &PageContext) -> Option<Page> {
     let node = context.overview.node(context.query.number("id"))?;
-    let concerns = Some(concerns::of_node(context, node)).filter(|it| !it.is_empty());
+    let concerns = Some(concerns::node_concerns(context, node)).filter(|it| !it.is_empty());
     let state = Block::Facts(vec![
         ("Site", (&node.site).into()),
-        ("Role", role(node)),
-        ("Lease", lease(context, node)),
-        ("Last heartbeat", heartbeat(node)),
+        ("Role", role_cell(node)),
+        ("Lease", lease_cell(context, node)),
+        ("Last heartbeat", heartbeat_cell(node)),
         ("Checkouts", node.checkouts.into()),
         ("Units held", node.units_lent.into()),
         ("Units in use", node.units_in_use.into()),
         ("Units frozen", Cell::from(node.units_frozen).warn_if_any()),
         ("Log entries behind", node.entries_behind.into()),
-        ("Disk sync", disk(node)),
+        ("Disk sync", disk_sync_cell(node)),
     ]);
     let addresses = Block::Facts(vec![
         ("Id", node.node_id.into()),
@@ -90,45 +96,51 @@ pub(super) async fn one(context: &Context) -> Option<Page> {
         ("For operators", or_dash(&node.admin_address)),
         ("For other nodes", or_dash(&node.peer_address)),
     ]);
-    let buttons = changes(node).iter().map(|change| context.button(change)).collect();
+    let buttons =
+        available_actions(node).iter().map(|change| context.action_button(change)).collect();
     let now = concerns.map(Block::Concerns).into_iter().chain([state, Block::Buttons(buttons)]);
-    let events = context.events().await.map(|events| {
-        vec![events::table(context, events.iter().filter(|event| event.node_id == node.node_id))]
+    let events = context.fetch_events().await.map(|events| {
+        vec![events::events_table(
+            context,
+            events.iter().filter(|event| event.node_id == node.node_id),
+        )]
     });
     let sections = [
         Section::new("Now", now),
         Section::new("Addresses", [addresses]),
-        Section::of("Events", events),
+        Section::from_result("Events", events),
     ];
     Some(Page::new(format!("Node {}", node.name), sections))
 }
 
 /// What can be done with a node in its present state.
-fn changes(status: &v1::NodeStatus) -> Vec<Change> {
+fn available_actions(status: &v1::NodeStatus) -> Vec<OperatorAction> {
     let node = status.node_id;
     let mut changes = match status.lease() {
         LeaseState::Removed => return Vec::new(),
-        LeaseState::Fenced => vec![Change::Unfence { node }],
-        LeaseState::Live => vec![Change::Fence { node, powered_off: false }],
+        LeaseState::Fenced => vec![OperatorAction::Unfence { node }],
+        LeaseState::Live => vec![OperatorAction::Fence { node, powered_off: false }],
         LeaseState::Unspecified
         | LeaseState::None
         | LeaseState::Ended
         | LeaseState::Silent
         | LeaseState::Alone => {
-            [false, true].map(|powered_off| Change::Fence { node, powered_off }).into()
+            [false, true].map(|powered_off| OperatorAction::Fence { node, powered_off }).into()
         }
     };
-    changes.extend((status.role() == v1::NodeRole::Leader).then_some(Change::StepDown { node }));
-    changes.push(Change::Remove { node });
+    changes.extend(
+        (status.role() == v1::NodeRole::Leader).then_some(OperatorAction::StepDown { node }),
+    );
+    changes.push(OperatorAction::Remove { node });
     changes
 }
 
-fn role(node: &v1::NodeStatus) -> Cell {
+fn role_cell(node: &v1::NodeStatus) -> Cell {
     let role = Some(node.role()).filter(|role| *role != v1::NodeRole::Unspecified);
-    role.map(|role| plain(role.as_str_name(), "NODE_ROLE_")).into()
+    role.map(|role| format_enum_name(role.as_str_name(), "NODE_ROLE_")).into()
 }
 
-fn lease(context: &Context, node: &v1::NodeStatus) -> Cell {
+fn lease_cell(context: &PageContext, node: &v1::NodeStatus) -> Cell {
     let (text, tone) = match node.lease() {
         LeaseState::Live if context.overview.leaderless.is_some() => ("not known", Tone::Warn),
         LeaseState::Live => ("live", Tone::Good),
@@ -139,14 +151,18 @@ fn lease(context: &Context, node: &v1::NodeStatus) -> Cell {
         LeaseState::Removed => ("removed", Tone::Plain),
         LeaseState::None | LeaseState::Unspecified => ("none", Tone::Warn),
     };
-    Cell::from(text).toned(tone)
+    Cell::from(text).with_tone(tone)
 }
 
-fn heartbeat(node: &v1::NodeStatus) -> Cell {
-    node.last_beat_ms_ago.map(|ms| Cell::sorted(format!("{} ago", roughly(ms)), ms)).into()
+fn heartbeat_cell(node: &v1::NodeStatus) -> Cell {
+    node.last_beat_ms_ago
+        .map(|ms| Cell::with_sort_key(format!("{} ago", format_rough_duration(ms)), ms))
+        .into()
 }
 
-fn disk(node: &v1::NodeStatus) -> Cell {
+fn disk_sync_cell(node: &v1::NodeStatus) -> Cell {
     let tone = |us| if us >= SLOW_SYNC_US { Tone::Warn } else { Tone::Plain };
-    node.disk_sync_us.map(|us| Cell::sorted(milliseconds(us), us).toned(tone(us))).into()
+    node.disk_sync_us
+        .map(|us| Cell::with_sort_key(format_us_as_ms(us), us).with_tone(tone(us)))
+        .into()
 }

@@ -3,46 +3,49 @@
 use leasehold_proto::v1::{self, SetKind, SetState};
 use tonic::Status;
 
-use super::{Context, or_dash};
-use crate::changes::Change;
-use crate::changes::preview::consequences;
-use crate::view::{Block, Cell, Field, Input, Page, Section, Table, Tone};
-use crate::words::{duration, listed, roughly};
+use super::{PageContext, or_dash};
+use crate::changes::OperatorAction;
+use crate::changes::preview::what_if_blocks;
+use crate::display::{format_duration, format_list, format_rough_duration};
+use crate::view::{Block, Cell, FormField, Input, Page, Section, Table, Tone};
 
-pub(super) async fn page(context: &Context) -> Page {
+pub(super) async fn page(context: &PageContext) -> Page {
     let sections = [
-        Section::new("Backup sets", [backups(context), Block::command("failover status")]),
-        Section::of("If a site fails", what_if(context).await),
-        Section::of("All sets", all(context).await),
-        Section::new("When backup sets were in use", [episodes(context)]),
+        Section::new(
+            "Backup sets",
+            [backup_sets_table(context), Block::command("failover status")],
+        ),
+        Section::from_result("If a site fails", site_failure_blocks(context).await),
+        Section::from_result("All sets", all_sets_blocks(context).await),
+        Section::new("When backup sets were in use", [episodes_table(context)]),
     ];
     Page::new("License sets and failover", sections)
 }
 
-pub(super) fn state(kind: SetKind, state: SetState) -> Cell {
+pub(super) fn state_cell(kind: SetKind, state: SetState) -> Cell {
     let (text, tone) = match state {
         SetState::Active if kind == SetKind::Backup => ("active", Tone::Warn),
         SetState::Active => ("active", Tone::Good),
         SetState::Draining => ("draining", Tone::Warn),
         SetState::Standby | SetState::Unspecified => ("on standby", Tone::Plain),
     };
-    Cell::from(text).toned(tone)
+    Cell::from(text).with_tone(tone)
 }
 
-fn backups(context: &Context) -> Block {
+fn backup_sets_table(context: &PageContext) -> Block {
     let rows = context.overview.failover.sets.iter().map(|set| {
         let change = match set.state() {
-            SetState::Active => Change::StandDown { set: set.name.clone() },
+            SetState::Active => OperatorAction::StandDown { set: set.name.clone() },
             SetState::Standby | SetState::Draining | SetState::Unspecified => {
-                Change::activate(&set.name)
+                OperatorAction::activate(&set.name)
             }
         };
         [
             (&set.name).into(),
-            state(SetKind::Backup, set.state()),
-            listed(&set.covers).into(),
-            why(set).into(),
-            Cell::buttons([context.button(&change)]),
+            state_cell(SetKind::Backup, set.state()),
+            format_list(&set.covers).into(),
+            explain_state(set).into(),
+            Cell::buttons([context.action_button(&change)]),
         ]
     });
     let table = Table::new(
@@ -50,25 +53,32 @@ fn backups(context: &Context) -> Block {
         &["Set", "State", "Covers", "Why, and what comes next", "Change"],
         rows,
     );
-    Block::Table(table.or("The entitlement has no backup set.").arranged(&context.query))
+    Block::Table(
+        table.with_empty_text("The entitlement has no backup set.").apply_query(&context.query),
+    )
 }
 
-fn why(set: &v1::BackupSet) -> String {
+fn explain_state(set: &v1::BackupSet) -> String {
     let cause = |cause: &v1::Cause| match (&*cause.site, &set.word) {
         ("", word) => {
             let by = word
                 .as_ref()
                 .map(|it| format!(" by {} ({})", it.by, it.reason))
                 .unwrap_or_default();
-            let ends = cause.ends_in_ms.map(|ms| format!(", for {} more", roughly(ms)));
+            let ends =
+                cause.ends_in_ms.map(|ms| format!(", for {} more", format_rough_duration(ms)));
             format!("activated{by}{}", ends.unwrap_or_default())
         }
         (site, _) => format!("site {site} has an outage"),
     };
     match (set.state(), &set.next) {
-        (SetState::Active, _) => listed(set.causes.iter().map(cause)),
+        (SetState::Active, _) => format_list(set.causes.iter().map(cause)),
         (_, Some(next)) => {
-            format!("becomes active in {}, because of site {}", roughly(next.in_ms), next.site)
+            format!(
+                "becomes active in {}, because of site {}",
+                format_rough_duration(next.in_ms),
+                next.site
+            )
         }
         (SetState::Draining, None) => {
             "grants nothing new, and waits for its calls to move".to_owned()
@@ -78,20 +88,20 @@ fn why(set: &v1::BackupSet) -> String {
     }
 }
 
-async fn what_if(context: &Context) -> Result<Vec<Block>, Status> {
+async fn site_failure_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
     let site = context.query.text("site");
     let sites = context.overview.status.sites.iter().map(|it| (it.name.clone(), it.name.clone()));
-    let field = Field::new("site", "Site", site, Input::Choice(sites.collect()));
-    let mut blocks = vec![context.question(vec![field], "Show what would be left")];
+    let field = FormField::new("site", "Site", site, Input::Choice(sites.collect()));
+    let mut blocks = vec![context.query_form(vec![field], "Show what would be left")];
     if !site.is_empty() {
         let request = v1::WhatIfRequest { site: site.to_owned(), ..v1::WhatIfRequest::default() };
         let answer = context.api.failover().what_if(request).await?.into_inner();
-        blocks.extend(consequences(&answer));
+        blocks.extend(what_if_blocks(&answer));
     }
     Ok(blocks)
 }
 
-async fn all(context: &Context) -> Result<Vec<Block>, Status> {
+async fn all_sets_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
     let sets = context.api.admin().list_sets(v1::ListSetsRequest {}).await?.into_inner().sets;
     let rows = sets.iter().map(|set| {
         let kind = if set.kind() == SetKind::Backup { "backup" } else { "production" };
@@ -99,34 +109,37 @@ async fn all(context: &Context) -> Result<Vec<Block>, Status> {
         [
             (&set.name).into(),
             kind.into(),
-            state(set.kind(), set.state()),
+            state_cell(set.kind(), set.state()),
             or_dash(&set.home),
             Some(set.autonomy_ms)
                 .filter(|ms| *ms > 0)
-                .map(|ms| Cell::sorted(duration(ms), ms))
+                .map(|ms| Cell::with_sort_key(format_duration(ms), ms))
                 .into(),
             (&set.contract_end).into(),
             (&set.maintenance_until).into(),
-            listed(features).into(),
+            format_list(features).into(),
         ]
     });
     let heads =
         ["Set", "Kind", "State", "Home", "#Autonomy", "Contract ends", "Maintenance ends", "Units"];
-    let table = Table::new("sets", &heads, rows).or("No entitlement is installed.");
-    Ok(vec![Block::Table(table.arranged(&context.query)), Block::command("set list")])
+    let table = Table::new("sets", &heads, rows).with_empty_text("No entitlement is installed.");
+    Ok(vec![Block::Table(table.apply_query(&context.query)), Block::command("set list")])
 }
 
-fn episodes(context: &Context) -> Block {
+fn episodes_table(context: &PageContext) -> Block {
     let rows = context.overview.failover.episodes.iter().rev().map(|it| {
-        let lasts = duration(it.for_ms) + if it.ended { "" } else { " until now" };
+        let lasts = format_duration(it.for_ms) + if it.ended { "" } else { " until now" };
         [
             (&it.set).into(),
-            Cell::sorted(format!("{} ago", roughly(it.began_ms_ago)), it.began_ms_ago),
-            Cell::sorted(lasts, it.for_ms),
+            Cell::with_sort_key(
+                format!("{} ago", format_rough_duration(it.began_ms_ago)),
+                it.began_ms_ago,
+            ),
+            Cell::with_sort_key(lasts, it.for_ms),
             if it.drill { "yes" } else { "no" }.into(),
-            or_dash(&listed(it.peak.iter().map(|it| format!("{} {}", it.units, it.feature)))),
+            or_dash(&format_list(it.peak.iter().map(|it| format!("{} {}", it.units, it.feature)))),
         ]
     });
     let table = Table::new("periods", &["Set", "#Began", "#Lasted", "Drill", "Most units"], rows);
-    Block::Table(table.or("No backup set was in use yet.").arranged(&context.query))
+    Block::Table(table.with_empty_text("No backup set was in use yet.").apply_query(&context.query))
 }

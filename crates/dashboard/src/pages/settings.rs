@@ -2,13 +2,13 @@
 
 use leasehold_proto::v1;
 
-use super::{Context, or_dash};
-use crate::changes::Change;
+use super::{PageContext, or_dash};
+use crate::changes::OperatorAction;
+use crate::display::{format_rough_duration, format_time, ms_since};
 use crate::view::{Block, Cell, Page, Section, Table, Tone};
-use crate::words::{ms_since, roughly, time};
 
-pub(super) async fn page(context: &Context) -> Page {
-    let mut sections = vec![Section::new("Timings of the cluster", timings(context))];
+pub(super) async fn page(context: &PageContext) -> Page {
+    let mut sections = vec![Section::new("Timings of the cluster", timings_blocks(context))];
     match context.api.dashboard().show_settings(v1::ShowSettingsRequest {}).await {
         Ok(answer) => {
             let v1::ShowSettingsResponse { settings, certificates: files, sessions: open } =
@@ -16,17 +16,17 @@ pub(super) async fn page(context: &Context) -> Page {
             let text = "These settings were read when this node started. To change them, edit its node.toml and restart it.";
             let configuration = [Block::text(text), Block::Verbatim(settings.join("\n"))];
             sections.extend([
-                Section::new("Certificates", certificates(&files)),
-                Section::new("Sessions", [sessions(context, &open)]),
+                Section::new("Certificates", certificate_blocks(&files)),
+                Section::new("Sessions", [sessions_table(context, &open)]),
                 Section::new("Configuration of this node", configuration),
             ]);
         }
-        Err(status) => sections.push(Section::of("This node", Err(status))),
+        Err(status) => sections.push(Section::from_result("This node", Err(status))),
     }
     Page::new("Settings", sections)
 }
 
-fn timings(context: &Context) -> [Block; 2] {
+fn timings_blocks(context: &PageContext) -> [Block; 2] {
     let rows = context.overview.status.timings.iter().flat_map(|it| {
         [
             ("lease_ms", it.lease_ms, "How long a node grants licenses after its last heartbeat"),
@@ -46,7 +46,7 @@ fn timings(context: &Context) -> [Block; 2] {
     [Block::Table(table), Block::command("cluster timings")]
 }
 
-fn certificates(files: &[v1::CertificateInUse]) -> [Block; 2] {
+fn certificate_blocks(files: &[v1::CertificateInUse]) -> [Block; 2] {
     let rows = files.iter().map(|it| {
         let ends_ms = it.ends_unix_s.saturating_mul(1_000);
         let warn_from_ms = it.warn_from_unix_s.saturating_mul(1_000);
@@ -55,18 +55,20 @@ fn certificates(files: &[v1::CertificateInUse]) -> [Block; 2] {
             (0, 1..) => ("expires soon", Tone::Warn),
             (0, 0) => ("valid", Tone::Good),
         };
-        [Cell::from(state).toned(tone), time(ends_ms).into(), (&it.file).into()]
+        [Cell::from(state).with_tone(tone), format_time(ends_ms).into(), (&it.file).into()]
     });
     let table = Table::new("certificates", &["State", "It or its authority expires", "File"], rows);
     let text = "To renew a certificate, replace its file and its key. The node loads them within seconds, \
                 and this table then shows the new date.";
-    [Block::Table(table.or("This node uses no certificate.")), Block::text(text)]
+    [Block::Table(table.with_empty_text("This node uses no certificate.")), Block::text(text)]
 }
 
-fn sessions(context: &Context, sessions: &[v1::DashboardSession]) -> Block {
-    let ago = |ms| Cell::sorted(format!("{} ago", roughly(ms)), ms);
+fn sessions_table(context: &PageContext, sessions: &[v1::DashboardSession]) -> Block {
+    let ago = |ms| Cell::with_sort_key(format!("{} ago", format_rough_duration(ms)), ms);
     let rows = sessions.iter().map(|it| {
-        let end = Cell::buttons([context.button(&Change::EndSession { number: it.number })]);
+        let end = Cell::buttons([
+            context.action_button(&OperatorAction::EndSession { number: it.number })
+        ]);
         [
             it.number.into(),
             or_dash(&it.who),
@@ -78,5 +80,5 @@ fn sessions(context: &Context, sessions: &[v1::DashboardSession]) -> Block {
         ]
     });
     let heads = ["Session", "Who", "Role", "From", "#Signed in", "#Last used", "Change"];
-    Block::Table(Table::new("sessions", &heads, rows).arranged(&context.query))
+    Block::Table(Table::new("sessions", &heads, rows).apply_query(&context.query))
 }

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use leasehold_proto::v1;
 
 /// Each step is one unit wide, and the plot is this many units high. The browser stretches both.
-const HEIGHT: u64 = 100;
+const PLOT_HEIGHT: u64 = 100;
 
 /// The use of one feature over time.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub(crate) struct Chart {
     /// Columns of steps that are not known.
     pub(super) gaps: String,
     /// Marks on steps in which callers went without a license.
-    pub(super) without: String,
+    pub(super) denial_marks: String,
     /// The text for each step, shown while the pointer is over it.
     pub(super) steps: Vec<String>,
     pub(super) from: String,
@@ -50,11 +50,13 @@ impl Chart {
         Self {
             title,
             top,
-            entitled: (entitled > 0).then(|| (entitled, y(entitled, top))),
-            peak: columns(peaks().map(|peak| Some(y(peak?, top)))),
-            average: columns(averages.map(|it| Some(y(it?, top.saturating_mul(100))))),
-            gaps: columns(peaks().map(|peak| peak.is_none().then_some(0))),
-            without: columns(lacked.map(|lacked| lacked.then_some(HEIGHT - 5))),
+            entitled: (entitled > 0).then(|| (entitled, y_coordinate(entitled, top))),
+            peak: columns_path(peaks().map(|peak| Some(y_coordinate(peak?, top)))),
+            average: columns_path(
+                averages.map(|it| Some(y_coordinate(it?, top.saturating_mul(100)))),
+            ),
+            gaps: columns_path(peaks().map(|peak| peak.is_none().then_some(0))),
+            denial_marks: columns_path(lacked.map(|lacked| lacked.then_some(PLOT_HEIGHT - 5))),
             steps: rows.iter().map(step).collect(),
             from: rows.first().map(|row| time(row.from_unix_s)).unwrap_or_default(),
             until: rows.last().map(|row| time(row.until_unix_s)).unwrap_or_default(),
@@ -67,29 +69,29 @@ pub(crate) fn sparkline(rows: &[&v1::HistoryRow], entitled: u64) -> String {
     let peaks = || rows.iter().map(|row| row.used.map(|used| used.peak));
     let top = peaks().flatten().fold(entitled.max(1), u64::max);
     // A known zero has a thin line, so that it differs from a gap.
-    columns(peaks().map(|peak| Some(y(peak?, top).min(HEIGHT - 5))))
+    columns_path(peaks().map(|peak| Some(y_coordinate(peak?, top).min(PLOT_HEIGHT - 5))))
 }
 
 /// The distance of a value from the top. No value above 0 lies on the bottom.
-fn y(value: u64, top: u64) -> u64 {
-    HEIGHT - value.saturating_mul(HEIGHT).div_ceil(top).min(HEIGHT)
+fn y_coordinate(value: u64, top: u64) -> u64 {
+    PLOT_HEIGHT - value.saturating_mul(PLOT_HEIGHT).div_ceil(top).min(PLOT_HEIGHT)
 }
 
 /// A filled path with a column from the bottom to each height. `None` leaves a step empty.
-fn columns(heights: impl Iterator<Item = Option<u64>>) -> String {
+fn columns_path(heights: impl Iterator<Item = Option<u64>>) -> String {
     let heights: Vec<Option<u64>> = heights.collect();
     let (mut path, mut x, mut is_open) = (String::new(), 0, false);
     for run in heights.chunk_by(|one, next| one == next) {
         // Writing to a string does not fail.
         let _ = match (run[0], is_open) {
-            (Some(y), false) => write!(path, "M{x} {HEIGHT}V{y}h{}", run.len()),
+            (Some(y), false) => write!(path, "M{x} {PLOT_HEIGHT}V{y}h{}", run.len()),
             (Some(y), true) => write!(path, "V{y}h{}", run.len()),
-            (None, true) => write!(path, "V{HEIGHT}z"),
+            (None, true) => write!(path, "V{PLOT_HEIGHT}z"),
             (None, false) => Ok(()),
         };
         (x, is_open) = (x + run.len(), run[0].is_some());
     }
-    if is_open { format!("{path}V{HEIGHT}z") } else { path }
+    if is_open { format!("{path}V{PLOT_HEIGHT}z") } else { path }
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use tonic::Status;
 pub(crate) use chart::{Chart, sparkline};
 pub(crate) use table::{ROWS_PER_PAGE, Table};
 
-use crate::words::sentence;
+use crate::display::to_sentence;
 
 #[derive(Debug, Default)]
 pub(crate) struct Page {
@@ -67,7 +67,7 @@ pub(crate) struct Button {
     pub(crate) label: String,
     pub(crate) href: String,
     /// The role that the change needs, if the person lacks it.
-    pub(crate) lacks: Option<Role>,
+    pub(crate) missing_role: Option<Role>,
 }
 
 /// A value in a table, or in a list of facts.
@@ -75,7 +75,7 @@ pub(crate) struct Button {
 pub(crate) struct Cell {
     pub(crate) text: String,
     /// What the cell is sorted by, instead of its text.
-    number: Option<u64>,
+    sort_key: Option<u64>,
     tone: Tone,
     href: Option<String>,
     /// A bar, filled to so many percent.
@@ -91,12 +91,12 @@ pub(crate) struct Form {
     /// The session's secret, for a form that is posted. `None`: the form only asks for a page.
     pub(crate) token: Option<String>,
     pub(crate) hidden: Vec<(String, String)>,
-    pub(crate) fields: Vec<Field>,
+    pub(crate) fields: Vec<FormField>,
     pub(crate) submit: String,
 }
 
 #[derive(Debug)]
-pub(crate) struct Field {
+pub(crate) struct FormField {
     pub(crate) name: String,
     pub(crate) label: String,
     pub(crate) value: String,
@@ -115,7 +115,7 @@ pub(crate) enum Input {
 /// The part of a page that a stream replaces.
 #[derive(Template)]
 #[template(path = "live.html")]
-pub(crate) struct Live<'a> {
+pub(crate) struct LiveFragment<'a> {
     /// Whether calls get licenses, and how old that knowledge is. `None` before the sign-in.
     pub(crate) headline: Option<Headline>,
     pub(crate) page: &'a Page,
@@ -130,15 +130,15 @@ pub(crate) struct Headline {
 /// A whole document.
 #[derive(Template)]
 #[template(path = "document.html")]
-pub(crate) struct Document<'a> {
-    pub(crate) live: Live<'a>,
+pub(crate) struct HtmlDocument<'a> {
+    pub(crate) live: LiveFragment<'a>,
     /// The address of the page's stream. `None`: the page does not change.
     pub(crate) stream: Option<String>,
-    pub(crate) frame: Option<Frame<'a>>,
+    pub(crate) frame: Option<PageFrame<'a>>,
 }
 
 /// What surrounds the pages of a person who has signed in.
-pub(crate) struct Frame<'a> {
+pub(crate) struct PageFrame<'a> {
     pub(crate) who: String,
     pub(crate) form_token: &'a str,
     pub(crate) notice: Option<String>,
@@ -168,11 +168,14 @@ impl Section {
     }
 
     /// A section with the blocks, or with the reason why there are none.
-    pub(crate) fn of(heading: impl Into<String>, blocks: Result<Vec<Block>, Status>) -> Self {
+    pub(crate) fn from_result(
+        heading: impl Into<String>,
+        blocks: Result<Vec<Block>, Status>,
+    ) -> Self {
         Self::new(heading, blocks.unwrap_or_else(|status| vec![Block::failure(&status)]))
     }
 
-    pub(crate) fn aged(self, age: impl Into<String>) -> Self {
+    pub(crate) fn with_age(self, age: impl Into<String>) -> Self {
         Self { age: Some(age.into()), ..self }
     }
 
@@ -197,7 +200,7 @@ impl Block {
     }
 
     pub(crate) fn failure(status: &Status) -> Self {
-        Self::notice(Tone::Bad, sentence(status.message()))
+        Self::notice(Tone::Bad, to_sentence(status.message()))
     }
 }
 
@@ -206,7 +209,7 @@ impl Concern {
         Self { tone, what: what.into(), advice: advice.into(), buttons: Vec::new() }
     }
 
-    pub(crate) fn with(mut self, buttons: impl IntoIterator<Item = Button>) -> Self {
+    pub(crate) fn with_buttons(mut self, buttons: impl IntoIterator<Item = Button>) -> Self {
         self.buttons.extend(buttons);
         self
     }
@@ -222,7 +225,7 @@ impl Tone {
         }
     }
 
-    fn word(self) -> &'static str {
+    fn label(self) -> &'static str {
         match self {
             Self::Plain => "Note",
             Self::Good => "Good",
@@ -234,22 +237,22 @@ impl Tone {
 
 impl Button {
     pub(crate) fn link(label: impl Into<String>, href: impl Into<String>) -> Self {
-        Self { label: label.into(), href: href.into(), lacks: None }
+        Self { label: label.into(), href: href.into(), missing_role: None }
     }
 }
 
 impl Cell {
     /// A text that is sorted as a number, such as a duration.
-    pub(crate) fn sorted(text: impl Into<String>, number: u64) -> Self {
-        Self { text: text.into(), number: Some(number), ..Self::default() }
+    pub(crate) fn with_sort_key(text: impl Into<String>, number: u64) -> Self {
+        Self { text: text.into(), sort_key: Some(number), ..Self::default() }
     }
 
     /// A share, as a bar and in percent.
-    pub(crate) fn share(part: u64, whole: u64) -> Self {
+    pub(crate) fn percentage(part: u64, whole: u64) -> Self {
         let percent = part.saturating_mul(100).checked_div(whole);
         percent.map_or_else(Self::unknown, |it| Self {
             percent,
-            ..Self::sorted(format!("{it} %"), it)
+            ..Self::with_sort_key(format!("{it} %"), it)
         })
     }
 
@@ -261,17 +264,17 @@ impl Cell {
         Self { buttons: buttons.into_iter().collect(), ..Self::default() }
     }
 
-    pub(crate) fn toned(self, tone: Tone) -> Self {
+    pub(crate) fn with_tone(self, tone: Tone) -> Self {
         Self { tone, ..self }
     }
 
     /// Marks the cell as a warning if its number is not 0.
     pub(crate) fn warn_if_any(self) -> Self {
-        let tone = if self.number.is_some_and(|it| it > 0) { Tone::Warn } else { Tone::Plain };
-        self.toned(tone)
+        let tone = if self.sort_key.is_some_and(|it| it > 0) { Tone::Warn } else { Tone::Plain };
+        self.with_tone(tone)
     }
 
-    pub(crate) fn linked(self, href: impl Into<String>) -> Self {
+    pub(crate) fn with_link(self, href: impl Into<String>) -> Self {
         Self { href: Some(href.into()), ..self }
     }
 
@@ -300,7 +303,7 @@ impl From<&str> for Cell {
 
 impl From<u64> for Cell {
     fn from(number: u64) -> Self {
-        Self::sorted(number.to_string(), number)
+        Self::with_sort_key(number.to_string(), number)
     }
 }
 
@@ -317,7 +320,7 @@ impl Form {
     }
 }
 
-impl Field {
+impl FormField {
     pub(crate) fn new(name: &str, label: impl Into<String>, value: &str, input: Input) -> Self {
         Self { name: name.to_owned(), label: label.into(), value: value.to_owned(), input }
     }

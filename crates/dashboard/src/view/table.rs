@@ -2,28 +2,28 @@
 
 use std::cmp::Ordering;
 
-use super::{Cell, Field, Form, Input};
-use crate::query::Query;
+use super::{Cell, Form, FormField, Input};
+use crate::query::PageQuery;
 
 /// With this many rows, a table takes about 30 kB.
 pub(crate) const ROWS_PER_PAGE: usize = 50;
 /// A table with fewer rows can be read at a glance, and gets no filter.
-const FILTERED_FROM: usize = 12;
+const MIN_ROWS_FOR_FILTER: usize = 12;
 
 #[derive(Debug)]
 pub(crate) struct Table {
     /// Names the table for screen readers, and its fields in the URL.
     pub(super) name: &'static str,
-    pub(super) heads: Vec<Head>,
+    pub(super) heads: Vec<ColumnHeader>,
     pub(crate) rows: Vec<Vec<Cell>>,
     /// What stands there instead of a table without rows.
     pub(super) empty: &'static str,
     pub(super) filter: Option<Form>,
-    pub(super) pages: Option<Pages>,
+    pub(super) pages: Option<Pagination>,
 }
 
 #[derive(Debug)]
-pub(super) struct Head {
+pub(super) struct ColumnHeader {
     pub(super) label: String,
     pub(super) is_numeric: bool,
     /// The link that sorts by this column.
@@ -33,7 +33,7 @@ pub(super) struct Head {
 }
 
 #[derive(Debug)]
-pub(super) struct Pages {
+pub(super) struct Pagination {
     pub(super) text: String,
     pub(super) previous: Option<String>,
     pub(super) next: Option<String>,
@@ -46,38 +46,41 @@ impl Table {
         heads: &[&str],
         rows: impl IntoIterator<Item = R>,
     ) -> Self {
-        let (heads, rows) =
-            (heads.iter().map(|it| Head::new(it)).collect(), rows.into_iter().map(Into::into));
+        let (heads, rows) = (
+            heads.iter().map(|it| ColumnHeader::new(it)).collect(),
+            rows.into_iter().map(Into::into),
+        );
         Self { name, heads, rows: rows.collect(), empty: "None.", filter: None, pages: None }
     }
 
-    pub(crate) fn or(self, empty: &'static str) -> Self {
+    pub(crate) fn with_empty_text(self, empty: &'static str) -> Self {
         Self { empty, ..self }
     }
 
     /// Filters and sorts the rows as the URL says, and keeps those of one page.
-    pub(crate) fn arranged(mut self, query: &Query) -> Self {
+    pub(crate) fn apply_query(mut self, query: &PageQuery) -> Self {
         self.filter(query);
         self.sort(query);
         let count = self.rows.len();
         let last_page = count.saturating_sub(1) / ROWS_PER_PAGE;
-        let page = Self::page(self.name, query).min(last_page);
+        let page = Self::requested_page(self.name, query).min(last_page);
         self.rows.truncate((page + 1) * ROWS_PER_PAGE);
         self.rows.drain(..page * ROWS_PER_PAGE);
-        self.paged(query, page, count)
+        self.with_pagination(query, page, count)
     }
 
     /// The page of a table that the URL asks for. The first one is 0.
-    pub(crate) fn page(name: &str, query: &Query) -> usize {
+    pub(crate) fn requested_page(name: &str, query: &PageQuery) -> usize {
         let page = query.number(&format!("{name}.page")).saturating_sub(1);
         u16::try_from(page).unwrap_or(u16::MAX).into()
     }
 
     /// Adds the links to other pages. The table has the rows of `page`, of `count` rows in all.
-    pub(crate) fn paged(mut self, query: &Query, page: usize, count: usize) -> Self {
-        let link = |page: usize| query.with(&[(&self.field("page"), &(page + 1).to_string())]);
+    pub(crate) fn with_pagination(mut self, query: &PageQuery, page: usize, count: usize) -> Self {
+        let link =
+            |page: usize| query.url_with(&[(&self.query_key("page"), &(page + 1).to_string())]);
         let (first, end) = (page * ROWS_PER_PAGE, page * ROWS_PER_PAGE + self.rows.len());
-        self.pages = (self.rows.len() < count).then(|| Pages {
+        self.pages = (self.rows.len() < count).then(|| Pagination {
             text: format!("Rows {} to {end} of {count}", first + 1),
             previous: page.checked_sub(1).map(link),
             next: (end < count).then(|| link(page + 1)),
@@ -87,20 +90,20 @@ impl Table {
 
     /// Adds a column after the table was arranged, so that only the shown rows cost anything.
     pub(crate) fn add_column(&mut self, label: &str, cell: impl Fn(&[Cell]) -> Cell) {
-        self.heads.push(Head::new(label));
+        self.heads.push(ColumnHeader::new(label));
         self.rows.iter_mut().for_each(|row| row.push(cell(row)));
     }
 
-    fn filter(&mut self, query: &Query) {
-        let field = self.field("filter");
+    fn filter(&mut self, query: &PageQuery) {
+        let field = self.query_key("filter");
         let typed = query.text(&field);
-        if self.rows.len() < FILTERED_FROM && typed.is_empty() {
+        if self.rows.len() < MIN_ROWS_FOR_FILTER && typed.is_empty() {
             return;
         }
         self.filter = Some(Form {
             action: query.path.clone(),
-            hidden: query.without(&[&field, &self.field("page")]),
-            fields: vec![Field::new(
+            hidden: query.fields_except(&[&field, &self.query_key("page")]),
+            fields: vec![FormField::new(
                 &field,
                 format!("Filter {}", self.name),
                 typed,
@@ -117,8 +120,8 @@ impl Table {
     }
 
     /// The URL names the column, with a minus before it for the largest value first.
-    fn sort(&mut self, query: &Query) {
-        let (field, page) = (self.field("sort"), self.field("page"));
+    fn sort(&mut self, query: &PageQuery) {
+        let (field, page) = (self.query_key("sort"), self.query_key("page"));
         let asked = query.text(&field);
         let (label, is_descending) =
             asked.strip_prefix('-').map_or((asked, false), |it| (it, true));
@@ -129,23 +132,23 @@ impl Table {
             // A column of buttons has nothing to sort by.
             let differs =
                 self.rows.windows(2).any(|rows| rows[0][column].text != rows[1][column].text);
-            head.href = differs.then(|| query.with(&[(&field, &next), (&page, "")]));
+            head.href = differs.then(|| query.url_with(&[(&field, &next), (&page, "")]));
             if is_sorted {
                 head.order = Some(if is_descending { "descending" } else { "ascending" });
                 self.rows.sort_by(|one, other| {
-                    let order = compare(&one[column], &other[column]);
+                    let order = compare_cells(&one[column], &other[column]);
                     if is_descending { order.reverse() } else { order }
                 });
             }
         }
     }
 
-    fn field(&self, what: &str) -> String {
+    fn query_key(&self, what: &str) -> String {
         format!("{}.{what}", self.name)
     }
 }
 
-impl Head {
+impl ColumnHeader {
     fn new(label: &str) -> Self {
         let is_numeric = label.starts_with('#');
         Self {
@@ -157,17 +160,17 @@ impl Head {
     }
 }
 
-fn compare(one: &Cell, other: &Cell) -> Ordering {
-    (one.number, &one.text).cmp(&(other.number, &other.text))
+fn compare_cells(one: &Cell, other: &Cell) -> Ordering {
+    (one.sort_key, &one.text).cmp(&(other.sort_key, &other.text))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn arranged(url: &str) -> Table {
+    fn table_for_url(url: &str) -> Table {
         let rows = (1..=120_u64).map(|number| [format!("Voice-{number}").into(), number.into()]);
-        Table::new("voices", &["Name", "#Units"], rows).arranged(&Query::of_url(url))
+        Table::new("voices", &["Name", "#Units"], rows).apply_query(&PageQuery::from_url(url))
     }
 
     #[test]
@@ -180,10 +183,10 @@ mod tests {
             ("/?voices.sort=-Name", "99", 50),
             ("/?voices.filter=voice-11&voices.sort=-Units", "119", 11),
         ] {
-            let table = arranged(url);
+            let table = table_for_url(url);
             assert_eq!((&*table.rows[0][1].text, table.rows.len()), (first, rows), "{url}");
         }
-        let pages = arranged("/?voices.sort=Units").pages.unwrap();
+        let pages = table_for_url("/?voices.sort=Units").pages.unwrap();
         assert_eq!(pages.next.unwrap(), "/?voices.page=2&voices.sort=Units");
     }
 }

@@ -12,7 +12,7 @@
 use std::net::SocketAddr;
 
 #[derive(Debug, Default)]
-pub(super) struct Addresses {
+pub(super) struct ResolvedAddresses {
     /// The resolver's last answer.
     newest: Vec<SocketAddr>,
     /// The last answer with an address that has worked. Until one has, the first answer.
@@ -23,8 +23,8 @@ pub(super) struct Addresses {
     connected: Option<SocketAddr>,
 }
 
-impl Addresses {
-    pub(super) fn set(&mut self, found: Vec<SocketAddr>) {
+impl ResolvedAddresses {
+    pub(super) fn record_answer(&mut self, found: Vec<SocketAddr>) {
         if self.last_good.is_empty() {
             self.last_good.clone_from(&found);
         }
@@ -36,7 +36,7 @@ impl Addresses {
         &self.newest
     }
 
-    pub(super) fn in_order(&self) -> Vec<SocketAddr> {
+    pub(super) fn in_attempt_order(&self) -> Vec<SocketAddr> {
         let earlier = self.last_good.iter().filter(|address| !self.newest.contains(address));
         let mut all: Vec<SocketAddr> = self.newest.iter().chain(earlier).copied().collect();
         // The sort is stable, and `None` comes first.

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::{FRESH_FOR, LookupError, Name, Resolver};
+use super::{LookupError, MIN_REFRESH_INTERVAL, Resolver, ResolverCacheEntry};
 
 /// How long an address has before the next one is tried, too. RFC 8305 recommends this value.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -30,8 +30,8 @@ pub enum ConnectFailure<E> {
 
 /// The attempt at one address. Unless it succeeds, the address is tried last the next time. That
 /// includes an attempt that is dropped, because it lost the race or its caller's deadline passed.
-struct Attempt {
-    name: Name,
+struct ConnectAttemptGuard {
+    cache_entry: ResolverCacheEntry,
     address: SocketAddr,
     has_succeeded: bool,
 }
@@ -50,9 +50,13 @@ impl Resolver {
         // Without an address, an earlier failure is no reason to wait with the next lookup.
         self.refresh(
             address,
-            if self.known(address).is_empty() { Duration::ZERO } else { FRESH_FOR },
+            if self.cached_addresses(address).is_empty() {
+                Duration::ZERO
+            } else {
+                MIN_REFRESH_INTERVAL
+            },
         );
-        let name = self.name(address);
+        let name = self.cache_entry(address);
         let mut answers = name.subscribe();
         let mut connecting = JoinSet::new();
         let mut tried = Vec::new();
@@ -65,14 +69,18 @@ impl Resolver {
                     !tried.contains(address)
                         && (self.falls_back || state.addresses.newest().contains(address))
                 };
-                let untried = state.addresses.in_order().into_iter().find(may_try);
+                let untried = state.addresses.in_attempt_order().into_iter().find(may_try);
                 (untried, state.is_in_flight, state.error.clone())
             };
             match untried {
                 Some(address) if next_attempt <= Instant::now() => {
                     tried.push(address);
                     next_attempt = Instant::now() + ATTEMPT_DELAY;
-                    let attempt = Attempt { name: name.clone(), address, has_succeeded: false };
+                    let attempt = ConnectAttemptGuard {
+                        cache_entry: name.clone(),
+                        address,
+                        has_succeeded: false,
+                    };
                     connecting.spawn(async move { (attempt, TcpStream::connect(address).await) });
                     continue;
                 }
@@ -109,10 +117,10 @@ impl Resolver {
     }
 }
 
-impl Drop for Attempt {
+impl Drop for ConnectAttemptGuard {
     fn drop(&mut self) {
         // Only an answer of the resolver wakes other connections.
-        self.name.send_if_modified(|state| {
+        self.cache_entry.send_if_modified(|state| {
             if self.has_succeeded {
                 state.addresses.on_connected(self.address);
             } else {

@@ -21,34 +21,34 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::blocking::spawn;
-use crate::locked;
-use addresses::Addresses;
+use crate::blocking::spawn_detached;
+use crate::lock_ignoring_poison;
+use addresses::ResolvedAddresses;
 pub use connect::ConnectFailure;
 
 /// A name server that works answers within milliseconds, and a lost packet costs 5 s.
-const SLOW_AFTER: Duration = Duration::from_secs(2);
+const SLOW_LOOKUP_THRESHOLD: Duration = Duration::from_secs(2);
 /// Retries of a connection come many times a second. They share a lookup for this time.
-const FRESH_FOR: Duration = Duration::from_secs(1);
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Resolves addresses of the form `HOST:PORT`, and connects to them. Clones share the cache.
 #[derive(Clone)]
 pub struct Resolver {
-    names: Arc<Mutex<HashMap<String, Name>>>,
-    look_up: Arc<LookUp>,
+    cache: Arc<Mutex<HashMap<String, ResolverCacheEntry>>>,
+    look_up: Arc<LookupFn>,
     /// Whether connections also try the addresses of an earlier answer.
     falls_back: bool,
 }
 
 /// Asks the system's resolver. This blocks.
-type LookUp = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
-type Name = watch::Sender<NameState>;
+type LookupFn = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
+type ResolverCacheEntry = watch::Sender<LookupState>;
 
 #[derive(Debug, Default)]
-struct NameState {
-    addresses: Addresses,
+struct LookupState {
+    addresses: ResolvedAddresses,
     /// When the newest lookup began.
-    began: Option<Instant>,
+    started_at: Option<Instant>,
     is_in_flight: bool,
     /// What was wrong with the last lookup that has ended.
     error: Option<LookupError>,
@@ -69,31 +69,33 @@ pub enum LookupError {
 
 impl Default for Resolver {
     fn default() -> Self {
-        Self::with(|address| Ok(address.to_socket_addrs()?.collect()))
+        Self::with_lookup(|address| Ok(address.to_socket_addrs()?.collect()))
     }
 }
 
 impl Resolver {
     /// Asks `look_up` in place of the system's resolver.
-    pub fn with(
+    pub fn with_lookup(
         look_up: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static,
     ) -> Self {
-        Self { names: Arc::default(), look_up: Arc::new(look_up), falls_back: true }
+        Self { cache: Arc::default(), look_up: Arc::new(look_up), falls_back: true }
     }
 
     /// Begins a lookup in the background, unless one is in flight or began within `max_age`.
     pub fn refresh(&self, address: &str, max_age: Duration) {
-        let name = self.name(address);
-        if address.parse::<SocketAddr>().is_ok() || !name.send_if_modified(|it| it.begin(max_age)) {
+        let name = self.cache_entry(address);
+        if address.parse::<SocketAddr>().is_ok()
+            || !name.send_if_modified(|it| it.start_if_due(max_age))
+        {
             return;
         }
         let (look_up, own, asked) = (Arc::clone(&self.look_up), name.clone(), address.to_owned());
-        let started = spawn("resolver", move || {
+        let started = spawn_detached("resolver", move || {
             let found = look_up(&asked);
-            own.send_modify(|state| state.end(&asked, found));
+            own.send_modify(|state| state.finish(&asked, found));
         });
         if let Err(error) = started {
-            name.send_modify(|state| state.end(address, Err(error)));
+            name.send_modify(|state| state.finish(address, Err(error)));
         }
     }
 
@@ -103,7 +105,7 @@ impl Resolver {
     /// The lookup has found no address.
     pub async fn look_up(&self, address: &str) -> Result<Vec<SocketAddr>, LookupError> {
         self.refresh(address, Duration::ZERO);
-        let name = self.name(address);
+        let name = self.cache_entry(address);
         // `name` keeps the channel open.
         let _ = name.subscribe().wait_for(|state| !state.is_in_flight).await;
         let state = name.borrow();
@@ -115,19 +117,19 @@ impl Resolver {
 
     /// The addresses that a connection would try now, in their order.
     #[must_use]
-    pub fn known(&self, address: &str) -> Vec<SocketAddr> {
-        self.name(address).borrow().addresses.in_order()
+    pub fn cached_addresses(&self, address: &str) -> Vec<SocketAddr> {
+        self.cache_entry(address).borrow().addresses.in_attempt_order()
     }
 
     /// What is wrong with the lookups of this address, even if known addresses make up for it.
     #[must_use]
     pub fn failure(&self, address: &str) -> Option<LookupError> {
-        let (name, host) = (self.name(address), host_of(address));
+        let (name, host) = (self.cache_entry(address), host_of(address));
         let state = name.borrow();
         if state.error.is_some() {
             return state.error.clone();
         }
-        if state.is_in_flight && state.has_taken(SLOW_AFTER) {
+        if state.is_in_flight && state.has_elapsed(SLOW_LOOKUP_THRESHOLD) {
             return Some(LookupError::Slow { host });
         }
         state.addresses.wrong_answer().map(|given| LookupError::WrongAnswer { host, given })
@@ -136,7 +138,7 @@ impl Resolver {
     /// Whether the newest answer lacks the address that was connected last.
     #[must_use]
     pub fn is_answer_unproven(&self, address: &str) -> bool {
-        self.name(address).borrow().addresses.is_answer_unproven()
+        self.cache_entry(address).borrow().addresses.is_answer_unproven()
     }
 
     /// A resolver with the same cache that connects only to the addresses of the newest answer. Such
@@ -148,36 +150,38 @@ impl Resolver {
 
     /// The resolver's part in a connection that has timed out: `Some` if it has given no address.
     #[must_use]
-    pub fn blame(&self, address: &str) -> Option<LookupError> {
+    pub fn timeout_cause(&self, address: &str) -> Option<LookupError> {
         let slow = || LookupError::Slow { host: host_of(address) };
-        self.known(address).is_empty().then(|| self.failure(address).unwrap_or_else(slow))
+        self.cached_addresses(address)
+            .is_empty()
+            .then(|| self.failure(address).unwrap_or_else(slow))
     }
 
-    fn name(&self, address: &str) -> Name {
-        let mut names = locked(&self.names);
+    fn cache_entry(&self, address: &str) -> ResolverCacheEntry {
+        let mut names = lock_ignoring_poison(&self.cache);
         let name = names.entry(address.to_owned()).or_insert_with(|| {
-            let mut state = NameState::default();
+            let mut state = LookupState::default();
             if let Ok(literal) = address.parse() {
-                state.addresses.set(vec![literal]);
+                state.addresses.record_answer(vec![literal]);
             }
-            Name::new(state)
+            ResolverCacheEntry::new(state)
         });
         name.clone()
     }
 }
 
-impl NameState {
+impl LookupState {
     /// Returns whether a lookup is due. It then counts as in flight.
-    fn begin(&mut self, max_age: Duration) -> bool {
-        let is_due = !self.is_in_flight && (self.began.is_none() || self.has_taken(max_age));
+    fn start_if_due(&mut self, max_age: Duration) -> bool {
+        let is_due = !self.is_in_flight && (self.started_at.is_none() || self.has_elapsed(max_age));
         if is_due {
-            self.began = Some(Instant::now());
+            self.started_at = Some(Instant::now());
             self.is_in_flight = true;
         }
         is_due
     }
 
-    fn end(&mut self, address: &str, found: io::Result<Vec<SocketAddr>>) {
+    fn finish(&mut self, address: &str, found: io::Result<Vec<SocketAddr>>) {
         let host = host_of(address);
         self.is_in_flight = false;
         self.error = match found {
@@ -185,16 +189,16 @@ impl NameState {
                 Some(LookupError::NotFound { host, cause: "the answer is empty".to_owned() })
             }
             Ok(found) => {
-                self.addresses.set(found);
-                self.has_taken(SLOW_AFTER).then_some(LookupError::Slow { host })
+                self.addresses.record_answer(found);
+                self.has_elapsed(SLOW_LOOKUP_THRESHOLD).then_some(LookupError::Slow { host })
             }
             Err(error) if is_temporary(&error) => Some(LookupError::NoAnswer { host }),
             Err(error) => Some(LookupError::NotFound { host, cause: error.to_string() }),
         };
     }
 
-    fn has_taken(&self, time: Duration) -> bool {
-        self.began.is_some_and(|began| began.elapsed() >= time)
+    fn has_elapsed(&self, time: Duration) -> bool {
+        self.started_at.is_some_and(|began| began.elapsed() >= time)
     }
 }
 

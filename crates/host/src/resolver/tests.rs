@@ -8,13 +8,18 @@ use tokio::time::timeout;
 use super::*;
 
 const NAME: &str = "node.test:7402";
-const SOON: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Each lookup hangs until the test sends its answer.
-fn scripted() -> (Resolver, Sender<io::Result<Vec<SocketAddr>>>) {
+fn scripted_resolver() -> (Resolver, Sender<io::Result<Vec<SocketAddr>>>) {
     let (answer, answers) = channel();
     let answers = Mutex::new(answers);
-    (Resolver::with(move |_| locked(&answers).recv().unwrap_or(Ok(Vec::new()))), answer)
+    (
+        Resolver::with_lookup(move |_| {
+            lock_ignoring_poison(&answers).recv().unwrap_or(Ok(Vec::new()))
+        }),
+        answer,
+    )
 }
 
 async fn listen() -> (TcpListener, SocketAddr) {
@@ -31,22 +36,27 @@ async fn connect(
     let handshake = async |tcp: TcpStream| {
         Some(tcp.peer_addr().unwrap()).filter(|address| Some(*address) != impostor).ok_or(())
     };
-    timeout(SOON, resolver.connect(NAME, handshake)).await.expect("no wait for the resolver")
+    timeout(TEST_TIMEOUT, resolver.connect(NAME, handshake))
+        .await
+        .expect("no wait for the resolver")
 }
 
 #[tokio::test]
 async fn a_late_answer_serves_the_next_attempt_and_the_timeout_names_the_resolver() {
-    let ((resolver, answer), (_node, address)) = (scripted(), listen().await);
+    let ((resolver, answer), (_node, address)) = (scripted_resolver(), listen().await);
     assert!(timeout(Duration::ZERO, connect(&resolver, None)).await.is_err());
-    assert_eq!(resolver.blame(NAME), Some(LookupError::Slow { host: "node.test".to_owned() }));
+    assert_eq!(
+        resolver.timeout_cause(NAME),
+        Some(LookupError::Slow { host: "node.test".to_owned() })
+    );
     answer.send(Ok(vec![address])).unwrap();
     assert_eq!(connect(&resolver, None).await.unwrap(), address);
-    assert_eq!(resolver.blame(NAME), None);
+    assert_eq!(resolver.timeout_cause(NAME), None);
 }
 
 #[tokio::test]
 async fn known_addresses_serve_while_the_resolver_fails_or_hangs() {
-    let ((resolver, answer), (node, address)) = (scripted(), listen().await);
+    let ((resolver, answer), (node, address)) = (scripted_resolver(), listen().await);
     answer.send(Ok(vec![address])).unwrap();
     assert_eq!(resolver.look_up(NAME).await, Ok(vec![address]));
     answer.send(Err(io::Error::other("Temporary failure in name resolution"))).unwrap();
@@ -61,7 +71,7 @@ async fn known_addresses_serve_while_the_resolver_fails_or_hangs() {
 
 #[tokio::test]
 async fn a_wrong_answer_does_not_replace_the_last_good_one_and_a_right_one_does() {
-    let (resolver, answer) = scripted();
+    let (resolver, answer) = scripted_resolver();
     let [(_old, old), (_wrong, wrong), (_new, new)] =
         [listen().await, listen().await, listen().await];
     for (given, reached) in [(old, old), (wrong, old), (new, new)] {
@@ -74,7 +84,7 @@ async fn a_wrong_answer_does_not_replace_the_last_good_one_and_a_right_one_does(
         let probed = connect(&resolver.clone().without_fallback(), Some(wrong)).await;
         assert_eq!(probed.is_err(), given == wrong);
     }
-    assert_eq!(resolver.known(NAME), [new]);
+    assert_eq!(resolver.cached_addresses(NAME), [new]);
 }
 
 #[tokio::test]
@@ -85,14 +95,14 @@ async fn an_address_that_drops_packets_does_not_hide_the_next_one() {
     let full = socket.listen(0).unwrap();
     let silent = full.local_addr().unwrap();
     let _waiting = TcpStream::connect(silent).await.unwrap();
-    let ((resolver, answer), (_node, address)) = (scripted(), listen().await);
+    let ((resolver, answer), (_node, address)) = (scripted_resolver(), listen().await);
     answer.send(Ok(vec![silent, address])).unwrap();
     assert_eq!(connect(&resolver, None).await.unwrap(), address);
 }
 
 #[tokio::test]
 async fn a_name_without_an_address_is_an_error_of_the_lookup() {
-    let (resolver, answer) = scripted();
+    let (resolver, answer) = scripted_resolver();
     answer.send(Err(io::Error::other("Name or service not known"))).unwrap();
     let failure = connect(&resolver, None).await.unwrap_err();
     assert!(matches!(failure, ConnectFailure::Lookup(LookupError::NotFound { .. })), "{failure:?}");

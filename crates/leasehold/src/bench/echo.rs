@@ -18,10 +18,10 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Request, Response, Status};
 
 use super::node::EmbeddedNode;
-use super::{FEATURE, connections, cores, load, threads};
+use super::{FEATURE, core_count, load, open_connections, threads};
 
 /// The server that a node is compared with. It uses the node's certificates, and ends when it is dropped.
-pub(super) struct Echo {
+pub(super) struct EchoServer {
     address: SocketAddr,
     _stop: DropGuard,
 }
@@ -31,19 +31,19 @@ struct EchoService {
     granted: v1::CheckoutAnswer,
 }
 
-impl Echo {
+impl EchoServer {
     /// Starts the echo. Its answer is a copy of a grant that `node` made, so that both servers send
     /// the same bytes.
     pub(super) async fn start(node: &EmbeddedNode) -> anyhow::Result<Self> {
-        let to_node = connections(&node.endpoint(), &node.security(0), 1)?;
+        let to_node = open_connections(&node.endpoint(), &node.security(0), 1)?;
         let service =
-            Arc::new(EchoService { granted: load::granted_once(&to_node[0], FEATURE).await? });
+            Arc::new(EchoService { granted: load::check_out_and_in(&to_node[0], FEATURE).await? });
         let tls = match node.engines_transport()? {
             Transport::PlainText => None,
             Transport::Tls(tls) => Some(TlsAcceptor::from(tls.config())),
         };
         let stop = CancellationToken::new();
-        let runtimes = (0..cores()).map(|_| start_runtime(stop.clone()));
+        let runtimes = (0..core_count()).map(|_| start_runtime(stop.clone()));
         let runtimes = runtimes.collect::<std::io::Result<Vec<Handle>>>()?;
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
@@ -65,7 +65,7 @@ impl Echo {
 fn start_runtime(stop: CancellationToken) -> std::io::Result<Handle> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let handle = runtime.handle().clone();
-    let thread = std::thread::Builder::new().name(threads::ECHO.to_owned());
+    let thread = std::thread::Builder::new().name(threads::ECHO_THREAD_NAME.to_owned());
     thread.spawn(move || runtime.block_on(stop.cancelled()))?;
     Ok(handle)
 }

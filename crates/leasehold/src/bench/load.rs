@@ -9,8 +9,8 @@ use leasehold_proto::v1;
 use leasehold_proto::v1::{checkin_answer, checkout_answer};
 use tokio::task::JoinSet;
 
-use super::report::Samples;
-use super::threads::Server;
+use super::report::LatencySamples;
+use super::threads::MeasuredServer;
 use crate::text::reason_name;
 
 /// The number of workers, and the number of items in each of their requests.
@@ -22,48 +22,53 @@ pub struct Load {
 
 /// The result of one run.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Measured {
+pub(super) struct LoadMeasurement {
     /// Items that were checked out and checked in again, per second.
     pub(super) checkouts_per_s: f64,
     /// The server's processor time for a checkout and its check-in.
     pub(super) cpu_us: Option<f64>,
     /// How long the checkout requests took.
-    pub(super) calls: Samples,
+    pub(super) latencies: LatencySamples,
 }
 
 /// How long a checkout may wait if the node has no free unit and must get some from the ledger.
-const WAIT_MS: u64 = 2_000;
+const CHECKOUT_WAIT_MS: u64 = 2_000;
 
 impl Load {
     pub(super) async fn measure(
         &self,
-        server: Server,
+        server: MeasuredServer,
         connections: &[Connection],
         feature: &str,
         warm_up: Duration,
         run: Duration,
-    ) -> anyhow::Result<Measured> {
+    ) -> anyhow::Result<LoadMeasurement> {
         let from = Instant::now() + warm_up;
         let until = from + run;
         let mut workers = JoinSet::new();
         for worker in 0..self.concurrency {
             let connection = &connections[worker % connections.len()];
-            let worker = Worker::new(connection, feature, self.items)?;
+            let worker = LoadWorker::new(connection, feature, self.items)?;
             workers.spawn(worker.run(from, until));
         }
         tokio::time::sleep_until(from.into()).await;
-        let cpu_before = server.cpu();
+        let cpu_before = server.cpu_time();
         let mut cycles = 0;
-        let mut calls = Samples::default();
+        let mut calls = LatencySamples::default();
         while let Some(done) = workers.join_next().await {
             let (its_cycles, its_calls) = done.context("a worker has panicked")??;
             cycles += its_cycles;
             calls.append(its_calls);
         }
         let items = u32::try_from(cycles * self.items).unwrap_or(u32::MAX);
-        let cpu = server.cpu().zip(cpu_before).map(|(after, before)| after.saturating_sub(before));
+        let cpu =
+            server.cpu_time().zip(cpu_before).map(|(after, before)| after.saturating_sub(before));
         let cpu_us = cpu.map(|cpu| cpu.as_secs_f64() * 1e6 / f64::from(items.max(1)));
-        Ok(Measured { checkouts_per_s: f64::from(items) / run.as_secs_f64(), cpu_us, calls })
+        Ok(LoadMeasurement {
+            checkouts_per_s: f64::from(items) / run.as_secs_f64(),
+            cpu_us,
+            latencies: calls,
+        })
     }
 }
 
@@ -76,41 +81,51 @@ impl fmt::Display for Load {
 }
 
 /// Checks out one unit and checks it in again. Returns the answer to the checkout.
-pub(super) async fn granted_once(
+pub(super) async fn check_out_and_in(
     connection: &Connection,
     feature: &str,
 ) -> anyhow::Result<v1::CheckoutAnswer> {
-    let mut worker = Worker::new(connection, feature, 1)?;
+    let mut worker = LoadWorker::new(connection, feature, 1)?;
     let answers = worker.check_out().await?;
     let granted = answers.first().cloned().context("the node gave no answer")?;
     worker.check_in(answers).await?;
     Ok(granted)
 }
 
-pub(super) struct Worker {
+pub(super) struct LoadWorker {
     connection: Connection,
     feature: String,
     pub(super) items: usize,
     /// Random bytes. A request id has their first half, and then the number of the request.
-    name: [u8; 16],
-    requests: u64,
+    request_id_prefix: [u8; 16],
+    request_count: u64,
 }
 
-impl Worker {
+impl LoadWorker {
     pub(super) fn new(
         connection: &Connection,
         feature: &str,
         items: usize,
     ) -> anyhow::Result<Self> {
         let (connection, feature) = (connection.clone(), feature.to_owned());
-        Ok(Self { connection, feature, items, name: new_request_id()?, requests: 0 })
+        Ok(Self {
+            connection,
+            feature,
+            items,
+            request_id_prefix: new_request_id()?,
+            request_count: 0,
+        })
     }
 
     /// Checks out and checks in until `until`. Returns how many of these cycles ended between
     /// `from` and `until`, and the durations of the checkout requests that began after `from`.
-    async fn run(mut self, from: Instant, until: Instant) -> anyhow::Result<(usize, Samples)> {
+    async fn run(
+        mut self,
+        from: Instant,
+        until: Instant,
+    ) -> anyhow::Result<(usize, LatencySamples)> {
         let mut cycles = 0;
-        let mut calls = Samples::default();
+        let mut calls = LatencySamples::default();
         loop {
             let began = Instant::now();
             if began >= until {
@@ -136,7 +151,7 @@ impl Worker {
 
     pub(super) async fn check_in(&self, answers: Vec<v1::CheckoutAnswer>) -> anyhow::Result<()> {
         let items = answers.into_iter().map(|answer| {
-            let receipt = granted(answer)?.receipt;
+            let receipt = require_grant(answer)?.receipt;
             Ok(v1::CheckinItem { receipt, ..v1::CheckinItem::default() })
         });
         let answers = self.connection.checkin(items.collect::<anyhow::Result<_>>()?).await?;
@@ -149,13 +164,13 @@ impl Worker {
     }
 
     fn next_item(&mut self) -> v1::CheckoutItem {
-        self.requests += 1;
-        let mut id = self.name;
-        id[8..].copy_from_slice(&self.requests.to_be_bytes());
+        self.request_count += 1;
+        let mut id = self.request_id_prefix;
+        id[8..].copy_from_slice(&self.request_count.to_be_bytes());
         v1::CheckoutItem {
             request_id: id.to_vec().into(),
             lines: vec![v1::CheckoutLine { feature: self.feature.clone(), units: 1 }],
-            wait_ms: WAIT_MS,
+            wait_ms: CHECKOUT_WAIT_MS,
             engine_build_date: String::new(),
         }
     }
@@ -163,7 +178,7 @@ impl Worker {
 
 /// Returns the grant in `answer`. A denial is an error and ends the measurement, because a denial
 /// takes less time than a grant.
-pub(super) fn granted(answer: v1::CheckoutAnswer) -> anyhow::Result<v1::Granted> {
+pub(super) fn require_grant(answer: v1::CheckoutAnswer) -> anyhow::Result<v1::Granted> {
     match answer.answer {
         Some(checkout_answer::Answer::Granted(granted)) => Ok(granted),
         Some(checkout_answer::Answer::Denied(denied)) => {

@@ -1,7 +1,7 @@
 //! The benchmark compares a checkout at a node with a bare echo of the same messages.
 //!
 //! ```text
-//!  workers ══ same client code, same TLS ══▶ a node's engines listener ─▶ service ─▶ desk
+//!  workers ══ same client code, same TLS ══▶ a node's engines listener ─▶ service ─▶ grantor
 //!        └══ same client code, same TLS ══▶ the echo: a ready-made answer
 //! ```
 //!
@@ -26,11 +26,11 @@ pub use load::Load;
 pub use outstanding::{Growth, Level, measure_growth};
 pub use report::{BenchReport, Run, Side, Target};
 
-use echo::Echo;
-use load::Measured;
+use echo::EchoServer;
+use load::LoadMeasurement;
 use node::EmbeddedNode;
-use report::Samples;
-use threads::{Server, as_engines};
+use report::LatencySamples;
+use threads::{MeasuredServer, run_on_engine_threads};
 
 /// What to measure.
 #[derive(Clone, Debug)]
@@ -58,7 +58,7 @@ pub enum BenchTarget {
 /// are not part of a checkout's cost.
 const WARM_UP: Duration = Duration::from_millis(500);
 /// One caller is measured beside this load, to see whether it has to wait behind others.
-const CROWD: Load = Load { concurrency: 256, items: 1 };
+const BACKGROUND_LOAD: Load = Load { concurrency: 256, items: 1 };
 /// The feature that the embedded node grants.
 const FEATURE: &str = "asr.tier1";
 
@@ -69,26 +69,31 @@ const FEATURE: &str = "asr.tier1";
 pub async fn run(plan: &Plan, mut progress: impl FnMut(&str)) -> anyhow::Result<BenchReport> {
     match &plan.target {
         BenchTarget::Embedded { tls } => {
-            let most =
-                plan.loads.iter().chain([&CROWD]).map(|load| load.concurrency * load.items).max();
+            let most = plan
+                .loads
+                .iter()
+                .chain([&BACKGROUND_LOAD])
+                .map(|load| load.concurrency * load.items)
+                .max();
             // Ten times the units that are in use at a time, so that the node can always grant.
             let units = 10 * most.context("there is no load to measure")? as u64;
             let node = EmbeddedNode::start(*tls, plan.connections, units, None).await?;
-            let echo = Echo::start(&node).await?;
-            let measured = beside_echo(plan, &node, &echo, &mut progress).await;
+            let echo = EchoServer::start(&node).await?;
+            let measured = compare_with_echo(plan, &node, &echo, &mut progress).await;
             drop(echo);
             node.stop().await;
             measured
         }
         BenchTarget::Running { endpoint, security, feature } => {
-            let node = connections(endpoint, security, plan.connections)?;
+            let node = open_connections(endpoint, security, plan.connections)?;
             let mut runs = Vec::new();
             for load in &plan.loads {
                 let mut rounds = Vec::new();
                 for round in 1..=plan.rounds {
                     progress(&format!("{load}, round {round} of {}", plan.rounds));
                     rounds.push(
-                        load.measure(Server::Elsewhere, &node, feature, WARM_UP, plan.run).await?,
+                        load.measure(MeasuredServer::External, &node, feature, WARM_UP, plan.run)
+                            .await?,
                     );
                 }
                 runs.push(Run::without_echo(load, &rounds));
@@ -99,25 +104,26 @@ pub async fn run(plan: &Plan, mut progress: impl FnMut(&str)) -> anyhow::Result<
     }
 }
 
-async fn beside_echo(
+async fn compare_with_echo(
     plan: &Plan,
     node: &EmbeddedNode,
-    echo: &Echo,
+    echo: &EchoServer,
     progress: &mut impl FnMut(&str),
 ) -> anyhow::Result<BenchReport> {
     let fleet: Vec<Security> = (0..plan.connections).map(|engine| node.security(engine)).collect();
     let on = |server, load| {
         let endpoint =
-            if matches!(server, Server::Echo) { echo.endpoint() } else { node.endpoint() };
+            if matches!(server, MeasuredServer::Echo) { echo.endpoint() } else { node.endpoint() };
         measure(server, endpoint, fleet.clone(), load, plan.run)
     };
     let mut runs = Vec::new();
     for load in &plan.loads {
         // For each round: the result of the node, and the result of the echo.
-        let mut rounds: Vec<(Measured, Measured)> = Vec::new();
+        let mut rounds: Vec<(LoadMeasurement, LoadMeasurement)> = Vec::new();
         for round in 1..=plan.rounds {
             progress(&format!("{load}, round {round} of {}", plan.rounds));
-            let (of_node, of_echo) = (on(Server::Node, *load), on(Server::Echo, *load));
+            let (of_node, of_echo) =
+                (on(MeasuredServer::Node, *load), on(MeasuredServer::Echo, *load));
             // The first run may change the speed of the machine for the second run. So node and
             // echo take turns to run first.
             rounds.push(if round % 2 == 1 {
@@ -128,51 +134,51 @@ async fn beside_echo(
                 (of_node.await?, first)
             });
         }
-        runs.push(Run::beside_echo(load, &rounds));
+        runs.push(Run::with_echo(load, &rounds));
     }
     // Without certificates, all connections are one client.
     let is_encrypted = !matches!(node.security(0), Security::Plain);
-    let mut beside_crowd = Samples::default();
+    let mut beside_crowd = LatencySamples::default();
     for round in (1..=plan.rounds).filter(|_| is_encrypted) {
         progress(&format!("one caller beside a crowd, round {round} of {}", plan.rounds));
-        let (own, alone) =
+        let (own, isolated) =
             (vec![node.security(plan.connections)], Load { concurrency: 1, items: 1 });
-        let caller = measure(Server::Node, node.endpoint(), own, alone, plan.run);
-        let (of_caller, of_crowd) = tokio::join!(caller, on(Server::Node, CROWD));
-        beside_crowd.append(of_crowd.and(of_caller)?.calls);
+        let caller = measure(MeasuredServer::Node, node.endpoint(), own, isolated, plan.run);
+        let (of_caller, of_crowd) = tokio::join!(caller, on(MeasuredServer::Node, BACKGROUND_LOAD));
+        beside_crowd.append(of_crowd.and(of_caller)?.latencies);
     }
     Ok(BenchReport::new(
         plan,
         None,
         is_encrypted,
         runs,
-        is_encrypted.then(|| beside_crowd.latency()),
+        is_encrypted.then(|| beside_crowd.percentiles()),
     ))
 }
 
 /// Runs a load with one connection for each engine of `fleet`.
 async fn measure(
-    server: Server,
+    server: MeasuredServer,
     endpoint: Endpoint,
     fleet: Vec<Security>,
     load: Load,
     run: Duration,
-) -> anyhow::Result<Measured> {
-    as_engines(cores().min(load.concurrency), async move {
+) -> anyhow::Result<LoadMeasurement> {
+    run_on_engine_threads(core_count().min(load.concurrency), async move {
         let mut all = Vec::new();
         for security in &fleet {
-            all.extend(connections(&endpoint, security, 1)?);
+            all.extend(open_connections(&endpoint, security, 1)?);
         }
         load.measure(server, &all, FEATURE, WARM_UP, run).await
     })
     .await
 }
 
-fn cores() -> usize {
+fn core_count() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-fn connections(
+fn open_connections(
     endpoint: &Endpoint,
     security: &Security,
     count: usize,

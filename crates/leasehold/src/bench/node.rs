@@ -5,34 +5,34 @@ use std::time::{Duration, Instant};
 use leasehold_client::{Endpoint, Security, TlsFiles};
 use leasehold_node::config::NodeConfig;
 use leasehold_node::http::Telemetry;
-use leasehold_node::{Node, Start};
+use leasehold_node::{Node, StartOptions};
 use leasehold_proto::v1;
-use leasehold_rig::authority::{DevelopmentCertificates, Validity, files_of};
-use leasehold_rig::cluster::Processes;
-use leasehold_rig::layout::{Layout, PlainText, Ports};
-use leasehold_rig::operator::Operator;
+use leasehold_rig::ca::{DevelopmentCertificates, ValidityPeriod, tls_files_of};
+use leasehold_rig::cluster::ClusterProcesses;
+use leasehold_rig::layout::{NodeLayout, NodePorts, PlainTextListeners};
+use leasehold_rig::operator::OperatorClient;
 use leasehold_rig::vendor;
 use leasehold_terms::names::NodeId;
 use leasehold_tls::{Credentials, ListenerKind, Role, Transport};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::{FEATURE, connections, load};
+use super::{FEATURE, load, open_connections};
 
 /// A node that grants `FEATURE`.
 pub(super) struct EmbeddedNode {
     config: NodeConfig,
-    layout: Layout,
+    layout: NodeLayout,
     /// Keeps the temporary directory until `EmbeddedNode` is dropped. No process is started with
     /// it.
-    _home: Processes,
+    _temp_dir: ClusterProcesses,
     stop: CancellationToken,
-    running: JoinHandle<Result<(), leasehold_node::RunError>>,
+    task: JoinHandle<Result<(), leasehold_node::RunError>>,
 }
 
 /// The longest time from the start to the first lease: an election, a commit and a heartbeat.
-const READY_DEADLINE: Duration = Duration::from_secs(20);
-const POLL: Duration = Duration::from_millis(50);
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CERTIFICATE_DAYS: u32 = 2;
 
 impl EmbeddedNode {
@@ -48,59 +48,68 @@ impl EmbeddedNode {
             clients: (0..=last_engine).map(|it| (Role::Engine, format!("engine-{it}"))).collect(),
             nodes: vec![(NodeId(1), "node".to_owned())],
             hosts: Vec::new(),
-            validity: Validity::days(CERTIFICATE_DAYS),
+            validity: ValidityPeriod::days(CERTIFICATE_DAYS),
         };
-        let home = Processes::prepare("leasehold-bench-", &what)?;
-        let layout = Layout {
+        let home = ClusterProcesses::prepare("leasehold-bench-", &what)?;
+        let layout = NodeLayout {
             id: 1,
             name: "node".to_owned(),
             site: "bench".to_owned(),
             directory: home.path().to_owned(),
-            certificates: home.certificates(),
-            ports: Ports::free()?,
+            certificates_dir: home.certificates_dir(),
+            ports: NodePorts::find_free()?,
             peer_address: None,
             timings: None,
             snapshot_every: None,
             keeps_log: true,
-            cloud: String::new(),
-            plain_text: if tls { PlainText::Http } else { PlainText::HttpAndEngines },
+            cloud_section: String::new(),
+            plain_text: if tls {
+                PlainTextListeners::Http
+            } else {
+                PlainTextListeners::HttpAndEngines
+            },
         };
-        let config = NodeConfig::parse(&layout.text(), &layout.directory)?;
+        let config = NodeConfig::parse(&layout.config_text(), &layout.directory)?;
         // Metrics are recorded here, because a node in production also spends time on them.
         let telemetry = Telemetry::install()?;
-        let node = Box::pin(Node::start(config.clone(), Start::default(), telemetry)).await?;
+        let node =
+            Box::pin(Node::start(config.clone(), StartOptions::default(), telemetry)).await?;
         let stop = CancellationToken::new();
         let running = tokio::spawn(node.run(stop.clone().cancelled_owned()));
-        let started = Self { config, layout, _home: home, stop, running };
-        started.entitle(units, checkout_ttl_ms).await?;
+        let started = Self { config, layout, _temp_dir: home, stop, task: running };
+        started.bootstrap_with_entitlement(units, checkout_ttl_ms).await?;
         started.wait_until_it_grants().await?;
         Ok(started)
     }
 
     /// Waits until the node has granted a unit.
     async fn wait_until_it_grants(&self) -> anyhow::Result<()> {
-        let connection = connections(&self.endpoint(), &self.security(0), 1)?.remove(0);
+        let connection = open_connections(&self.endpoint(), &self.security(0), 1)?.remove(0);
         let began = Instant::now();
         loop {
-            match load::granted_once(&connection, FEATURE).await {
+            match load::check_out_and_in(&connection, FEATURE).await {
                 Ok(_) => return Ok(()),
-                Err(error) if began.elapsed() > READY_DEADLINE => {
+                Err(error) if began.elapsed() > READY_TIMEOUT => {
                     return Err(error.context("the node grants nothing"));
                 }
-                Err(_) => tokio::time::sleep(POLL).await,
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }
 
-    async fn entitle(&self, units: u64, checkout_ttl_ms: Option<u64>) -> anyhow::Result<()> {
-        let files = files_of(&self.layout.certificates, "admin");
-        let operator = Operator::new(self.layout.ports.admin, files)?;
-        let key = vendor::new_key()?;
+    async fn bootstrap_with_entitlement(
+        &self,
+        units: u64,
+        checkout_ttl_ms: Option<u64>,
+    ) -> anyhow::Result<()> {
+        let files = tls_files_of(&self.layout.certificates_dir, "admin");
+        let operator = OperatorClient::new(self.layout.ports.admin, files)?;
+        let key = vendor::new_signing_key()?;
         let timings = checkout_ttl_ms
             .map(|checkout_ttl_ms| v1::Timings { checkout_ttl_ms, ..v1::Timings::default() });
-        let cluster = operator.found(timings, key.verifying_key().to_bytes()).await?;
-        let set = vendor::production("production", None, [(FEATURE, units)])?;
-        operator.install(vendor::entitlement(cluster, 1, vec![set])?.seal(&key)).await
+        let cluster = operator.bootstrap(timings, key.verifying_key().to_bytes()).await?;
+        let set = vendor::production_set("production", None, [(FEATURE, units)])?;
+        operator.install_entitlement(vendor::entitlement(cluster, 1, vec![set])?.sign(&key)).await
     }
 
     pub(super) fn endpoint(&self) -> Endpoint {
@@ -111,12 +120,13 @@ impl EmbeddedNode {
     /// that uses [`EmbeddedNode::engines_transport`], such as the echo.
     pub(super) fn security(&self, engine: usize) -> Security {
         match self.layout.plain_text {
-            PlainText::Http => {
-                let files = files_of(&self.layout.certificates, &format!("engine-{engine}"));
+            PlainTextListeners::Http => {
+                let files =
+                    tls_files_of(&self.layout.certificates_dir, &format!("engine-{engine}"));
                 let identity = Some((files.certificate, files.key));
                 Security::Tls(TlsFiles { ca: files.ca, identity, server_name: None })
             }
-            PlainText::HttpAndEngines | PlainText::All => Security::Plain,
+            PlainTextListeners::HttpAndEngines | PlainTextListeners::All => Security::Plain,
         }
     }
 
@@ -128,6 +138,6 @@ impl EmbeddedNode {
         self.stop.cancel();
         // An error does not matter here, because all measurements are done and the directory is
         // deleted.
-        let _ = self.running.await;
+        let _ = self.task.await;
     }
 }

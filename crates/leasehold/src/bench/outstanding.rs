@@ -7,11 +7,11 @@ use anyhow::Context;
 use leasehold_client::Connection;
 use serde::Serialize;
 
-use super::load::{Worker, granted};
+use super::load::{LoadWorker, require_grant};
 use super::node::EmbeddedNode;
-use super::report::{BUILD, median};
-use super::{FEATURE, connections};
-use crate::text::{lines, table};
+use super::report::{BUILD_PROFILE, median};
+use super::{FEATURE, open_connections};
+use crate::text::{new_table, render_table};
 
 /// How a node's cost grows from few to many outstanding checkouts.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -34,16 +34,16 @@ pub struct Level {
 
 /// The most memory, in bytes, that an outstanding checkout may add. A million checkouts then take
 /// 200 MB.
-const BYTES_PER_CHECKOUT_MOST: f64 = 200.0;
+const MAX_BYTES_PER_CHECKOUT: f64 = 200.0;
 /// The items of a request that only adds outstanding checkouts: as many as a request may have.
-const FILL: usize = leasehold_terms::limits::ITEMS_PER_CALL_MAX;
+const FILL_BATCH_ITEMS: usize = leasehold_terms::limits::ITEMS_PER_CALL_MAX;
 /// The items of a measured request, and the number of such requests at each level.
 const MEASURED_ITEMS: usize = 16;
-const MEASURED_CALLS: usize = 500;
+const MEASURED_REQUESTS: usize = 500;
 /// The lifetime of checkouts. None of them may expire during the measurement.
 const TTL_MS: u64 = 600_000;
 /// The number of outstanding checkouts at the lowest level.
-const LEVELS_FROM: usize = 100;
+const FIRST_LEVEL_CHECKOUTS: usize = 100;
 
 /// Checks out `most` units in total, and measures at each power of ten on the way.
 ///
@@ -53,7 +53,7 @@ pub async fn measure_growth(most: usize, mut progress: impl FnMut(&str)) -> anyh
     // Many more units than checkouts, so that the node always has free units.
     let units = 2 * most as u64 + 100_000;
     let node = EmbeddedNode::start(false, 0, units, Some(TTL_MS)).await?;
-    let connection = connections(&node.endpoint(), &node.security(0), 1)?.remove(0);
+    let connection = open_connections(&node.endpoint(), &node.security(0), 1)?.remove(0);
     let measured = measure_levels(most, &connection, &mut progress).await;
     node.stop().await;
     measured
@@ -64,37 +64,37 @@ async fn measure_levels(
     connection: &Connection,
     progress: &mut impl FnMut(&str),
 ) -> anyhow::Result<Growth> {
-    let mut fill = Worker::new(connection, FEATURE, FILL)?;
-    let mut probe = Worker::new(connection, FEATURE, MEASURED_ITEMS)?;
+    let mut fill = LoadWorker::new(connection, FEATURE, FILL_BATCH_ITEMS)?;
+    let mut probe = LoadWorker::new(connection, FEATURE, MEASURED_ITEMS)?;
     // This first measurement only warms up. It allocates buffers, fills pools and loads code, and
     // that memory does not depend on the number of checkouts.
-    measure(&mut probe).await?;
+    measure_us_per_checkout(&mut probe).await?;
     let resident_before = resident_bytes()?;
     let mut outstanding = 0;
     let mut levels = Vec::new();
-    let goals = std::iter::successors(Some(LEVELS_FROM), |goal| Some(goal * 10));
+    let goals = std::iter::successors(Some(FIRST_LEVEL_CHECKOUTS), |goal| Some(goal * 10));
     for goal in goals.take_while(|goal| *goal < most).chain([most]) {
         progress(&format!("{goal} outstanding"));
         while outstanding < goal {
-            fill.items = FILL.min(goal - outstanding);
+            fill.items = FILL_BATCH_ITEMS.min(goal - outstanding);
             for answer in fill.check_out().await? {
-                granted(answer)?;
+                require_grant(answer)?;
             }
             outstanding += fill.items;
         }
         let resident_mb = megabytes(resident_bytes()?);
-        let us_per_checkout = measure(&mut probe).await?;
+        let us_per_checkout = measure_us_per_checkout(&mut probe).await?;
         levels.push(Level { outstanding, us_per_checkout, resident_mb });
     }
     let grown = levels.last().map_or(0.0, |level| level.resident_mb) - megabytes(resident_before);
     let bytes_per_checkout = grown * 1e6 / f64::from(u32::try_from(most)?);
-    Ok(Growth { build: BUILD, levels, bytes_per_checkout })
+    Ok(Growth { build: BUILD_PROFILE, levels, bytes_per_checkout })
 }
 
 /// Returns the median time for each item of a checkout request, in microseconds.
-async fn measure(probe: &mut Worker) -> anyhow::Result<f64> {
-    let mut took = Vec::with_capacity(MEASURED_CALLS);
-    for _ in 0..MEASURED_CALLS {
+async fn measure_us_per_checkout(probe: &mut LoadWorker) -> anyhow::Result<f64> {
+    let mut took = Vec::with_capacity(MEASURED_REQUESTS);
+    for _ in 0..MEASURED_REQUESTS {
         let began = Instant::now();
         let answers = probe.check_out().await?;
         took.push(began.elapsed());
@@ -117,17 +117,17 @@ fn megabytes(bytes: u64) -> f64 {
 }
 
 impl Growth {
-    /// Whether an outstanding checkout adds at most `BYTES_PER_CHECKOUT_MOST` bytes.
+    /// Whether an outstanding checkout adds at most `MAX_BYTES_PER_CHECKOUT` bytes.
     #[must_use]
     pub fn is_good(&self) -> bool {
-        self.bytes_per_checkout <= BYTES_PER_CHECKOUT_MOST
+        self.bytes_per_checkout <= MAX_BYTES_PER_CHECKOUT
     }
 
     /// Returns the result as text for people.
     #[must_use]
     pub fn text(&self) -> String {
         let head = ["OUTSTANDING", "µs/CHECKOUT", "RESIDENT MB"];
-        let mut table = table(&head, &head);
+        let mut table = new_table(&head, &head);
         for level in &self.levels {
             table.add_row([
                 level.outstanding.to_string(),
@@ -139,11 +139,11 @@ impl Growth {
             "build        {}\n\
              measured     calls of {MEASURED_ITEMS} items, one at a time, in plain text\n\
              memory       {:.0} bytes for each outstanding checkout, at most \
-             {BYTES_PER_CHECKOUT_MOST}: {}\n\n{}",
+             {MAX_BYTES_PER_CHECKOUT}: {}\n\n{}",
             self.build,
             self.bytes_per_checkout,
             if self.is_good() { "pass" } else { "FAIL" },
-            lines(&table)
+            render_table(&table)
         )
     }
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use comfy_table::Table;
 use serde::Serialize;
 
-use super::load::Measured;
+use super::load::LoadMeasurement;
 use super::{Load, Plan};
-use crate::text::{lines, table};
+use crate::text::{new_table, render_table};
 
 /// The result of the benchmark. The JSON output has the same field names.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -71,34 +71,38 @@ pub struct Target {
 
 /// The limit and the goal of a figure.
 #[derive(Clone, Copy, Debug)]
-struct Bounds {
+struct TargetBounds {
     /// Whether a larger figure is better.
-    is_least: bool,
+    is_lower_bound: bool,
     limit: f64,
     goal: f64,
 }
 
 /// The throughput for requests with one item, as a fraction of the echo's throughput.
-const SINGLE: Bounds = Bounds { is_least: true, limit: 0.56, goal: 0.9 };
+const SINGLE_ITEM_THROUGHPUT: TargetBounds =
+    TargetBounds { is_lower_bound: true, limit: 0.56, goal: 0.9 };
 /// The throughput for requests with many items, as a fraction of the echo's throughput. It is lower,
 /// because licensing costs time for each item, and transport only for each request.
-const BATCHED: Bounds = Bounds { is_least: true, limit: 0.32, goal: 0.65 };
+const BATCHED_THROUGHPUT: TargetBounds =
+    TargetBounds { is_lower_bound: true, limit: 0.32, goal: 0.65 };
 /// The median latency with one request at a time, as a multiple of the echo's latency.
-const ALONE_P50: Bounds = Bounds { is_least: false, limit: 1.35, goal: 1.15 };
+const UNCONTENDED_P50_RATIO: TargetBounds =
+    TargetBounds { is_lower_bound: false, limit: 1.35, goal: 1.15 };
 /// The median latency of one caller beside a crowd. It is no ratio, so its limit leaves room for slow
 /// machines.
-const BESIDE_CROWD_MS: Bounds = Bounds { is_least: false, limit: 5.0, goal: 0.5 };
+const CONTENDED_P50_MS: TargetBounds =
+    TargetBounds { is_lower_bound: false, limit: 5.0, goal: 0.5 };
 
 /// The profile of this build.
-pub(super) const BUILD: &str =
+pub(super) const BUILD_PROFILE: &str =
     if cfg!(debug_assertions) { "dev (with debug assertions)" } else { "release" };
 
 impl Run {
-    pub(super) fn without_echo(load: &Load, rounds: &[Measured]) -> Self {
+    pub(super) fn without_echo(load: &Load, rounds: &[LoadMeasurement]) -> Self {
         Self {
             concurrency: load.concurrency,
             items_per_call: load.items,
-            node: Side::of(rounds),
+            node: Side::from_rounds(rounds),
             echo: None,
             throughput_ratio: None,
             p50_ratio: None,
@@ -106,14 +110,15 @@ impl Run {
     }
 
     /// `rounds` holds the results of the node and of the echo, for each round.
-    pub(super) fn beside_echo(load: &Load, rounds: &[(Measured, Measured)]) -> Self {
-        let (node, echo): (Vec<Measured>, Vec<Measured>) = rounds.iter().cloned().unzip();
-        let p50 = |side: &Measured| side.calls.clone().latency().p50_us;
+    pub(super) fn with_echo(load: &Load, rounds: &[(LoadMeasurement, LoadMeasurement)]) -> Self {
+        let (node, echo): (Vec<LoadMeasurement>, Vec<LoadMeasurement>) =
+            rounds.iter().cloned().unzip();
+        let p50 = |side: &LoadMeasurement| side.latencies.clone().percentiles().p50_us;
         let throughput =
             rounds.iter().map(|(node, echo)| node.checkouts_per_s / echo.checkouts_per_s);
         let p50s = rounds.iter().map(|(node, echo)| p50(node) / p50(echo));
         Self {
-            echo: Some(Side::of(&echo)),
+            echo: Some(Side::from_rounds(&echo)),
             throughput_ratio: Some(median(throughput)),
             p50_ratio: Some(median(p50s)),
             ..Self::without_echo(load, &node)
@@ -122,18 +127,24 @@ impl Run {
 
     fn target(&self) -> Option<Target> {
         let (name, measured, bounds) = match (self.concurrency, self.items_per_call) {
-            (1, 1) => ("median latency of one call at a time", self.p50_ratio?, ALONE_P50),
-            (_, 1) => ("checkouts/s, one item a call", self.throughput_ratio?, SINGLE),
-            (_, _) => ("checkouts/s, many items a call", self.throughput_ratio?, BATCHED),
+            (1, 1) => {
+                ("median latency of one call at a time", self.p50_ratio?, UNCONTENDED_P50_RATIO)
+            }
+            (_, 1) => {
+                ("checkouts/s, one item a call", self.throughput_ratio?, SINGLE_ITEM_THROUGHPUT)
+            }
+            (_, _) => {
+                ("checkouts/s, many items a call", self.throughput_ratio?, BATCHED_THROUGHPUT)
+            }
         };
-        Some(bounds.judge(format!("{name}, by the echo's"), measured))
+        Some(bounds.evaluate(format!("{name}, by the echo's"), measured))
     }
 }
 
-impl Bounds {
-    fn judge(self, what: String, measured: f64) -> Target {
+impl TargetBounds {
+    fn evaluate(self, what: String, measured: f64) -> Target {
         let [(expected, met), (goal, goal_met)] =
-            [self.limit, self.goal].map(|bound| match self.is_least {
+            [self.limit, self.goal].map(|bound| match self.is_lower_bound {
                 true => (format!("at least {bound}"), measured >= bound),
                 false => (format!("at most {bound}"), measured <= bound),
             });
@@ -142,12 +153,12 @@ impl Bounds {
 }
 
 impl Side {
-    fn of(rounds: &[Measured]) -> Self {
-        let mut calls = Samples::default();
-        rounds.iter().for_each(|round| calls.append(round.calls.clone()));
+    fn from_rounds(rounds: &[LoadMeasurement]) -> Self {
+        let mut calls = LatencySamples::default();
+        rounds.iter().for_each(|round| calls.append(round.latencies.clone()));
         let checkouts_per_s = median(rounds.iter().map(|round| round.checkouts_per_s));
         let cpu_us: Option<Vec<f64>> = rounds.iter().map(|round| round.cpu_us).collect();
-        Self { checkouts_per_s, cpu_us: cpu_us.map(median), latency: calls.latency() }
+        Self { checkouts_per_s, cpu_us: cpu_us.map(median), latency: calls.percentiles() }
     }
 }
 
@@ -161,13 +172,13 @@ impl BenchReport {
     ) -> Self {
         let of_caller = beside_crowd.map(|latency| {
             let what = "median latency of one caller beside a crowd of 256, in ms";
-            BESIDE_CROWD_MS.judge(what.to_owned(), latency.p50_us / 1_000.0)
+            CONTENDED_P50_MS.evaluate(what.to_owned(), latency.p50_us / 1_000.0)
         });
         Self {
-            build: BUILD,
+            build: BUILD_PROFILE,
             endpoint,
             tls,
-            cores: super::cores(),
+            cores: super::core_count(),
             rounds: plan.rounds,
             seconds_per_run: plan.run.as_secs_f64(),
             connections: plan.connections,
@@ -196,7 +207,7 @@ impl BenchReport {
             self.seconds_per_run,
             self.connections,
             self.cores,
-            lines(&self.runs()),
+            render_table(&self.runs()),
         );
         if let Some(Latency { p50_us, p90_us, p99_us, max_us, .. }) = self.beside_crowd {
             text += &format!(
@@ -204,7 +215,7 @@ impl BenchReport {
             );
         }
         if !self.targets.is_empty() {
-            text += &format!("\n{}", lines(&self.targets()));
+            text += &format!("\n{}", render_table(&self.targets()));
         }
         text
     }
@@ -222,7 +233,7 @@ impl BenchReport {
             "MAX µs",
         ];
         let head = [&["SIDE"][..], &numbers].concat();
-        let mut table = table(&head, &numbers);
+        let mut table = new_table(&head, &numbers);
         for run in &self.runs {
             for (name, side) in [("node", Some(&run.node)), ("echo", run.echo.as_ref())] {
                 let Some(Side { checkouts_per_s, cpu_us, latency }) = side else { continue };
@@ -244,7 +255,7 @@ impl BenchReport {
 
     fn targets(&self) -> Table {
         let mut table =
-            table(&["FIGURE", "MEASURED", "EXPECTED", "VERDICT", "GOAL"], &["MEASURED"]);
+            new_table(&["FIGURE", "MEASURED", "EXPECTED", "VERDICT", "GOAL"], &["MEASURED"]);
         for target in &self.targets {
             table.add_row([
                 target.what.clone(),
@@ -261,7 +272,7 @@ impl BenchReport {
 /// Keeps every duration, so that percentiles are exact. A few seconds of requests are only some
 /// hundred thousand values.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Samples {
+pub(super) struct LatencySamples {
     nanoseconds: Vec<u64>,
 }
 
@@ -276,7 +287,7 @@ pub struct Latency {
     pub max_us: f64,
 }
 
-impl Samples {
+impl LatencySamples {
     pub(super) fn add(&mut self, duration: Duration) {
         self.nanoseconds.push(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
     }
@@ -286,7 +297,7 @@ impl Samples {
     }
 
     /// Returns the percentiles, which are 0 if nothing was measured.
-    pub(super) fn latency(mut self) -> Latency {
+    pub(super) fn percentiles(mut self) -> Latency {
         self.nanoseconds.sort_unstable();
         // With 999, for example, this is the duration that 99.9 % of the requests did not exceed.
         let at = |per_mille: usize| {
@@ -319,28 +330,28 @@ mod tests {
 
     #[test]
     fn percentiles_are_measured_values_and_the_largest_is_the_maximum() {
-        let mut samples = Samples::default();
+        let mut samples = LatencySamples::default();
         for microseconds in (1..=1_000).rev() {
             samples.add(Duration::from_micros(microseconds));
         }
-        let latency = samples.latency();
+        let latency = samples.percentiles();
         assert_eq!(latency.p50_us, 500.0);
         assert_eq!(latency.p90_us, 900.0);
         assert_eq!(latency.p99_us, 990.0);
         assert_eq!(latency.p999_us, 999.0);
         assert_eq!(latency.max_us, 1_000.0);
-        assert_eq!(Samples::default().latency(), Latency::default());
+        assert_eq!(LatencySamples::default().percentiles(), Latency::default());
     }
 
     #[test]
     fn a_figure_between_goal_and_limit_misses_only_the_goal() {
-        let verdict = |bounds: Bounds, measured| {
-            let Target { met, goal_met, .. } = bounds.judge(String::new(), measured);
+        let verdict = |bounds: TargetBounds, measured| {
+            let Target { met, goal_met, .. } = bounds.evaluate(String::new(), measured);
             (met, goal_met)
         };
         let expected = [(true, true), (true, false), (false, false)];
-        assert_eq!([0.9, 0.7, 0.5].map(|ratio| verdict(SINGLE, ratio)), expected);
-        assert_eq!([1.15, 1.3, 2.0].map(|ratio| verdict(ALONE_P50, ratio)), expected);
+        assert_eq!([0.9, 0.7, 0.5].map(|ratio| verdict(SINGLE_ITEM_THROUGHPUT, ratio)), expected);
+        assert_eq!([1.15, 1.3, 2.0].map(|ratio| verdict(UNCONTENDED_P50_RATIO, ratio)), expected);
     }
 
     #[test]

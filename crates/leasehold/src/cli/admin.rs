@@ -18,13 +18,15 @@ use leasehold_proto::v1::engines_client::EnginesClient;
 use leasehold_proto::v1::failover_client::FailoverClient;
 use leasehold_proto::v1::history_client::HistoryClient;
 use leasehold_proto::v1::usage_client::UsageClient;
-use leasehold_tls::{Connector, ConnectorError, LastRefusal, TlsFiles};
+use leasehold_tls::{Connector, ConnectorError, LastCertificateRejection, TlsFiles};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 
 use super::Failure;
-use super::failing_over::{FailingOver, RESOLVER_DEADLINE, TRY_DEADLINE, Tried};
-use super::profile::{Profile, ProfileOption, lacks, typed_or};
+use super::fallback_connector::{
+    CONNECT_ATTEMPT_TIMEOUT, FallbackConnector, LastTriedAddress, RESOLVER_TIMEOUT,
+};
+use super::profile::{Profile, ProfileOption, flag_or_profile, missing_key_failure};
 
 /// Where and how to reach a node.
 #[derive(Clone, Debug, Args)]
@@ -33,59 +35,59 @@ pub(super) struct AdminOptions {
     /// the first that can be reached.
     #[arg(
         long,
-        help_heading = CONNECTION,
+        help_heading = CONNECTION_HEADING,
         env = "LEASEHOLD_ADMIN",
         value_name = "HOST:PORT,..",
         value_delimiter = ',',
-        default_value = DEFAULT
+        default_value = DEFAULT_ADMIN_ADDRESS
     )]
     admin: Vec<String>,
     #[command(flatten)]
     profile: ProfileOption,
     /// The certificate authority of the node's certificate (PEM).
-    #[arg(long, help_heading = CONNECTION, env = "LEASEHOLD_CA", value_name = "FILE")]
+    #[arg(long, help_heading = CONNECTION_HEADING, env = "LEASEHOLD_CA", value_name = "FILE")]
     ca: Option<PathBuf>,
     /// Your certificate (PEM). Its role `viewer`, `operator` or `admin` decides what you may do.
-    #[arg(long, help_heading = CONNECTION, env = "LEASEHOLD_CERT", value_name = "FILE")]
+    #[arg(long, help_heading = CONNECTION_HEADING, env = "LEASEHOLD_CERT", value_name = "FILE")]
     cert: Option<PathBuf>,
     /// The certificate's key (PEM).
-    #[arg(long, help_heading = CONNECTION, env = "LEASEHOLD_KEY", value_name = "FILE")]
+    #[arg(long, help_heading = CONNECTION_HEADING, env = "LEASEHOLD_KEY", value_name = "FILE")]
     key: Option<PathBuf>,
     /// Connects without encryption. Only for a node on this machine whose configuration allows it.
-    #[arg(long, help_heading = CONNECTION, env = "LEASEHOLD_PLAIN_TEXT", value_parser = BoolishValueParser::new())]
+    #[arg(long, help_heading = CONNECTION_HEADING, env = "LEASEHOLD_PLAIN_TEXT", value_parser = BoolishValueParser::new())]
     plain_text: bool,
 }
 
 /// The heading of the options for the connection in help texts. Each option names it, because a heading
 /// for the whole struct would also hold for the options of a command that follow.
-pub(super) const CONNECTION: &str = "Connection";
-const DEFAULT: &str = "127.0.0.1:7401";
+pub(super) const CONNECTION_HEADING: &str = "Connection";
+const DEFAULT_ADMIN_ADDRESS: &str = "127.0.0.1:7401";
 
 /// A node's operator API.
 #[derive(Clone, Debug)]
 pub(super) struct AdminTarget {
-    address: Tried,
+    address: LastTriedAddress,
     channel: Channel,
-    refusal: LastRefusal,
+    last_refusal: LastCertificateRejection,
     is_encrypted: bool,
     /// How long it may take to find a node that answers, if there are several.
-    search: Duration,
+    connect_allowance: Duration,
 }
 
 /// How long a command waits for an answer. The node answers a read from memory. A change needs a
 /// commit, which may have to wait for elections.
-const CALL_DEADLINE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a new node may take until it accepts operators. Until then, the program tries again
-/// after each `START_RETRY`.
-const START_DEADLINE: Duration = Duration::from_secs(5);
-const START_RETRY: Duration = Duration::from_millis(50);
+/// after each `NODE_START_RETRY_INTERVAL`.
+const NODE_START_TIMEOUT: Duration = Duration::from_secs(5);
+const NODE_START_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The most rows that a node sends, with some space.
-const HISTORY_BYTES_MAX: usize = 32 << 20;
+const MAX_HISTORY_BYTES: usize = 32 << 20;
 /// A run of diagnostics in a cluster of 100 nodes with the longest addresses, with some space.
-const RUN_BYTES_MAX: usize = 16 << 20;
+const MAX_DIAGNOSTICS_BYTES: usize = 16 << 20;
 /// Time to found a cluster. The founding node waits up to 15 s for an election. Joining may take as
 /// long.
-pub(super) const FOUND_DEADLINE: Duration = Duration::from_secs(20);
+pub(super) const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl AdminOptions {
     pub(super) fn target(&self) -> Result<AdminTarget, Failure> {
@@ -107,12 +109,12 @@ impl AdminOptions {
     }
 
     /// Like [`AdminOptions::target`], for commands that are meant for one certain node.
-    pub(super) fn only_target(&self) -> Result<AdminTarget, Failure> {
+    pub(super) fn single_target(&self) -> Result<AdminTarget, Failure> {
         match self.with_profile()?.admin.as_slice() {
             [_] => self.target(),
             several => Err(Failure::usage(format!(
                 "this command is for one node: name it with --admin, such as --admin {}",
-                several.first().map_or(DEFAULT, String::as_str)
+                several.first().map_or(DEFAULT_ADMIN_ADDRESS, String::as_str)
             ))),
         }
     }
@@ -122,18 +124,18 @@ impl AdminOptions {
         let Some((name, profile)) = self.profile.load()? else { return Ok(self.clone()) };
         let Profile { admin, ca, cert, key, plain_text, .. } = profile;
         let options = Self {
-            admin: typed_or("--admin", &self.admin, admin),
-            ca: typed_or("--ca", &self.ca, ca),
-            cert: typed_or("--cert", &self.cert, cert),
-            key: typed_or("--key", &self.key, key),
-            plain_text: typed_or("--plain-text", &self.plain_text, plain_text),
+            admin: flag_or_profile("--admin", &self.admin, admin),
+            ca: flag_or_profile("--ca", &self.ca, ca),
+            cert: flag_or_profile("--cert", &self.cert, cert),
+            key: flag_or_profile("--key", &self.key, key),
+            plain_text: flag_or_profile("--plain-text", &self.plain_text, plain_text),
             profile: ProfileOption::default(),
         };
         let files = [("ca", &options.ca), ("cert", &options.cert), ("key", &options.key)];
         let missing = files.into_iter().find(|(_, file)| file.is_none() && !options.plain_text);
         match missing {
-            _ if options.admin.is_empty() => Err(lacks(name, "admin")),
-            Some((key, _)) => Err(lacks(name, key)),
+            _ if options.admin.is_empty() => Err(missing_key_failure(name, "admin")),
+            Some((key, _)) => Err(missing_key_failure(name, key)),
             None => Ok(options),
         }
     }
@@ -151,13 +153,19 @@ impl AdminTarget {
             .with_context(|| format!("--admin {first} is no address"))?;
         let (is_encrypted, resolver) = (connector.is_encrypted(), connector.resolver().clone());
         let (connector, refusal) = connector.watched();
-        let mut search = TRY_DEADLINE * u32::try_from(addresses.len() - 1).unwrap_or(0);
-        if addresses.iter().any(|address| resolver.known(address).is_empty()) {
-            search += RESOLVER_DEADLINE;
+        let mut search = CONNECT_ATTEMPT_TIMEOUT * u32::try_from(addresses.len() - 1).unwrap_or(0);
+        if addresses.iter().any(|address| resolver.cached_addresses(address).is_empty()) {
+            search += RESOLVER_TIMEOUT;
         }
-        let (connector, address) = FailingOver::new(connector, resolver, addresses);
+        let (connector, address) = FallbackConnector::new(connector, resolver, addresses);
         let channel = endpoint.connect_with_connector_lazy(connector);
-        Ok(Self { address, channel, refusal, is_encrypted, search })
+        Ok(Self {
+            address,
+            channel,
+            last_refusal: refusal,
+            is_encrypted,
+            connect_allowance: search,
+        })
     }
 
     /// Returns a client for one request. All clients share the connection.
@@ -187,7 +195,7 @@ impl AdminTarget {
     /// Like [`AdminTarget::client`], for the history of use.
     #[must_use]
     pub(super) fn history(&self) -> HistoryClient<Channel> {
-        HistoryClient::new(self.channel.clone()).max_decoding_message_size(HISTORY_BYTES_MAX)
+        HistoryClient::new(self.channel.clone()).max_decoding_message_size(MAX_HISTORY_BYTES)
     }
 
     /// Like [`AdminTarget::client`], for the node's dashboard.
@@ -211,7 +219,8 @@ impl AdminTarget {
     /// Like [`AdminTarget::client`], for network diagnostics.
     #[must_use]
     pub(super) fn diagnostics(&self) -> DiagnosticsClient<Channel> {
-        DiagnosticsClient::new(self.channel.clone()).max_decoding_message_size(RUN_BYTES_MAX)
+        DiagnosticsClient::new(self.channel.clone())
+            .max_decoding_message_size(MAX_DIAGNOSTICS_BYTES)
     }
 
     /// Like [`AdminTarget::client`], for the connection to the vendor.
@@ -224,18 +233,18 @@ impl AdminTarget {
     ///
     /// # Errors
     /// If the request fails. The error is in words for people, with the right exit code.
-    pub(super) async fn answer<Answer>(
+    pub(super) async fn call<Answer>(
         &self,
         call: impl Future<Output = Result<Response<Answer>, Status>>,
     ) -> Result<Answer, Failure> {
-        self.answer_within(CALL_DEADLINE, call).await
+        self.call_with_timeout(REQUEST_TIMEOUT, call).await
     }
 
-    /// Like [`AdminTarget::answer`], for a request that older nodes don't know. They give `None`.
+    /// Like [`AdminTarget::call`], for a request that older nodes don't know. They give `None`.
     ///
     /// # Errors
-    /// Like [`AdminTarget::answer`].
-    pub(super) async fn answer_if_known<Answer>(
+    /// Like [`AdminTarget::call`].
+    pub(super) async fn call_if_supported<Answer>(
         &self,
         call: impl Future<Output = Result<Response<Answer>, Status>>,
     ) -> Result<Option<Answer>, Failure> {
@@ -246,22 +255,22 @@ impl AdminTarget {
                 Err(status) => Err(status),
             }
         };
-        self.answer(known).await
+        self.call(known).await
     }
 
-    /// Like [`AdminTarget::answer`], with the given deadline.
+    /// Like [`AdminTarget::call`], with the given deadline.
     ///
     /// # Errors
-    /// Like [`AdminTarget::answer`].
-    pub(super) async fn answer_within<Answer>(
+    /// Like [`AdminTarget::call`].
+    pub(super) async fn call_with_timeout<Answer>(
         &self,
         deadline: Duration,
         call: impl Future<Output = Result<Response<Answer>, Status>>,
     ) -> Result<Answer, Failure> {
-        let deadline = deadline + self.search;
+        let deadline = deadline + self.connect_allowance;
         match tokio::time::timeout(deadline, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(self.failure(&status)),
+            Ok(Err(status)) => Err(self.status_to_failure(&status)),
             Err(_) => {
                 let (address, seconds) = (self.address.get(), deadline.as_secs());
                 Err(Failure::unreachable(format!("{address} gave no answer in {seconds} s")))
@@ -269,13 +278,13 @@ impl AdminTarget {
         }
     }
 
-    /// Like [`AdminTarget::answer_within`], for the first command that a new node gets. This
+    /// Like [`AdminTarget::call_with_timeout`], for the first command that a new node gets. This
     /// function retries while the node's port is closed, because a script may send the command
     /// right after it started the node.
     ///
     /// # Errors
-    /// Like [`AdminTarget::answer`].
-    pub(super) async fn first_answer_within<Answer>(
+    /// Like [`AdminTarget::call`].
+    pub(super) async fn call_starting_node<Answer>(
         &self,
         deadline: Duration,
         call: impl AsyncFn(AdminClient<Channel>) -> Result<Response<Answer>, Status>,
@@ -284,23 +293,26 @@ impl AdminTarget {
         let call = async {
             loop {
                 match call(self.client()).await {
-                    Err(status) if is_closed(&status) && began.elapsed() < START_DEADLINE => {
-                        tokio::time::sleep(START_RETRY).await;
+                    Err(status)
+                        if is_connection_refused(&status)
+                            && began.elapsed() < NODE_START_TIMEOUT =>
+                    {
+                        tokio::time::sleep(NODE_START_RETRY_INTERVAL).await;
                     }
                     answer => return answer,
                 }
             }
         };
-        self.answer_within(deadline, call).await
+        self.call_with_timeout(deadline, call).await
     }
 
-    pub(super) fn failure(&self, status: &Status) -> Failure {
+    pub(super) fn status_to_failure(&self, status: &Status) -> Failure {
         let address = self.address.get();
         if let Some(error) = connect_error(status) {
             let source = error.source().map(|source| format!(": {source}")).unwrap_or_default();
             return Failure::unreachable(format!("{error}{source}"));
         }
-        if let Some(refusal) = self.refusal.of(status) {
+        if let Some(refusal) = self.last_refusal.reason_for(status) {
             return Failure::failed(format!("{address} refuses your certificate: {refusal}"));
         }
         let last = std::iter::successors(status.source(), |cause| (*cause).source()).last();
@@ -332,7 +344,7 @@ fn connect_error(status: &Status) -> Option<&ConnectorError> {
 }
 
 /// Whether the connection failed because nothing listens at the port.
-fn is_closed(status: &Status) -> bool {
+fn is_connection_refused(status: &Status) -> bool {
     matches!(connect_error(status), Some(ConnectorError::Unreachable { source, .. })
         if source.kind() == ErrorKind::ConnectionRefused)
 }
@@ -347,6 +359,6 @@ pub(super) fn check_address(option: &str, address: &str) -> Result<(), Failure> 
         return Ok(());
     }
     Err(Failure::usage(format!(
-        "--{option} `{address}` is no address: expected HOST:PORT, such as {DEFAULT}"
+        "--{option} `{address}` is no address: expected HOST:PORT, such as {DEFAULT_ADMIN_ADDRESS}"
     )))
 }

@@ -7,10 +7,10 @@ use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::print::time;
-use super::survey::tell_silent;
+use super::fanout::warn_of_silent_nodes;
+use super::print::format_timestamp;
 use super::{Failure, Output};
-use crate::text::{lines, table};
+use crate::text::{new_table, render_table};
 
 #[derive(Debug, Args)]
 pub(super) struct AuditOptions {
@@ -25,15 +25,15 @@ pub(super) struct AuditOptions {
 }
 
 #[derive(Debug, Serialize)]
-struct Audit {
+struct AuditOutput {
     /// The oldest entry first.
-    entries: Vec<Entry>,
+    entries: Vec<AuditRow>,
     /// Nodes that did not answer. Their entries are missing.
     silent_nodes: Vec<u64>,
 }
 
 #[derive(Debug, Serialize)]
-struct Entry {
+struct AuditRow {
     at: Option<String>,
     /// The node that got the request.
     node: u64,
@@ -53,20 +53,20 @@ pub(super) async fn run(options: &AuditOptions, output: Output) -> Result<(), Fa
     let AuditOptions { limit, refused, connection } = options;
     let target = connection.target()?;
     let request = v1::ListAuditRequest { limit: *limit, without_done: *refused };
-    let answer = target.answer(target.audit().list_audit(request)).await?;
+    let answer = target.call(target.audit().list_audit(request)).await?;
     let v1::ListAuditResponse { entries, silent_nodes } = answer;
-    tell_silent(&silent_nodes, "their entries are");
-    let entries = entries.into_iter().map(Entry::from).collect();
-    output.print(&Audit { entries, silent_nodes }, Audit::text)
+    warn_of_silent_nodes(&silent_nodes, "their entries are");
+    let entries = entries.into_iter().map(AuditRow::from).collect();
+    output.print(&AuditOutput { entries, silent_nodes }, AuditOutput::text)
 }
 
-impl From<v1::AuditEntry> for Entry {
+impl From<v1::AuditEntry> for AuditRow {
     fn from(entry: v1::AuditEntry) -> Self {
         let known = |text: String| Some(text).filter(|text| !text.is_empty());
         let result = entry.result().as_str_name().trim_start_matches("AUDIT_RESULT_");
         Self {
             result: result.to_lowercase(),
-            at: time(entry.unix_ms),
+            at: format_timestamp(entry.unix_ms),
             node: entry.node_id,
             who: known(entry.who),
             role: known(entry.role),
@@ -80,21 +80,21 @@ impl From<v1::AuditEntry> for Entry {
     }
 }
 
-const HEADS: [&str; 6] = ["TIME", "NODE", "WHO", "FROM", "ACTION", "RESULT"];
+const COLUMNS: [&str; 6] = ["TIME", "NODE", "WHO", "FROM", "ACTION", "RESULT"];
 
-impl Audit {
+impl AuditOutput {
     fn text(&self) -> String {
         if self.entries.is_empty() {
             return "no change and no refused attempt is recorded\n".to_owned();
         }
-        let mut table = table(&HEADS, &["NODE"]);
-        table.add_rows(self.entries.iter().map(Entry::cells));
-        lines(&table)
+        let mut table = new_table(&COLUMNS, &["NODE"]);
+        table.add_rows(self.entries.iter().map(AuditRow::cells));
+        render_table(&table)
     }
 }
 
-impl Entry {
-    fn cells(&self) -> [String; HEADS.len()] {
+impl AuditRow {
+    fn cells(&self) -> [String; COLUMNS.len()] {
         let role = self.role.as_ref().map(|role| format!(" ({role})")).unwrap_or_default();
         let who = self.who.clone().unwrap_or_else(|| "no name".to_owned());
         let parameters = self.parameters.iter().map(|(name, value)| format!(" {name}={value}"));

@@ -8,7 +8,7 @@ use leasehold_client::Endpoint;
 use leasehold_tls::raise_open_files_limit;
 
 use super::admin::check_address;
-use super::engine::EngineFiles;
+use super::engine::EngineTlsOptions;
 use super::{Exit, Failure, Output};
 use crate::bench::{self, BenchReport, BenchTarget, Load, Plan};
 
@@ -18,19 +18,19 @@ use crate::bench::{self, BenchReport, BenchTarget, Load, Plan};
 #[derive(Debug, Args)]
 pub(super) struct BenchOptions {
     /// How long each run is measured.
-    #[arg(long, value_name = "N", default_value_t = 2, value_parser = range(1..=600))]
+    #[arg(long, value_name = "N", default_value_t = 2, value_parser = range_parser(1..=600))]
     seconds: u64,
     /// How often each load runs. The median of the ratios of all rounds counts.
-    #[arg(long, value_name = "N", default_value_t = 5, value_parser = range(1..=100))]
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = range_parser(1..=100))]
     rounds: u64,
     /// Requests at a time, in the runs with more than one.
-    #[arg(long, value_name = "N", default_value_t = 64, value_parser = range(2..=4_096))]
+    #[arg(long, value_name = "N", default_value_t = 64, value_parser = range_parser(2..=4_096))]
     concurrency: u64,
     /// Items in one request, in the runs with more than one.
-    #[arg(long, value_name = "N", default_value_t = 16, value_parser = range(2..=1_024))]
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = range_parser(2..=1_024))]
     items: u64,
     /// Connections that the requests share.
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = range(1..=1_024))]
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = range_parser(1..=1_024))]
     connections: u64,
     /// Connects without encryption.
     #[arg(long)]
@@ -40,18 +40,18 @@ pub(super) struct BenchOptions {
     #[arg(
         long,
         value_name = "N",
-        value_parser = range(1_000..=3_000_000),
+        value_parser = range_parser(1_000..=3_000_000),
         conflicts_with_all = ["seconds", "rounds", "concurrency", "items", "connections", "endpoint"]
     )]
     outstanding: Option<u64>,
     #[command(flatten)]
-    running: RunningOptions,
+    running: RunningNodeOptions,
 }
 
 /// A node of a running cluster. It is not compared with an echo.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Running node")]
-struct RunningOptions {
+struct RunningNodeOptions {
     /// The address at which the running node serves engines.
     #[arg(long, value_name = "HOST:PORT")]
     endpoint: Option<String>,
@@ -60,49 +60,49 @@ struct RunningOptions {
     #[arg(long, value_name = "FEATURE", default_value = "asr.tier1", requires = "endpoint")]
     feature: String,
     #[command(flatten)]
-    files: EngineFiles,
+    files: EngineTlsOptions,
 }
 
-fn range(of: std::ops::RangeInclusive<u64>) -> clap::builder::RangedU64ValueParser {
+fn range_parser(of: std::ops::RangeInclusive<u64>) -> clap::builder::RangedU64ValueParser {
     clap::value_parser!(u64).range(of)
 }
 
 pub(super) async fn run(options: &BenchOptions, output: Output) -> Result<(), Failure> {
     // The function returns the new limit, which does not matter here.
     let _ = raise_open_files_limit();
-    let mut progress = Progress::on_stderr();
+    let mut progress = ProgressLine::on_stderr();
     if let Some(most) = options.outstanding {
-        let growth = bench::measure_growth(number(most), |what| progress.show(what)).await?;
+        let growth = bench::measure_growth(to_usize(most), |what| progress.show(what)).await?;
         progress.clear();
         output.print(&growth, bench::Growth::text)?;
-        return verdict(growth.is_good());
+        return fail_unless(growth.is_good());
     }
     let report = bench::run(&options.plan()?, |what| progress.show(what)).await?;
     progress.clear();
     output.print(&report, BenchReport::text)?;
-    verdict(report.targets.iter().all(|target| target.met))
+    fail_unless(report.targets.iter().all(|target| target.met))
 }
 
-fn verdict(is_good: bool) -> Result<(), Failure> {
+fn fail_unless(is_good: bool) -> Result<(), Failure> {
     if is_good { Ok(()) } else { Err(Failure::silent(Exit::Failed)) }
 }
 
 impl BenchOptions {
     fn plan(&self) -> Result<Plan, Failure> {
-        let concurrency = number(self.concurrency);
+        let concurrency = to_usize(self.concurrency);
         let load = |concurrency, items| Load { concurrency, items };
-        let many = number(self.items);
+        let many = to_usize(self.items);
         Ok(Plan {
             loads: vec![load(1, 1), load(concurrency, 1), load(concurrency, many)],
-            rounds: number(self.rounds),
+            rounds: to_usize(self.rounds),
             run: Duration::from_secs(self.seconds),
-            connections: number(self.connections),
+            connections: to_usize(self.connections),
             target: self.target()?,
         })
     }
 
     fn target(&self) -> Result<BenchTarget, Failure> {
-        let RunningOptions { endpoint, feature, files } = &self.running;
+        let RunningNodeOptions { endpoint, feature, files } = &self.running;
         let Some(address) = endpoint else {
             return Ok(BenchTarget::Embedded { tls: !self.plain_text });
         };
@@ -115,29 +115,29 @@ impl BenchOptions {
 }
 
 /// Converts a value of the command line. The range of each option ends far below `usize::MAX`.
-fn number(value: u64) -> usize {
+fn to_usize(value: u64) -> usize {
     usize::try_from(value).unwrap_or(usize::MAX)
 }
 
 /// Shows the current run in one line, if standard error is a terminal.
-struct Progress {
-    is_watched: bool,
+struct ProgressLine {
+    is_terminal: bool,
 }
 
-impl Progress {
+impl ProgressLine {
     fn on_stderr() -> Self {
-        Self { is_watched: std::io::stderr().is_terminal() }
+        Self { is_terminal: std::io::stderr().is_terminal() }
     }
 
     fn show(&mut self, what: &str) {
-        if self.is_watched {
+        if self.is_terminal {
             // A progress line that can't be written does not matter.
             let _ = write!(std::io::stderr(), "\r\x1b[K{what} ...");
         }
     }
 
     fn clear(&mut self) {
-        if self.is_watched {
+        if self.is_terminal {
             let _ = write!(std::io::stderr(), "\r\x1b[K");
         }
     }

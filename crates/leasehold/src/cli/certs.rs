@@ -4,16 +4,16 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use leasehold_rig::authority::{
-    DevelopmentCertificates, Validity, add_development_certificates,
+use leasehold_rig::ca::{
+    DevelopmentCertificates, ValidityPeriod, add_development_certificates,
     write_development_certificates, write_separate_certificates,
 };
-use leasehold_terms::file_text::new_path;
+use leasehold_terms::file_text::parse_output_path;
 use leasehold_terms::names::NodeId;
 use leasehold_tls::Role;
 use serde::Serialize;
 
-use super::print::tell;
+use super::print::print_notice;
 use super::{Failure, Output};
 
 #[derive(Debug, Subcommand)]
@@ -26,7 +26,7 @@ pub(super) enum CertsCommand {
 #[derive(Debug, Args)]
 pub(super) struct DevOptions {
     /// The folder for the files, which is made if it is missing. No file is overwritten.
-    #[arg(long, value_name = "DIR", value_parser = new_path)]
+    #[arg(long, value_name = "DIR", value_parser = parse_output_path)]
     out: PathBuf,
     /// A node's id and name. Several are separated by commas, or the option is repeated. Nodes without an
     /// id are numbered from 1, in this order.
@@ -34,7 +34,7 @@ pub(super) struct DevOptions {
     node: Vec<String>,
     /// A person or program with a role, such as viewer=alice; may be repeated. The roles are viewer, operator,
     /// admin and engine.
-    #[arg(long, value_name = "ROLE=NAME", value_delimiter = ',', value_parser = client)]
+    #[arg(long, value_name = "ROLE=NAME", value_delimiter = ',', value_parser = parse_client)]
     client: Vec<(Role, String)>,
     /// A name or address at which nodes are reached, in addition to loopback; may be repeated.
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
@@ -53,7 +53,7 @@ pub(super) struct DevOptions {
 }
 
 #[derive(Debug, Serialize)]
-struct Written {
+struct CertsOutput {
     directory: String,
     /// Each name has the files `NAME.pem` and `NAME-key.pem`.
     names: Vec<String>,
@@ -61,8 +61,8 @@ struct Written {
 
 pub(super) fn run(command: &CertsCommand, output: Output) -> Result<(), Failure> {
     let CertsCommand::Dev(options) = command;
-    let nodes = numbered(&options.node)?;
-    warn_of_shared_ids(&nodes);
+    let nodes = assign_node_ids(&options.node)?;
+    warn_of_duplicate_ids(&nodes);
     let clients = options.client.iter().map(|(_, name)| name.clone());
     let names = nodes.iter().map(|(_, name)| name.clone()).chain(clients);
     let others = if options.add { &[][..] } else { &["ca", "admin", "engine"][..] };
@@ -71,7 +71,7 @@ pub(super) fn run(command: &CertsCommand, output: Output) -> Result<(), Failure>
         nodes,
         clients: options.client.clone(),
         hosts: options.host.clone(),
-        validity: Validity::days(options.days),
+        validity: ValidityPeriod::days(options.days),
     };
     let write = match (options.add, options.separate) {
         (true, _) => add_development_certificates,
@@ -79,7 +79,7 @@ pub(super) fn run(command: &CertsCommand, output: Output) -> Result<(), Failure>
         (false, false) => write_development_certificates,
     };
     write(&options.out, &what).map_err(anyhow::Error::from)?;
-    let written = Written { directory: options.out.display().to_string(), names };
+    let written = CertsOutput { directory: options.out.display().to_string(), names };
     output.print(&written, |written| {
         format!(
             "{}: {} (each {}NAME.pem and NAME-key.pem), good for {} days, not for production\n",
@@ -91,25 +91,27 @@ pub(super) fn run(command: &CertsCommand, output: Output) -> Result<(), Failure>
     })
 }
 
-fn client(text: &str) -> Result<(Role, String), String> {
+fn parse_client(text: &str) -> Result<(Role, String), String> {
     let expected = || "expected ROLE=NAME, such as viewer=alice".to_owned();
     let (role, name) = text.split_once('=').ok_or_else(expected)?;
-    let role = Role::named(role).filter(|role| *role != Role::Peer).ok_or_else(expected)?;
+    let role = Role::from_name(role).filter(|role| *role != Role::Peer).ok_or_else(expected)?;
     Ok((role, name.to_owned()))
 }
 
 /// Two certificates for one node are allowed. But usually, the operator has forgotten an id.
-fn warn_of_shared_ids(nodes: &[(NodeId, String)]) {
+fn warn_of_duplicate_ids(nodes: &[(NodeId, String)]) {
     for (index, (id, name)) in nodes.iter().enumerate() {
         if let Some((_, first)) = nodes[..index].iter().find(|(other, _)| other == id) {
-            tell(&format!("{first} and {name} both have the id {id}: give each node its own"));
+            print_notice(&format!(
+                "{first} and {name} both have the id {id}: give each node its own"
+            ));
         }
     }
 }
 
 /// Returns the id and the name of each node. Other nodes accept the node's certificate only for
 /// this id.
-fn numbered(nodes: &[String]) -> Result<Vec<(NodeId, String)>, Failure> {
+fn assign_node_ids(nodes: &[String]) -> Result<Vec<(NodeId, String)>, Failure> {
     let number = |(position, node): (usize, &String)| match node.split_once('=') {
         None => Ok((NodeId(position as u64 + 1), node.clone())),
         Some((id, name)) => {

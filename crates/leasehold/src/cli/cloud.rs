@@ -11,10 +11,10 @@ use leasehold_terms::limits::SEALED_REPLY_BYTES_MAX;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::leaderless::Picture;
-use super::print::{time, write};
+use super::leaderless::LeaderCheck;
+use super::print::{format_timestamp, write_stdout};
 use super::{AdminTarget, Failure, Output};
-use crate::text::{lines, table};
+use crate::text::{new_table, render_table};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum CloudCommand {
@@ -25,7 +25,7 @@ pub(super) enum CloudCommand {
     /// Shows when the vendor last answered, and when the cluster stops granting without an answer.
     Status(AdminOptions),
     /// Makes the leader send a report to the vendor now, and waits for the answer.
-    Sync(OrderOptions),
+    Sync(CloudActionOptions),
     /// Shows the next report to the vendor, and explains each field.
     Sample(SampleOptions),
     /// Lists the last reports, with the vendor's verdicts and failed attempts.
@@ -39,7 +39,7 @@ pub(super) enum CloudCommand {
     /// Installs a newer key set of the vendor from a file.
     Keys(FileOptions),
     /// Replaces the key that signs reports. The next report tells the vendor the new key.
-    Rekey(OrderOptions),
+    Rekey(CloudActionOptions),
 }
 
 #[derive(Debug, Args)]
@@ -51,7 +51,7 @@ pub(super) struct EnrollOptions {
     #[arg(long, value_name = "URL")]
     url: Vec<String>,
     #[command(flatten)]
-    order: OrderOptions,
+    order: CloudActionOptions,
 }
 
 #[derive(Debug, Args)]
@@ -63,11 +63,11 @@ pub(super) struct EndpointsOptions {
     #[arg(long, conflicts_with = "urls")]
     by_file: bool,
     #[command(flatten)]
-    order: OrderOptions,
+    order: CloudActionOptions,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct OrderOptions {
+pub(super) struct CloudActionOptions {
     /// Why, for the event log: at most 200 bytes.
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
@@ -93,56 +93,56 @@ pub(super) struct FileOptions {
 }
 
 #[derive(Debug, Serialize)]
-struct Done {
+struct DoneOutput {
     done: String,
 }
 
 /// How long a command waits for the vendor's answer. This is enough for two URLs that don't answer.
 /// The cluster keeps trying after that.
-const ANSWER_WITHIN: Duration = Duration::from_secs(120);
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const VENDOR_REPLY_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) async fn run(command: CloudCommand, output: Output) -> Result<(), Failure> {
     match command {
-        CloudCommand::Enroll(options) => enrol(options, output).await,
+        CloudCommand::Enroll(options) => enroll(options, output).await,
         CloudCommand::Status(connection) => {
             print_vendor_status(&connection.target()?, output).await
         }
-        CloudCommand::Sync(OrderOptions { reason, connection }) => {
+        CloudCommand::Sync(CloudActionOptions { reason, connection }) => {
             let target = connection.target()?;
-            let before = newest(&status(&target).await?);
-            target.answer(target.cloud().ask_vendor(v1::AskVendorRequest { reason })).await?;
-            wait_for_answer(&target, before).await?;
+            let before = last_exchange_number(&fetch_status(&target).await?);
+            target.call(target.cloud().ask_vendor(v1::AskVendorRequest { reason })).await?;
+            wait_for_vendor_reply(&target, before).await?;
             print_vendor_status(&target, output).await
         }
-        CloudCommand::Sample(options) => sample(&options, output).await,
+        CloudCommand::Sample(options) => print_sample_report(&options, output).await,
         CloudCommand::History(connection) => {
             let target = connection.target()?;
-            let picture = Picture::of(&target).await?;
-            let exchanges = status(&target).await?.exchanges;
-            let exchanges = exchanges.into_iter().map(Exchange::from).collect();
-            picture.print(output, &History { exchanges }, history_text)
+            let picture = LeaderCheck::fetch(&target).await?;
+            let exchanges = fetch_status(&target).await?.exchanges;
+            let exchanges = exchanges.into_iter().map(ExchangeOutput::from).collect();
+            picture.print(output, &ExchangeHistoryOutput { exchanges }, history_text)
         }
         CloudCommand::Export(options) => export(&options, output).await,
         CloudCommand::Import(options) => import(&options, output).await,
         CloudCommand::Endpoints(EndpointsOptions { urls, order, by_file: _ }) => {
             let target = order.connection.target()?;
             let request = v1::SetCloudUrlsRequest { urls, reason: order.reason };
-            target.answer(target.cloud().set_cloud_urls(request)).await?;
-            done(output, "the URLs of the vendor's License Nodes are changed")
+            target.call(target.cloud().set_cloud_urls(request)).await?;
+            print_done(output, "the URLs of the vendor's License Nodes are changed")
         }
         CloudCommand::Keys(options) => {
             let target = options.connection.target()?;
             let (keys, reason) = (options.read()?.into(), String::new());
             let request = v1::InstallVendorKeysRequest { keys, reason };
-            let installed = target.answer(target.cloud().install_vendor_keys(request)).await?;
-            done(output, &format!("the vendor's key set {} is in force", installed.version))
+            let installed = target.call(target.cloud().install_vendor_keys(request)).await?;
+            print_done(output, &format!("the vendor's key set {} is in force", installed.version))
         }
-        CloudCommand::Rekey(OrderOptions { reason, connection }) => {
+        CloudCommand::Rekey(CloudActionOptions { reason, connection }) => {
             let target = connection.target()?;
             let request = v1::RenewIdentityRequest { reason };
-            target.answer(target.cloud().renew_identity(request)).await?;
-            done(
+            target.call(target.cloud().renew_identity(request)).await?;
+            print_done(
                 output,
                 "the next report announces the new key: `leasehold cloud sync` sends one now",
             )
@@ -150,36 +150,37 @@ pub(super) async fn run(command: CloudCommand, output: Output) -> Result<(), Fai
     }
 }
 
-async fn enrol(options: EnrollOptions, output: Output) -> Result<(), Failure> {
-    let EnrollOptions { code, url: urls, order: OrderOptions { reason, connection } } = options;
+async fn enroll(options: EnrollOptions, output: Output) -> Result<(), Failure> {
+    let EnrollOptions { code, url: urls, order: CloudActionOptions { reason, connection } } =
+        options;
     let target = connection.target()?;
-    let before = newest(&status(&target).await?);
+    let before = last_exchange_number(&fetch_status(&target).await?);
     let is_by_file = urls.is_empty();
     let request = v1::EnrolRequest { urls, activation_code: code, reason };
-    target.answer(target.cloud().enrol(request)).await?;
+    target.call(target.cloud().enrol(request)).await?;
     if is_by_file {
-        return done(
+        return print_done(
             output,
             "now install the vendor's key set with `leasehold cloud keys FILE`, and bring the \
              vendor the file that `leasehold cloud export FILE` writes",
         );
     }
-    wait_for_answer(&target, before).await?;
+    wait_for_vendor_reply(&target, before).await?;
     print_vendor_status(&target, output).await
 }
 
 /// Waits until the vendor has answered, or the leader has tried each URL. `before` is the number of
 /// the last exchange before the operator's request.
-async fn wait_for_answer(target: &AdminTarget, before: u64) -> Result<(), Failure> {
+async fn wait_for_vendor_reply(target: &AdminTarget, before: u64) -> Result<(), Failure> {
     let began = Instant::now();
     loop {
-        let status = status(target).await?;
+        let status = fetch_status(target).await?;
         if let Some(last) = status.exchanges.last().filter(|last| last.number > before) {
             // `fork` means that two clusters continue from the same state. The vendor has accepted
             // the report all the same.
             let is_good = matches!(last.verdict.as_str(), "accepted" | "fork");
             if !is_good {
-                return Err(Failure::failed(failure_text(&Exchange::from(last.clone()))));
+                return Err(Failure::failed(failure_text(&ExchangeOutput::from(last.clone()))));
             }
             // Another report may have been in progress when the operator asked for one. Then the
             // loop continues until the vendor has also answered the requested one.
@@ -187,37 +188,37 @@ async fn wait_for_answer(target: &AdminTarget, before: u64) -> Result<(), Failur
                 return Ok(());
             }
         }
-        if began.elapsed() > ANSWER_WITHIN {
+        if began.elapsed() > VENDOR_REPLY_TIMEOUT {
             return Err(Failure::unreachable(
                 "the vendor has not answered yet; the cluster keeps trying: see `leasehold cloud \
                  status`",
             ));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn status(target: &AdminTarget) -> Result<v1::CloudStatusResponse, Failure> {
-    target.answer(target.cloud().cloud_status(v1::CloudStatusRequest {})).await
+async fn fetch_status(target: &AdminTarget) -> Result<v1::CloudStatusResponse, Failure> {
+    target.call(target.cloud().cloud_status(v1::CloudStatusRequest {})).await
 }
 
 async fn print_vendor_status(target: &AdminTarget, output: Output) -> Result<(), Failure> {
-    let picture = Picture::of(target).await?;
-    let sets = target.answer(target.client().list_sets(v1::ListSetsRequest {})).await?.sets;
-    let status = vendor_status(status(target).await?, sets);
+    let picture = LeaderCheck::fetch(target).await?;
+    let sets = target.call(target.client().list_sets(v1::ListSetsRequest {})).await?.sets;
+    let status = vendor_status(fetch_status(target).await?, sets);
     picture.print(output, &status, status_text)
 }
 
-fn newest(status: &v1::CloudStatusResponse) -> u64 {
+fn last_exchange_number(status: &v1::CloudStatusResponse) -> u64 {
     status.exchanges.last().map_or(0, |exchange| exchange.number)
 }
 
-async fn sample(options: &SampleOptions, output: Output) -> Result<(), Failure> {
+async fn print_sample_report(options: &SampleOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target()?;
-    let sample = target.answer(target.cloud().sample_report(v1::SampleReportRequest {})).await?;
+    let sample = target.call(target.cloud().sample_report(v1::SampleReportRequest {})).await?;
     let report = String::from_utf8(sample.report.to_vec()).context("the report is no text")?;
     if options.raw {
-        return write(&report);
+        return write_stdout(&report);
     }
     let value: serde_json::Value =
         serde_json::from_str(&report).context("the report is no JSON")?;
@@ -226,11 +227,11 @@ async fn sample(options: &SampleOptions, output: Output) -> Result<(), Failure> 
             true => "This report is in progress. The vendor gets exactly the bytes of `--raw`.",
             false => "This is a preview: the report also has later usage, and a new reply_key.",
         };
-        format!("{value:#}\n\n{state}\n\n{FIELDS}")
+        format!("{value:#}\n\n{state}\n\n{REPORT_FIELDS_HELP}")
     })
 }
 
-const FIELDS: &str = "\
+const REPORT_FIELDS_HELP: &str = "\
 cluster, series, seq  random ids of the cluster and of its usage totals; the report's number
 reply_key, identity   public keys: to encrypt the reply, and to verify the next reports
 serial, keys, reads   serial of the entitlement, version of the vendor's keys, readable formats
@@ -253,11 +254,11 @@ didn't write.
 
 async fn export(options: &FileOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target()?;
-    let report = target.answer(target.cloud().export_report(v1::ExportReportRequest {})).await?;
+    let report = target.call(target.cloud().export_report(v1::ExportReportRequest {})).await?;
     let path = options.file.display();
     std::fs::write(&options.file, &report.sealed)
         .with_context(|| format!("{path} can't be written"))?;
-    done(
+    print_done(
         output,
         &format!(
             "report {} is in {path}: bring it to the vendor, and install the reply with `leasehold \
@@ -270,7 +271,7 @@ async fn export(options: &FileOptions, output: Output) -> Result<(), Failure> {
 async fn import(options: &FileOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target()?;
     let request = v1::ImportReplyRequest { sealed: options.read()?.into() };
-    let verdict = target.answer(target.cloud().import_reply(request)).await?.verdict;
+    let verdict = target.call(target.cloud().import_reply(request)).await?.verdict;
     if matches!(verdict.as_str(), "accepted" | "fork") {
         return print_vendor_status(&target, output).await;
     }
@@ -278,8 +279,8 @@ async fn import(options: &FileOptions, output: Output) -> Result<(), Failure> {
     Err(Failure::failed(failure_text(&exchange.into())))
 }
 
-fn done(output: Output, what: &str) -> Result<(), Failure> {
-    output.print(&Done { done: what.to_owned() }, |done| format!("{}\n", done.done))
+fn print_done(output: Output, what: &str) -> Result<(), Failure> {
+    output.print(&DoneOutput { done: what.to_owned() }, |done| format!("{}\n", done.done))
 }
 
 impl FileOptions {
@@ -317,21 +318,21 @@ struct VendorStatus {
     is_test_cluster: bool,
     is_rehearsal: bool,
     /// The last attempt to send a report, if there was one.
-    last: Option<Exchange>,
+    last: Option<ExchangeOutput>,
 }
 
 /// One attempt to send a report to the vendor and to get a reply.
 #[derive(Clone, Debug, Serialize)]
-struct Exchange {
+struct ExchangeOutput {
     at: Option<String>,
     report: u64,
     /// Empty if no License Node gave a valid answer.
     verdict: String,
-    failures: Vec<Failed>,
+    failures: Vec<ExchangeFailureRow>,
 }
 
 #[derive(Clone, Debug, Serialize)]
-struct Failed {
+struct ExchangeFailureRow {
     node: u64,
     url: String,
     step: String,
@@ -339,8 +340,8 @@ struct Failed {
 }
 
 #[derive(Debug, Serialize)]
-struct History {
-    exchanges: Vec<Exchange>,
+struct ExchangeHistoryOutput {
+    exchanges: Vec<ExchangeOutput>,
 }
 
 fn vendor_status(status: v1::CloudStatusResponse, sets: Vec<v1::LicenseSet>) -> VendorStatus {
@@ -369,7 +370,7 @@ fn vendor_status(status: v1::CloudStatusResponse, sets: Vec<v1::LicenseSet>) -> 
         report_under_way: Some(status.report_under_way).filter(|report| *report > 0),
         is_test_cluster: day_ms != 86_400_000,
         is_rehearsal: status.is_rehearsal,
-        last: status.exchanges.last().cloned().map(Exchange::from),
+        last: status.exchanges.last().cloned().map(ExchangeOutput::from),
         endpoints: status.urls,
     }
 }
@@ -407,11 +408,11 @@ fn status_text(status: &VendorStatus) -> String {
     text
 }
 
-fn history_text(history: &History) -> String {
+fn history_text(history: &ExchangeHistoryOutput) -> String {
     if history.exchanges.is_empty() {
         return "the cluster has never sent a report\n".to_owned();
     }
-    let mut table = table(&["AT", "REPORT", "RESULT", "BY", "URL", "WHY"], &["REPORT"]);
+    let mut table = new_table(&["AT", "REPORT", "RESULT", "BY", "URL", "WHY"], &["REPORT"]);
     for exchange in &history.exchanges {
         let at = exchange.at.clone().unwrap_or_default();
         let report = exchange.report.to_string();
@@ -420,16 +421,16 @@ fn history_text(history: &History) -> String {
             table.add_row([at, report, verdict, String::new(), String::new(), String::new()]);
             continue;
         }
-        for Failed { node, url, step, text } in &exchange.failures {
+        for ExchangeFailureRow { node, url, step, text } in &exchange.failures {
             let (step, node) = (format!("failed: {step}"), format!("node {node}"));
             table.add_row([at.clone(), report.clone(), step, node, url.clone(), text.clone()]);
         }
     }
-    lines(&table)
+    render_table(&table)
 }
 
 /// Returns why the vendor did not accept a report.
-fn failure_text(exchange: &Exchange) -> String {
+fn failure_text(exchange: &ExchangeOutput) -> String {
     match exchange.verdict.as_str() {
         "activation_refused" => {
             "the vendor refuses the activation code: it is used, too old, or of another \
@@ -448,14 +449,14 @@ fn failure_text(exchange: &Exchange) -> String {
     }
 }
 
-impl From<v1::VendorExchange> for Exchange {
+impl From<v1::VendorExchange> for ExchangeOutput {
     fn from(wire: v1::VendorExchange) -> Self {
         let failures = wire.failures.into_iter().map(|failure| {
             let v1::CloudFailure { node_id: node, url, step, text } = failure;
-            Failed { node, url, step, text }
+            ExchangeFailureRow { node, url, step, text }
         });
         Self {
-            at: time(wire.unix_ms),
+            at: format_timestamp(wire.unix_ms),
             report: wire.report,
             verdict: wire.verdict,
             failures: failures.collect(),

@@ -14,11 +14,11 @@ use leasehold_terms::file_text;
 use serde::Serialize;
 use tonic::transport::Channel;
 
-use super::admin::{AdminOptions, FOUND_DEADLINE, check_address};
-use super::leaderless::Picture;
-use super::print::{hex, tell};
+use super::admin::{AdminOptions, BOOTSTRAP_TIMEOUT, check_address};
+use super::leaderless::LeaderCheck;
+use super::print::{hex, print_notice};
 use super::{AdminTarget, Failure, Output, timespan};
-use crate::text::{lines, table};
+use crate::text::{new_table, render_table};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
@@ -29,14 +29,14 @@ pub(super) enum ClusterCommand {
     /// the whole log.
     Join(JoinOptions),
     /// Shows the cluster's timings. With options, changes them while the cluster runs.
-    Timings(RetimeOptions),
+    Timings(SetTimingsOptions),
     /// Shows the cluster's format level, which rises a day after all nodes were upgraded. After
     /// that, no node can go back to its former version.
     Level(LevelOptions),
 }
 
 #[derive(Debug, Args)]
-pub(super) struct RetimeOptions {
+pub(super) struct SetTimingsOptions {
     /// Why, for the event log: at most 200 bytes.
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
@@ -59,7 +59,7 @@ pub(super) struct JoinOptions {
 }
 
 #[derive(Debug, Serialize)]
-struct Joined {
+struct JoinOutput {
     cluster: String,
 }
 
@@ -111,7 +111,7 @@ struct TimingsOptions {
 }
 
 #[derive(Debug, Serialize)]
-struct Founded {
+struct BootstrapOutput {
     cluster: String,
     trusted_keys: Vec<String>,
 }
@@ -120,14 +120,14 @@ pub(super) async fn run(command: ClusterCommand, output: Output) -> Result<(), F
     match command {
         ClusterCommand::Init(options) => init(&options, output).await,
         ClusterCommand::Join(options) => {
-            let target = options.connection.only_target()?;
+            let target = options.connection.single_target()?;
             let answer = join(&target, &options.via, &options.reason).await?;
-            answer.warnings.iter().for_each(|warning| tell(warning));
-            let joined = Joined { cluster: hex(&answer.cluster_id) };
+            answer.warnings.iter().for_each(|warning| print_notice(warning));
+            let joined = JoinOutput { cluster: hex(&answer.cluster_id) };
             output.print(&joined, |joined| format!("joined cluster {}\n", joined.cluster))
         }
-        ClusterCommand::Timings(options) => retime(&options, output).await,
-        ClusterCommand::Level(options) => level(&options, output).await,
+        ClusterCommand::Timings(options) => show_or_set_timings(&options, output).await,
+        ClusterCommand::Level(options) => show_or_raise_level(&options, output).await,
     }
 }
 
@@ -143,21 +143,21 @@ async fn join(
     check_address("via", via)?;
     let request = v1::JoinClusterRequest { via: via.to_owned(), reason: reason.to_owned() };
     let join = async |mut node: AdminClient<Channel>| node.join_cluster(request.clone()).await;
-    target.first_answer_within(FOUND_DEADLINE, join).await
+    target.call_starting_node(BOOTSTRAP_TIMEOUT, join).await
 }
 
-async fn retime(options: &RetimeOptions, output: Output) -> Result<(), Failure> {
+async fn show_or_set_timings(options: &SetTimingsOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target()?;
-    let picture = Picture::of(&target).await?;
-    let mut shown = target.answer(target.client().show_timings(v1::ShowTimingsRequest {})).await?;
+    let picture = LeaderCheck::fetch(&target).await?;
+    let mut shown = target.call(target.client().show_timings(v1::ShowTimingsRequest {})).await?;
     if let timings @ Some(_) = options.timings.to_wire() {
         // The cluster rejects this change if another operator has changed the timings since
         // `shown`.
         let (after, reason) = (shown.change, options.reason.clone());
         let request = v1::SetTimingsRequest { timings, after, reason };
-        let answer = target.answer(target.client().set_timings(request)).await?;
-        answer.warnings.iter().for_each(|warning| tell(warning));
-        shown = target.answer(target.client().show_timings(v1::ShowTimingsRequest {})).await?;
+        let answer = target.call(target.client().set_timings(request)).await?;
+        answer.warnings.iter().for_each(|warning| print_notice(warning));
+        shown = target.call(target.client().show_timings(v1::ShowTimingsRequest {})).await?;
     }
     picture.print(output, &ClusterTimings::from(shown), timings_text)
 }
@@ -165,10 +165,12 @@ async fn retime(options: &RetimeOptions, output: Output) -> Result<(), Failure> 
 async fn init(options: &InitOptions, output: Output) -> Result<(), Failure> {
     let keys = options.trust.iter().map(|path| read_key(path));
     let keys = keys.collect::<anyhow::Result<Vec<_>>>()?;
-    let target = options.connection.only_target()?;
-    let cluster_id = found(&target, options, &keys).await?;
-    let founded =
-        Founded { cluster: hex(&cluster_id), trusted_keys: keys.iter().map(key_id).collect() };
+    let target = options.connection.single_target()?;
+    let cluster_id = bootstrap(&target, options, &keys).await?;
+    let founded = BootstrapOutput {
+        cluster: hex(&cluster_id),
+        trusted_keys: keys.iter().map(key_id).collect(),
+    };
     output.print(&founded, |founded| {
         format!(
             "cluster  {}\ntrusts   {}\n\n\
@@ -184,7 +186,7 @@ async fn init(options: &InitOptions, output: Output) -> Result<(), Failure> {
 ///
 /// # Errors
 /// If the node rejects the request or does not answer.
-async fn found(
+async fn bootstrap(
     target: &AdminTarget,
     options: &InitOptions,
     trusted: &[[u8; 32]],
@@ -198,14 +200,14 @@ async fn found(
         force: options.force,
     };
     let init = async |mut node: AdminClient<Channel>| node.init_cluster(request.clone()).await;
-    let founded = target.first_answer_within(FOUND_DEADLINE, init).await?;
+    let founded = target.call_starting_node(BOOTSTRAP_TIMEOUT, init).await?;
     Ok(founded.cluster_id.to_vec())
 }
 
 fn read_key(path: &Path) -> anyhow::Result<[u8; 32]> {
     let unreadable = || format!("--trust {} can't be read", path.display());
     let text = file_text::decode(&std::fs::read(path).with_context(unreadable)?);
-    let text = file_text::tidy_pem(&text.with_context(unreadable)?);
+    let text = file_text::normalize_pem(&text.with_context(unreadable)?);
     let key = VerifyingKey::from_public_key_pem(&text).map_err(|error| {
         anyhow::anyhow!(
             "--trust {} is not an Ed25519 public key ({error}): expected the vendor's file with \
@@ -237,15 +239,15 @@ impl TimingsOptions {
 
 #[derive(Debug, Serialize)]
 struct ClusterTimings {
-    in_force: Durations,
+    in_force: TimingsOutput,
     /// After a change of the timings, leases and checkouts from before the change may still run.
     /// Until they have ended, the cluster waits for the durations in this field before it grants
     /// the units of a dead node again. After that, the field is `null`.
-    waited_for: Option<Durations>,
+    waited_for: Option<TimingsOutput>,
 }
 
 #[derive(Debug, Serialize)]
-struct Durations {
+struct TimingsOutput {
     lease_ms: u64,
     heartbeat_ms: u64,
     checkout_ttl_ms: u64,
@@ -257,11 +259,11 @@ struct Durations {
 impl From<v1::ShowTimingsResponse> for ClusterTimings {
     fn from(shown: v1::ShowTimingsResponse) -> Self {
         let in_force = shown.timings.unwrap_or_default().into();
-        Self { in_force, waited_for: shown.promised.map(Durations::from) }
+        Self { in_force, waited_for: shown.promised.map(TimingsOutput::from) }
     }
 }
 
-impl From<v1::Timings> for Durations {
+impl From<v1::Timings> for TimingsOutput {
     fn from(wire: v1::Timings) -> Self {
         Self {
             lease_ms: wire.lease_ms,
@@ -288,7 +290,7 @@ fn timings_text(timings: &ClusterTimings) -> String {
         // Writing to a string does not fail.
         let _ = writeln!(text, "{name:<16} {value:>8}");
     }
-    if let Some(Durations { lease_ms, checkout_ttl_ms, .. }) = timings.waited_for {
+    if let Some(TimingsOutput { lease_ms, checkout_ttl_ms, .. }) = timings.waited_for {
         let _ = writeln!(
             text,
             "\nThe timings were changed lately, and leases or checkouts from before may still run. \
@@ -327,13 +329,13 @@ struct NodeLevel {
     highest: u32,
 }
 
-async fn level(options: &LevelOptions, output: Output) -> Result<(), Failure> {
+async fn show_or_raise_level(options: &LevelOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target()?;
-    let picture = Picture::of(&target).await?;
+    let picture = LeaderCheck::fetch(&target).await?;
     if options.raise {
-        target.answer(target.client().raise_level(v1::RaiseLevelRequest {})).await?;
+        target.call(target.client().raise_level(v1::RaiseLevelRequest {})).await?;
     }
-    let shown = target.answer(target.client().show_level(v1::ShowLevelRequest {})).await?;
+    let shown = target.call(target.client().show_level(v1::ShowLevelRequest {})).await?;
     picture.print(output, &ClusterLevel::from(shown), level_text)
 }
 
@@ -350,16 +352,16 @@ impl From<v1::ShowLevelResponse> for ClusterLevel {
 }
 
 fn level_text(cluster: &ClusterLevel) -> String {
-    let mut nodes = table(&["NODE", "VERSION", "HIGHEST LEVEL"], &["NODE", "HIGHEST LEVEL"]);
+    let mut nodes = new_table(&["NODE", "VERSION", "HIGHEST LEVEL"], &["NODE", "HIGHEST LEVEL"]);
     for node in &cluster.nodes {
         nodes.add_row([node.node.to_string(), node.version.clone(), node.highest.to_string()]);
     }
-    let (level, future) = (cluster.level, future(cluster));
-    format!("The cluster's format level is {level}. {future}\n\n{}", lines(&nodes))
+    let (level, future) = (cluster.level, level_forecast_text(cluster));
+    format!("The cluster's format level is {level}. {future}\n\n{}", render_table(&nodes))
 }
 
 /// Returns a sentence about whether the level rises, and when.
-fn future(cluster: &ClusterLevel) -> String {
+fn level_forecast_text(cluster: &ClusterLevel) -> String {
     let can_rise = |node: &&NodeLevel| node.highest > cluster.level;
     if !cluster.nodes.iter().any(|node| can_rise(&node)) {
         return "No node supports a higher one.".to_owned();

@@ -11,7 +11,7 @@ use rustix::fs::Access;
 use serde::Serialize;
 
 use super::log::start_log;
-use super::print::tell;
+use super::print::print_notice;
 use super::{Failure, Output};
 
 #[derive(Debug, Subcommand)]
@@ -32,14 +32,14 @@ pub(super) struct CheckOptions {
 }
 
 #[derive(Debug, Serialize)]
-struct Checked {
+struct ConfigCheckOutput {
     file: String,
-    settings: Vec<Row>,
+    settings: Vec<SettingRow>,
 }
 
 /// A setting, written as in the file.
 #[derive(Debug, Serialize)]
-struct Row {
+struct SettingRow {
     section: String,
     key: &'static str,
     /// `null`: the setting is not used.
@@ -59,15 +59,15 @@ pub(super) fn run(command: &ConfigCommand, output: Output) -> Result<(), Failure
     let wrong = check_files(&config).map_err(|error| {
         anyhow::Error::from(error).context(format!("{}: a file can't be used", file.display()))
     })?;
-    wrong.iter().for_each(|wrong| tell(&format!("warning: {wrong}")));
-    for (key, address) in config.own_addresses() {
+    wrong.iter().for_each(|wrong| print_notice(&format!("warning: {wrong}")));
+    for (key, address) in config.advertised_addresses_by_key() {
         let is_unspecified = |it: SocketAddr| it.ip().is_unspecified();
         let problem = match address.to_socket_addrs().map(|mut found| found.any(is_unspecified)) {
             Err(error) => format!("can't be looked up on this machine: {error}"),
             Ok(true) => "stands for all addresses of a machine, so others can't use it".to_owned(),
             Ok(false) => continue,
         };
-        tell(&format!("warning: node.{key} = \"{address}\" {problem}"));
+        print_notice(&format!("warning: node.{key} = \"{address}\" {problem}"));
     }
     // The folder is created with all folders above it.
     let data_dir = &config.node.data_dir;
@@ -76,17 +76,17 @@ pub(super) fn run(command: &ConfigCommand, output: Output) -> Result<(), Failure
         .is_some_and(|it| rustix::fs::access(it, Access::WRITE_OK | Access::EXEC_OK).is_err())
     {
         let data_dir = data_dir.display();
-        tell(&format!(
+        print_notice(&format!(
             "warning: this user can't write to {data_dir}. Does the node run as another user?"
         ));
     }
-    let settings = config.settings().into_iter().map(Row::from).collect();
-    output.print(&Checked { file: file.display().to_string(), settings }, text)
+    let settings = config.settings().into_iter().map(SettingRow::from).collect();
+    output.print(&ConfigCheckOutput { file: file.display().to_string(), settings }, text)
 }
 
-impl From<Setting> for Row {
+impl From<Setting> for SettingRow {
     fn from(setting: Setting) -> Self {
-        let changed = setting.is_changed();
+        let changed = setting.differs_from_default();
         let Setting { section, key, value, default } = setting;
         let default = match default {
             DefaultValue::Missing => None,
@@ -96,7 +96,7 @@ impl From<Setting> for Row {
     }
 }
 
-fn text(checked: &Checked) -> String {
+fn text(checked: &ConfigCheckOutput) -> String {
     let mut text =
         format!("{} is valid. Settings marked with * differ from the default.\n", checked.file);
     let mut section = "";

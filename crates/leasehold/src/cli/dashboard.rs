@@ -7,7 +7,7 @@ use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::print::tell;
+use super::print::print_notice;
 use super::timespan::words;
 use super::{Failure, Output};
 
@@ -15,14 +15,14 @@ use super::{Failure, Output};
 pub(super) struct DashboardOptions {
     /// Where your browser reaches the dashboard, if that is through a tunnel or a proxy, such as
     /// http://localhost:8080.
-    #[arg(long, value_name = "URL", value_parser = origin)]
+    #[arg(long, value_name = "URL", value_parser = parse_origin)]
     url: Option<String>,
     #[command(flatten)]
     connection: AdminOptions,
 }
 
 #[derive(Debug, Serialize)]
-struct Link {
+struct SignInLinkOutput {
     link: String,
     valid_for_ms: u64,
 }
@@ -30,16 +30,17 @@ struct Link {
 pub(super) async fn run(options: &DashboardOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target()?;
     let request = v1::CreateSignInLinkRequest {};
-    let answer = target.answer(target.dashboard().create_sign_in_link(request)).await?;
-    let origin = options.url.clone().unwrap_or_else(|| origin_of(&answer, &target.address()));
-    tell(&format!("open this link within {}. It works once", words(answer.valid_for_ms)));
-    let link = Link { link: origin + &answer.path, valid_for_ms: answer.valid_for_ms };
+    let answer = target.call(target.dashboard().create_sign_in_link(request)).await?;
+    let origin =
+        options.url.clone().unwrap_or_else(|| dashboard_origin(&answer, &target.address()));
+    print_notice(&format!("open this link within {}. It works once", words(answer.valid_for_ms)));
+    let link = SignInLinkOutput { link: origin + &answer.path, valid_for_ms: answer.valid_for_ms };
     output.print(&link, |it| format!("{}\n", it.link))
 }
 
 /// Where a browser reaches the dashboard. With TLS, that is the host at which this command has reached
 /// the node, because the node's certificate is valid for it.
-fn origin_of(answer: &v1::CreateSignInLinkResponse, admin: &str) -> String {
+fn dashboard_origin(answer: &v1::CreateSignInLinkResponse, admin: &str) -> String {
     let host = admin.rsplit_once(':').map_or(admin, |(host, _)| host);
     match answer.listen.parse::<SocketAddr>() {
         Ok(listen) if answer.is_encrypted && !listen.ip().is_loopback() => {
@@ -50,7 +51,7 @@ fn origin_of(answer: &v1::CreateSignInLinkResponse, admin: &str) -> String {
     }
 }
 
-fn origin(text: &str) -> Result<String, String> {
+fn parse_origin(text: &str) -> Result<String, String> {
     let text = text.trim().trim_end_matches('/');
     let host = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
     let is_origin = host.is_some_and(|host| !host.is_empty() && !host.contains(['/', '?', '#']));
@@ -73,9 +74,9 @@ mod tests {
             let listen = listen.to_owned();
             let answer =
                 v1::CreateSignInLinkResponse { listen, is_encrypted, ..Default::default() };
-            assert_eq!(origin_of(&answer, "east.example:7401"), expected);
+            assert_eq!(dashboard_origin(&answer, "east.example:7401"), expected);
         }
-        assert_eq!(origin("http://localhost:8080/").as_deref(), Ok("http://localhost:8080"));
-        assert!(origin("localhost:8080").is_err() && origin("https://a/b").is_err());
+        assert_eq!(parse_origin("http://localhost:8080/").as_deref(), Ok("http://localhost:8080"));
+        assert!(parse_origin("localhost:8080").is_err() && parse_origin("https://a/b").is_err());
     }
 }

@@ -18,7 +18,7 @@ pub(super) struct DemoOptions {
     keep: bool,
     /// The round trip time between two sites, such as 80ms. Proxies delay the traffic between the
     /// sites.
-    #[arg(long, value_name = "TIME", value_parser = round_trip)]
+    #[arg(long, value_name = "TIME", value_parser = parse_round_trip)]
     wan: Option<Duration>,
     /// How long engines make calls. After that, the demo waits until no unit is frozen, and checks
     /// that all units are free.
@@ -55,7 +55,7 @@ pub(super) async fn run(options: &DemoOptions, output: Output) -> Result<(), Fai
         // With JSON, standard output is only for the result.
         Output::Json => Screen::on_stderr(),
     };
-    let ending = Box::pin(demo::run(&plan, &mut screen, interrupted()?)).await?;
+    let ending = Box::pin(demo::run(&plan, &mut screen, shutdown_signal()?)).await?;
     let Ending::Finished(summary) = ending else {
         return Err(Failure::silent(Exit::Interrupted));
     };
@@ -66,19 +66,19 @@ pub(super) async fn run(options: &DemoOptions, output: Output) -> Result<(), Fai
 }
 
 /// The longest round trip that works with the default timings of a cluster. See `election_max_ms`.
-const ROUND_TRIP_MS_MOST: u64 = 200;
+const MAX_ROUND_TRIP_MS: u64 = 200;
 
 /// Parses a round trip such as `80ms`.
-fn round_trip(text: &str) -> Result<Duration, String> {
+fn parse_round_trip(text: &str) -> Result<Duration, String> {
     let number = text.strip_suffix("ms").unwrap_or(text).trim();
     match number.parse() {
-        Ok(ms) if (1..=ROUND_TRIP_MS_MOST).contains(&ms) => Ok(Duration::from_millis(ms)),
-        Ok(_) | Err(_) => Err(format!("expected 1ms to {ROUND_TRIP_MS_MOST}ms, such as 80ms")),
+        Ok(ms) if (1..=MAX_ROUND_TRIP_MS).contains(&ms) => Ok(Duration::from_millis(ms)),
+        Ok(_) | Err(_) => Err(format!("expected 1ms to {MAX_ROUND_TRIP_MS}ms, such as 80ms")),
     }
 }
 
 /// Waits for Ctrl-C, for a service manager's signal, or until the terminal is closed.
-fn interrupted() -> anyhow::Result<impl Future<Output = ()>> {
+fn shutdown_signal() -> anyhow::Result<impl Future<Output = ()>> {
     let listen = |kind| signal(kind).context("signals can't be listened for");
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut terminate = listen(SignalKind::terminate())?;

@@ -5,11 +5,11 @@ use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::print::time;
-use super::survey::tell_silent;
+use super::fanout::warn_of_silent_nodes;
+use super::print::format_timestamp;
 use super::timespan::words;
 use super::{Failure, Output};
-use crate::text::{lines, reason_name, table};
+use crate::text::{new_table, reason_name, render_table};
 
 #[derive(Debug, Args)]
 pub(super) struct DenialsOptions {
@@ -23,21 +23,21 @@ pub(super) struct DenialsOptions {
 }
 
 #[derive(Debug, Serialize)]
-struct Denials {
+struct DenialsOutput {
     /// The oldest denial first.
-    denials: Vec<Denied>,
+    denials: Vec<DenialRow>,
     /// Nodes that did not answer. Their denials are missing.
     silent_nodes: Vec<u64>,
 }
 
 #[derive(Debug, Serialize)]
-struct Denied {
+struct DenialRow {
     at: Option<String>,
     /// `null`: the node has forgotten the name.
     client: Option<String>,
     site: String,
     node: u64,
-    wanted: Vec<Wanted>,
+    wanted: Vec<RequestedFeature>,
     reason: String,
     /// The feature that the reason is about, with its units at that moment.
     feature: Option<String>,
@@ -52,7 +52,7 @@ struct Denied {
 }
 
 #[derive(Debug, Serialize)]
-struct Wanted {
+struct RequestedFeature {
     feature: String,
     units: u64,
 }
@@ -62,28 +62,28 @@ pub(super) async fn run(options: &DenialsOptions, output: Output) -> Result<(), 
     let target = connection.target()?;
     let feature = feature.clone().unwrap_or_default();
     let request = v1::ListDenialsRequest { feature, limit: *limit };
-    let answer = target.answer(target.engines().list_denials(request)).await?;
+    let answer = target.call(target.engines().list_denials(request)).await?;
     let v1::ListDenialsResponse { denials, silent_nodes } = answer;
-    tell_silent(&silent_nodes, "their denials are");
-    let denials = denials.into_iter().map(Denied::from).collect();
-    output.print(&Denials { denials, silent_nodes }, Denials::text)
+    warn_of_silent_nodes(&silent_nodes, "their denials are");
+    let denials = denials.into_iter().map(DenialRow::from).collect();
+    output.print(&DenialsOutput { denials, silent_nodes }, DenialsOutput::text)
 }
 
-impl From<v1::DeniedCheckout> for Denied {
+impl From<v1::DeniedCheckout> for DenialRow {
     fn from(denied: v1::DeniedCheckout) -> Self {
         let known = |text: String| Some(text).filter(|text| !text.is_empty());
         let caller = denied.caller().as_str_name().trim_start_matches("DENIED_CALLER_");
         Self {
             caller: caller.to_lowercase(),
             reason: reason_name(denied.reason()),
-            at: time(denied.unix_ms),
+            at: format_timestamp(denied.unix_ms),
             client: known(denied.client),
             site: denied.site,
             node: denied.node_id,
             wanted: denied
                 .wanted
                 .into_iter()
-                .map(|it| Wanted { feature: it.feature, units: it.units })
+                .map(|it| RequestedFeature { feature: it.feature, units: it.units })
                 .collect(),
             feature: known(denied.feature),
             units_in_use: denied.units_in_use,
@@ -95,27 +95,27 @@ impl From<v1::DeniedCheckout> for Denied {
     }
 }
 
-const HEADS: [&str; 8] =
+const COLUMNS: [&str; 8] =
     ["TIME", "CLIENT", "WANTED", "REASON", "IN USE", "SITE", "NODE", "THE CALLER"];
 
-impl Denials {
+impl DenialsOutput {
     fn text(&self) -> String {
         if self.denials.is_empty() {
             return "the nodes know of no such denial since they started\n".to_owned();
         }
-        let mut table = table(&HEADS, &["IN USE", "NODE"]);
-        table.add_rows(self.denials.iter().map(Denied::cells));
+        let mut table = new_table(&COLUMNS, &["IN USE", "NODE"]);
+        table.add_rows(self.denials.iter().map(DenialRow::cells));
         let count = |caller: &str| self.denials.iter().filter(|it| it.caller == caller).count();
         let (without, later) = (count("went_without"), count("got_it_later"));
-        lines(&table)
+        render_table(&table)
             + &format!(
                 "\ncallers who went without a license: {without}; who got it soon after: {later}\n"
             )
     }
 }
 
-impl Denied {
-    fn cells(&self) -> [String; HEADS.len()] {
+impl DenialRow {
+    fn cells(&self) -> [String; COLUMNS.len()] {
         let wanted = self.wanted.iter().map(|it| match it.units {
             1 => it.feature.clone(),
             units => format!("{}={units}", it.feature),

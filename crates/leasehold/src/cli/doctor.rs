@@ -9,9 +9,9 @@ use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::print::time;
+use super::print::format_timestamp;
 use super::{Failure, Output};
-use crate::text::{lines, table};
+use crate::text::{new_table, render_table};
 
 #[derive(Debug, Args)]
 pub(super) struct DoctorOptions {
@@ -35,18 +35,18 @@ pub(super) struct DoctorOptions {
 }
 
 /// A node ends a run within 15 s, and then writes it to its disk.
-const RUN_DEADLINE: Duration = Duration::from_secs(20);
+const DIAGNOSTICS_TIMEOUT: Duration = Duration::from_secs(20);
 /// With more paths, the table has only those that have not passed, so that they fit on a screen.
-const ROWS_MAX: usize = 40;
+const MAX_ROWS: usize = 40;
 
 #[derive(Debug, Serialize)]
-struct Runs {
+struct DoctorRunList {
     /// The newest run first.
-    runs: Vec<Summary>,
+    runs: Vec<DoctorRunSummary>,
 }
 
 #[derive(Debug, Serialize)]
-struct Summary {
+struct DoctorRunSummary {
     run: u64,
     /// The node that keeps the run.
     node: u64,
@@ -65,15 +65,15 @@ struct Summary {
 #[derive(Debug, Serialize)]
 struct Diagnosis {
     #[serde(flatten)]
-    summary: Summary,
-    paths: Vec<Path>,
+    summary: DoctorRunSummary,
+    paths: Vec<PathResultRow>,
     /// `null`: the node has no earlier run.
     compared_with: Option<u64>,
-    changes: Vec<Change>,
+    changes: Vec<PathChangeRow>,
 }
 
 #[derive(Debug, Serialize)]
-struct Ends {
+struct PathEndpoints {
     from_node: u64,
     /// `null`: the vendor.
     to_node: Option<u64>,
@@ -81,16 +81,16 @@ struct Ends {
 }
 
 #[derive(Debug, Serialize)]
-struct Path {
+struct PathResultRow {
     #[serde(flatten)]
-    ends: Ends,
+    ends: PathEndpoints,
     result: String,
     round_trip_us: Option<u64>,
-    steps: Vec<Step>,
+    steps: Vec<StepResultRow>,
 }
 
 #[derive(Debug, Serialize)]
-struct Step {
+struct StepResultRow {
     step: String,
     result: String,
     took_us: u64,
@@ -99,9 +99,9 @@ struct Step {
 }
 
 #[derive(Debug, Serialize)]
-struct Change {
+struct PathChangeRow {
     #[serde(flatten)]
-    ends: Ends,
+    ends: PathEndpoints,
     /// `null`: that run does not have the path.
     before: Option<String>,
     now: Option<String>,
@@ -113,36 +113,36 @@ pub(super) async fn run(options: &DoctorOptions, output: Output) -> Result<(), F
     let target = connection.target()?;
     let mut client = target.diagnostics();
     if *list {
-        let answer = target.answer(client.list_diagnostics(v1::ListDiagnosticsRequest {})).await?;
-        let runs = answer.runs.iter().map(Summary::of).collect();
-        return output.print(&Runs { runs }, Runs::text);
+        let answer = target.call(client.list_diagnostics(v1::ListDiagnosticsRequest {})).await?;
+        let runs = answer.runs.iter().map(DoctorRunSummary::from_run).collect();
+        return output.print(&DoctorRunList { runs }, DoctorRunList::text);
     }
     if let Some(number) = show {
         let (number, compare_with) = (number.unwrap_or(0), compare.unwrap_or(0));
         let request = v1::ShowDiagnosticsRequest { number, compare_with, passed_only_from: 0 };
-        let answer = target.answer(client.show_diagnostics(request)).await?;
-        let diagnosis = Diagnosis::of(answer.run, answer.changes, answer.compared_with);
+        let answer = target.call(client.show_diagnostics(request)).await?;
+        let diagnosis = Diagnosis::from_run(answer.run, answer.changes, answer.compared_with);
         return output.print(&diagnosis, |it| it.text(*steps));
     }
     let asked = client.run_diagnostics(v1::RunDiagnosticsRequest { all: *all });
-    let answer = target.answer_within(RUN_DEADLINE, asked).await?;
-    let diagnosis = Diagnosis::of(answer.run, answer.changes, answer.compared_with);
+    let answer = target.call_with_timeout(DIAGNOSTICS_TIMEOUT, asked).await?;
+    let diagnosis = Diagnosis::from_run(answer.run, answer.changes, answer.compared_with);
     output.print(&diagnosis, |it| it.text(*steps))?;
-    let Summary { failed, silent_nodes, .. } = &diagnosis.summary;
+    let DoctorRunSummary { failed, silent_nodes, .. } = &diagnosis.summary;
     match (failed, silent_nodes.as_slice()) {
         (0, []) => Ok(()),
-        (0, silent) => Err(Failure::failed(format!("{} did not answer", nodes(silent)))),
+        (0, silent) => Err(Failure::failed(format!("{} did not answer", format_node_ids(silent)))),
         _ => Err(Failure::failed(format!("{failed} of {} paths failed", diagnosis.paths.len()))),
     }
 }
 
-impl Summary {
-    fn of(run: &v1::DiagnosticRun) -> Self {
+impl DoctorRunSummary {
+    fn from_run(run: &v1::DiagnosticRun) -> Self {
         Self {
             run: run.number,
             node: run.node_id,
-            at: time(run.unix_ms),
-            who: known(run.who.clone()),
+            at: format_timestamp(run.unix_ms),
+            who: non_empty(run.who.clone()),
             all: run.all,
             passed: run.passed,
             warned: run.warned,
@@ -162,57 +162,58 @@ impl Summary {
             self.passed.to_string(),
             self.warned.to_string(),
             self.failed.to_string(),
-            known(silent.join(",")).unwrap_or_else(|| "-".to_owned()),
+            non_empty(silent.join(",")).unwrap_or_else(|| "-".to_owned()),
         ]
     }
 }
 
-impl Runs {
+impl DoctorRunList {
     fn text(&self) -> String {
         if self.runs.is_empty() {
             return "this node has kept no run: start one with `leasehold doctor`\n".to_owned();
         }
         let heads = ["RUN", "TIME", "WHO", "FROM", "PASSED", "WARNED", "FAILED", "SILENT NODES"];
-        let mut table = table(&heads, &["RUN", "PASSED", "WARNED", "FAILED"]);
-        table.add_rows(self.runs.iter().map(Summary::cells));
-        lines(&table)
+        let mut table = new_table(&heads, &["RUN", "PASSED", "WARNED", "FAILED"]);
+        table.add_rows(self.runs.iter().map(DoctorRunSummary::cells));
+        render_table(&table)
     }
 }
 
 /// The steps, as the JSON output names them.
-const STEPS: [&str; 7] = ["name", "connection", "proxy", "tls", "answer", "clock", "large_bodies"];
+const STEP_NAMES: [&str; 7] =
+    ["name", "connection", "proxy", "tls", "answer", "clock", "large_bodies"];
 
 impl Diagnosis {
-    fn of(
+    fn from_run(
         run: Option<v1::DiagnosticRun>,
         changes: Vec<v1::DiagnosticChange>,
         compared_with: u64,
     ) -> Self {
         let run = run.unwrap_or_default();
         Self {
-            summary: Summary::of(&run),
-            paths: run.paths.into_iter().map(Path::from).collect(),
+            summary: DoctorRunSummary::from_run(&run),
+            paths: run.paths.into_iter().map(PathResultRow::from).collect(),
             compared_with: (compared_with > 0).then_some(compared_with),
-            changes: changes.into_iter().map(Change::from).collect(),
+            changes: changes.into_iter().map(PathChangeRow::from).collect(),
         }
     }
 
     /// The parts of the screen, with an empty line between them.
     fn text(&self, with_steps: bool) -> String {
-        let mut parts = vec![self.head()];
+        let mut parts = vec![self.header_text()];
         if with_steps {
-            parts.extend(self.paths.iter().map(Path::steps_text));
+            parts.extend(self.paths.iter().map(PathResultRow::steps_text));
         } else {
-            parts.push(self.table());
+            parts.push(self.paths_table());
         }
-        parts.extend(self.troubles());
-        parts.extend([self.missing(), self.changes_text()]);
+        parts.extend(self.problem_texts());
+        parts.extend([self.unchecked_nodes_text(), self.changes_text()]);
         parts.retain(|part| !part.is_empty());
         parts.join("\n")
     }
 
-    fn head(&self) -> String {
-        let Summary { run, node, at, passed, warned, failed, .. } = &self.summary;
+    fn header_text(&self) -> String {
+        let DoctorRunSummary { run, node, at, passed, warned, failed, .. } = &self.summary;
         let at = at.as_ref().map(|at| format!(", {at}")).unwrap_or_default();
         let counts = match self.paths.len() {
             0 => "nothing to check, because the node knows no other node and no vendor".to_owned(),
@@ -221,34 +222,39 @@ impl Diagnosis {
         format!("run {run} of node {node}{at}: {counts}\n")
     }
 
-    fn table(&self) -> String {
-        let is_short = self.paths.len() <= ROWS_MAX;
+    fn paths_table(&self) -> String {
+        let is_short = self.paths.len() <= MAX_ROWS;
         let shown = self.paths.iter().filter(|path| is_short || path.result != "passed");
-        let rows: Vec<Vec<String>> = shown.map(Path::cells).collect();
+        let rows: Vec<Vec<String>> = shown.map(PathResultRow::cells).collect();
         if rows.is_empty() {
             return String::new();
         }
-        let steps = STEPS.map(|step| spoken(step).to_uppercase());
+        let steps = STEP_NAMES.map(|step| step_display_name(step).to_uppercase());
         let steps = steps.iter().map(String::as_str);
         let heads: Vec<&str> =
             ["FROM", "TO", "ADDRESS"].into_iter().chain(steps).chain(["ROUND TRIP"]).collect();
-        let mut table = table(&heads, &["ROUND TRIP"]);
+        let mut table = new_table(&heads, &["ROUND TRIP"]);
         table.add_rows(rows);
-        lines(&table)
+        render_table(&table)
     }
 
     /// What was seen and what repairs it, for the steps that have failed or have a warning. Steps
     /// with the same texts share them.
-    fn troubles(&self) -> Vec<String> {
+    fn problem_texts(&self) -> Vec<String> {
         let mut heads_and_texts: Vec<(String, String)> = Vec::new();
-        for Path { ends, steps, .. } in &self.paths {
+        for PathResultRow { ends, steps, .. } in &self.paths {
             for step in steps.iter().filter(|step| ["failed", "warned"].contains(&&*step.result)) {
-                let head = format!("{}  {}: {}\n", step.mark(), ends.text(), spoken(&step.step));
+                let head = format!(
+                    "{}  {}: {}\n",
+                    step.result_label(),
+                    ends.text(),
+                    step_display_name(&step.step)
+                );
                 let texts = match (&step.seen, &step.repair) {
                     (Some(seen), Some(repair)) => {
-                        labeled("seen", seen) + &labeled("repair", repair)
+                        wrap_with_label("seen", seen) + &wrap_with_label("repair", repair)
                     }
-                    _ => labeled(
+                    _ => wrap_with_label(
                         "repair",
                         &format!("Run `leasehold doctor` at node {}.", ends.from_node),
                     ),
@@ -263,15 +269,15 @@ impl Diagnosis {
     }
 
     /// Names the nodes whose paths are missing.
-    fn missing(&self) -> String {
-        let Summary { silent_nodes, older_nodes, .. } = &self.summary;
+    fn unchecked_nodes_text(&self) -> String {
+        let DoctorRunSummary { silent_nodes, older_nodes, .. } = &self.summary;
         let reasons = [
             (silent_nodes, "no answer. To check from a node that runs, name it with --admin"),
             (older_nodes, "the release there has no diagnostics"),
         ];
         let named = reasons.into_iter().filter(|(missing, _)| !missing.is_empty());
         let line = |(missing, why): (&Vec<u64>, _)| {
-            format!("not checked from {}: {why}\n", nodes(missing))
+            format!("not checked from {}: {why}\n", format_node_ids(missing))
         };
         named.map(line).collect()
     }
@@ -282,7 +288,7 @@ impl Diagnosis {
             return format!("compared with run {other}: no change\n");
         }
         let mut text = format!("compared with run {other}:\n");
-        for Change { ends, text: change, .. } in &self.changes {
+        for PathChangeRow { ends, text: change, .. } in &self.changes {
             // Writing to a string does not fail.
             let _ = writeln!(text, "  {} {change}", ends.text());
         }
@@ -290,48 +296,55 @@ impl Diagnosis {
     }
 }
 
-impl Ends {
+impl PathEndpoints {
     fn new(from_node: u64, to_node: u64, address: String) -> Self {
         Self { from_node, to_node: (to_node > 0).then_some(to_node), address }
     }
 
-    fn target(&self) -> String {
+    fn target_name(&self) -> String {
         self.to_node.map_or_else(|| "vendor".to_owned(), |node| format!("node {node}"))
     }
 
     fn text(&self) -> String {
-        format!("node {} to {} ({})", self.from_node, self.target(), self.address)
+        format!("node {} to {} ({})", self.from_node, self.target_name(), self.address)
     }
 }
 
-impl Path {
+impl PathResultRow {
     fn cells(&self) -> Vec<String> {
-        let Ends { from_node, address, .. } = &self.ends;
-        let mark = |name| self.steps.iter().find(|it| it.step == name).map_or("-", Step::mark);
-        let marks = STEPS.map(|name| mark(name).to_owned());
-        let round_trip = self.round_trip_us.map_or_else(|| "-".to_owned(), milliseconds);
-        let ends = [format!("node {from_node}"), self.ends.target(), address.clone()];
+        let PathEndpoints { from_node, address, .. } = &self.ends;
+        let mark = |name| {
+            self.steps.iter().find(|it| it.step == name).map_or("-", StepResultRow::result_label)
+        };
+        let marks = STEP_NAMES.map(|name| mark(name).to_owned());
+        let round_trip = self.round_trip_us.map_or_else(|| "-".to_owned(), format_us_as_ms);
+        let ends = [format!("node {from_node}"), self.ends.target_name(), address.clone()];
         ends.into_iter().chain(marks).chain([round_trip]).collect()
     }
 
     fn steps_text(&self) -> String {
-        let mut table = table(&["STEP", "RESULT", "TIME", "SEEN"], &["TIME"]);
+        let mut table = new_table(&["STEP", "RESULT", "TIME", "SEEN"], &["TIME"]);
         table.add_rows(self.steps.iter().map(|step| {
-            let took = if step.mark() == "-" { "-".to_owned() } else { milliseconds(step.took_us) };
+            let took = if step.result_label() == "-" {
+                "-".to_owned()
+            } else {
+                format_us_as_ms(step.took_us)
+            };
             [
-                spoken(&step.step),
-                step.mark().to_owned(),
+                step_display_name(&step.step),
+                step.result_label().to_owned(),
                 took,
                 step.seen.clone().unwrap_or_default(),
             ]
         }));
-        let round_trip = self.round_trip_us.map(|it| format!(", round trip {}", milliseconds(it)));
-        format!("{}{}\n{}", self.ends.text(), round_trip.unwrap_or_default(), lines(&table))
+        let round_trip =
+            self.round_trip_us.map(|it| format!(", round trip {}", format_us_as_ms(it)));
+        format!("{}{}\n{}", self.ends.text(), round_trip.unwrap_or_default(), render_table(&table))
     }
 }
 
-impl Step {
-    fn mark(&self) -> &'static str {
+impl StepResultRow {
+    fn result_label(&self) -> &'static str {
         match self.result.as_str() {
             "passed" => "ok",
             "warned" => "WARNED",
@@ -341,18 +354,18 @@ impl Step {
     }
 }
 
-impl From<v1::DiagnosticPath> for Path {
+impl From<v1::DiagnosticPath> for PathResultRow {
     fn from(path: v1::DiagnosticPath) -> Self {
         Self {
             result: result_name(path.result()),
             round_trip_us: (path.round_trip_us > 0).then_some(path.round_trip_us),
-            steps: path.steps.into_iter().map(Step::from).collect(),
-            ends: Ends::new(path.from_node, path.to_node, path.address),
+            steps: path.steps.into_iter().map(StepResultRow::from).collect(),
+            ends: PathEndpoints::new(path.from_node, path.to_node, path.address),
         }
     }
 }
 
-impl From<v1::DiagnosticStep> for Step {
+impl From<v1::DiagnosticStep> for StepResultRow {
     fn from(step: v1::DiagnosticStep) -> Self {
         Self {
             step: step
@@ -362,20 +375,20 @@ impl From<v1::DiagnosticStep> for Step {
                 .to_lowercase(),
             result: result_name(step.result()),
             took_us: step.took_us,
-            seen: known(step.seen),
-            repair: known(step.repair),
+            seen: non_empty(step.seen),
+            repair: non_empty(step.repair),
         }
     }
 }
 
-impl From<v1::DiagnosticChange> for Change {
+impl From<v1::DiagnosticChange> for PathChangeRow {
     fn from(change: v1::DiagnosticChange) -> Self {
         let name =
             |result| (result != v1::DiagnosticResult::Unspecified).then(|| result_name(result));
         Self {
             before: name(change.before()),
             now: name(change.now()),
-            ends: Ends::new(change.from_node, change.to_node, change.address),
+            ends: PathEndpoints::new(change.from_node, change.to_node, change.address),
             text: change.text,
         }
     }
@@ -386,12 +399,12 @@ fn result_name(result: v1::DiagnosticResult) -> String {
 }
 
 /// The name of a step in a text for people.
-fn spoken(step: &str) -> String {
+fn step_display_name(step: &str) -> String {
     step.replace('_', " ").replace("tls", "TLS")
 }
 
 /// A text behind its label, in lines that fit a terminal.
-fn labeled(label: &str, text: &str) -> String {
+fn wrap_with_label(label: &str, text: &str) -> String {
     const WIDTH: usize = 100;
     let (mut done, mut line) = (String::new(), format!("  {label:7}"));
     // A command stays on one line, so that it can be copied.
@@ -410,17 +423,17 @@ fn labeled(label: &str, text: &str) -> String {
     done + &line + "\n"
 }
 
-fn milliseconds(microseconds: u64) -> String {
+fn format_us_as_ms(microseconds: u64) -> String {
     format!("{}.{} ms", microseconds / 1_000, microseconds % 1_000 / 100)
 }
 
 /// Such as `node 2` or `nodes 2, 3`.
-fn nodes(ids: &[u64]) -> String {
+fn format_node_ids(ids: &[u64]) -> String {
     let names: Vec<String> = ids.iter().map(u64::to_string).collect();
     format!("node{} {}", if ids.len() == 1 { "" } else { "s" }, names.join(", "))
 }
 
-fn known(text: String) -> Option<String> {
+fn non_empty(text: String) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
 }
 
@@ -452,12 +465,12 @@ mod tests {
         let paths = (0..).zip(results).map(path).collect();
         let run =
             v1::DiagnosticRun { number: 2, node_id: 1, paths, ..v1::DiagnosticRun::default() };
-        Diagnosis::of(Some(run), Vec::new(), 1)
+        Diagnosis::from_run(Some(run), Vec::new(), 1)
     }
 
     #[test]
     fn a_large_run_shows_only_failed_paths_and_equal_texts_once() {
-        let results = [[Failed, Passed, Failed].as_slice(), &[Passed; ROWS_MAX]].concat();
+        let results = [[Failed, Passed, Failed].as_slice(), &[Passed; MAX_ROWS]].concat();
         let text = diagnosis(&results).text(false);
         assert_eq!(text.matches("1.2 ms").count(), 2, "{text}");
         let expected = "

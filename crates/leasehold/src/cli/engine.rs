@@ -22,9 +22,9 @@ use serde::Serialize;
 use tonic::Code;
 
 use super::admin::check_address;
-use super::failing_over::RESOLVER_DEADLINE;
-use super::print::tell;
-use super::profile::{Profile, ProfileOption, lacks, typed_or};
+use super::fallback_connector::RESOLVER_TIMEOUT;
+use super::print::print_notice;
+use super::profile::{Profile, ProfileOption, flag_or_profile, missing_key_failure};
 use super::{Failure, Output};
 use crate::text::reason_name;
 
@@ -39,23 +39,23 @@ pub(super) struct EngineOptions {
         env = "LEASEHOLD_ENGINES",
         value_name = "HOST:PORT,..",
         value_delimiter = ',',
-        default_value = DEFAULT
+        default_value = DEFAULT_ENGINES_ADDRESS
     )]
     engines: Vec<String>,
     #[command(flatten)]
     profile: ProfileOption,
     #[command(flatten)]
-    files: EngineFiles,
+    files: EngineTlsOptions,
     /// Connects without encryption. Only for a node on this machine whose configuration allows it.
     #[arg(long, env = "LEASEHOLD_PLAIN_TEXT", value_parser = BoolishValueParser::new())]
     plain_text: bool,
 }
 
-const DEFAULT: &str = "127.0.0.1:7400";
+const DEFAULT_ENGINES_ADDRESS: &str = "127.0.0.1:7400";
 
 // The certificate that an engine shows, and the authority that it trusts.
 #[derive(Clone, Debug, Args)]
-pub(super) struct EngineFiles {
+pub(super) struct EngineTlsOptions {
     /// The certificate authority of the node's certificate (PEM).
     #[arg(long, env = "LEASEHOLD_CA", value_name = "FILE")]
     ca: Option<PathBuf>,
@@ -72,7 +72,7 @@ pub(super) struct CheckoutArguments {
     /// The features to check out, each with its number of units (1 if it is left out). The node
     /// grants all of them or none.
     #[arg(required = true, value_name = "FEATURE[=UNITS]")]
-    lines: Vec<Line>,
+    lines: Vec<FeatureArgument>,
     /// How long to wait for units that are in use.
     #[arg(long, value_name = "MS", default_value_t = 0)]
     wait_ms: u64,
@@ -105,7 +105,7 @@ pub(super) struct CheckinArguments {
 
 /// A feature with its units, such as `asr.tier1=2`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Line {
+struct FeatureArgument {
     feature: String,
     units: u64,
 }
@@ -113,15 +113,15 @@ struct Line {
 /// A node's answer.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
-enum Answer {
+enum EngineRequestOutcome {
     Granted { receipt: String, valid_for_ms: u64 },
     Renewed { receipt: String, receipt_changed: bool, valid_for_ms: u64 },
     CheckedIn,
-    Denied(Denied),
+    Denied(DenialOutput),
 }
 
 #[derive(Debug, Serialize)]
-struct Denied {
+struct DenialOutput {
     reason: String,
     text: String,
     feature: Option<String>,
@@ -134,8 +134,8 @@ struct Denied {
 }
 
 #[derive(Debug, Serialize)]
-struct Answered {
-    answer: Answer,
+struct EngineRequestOutput {
+    answer: EngineRequestOutcome,
 }
 
 pub(super) async fn checkout(arguments: CheckoutArguments, output: Output) -> Result<(), Failure> {
@@ -143,20 +143,24 @@ pub(super) async fn checkout(arguments: CheckoutArguments, output: Output) -> Re
     let lines = arguments.lines.into_iter();
     let item = v1::CheckoutItem {
         request_id: new_request_id().map_err(anyhow::Error::from)?.to_vec().into(),
-        lines: lines.map(|Line { feature, units }| v1::CheckoutLine { feature, units }).collect(),
+        lines: lines
+            .map(|FeatureArgument { feature, units }| v1::CheckoutLine { feature, units })
+            .collect(),
         wait_ms: arguments.wait_ms,
         engine_build_date: arguments.build_date.unwrap_or_default(),
     };
     let answers = connection.checkout(vec![item]).await.map_err(|error| request_failure(&error))?;
     let answer = match answers.into_iter().next().and_then(|answer| answer.answer) {
-        Some(checkout_answer::Answer::Granted(granted)) => Answer::Granted {
+        Some(checkout_answer::Answer::Granted(granted)) => EngineRequestOutcome::Granted {
             receipt: STANDARD.encode(&granted.receipt),
             valid_for_ms: granted.valid_for_ms,
         },
-        Some(checkout_answer::Answer::Denied(denied)) => Answer::Denied(denied.into()),
-        None => return Err(unknown_answer()),
+        Some(checkout_answer::Answer::Denied(denied)) => {
+            EngineRequestOutcome::Denied(denied.into())
+        }
+        None => return Err(unknown_response_failure()),
     };
-    print(answer, output)
+    print_outcome(answer, output)
 }
 
 pub(super) async fn renew(arguments: RenewArguments, output: Output) -> Result<(), Failure> {
@@ -169,16 +173,16 @@ pub(super) async fn renew(arguments: RenewArguments, output: Output) -> Result<(
         Some(renew_answer::Answer::Renewed(renewed)) => {
             let is_new = !renewed.receipt.is_empty();
             let receipt = if is_new { &renewed.receipt[..] } else { &given };
-            Answer::Renewed {
+            EngineRequestOutcome::Renewed {
                 receipt: STANDARD.encode(receipt),
                 receipt_changed: is_new,
                 valid_for_ms: renewed.valid_for_ms,
             }
         }
-        Some(renew_answer::Answer::Denied(denied)) => Answer::Denied(denied.into()),
-        None => return Err(unknown_answer()),
+        Some(renew_answer::Answer::Denied(denied)) => EngineRequestOutcome::Denied(denied.into()),
+        None => return Err(unknown_response_failure()),
     };
-    print(answer, output)
+    print_outcome(answer, output)
 }
 
 pub(super) async fn checkin(arguments: CheckinArguments, output: Output) -> Result<(), Failure> {
@@ -187,47 +191,55 @@ pub(super) async fn checkin(arguments: CheckinArguments, output: Output) -> Resu
     let item = v1::CheckinItem { receipt, ..v1::CheckinItem::default() };
     let answers = connection.checkin(vec![item]).await.map_err(|error| request_failure(&error))?;
     let answer = match answers.into_iter().next().and_then(|answer| answer.answer) {
-        Some(checkin_answer::Answer::Accepted(_)) => Answer::CheckedIn,
-        Some(checkin_answer::Answer::Denied(denied)) => Answer::Denied(denied.into()),
-        None => return Err(unknown_answer()),
+        Some(checkin_answer::Answer::Accepted(_)) => EngineRequestOutcome::CheckedIn,
+        Some(checkin_answer::Answer::Denied(denied)) => EngineRequestOutcome::Denied(denied.into()),
+        None => return Err(unknown_response_failure()),
     };
-    print(answer, output)
+    print_outcome(answer, output)
 }
 
 /// Prints an answer. A denial is also returned as an error, so that the command fails. As text,
 /// only the error is printed.
-fn print(answer: Answer, output: Output) -> Result<(), Failure> {
+fn print_outcome(answer: EngineRequestOutcome, output: Output) -> Result<(), Failure> {
     let denied = match &answer {
-        Answer::Denied(denied) => Some(format!("denied ({}): {}", denied.reason, denied.text)),
-        Answer::Granted { .. } | Answer::Renewed { .. } | Answer::CheckedIn => None,
+        EngineRequestOutcome::Denied(denied) => {
+            Some(format!("denied ({}): {}", denied.reason, denied.text))
+        }
+        EngineRequestOutcome::Granted { .. }
+        | EngineRequestOutcome::Renewed { .. }
+        | EngineRequestOutcome::CheckedIn => None,
     };
     match (denied, output) {
         (Some(denied), Output::Table) => Err(Failure::failed(denied)),
         (Some(denied), Output::Json) => {
-            output.print(&Answered { answer }, |_| String::new())?;
+            output.print(&EngineRequestOutput { answer }, |_| String::new())?;
             Err(Failure::failed(denied))
         }
-        (None, _) => output.print(&Answered { answer }, |answered| text(&answered.answer)),
+        (None, _) => {
+            output.print(&EngineRequestOutput { answer }, |answered| outcome_text(&answered.answer))
+        }
     }
 }
 
-fn text(answer: &Answer) -> String {
+fn outcome_text(answer: &EngineRequestOutcome) -> String {
     match answer {
-        Answer::Granted { receipt, valid_for_ms } => format!(
+        EngineRequestOutcome::Granted { receipt, valid_for_ms } => format!(
             "granted for {valid_for_ms} ms; renew it before that, and check it in when done\n\
              {receipt}\n"
         ),
-        Answer::Renewed { receipt, receipt_changed, valid_for_ms } => {
+        EngineRequestOutcome::Renewed { receipt, receipt_changed, valid_for_ms } => {
             let which =
                 if *receipt_changed { "the receipt is new" } else { "the receipt is the same" };
             format!("renewed for {valid_for_ms} ms; {which}\n{receipt}\n")
         }
-        Answer::CheckedIn => "checked in\n".to_owned(),
-        Answer::Denied(denied) => format!("denied ({}): {}\n", denied.reason, denied.text),
+        EngineRequestOutcome::CheckedIn => "checked in\n".to_owned(),
+        EngineRequestOutcome::Denied(denied) => {
+            format!("denied ({}): {}\n", denied.reason, denied.text)
+        }
     }
 }
 
-fn unknown_answer() -> Failure {
+fn unknown_response_failure() -> Failure {
     Failure::failed("this program does not know the node's answer: use the node's version of it")
 }
 
@@ -262,7 +274,7 @@ impl EngineOptions {
             deadlines: Deadlines::default(),
         };
         let mut connections = Connection::to_all(&config).map_err(anyhow::Error::from)?;
-        let resolved_by = tokio::time::Instant::now() + RESOLVER_DEADLINE;
+        let resolved_by = tokio::time::Instant::now() + RESOLVER_TIMEOUT;
         while let Some(connection) = connections.first() {
             // After the deadline, the request reports the slow resolver.
             let _ = tokio::time::timeout_at(resolved_by, connection.wait_for_resolver()).await;
@@ -271,7 +283,9 @@ impl EngineOptions {
             }
             match connections[0].list_nodes().await {
                 Ok(_) => break,
-                Err(error) => tell(&format!("{error}; trying {}", connections[1].address())),
+                Err(error) => {
+                    print_notice(&format!("{error}; trying {}", connections[1].address()))
+                }
             }
             connections.remove(0);
         }
@@ -282,25 +296,25 @@ impl EngineOptions {
 impl EngineOptions {
     /// Returns the addresses, the files, and whether to connect without encryption. If there is a
     /// profile, it replaces what is not on the command line.
-    fn with_profile(&self) -> Result<(Vec<String>, EngineFiles, bool), Failure> {
+    fn with_profile(&self) -> Result<(Vec<String>, EngineTlsOptions, bool), Failure> {
         let Some((name, profile)) = self.profile.load()? else {
             return Ok((self.engines.clone(), self.files.clone(), self.plain_text));
         };
         let Profile { engines, ca, engine_cert, engine_key, plain_text, .. } = profile;
-        let files = EngineFiles {
-            ca: typed_or("--ca", &self.files.ca, ca),
-            cert: typed_or("--cert", &self.files.cert, engine_cert),
-            key: typed_or("--key", &self.files.key, engine_key),
+        let files = EngineTlsOptions {
+            ca: flag_or_profile("--ca", &self.files.ca, ca),
+            cert: flag_or_profile("--cert", &self.files.cert, engine_cert),
+            key: flag_or_profile("--key", &self.files.key, engine_key),
         };
-        let engines = typed_or("--engines", &self.engines, engines);
+        let engines = flag_or_profile("--engines", &self.engines, engines);
         if engines.is_empty() {
-            return Err(lacks(name, "engines"));
+            return Err(missing_key_failure(name, "engines"));
         }
-        Ok((engines, files, typed_or("--plain-text", &self.plain_text, plain_text)))
+        Ok((engines, files, flag_or_profile("--plain-text", &self.plain_text, plain_text)))
     }
 }
 
-impl EngineFiles {
+impl EngineTlsOptions {
     /// `missing` asks for the option `--ca`, if it is needed and missing.
     pub(super) fn security(&self, plain_text: bool, missing: &str) -> Result<Security, Failure> {
         match &self.ca {
@@ -316,7 +330,7 @@ impl EngineFiles {
     }
 }
 
-impl From<v1::Denied> for Denied {
+impl From<v1::Denied> for DenialOutput {
     fn from(denied: v1::Denied) -> Self {
         let denial = Denial::from(denied);
         Self {
@@ -332,7 +346,7 @@ impl From<v1::Denied> for Denied {
     }
 }
 
-impl FromStr for Line {
+impl FromStr for FeatureArgument {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -360,7 +374,7 @@ pub(super) struct ReceiptArgument {
 
 /// The most bytes that are read. A receipt is shorter, and so is the output of `checkout` or
 /// `renew`.
-const TEXT_BYTES_MAX: u64 = 64 << 10;
+const MAX_RECEIPT_INPUT_BYTES: u64 = 64 << 10;
 
 impl ReceiptArgument {
     /// Reads the receipt from standard input, from a file or from the argument. An argument is not
@@ -374,32 +388,32 @@ impl ReceiptArgument {
                      leasehold checkin`, as @FILE, or as an argument, which other users can see",
                 ));
             }
-            None | Some("-") => text_of(stdin().lock(), "standard input")?,
+            None | Some("-") => read_text(stdin().lock(), "standard input")?,
             Some(given) => match given.strip_prefix('@') {
                 Some(path) => {
                     let file = std::fs::File::open(path);
-                    text_of(file.map_err(|error| unreadable(path, &error))?, path)?
+                    read_text(file.map_err(|error| read_failure(path, &error))?, path)?
                 }
                 None => given.to_owned(),
             },
         };
-        parse(&text).map_err(Failure::usage)
+        parse_receipt(&text).map_err(Failure::usage)
     }
 }
 
-fn text_of(from: impl Read, name: &str) -> Result<String, Failure> {
+fn read_text(from: impl Read, name: &str) -> Result<String, Failure> {
     let mut bytes = Vec::new();
-    let read = from.take(TEXT_BYTES_MAX).read_to_end(&mut bytes);
-    read.map_err(|error| unreadable(name, &error))?;
+    let read = from.take(MAX_RECEIPT_INPUT_BYTES).read_to_end(&mut bytes);
+    read.map_err(|error| read_failure(name, &error))?;
     file_text::decode(&bytes).map_err(|error| Failure::usage(format!("{name} is no text: {error}")))
 }
 
-fn unreadable(name: &str, error: &std::io::Error) -> Failure {
+fn read_failure(name: &str, error: &std::io::Error) -> Failure {
     Failure::usage(format!("{name} can't be read: {error}"))
 }
 
 /// Parses the receipt in the last line. `checkout` and `renew` print text for people before it.
-fn parse(text: &str) -> Result<Vec<u8>, String> {
+fn parse_receipt(text: &str) -> Result<Vec<u8>, String> {
     let line = text.lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or_default();
     let bytes = STANDARD.decode(line).map_err(|_| {
         "this is no receipt: give it exactly as `leasehold checkout` printed it".to_owned()
@@ -411,7 +425,7 @@ fn parse(text: &str) -> Result<Vec<u8>, String> {
 }
 
 #[derive(Debug, Serialize)]
-struct Health {
+struct HealthOutput {
     address: String,
     /// The nodes of this cluster that serve engines, as far as the answering node knows.
     nodes: Vec<EngineNode>,
@@ -427,11 +441,11 @@ pub(super) async fn health(connection: &EngineOptions, output: Output) -> Result
     let connection = connection.connect().await?;
     let nodes = connection.list_nodes().await.map_err(|error| request_failure(&error))?;
     let nodes = nodes.into_iter().map(|node| EngineNode { address: node.address, site: node.site });
-    let health = Health { address: connection.address().to_owned(), nodes: nodes.collect() };
+    let health = HealthOutput { address: connection.address().to_owned(), nodes: nodes.collect() };
     output.print(&health, health_text)
 }
 
-fn health_text(health: &Health) -> String {
+fn health_text(health: &HealthOutput) -> String {
     let nodes = health.nodes.iter().map(|node| format!("  {} ({})\n", node.address, node.site));
     let served = if health.nodes.is_empty() {
         "no node serves engines yet"
@@ -447,12 +461,12 @@ mod tests {
 
     #[test]
     fn the_output_of_checkout_is_accepted_as_a_receipt() {
-        assert_eq!(parse("granted for 30000 ms; renew it\nAQID\n\n"), Ok(vec![1, 2, 3]));
-        assert_eq!(parse(" AQID "), Ok(vec![1, 2, 3]));
+        assert_eq!(parse_receipt("granted for 30000 ms; renew it\nAQID\n\n"), Ok(vec![1, 2, 3]));
+        assert_eq!(parse_receipt(" AQID "), Ok(vec![1, 2, 3]));
         for wrong in ["%", "denied", "AQI"] {
-            assert!(parse(wrong).unwrap_err().contains("no receipt"), "{wrong}");
+            assert!(parse_receipt(wrong).unwrap_err().contains("no receipt"), "{wrong}");
         }
-        let error = parse(&"AAAA".repeat(100)).unwrap_err();
+        let error = parse_receipt(&"AAAA".repeat(100)).unwrap_err();
         assert!(error.contains("300 bytes: a receipt has 1 to 256"), "{error}");
     }
 

@@ -12,9 +12,9 @@ use serde::Serialize;
 use tonic::Response;
 
 use super::admin::AdminOptions;
-use super::leaderless::Picture;
-use super::print::{hex, tell};
-use super::set::Set;
+use super::leaderless::LeaderCheck;
+use super::print::{hex, print_notice};
+use super::set::LicenseSetOutput;
 use super::{AdminTarget, Failure, Output, set};
 
 #[derive(Debug, Subcommand)]
@@ -44,7 +44,7 @@ pub(super) struct InstallOptions {
 }
 
 #[derive(Debug, Serialize)]
-struct Installed {
+struct InstallOutput {
     serial: u64,
     /// The license sets that differ from those before. `null` if the node does not tell.
     changes: Option<Vec<SetChange>>,
@@ -54,7 +54,7 @@ struct Installed {
 }
 
 #[derive(Debug, Serialize)]
-struct InForce {
+struct EntitlementOutput {
     serial: u64,
     cluster: String,
     customer: String,
@@ -62,13 +62,13 @@ struct InForce {
     contact_days: u32,
     /// The name of the key with which the vendor signed the entitlement.
     signed_by: String,
-    sets: Vec<Set>,
+    sets: Vec<LicenseSetOutput>,
 }
 
 pub(super) async fn run(command: EntitlementCommand, output: Output) -> Result<(), Failure> {
     match command {
         EntitlementCommand::Install(options) => {
-            output.print(&install(options).await?, Installed::text)
+            output.print(&install(options).await?, InstallOutput::text)
         }
         EntitlementCommand::Show(connection) => show(&connection.target()?, output).await,
     }
@@ -79,32 +79,32 @@ pub(super) async fn run(command: EntitlementCommand, output: Output) -> Result<(
 ///
 /// # Errors
 /// If the cluster rejects the entitlement.
-async fn install(options: InstallOptions) -> Result<Installed, Failure> {
+async fn install(options: InstallOptions) -> Result<InstallOutput, Failure> {
     let InstallOptions { file, reason, force, dry_run, connection } = options;
-    let entitlement = read(&file)?;
+    let entitlement = read_entitlement_file(&file)?;
     let target = connection.target()?;
     let request = v1::PreviewEntitlementRequest { entitlement: entitlement.clone().into() };
     let preview = if dry_run {
-        Some(target.answer(target.client().preview_entitlement(request)).await?)
+        Some(target.call(target.client().preview_entitlement(request)).await?)
     } else {
         // If this fails, the installation fails, too, and says why. An older node has no previews.
         target.client().preview_entitlement(request).await.ok().map(Response::into_inner)
     };
     let (mut serial, mut changes, mut warnings) = (0, None, Vec::new());
     if let Some(preview) = preview {
-        preview.warnings.iter().for_each(|warning| tell(warning));
+        preview.warnings.iter().for_each(|warning| print_notice(warning));
         (serial, warnings) = (preview.serial, preview.warnings);
-        changes = Some(differences(preview.before, preview.after));
+        changes = Some(diff_sets(preview.before, preview.after));
     }
     if !dry_run {
         let request =
             v1::InstallEntitlementRequest { entitlement: entitlement.into(), reason, force };
-        serial = target.answer(target.client().install_entitlement(request)).await?.serial;
+        serial = target.call(target.client().install_entitlement(request)).await?.serial;
     }
-    Ok(Installed { serial, changes, warnings, dry_run })
+    Ok(InstallOutput { serial, changes, warnings, dry_run })
 }
 
-impl Installed {
+impl InstallOutput {
     fn text(&self) -> String {
         let changes = self.changes.as_ref().map(|changes| changes_text(changes));
         let changes = changes.unwrap_or_default();
@@ -116,23 +116,23 @@ impl Installed {
 }
 
 async fn show(target: &AdminTarget, output: Output) -> Result<(), Failure> {
-    let picture = Picture::of(target).await?;
+    let picture = LeaderCheck::fetch(target).await?;
     let shown =
-        target.answer(target.client().show_entitlement(v1::ShowEntitlementRequest {})).await?;
+        target.call(target.client().show_entitlement(v1::ShowEntitlementRequest {})).await?;
     let key = <[u8; 32]>::try_from(&shown.signed_by[..]).ok();
-    let in_force = InForce {
+    let in_force = EntitlementOutput {
         serial: shown.serial,
         cluster: hex(&shown.cluster_id),
         customer: shown.customer,
         issued: shown.issued,
         contact_days: shown.contact_days,
         signed_by: key.map_or("-".to_owned(), |key| key_id(&key)),
-        sets: shown.sets.into_iter().map(Set::from).collect(),
+        sets: shown.sets.into_iter().map(LicenseSetOutput::from).collect(),
     };
     picture.print(output, &in_force, text)
 }
 
-fn text(shown: &InForce) -> String {
+fn text(shown: &EntitlementOutput) -> String {
     format!(
         "serial     {}, issued {}\n\
          customer   {}\n\
@@ -152,7 +152,7 @@ fn text(shown: &InForce) -> String {
 
 /// Reads the file. Rejects a file that is empty or larger than any entitlement, before anything is
 /// sent to the node.
-fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
+fn read_entitlement_file(path: &Path) -> anyhow::Result<Vec<u8>> {
     let unreadable = || format!("{} can't be read", path.display());
     let length = std::fs::metadata(path).with_context(unreadable)?.len();
     anyhow::ensure!(
@@ -171,27 +171,29 @@ fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
 struct SetChange {
     set: String,
     /// `null` if the set is new.
-    before: Option<Set>,
+    before: Option<LicenseSetOutput>,
     /// `null` if the set is removed.
-    after: Option<Set>,
+    after: Option<LicenseSetOutput>,
 }
 
-fn differences(before: Vec<v1::LicenseSet>, after: Vec<v1::LicenseSet>) -> Vec<SetChange> {
+fn diff_sets(before: Vec<v1::LicenseSet>, after: Vec<v1::LicenseSet>) -> Vec<SetChange> {
     let find =
         |sets: &[v1::LicenseSet], name: &str| sets.iter().find(|it| it.name == name).cloned();
     let removed = before.iter().filter(|set| find(&after, &set.name).is_none());
     let names = after.iter().chain(removed).map(|set| set.name.clone());
     let changes = names.filter_map(|name| {
         let (before, after) = (find(&before, &name), find(&after, &name));
-        let is_same = before.as_ref().map(bought) == after.as_ref().map(bought);
-        let (before, after) = (before.map(Set::from), after.map(Set::from));
+        let is_same =
+            before.as_ref().map(entitled_fields_only) == after.as_ref().map(entitled_fields_only);
+        let (before, after) =
+            (before.map(LicenseSetOutput::from), after.map(LicenseSetOutput::from));
         (!is_same).then_some(SetChange { set: name, before, after })
     });
     changes.collect()
 }
 
 /// What the vendor decides about a set. The rest is its state, and what operators have set.
-fn bought(set: &v1::LicenseSet) -> v1::LicenseSet {
+fn entitled_fields_only(set: &v1::LicenseSet) -> v1::LicenseSet {
     v1::LicenseSet {
         state: v1::SetState::Unspecified.into(),
         placement: None,
@@ -212,24 +214,24 @@ impl SetChange {
         let name = &self.set;
         match (&self.before, &self.after) {
             (Some(before), Some(after)) => {
-                format!("set {name} changes: {}", changed(before, after).join("; "))
+                format!("set {name} changes: {}", describe_changes(before, after).join("; "))
             }
-            (None, Some(after)) => format!("set {name} is new: {}", whole(after)),
-            (Some(before), None) => format!("set {name} is removed: {}", whole(before)),
+            (None, Some(after)) => format!("set {name} is new: {}", describe_set(after)),
+            (Some(before), None) => format!("set {name} is removed: {}", describe_set(before)),
             (None, None) => String::new(),
         }
     }
 }
 
-fn whole(set: &Set) -> String {
+fn describe_set(set: &LicenseSetOutput) -> String {
     let features = set.features.iter().map(|line| format!(" {}={}", line.feature, line.units));
     let features: String = features.collect();
     format!("{}, contract {} to {},{features}", set.kind, set.contract_start, set.contract_end)
 }
 
-fn changed(before: &Set, after: &Set) -> Vec<String> {
+fn describe_changes(before: &LicenseSetOutput, after: &LicenseSetOutput) -> Vec<String> {
     let site = |home: &Option<String>| home.clone().unwrap_or_else(|| "floating".to_owned());
-    let facts = |set: &Set| {
+    let facts = |set: &LicenseSetOutput| {
         [
             ("kind", set.kind.to_owned()),
             ("contract", format!("{} to {}", set.contract_start, set.contract_end)),
@@ -240,7 +242,7 @@ fn changed(before: &Set, after: &Set) -> Vec<String> {
     };
     let facts = facts(before).into_iter().zip(facts(after)).filter(|(was, is)| was != is);
     let facts = facts.map(|((name, was), (_, is))| format!("{name} {was} → {is}"));
-    let units = |set: &Set, feature: &str| {
+    let units = |set: &LicenseSetOutput, feature: &str| {
         set.features.iter().find(|line| line.feature == feature).map_or(0, |line| line.units)
     };
     let new = after.features.iter().filter(|line| units(before, &line.feature) == 0);
@@ -286,12 +288,12 @@ mod tests {
             set("new", "2027-12-31", &[("cpa", 5)]),
         ];
         assert_eq!(
-            changes_text(&differences(before.clone(), after)),
+            changes_text(&diff_sets(before.clone(), after)),
             "set main changes: contract 2026-01-01 to 2026-12-31 → 2026-01-01 to 2027-12-31; cpa 200 → 500 units; \
              tts.emma 10 → 0 units; asr.tier1 0 → 7 units\n\
              set new is new: production, contract 2026-01-01 to 2027-12-31, cpa=5\n\
              set old is removed: production, contract 2026-01-01 to 2026-12-31, cpa=5\n"
         );
-        assert_eq!(changes_text(&differences(before.clone(), before)), "no license set changes\n");
+        assert_eq!(changes_text(&diff_sets(before.clone(), before)), "no license set changes\n");
     }
 }

@@ -8,8 +8,8 @@ use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::leaderless::Picture;
-use super::print::tell;
+use super::leaderless::LeaderCheck;
+use super::print::print_notice;
 use super::{AdminTarget, Exit, Failure, Output, timespan};
 
 #[derive(Debug, Args)]
@@ -20,30 +20,30 @@ pub(super) struct EventsOptions {
     /// Shows only events after this one, by its number, or after a time, such as 2h, yesterday, 14:30 or
     /// 2026-12-24. Times are those of this machine, or UTC with a Z at the end, as events show them.
     #[arg(long, value_name = "NUMBER|TIME", default_value = "0", value_parser = parse_since)]
-    since: Since,
+    since: SinceArgument,
     #[command(flatten)]
     connection: AdminOptions,
 }
 
 /// Which events are not shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Since {
+enum SinceArgument {
     /// Events up to this number.
     Number(u64),
     /// Events before this time.
     Time(Timestamp),
 }
 
-fn parse_since(text: &str) -> Result<Since, String> {
+fn parse_since(text: &str) -> Result<SinceArgument, String> {
     match text.parse() {
-        Ok(number) => Ok(Since::Number(number)),
-        Err(_) => timespan::parse_past(text, &ZonedDateTime::now()).map(Since::Time),
+        Ok(number) => Ok(SinceArgument::Number(number)),
+        Err(_) => timespan::parse_past(text, &ZonedDateTime::now()).map(SinceArgument::Time),
     }
 }
 
 /// One event.
 #[derive(Debug, Serialize)]
-struct Event {
+struct EventRow {
     number: u64,
     /// RFC 3339, by the leader's clock. `null` if the time is not known.
     at: Option<String>,
@@ -59,93 +59,102 @@ struct Event {
 
 /// The wait before each attempt to reconnect. A node that restarts is back within seconds. If a
 /// node is down for long, the attempts cause little load.
-const RETRY_EVERY: Duration = Duration::from_secs(1);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(options: &EventsOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target()?;
-    let picture = Picture::of(&target).await?;
+    let picture = LeaderCheck::fetch(&target).await?;
     let EventsOptions { since, follow, .. } = *options;
     let (last, from_unix_ms) = match since {
-        Since::Number(number) => (number, i64::MIN),
-        Since::Time(time) => (0, time.as_millisecond()),
+        SinceArgument::Number(number) => (number, i64::MIN),
+        SinceArgument::Time(time) => (0, time.as_millisecond()),
     };
-    let contact = Contact::None;
-    let mut reader = Reader { target, last, from_unix_ms, follow, output, contact };
+    let contact = EventStreamState::NeverConnected;
+    let mut reader = EventReader {
+        target,
+        last_event_number: last,
+        from_unix_ms,
+        follow,
+        output,
+        stream_state: contact,
+    };
     loop {
         let lost = match reader.read().await {
             Ok(()) if !follow => return picture.require_leader(),
             // The node ends the stream when it stops.
             Ok(()) => "the node has ended the stream",
-            Err(failure) if !follow || reader.contact == Contact::None => return Err(failure),
+            Err(failure) if !follow || reader.stream_state == EventStreamState::NeverConnected => {
+                return Err(failure);
+            }
             Err(failure) if failure.exit() != Exit::Unreachable => return Err(failure),
             Err(_) => "the connection to the node is lost",
         };
-        reader.on_lost(lost);
-        // The next request asks for events after `Reader::last`, so no event is shown twice. This
+        reader.on_disconnect(lost);
+        // The next request asks for events after `EventReader::last_event_number`, so no event is shown twice. This
         // works even if another node answers at this address, because all nodes have the same
         // events.
-        tokio::time::sleep(RETRY_EVERY).await;
+        tokio::time::sleep(RECONNECT_INTERVAL).await;
     }
 }
 
-struct Reader {
+struct EventReader {
     target: AdminTarget,
     /// The number of the newest event that was shown.
-    last: u64,
+    last_event_number: u64,
     /// Events before this Unix time are not shown.
     from_unix_ms: i64,
     follow: bool,
     output: Output,
-    contact: Contact,
+    stream_state: EventStreamState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Contact {
+enum EventStreamState {
     /// The node has never answered.
-    None,
-    Answering,
+    NeverConnected,
+    Connected,
     /// The node answered before, but does not answer now. The command has told the user.
-    Lost,
+    Disconnected,
 }
 
-impl Reader {
+impl EventReader {
     /// Shows the known events. With `follow`, it also shows new ones until the stream ends.
     async fn read(&mut self) -> Result<(), Failure> {
-        let request = v1::EventsRequest { since: self.last, follow: self.follow };
-        let mut events = self.target.answer(self.target.client().events(request)).await?;
-        if self.contact == Contact::Lost {
-            self.tell("the node answers again");
+        let request = v1::EventsRequest { since: self.last_event_number, follow: self.follow };
+        let mut events = self.target.call(self.target.client().events(request)).await?;
+        if self.stream_state == EventStreamState::Disconnected {
+            self.print_notice("the node answers again");
         }
-        self.contact = Contact::Answering;
+        self.stream_state = EventStreamState::Connected;
         loop {
             match events.message().await {
                 Ok(Some(v1::EventsResponse { event: Some(event) })) => {
-                    self.last = event.number;
+                    self.last_event_number = event.number;
                     if event.unix_ms >= self.from_unix_ms {
-                        self.output.print_line(&Event::from(event), text)?;
+                        self.output.print_line(&EventRow::from(event), text)?;
                     }
                 }
                 Ok(Some(v1::EventsResponse { event: None })) => {}
                 Ok(None) => return Ok(()),
-                Err(status) => return Err(self.target.failure(&status)),
+                Err(status) => return Err(self.target.status_to_failure(&status)),
             }
         }
     }
 
-    fn on_lost(&mut self, what: &str) {
-        if self.contact == Contact::Answering {
-            self.tell(what);
+    fn on_disconnect(&mut self, what: &str) {
+        if self.stream_state == EventStreamState::Connected {
+            self.print_notice(what);
         }
-        self.contact = Contact::Lost;
+        self.stream_state = EventStreamState::Disconnected;
     }
 
     /// Writes a message to standard error, apart from the events.
-    fn tell(&self, what: &str) {
-        tell(&format!("{what}; the last event was {}", self.last));
+    fn print_notice(&self, what: &str) {
+        print_notice(&format!("{what}; the last event was {}", self.last_event_number));
     }
 }
 
-impl From<v1::Event> for Event {
+impl From<v1::Event> for EventRow {
     fn from(event: v1::Event) -> Self {
         let known = |text: String| Some(text).filter(|text| !text.is_empty());
         Self {
@@ -167,7 +176,7 @@ fn rfc3339(unix_ms: i64) -> Option<String> {
     Some(format!("{at:.3}"))
 }
 
-fn text(event: &Event) -> String {
+fn text(event: &EventRow) -> String {
     let at = event.at.as_deref().unwrap_or("-");
     let reason = event.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
     let order = event.by.as_ref().map(|by| format!(" (by {by}{reason})")).unwrap_or_default();

@@ -1,17 +1,17 @@
 //! `leasehold explain`: what a checkout would be told now, and why.
 
 use clap::Args;
-use leasehold_dashboard::words::{expected, meaning, serves};
+use leasehold_dashboard::display::{describe_expectation, describe_obstacle, describe_reason};
 use leasehold_proto::v1;
 use leasehold_proto::v1::{Expectation, SetObstacle};
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::leaderless::Picture;
-use super::status::kind;
-use super::survey::tell_silent;
+use super::fanout::warn_of_silent_nodes;
+use super::leaderless::LeaderCheck;
+use super::status::set_kind_name;
 use super::{Failure, Output};
-use crate::text::{lines, reason_name, table};
+use crate::text::{new_table, reason_name, render_table};
 
 #[derive(Debug, Args)]
 pub(super) struct ExplainOptions {
@@ -31,13 +31,13 @@ pub(super) struct ExplainOptions {
 }
 
 #[derive(Debug, Serialize)]
-struct Explained {
-    sites: Vec<Site>,
+struct ExplainOutput {
+    sites: Vec<SiteExplanation>,
     silent_nodes: Vec<u64>,
 }
 
 #[derive(Debug, Serialize)]
-struct Site {
+struct SiteExplanation {
     site: String,
     /// The node that would give this answer. `null`: no node of the site answers.
     node: Option<u64>,
@@ -46,7 +46,7 @@ struct Site {
     reason: Option<String>,
     /// What the reason means.
     meaning: Option<String>,
-    sets: Vec<Set>,
+    sets: Vec<SetExplanation>,
     units_waiting: u64,
     /// When a unit is expected to be free. `null`: not known.
     expected_in_ms: Option<u64>,
@@ -54,11 +54,11 @@ struct Site {
     expectation: Option<String>,
     /// The same in words.
     #[serde(skip)]
-    expected: Option<String>,
+    expectation_text: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
-struct Set {
+struct SetExplanation {
     set: String,
     set_kind: &'static str,
     units_entitled: u64,
@@ -69,40 +69,40 @@ struct Set {
     obstacle: Option<String>,
     /// The same in words.
     #[serde(skip)]
-    serves: &'static str,
+    obstacle_text: &'static str,
 }
 
 pub(super) async fn run(options: &ExplainOptions, output: Output) -> Result<(), Failure> {
     let ExplainOptions { feature, site, units, build_date, connection } = options;
     let target = connection.target()?;
-    let picture = Picture::of(&target).await?;
+    let picture = LeaderCheck::fetch(&target).await?;
     let request = v1::ExplainRequest {
         feature: feature.clone(),
         site: site.clone().unwrap_or_default(),
         units: *units,
         engine_build_date: build_date.clone().unwrap_or_default(),
     };
-    let answer = target.answer(target.engines().explain(request)).await?;
+    let answer = target.call(target.engines().explain(request)).await?;
     let v1::ExplainResponse { sites, silent_nodes } = answer;
-    tell_silent(&silent_nodes, "their answers are");
-    let sites = sites.into_iter().map(Site::from).collect();
-    picture.print(output, &Explained { sites, silent_nodes }, Explained::text)
+    warn_of_silent_nodes(&silent_nodes, "their answers are");
+    let sites = sites.into_iter().map(SiteExplanation::from).collect();
+    picture.print(output, &ExplainOutput { sites, silent_nodes }, ExplainOutput::text)
 }
 
-impl From<v1::SiteOutlook> for Site {
+impl From<v1::SiteOutlook> for SiteExplanation {
     fn from(outlook: v1::SiteOutlook) -> Self {
         let reason = Some(outlook.reason()).filter(|it| *it != v1::Reason::Unspecified);
         let expectation = Some(outlook.expectation()).filter(|it| *it != Expectation::Unspecified);
         let name =
             |it: Expectation| it.as_str_name().trim_start_matches("EXPECTATION_").to_lowercase();
         Self {
-            expected: expected(&outlook),
+            expectation_text: describe_expectation(&outlook),
             site: outlook.site,
             node: Some(outlook.node_id).filter(|node| *node > 0),
             granted: outlook.granted,
             reason: reason.map(reason_name),
-            meaning: reason.map(meaning),
-            sets: outlook.sets.into_iter().map(Set::from).collect(),
+            meaning: reason.map(describe_reason),
+            sets: outlook.sets.into_iter().map(SetExplanation::from).collect(),
             units_waiting: outlook.units_waiting,
             expected_in_ms: outlook.expected_in_ms,
             expectation: expectation.map(name),
@@ -110,7 +110,7 @@ impl From<v1::SiteOutlook> for Site {
     }
 }
 
-impl From<v1::SetOutlook> for Set {
+impl From<v1::SetOutlook> for SetExplanation {
     fn from(set: v1::SetOutlook) -> Self {
         let obstacle = Some(set.obstacle());
         let obstacle =
@@ -118,8 +118,8 @@ impl From<v1::SetOutlook> for Set {
         let name =
             |it: SetObstacle| it.as_str_name().trim_start_matches("SET_OBSTACLE_").to_lowercase();
         Self {
-            set_kind: kind(set.kind()),
-            serves: serves(set.obstacle()),
+            set_kind: set_kind_name(set.kind()),
+            obstacle_text: describe_obstacle(set.obstacle()),
             set: set.set,
             units_entitled: set.units_entitled,
             units_in_use: set.units_in_use,
@@ -130,15 +130,15 @@ impl From<v1::SetOutlook> for Set {
     }
 }
 
-impl Explained {
+impl ExplainOutput {
     fn text(&self) -> String {
-        self.sites.iter().map(Site::text).collect::<Vec<_>>().join("\n")
+        self.sites.iter().map(SiteExplanation::text).collect::<Vec<_>>().join("\n")
     }
 }
 
-const HEADS: [&str; 6] = ["SET", "ENTITLED", "IN USE", "FREE", "FROZEN", "SERVES THE ENGINE"];
+const COLUMNS: [&str; 6] = ["SET", "ENTITLED", "IN USE", "FREE", "FROZEN", "SERVES THE ENGINE"];
 
-impl Site {
+impl SiteExplanation {
     fn text(&self) -> String {
         let answer = match (&self.reason, &self.meaning) {
             _ if self.node.is_none() => {
@@ -149,7 +149,7 @@ impl Site {
             (Some(_) | None, _) => "not known".to_owned(),
         };
         let mut text = format!("{}: {answer}\n", self.site);
-        if let Some(expected) = &self.expected {
+        if let Some(expected) = &self.expectation_text {
             text += &format!("{expected}\n");
         }
         if self.units_waiting > 0 {
@@ -158,21 +158,21 @@ impl Site {
         if self.sets.is_empty() {
             return text;
         }
-        let mut table = table(&HEADS, &HEADS[1..5]);
-        table.add_rows(self.sets.iter().map(Set::cells));
-        text + &lines(&table)
+        let mut table = new_table(&COLUMNS, &COLUMNS[1..5]);
+        table.add_rows(self.sets.iter().map(SetExplanation::cells));
+        text + &render_table(&table)
     }
 }
 
-impl Set {
-    fn cells(&self) -> [String; HEADS.len()] {
+impl SetExplanation {
+    fn cells(&self) -> [String; COLUMNS.len()] {
         [
             self.set.clone(),
             self.units_entitled.to_string(),
             self.units_in_use.to_string(),
             self.units_free.to_string(),
             self.units_frozen.to_string(),
-            self.serves.to_owned(),
+            self.obstacle_text.to_owned(),
         ]
     }
 }

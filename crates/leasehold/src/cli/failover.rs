@@ -7,13 +7,13 @@ use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::leaderless::{Leaderless, Picture};
+use super::leaderless::{LeaderCheck, LeaderlessStatus};
 use super::node::NodeArgument;
-use super::print::{tell, time, write};
-use super::status::set_state;
+use super::print::{format_timestamp, print_notice, write_stdout};
+use super::status::set_state_name;
 use super::timespan::words;
 use super::{AdminTarget, Exit, Failure, Output, timespan};
-use crate::text::{lines, table};
+use crate::text::{new_table, render_table};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum FailoverCommand {
@@ -79,12 +79,12 @@ pub(super) struct WhatIfOptions {
 }
 
 /// Clears the terminal and moves to its top, before the status is shown again.
-const CLEARED: &str = "\x1b[2J\x1b[H";
-const WATCH_EVERY: Duration = Duration::from_secs(1);
+const CLEAR_SCREEN: &str = "\x1b[2J\x1b[H";
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An override, which is an operator's order that stays in force until it is taken back.
 #[derive(Debug, Serialize)]
-pub(super) struct Word {
+pub(super) struct OverrideOutput {
     by: String,
     reason: String,
     /// RFC 3339, by the leader's clock. `null` if the time is not known.
@@ -94,13 +94,13 @@ pub(super) struct Word {
 /// The status of sites and backup sets.
 #[derive(Debug, Serialize)]
 pub(super) struct FailoverStatus {
-    sites: Vec<Site>,
-    sets: Vec<BackupSet>,
-    episodes: Vec<Episode>,
+    sites: Vec<FailoverSiteRow>,
+    sets: Vec<BackupSetRow>,
+    episodes: Vec<EpisodeRow>,
 }
 
 #[derive(Debug, Serialize)]
-struct Site {
+struct FailoverSiteRow {
     name: String,
     /// `up`, `down` or `drained`. `recovering`: the site is healthy again, but its outage is not
     /// over yet. `withholding`: a node that was fenced or replaced may still grant units there.
@@ -113,7 +113,7 @@ struct Site {
 }
 
 #[derive(Debug, Serialize)]
-struct BackupSet {
+struct BackupSetRow {
     name: String,
     state: &'static str,
     covers: Vec<String>,
@@ -122,7 +122,7 @@ struct BackupSet {
 
 /// One use of a backup set: from its activation until it is on standby again.
 #[derive(Debug, Serialize)]
-struct Episode {
+struct EpisodeRow {
     number: u64,
     set: String,
     began_ms_ago: u64,
@@ -135,7 +135,7 @@ struct Episode {
 }
 
 #[derive(Debug, Serialize)]
-struct Changed {
+struct FailoverChangeOutput {
     set: String,
     change: &'static str,
 }
@@ -147,21 +147,21 @@ pub(super) async fn run(command: FailoverCommand, output: Output) -> Result<(), 
             let target = connection.target()?;
             let for_ms = for_ms.unwrap_or(0);
             let request = v1::ActivateSetRequest { set: set.clone(), for_ms, reason, drill };
-            target.answer(target.failover().activate_set(request)).await?;
-            changed(output, set, "lends", "is active")
+            target.call(target.failover().activate_set(request)).await?;
+            print_change(output, set, "lends", "is active")
         }
         FailoverCommand::StandDown(StandDownOptions { set, reason, connection }) => {
             let target = connection.target()?;
             let request = v1::StandDownSetRequest { set: set.clone(), reason };
-            let was_so = target.answer(target.failover().stand_down_set(request)).await?.was_so;
+            let was_so = target.call(target.failover().stand_down_set(request)).await?.was_so;
             let unchanged = "unchanged: it is on standby already, and a later outage activates it";
             if was_so {
-                return changed(output, set, unchanged, unchanged);
+                return print_change(output, set, unchanged, unchanged);
             }
             // Programs read the first text in JSON, so it stays.
-            changed(output, set, "lends nothing new", "grants nothing new")
+            print_change(output, set, "lends nothing new", "grants nothing new")
         }
-        FailoverCommand::WhatIf(options) => show_losses(options, output).await,
+        FailoverCommand::WhatIf(options) => show_what_if(options, output).await,
     }
 }
 
@@ -169,11 +169,11 @@ async fn show(options: &StatusOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target()?;
     loop {
         if options.watch && output == Output::Table {
-            write(CLEARED)?;
+            write_stdout(CLEAR_SCREEN)?;
         }
-        let picture = Picture::of(&target).await?;
+        let picture = LeaderCheck::fetch(&target).await?;
         let shown =
-            target.answer(target.failover().show_failover(v1::ShowFailoverRequest {})).await?;
+            target.call(target.failover().show_failover(v1::ShowFailoverRequest {})).await?;
         let mut status = FailoverStatus::from(shown);
         if let Some(leaderless) = &picture.leaderless {
             status.correct_without_leader(leaderless);
@@ -184,16 +184,16 @@ async fn show(options: &StatusOptions, output: Output) -> Result<(), Failure> {
         if !options.watch || !is_shown {
             return printed;
         }
-        tokio::time::sleep(WATCH_EVERY).await;
+        tokio::time::sleep(WATCH_INTERVAL).await;
     }
 }
 
-async fn show_losses(options: WhatIfOptions, output: Output) -> Result<(), Failure> {
+async fn show_what_if(options: WhatIfOptions, output: Output) -> Result<(), Failure> {
     let WhatIfOptions { site, node, connection } = options;
     let target = connection.target()?;
-    let picture = Picture::of(&target).await?;
+    let picture = LeaderCheck::fetch(&target).await?;
     let node_id = match node {
-        Some(node) => node.id(&target).await?,
+        Some(node) => node.resolve_id(&target).await?,
         None => 0,
     };
     let request = v1::WhatIfRequest {
@@ -201,21 +201,21 @@ async fn show_losses(options: WhatIfOptions, output: Output) -> Result<(), Failu
         node_id,
         departure: v1::Departure::Unspecified.into(),
     };
-    let answer = target.answer(target.failover().what_if(request.clone())).await?;
-    picture.print(output, &Losses::of(request, answer), Losses::text)
+    let answer = target.call(target.failover().what_if(request.clone())).await?;
+    picture.print(output, &WhatIfOutput::from_response(request, answer), WhatIfOutput::text)
 }
 
 /// Prints what an order has changed: `change` in JSON, and `text` for people.
-fn changed(
+fn print_change(
     output: Output,
     set: String,
     change: &'static str,
     text: &'static str,
 ) -> Result<(), Failure> {
-    output.print(&Changed { set, change }, |it| format!("set {} {text}\n", it.set))
+    output.print(&FailoverChangeOutput { set, change }, |it| format!("set {} {text}\n", it.set))
 }
 
-impl Word {
+impl OverrideOutput {
     /// Returns a text such as `by anna since 2026-12-19T03:00:00Z: a new switch`.
     pub(super) fn text(&self) -> String {
         let Self { by, reason, at } = self;
@@ -225,23 +225,23 @@ impl Word {
     }
 }
 
-impl From<v1::Override> for Word {
+impl From<v1::Override> for OverrideOutput {
     fn from(word: v1::Override) -> Self {
-        Self { by: word.by, reason: word.reason, at: time(word.unix_ms) }
+        Self { by: word.by, reason: word.reason, at: format_timestamp(word.unix_ms) }
     }
 }
 
 impl From<v1::ShowFailoverResponse> for FailoverStatus {
     fn from(shown: v1::ShowFailoverResponse) -> Self {
         Self {
-            sites: shown.sites.into_iter().map(Site::from).collect(),
-            sets: shown.sets.into_iter().map(BackupSet::from).collect(),
-            episodes: shown.episodes.into_iter().map(Episode::from).collect(),
+            sites: shown.sites.into_iter().map(FailoverSiteRow::from).collect(),
+            sets: shown.sets.into_iter().map(BackupSetRow::from).collect(),
+            episodes: shown.episodes.into_iter().map(EpisodeRow::from).collect(),
         }
     }
 }
 
-impl From<v1::SiteRecord> for Site {
+impl From<v1::SiteRecord> for FailoverSiteRow {
     fn from(site: v1::SiteRecord) -> Self {
         let v1::SiteRecord { name, up, well, for_ms, outage, drain } = site;
         let ends_in_ms = outage.as_ref().and_then(|outage| outage.ends_in_ms);
@@ -262,9 +262,9 @@ impl From<v1::SiteRecord> for Site {
 impl FailoverStatus {
     /// Corrects what the answering node can't know without a leader: a site none of whose nodes
     /// answers is down.
-    pub(super) fn correct_without_leader(&mut self, leaderless: &Leaderless) {
+    pub(super) fn correct_without_leader(&mut self, leaderless: &LeaderlessStatus) {
         for site in &mut self.sites {
-            match leaderless.answers_in(&site.name) {
+            match leaderless.is_site_reachable(&site.name) {
                 Some(false) => (site.state, site.note) = ("down", "no node answers".to_owned()),
                 Some(true) if site.note.is_empty() => {
                     site.note = "its nodes wait for a leader".to_owned();
@@ -276,16 +276,16 @@ impl FailoverStatus {
 }
 
 fn drain_text(drain: v1::SiteDrain) -> String {
-    let word = drain.word.map(|word| Word::from(word).text()).unwrap_or_default();
+    let word = drain.word.map(|word| OverrideOutput::from(word).text()).unwrap_or_default();
     let end = drain.ends_in_ms.map(|ms| format!(", for {} more", words(ms))).unwrap_or_default();
     let suspended =
         if drain.suspended { "; still grants units, because no other site is up" } else { "" };
     format!("{word}{end}{suspended}")
 }
 
-impl From<v1::BackupSet> for BackupSet {
+impl From<v1::BackupSet> for BackupSetRow {
     fn from(set: v1::BackupSet) -> Self {
-        let state = set_state(set.state());
+        let state = set_state_name(set.state());
         let mut notes: Vec<String> = set.causes.iter().map(cause_text).collect();
         notes.extend(set.next.map(|next| {
             let v1::Activation { site, in_ms } = next;
@@ -294,7 +294,9 @@ impl From<v1::BackupSet> for BackupSet {
         if !set.silenced.is_empty() {
             notes.push(format!("ignores the outage of {}", set.silenced.join(", ")));
         }
-        notes.extend(set.word.map(|word| format!("last order {}", Word::from(word).text())));
+        notes.extend(
+            set.word.map(|word| format!("last order {}", OverrideOutput::from(word).text())),
+        );
         if set.manual {
             notes.push("only operators activate it".to_owned());
         }
@@ -313,7 +315,7 @@ fn cause_text(cause: &v1::Cause) -> String {
     format!("active by an operator's order{end}")
 }
 
-impl From<v1::Episode> for Episode {
+impl From<v1::Episode> for EpisodeRow {
     fn from(episode: v1::Episode) -> Self {
         let v1::Episode { number, set, began_ms_ago, for_ms, ended, peak, drill } = episode;
         let peak = peak.into_iter().map(|line| format!("{}={}", line.feature, line.units));
@@ -322,7 +324,7 @@ impl From<v1::Episode> for Episode {
 }
 
 pub(super) fn text(status: &FailoverStatus) -> String {
-    let mut sites = table(&["SITE", "STATE", "FOR", "OUTAGE", "NOTE"], &["FOR", "OUTAGE"]);
+    let mut sites = new_table(&["SITE", "STATE", "FOR", "OUTAGE", "NOTE"], &["FOR", "OUTAGE"]);
     for site in &status.sites {
         sites.add_row([
             site.name.clone(),
@@ -332,12 +334,13 @@ pub(super) fn text(status: &FailoverStatus) -> String {
             site.note.clone(),
         ]);
     }
-    let mut sets = table(&["SET", "STATE", "COVERS", "NOTE"], &[]);
+    let mut sets = new_table(&["SET", "STATE", "COVERS", "NOTE"], &[]);
     for set in &status.sets {
         let state = set.state.to_owned();
         sets.add_row([set.name.clone(), state, set.covers.join(", "), set.notes.join("; ")]);
     }
-    let mut episodes = table(&["EPISODE", "SET", "BEGAN", "LASTED", "PEAK UNITS"], &["EPISODE"]);
+    let mut episodes =
+        new_table(&["EPISODE", "SET", "BEGAN", "LASTED", "PEAK UNITS"], &["EPISODE"]);
     for episode in &status.episodes {
         episodes.add_row([
             episode.number.to_string(),
@@ -347,16 +350,16 @@ pub(super) fn text(status: &FailoverStatus) -> String {
             if episode.peak.is_empty() { "-".to_owned() } else { episode.peak.join(" ") },
         ]);
     }
-    let mut text = lines(&sites);
+    let mut text = render_table(&sites);
     match status.sets.is_empty() {
         true => text.push_str(
             "\nno backup sets: if a site fails, its calls can use only units that are free \
              elsewhere, until its own units are released\n",
         ),
-        false => text.extend(["\n", &lines(&sets)]),
+        false => text.extend(["\n", &render_table(&sets)]),
     }
     if !status.episodes.is_empty() {
-        text.extend(["\n", &lines(&episodes)]);
+        text.extend(["\n", &render_table(&episodes)]);
     }
     text
 }
@@ -364,7 +367,7 @@ pub(super) fn text(status: &FailoverStatus) -> String {
 /// What an order would change if it were not a dry run: which sites may draw units from which
 /// license sets.
 #[derive(Debug, Serialize)]
-pub(super) struct Preview {
+pub(super) struct DryRunOutput {
     changes: Vec<DrawChange>,
 }
 
@@ -375,8 +378,8 @@ struct DrawChange {
     may_draw: bool,
 }
 
-impl Preview {
-    pub(super) fn of(changes: Vec<v1::DrawChange>) -> Self {
+impl DryRunOutput {
+    pub(super) fn from_changes(changes: Vec<v1::DrawChange>) -> Self {
         let changes = changes.into_iter().map(|change| {
             let v1::DrawChange { site, set, may_draw } = change;
             DrawChange { site, set, may_draw }
@@ -398,7 +401,7 @@ impl Preview {
 
 /// What would remain without a site or a node. Both times count from the moment when it stops.
 #[derive(Debug, Serialize)]
-pub(super) struct Losses {
+pub(super) struct WhatIfOutput {
     /// `null` if one node would stop.
     site: Option<String>,
     /// `null` if a whole site would stop.
@@ -417,12 +420,12 @@ pub(super) struct Losses {
     backup_in_ms: u64,
     /// The time from which other nodes can use the units that the site or the node held.
     frozen_for_ms: u64,
-    features: Vec<Loss>,
+    features: Vec<FeatureLossRow>,
 }
 
 /// The effect on one feature, in units.
 #[derive(Debug, Serialize)]
-struct Loss {
+struct FeatureLossRow {
     feature: String,
     /// In running checkouts at the site or the node.
     running: u64,
@@ -437,23 +440,27 @@ struct Loss {
 }
 
 /// How long an order waits for the answer to what it would take away.
-const ADVICE_DEADLINE: Duration = Duration::from_secs(2);
+const LOSS_WARNING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Asks what would be left without a site or a node, and writes warnings to standard error. The
 /// order follows in any case, so this gives no error.
 pub(super) async fn warn_of_loss(target: &AdminTarget, request: v1::WhatIfRequest) {
     let asked =
-        tokio::time::timeout(ADVICE_DEADLINE, target.failover().what_if(request.clone())).await;
+        tokio::time::timeout(LOSS_WARNING_TIMEOUT, target.failover().what_if(request.clone()))
+            .await;
     if let Ok(Ok(answer)) = asked {
-        Losses::of(request, answer.into_inner()).all_warnings().iter().for_each(|it| tell(it));
+        WhatIfOutput::from_response(request, answer.into_inner())
+            .all_warnings()
+            .iter()
+            .for_each(|it| print_notice(it));
     }
 }
 
-impl Losses {
-    pub(super) fn of(request: v1::WhatIfRequest, answer: v1::WhatIfResponse) -> Self {
+impl WhatIfOutput {
+    pub(super) fn from_response(request: v1::WhatIfRequest, answer: v1::WhatIfResponse) -> Self {
         let features = answer.losses.into_iter().map(|loss| {
             let v1::Loss { feature, running, free, backup, frozen, uncovered } = loss;
-            Loss { feature, running, free, backup, frozen, uncovered }
+            FeatureLossRow { feature, running, free, backup, frozen, uncovered }
         });
         // Nodes with an older version leave all votes at 0.
         let tells_votes = answer.votes_needed > 0;
@@ -474,8 +481,8 @@ impl Losses {
 
     /// Returns the warnings, and then one sentence for each feature.
     pub(super) fn text(&self) -> String {
-        let features = self.features.iter().filter(|_| self.keeps_majority());
-        let features = features.map(|loss| self.sentence(loss));
+        let features = self.features.iter().filter(|_| self.keeps_quorum());
+        let features = features.map(|loss| self.describe_loss(loss));
         let rows = self.warnings.iter().cloned().chain(features);
         let mut text: String = rows.map(|row| row + "\n").collect();
         if !self.complete {
@@ -487,19 +494,19 @@ impl Losses {
     /// The warnings, also about features for which units would be missing.
     pub(super) fn all_warnings(&self) -> Vec<String> {
         let uncovered = self.features.iter().filter(|loss| loss.uncovered > 0);
-        let uncovered = uncovered.filter(|_| self.keeps_majority());
-        let uncovered = uncovered.map(|loss| self.sentence(loss));
+        let uncovered = uncovered.filter(|_| self.keeps_quorum());
+        let uncovered = uncovered.map(|loss| self.describe_loss(loss));
         self.warnings.iter().cloned().chain(uncovered).collect()
     }
 
     /// Whether a majority would be left. Without one, nothing is granted, whatever units are free.
-    fn keeps_majority(&self) -> bool {
+    fn keeps_quorum(&self) -> bool {
         self.votes_left >= self.votes_needed
     }
 
-    fn sentence(&self, loss: &Loss) -> String {
-        let (backup_in, thaw_in) = (words(self.backup_in_ms), words(self.frozen_for_ms));
-        let Loss { feature, running, free, backup, frozen, uncovered } = loss;
+    fn describe_loss(&self, loss: &FeatureLossRow) -> String {
+        let (backup_in, unfreeze_in) = (words(self.backup_in_ms), words(self.frozen_for_ms));
+        let FeatureLossRow { feature, running, free, backup, frozen, uncovered } = loss;
         let verdict = match uncovered {
             0 => "covered".to_owned(),
             units => format!("{units} NOT COVERED until those are free"),
@@ -514,7 +521,7 @@ impl Losses {
         };
         format!(
             "{feature}: {running} units are in use at {lost}; elsewhere {free} are free at once{backup}, \
-             {frozen} after {thaw_in}: {verdict}"
+             {frozen} after {unfreeze_in}: {verdict}"
         )
     }
 }

@@ -7,10 +7,10 @@ use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::print::{tell, write};
+use super::print::{print_notice, write_stdout};
 use super::timespan::{self, words};
 use super::{Failure, Output};
-use crate::text::{lines, table};
+use crate::text::{new_table, render_table};
 
 #[derive(Debug, Args)]
 pub(super) struct HistoryOptions {
@@ -28,7 +28,7 @@ pub(super) struct HistoryOptions {
     until: Option<String>,
     /// What each row is for. Minutes are kept for 48 hours.
     #[arg(long, value_enum, default_value_t)]
-    by: By,
+    by: HistoryGrouping,
     /// Shows each site in rows of its own.
     #[arg(long)]
     sites: bool,
@@ -40,7 +40,7 @@ pub(super) struct HistoryOptions {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-enum By {
+enum HistoryGrouping {
     /// One row for the whole time.
     #[default]
     Period,
@@ -52,13 +52,13 @@ enum By {
 }
 
 #[derive(Debug, Serialize)]
-struct History {
+struct HistoryOutput {
     time_zone: String,
-    rows: Vec<Row>,
+    rows: Vec<HistoryOutputRow>,
 }
 
 #[derive(Debug, Serialize)]
-struct Row {
+struct HistoryOutputRow {
     from: String,
     until: String,
     /// Tells apart the two hours that have the same name when summer time ends.
@@ -78,7 +78,7 @@ struct Row {
     /// Callers that went without a license.
     went_without: Option<u64>,
     #[serde(skip)]
-    lasts_s: u64,
+    duration_s: u64,
 }
 
 pub(super) async fn run(options: &HistoryOptions, output: Output) -> Result<(), Failure> {
@@ -88,12 +88,12 @@ pub(super) async fn run(options: &HistoryOptions, output: Output) -> Result<(), 
         None => period.clone(),
     };
     let step = match by {
-        By::Period => v1::HistoryStep::Unspecified,
-        By::Month => v1::HistoryStep::Month,
-        By::Day => v1::HistoryStep::Day,
-        By::Hour => v1::HistoryStep::Hour,
-        By::Quarter => v1::HistoryStep::Quarter,
-        By::Minute => v1::HistoryStep::Minute,
+        HistoryGrouping::Period => v1::HistoryStep::Unspecified,
+        HistoryGrouping::Month => v1::HistoryStep::Month,
+        HistoryGrouping::Day => v1::HistoryStep::Day,
+        HistoryGrouping::Hour => v1::HistoryStep::Hour,
+        HistoryGrouping::Quarter => v1::HistoryStep::Quarter,
+        HistoryGrouping::Minute => v1::HistoryStep::Minute,
     };
     let request = v1::ShowHistoryRequest {
         feature: feature.clone().unwrap_or_default(),
@@ -104,17 +104,17 @@ pub(super) async fn run(options: &HistoryOptions, output: Output) -> Result<(), 
         ..v1::ShowHistoryRequest::default()
     };
     let target = connection.target()?;
-    let history = History::from(target.answer(target.history().show_history(request)).await?);
+    let history = HistoryOutput::from(target.call(target.history().show_history(request)).await?);
     if *csv {
-        if let Some(gaps) = history.gaps() {
-            tell(&gaps);
+        if let Some(gaps) = history.gaps_warning() {
+            print_notice(&gaps);
         }
-        return write(&history.csv());
+        return write_stdout(&history.csv());
     }
-    output.print(&history, History::text)
+    output.print(&history, HistoryOutput::text)
 }
 
-impl From<v1::ShowHistoryResponse> for History {
+impl From<v1::ShowHistoryResponse> for HistoryOutput {
     fn from(answer: v1::ShowHistoryResponse) -> Self {
         let zone = TimeZone::get(&answer.time_zone).unwrap_or(TimeZone::UTC);
         let at = |unix_s: i64| {
@@ -123,7 +123,7 @@ impl From<v1::ShowHistoryResponse> for History {
         };
         let rows = answer.rows.into_iter().map(|row| {
             let used = row.used;
-            Row {
+            HistoryOutputRow {
                 from: at(row.from_unix_s),
                 from_unix_s: row.from_unix_s,
                 until: at(row.until_unix_s),
@@ -135,16 +135,16 @@ impl From<v1::ShowHistoryResponse> for History {
                 peak_at: used.filter(|it| it.peak > 0).map(|it| at(it.peak_unix_s)),
                 waiting: used.map(|it| it.waiting),
                 went_without: used.map(|it| it.without),
-                lasts_s: u64::try_from(row.until_unix_s - row.from_unix_s).unwrap_or(0),
+                duration_s: u64::try_from(row.until_unix_s - row.from_unix_s).unwrap_or(0),
             }
         });
         Self { rows: rows.collect(), time_zone: answer.time_zone }
     }
 }
 
-const HEADS: [&str; 8] =
+const COLUMNS: [&str; 8] =
     ["FROM", "FEATURE", "SITE", "PEAK", "PEAK AT", "AVERAGE", "WAITING", "WENT WITHOUT"];
-const CSV_HEADS: [&str; 12] = [
+const CSV_COLUMNS: [&str; 12] = [
     "from",
     "until",
     "feature",
@@ -159,21 +159,21 @@ const CSV_HEADS: [&str; 12] = [
     "from_unix_seconds",
 ];
 
-impl History {
+impl HistoryOutput {
     fn text(&self) -> String {
         if self.rows.is_empty() {
             return "no use of any feature is recorded for this time\n".to_owned();
         }
-        let mut table = table(&HEADS, &["PEAK", "AVERAGE", "WAITING", "WENT WITHOUT"]);
-        table.add_rows(self.shown().map(Row::cells));
-        let gaps = self.gaps().map(|gaps| format!("\n{gaps}\n")).unwrap_or_default();
-        lines(&table) + &gaps
+        let mut table = new_table(&COLUMNS, &["PEAK", "AVERAGE", "WAITING", "WENT WITHOUT"]);
+        table.add_rows(self.visible_rows().map(HistoryOutputRow::cells));
+        let gaps = self.gaps_warning().map(|gaps| format!("\n{gaps}\n")).unwrap_or_default();
+        render_table(&table) + &gaps
     }
 
     /// All rows, except for those that only say once more that nothing is known.
-    fn shown(&self) -> impl Iterator<Item = &Row> {
+    fn visible_rows(&self) -> impl Iterator<Item = &HistoryOutputRow> {
         let steps = self.rows.chunk_by(|one, next| one.from == next.from);
-        let is_unknown = |step: &[Row]| step.iter().all(|row| row.known_s == 0);
+        let is_unknown = |step: &[HistoryOutputRow]| step.iter().all(|row| row.known_s == 0);
         let mut was_unknown = false;
         let shown = steps.filter(move |step| {
             let is_repeated = was_unknown && is_unknown(step);
@@ -184,10 +184,10 @@ impl History {
     }
 
     /// What is missing in the numbers.
-    fn gaps(&self) -> Option<String> {
+    fn gaps_warning(&self) -> Option<String> {
         // Samples are taken every two seconds, and the newest minute is not over.
         const TOLERATED_S: u64 = 120;
-        let missing = |row: &Row| row.lasts_s.saturating_sub(row.known_s);
+        let missing = |row: &HistoryOutputRow| row.duration_s.saturating_sub(row.known_s);
         let most = self.rows.iter().map(missing).max().filter(|it| *it > TOLERATED_S)?;
         Some(format!(
             "up to {} of a row's time is not known: the cluster did not exist yet, nodes were down or \
@@ -198,12 +198,12 @@ impl History {
 
     fn csv(&self) -> String {
         let rows = self.rows.iter().map(|row| row.csv_cells(&self.time_zone).join(","));
-        std::iter::once(CSV_HEADS.join(",")).chain(rows).map(|line| line + "\n").collect()
+        std::iter::once(CSV_COLUMNS.join(",")).chain(rows).map(|line| line + "\n").collect()
     }
 }
 
-impl Row {
-    fn cells(&self) -> [String; HEADS.len()] {
+impl HistoryOutputRow {
+    fn cells(&self) -> [String; COLUMNS.len()] {
         let number = |number: Option<u64>| number.map_or("-".to_owned(), |it| it.to_string());
         let tenths = self.unit_seconds.and_then(|it| (it * 10).checked_div(self.known_s));
         [
@@ -218,13 +218,13 @@ impl Row {
         ]
     }
 
-    fn csv_cells(&self, time_zone: &str) -> [String; CSV_HEADS.len()] {
+    fn csv_cells(&self, time_zone: &str) -> [String; CSV_COLUMNS.len()] {
         let number = |number: Option<u64>| number.map(|it| it.to_string()).unwrap_or_default();
         [
             self.from.clone(),
             self.until.clone(),
-            csv_name(&self.feature),
-            self.site.as_deref().map(csv_name).unwrap_or_default(),
+            escape_for_spreadsheet(&self.feature),
+            self.site.as_deref().map(escape_for_spreadsheet).unwrap_or_default(),
             self.known_s.to_string(),
             number(self.unit_seconds),
             number(self.peak),
@@ -240,7 +240,7 @@ impl Row {
 /// A name that a spreadsheet leaves as it is. Names have lower-case letters, digits and `-_.` only, so
 /// there is nothing to quote. But spreadsheets take `-a` for a formula, `007` and `1e5` for numbers,
 /// and `mar1` for a day. An apostrophe in front of such a name keeps it as text.
-fn csv_name(name: &str) -> String {
+fn escape_for_spreadsheet(name: &str) -> String {
     const MONTHS: [&str; 12] = [
         "january",
         "february",
@@ -269,7 +269,7 @@ fn csv_name(name: &str) -> String {
 mod tests {
     use super::*;
 
-    fn history() -> History {
+    fn history() -> HistoryOutput {
         let row = |site: &str, known_s, used| v1::HistoryRow {
             from_unix_s: 1_795_608_000, // 2026-11-25T12:00:00Z
             until_unix_s: 1_795_611_600,
@@ -286,7 +286,7 @@ mod tests {
             without: 1,
         };
         let rows = vec![row("east", 3_600, Some(used)), row("mar-1", 0, None)];
-        History::from(v1::ShowHistoryResponse { rows, time_zone: "Europe/Berlin".to_owned() })
+        HistoryOutput::from(v1::ShowHistoryResponse { rows, time_zone: "Europe/Berlin".to_owned() })
     }
 
     #[test]
@@ -311,10 +311,10 @@ mod tests {
     #[test]
     fn names_that_a_spreadsheet_would_change_are_marked_as_text() {
         for name in ["asr.tier1", "market1", "east-1", "tts.emma", "e5"] {
-            assert_eq!(csv_name(name), name);
+            assert_eq!(escape_for_spreadsheet(name), name);
         }
         for name in ["-a", "007", "1e5", "1.10", "dec24", "mar-1", "may", "true"] {
-            assert_eq!(csv_name(name), format!("'{name}"));
+            assert_eq!(escape_for_spreadsheet(name), format!("'{name}"));
         }
     }
 }

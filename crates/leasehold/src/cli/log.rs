@@ -19,11 +19,11 @@ where
         LogLevel::Trace => "trace",
     };
     // At the level `trace`, libraries log everything, too. At other levels, they log only what
-    // `LIBRARIES` allows, because their messages help only to debug the libraries.
+    // `LIBRARY_LOG_FILTER` allows, because their messages help only to debug the libraries.
     let filter = EnvFilter::new(match config.level {
         LogLevel::Trace => level.to_owned(),
         LogLevel::Error | LogLevel::Warn | LogLevel::Info | LogLevel::Debug => {
-            format!("{},leasehold={level},{}", LIBRARIES, own_crates(level))
+            format!("{},leasehold={level},{}", LIBRARY_LOG_FILTER, own_crates_filter(level))
         }
     });
     let log = tracing_subscriber::fmt()
@@ -42,9 +42,9 @@ where
 /// a dead node does not answer, some ten per second. `leasehold_consensus` logs once that the node
 /// is silent. `openraft::progress` may log warnings, because it has only one: a follower has lost
 /// data that it had.
-const LIBRARIES: &str = "warn,openraft=error,openraft::progress=warn,rustls=error";
+const LIBRARY_LOG_FILTER: &str = "warn,openraft=error,openraft::progress=warn,rustls=error";
 
-fn own_crates(level: &str) -> String {
+fn own_crates_filter(level: &str) -> String {
     let crates = ["actor", "client", "consensus", "core", "host", "node", "storage", "tls"];
     crates.map(|name| format!("leasehold_{name}={level}")).join(",")
 }

@@ -19,8 +19,9 @@ mod engine;
 mod entitlement;
 mod events;
 mod explain;
-mod failing_over;
 mod failover;
+mod fallback_connector;
+mod fanout;
 mod history;
 mod leaderless;
 mod log;
@@ -34,7 +35,6 @@ mod set;
 mod shell;
 mod site;
 mod status;
-mod survey;
 #[cfg(test)]
 mod tests;
 mod timespan;
@@ -58,12 +58,12 @@ pub use print::{Exit, Failure, Output};
     after_help = EXIT_CODES,
     max_term_width = 100
 )]
-struct Arguments {
+struct CliArguments {
     /// How results are printed.
     #[arg(long, value_enum, global = true, default_value_t)]
     output: Output,
     #[command(subcommand)]
-    command: Command,
+    command: CliCommand,
 }
 
 /// These codes never change, so that scripts can rely on them.
@@ -77,7 +77,7 @@ Exit codes:
   130  ended by Ctrl-C";
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum CliCommand {
     /// Runs a node until Ctrl-C or SIGTERM stops it.
     Serve(serve::ServeOptions),
     /// Checks a node's configuration without starting the node.
@@ -150,51 +150,51 @@ enum Command {
 /// Parses the command line, runs the command and returns the exit code.
 #[must_use]
 pub fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let arguments = CliArguments::parse();
     match run(arguments) {
         Ok(()) => Exit::Done.into(),
         Err(failure) => failure.report(),
     }
 }
 
-fn run(arguments: Arguments) -> Result<(), Failure> {
-    let runtime = leasehold_tls::runtime().context("the async runtime can't be started")?;
-    let result = runtime.block_on(Box::pin(perform(arguments)));
+fn run(arguments: CliArguments) -> Result<(), Failure> {
+    let runtime = leasehold_tls::build_runtime().context("the async runtime can't be started")?;
+    let result = runtime.block_on(Box::pin(run_command(arguments)));
     // The command has its result. Tasks that are still running are not needed, so the program does
     // not wait for them.
     runtime.shutdown_background();
     result
 }
 
-async fn perform(Arguments { output, command }: Arguments) -> Result<(), Failure> {
+async fn run_command(CliArguments { output, command }: CliArguments) -> Result<(), Failure> {
     match command {
-        Command::Serve(options) => Box::pin(serve::run(&options)).await,
-        Command::Config(command) => config::run(&command, output),
-        Command::Demo(options) => Box::pin(demo::run(&options, output)).await,
-        Command::Bench(options) => Box::pin(bench::run(&options, output)).await,
-        Command::Cluster(command) => cluster::run(command, output).await,
-        Command::Node(command) => node::run(command, output).await,
-        Command::Status(connection) => status::run(&connection, output).await,
-        Command::Set(command) => set::run(command, output).await,
-        Command::Failover(command) => failover::run(command, output).await,
-        Command::Site(command) => site::run(command, output).await,
-        Command::Entitlement(command) => entitlement::run(command, output).await,
-        Command::Cloud(command) => cloud::run(command, output).await,
-        Command::Usage(command) => usage::run(command, output).await,
-        Command::Events(options) => events::run(&options, output).await,
-        Command::Dashboard(options) => dashboard::run(&options, output).await,
-        Command::Who(options) => who::run(&options, output).await,
-        Command::Denials(options) => denials::run(&options, output).await,
-        Command::Explain(options) => explain::run(&options, output).await,
-        Command::History(options) => history::run(&options, output).await,
-        Command::Audit(options) => audit::run(&options, output).await,
-        Command::Doctor(options) => doctor::run(&options, output).await,
-        Command::Checkout(arguments) => engine::checkout(arguments, output).await,
-        Command::Renew(arguments) => engine::renew(arguments, output).await,
-        Command::Checkin(arguments) => engine::checkin(arguments, output).await,
-        Command::Health(connection) => engine::health(&connection, output).await,
-        Command::Certs(command) => certs::run(&command, output),
-        Command::Completions(options) => shell::completions(&options),
-        Command::Man(options) => shell::man(&options),
+        CliCommand::Serve(options) => Box::pin(serve::run(&options)).await,
+        CliCommand::Config(command) => config::run(&command, output),
+        CliCommand::Demo(options) => Box::pin(demo::run(&options, output)).await,
+        CliCommand::Bench(options) => Box::pin(bench::run(&options, output)).await,
+        CliCommand::Cluster(command) => cluster::run(command, output).await,
+        CliCommand::Node(command) => node::run(command, output).await,
+        CliCommand::Status(connection) => status::run(&connection, output).await,
+        CliCommand::Set(command) => set::run(command, output).await,
+        CliCommand::Failover(command) => failover::run(command, output).await,
+        CliCommand::Site(command) => site::run(command, output).await,
+        CliCommand::Entitlement(command) => entitlement::run(command, output).await,
+        CliCommand::Cloud(command) => cloud::run(command, output).await,
+        CliCommand::Usage(command) => usage::run(command, output).await,
+        CliCommand::Events(options) => events::run(&options, output).await,
+        CliCommand::Dashboard(options) => dashboard::run(&options, output).await,
+        CliCommand::Who(options) => who::run(&options, output).await,
+        CliCommand::Denials(options) => denials::run(&options, output).await,
+        CliCommand::Explain(options) => explain::run(&options, output).await,
+        CliCommand::History(options) => history::run(&options, output).await,
+        CliCommand::Audit(options) => audit::run(&options, output).await,
+        CliCommand::Doctor(options) => doctor::run(&options, output).await,
+        CliCommand::Checkout(arguments) => engine::checkout(arguments, output).await,
+        CliCommand::Renew(arguments) => engine::renew(arguments, output).await,
+        CliCommand::Checkin(arguments) => engine::checkin(arguments, output).await,
+        CliCommand::Health(connection) => engine::health(&connection, output).await,
+        CliCommand::Certs(command) => certs::run(&command, output),
+        CliCommand::Completions(options) => shell::completions(&options),
+        CliCommand::Man(options) => shell::man(&options),
     }
 }

@@ -7,8 +7,8 @@ use leasehold_proto::v1;
 use leasehold_terms::names::NodeName;
 use serde::Serialize;
 
-use super::admin::{AdminOptions, FOUND_DEADLINE};
-use super::print::tell;
+use super::admin::{AdminOptions, BOOTSTRAP_TIMEOUT};
+use super::print::print_notice;
 use super::{AdminTarget, Failure, Output, failover, status};
 
 #[derive(Debug, Subcommand)]
@@ -19,15 +19,15 @@ pub(super) enum NodeCommand {
     Add(AddOptions),
     /// Gives a learner, a member without a vote, its vote now. The learner must have the whole log.
     /// The leader does the same by itself within seconds.
-    Promote(OrderOptions),
+    Promote(NodeActionOptions),
     /// Removes a node for good. Its id is never used again.
-    Remove(OrderOptions),
+    Remove(NodeActionOptions),
     /// Ends a node's lease now. The node grants nothing until `node unfence`.
     Fence(FenceOptions),
     /// Lets a fenced node grant licenses again.
-    Unfence(OrderOptions),
+    Unfence(NodeActionOptions),
     /// Makes the leader hand its leadership over to another voter. It keeps granting licenses.
-    StepDown(OrderOptions),
+    StepDown(NodeActionOptions),
     /// Corrects the address at which the other nodes reach a member. The member must answer there
     /// already.
     SetAddress(AddressOptions),
@@ -61,11 +61,11 @@ pub(super) struct FenceOptions {
     #[arg(long)]
     powered_off: bool,
     #[command(flatten)]
-    order: OrderOptions,
+    order: NodeActionOptions,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct OrderOptions {
+pub(super) struct NodeActionOptions {
     #[command(flatten)]
     member: MemberOptions,
     /// Why, for the event log: at most 200 bytes.
@@ -76,7 +76,7 @@ pub(super) struct OrderOptions {
 #[derive(Debug, Args)]
 pub(super) struct AddressOptions {
     #[command(flatten)]
-    order: OrderOptions,
+    order: NodeActionOptions,
     /// The node's new `peer_address`.
     #[arg(value_name = "HOST:PORT")]
     address: String,
@@ -90,7 +90,7 @@ pub(super) enum NodeArgument {
 }
 
 #[derive(Debug, Serialize)]
-struct Changed {
+struct NodeChangeOutput {
     node: u64,
     change: &'static str,
 }
@@ -101,65 +101,70 @@ pub(super) async fn run(command: NodeCommand, output: Output) -> Result<(), Fail
         NodeCommand::Add(AddOptions { address, reason, connection }) => {
             let target = connection.target()?;
             let request = v1::AddNodeRequest { peer_address: address, reason };
-            let added =
-                target.answer_within(FOUND_DEADLINE, target.client().add_node(request)).await?;
-            added.warnings.iter().for_each(|warning| tell(warning));
-            changed(output, added.node_id, "joined")
+            let added = target
+                .call_with_timeout(BOOTSTRAP_TIMEOUT, target.client().add_node(request))
+                .await?;
+            added.warnings.iter().for_each(|warning| print_notice(warning));
+            print_change(output, added.node_id, "joined")
         }
-        NodeCommand::Promote(OrderOptions { member, reason }) => {
-            let (node, target) = member.find().await?;
+        NodeCommand::Promote(NodeActionOptions { member, reason }) => {
+            let (node, target) = member.resolve().await?;
             let request = v1::PromoteNodeRequest { node_id: node, reason };
-            let was_so = target.answer(target.client().promote_node(request)).await?.was_so;
-            changed(output, node, if was_so { "unchanged: it votes already" } else { "promoted" })
+            let was_so = target.call(target.client().promote_node(request)).await?.was_so;
+            print_change(
+                output,
+                node,
+                if was_so { "unchanged: it votes already" } else { "promoted" },
+            )
         }
-        NodeCommand::Remove(OrderOptions { member, reason }) => {
-            let (node, target) = member.find().await?;
+        NodeCommand::Remove(NodeActionOptions { member, reason }) => {
+            let (node, target) = member.resolve().await?;
             warn_of_loss(&target, node, v1::Departure::Removed).await;
             let request = v1::RemoveNodeRequest { node_id: node, reason };
-            target.answer(target.client().remove_node(request)).await?;
-            changed(output, node, "removed")
+            target.call(target.client().remove_node(request)).await?;
+            print_change(output, node, "removed")
         }
         NodeCommand::Fence(FenceOptions { powered_off, order }) => {
-            let OrderOptions { member, reason } = order;
-            let (node, target) = member.find().await?;
+            let NodeActionOptions { member, reason } = order;
+            let (node, target) = member.resolve().await?;
             warn_of_loss(&target, node, v1::Departure::Fenced).await;
             let request = v1::FenceNodeRequest { node_id: node, powered_off, reason };
-            target.answer(target.client().fence_node(request)).await?;
-            changed(output, node, "fenced")
+            target.call(target.client().fence_node(request)).await?;
+            print_change(output, node, "fenced")
         }
-        NodeCommand::Unfence(OrderOptions { member, reason }) => {
-            let (node, target) = member.find().await?;
+        NodeCommand::Unfence(NodeActionOptions { member, reason }) => {
+            let (node, target) = member.resolve().await?;
             let request = v1::UnfenceNodeRequest { node_id: node, reason };
-            let was_so = target.answer(target.client().unfence_node(request)).await?.was_so;
+            let was_so = target.call(target.client().unfence_node(request)).await?.was_so;
             let change = if was_so { "unchanged: it was not fenced" } else { "let in again" };
-            changed(output, node, change)
+            print_change(output, node, change)
         }
-        NodeCommand::StepDown(OrderOptions { member, reason }) => {
-            let (node, target) = member.find().await?;
+        NodeCommand::StepDown(NodeActionOptions { member, reason }) => {
+            let (node, target) = member.resolve().await?;
             let request = v1::StepDownRequest { node_id: node, reason };
-            let was_so = target.answer(target.client().step_down(request)).await?.was_so;
-            changed(
+            let was_so = target.call(target.client().step_down(request)).await?.was_so;
+            print_change(
                 output,
                 node,
                 if was_so { "unchanged: it does not lead" } else { "stepped down" },
             )
         }
         NodeCommand::SetAddress(AddressOptions { order, address }) => {
-            let OrderOptions { member, reason } = order;
-            let (node, target) = member.find().await?;
+            let NodeActionOptions { member, reason } = order;
+            let (node, target) = member.resolve().await?;
             let request =
                 v1::SetNodeAddressRequest { node_id: node, peer_address: address, reason };
-            target.answer(target.client().set_node_address(request)).await?;
-            changed(output, node, "reached at its new address")
+            target.call(target.client().set_node_address(request)).await?;
+            print_change(output, node, "reached at its new address")
         }
     }
 }
 
 impl MemberOptions {
     /// Returns the node's id, and the node that gets the command.
-    async fn find(&self) -> Result<(u64, AdminTarget), Failure> {
+    async fn resolve(&self) -> Result<(u64, AdminTarget), Failure> {
         let target = self.connection.target()?;
-        Ok((self.node.id(&target).await?, target))
+        Ok((self.node.resolve_id(&target).await?, target))
     }
 }
 
@@ -177,18 +182,18 @@ impl FromStr for NodeArgument {
 
 impl NodeArgument {
     /// Returns the node's id. If a name is given, asks the cluster for the id.
-    pub(super) async fn id(&self, target: &AdminTarget) -> Result<u64, Failure> {
+    pub(super) async fn resolve_id(&self, target: &AdminTarget) -> Result<u64, Failure> {
         let name = match self {
             Self::Id(id) => return Ok(*id),
             Self::Name(name) => name,
         };
-        let status = target.answer(target.client().status(v1::StatusRequest {})).await?;
-        id_of(name, &status.nodes).map_err(Failure::failed)
+        let status = target.call(target.client().status(v1::StatusRequest {})).await?;
+        find_node_id(name, &status.nodes).map_err(Failure::failed)
     }
 }
 
 /// Finds a member by its name.
-fn id_of(name: &str, nodes: &[v1::NodeStatus]) -> Result<u64, String> {
+fn find_node_id(name: &str, nodes: &[v1::NodeStatus]) -> Result<u64, String> {
     let members = nodes.iter().filter(|node| node.lease() != v1::LeaseState::Removed);
     let list = |of: &[&v1::NodeStatus]| {
         let of = of.iter().map(|node| format!("{} ({})", node.node_id, node.name));
@@ -209,8 +214,9 @@ async fn warn_of_loss(target: &AdminTarget, node_id: u64, departure: v1::Departu
     failover::warn_of_loss(target, v1::WhatIfRequest { site, node_id, departure }).await;
 }
 
-fn changed(output: Output, node: u64, change: &'static str) -> Result<(), Failure> {
-    output.print(&Changed { node, change }, |it| format!("node {} {}\n", it.node, it.change))
+fn print_change(output: Output, node: u64, change: &'static str) -> Result<(), Failure> {
+    output
+        .print(&NodeChangeOutput { node, change }, |it| format!("node {} {}\n", it.node, it.change))
 }
 
 #[cfg(test)]
@@ -231,10 +237,10 @@ mod tests {
             node(3, "west", v1::LeaseState::Live),
             node(4, "east-1", v1::LeaseState::Live),
         ];
-        assert_eq!(id_of("east-1", &nodes), Ok(4));
-        let error = id_of("west", &nodes).unwrap_err();
+        assert_eq!(find_node_id("east-1", &nodes), Ok(4));
+        let error = find_node_id("west", &nodes).unwrap_err();
         assert!(error.contains("2 (west), 3 (west). Give the id"), "{error}");
-        let error = id_of("north", &nodes).unwrap_err();
+        let error = find_node_id("north", &nodes).unwrap_err();
         assert!(
             error.contains("no node is named `north`") && error.contains("4 (east-1)"),
             "{error}"

@@ -21,14 +21,14 @@ pub enum Output {
 
 /// A JSON document: the number of the schema, and the fields of `content`.
 #[derive(Serialize)]
-struct Document<'a, T> {
+struct JsonEnvelope<'a, T> {
     schema: u32,
     #[serde(flatten)]
     content: &'a T,
 }
 
 /// The version of the JSON output. It rises when a field is removed or changes its meaning.
-const SCHEMA: u32 = 1;
+const SCHEMA_VERSION: u32 = 1;
 
 impl Output {
     /// Prints `content`, either as JSON or as the text that the function `text` returns.
@@ -38,8 +38,8 @@ impl Output {
         text: impl FnOnce(&T) -> String,
     ) -> Result<(), Failure> {
         match self {
-            Output::Table => write(&text(content)),
-            Output::Json => write(&(pretty(content)? + "\n")),
+            Output::Table => write_stdout(&text(content)),
+            Output::Json => write_stdout(&(to_pretty_json(content)? + "\n")),
         }
     }
 
@@ -50,24 +50,24 @@ impl Output {
         text: impl FnOnce(&T) -> String,
     ) -> Result<(), Failure> {
         match self {
-            Output::Table => write(&(text(content) + "\n")),
+            Output::Table => write_stdout(&(text(content) + "\n")),
             Output::Json => {
-                let document = Document { schema: SCHEMA, content };
+                let document = JsonEnvelope { schema: SCHEMA_VERSION, content };
                 let line = serde_json::to_string(&document).context("can't be written as JSON")?;
-                write(&(line + "\n"))
+                write_stdout(&(line + "\n"))
             }
         }
     }
 }
 
-pub(super) fn pretty<T: Serialize>(content: &T) -> Result<String, Failure> {
-    let document = Document { schema: SCHEMA, content };
+pub(super) fn to_pretty_json<T: Serialize>(content: &T) -> Result<String, Failure> {
+    let document = JsonEnvelope { schema: SCHEMA_VERSION, content };
     Ok(serde_json::to_string_pretty(&document).context("can't be written as JSON")?)
 }
 
 /// Writes to standard output. It is no error if the program that reads the output has ended, as in
 /// `| head`.
-pub(super) fn write(text: &str) -> Result<(), Failure> {
+pub(super) fn write_stdout(text: &str) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
@@ -78,14 +78,14 @@ pub(super) fn write(text: &str) -> Result<(), Failure> {
 }
 
 /// Writes a message for the user to standard error, apart from the result.
-pub(super) fn tell(what: &str) {
+pub(super) fn print_notice(what: &str) {
     // If standard error is closed, the message can't be shown.
     let _ = writeln!(io::stderr(), "leasehold: {what}");
 }
 
 /// Returns a time such as `2026-12-19T08:00:00Z`. `None`: the time is 0, which means that it is not
 /// known.
-pub(super) fn time(unix_ms: i64) -> Option<String> {
+pub(super) fn format_timestamp(unix_ms: i64) -> Option<String> {
     let at = Timestamp::from_millisecond(unix_ms).ok().filter(|_| unix_ms > 0)?;
     Some(format!("{at:.0}"))
 }
@@ -159,7 +159,7 @@ impl Failure {
     #[must_use]
     pub fn report(&self) -> ExitCode {
         if let Some(error) = &self.error {
-            tell(&format!("{error:#}"));
+            print_notice(&format!("{error:#}"));
         }
         self.exit.into()
     }

@@ -9,14 +9,14 @@ use leasehold_terms::file_text;
 use serde::{Deserialize, Deserializer};
 
 use super::Failure;
-use super::admin::CONNECTION;
+use super::admin::CONNECTION_HEADING;
 
 /// Names the profile that a command uses.
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct ProfileOption {
     /// Takes addresses and certificates from this section of ~/.config/leasehold/profiles.toml or
     /// /etc/leasehold/profiles.toml, instead of from variables.
-    #[arg(long, help_heading = CONNECTION, env = "LEASEHOLD_PROFILE", value_name = "NAME")]
+    #[arg(long, help_heading = CONNECTION_HEADING, env = "LEASEHOLD_PROFILE", value_name = "NAME")]
     profile: Option<String>,
 }
 
@@ -66,10 +66,10 @@ impl ProfileOption {
 impl Profile {
     /// Reads a profile from the first file that has it.
     fn load(name: &str) -> Result<Self, Failure> {
-        let files = files();
+        let files = profile_paths();
         let mut known = Vec::new();
         for file in files.iter().filter(|file| file.exists()) {
-            let mut profiles = read(file)?;
+            let mut profiles = read_profiles(file)?;
             if let Some(profile) = profiles.remove(name) {
                 return Ok(profile);
             }
@@ -84,14 +84,14 @@ impl Profile {
     }
 }
 
-fn read(file: &Path) -> anyhow::Result<Profiles> {
+fn read_profiles(file: &Path) -> anyhow::Result<Profiles> {
     let unreadable = || format!("{} can't be read", file.display());
     let bytes = std::fs::read(file).with_context(unreadable)?;
     let text = file_text::decode(&bytes).with_context(unreadable)?;
     let mut profiles: Profiles = toml::from_str(&text).map_err(|error| {
         let at = error.span().map_or(0, |span| span.start);
         let error = error.to_string().trim_end().to_owned();
-        let hint = file_text::explain(&text, at, &error);
+        let hint = file_text::explain_parse_error(&text, at, &error);
         anyhow::anyhow!("{} is not valid: {error}{hint}", file.display())
     })?;
     let folder = file.parent().unwrap_or(Path::new(""));
@@ -105,12 +105,12 @@ fn read(file: &Path) -> anyhow::Result<Profiles> {
 }
 
 /// The error for a key that a command needs and the profile lacks.
-pub(super) fn lacks(name: &str, key: &str) -> Failure {
+pub(super) fn missing_key_failure(name: &str, key: &str) -> Failure {
     Failure::usage(format!("the profile `{name}` has no `{key}`: add it, or give --{key}"))
 }
 
 /// Where profiles are looked for: first the user's own, then those of all users.
-fn files() -> Vec<PathBuf> {
+fn profile_paths() -> Vec<PathBuf> {
     let set = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let own = set("XDG_CONFIG_HOME").or_else(|| Some(set("HOME")?.join(".config")));
     let folders = own.into_iter().chain([PathBuf::from("/etc")]);
@@ -118,13 +118,13 @@ fn files() -> Vec<PathBuf> {
 }
 
 /// Returns the value of an option that is on the command line, and otherwise that of the profile.
-pub(super) fn typed_or<Value: Clone>(option: &str, value: &Value, profile: Value) -> Value {
-    if is_typed(option) { value.clone() } else { profile }
+pub(super) fn flag_or_profile<Value: Clone>(option: &str, value: &Value, profile: Value) -> Value {
+    if is_on_command_line(option) { value.clone() } else { profile }
 }
 
 /// Whether an option is on the command line. If it only has a value from the environment, the
 /// profile comes first: the variables may be those of another cluster.
-fn is_typed(option: &str) -> bool {
+fn is_on_command_line(option: &str) -> bool {
     let mut arguments = std::env::args_os().skip(1).map(|it| it.to_string_lossy().into_owned());
     arguments.any(|it| it.split('=').next() == Some(option))
 }
@@ -141,7 +141,7 @@ mod tests {
                     [production]\nadmin = [\"a:7401\", \"b:7401\"]\n\
                     ca = \"ca.pem\"\ncert = \"/keys/alice.pem\"\n";
         std::fs::write(&file, text).unwrap();
-        let profiles = read(&file).unwrap();
+        let profiles = read_profiles(&file).unwrap();
         let production = &profiles["production"];
         assert_eq!(production.admin, ["a:7401", "b:7401"]);
         assert_eq!(production.ca, Some(home.path().join("ca.pem")));

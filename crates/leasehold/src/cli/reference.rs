@@ -5,12 +5,12 @@ use std::fmt::Write;
 
 use clap::{Arg, Command, CommandFactory};
 
-use super::admin::CONNECTION;
-use super::{Arguments, EXIT_CODES};
+use super::admin::CONNECTION_HEADING;
+use super::{CliArguments, EXIT_CODES};
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/cli.md");
+const PAGE_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/cli.md");
 
-const HEAD: &str = "\
+const PAGE_HEADER: &str = "\
 # Commands
 
 <!-- Written by a test from the program's definitions: change those, not this page. -->
@@ -24,26 +24,26 @@ replaces the profile, and the profile replaces the variables.
 
 #[test]
 fn the_reference_of_commands_is_up_to_date() {
-    let page = page();
+    let page = render_page();
     if std::env::var_os("LEASEHOLD_WRITE_DOCS").is_some() {
-        std::fs::write(PAGE, &page).unwrap();
+        std::fs::write(PAGE_PATH, &page).unwrap();
     }
-    let written = std::fs::read_to_string(PAGE).unwrap_or_default();
+    let written = std::fs::read_to_string(PAGE_PATH).unwrap_or_default();
     let differing = page.lines().zip(written.lines()).find(|(new, old)| new != old);
     assert!(page == written, "docs/cli.md is outdated. See the top of this file: {differing:?}");
 }
 
-fn page() -> String {
-    let mut root = Arguments::command();
+fn render_page() -> String {
+    let mut root = CliArguments::command();
     root.build();
-    let mut page = HEAD.to_owned();
-    put_exit_codes(&mut page);
-    put_connection(&mut page, &root);
-    put_commands(&mut page, &root, "leasehold");
+    let mut page = PAGE_HEADER.to_owned();
+    append_exit_codes(&mut page);
+    append_connection_options(&mut page, &root);
+    append_commands(&mut page, &root, "leasehold");
     page
 }
 
-fn put_exit_codes(page: &mut String) {
+fn append_exit_codes(page: &mut String) {
     let codes = EXIT_CODES.lines().skip(1).filter_map(|line| line.trim().split_once("  "));
     page.push_str("\n## Exit codes\n\n| code | meaning |\n|---|---|\n");
     for (code, meaning) in codes {
@@ -51,16 +51,16 @@ fn put_exit_codes(page: &mut String) {
     }
 }
 
-fn put_connection(page: &mut String, root: &Command) {
+fn append_connection_options(page: &mut String, root: &Command) {
     page.push_str("\n## Connection\n\nFor operators' commands:\n\n");
-    put_arguments(page, root.find_subcommand("status").unwrap(), true);
+    append_arguments(page, root.find_subcommand("status").unwrap(), true);
     page.push_str(
         "\nFor `checkout`, `renew`, `checkin` and `health`, which use the engines' port:\n\n",
     );
-    put_arguments(page, root.find_subcommand("health").unwrap(), true);
+    append_arguments(page, root.find_subcommand("health").unwrap(), true);
 }
 
-fn put_commands(page: &mut String, command: &Command, path: &str) {
+fn append_commands(page: &mut String, command: &Command, path: &str) {
     for command in command.get_subcommands().filter(|it| it.get_name() != "help") {
         let path = format!("{path} {}", command.get_name());
         let is_group = command.has_subcommands();
@@ -71,21 +71,23 @@ fn put_commands(page: &mut String, command: &Command, path: &str) {
             let _ = write!(
                 page,
                 "\n## {path}\n\n{}\n\n```text\n{usage}\n```\n",
-                sentence(&about.to_string())
+                to_single_line(&about.to_string())
             );
             page.push('\n');
-            put_arguments(page, command, false);
+            append_arguments(page, command, false);
         }
-        put_commands(page, command, &path);
+        append_commands(page, command, &path);
     }
 }
 
 /// A table of the arguments: those for the connection, or all others.
-fn put_arguments(page: &mut String, command: &Command, of_connection: bool) {
+fn append_arguments(page: &mut String, command: &Command, of_connection: bool) {
     let is_shown = |argument: &&Arg| {
         let is_common = matches!(argument.get_id().as_str(), "help" | "version" | "output");
         let heading = argument.get_help_heading();
-        !is_common && !argument.is_hide_set() && (heading == Some(CONNECTION)) == of_connection
+        !is_common
+            && !argument.is_hide_set()
+            && (heading == Some(CONNECTION_HEADING)) == of_connection
     };
     let shown: Vec<&Arg> = command.get_arguments().filter(is_shown).collect();
     if shown.is_empty() {
@@ -103,7 +105,7 @@ fn put_arguments(page: &mut String, command: &Command, of_connection: bool) {
         };
         let values = values.iter().map(|value| format!(" {value}")).collect::<String>();
         let help = argument.get_long_help().or(argument.get_help()).unwrap_or_default();
-        let mut meaning = sentence(&help.to_string());
+        let mut meaning = to_single_line(&help.to_string());
         if let Some(variable) = argument.get_env() {
             let _ = write!(meaning, ". Variable: `{}`", variable.to_string_lossy());
         }
@@ -119,6 +121,6 @@ fn put_arguments(page: &mut String, command: &Command, of_connection: bool) {
 }
 
 /// A help text in one line, without its last full stop.
-fn sentence(text: &str) -> String {
+fn to_single_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ").trim_end_matches('.').to_owned()
 }

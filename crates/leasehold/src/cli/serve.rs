@@ -8,7 +8,7 @@ use clap::Args;
 use leasehold_host::LogQueue;
 use leasehold_node::config::{NodeConfig, Setting};
 use leasehold_node::http::Telemetry;
-use leasehold_node::{Certificates, Node, RunError, Skip, Start, stay_removed};
+use leasehold_node::{Certificates, EntrySkip, Node, RunError, StartOptions, serve_as_removed};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::Failure;
@@ -33,7 +33,7 @@ pub(super) struct ServeOptions {
     /// With `--restored`: the longest lifetime that checkouts have had since the backup, such as
     /// `2m`. The default is 60s. The node waits for this time, or for `checkout_ttl_ms` in the
     /// backup if that is longer.
-    #[arg(long, value_name = "TIME", requires = "restored", value_parser = checkout_lifetime)]
+    #[arg(long, value_name = "TIME", requires = "restored", value_parser = parse_checkout_lifetime)]
     longest_checkout: Option<u64>,
     /// With `--restored`: rehearses a restore while the original still runs elsewhere. The copy never
     /// reports to the vendor, so its work is not billed. Keep your engines away from it, because it
@@ -44,7 +44,7 @@ pub(super) struct ServeOptions {
     /// entry. Stop all nodes, start each with this option, and leave the option in the start
     /// command.
     #[arg(long, value_name = "INDEX:HASH")]
-    skip_entry: Option<Skip>,
+    skip_entry: Option<EntrySkip>,
     /// Keeps this process running after the cluster has removed the node. The node then only
     /// reports that it was removed. Use this option in containers that are restarted whenever they
     /// end. Without this option, the process ends with exit code 4.
@@ -68,15 +68,17 @@ pub(super) async fn run(options: &ServeOptions) -> Result<(), Failure> {
 }
 
 async fn serve(options: &ServeOptions, config: NodeConfig, log: LogQueue) -> Result<(), Failure> {
-    log_changes(&options.config, &config);
+    log_non_default_settings(&options.config, &config);
     // Signal handlers are installed before the node starts. So a signal that arrives during the
     // start is not lost, and stops the node cleanly right after the start.
-    let stop = [listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?];
-    // `Node::run` takes the handlers in `stop`. `stay_removed` runs after it and needs its own.
-    let stop_if_removed = [listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?];
-    let hang_up = listen(SignalKind::hangup())?;
+    let stop =
+        [listen_for_signal(SignalKind::terminate())?, listen_for_signal(SignalKind::interrupt())?];
+    // `Node::run` takes the handlers in `stop`. `serve_as_removed` runs after it and needs its own.
+    let stop_if_removed =
+        [listen_for_signal(SignalKind::terminate())?, listen_for_signal(SignalKind::interrupt())?];
+    let hang_up = listen_for_signal(SignalKind::hangup())?;
     let ServeOptions { moved, restored, rehearsal, skip_entry, stay_if_removed, .. } = *options;
-    let start = Start {
+    let start = StartOptions {
         was_moved: moved,
         was_restored: restored,
         longest_checkout_ms: options.longest_checkout,
@@ -87,18 +89,22 @@ async fn serve(options: &ServeOptions, config: NodeConfig, log: LogQueue) -> Res
     let node = Box::pin(Node::start(config.clone(), start, telemetry))
         .await
         .context("the node can't start")?;
-    tokio::spawn(reload_on(hang_up, node.certificates()));
+    tokio::spawn(reload_on_sighup(hang_up, node.certificates()));
     tracing::info!(version = env!("CARGO_PKG_VERSION"), "the node runs");
-    match Box::pin(node.run(any_of(stop))).await {
+    match Box::pin(node.run(wait_for_shutdown_signal(stop))).await {
         Ok(()) => {}
-        Err(RunError::Expelled { reason }) if stay_if_removed => {
+        Err(RunError::Removed { reason }) if stay_if_removed => {
             tracing::error!(
                 "{reason}. The node has stopped working for good: remove its container and its data"
             );
-            let stayed = Box::pin(stay_removed(&config, &reason, any_of(stop_if_removed)));
+            let stayed = Box::pin(serve_as_removed(
+                &config,
+                &reason,
+                wait_for_shutdown_signal(stop_if_removed),
+            ));
             stayed.await.context("the node was removed, and can't report that")?;
         }
-        Err(expelled @ RunError::Expelled { .. }) => return Err(Failure::expelled(&expelled)),
+        Err(expelled @ RunError::Removed { .. }) => return Err(Failure::expelled(&expelled)),
         Err(failed) => {
             return Err(anyhow::Error::from(failed).context("the node has failed").into());
         }
@@ -109,27 +115,27 @@ async fn serve(options: &ServeOptions, config: NodeConfig, log: LogQueue) -> Res
 
 /// No checkout lasts longer than a day. The limit leaves room for the drift and the margin, which
 /// `cluster timings` adds to its advice, and catches a wrong unit, which no restart could take back.
-const LONGEST_CHECKOUT_MS_MAX: u64 = 48 * 3_600_000;
+const MAX_CHECKOUT_LIFETIME_MS: u64 = 48 * 3_600_000;
 
-fn checkout_lifetime(text: &str) -> Result<u64, String> {
+fn parse_checkout_lifetime(text: &str) -> Result<u64, String> {
     let lifetime_ms = super::timespan::parse(text)?;
-    let is_possible = lifetime_ms <= LONGEST_CHECKOUT_MS_MAX;
+    let is_possible = lifetime_ms <= MAX_CHECKOUT_LIFETIME_MS;
     is_possible.then_some(lifetime_ms).ok_or_else(|| "expected at most 48h".to_owned())
 }
 
 /// Logs the settings that differ from the defaults, so that a mistake in the file can be seen.
-fn log_changes(file: &Path, config: &NodeConfig) {
-    let settings = config.settings().into_iter().filter(Setting::is_changed);
+fn log_non_default_settings(file: &Path, config: &NodeConfig) {
+    let settings = config.settings().into_iter().filter(Setting::differs_from_default);
     let changed: Vec<String> = settings.map(|setting| setting.to_string()).collect();
     let changed = if changed.is_empty() { "none".to_owned() } else { changed.join(", ") };
     tracing::info!(file = %file.display(), "settings that differ from the defaults: {changed}");
 }
 
-fn listen(kind: SignalKind) -> anyhow::Result<Signal> {
+fn listen_for_signal(kind: SignalKind) -> anyhow::Result<Signal> {
     signal(kind).context("signals can't be listened for")
 }
 
-async fn any_of([mut terminate, mut interrupt]: [Signal; 2]) {
+async fn wait_for_shutdown_signal([mut terminate, mut interrupt]: [Signal; 2]) {
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
@@ -137,7 +143,7 @@ async fn any_of([mut terminate, mut interrupt]: [Signal; 2]) {
     tracing::info!("a signal stops the node");
 }
 
-async fn reload_on(mut hang_up: Signal, certificates: Certificates) {
+async fn reload_on_sighup(mut hang_up: Signal, certificates: Certificates) {
     while hang_up.recv().await.is_some() {
         tracing::info!("a signal makes the node read its certificates again");
         certificates.reload().await;

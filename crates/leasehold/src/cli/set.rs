@@ -5,12 +5,12 @@ use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::failover::{Preview, Word};
-use super::leaderless::Picture;
-use super::print::tell;
-use super::status::{self, kind, set_state};
+use super::failover::{DryRunOutput, OverrideOutput};
+use super::leaderless::LeaderCheck;
+use super::print::print_notice;
+use super::status::{self, set_kind_name, set_state_name};
 use super::{AdminTarget, Failure, Output, timespan};
-use crate::text::{lines, table};
+use crate::text::{new_table, render_table};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SetCommand {
@@ -71,7 +71,7 @@ struct ProductionOptions {
     floating: bool,
     /// When other sites may also use the set's units.
     #[arg(long, value_name = "WHEN")]
-    away: Option<Away>,
+    away: Option<AwayArgument>,
     /// With `--away idle`: how many units of each feature other sites leave to the home site.
     #[arg(long, value_name = "UNITS")]
     keep: Option<u64>,
@@ -94,17 +94,17 @@ struct BackupOptions {
     serve_at: Vec<String>,
     /// Who activates the set: the cluster (auto), or only operators (manual).
     #[arg(long, value_name = "WHO")]
-    activate: Option<Mode>,
+    activate: Option<ModeArgument>,
     /// Who returns the set to standby: the cluster (auto), or only operators (manual).
     #[arg(long, value_name = "WHO")]
-    stand_down: Option<Mode>,
+    stand_down: Option<ModeArgument>,
     /// How long a site must be down before the set becomes active.
     #[arg(long, value_name = "TIME", value_parser = timespan::parse)]
     activate_after: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Away {
+enum AwayArgument {
     Never,
     /// While the home site is down or drained.
     HomeDown,
@@ -113,13 +113,13 @@ enum Away {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Mode {
+enum ModeArgument {
     Auto,
     Manual,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Set {
+pub(super) struct LicenseSetOutput {
     pub(super) name: String,
     pub(super) kind: &'static str,
     pub(super) state: &'static str,
@@ -138,38 +138,39 @@ pub(super) struct Set {
     /// The sites that may use a backup set while it is active. Empty if all sites may.
     pub(super) serve_at: Vec<String>,
     /// Who changed the placement, when and why. `null` if it is as in the entitlement.
-    pub(super) placed: Option<Word>,
+    pub(super) placed: Option<OverrideOutput>,
     pub(super) contract_start: String,
     pub(super) contract_end: String,
     pub(super) maintenance_until: String,
-    pub(super) features: Vec<Feature>,
+    pub(super) features: Vec<SetFeatureRow>,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Feature {
+pub(super) struct SetFeatureRow {
     pub(super) feature: String,
     pub(super) units: u64,
 }
 
 #[derive(Debug, Serialize)]
-struct Sets {
-    sets: Vec<Set>,
+struct SetListOutput {
+    sets: Vec<LicenseSetOutput>,
 }
 
 /// One set with its pools from the status.
 #[derive(Debug, Serialize)]
-struct Shown {
-    set: Set,
-    pools: Vec<status::Pool>,
+struct SetShowOutput {
+    set: LicenseSetOutput,
+    pools: Vec<status::PoolStatusRow>,
 }
 
 pub(super) async fn run(command: SetCommand, output: Output) -> Result<(), Failure> {
     match command {
         SetCommand::List(connection) => {
             let target = connection.target()?;
-            let picture = Picture::of(&target).await?;
-            let sets = fetch(&target).await?;
-            let sets = Sets { sets: sets.into_iter().map(Set::from).collect() };
+            let picture = LeaderCheck::fetch(&target).await?;
+            let sets = fetch_sets(&target).await?;
+            let sets =
+                SetListOutput { sets: sets.into_iter().map(LicenseSetOutput::from).collect() };
             picture.print(output, &sets, |sets| text(&sets.sets))
         }
         SetCommand::Show(options) => {
@@ -179,29 +180,31 @@ pub(super) async fn run(command: SetCommand, output: Output) -> Result<(), Failu
     }
 }
 
-async fn fetch(target: &AdminTarget) -> Result<Vec<v1::LicenseSet>, Failure> {
-    Ok(target.answer(target.client().list_sets(v1::ListSetsRequest {})).await?.sets)
+async fn fetch_sets(target: &AdminTarget) -> Result<Vec<v1::LicenseSet>, Failure> {
+    Ok(target.call(target.client().list_sets(v1::ListSetsRequest {})).await?.sets)
 }
 
 async fn show(target: &AdminTarget, name: &str, output: Output) -> Result<(), Failure> {
-    let picture = Picture::of(target).await?;
-    let Some(set) = fetch(target).await?.into_iter().find(|set| set.name == name) else {
+    let picture = LeaderCheck::fetch(target).await?;
+    let Some(set) = fetch_sets(target).await?.into_iter().find(|set| set.name == name) else {
         return Err(Failure::failed(format!(
             "no license set is called {name}: see `leasehold set list`"
         )));
     };
     let pools = status::fetch(target).await?.pools.into_iter().filter(|pool| pool.set == name);
-    let shown = Shown { set: set.into(), pools: pools.map(status::Pool::from).collect() };
-    picture.print(output, &shown, |Shown { set, pools }| {
-        let placed = set.placed.as_ref().map_or("as its entitlement says".to_owned(), Word::text);
-        let (sets, pools) = (text(std::slice::from_ref(set)), status::pools(pools));
+    let shown =
+        SetShowOutput { set: set.into(), pools: pools.map(status::PoolStatusRow::from).collect() };
+    picture.print(output, &shown, |SetShowOutput { set, pools }| {
+        let placed =
+            set.placed.as_ref().map_or("as its entitlement says".to_owned(), OverrideOutput::text);
+        let (sets, pools) = (text(std::slice::from_ref(set)), status::pools_table(pools));
         format!("{sets}\nplaced {placed}\n\n{pools}")
     })
 }
 
 async fn place(options: PlaceOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target()?;
-    let known = fetch(&target).await?.into_iter().find(|set| set.name == options.set);
+    let known = fetch_sets(&target).await?.into_iter().find(|set| set.name == options.set);
     let (placed, placement) = known.map(|set| (set.placed, set.placement)).unwrap_or_default();
     let before = placement.filter(|_| !options.as_entitled).unwrap_or_default();
     let placement = options.applied_to(before.clone());
@@ -222,12 +225,12 @@ async fn place(options: PlaceOptions, output: Output) -> Result<(), Failure> {
         dry_run: options.dry_run,
         like: options.like.unwrap_or_default(),
     };
-    let answer = target.answer(target.failover().place_set(request)).await?;
+    let answer = target.call(target.failover().place_set(request)).await?;
     for warning in answer.warnings {
-        tell(&warning);
+        print_notice(&warning);
     }
     if options.dry_run {
-        return output.print(&Preview::of(answer.changes), Preview::text);
+        return output.print(&DryRunOutput::from_changes(answer.changes), DryRunOutput::text);
     }
     show(&target, &options.set, output).await
 }
@@ -239,18 +242,18 @@ impl PlaceOptions {
         let Self { production, backup, .. } = self;
         let home = production.home.clone().map(Home::HomeSite);
         let home = home.or(production.floating.then_some(Home::Floating(true)));
-        let mode = |given: Option<Mode>, before: i32| match given {
+        let mode = |given: Option<ModeArgument>, before: i32| match given {
             None => before,
-            Some(Mode::Auto) => v1::Mode::Auto.into(),
-            Some(Mode::Manual) => v1::Mode::Manual.into(),
+            Some(ModeArgument::Auto) => v1::Mode::Auto.into(),
+            Some(ModeArgument::Manual) => v1::Mode::Manual.into(),
         };
         v1::Placement {
             home: home.or(before.home),
             away: match production.away {
                 None => before.away,
-                Some(Away::Never) => v1::Away::Never.into(),
-                Some(Away::HomeDown) => v1::Away::HomeDown.into(),
-                Some(Away::Idle) => v1::Away::Idle.into(),
+                Some(AwayArgument::Never) => v1::Away::Never.into(),
+                Some(AwayArgument::HomeDown) => v1::Away::HomeDown.into(),
+                Some(AwayArgument::Idle) => v1::Away::Idle.into(),
             },
             keep: production.keep.or(before.keep),
             covers: if backup.covers.is_empty() { before.covers } else { backup.covers.clone() },
@@ -267,12 +270,13 @@ impl PlaceOptions {
     }
 }
 
-impl From<v1::LicenseSet> for Set {
+impl From<v1::LicenseSet> for LicenseSetOutput {
     fn from(set: v1::LicenseSet) -> Self {
-        let feature = |line: v1::SetFeature| Feature { feature: line.feature, units: line.units };
+        let feature =
+            |line: v1::SetFeature| SetFeatureRow { feature: line.feature, units: line.units };
         Self {
-            kind: kind(set.kind()),
-            state: set_state(set.state()),
+            kind: set_kind_name(set.kind()),
+            state: set_state_name(set.state()),
             away: match set.away() {
                 v1::Away::Unspecified => None,
                 v1::Away::Never => Some("never"),
@@ -281,7 +285,7 @@ impl From<v1::LicenseSet> for Set {
             },
             keep: set.keep,
             autonomy_ms: set.autonomy_ms,
-            placed: set.placed.map(Word::from),
+            placed: set.placed.map(OverrideOutput::from),
             name: set.name,
             home: Some(set.home).filter(|home| !home.is_empty()),
             covers: set.covers,
@@ -295,7 +299,7 @@ impl From<v1::LicenseSet> for Set {
 }
 
 /// Returns a table with one row for each feature. The first row of a set also describes the set.
-pub(super) fn text(sets: &[Set]) -> String {
+pub(super) fn text(sets: &[LicenseSetOutput]) -> String {
     if sets.is_empty() {
         return "no license sets: install an entitlement with `leasehold entitlement install \
                 FILE`\n"
@@ -314,7 +318,7 @@ pub(super) fn text(sets: &[Set]) -> String {
         "FEATURE",
         "UNITS",
     ];
-    let mut table = table(&head, &["UNITS"]);
+    let mut table = new_table(&head, &["UNITS"]);
     for set in sets {
         let mut about = vec![
             set.name.clone(),
@@ -344,5 +348,5 @@ pub(super) fn text(sets: &[Set]) -> String {
             about.iter_mut().for_each(String::clear);
         }
     }
-    lines(&table)
+    render_table(&table)
 }

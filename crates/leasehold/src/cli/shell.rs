@@ -7,10 +7,10 @@ use anyhow::Context;
 use clap::{Args, Command, CommandFactory, ValueHint};
 use clap_complete::Shell;
 
-use leasehold_terms::file_text::new_path;
+use leasehold_terms::file_text::parse_output_path;
 
-use super::print::write;
-use super::{Arguments, Failure};
+use super::print::write_stdout;
+use super::{CliArguments, Failure};
 
 #[derive(Debug, Args)]
 pub(super) struct CompletionsOptions {
@@ -21,22 +21,22 @@ pub(super) struct CompletionsOptions {
 #[derive(Debug, Args)]
 pub(super) struct ManOptions {
     /// The folder for the pages, such as /usr/local/share/man/man1. It is created if it is missing.
-    #[arg(value_name = "DIR", value_parser = new_path)]
+    #[arg(value_name = "DIR", value_parser = parse_output_path)]
     folder: PathBuf,
 }
 
 /// Prints a script that completes commands and options.
 pub(super) fn completions(options: &CompletionsOptions) -> Result<(), Failure> {
     let mut script = Vec::new();
-    let mut command = with_hints(Arguments::command());
+    let mut command = with_hints(CliArguments::command());
     clap_complete::generate(options.shell, &mut command, "leasehold", &mut script);
-    write(&String::from_utf8_lossy(&script))
+    write_stdout(&String::from_utf8_lossy(&script))
 }
 
 /// Writes a page for each command.
 pub(super) fn man(ManOptions { folder }: &ManOptions) -> Result<(), Failure> {
     let written = std::fs::create_dir_all(folder)
-        .and_then(|()| clap_mangen::generate_to(Arguments::command(), folder));
+        .and_then(|()| clap_mangen::generate_to(CliArguments::command(), folder));
     Ok(written.with_context(|| format!("{} can't be written", folder.display()))?)
 }
 

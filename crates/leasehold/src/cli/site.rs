@@ -7,8 +7,8 @@ use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::failover::{self, Preview};
-use super::print::tell;
+use super::failover::{self, DryRunOutput};
+use super::print::print_notice;
 use super::{AdminTarget, Failure, Output, status, timespan};
 
 #[derive(Debug, Subcommand)]
@@ -52,13 +52,13 @@ pub(super) struct ResumeOptions {
 }
 
 #[derive(Debug, Serialize)]
-struct Changed {
+struct SiteChangeOutput {
     site: String,
     change: &'static str,
 }
 
 /// How often `--wait` asks for the status.
-const ASK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Failure> {
     // Programs read `change` in JSON, so its values stay. `text` is for people.
@@ -71,9 +71,10 @@ pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Fail
             let stopped = v1::WhatIfRequest { site: site.clone(), ..v1::WhatIfRequest::default() };
             failover::warn_of_loss(&target, stopped).await;
             let request = v1::DrainSiteRequest { site: site.clone(), for_ms, reason, dry_run };
-            let answer = target.answer(target.failover().drain_site(request)).await?;
+            let answer = target.call(target.failover().drain_site(request)).await?;
             if dry_run {
-                return output.print(&Preview::of(answer.changes), Preview::text);
+                return output
+                    .print(&DryRunOutput::from_changes(answer.changes), DryRunOutput::text);
             }
             if wait {
                 wait_until_empty(&target, &site).await?;
@@ -88,7 +89,7 @@ pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Fail
         SiteCommand::Resume(ResumeOptions { site, reason, connection }) => {
             let target = connection.target()?;
             let request = v1::ResumeSiteRequest { site: site.clone(), reason };
-            let was_so = target.answer(target.failover().resume_site(request)).await?.was_so;
+            let was_so = target.call(target.failover().resume_site(request)).await?.was_so;
             let unchanged = "unchanged: it is not drained";
             if was_so {
                 (site, unchanged, unchanged)
@@ -97,7 +98,7 @@ pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Fail
             }
         }
     };
-    output.print(&Changed { site, change }, |it| format!("site {} {text}\n", it.site))
+    output.print(&SiteChangeOutput { site, change }, |it| format!("site {} {text}\n", it.site))
 }
 
 /// Waits until no checkout runs at the site. Prints the number of checkouts whenever it changes.
@@ -113,8 +114,8 @@ async fn wait_until_empty(target: &AdminTarget, site: &str) -> Result<(), Failur
             return Ok(());
         }
         if reported.replace(running) != Some(running) {
-            tell(&format!("{running} checkouts run at site {site}"));
+            print_notice(&format!("{running} checkouts run at site {site}"));
         }
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

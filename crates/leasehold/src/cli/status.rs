@@ -6,11 +6,11 @@ use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::leaderless::Picture;
+use super::leaderless::LeaderCheck;
 use super::print::hex;
 use super::timespan::words;
 use super::{AdminTarget, Exit, Failure, Output};
-use crate::text::{lines, reason_name, table};
+use crate::text::{new_table, reason_name, render_table};
 
 /// The cluster as one node knows it.
 #[derive(Debug, Serialize)]
@@ -41,13 +41,13 @@ pub(super) struct ClusterStatus {
     figures_age_ms: Option<u64>,
     /// Problems that an operator should fix.
     warnings: Vec<String>,
-    sites: Vec<Site>,
-    nodes: Vec<Node>,
-    pools: Vec<Pool>,
+    sites: Vec<SiteStatusRow>,
+    nodes: Vec<NodeStatusRow>,
+    pools: Vec<PoolStatusRow>,
 }
 
 #[derive(Debug, Serialize)]
-struct Site {
+struct SiteStatusRow {
     name: String,
     /// `up`: the site has a node that grants licenses. `silent`: its nodes have stopped sending
     /// heartbeats, and some may still grant for some seconds. `down`: no node there may grant.
@@ -62,7 +62,7 @@ struct Site {
 }
 
 #[derive(Debug, Serialize)]
-struct Node {
+struct NodeStatusRow {
     id: u64,
     name: String,
     site: String,
@@ -77,7 +77,8 @@ struct Node {
     /// `null` if the answering node has applied no heartbeat of this node since it started.
     last_heartbeat_ms_ago: Option<u64>,
     /// For an isolated node: how long it may keep granting at most.
-    alone_for_ms: Option<u64>,
+    #[serde(rename = "alone_for_ms")]
+    isolated_for_ms: Option<u64>,
     units_lent: u64,
     /// Running checkouts at the node. `null` if the answering node does not know the number.
     checkouts: Option<u64>,
@@ -88,7 +89,7 @@ struct Node {
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Pool {
+pub(super) struct PoolStatusRow {
     id: u32,
     set: String,
     kind: &'static str,
@@ -109,8 +110,8 @@ pub(super) struct Pool {
 
 pub(super) async fn run(connection: &AdminOptions, output: Output) -> Result<(), Failure> {
     let target = connection.target()?;
-    let picture = Picture::of(&target).await?;
-    let status = ClusterStatus::of(fetch(&target).await?, &picture);
+    let picture = LeaderCheck::fetch(&target).await?;
+    let status = ClusterStatus::from_response(fetch(&target).await?, &picture);
     picture.print(output, &status, text)?;
     if status.has_no_leader() {
         return Err(Failure::silent(Exit::Unreachable));
@@ -119,17 +120,17 @@ pub(super) async fn run(connection: &AdminOptions, output: Output) -> Result<(),
 }
 
 #[derive(Serialize)]
-struct Members<'a> {
-    nodes: &'a [Node],
+struct NodeListOutput<'a> {
+    nodes: &'a [NodeStatusRow],
     format_level: Option<u32>,
     level_held_back_by: &'a [u64],
 }
 
 /// Prints only the nodes, and the format level that they share.
 pub(super) async fn show_nodes(target: &AdminTarget, output: Output) -> Result<(), Failure> {
-    let picture = Picture::of(target).await?;
-    let status = ClusterStatus::of(fetch(target).await?, &picture);
-    let members = Members {
+    let picture = LeaderCheck::fetch(target).await?;
+    let status = ClusterStatus::from_response(fetch(target).await?, &picture);
+    let members = NodeListOutput {
         nodes: &status.nodes,
         format_level: status.format_level,
         level_held_back_by: &status.level_held_back_by,
@@ -142,17 +143,20 @@ pub(super) async fn show_nodes(target: &AdminTarget, output: Output) -> Result<(
 /// # Errors
 /// If the node does not answer.
 pub(super) async fn fetch(target: &AdminTarget) -> Result<v1::StatusResponse, Failure> {
-    target.answer(target.client().status(v1::StatusRequest {})).await
+    target.call(target.client().status(v1::StatusRequest {})).await
 }
 
 impl ClusterStatus {
     /// Adds to the status which nodes answer, if there is no leader.
-    pub(super) fn of(status: v1::StatusResponse, picture: &Picture) -> Self {
+    pub(super) fn from_response(status: v1::StatusResponse, picture: &LeaderCheck) -> Self {
         let mut status = Self::from(status);
         if let Some(leaderless) = &picture.leaderless {
-            status.nodes.iter_mut().for_each(|node| node.answers = leaderless.answers(node.id));
+            status
+                .nodes
+                .iter_mut()
+                .for_each(|node| node.answers = leaderless.is_node_reachable(node.id));
             for site in &mut status.sites {
-                site.answers = leaderless.answers_in(&site.name);
+                site.answers = leaderless.is_site_reachable(&site.name);
             }
         }
         status
@@ -167,11 +171,11 @@ impl ClusterStatus {
 impl From<v1::StatusResponse> for ClusterStatus {
     fn from(status: v1::StatusResponse) -> Self {
         Self {
-            level_held_back_by: holding_back(&status),
+            level_held_back_by: nodes_holding_level_back(&status),
             format_level: Some(status.format_level).filter(|level| *level > 0),
             cluster: Some(hex(&status.cluster_id)).filter(|_| !status.cluster_id.is_empty()),
             answering_node: status.answering_node,
-            standing: standing_name(status.standing()),
+            standing: membership_state_name(status.standing()),
             standing_cluster: Some(hex(&status.standing_cluster_id)).filter(|it| !it.is_empty()),
             counted_by_cluster: Some(hex(&status.counted_by_cluster_id))
                 .filter(|_| !status.counted_by_cluster_id.is_empty()),
@@ -183,14 +187,14 @@ impl From<v1::StatusResponse> for ClusterStatus {
             cluster_wide: status.cluster_wide,
             figures_age_ms: status.figures_age_ms,
             warnings: status.warnings,
-            sites: status.sites.into_iter().map(Site::from).collect(),
-            nodes: status.nodes.into_iter().map(Node::from).collect(),
-            pools: status.pools.into_iter().map(Pool::from).collect(),
+            sites: status.sites.into_iter().map(SiteStatusRow::from).collect(),
+            nodes: status.nodes.into_iter().map(NodeStatusRow::from).collect(),
+            pools: status.pools.into_iter().map(PoolStatusRow::from).collect(),
         }
     }
 }
 
-impl From<v1::SiteStatus> for Site {
+impl From<v1::SiteStatus> for SiteStatusRow {
     fn from(site: v1::SiteStatus) -> Self {
         Self {
             name: site.name,
@@ -209,19 +213,19 @@ impl From<v1::SiteStatus> for Site {
     }
 }
 
-impl From<v1::NodeStatus> for Node {
+impl From<v1::NodeStatus> for NodeStatusRow {
     fn from(node: v1::NodeStatus) -> Self {
         Self {
-            role: role(node.role()),
+            role: role_name(node.role()),
             entries_behind: node.entries_behind,
-            lease: lease(node.lease()),
+            lease: lease_name(node.lease()),
             id: node.node_id,
             name: node.name,
             site: node.site,
             peer_address: node.peer_address,
             epoch: node.epoch,
             last_heartbeat_ms_ago: node.last_beat_ms_ago,
-            alone_for_ms: node.alone_for_ms,
+            isolated_for_ms: node.alone_for_ms,
             units_lent: node.units_lent,
             checkouts: node.checkouts,
             answers: None,
@@ -233,7 +237,7 @@ impl From<v1::NodeStatus> for Node {
 
 /// The members that keep the format level from rising, although another member supports a higher
 /// one.
-fn holding_back(status: &v1::StatusResponse) -> Vec<u64> {
+fn nodes_holding_level_back(status: &v1::StatusResponse) -> Vec<u64> {
     let members = status.nodes.iter().filter(|node| node.lease() != v1::LeaseState::Removed);
     let (newer, older): (Vec<_>, Vec<_>) =
         members.partition(|node| node.highest_level > status.format_level);
@@ -241,12 +245,12 @@ fn holding_back(status: &v1::StatusResponse) -> Vec<u64> {
     older.map(|node| node.node_id).collect()
 }
 
-impl From<v1::PoolStatus> for Pool {
+impl From<v1::PoolStatus> for PoolStatusRow {
     fn from(pool: v1::PoolStatus) -> Self {
         Self {
-            kind: kind(pool.kind()),
-            state: set_state(pool.state()),
-            withheld: withheld(pool.withheld_reason),
+            kind: set_kind_name(pool.kind()),
+            state: set_state_name(pool.state()),
+            withheld: withheld_reason_name(pool.withheld_reason),
             id: pool.pool_id,
             set: pool.set,
             feature: pool.feature,
@@ -262,7 +266,7 @@ impl From<v1::PoolStatus> for Pool {
     }
 }
 
-fn role(role: v1::NodeRole) -> &'static str {
+fn role_name(role: v1::NodeRole) -> &'static str {
     match role {
         v1::NodeRole::Unspecified => "unknown",
         v1::NodeRole::Leader => "leader",
@@ -271,7 +275,7 @@ fn role(role: v1::NodeRole) -> &'static str {
     }
 }
 
-fn lease(lease: v1::LeaseState) -> &'static str {
+fn lease_name(lease: v1::LeaseState) -> &'static str {
     match lease {
         v1::LeaseState::Unspecified => "unknown",
         v1::LeaseState::None => "none",
@@ -284,7 +288,7 @@ fn lease(lease: v1::LeaseState) -> &'static str {
     }
 }
 
-pub(super) fn kind(kind: v1::SetKind) -> &'static str {
+pub(super) fn set_kind_name(kind: v1::SetKind) -> &'static str {
     match kind {
         v1::SetKind::Unspecified => "unknown",
         v1::SetKind::Production => "production",
@@ -292,7 +296,7 @@ pub(super) fn kind(kind: v1::SetKind) -> &'static str {
     }
 }
 
-pub(super) fn set_state(state: v1::SetState) -> &'static str {
+pub(super) fn set_state_name(state: v1::SetState) -> &'static str {
     match state {
         v1::SetState::Unspecified => "unknown",
         v1::SetState::Active => "active",
@@ -301,12 +305,12 @@ pub(super) fn set_state(state: v1::SetState) -> &'static str {
     }
 }
 
-fn withheld(reason: u32) -> Option<String> {
+fn withheld_reason_name(reason: u32) -> Option<String> {
     let reason = v1::Reason::try_from(i32::try_from(reason).ok()?).ok()?;
     (reason != v1::Reason::Unspecified).then(|| reason_name(reason))
 }
 
-fn standing_name(standing: v1::Standing) -> &'static str {
+fn membership_state_name(standing: v1::Standing) -> &'static str {
     match standing {
         v1::Standing::Unspecified => "unknown",
         v1::Standing::Fresh => "fresh",
@@ -343,9 +347,9 @@ pub(super) fn text(status: &ClusterStatus) -> String {
         status.applied_index,
         figures_text(status),
         status.warnings.iter().map(|it| format!("warning      {it}\n")).collect::<String>(),
-        sites(&status.sites),
-        nodes(&status.nodes),
-        pools(&status.pools)
+        sites_table(&status.sites),
+        nodes_table(&status.nodes),
+        pools_table(&status.pools)
     )
 }
 
@@ -395,28 +399,28 @@ fn figures_text(status: &ClusterStatus) -> String {
     format!("of {nodes}, at most {age_ms} ms old")
 }
 
-fn sites(sites: &[Site]) -> String {
+fn sites_table(sites: &[SiteStatusRow]) -> String {
     let numbers = ["NODES", "LIVE", "UNITS LENT", "CHECKOUTS"];
     let head = [&["SITE", "STATE"][..], &numbers].concat();
-    let mut table = table(&head, &numbers);
+    let mut table = new_table(&head, &numbers);
     for site in sites {
         table.add_row([
             site.name.clone(),
-            without_leader(site.state, site.answers).to_owned(),
+            displayed_state(site.state, site.answers).to_owned(),
             site.nodes.to_string(),
             site.live_nodes.to_string(),
             site.units_lent.to_string(),
             site.checkouts.to_string(),
         ]);
     }
-    lines(&table)
+    render_table(&table)
 }
 
 /// The nodes, and the format level that they share.
 pub(super) fn nodes_text(status: &ClusterStatus) -> String {
     let level = level_text(status.format_level, &status.level_held_back_by);
     let level = level.map(|level| format!("\nformat level {level}\n")).unwrap_or_default();
-    nodes(&status.nodes) + &level
+    nodes_table(&status.nodes) + &level
 }
 
 /// The format level, and who keeps it from rising, such as `1, held back by node 3`.
@@ -432,11 +436,11 @@ fn level_text(level: Option<u32>, held_back_by: &[u64]) -> Option<String> {
 
 /// The state of a node's lease, or of a site. Without a leader, no heartbeat is applied, so all
 /// nodes seem to be silent. Those that answer only wait for a leader.
-fn without_leader(state: &'static str, answers: Option<bool>) -> &'static str {
+fn displayed_state(state: &'static str, answers: Option<bool>) -> &'static str {
     if state == "silent" && answers == Some(true) { "no leader" } else { state }
 }
 
-fn nodes(nodes: &[Node]) -> String {
+fn nodes_table(nodes: &[NodeStatusRow]) -> String {
     let head = [
         "NODE",
         "NAME",
@@ -451,39 +455,39 @@ fn nodes(nodes: &[Node]) -> String {
         "HIGHEST LEVEL",
     ];
     let numbers = ["NODE", "EPOCH", "HEARTBEAT", "UNITS LENT", "CHECKOUTS", "HIGHEST LEVEL"];
-    let mut table = table(&head, &numbers);
+    let mut table = new_table(&head, &numbers);
     for node in nodes {
-        let beat = node.last_heartbeat_ms_ago;
+        let heartbeat = node.last_heartbeat_ms_ago;
         table.add_row([
             node.id.to_string(),
             node.name.clone(),
             node.site.clone(),
             role_text(node),
-            match node.alone_for_ms {
+            match node.isolated_for_ms {
                 Some(ms) => format!("{}, for {} more", node.lease, words(ms)),
-                None => without_leader(node.lease, node.answers).to_owned(),
+                None => displayed_state(node.lease, node.answers).to_owned(),
             },
             node.epoch.to_string(),
-            beat.map_or("-".to_owned(), |ms| format!("{ms} ms ago")),
+            heartbeat.map_or("-".to_owned(), |ms| format!("{ms} ms ago")),
             node.units_lent.to_string(),
             node.checkouts.map_or("-".to_owned(), |count| count.to_string()),
             node.software_version.clone().unwrap_or_else(|| "-".to_owned()),
             node.highest_level.map_or("-".to_owned(), |level| level.to_string()),
         ]);
     }
-    lines(&table)
+    render_table(&table)
 }
 
 /// Returns the role of a node. For a learner, the text also says how many log entries it lacks,
 /// because a learner gets its vote only after it has caught up.
-fn role_text(node: &Node) -> String {
+fn role_text(node: &NodeStatusRow) -> String {
     match node.entries_behind {
         Some(behind) if node.role == "learner" => format!("learner, {behind} entries behind"),
         Some(_) | None => node.role.to_owned(),
     }
 }
 
-pub(super) fn pools(pools: &[Pool]) -> String {
+pub(super) fn pools_table(pools: &[PoolStatusRow]) -> String {
     if pools.is_empty() {
         return "no pools\n".to_owned();
     }
@@ -498,7 +502,7 @@ pub(super) fn pools(pools: &[Pool]) -> String {
         "OVERRUN",
     ];
     let head = [&["SET", "KIND", "STATE", "FEATURE"][..], &numbers, &["NOTE"]].concat();
-    let mut table = table(&head, &numbers);
+    let mut table = new_table(&head, &numbers);
     let mut shown = BTreeSet::new();
     for pool in pools {
         // These numbers belong to the feature. They stand only once, so that a column can be added
@@ -521,5 +525,5 @@ pub(super) fn pools(pools: &[Pool]) -> String {
             pool.withheld.as_ref().map_or(String::new(), |reason| format!("withheld: {reason}")),
         ]);
     }
-    lines(&table)
+    render_table(&table)
 }

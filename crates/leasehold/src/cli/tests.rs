@@ -4,18 +4,18 @@
 use clap::{CommandFactory, Parser};
 use leasehold_proto::v1;
 
-use super::leaderless::Picture;
-use super::print::pretty;
-use super::{Arguments, Command, failover, status};
+use super::leaderless::LeaderCheck;
+use super::print::to_pretty_json;
+use super::{CliArguments, CliCommand, failover, status};
 
-fn parse(line: &str) -> Result<Arguments, String> {
+fn parse(line: &str) -> Result<CliArguments, String> {
     let words = std::iter::once("leasehold").chain(line.split_whitespace());
-    Arguments::try_parse_from(words).map_err(|error| error.to_string())
+    CliArguments::try_parse_from(words).map_err(|error| error.to_string())
 }
 
 #[test]
 fn the_command_line_is_consistent() {
-    Arguments::command().debug_assert();
+    CliArguments::command().debug_assert();
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn the_error_for_a_wrong_command_line_says_what_was_expected() {
 
 #[test]
 fn the_help_lists_the_exit_codes() {
-    let help = Arguments::command().render_help().to_string();
+    let help = CliArguments::command().render_help().to_string();
     for line in ["0    done", "1    refused", "2    the command", "3    the node", "130  ended"] {
         assert!(help.contains(line), "{line}: {help}");
     }
@@ -129,7 +129,7 @@ fn the_help_lists_the_exit_codes() {
 
 #[test]
 fn a_command_without_certificates_fails_and_names_the_option_plain_text() {
-    let Command::Status(options) = parse("status").unwrap().command else { panic!("status") };
+    let CliCommand::Status(options) = parse("status").unwrap().command else { panic!("status") };
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let failure = runtime.block_on(status::run(&options, super::Output::Json)).unwrap_err();
     assert_eq!(failure.exit(), super::Exit::Usage);
@@ -137,7 +137,7 @@ fn a_command_without_certificates_fails_and_names_the_option_plain_text() {
 }
 
 /// Returns the status of a cluster with one node, a production set and a backup set.
-fn example() -> v1::StatusResponse {
+fn example_status() -> v1::StatusResponse {
     let node = v1::NodeStatus {
         node_id: 1,
         name: "east-1".to_owned(),
@@ -210,7 +210,7 @@ fn example() -> v1::StatusResponse {
 
 #[test]
 fn the_json_of_a_status_has_not_changed() {
-    let json = pretty(&status::ClusterStatus::from(example())).unwrap();
+    let json = to_pretty_json(&status::ClusterStatus::from(example_status())).unwrap();
     assert_eq!(json, include_str!("golden/status.json").trim_end());
 }
 
@@ -218,7 +218,7 @@ fn the_json_of_a_status_has_not_changed() {
 /// `live`.
 #[test]
 fn without_a_majority_the_status_shows_no_leader_and_silent_sites() {
-    let mut status = example();
+    let mut status = example_status();
     status.leader = None;
     status.nodes[0].set_lease(v1::LeaseState::Silent);
     (status.sites[0].live_nodes, status.sites[0].silent_nodes) = (0, 1);
@@ -229,7 +229,7 @@ fn without_a_majority_the_status_shows_no_leader_and_silent_sites() {
 
 #[test]
 fn the_text_of_a_status_has_not_changed() {
-    let text = status::text(&status::ClusterStatus::from(example()));
+    let text = status::text(&status::ClusterStatus::from(example_status()));
     assert_eq!(text, include_str!("golden/status.txt"));
 }
 
@@ -322,7 +322,7 @@ fn without_a_leader_a_site_whose_nodes_do_not_answer_is_down() {
 }
 
 /// What would be left without site east, where 38 units are in use.
-fn losses(votes_left: u32, warnings: &[&str]) -> failover::Losses {
+fn example_what_if(votes_left: u32, warnings: &[&str]) -> failover::WhatIfOutput {
     let loss = |feature: &str, running, backup, uncovered| v1::Loss {
         feature: feature.to_owned(),
         running,
@@ -342,13 +342,13 @@ fn losses(votes_left: u32, warnings: &[&str]) -> failover::Losses {
         ..v1::WhatIfResponse::default()
     };
     let request = v1::WhatIfRequest { site: "east".to_owned(), ..v1::WhatIfRequest::default() };
-    failover::Losses::of(request, answer)
+    failover::WhatIfOutput::from_response(request, answer)
 }
 
 #[test]
 fn what_if_prints_a_sentence_for_each_feature() {
-    assert_eq!(losses(2, &[]).text(), include_str!("golden/what-if.txt"));
-    let warnings = losses(2, &[]).all_warnings();
+    assert_eq!(example_what_if(2, &[]).text(), include_str!("golden/what-if.txt"));
+    let warnings = example_what_if(2, &[]).all_warnings();
     assert!(matches!(&warnings[..], [cpa] if cpa.starts_with("cpa: ")), "{warnings:?}");
 }
 
@@ -356,7 +356,7 @@ fn what_if_prints_a_sentence_for_each_feature() {
 #[test]
 fn what_if_says_first_that_no_majority_is_left_and_calls_nothing_covered() {
     let no_majority = "Without east no majority is left: nodes grant no licenses.";
-    let losses = losses(1, &[no_majority]);
+    let losses = example_what_if(1, &[no_majority]);
     let text = losses.text();
     assert_eq!(text.lines().next(), Some(no_majority));
     assert!(!text.contains("covered"), "{text}");
@@ -365,7 +365,7 @@ fn what_if_says_first_that_no_majority_is_left_and_calls_nothing_covered() {
 
 #[test]
 fn the_node_list_names_versions_and_the_node_that_holds_the_format_level_back() {
-    let mut status = example();
+    let mut status = example_status();
     let node = |node_id, version: &str, highest_level| v1::NodeStatus {
         node_id,
         software_version: version.to_owned(),
@@ -385,14 +385,14 @@ fn the_node_list_names_versions_and_the_node_that_holds_the_format_level_back() 
 
 #[test]
 fn without_a_leader_nodes_that_answer_are_not_called_silent() {
-    let mut status = example();
+    let mut status = example_status();
     status.leader = None;
     status.nodes[0].set_lease(v1::LeaseState::Silent);
     (status.sites[0].live_nodes, status.sites[0].silent_nodes) = (0, 1);
     let voter = v1::Voter { node_id: 1, site: "east".to_owned(), answers: true };
     let leaderless = v1::Leaderless { picture_age_ms: 0, voters: vec![voter], needed: 2 };
-    let picture = Picture { leaderless: Some(leaderless.into()) };
-    let text = status::text(&status::ClusterStatus::of(status, &picture));
+    let picture = LeaderCheck { leaderless: Some(leaderless.into()) };
+    let text = status::text(&status::ClusterStatus::from_response(status, &picture));
     assert!(!text.contains("silent") && text.matches("no leader").count() == 2, "{text}");
 }
 

@@ -2,21 +2,23 @@
 
 use jiff::civil::{Date, DateTime, Time};
 use jiff::{Span, SpanRelativeTo, Timestamp, ZonedDateTime};
-pub(super) use leasehold_dashboard::words::duration as words;
+pub(super) use leasehold_dashboard::display::format_duration as words;
 
 /// Parses a duration into milliseconds. It must not be zero.
 pub(super) fn parse(text: &str) -> Result<u64, String> {
-    Some(parse_or_zero(text)?).filter(|ms| *ms > 0).ok_or_else(expected)
+    Some(parse_or_zero(text)?).filter(|ms| *ms > 0).ok_or_else(invalid_duration_text)
 }
 
 /// Like [`parse`], but also accepts zero: `0s`.
 pub(super) fn parse_or_zero(text: &str) -> Result<u64, String> {
-    let span: Span = text.parse().map_err(|_| expected())?;
-    let duration = span.to_duration(SpanRelativeTo::days_are_24_hours()).map_err(|_| expected())?;
-    u64::try_from(duration.as_millis()).map_err(|_| expected())
+    let span: Span = text.parse().map_err(|_| invalid_duration_text())?;
+    let duration = span
+        .to_duration(SpanRelativeTo::days_are_24_hours())
+        .map_err(|_| invalid_duration_text())?;
+    u64::try_from(duration.as_millis()).map_err(|_| invalid_duration_text())
 }
 
-fn expected() -> String {
+fn invalid_duration_text() -> String {
     "expected a time such as 30s, 15m or 2h 30m".to_owned()
 }
 

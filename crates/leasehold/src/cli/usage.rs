@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use leasehold_node::{Kept, read_usage};
+use leasehold_node::{StoredJournal, read_usage};
 use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::leaderless::Picture;
-use super::print::{tell, write};
-use super::status::kind;
+use super::leaderless::LeaderCheck;
+use super::print::{print_notice, write_stdout};
+use super::status::set_kind_name;
 use super::{Failure, Output, timespan};
-use crate::text::{lines, table};
+use crate::text::{new_table, render_table};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum UsageCommand {
@@ -60,18 +60,18 @@ pub(super) struct SalvageOptions {
 
 /// The totals from which an invoice can be recomputed.
 #[derive(Debug, Serialize)]
-struct Totals {
+struct UsageTotalsOutput {
     /// The series of the current totals. Another series begins when a cluster's only node is
     /// restored to an earlier state, or when the vendor finds that two clusters continue from the
     /// same state.
     series: String,
     /// Nodes that did not answer. The usage in their journals is missing in `waiting`.
     silent_nodes: Vec<u64>,
-    rows: Vec<Row>,
+    rows: Vec<UsageTotalsRow>,
 }
 
 #[derive(Debug, Serialize)]
-struct Row {
+struct UsageTotalsRow {
     feature: String,
     set_kind: &'static str,
     /// What was counted, such as `recognitions`.
@@ -92,12 +92,12 @@ struct Row {
 
 /// Usage by day.
 #[derive(Debug, Serialize)]
-struct Days {
-    rows: Vec<DayRow>,
+struct DailyUsageOutput {
+    rows: Vec<DailyUsageRow>,
 }
 
 #[derive(Debug, Serialize)]
-struct DayRow {
+struct DailyUsageRow {
     /// `null` if the day is not known.
     day: Option<String>,
     feature: String,
@@ -107,53 +107,57 @@ struct DayRow {
 }
 
 #[derive(Debug, Serialize)]
-struct Salvaged {
+struct SalvageOutput {
     node: u64,
     segments_folded: u64,
     segments_refused: u64,
 }
 
-const HEADS: [&str; 8] =
+const TOTALS_COLUMNS: [&str; 8] =
     ["feature", "set_kind", "counter", "counted", "folded", "waiting", "reported", "acknowledged"];
 
 pub(super) async fn run(command: UsageCommand, output: Output) -> Result<(), Failure> {
     match command {
         UsageCommand::Totals(TotalsOptions { csv, connection }) => {
             let target = connection.target()?;
-            let picture = Picture::of(&target).await?;
+            let picture = LeaderCheck::fetch(&target).await?;
             let request = v1::UsageTotalsRequest {};
-            let totals = Totals::of(target.answer(target.usage().usage_totals(request)).await?);
+            let totals = UsageTotalsOutput::from_response(
+                target.call(target.usage().usage_totals(request)).await?,
+            );
             if csv {
                 if !totals.silent_nodes.is_empty() {
-                    tell(&totals.silent_nodes_text());
+                    print_notice(&totals.silent_nodes_text());
                 }
-                write(&totals.csv())?;
+                write_stdout(&totals.csv())?;
                 return picture.require_leader();
             }
-            picture.print(output, &totals, Totals::text)
+            picture.print(output, &totals, UsageTotalsOutput::text)
         }
         UsageCommand::Days(DaysOptions { from, to, csv, connection }) => {
             let target = connection.target()?;
-            let picture = Picture::of(&target).await?;
+            let picture = LeaderCheck::fetch(&target).await?;
             let (from, to) = (from.unwrap_or_default(), to.unwrap_or_default());
             let request = v1::UsageByDayRequest { from, to };
-            let days = Days::of(target.answer(target.usage().usage_by_day(request)).await?);
+            let days = DailyUsageOutput::from_response(
+                target.call(target.usage().usage_by_day(request)).await?,
+            );
             if csv {
-                write(&days.csv())?;
+                write_stdout(&days.csv())?;
                 return picture.require_leader();
             }
-            picture.print(output, &days, Days::text)
+            picture.print(output, &days, DailyUsageOutput::text)
         }
         UsageCommand::Salvage(SalvageOptions { directory, connection }) => {
             let path = directory.display();
             let journal = match read_usage(&directory).map_err(anyhow::Error::from)? {
-                Kept::Value(journal) => journal,
-                Kept::Nothing => {
+                StoredJournal::Value(journal) => journal,
+                StoredJournal::Empty => {
                     return Err(Failure::failed(format!(
                         "{path} has no usage journal: name the node's data directory"
                     )));
                 }
-                Kept::Damaged => {
+                StoredJournal::Damaged => {
                     return Err(Failure::failed(format!(
                         "the usage journal in {path} is damaged: it can't be read"
                     )));
@@ -161,18 +165,21 @@ pub(super) async fn run(command: UsageCommand, output: Output) -> Result<(), Fai
             };
             let target = connection.target()?;
             let request = v1::SalvageUsageRequest { journal: journal.into() };
-            let answer = target.answer(target.usage().salvage_usage(request)).await?;
+            let answer = target.call(target.usage().salvage_usage(request)).await?;
             let v1::SalvageUsageResponse { node_id: node, segments_folded, segments_refused } =
                 answer;
-            output.print(&Salvaged { node, segments_folded, segments_refused }, Salvaged::text)
+            output.print(
+                &SalvageOutput { node, segments_folded, segments_refused },
+                SalvageOutput::text,
+            )
         }
     }
 }
 
-impl Totals {
-    fn of(answer: v1::UsageTotalsResponse) -> Self {
+impl UsageTotalsOutput {
+    fn from_response(answer: v1::UsageTotalsResponse) -> Self {
         let rows = answer.rows.into_iter().flat_map(|row| {
-            let (set_kind, series) = (kind(row.set_kind()), series_text(row.series));
+            let (set_kind, series) = (set_kind_name(row.set_kind()), series_text(row.series));
             let v1::UsageRow { feature, folded, waiting, reported, acknowledged, .. } = row;
             let mut counters: Vec<String> = folded.keys().chain(waiting.keys()).cloned().collect();
             counters.sort();
@@ -180,7 +187,7 @@ impl Totals {
             let row = move |counter: String| {
                 let count = |of: &std::collections::HashMap<String, u64>| of.get(&counter).copied();
                 let (folded, waiting) = (count(&folded).unwrap_or(0), count(&waiting).unwrap_or(0));
-                Row {
+                UsageTotalsRow {
                     feature: feature.clone(),
                     set_kind,
                     counted: folded.saturating_add(waiting),
@@ -208,13 +215,13 @@ impl Totals {
 
     fn csv(&self) -> String {
         let rows = self.rows.iter().map(|row| format!("{},{}", row.cells().join(","), row.series));
-        let head = format!("{},series", HEADS.join(","));
+        let head = format!("{},series", TOTALS_COLUMNS.join(","));
         std::iter::once(head).chain(rows).map(|line| line + "\n").collect()
     }
 
     fn text(&self) -> String {
         // `before` has the totals of earlier series.
-        let (now, before): (Vec<&Row>, _) =
+        let (now, before): (Vec<&UsageTotalsRow>, _) =
             self.rows.iter().partition(|it| it.series == self.series);
         let mut text = match now.is_empty() {
             true => "nothing was used yet\n".to_owned(),
@@ -231,15 +238,15 @@ impl Totals {
     }
 }
 
-const DAY_HEADS: [&str; 5] = ["day", "feature", "set_kind", "counter", "counted"];
+const DAILY_COLUMNS: [&str; 5] = ["day", "feature", "set_kind", "counter", "counted"];
 
-impl Days {
-    fn of(answer: v1::UsageByDayResponse) -> Self {
+impl DailyUsageOutput {
+    fn from_response(answer: v1::UsageByDayResponse) -> Self {
         let rows = answer.days.into_iter().flat_map(|row| {
-            let set_kind = kind(row.set_kind());
+            let set_kind = set_kind_name(row.set_kind());
             let v1::UsageOfDay { day, feature, counted, .. } = row;
             let counted: BTreeMap<String, u64> = counted.into_iter().collect();
-            counted.into_iter().map(move |(counter, counted)| DayRow {
+            counted.into_iter().map(move |(counter, counted)| DailyUsageRow {
                 day: Some(day.clone()).filter(|day| !day.is_empty()),
                 feature: feature.clone(),
                 set_kind,
@@ -252,23 +259,23 @@ impl Days {
 
     fn csv(&self) -> String {
         let rows = self.rows.iter().map(|row| row.cells("").join(","));
-        std::iter::once(DAY_HEADS.join(",")).chain(rows).map(|line| line + "\n").collect()
+        std::iter::once(DAILY_COLUMNS.join(",")).chain(rows).map(|line| line + "\n").collect()
     }
 
     fn text(&self) -> String {
         if self.rows.is_empty() {
             return "nothing was used on these days\n".to_owned();
         }
-        let heads = DAY_HEADS.map(|head| head.to_uppercase().replace('_', " "));
+        let heads = DAILY_COLUMNS.map(|head| head.to_uppercase().replace('_', " "));
         let heads = heads.each_ref().map(String::as_str);
-        let mut table = table(&heads, &heads[4..]);
+        let mut table = new_table(&heads, &heads[4..]);
         table.add_rows(self.rows.iter().map(|row| row.cells("unknown")));
-        lines(&table)
+        render_table(&table)
     }
 }
 
-impl DayRow {
-    fn cells(&self, unknown: &str) -> [String; DAY_HEADS.len()] {
+impl DailyUsageRow {
+    fn cells(&self, unknown: &str) -> [String; DAILY_COLUMNS.len()] {
         [
             self.day.clone().unwrap_or_else(|| unknown.to_owned()),
             self.feature.clone(),
@@ -279,8 +286,8 @@ impl DayRow {
     }
 }
 
-impl Row {
-    fn cells(&self) -> [String; HEADS.len()] {
+impl UsageTotalsRow {
+    fn cells(&self) -> [String; TOTALS_COLUMNS.len()] {
         let count = |count: Option<u64>| count.map(|it| it.to_string()).unwrap_or_default();
         [
             self.feature.clone(),
@@ -295,19 +302,19 @@ impl Row {
     }
 }
 
-fn rows_text(rows: &[&Row]) -> String {
-    let heads = HEADS.map(|head| head.to_uppercase().replace('_', " "));
+fn rows_text(rows: &[&UsageTotalsRow]) -> String {
+    let heads = TOTALS_COLUMNS.map(|head| head.to_uppercase().replace('_', " "));
     let heads = heads.each_ref().map(String::as_str);
-    let mut table = table(&heads, &heads[3..]);
+    let mut table = new_table(&heads, &heads[3..]);
     table.add_rows(rows.iter().map(|row| row.cells()));
-    lines(&table)
+    render_table(&table)
 }
 
 fn series_text(series: u64) -> String {
     format!("{series:016x}")
 }
 
-impl Salvaged {
+impl SalvageOutput {
     fn text(&self) -> String {
         let Self { node, segments_folded: folded, segments_refused: refused } = self;
         match (folded, refused) {

@@ -7,10 +7,10 @@ use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::print::time;
-use super::survey::tell_silent;
+use super::fanout::warn_of_silent_nodes;
+use super::print::format_timestamp;
 use super::{Failure, Output};
-use crate::text::{lines, table};
+use crate::text::{new_table, render_table};
 
 #[derive(Debug, Args)]
 pub(super) struct WhoOptions {
@@ -24,7 +24,7 @@ pub(super) struct WhoOptions {
     site: Option<String>,
     /// What each row is for.
     #[arg(long, value_enum, default_value_t)]
-    by: By,
+    by: HolderGrouping,
     /// Shows the clients with the oldest checkouts first, instead of those with the most units.
     #[arg(long)]
     oldest: bool,
@@ -39,7 +39,7 @@ pub(super) struct WhoOptions {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-enum By {
+enum HolderGrouping {
     #[default]
     Client,
     Site,
@@ -47,19 +47,19 @@ enum By {
 }
 
 #[derive(Debug, Serialize)]
-struct Holders {
-    holders: Vec<Holder>,
+struct HoldersOutput {
+    holders: Vec<HolderRow>,
     /// How many holders there are on all pages.
     count: u64,
     /// The sums of all holders.
-    features: Vec<Feature>,
+    features: Vec<HeldFeatureRow>,
     /// Nodes that did not answer. Their checkouts are not listed.
     silent_nodes: Vec<u64>,
 }
 
 /// What a client holds of one feature at one node.
 #[derive(Debug, Serialize)]
-struct Holder {
+struct HolderRow {
     /// `null`: the node has forgotten the name.
     client: Option<String>,
     feature: String,
@@ -72,7 +72,7 @@ struct Holder {
 }
 
 #[derive(Debug, Serialize)]
-struct Feature {
+struct HeldFeatureRow {
     feature: String,
     site: String,
     node: u64,
@@ -93,27 +93,27 @@ pub(super) async fn run(options: &WhoOptions, output: Output) -> Result<(), Fail
         oldest_first: *oldest,
         without_sums: false,
     };
-    let holders = Holders::from(target.answer(target.engines().list_holders(request)).await?);
-    tell_silent(&holders.silent_nodes, "what they grant is");
+    let holders = HoldersOutput::from(target.call(target.engines().list_holders(request)).await?);
+    warn_of_silent_nodes(&holders.silent_nodes, "what they grant is");
     output.print(&holders, |holders| match by {
-        By::Client => holders.by_client(u64::from(*skip)),
-        By::Site => holders.sums("SITE", |it| &it.site),
-        By::Feature => holders.sums("FEATURE", |it| &it.feature),
+        HolderGrouping::Client => holders.clients_text(u64::from(*skip)),
+        HolderGrouping::Site => holders.totals_text("SITE", |it| &it.site),
+        HolderGrouping::Feature => holders.totals_text("FEATURE", |it| &it.feature),
     })
 }
 
-impl From<v1::ListHoldersResponse> for Holders {
+impl From<v1::ListHoldersResponse> for HoldersOutput {
     fn from(answer: v1::ListHoldersResponse) -> Self {
-        let holder = |it: v1::Holder| Holder {
+        let holder = |it: v1::Holder| HolderRow {
             client: Some(it.client).filter(|client| !client.is_empty()),
             feature: it.feature,
             site: it.site,
             node: it.node_id,
             units: it.units,
             checkouts: it.checkouts,
-            since: time(it.since_unix_ms),
+            since: format_timestamp(it.since_unix_ms),
         };
-        let feature = |it: v1::HeldFeature| Feature {
+        let feature = |it: v1::HeldFeature| HeldFeatureRow {
             feature: it.feature,
             site: it.site,
             node: it.node_id,
@@ -130,20 +130,20 @@ impl From<v1::ListHoldersResponse> for Holders {
     }
 }
 
-const HEADS: [&str; 7] = ["CLIENT", "FEATURE", "SITE", "NODE", "UNITS", "CHECKOUTS", "SINCE"];
+const COLUMNS: [&str; 7] = ["CLIENT", "FEATURE", "SITE", "NODE", "UNITS", "CHECKOUTS", "SINCE"];
 
-impl Holders {
-    fn by_client(&self, skipped: u64) -> String {
+impl HoldersOutput {
+    fn clients_text(&self, skipped: u64) -> String {
         if self.holders.is_empty() {
             return match self.count {
                 0 => "no client holds a license\n".to_owned(),
                 count => format!("there are only {count} rows\n"),
             };
         }
-        let mut table = table(&HEADS, &HEADS[3..6]);
-        table.add_rows(self.holders.iter().map(Holder::cells));
+        let mut table = new_table(&COLUMNS, &COLUMNS[3..6]);
+        table.add_rows(self.holders.iter().map(HolderRow::cells));
         let units = self.features.iter().map(|it| it.units).fold(0, u64::saturating_add);
-        let mut text = lines(&table) + &format!("\nunits in use: {units}");
+        let mut text = render_table(&table) + &format!("\nunits in use: {units}");
         let left = self.count.saturating_sub(skipped + self.holders.len() as u64);
         if left > 0 {
             let next = skipped + self.holders.len() as u64;
@@ -153,23 +153,23 @@ impl Holders {
     }
 
     /// The sums by a field of the features.
-    fn sums(&self, head: &str, key: fn(&Feature) -> &String) -> String {
+    fn totals_text(&self, head: &str, key: fn(&HeldFeatureRow) -> &String) -> String {
         let mut sums: BTreeMap<&String, [u64; 2]> = BTreeMap::new();
         for feature in &self.features {
             let [units, checkouts] = sums.entry(key(feature)).or_default();
             *units = units.saturating_add(feature.units);
             *checkouts += feature.checkouts;
         }
-        let mut table = table(&[head, "UNITS", "CHECKOUTS"], &["UNITS", "CHECKOUTS"]);
+        let mut table = new_table(&[head, "UNITS", "CHECKOUTS"], &["UNITS", "CHECKOUTS"]);
         table.add_rows(sums.iter().map(|(key, [units, checkouts])| {
             [(*key).clone(), units.to_string(), checkouts.to_string()]
         }));
-        lines(&table)
+        render_table(&table)
     }
 }
 
-impl Holder {
-    fn cells(&self) -> [String; HEADS.len()] {
+impl HolderRow {
+    fn cells(&self) -> [String; COLUMNS.len()] {
         [
             self.client.clone().unwrap_or_else(|| "unknown".to_owned()),
             self.feature.clone(),

@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use leasehold_client::{Endpoint, Security};
 use leasehold_proto::v1;
-use leasehold_rig::authority::{DevelopmentCertificates, Validity, engine_security, files_of};
-use leasehold_rig::cluster::Processes;
-use leasehold_rig::distance::{Addresses, Distance};
-use leasehold_rig::layout::{Layout, PlainText, Ports};
+use leasehold_rig::ca::{DevelopmentCertificates, ValidityPeriod, engine_security, tls_files_of};
+use leasehold_rig::cluster::ClusterProcesses;
+use leasehold_rig::layout::{NodeLayout, NodePorts, PlainTextListeners};
 use leasehold_rig::license_node::LicenseNode;
-use leasehold_rig::operator::{Console, Operator};
+use leasehold_rig::operator::{AdminCli, OperatorClient};
 use leasehold_rig::ports::free_address;
-use leasehold_rig::process::serve;
+use leasehold_rig::process::serve_command;
+use leasehold_rig::wan::{ReachableAddresses, SimulatedWan};
 use leasehold_terms::names::{ClusterId, NodeId};
 use leasehold_tls::TlsFiles;
 
@@ -25,19 +25,19 @@ use leasehold_tls::TlsFiles;
 #[derive(Debug)]
 pub struct Cluster {
     program: PathBuf,
-    processes: Processes,
-    nodes: Vec<Layout>,
-    operators: Vec<Operator>,
-    console: Console,
+    processes: ClusterProcesses,
+    nodes: Vec<NodeLayout>,
+    operators: Vec<OperatorClient>,
+    console: AdminCli,
     pub vendor: LicenseNode,
     /// The proxies that delay messages between sites, if the demo has such a delay.
-    distance: Option<Distance>,
+    latency_proxies: Option<SimulatedWan>,
 }
 
 /// The longest time until a new node answers. It usually binds its ports, opens its disk and
 /// answers well within a second. It takes longer on a machine that compiles at the same time.
-const START_DEADLINE: Duration = Duration::from_secs(20);
-const POLL: Duration = Duration::from_millis(50);
+const NODE_START_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the certificates are valid. No demo is kept running for so long.
 const CERTIFICATE_DAYS: u32 = 30;
 
@@ -57,51 +57,59 @@ impl Cluster {
             clients: Vec::new(),
             nodes: (1..).map(NodeId).zip(names).collect(),
             hosts: Vec::new(),
-            validity: Validity::days(CERTIFICATE_DAYS),
+            validity: ValidityPeriod::days(CERTIFICATE_DAYS),
         };
-        let processes = Processes::prepare("leasehold-demo-", &what)?;
-        let certificates = processes.certificates();
-        let mut distance = round_trip.map(Distance::new);
+        let processes = ClusterProcesses::prepare("leasehold-demo-", &what)?;
+        let certificates = processes.certificates_dir();
+        let mut distance = round_trip.map(SimulatedWan::new);
         let (mut nodes, mut operators) = (Vec::new(), Vec::new());
         for ((id, name), site) in what.nodes.into_iter().zip(sites) {
-            let ports = Ports { dashboard: Some(free_address()?), ..Ports::free()? };
+            let ports = NodePorts { dashboard: Some(free_address()?), ..NodePorts::find_free()? };
             // Other sites use the addresses in `outside`. If sites are far from each other, a proxy
             // there delays the traffic and forwards it to the node's own ports.
-            let outside = Addresses { engines: free_address()?, peers: free_address()? };
+            let outside = ReachableAddresses { engines: free_address()?, peers: free_address()? };
             if let Some(distance) = &mut distance {
-                let here = Addresses { engines: ports.engines, peers: ports.peers };
+                let here = ReachableAddresses { engines: ports.engines, peers: ports.peers };
                 distance.add_node(outside, here).await?;
             }
-            let layout = Layout {
+            let layout = NodeLayout {
                 id: id.0,
                 directory: processes.path().join(&name),
                 name,
                 site: (*site).to_owned(),
-                certificates: certificates.clone(),
+                certificates_dir: certificates.clone(),
                 ports,
                 peer_address: distance.is_some().then_some(outside.peers),
                 timings: None,
                 snapshot_every: None,
                 keeps_log: true,
-                cloud: String::new(),
-                plain_text: PlainText::Http,
+                cloud_section: String::new(),
+                plain_text: PlainTextListeners::Http,
             };
-            layout.write()?;
-            operators.push(Operator::new(ports.admin, files_of(&certificates, "admin"))?);
+            layout.write_config()?;
+            operators.push(OperatorClient::new(ports.admin, tls_files_of(&certificates, "admin"))?);
             nodes.push(layout);
         }
-        let console = Console::new(&program, files_of(&certificates, "admin"));
+        let console = AdminCli::new(&program, tls_files_of(&certificates, "admin"));
         let vendor = LicenseNode::prepare(&program, processes.path().join("license-node"), None)?;
-        Ok(Self { program, processes, nodes, operators, console, vendor, distance })
+        Ok(Self {
+            program,
+            processes,
+            nodes,
+            operators,
+            console,
+            vendor,
+            latency_proxies: distance,
+        })
     }
 
     #[must_use]
-    pub fn nodes(&self) -> &[Layout] {
+    pub fn nodes(&self) -> &[NodeLayout] {
         &self.nodes
     }
 
     /// The operators' API of each node. That of `site` comes first.
-    pub(super) fn operators_from(&self, site: &str) -> Vec<Operator> {
+    pub(super) fn operators_preferring(&self, site: &str) -> Vec<OperatorClient> {
         let mut operators: Vec<_> = self.nodes.iter().zip(&self.operators).collect();
         operators.sort_by_key(|(node, _)| node.site != site);
         operators.into_iter().map(|(_, operator)| operator.clone()).collect()
@@ -116,19 +124,19 @@ impl Cluster {
     /// node.
     #[must_use]
     pub fn certificates(&self, name: &str) -> TlsFiles {
-        files_of(&self.processes.certificates(), name)
+        tls_files_of(&self.processes.certificates_dir(), name)
     }
 
     /// Returns the addresses and security settings with which an engine at `site` reaches these
     /// nodes.
     #[must_use]
     pub fn for_engines(&self, site: &str) -> (Vec<Endpoint>, Security) {
-        let endpoint = |(index, node): (usize, &Layout)| {
-            let outside = self.outside(index).filter(|_| node.site != site);
+        let endpoint = |(index, node): (usize, &NodeLayout)| {
+            let outside = self.proxy_addresses(index).filter(|_| node.site != site);
             let address = outside.map_or(node.ports.engines, |outside| outside.engines);
             Endpoint { address: address.to_string(), site: node.site.clone() }
         };
-        let security = engine_security(&self.processes.certificates());
+        let security = engine_security(&self.processes.certificates_dir());
         (self.nodes.iter().enumerate().map(endpoint).collect(), security)
     }
 
@@ -138,7 +146,7 @@ impl Cluster {
     /// If the program can't be run.
     pub fn start(&mut self, index: usize) -> anyhow::Result<()> {
         let node = &self.nodes[index];
-        let mut command = serve(&[], &self.program, &node.config());
+        let mut command = serve_command(&[], &self.program, &node.config_path());
         // Ctrl-C in the terminal must reach only this process, which then stops its nodes cleanly.
         self.processes.start(node, command.process_group(0))
     }
@@ -163,14 +171,14 @@ impl Cluster {
             self.still_runs(index)?;
             match self.status(index).await {
                 Ok(status) => return Ok(status),
-                Err(failure) if began.elapsed() > START_DEADLINE => {
+                Err(failure) if began.elapsed() > NODE_START_TIMEOUT => {
                     let name = &self.nodes[index].name;
                     bail!(
                         "{name} does not answer {} s after its start: {failure:#}",
-                        START_DEADLINE.as_secs()
+                        NODE_START_TIMEOUT.as_secs()
                     );
                 }
-                Err(_) => tokio::time::sleep(POLL).await,
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }
@@ -204,7 +212,7 @@ impl Cluster {
     /// # Errors
     /// If the node rejects the request or does not answer.
     pub async fn found(&self) -> anyhow::Result<ClusterId> {
-        self.operators[0].found(None, self.vendor.root_key()?).await
+        self.operators[0].bootstrap(None, self.vendor.root_key()?).await
     }
 
     /// Makes a node join the cluster of the first one.
@@ -228,7 +236,7 @@ impl Cluster {
     /// # Errors
     /// If the process has ended unexpectedly. The error holds the end of its log.
     pub fn still_runs(&mut self, index: usize) -> anyhow::Result<()> {
-        self.processes.still_runs(&self.nodes[index])
+        self.processes.ensure_running(&self.nodes[index])
     }
 
     /// Returns the process id of a running node.
@@ -245,13 +253,13 @@ impl Cluster {
 
     /// Like [`Cluster::stop`], but keeps the directory, so that logs and data can be examined.
     pub async fn stop_and_keep(mut self) -> PathBuf {
-        let path = self.processes.keep().to_owned();
+        let path = self.processes.keep_directory().to_owned();
         self.stop().await;
         path
     }
 
-    fn outside(&self, index: usize) -> Option<Addresses> {
-        self.distance.as_ref()?.outside(index)
+    fn proxy_addresses(&self, index: usize) -> Option<ReachableAddresses> {
+        self.latency_proxies.as_ref()?.proxy_addresses_of(index)
     }
 
     /// Returns the address at which the other nodes reach this node. They are all at other sites,

@@ -13,15 +13,15 @@ use tokio::task::JoinSet;
 
 use super::SITES;
 use super::engines::Engines;
-use super::offer::{BATCH, HOME};
+use super::licenses::{HOME_SITE, PROBE_FEATURES};
 
 /// The engines that measure draws, one for each site. They are idle most of the time.
 #[derive(Debug)]
-pub(super) struct Draws {
+pub(super) struct DrawProbes {
     clients: Vec<Client>,
     engines_clock: leasehold_clock::Clock,
-    noted: Arc<Mutex<Vec<Draw>>>,
-    asked: JoinSet<()>,
+    recorded: Arc<Mutex<Vec<Draw>>>,
+    in_flight: JoinSet<()>,
 }
 
 /// A checkout for which the node had to draw units.
@@ -39,56 +39,56 @@ pub struct Draw {
 
 /// How many units an engine asks for. A node keeps fewer units free of a feature that is not in
 /// use.
-const UNITS: u64 = 5;
+const PROBE_UNITS: u64 = 5;
 /// The time between two draws. It is long enough for the node to return the units of the first
 /// draw. The node keeps as many units as it granted in the last 6 s, and returns the others within
 /// some heartbeats.
-pub(super) const PAUSE: Duration = Duration::from_secs(8);
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(8);
 /// How long an engine waits after a denial before it asks again.
-const AGAIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A draw that takes longer has failed.
-const DEADLINE: Duration = Duration::from_secs(20);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
-impl Draws {
+impl DrawProbes {
     /// `configs` holds the configuration of an engine at each site.
     pub(super) fn new(engines: &Engines, configs: &[ClientConfig]) -> anyhow::Result<Self> {
         let clients = configs.iter().enumerate().map(|(site, it)| engines.idle_client(site, it));
         Ok(Self {
             clients: clients.collect::<anyhow::Result<_>>()?,
             engines_clock: engines.clock.clone(),
-            noted: Arc::default(),
-            asked: JoinSet::new(),
+            recorded: Arc::default(),
+            in_flight: JoinSet::new(),
         })
     }
 
     /// Starts a checkout at a site, in the background, for which the node must draw units.
-    pub(super) fn ask(&mut self, site: usize, at_a_kill: bool) {
-        let (client, noted) = (self.clients[site].clone(), Arc::clone(&self.noted));
+    pub(super) fn start_probe(&mut self, site: usize, at_a_kill: bool) {
+        let (client, noted) = (self.clients[site].clone(), Arc::clone(&self.recorded));
         let (asked_ms, began) = (self.engines_clock.now(), Instant::now());
-        self.asked.spawn(async move {
-            let [while_healthy, after_a_kill] = BATCH;
+        self.in_flight.spawn(async move {
+            let [while_healthy, after_a_kill] = PROBE_FEATURES;
             let feature = if at_a_kill { after_a_kill } else { while_healthy };
-            while began.elapsed() < DEADLINE {
-                if let Ok(guard) = client.checkout(&[(feature, UNITS)]).await {
+            while began.elapsed() < PROBE_TIMEOUT {
+                if let Ok(guard) = client.checkout(&[(feature, PROBE_UNITS)]).await {
                     let took_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
                     lock(&noted).push(Draw { site, asked_ms, took_ms, at_a_kill });
                     // An error does not matter. The final check shows whether all units are free.
                     let _ = guard.checkin().await;
                     return;
                 }
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         });
     }
 
     /// Returns the draws that were granted so far.
-    pub(super) fn noted(&self) -> Vec<Draw> {
-        lock(&self.noted).clone()
+    pub(super) fn recorded(&self) -> Vec<Draw> {
+        lock(&self.recorded).clone()
     }
 
     /// Waits until no draw is in progress.
     pub(super) async fn finish(&mut self) {
-        while self.asked.join_next().await.is_some() {}
+        while self.in_flight.join_next().await.is_some() {}
         for client in &self.clients {
             client.flush().await;
         }
@@ -101,25 +101,25 @@ fn lock(noted: &Mutex<Vec<Draw>>) -> MutexGuard<'_, Vec<Draw>> {
 
 /// How long a checkout may wait for units. At the final check, no unit is frozen. Units that other
 /// nodes keep are recalled well within this time.
-const WAIT_MS: u64 = 10_000;
+const FINAL_CHECKOUT_WAIT_MS: u64 = 10_000;
 /// Each feature gets a second attempt, in case an answer was lost.
-const ATTEMPTS: usize = 2;
+const FINAL_CHECKOUT_ATTEMPTS: usize = 2;
 
 /// Checks out all units of every feature at the same time, at the site whose node may draw from
 /// every set. Returns the features for which that failed, with their units.
-pub(super) async fn take_all(
+pub(super) async fn check_out_all_units(
     engines: &Engines,
     configs: &[ClientConfig],
     entitled: &BTreeMap<String, u64>,
 ) -> anyhow::Result<BTreeMap<String, u64>> {
-    let home = SITES.iter().position(|site| *site == HOME).unwrap_or(0);
-    // This number must differ from those of the other additional clients. `Draws` has one client
+    let home = SITES.iter().position(|site| *site == HOME_SITE).unwrap_or(0);
+    // This number must differ from those of the other additional clients. `DrawProbes` has one client
     // for each site, with the numbers from 0.
     let client = engines.idle_client(configs.len(), &configs[home])?;
     let mut guards = Vec::new();
     let mut missing = BTreeMap::new();
     for (feature, units) in entitled {
-        match take(&client, feature, *units).await {
+        match check_out_with_retry(&client, feature, *units).await {
             Some(guard) => guards.push(guard),
             None => {
                 missing.insert(feature.clone(), *units);
@@ -131,7 +131,7 @@ pub(super) async fn take_all(
     Ok(missing)
 }
 
-/// Returns the line of the summary. `missing` is the result of [`take_all`].
+/// Returns the line of the summary. `missing` is the result of [`check_out_all_units`].
 pub(super) fn free_again_text(missing: &BTreeMap<String, u64>) -> String {
     if missing.is_empty() {
         return "every unit of every feature could be checked out once more".to_owned();
@@ -140,9 +140,10 @@ pub(super) fn free_again_text(missing: &BTreeMap<String, u64>) -> String {
     format!("FAILED: {} could not be checked out", missing.collect::<Vec<_>>().join(", "))
 }
 
-async fn take(client: &Client, feature: &str, units: u64) -> Option<Guard> {
-    for _ in 0..ATTEMPTS {
-        let options = CheckoutOptions { wait_ms: WAIT_MS, ..CheckoutOptions::default() };
+async fn check_out_with_retry(client: &Client, feature: &str, units: u64) -> Option<Guard> {
+    for _ in 0..FINAL_CHECKOUT_ATTEMPTS {
+        let options =
+            CheckoutOptions { wait_ms: FINAL_CHECKOUT_WAIT_MS, ..CheckoutOptions::default() };
         if let Ok(guard) = client.checkout_with(&[(feature, units)], options).await {
             return Some(guard);
         }

@@ -9,35 +9,35 @@ use std::time::{Duration, Instant};
 
 use leasehold_client::{CheckoutError, Client, ClientConfig, Guard, Usage};
 use leasehold_clock::Clock;
-use leasehold_rig::dice::Dice;
-use leasehold_rig::record::Record;
+use leasehold_rig::rng::SeededRng;
+use leasehold_rig::use_log::UseLog;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::offer::{SCARCE, next_call};
+use super::licenses::{SCARCE_FEATURE, next_call_features};
 use crate::text::reason_name;
 
 /// How long phone calls last. Many outlive a checkout's lifetime of 30 s.
-pub(super) const CALL_LEAST: Duration = Duration::from_secs(2);
-pub(super) const CALL_MOST: Duration = Duration::from_secs(60);
+pub(super) const MIN_CALL_DURATION: Duration = Duration::from_secs(2);
+pub(super) const MAX_CALL_DURATION: Duration = Duration::from_secs(60);
 /// The mean time between two calls of an engine. It equals the mean duration of a call, so that an
 /// engine has one call at a time on average. A call also arrives while another call of the engine
 /// runs.
-const ARRIVAL_MEAN: Duration = Duration::from_secs(17);
+const MEAN_ARRIVAL_INTERVAL: Duration = Duration::from_secs(17);
 /// Each engine's first call arrives within this time. Not all arrive at once, because each of them
 /// opens a connection.
-const FIRST_WITHIN_MS: u64 = 3_000;
+const FIRST_CALL_WINDOW_MS: u64 = 3_000;
 
 /// The running engines. They are all in this process and use the same clock.
 #[derive(Debug)]
 pub struct Engines {
-    pub record: Arc<Record>,
+    pub record: Arc<UseLog>,
     pub tally: Arc<CallTally>,
     pub clock: Clock,
     count: usize,
     sites: usize,
     stop: CancellationToken,
-    engines: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
 /// The results of the phone calls.
@@ -82,24 +82,33 @@ impl Engines {
     /// # Errors
     /// If the SDK rejects a configuration.
     pub fn start(count: usize, configs: &[ClientConfig], seed: u64) -> anyhow::Result<Self> {
-        let (record, tally) = (Arc::new(Record::default()), Arc::new(CallTally::default()));
+        let (record, usage_counts) = (Arc::new(UseLog::default()), Arc::new(CallTally::default()));
         let (clock, stop) = (Clock::default(), CancellationToken::new());
         let mut engines = JoinSet::new();
         for (number, (site, config)) in configs.iter().enumerate().cycle().take(count).enumerate() {
-            let witness = record.witness(number);
+            let witness = record.observer(number);
             let client = Client::connect_with(config, clock.clone(), Some(witness))?;
-            let (tally, clock, stop) = (Arc::clone(&tally), clock.clone(), stop.clone());
-            let engine = Engine { client, site, tally, clock, stop };
-            engines.spawn(engine.run(Dice::new(seed.wrapping_add(number as u64))));
+            let (usage_counts, clock, stop) =
+                (Arc::clone(&usage_counts), clock.clone(), stop.clone());
+            let engine = DemoEngine { client, site, usage_counts, clock, stop };
+            engines.spawn(engine.run(SeededRng::new(seed.wrapping_add(number as u64))));
         }
-        Ok(Self { record, tally, clock, count, sites: configs.len(), stop, engines })
+        Ok(Self {
+            record,
+            tally: usage_counts,
+            clock,
+            count,
+            sites: configs.len(),
+            stop,
+            tasks: engines,
+        })
     }
 
     /// Returns how many phone calls are running. Clients from [`Engines::idle_client`] have
     /// higher numbers than the engines, and make no phone calls.
     #[must_use]
     pub fn running(&self) -> usize {
-        self.record.running_of(self.clock.now(), |engine| engine < self.count)
+        self.record.calls_running_where(self.clock.now(), |engine| engine < self.count)
     }
 
     /// Returns how many phone calls of a site's own engines are running, whichever node granted
@@ -108,7 +117,7 @@ impl Engines {
     pub fn running_at(&self, site: usize) -> usize {
         // `start` assigns the engines to the sites in turn.
         let is_there = |engine: usize| engine < self.count && engine % self.sites == site;
-        self.record.running_of(self.clock.now(), is_there)
+        self.record.calls_running_where(self.clock.now(), is_there)
     }
 
     /// Returns an additional client, which makes no phone calls. Its use of units goes into the
@@ -117,7 +126,7 @@ impl Engines {
     /// # Errors
     /// If the SDK rejects the configuration.
     pub fn idle_client(&self, number: usize, config: &ClientConfig) -> anyhow::Result<Client> {
-        let witness = self.record.witness(self.count + number);
+        let witness = self.record.observer(self.count + number);
         Ok(Client::connect_with(config, self.clock.clone(), Some(witness))?)
     }
 
@@ -128,7 +137,7 @@ impl Engines {
 
     /// Waits until each call has ended and its check-in is done or given up.
     pub async fn finish(&mut self) {
-        while self.engines.join_next().await.is_some() {}
+        while self.tasks.join_next().await.is_some() {}
     }
 }
 
@@ -144,18 +153,18 @@ impl CallTally {
 }
 
 #[derive(Clone, Debug)]
-struct Engine {
+struct DemoEngine {
     client: Client,
     site: usize,
-    tally: Arc<CallTally>,
+    usage_counts: Arc<CallTally>,
     clock: Clock,
     stop: CancellationToken,
 }
 
-impl Engine {
-    async fn run(self, mut dice: Dice) {
+impl DemoEngine {
+    async fn run(self, mut rng: SeededRng) {
         let mut calls = JoinSet::new();
-        let first = Duration::from_millis(dice.below(FIRST_WITHIN_MS));
+        let first = Duration::from_millis(rng.below(FIRST_CALL_WINDOW_MS));
         let mut next_at = tokio::time::Instant::now() + first;
         loop {
             tokio::select! {
@@ -164,36 +173,36 @@ impl Engine {
                 () = tokio::time::sleep_until(next_at) => {}
                 Some(_) = calls.join_next() => continue,
             }
-            next_at += dice.until_next(ARRIVAL_MEAN);
-            let lines = next_call(&mut dice);
-            let lasts = dice.log_uniform(CALL_LEAST, CALL_MOST);
-            calls.spawn(self.clone().call(lines, lasts));
+            next_at += rng.exponential(MEAN_ARRIVAL_INTERVAL);
+            let lines = next_call_features(&mut rng);
+            let lasts = rng.log_uniform(MIN_CALL_DURATION, MAX_CALL_DURATION);
+            calls.spawn(self.clone().run_call(lines, lasts));
         }
         while calls.join_next().await.is_some() {}
         self.client.flush().await;
     }
 
-    async fn call(self, lines: Vec<(&'static str, u64)>, lasts: Duration) {
-        self.tally.lock().asked += 1;
+    async fn run_call(self, lines: Vec<(&'static str, u64)>, lasts: Duration) {
+        self.usage_counts.lock().asked += 1;
         let (asked_ms, began) = (self.clock.now(), Instant::now());
         match self.client.checkout(&lines).await {
             Ok(guard) => {
                 let (took, granted_ms) = (began.elapsed(), self.clock.now());
-                self.tally.lock().granted.push(GrantedCheckout {
+                self.usage_counts.lock().granted.push(GrantedCheckout {
                     site: self.site,
-                    is_scarce: lines.iter().any(|(feature, _)| *feature == SCARCE),
+                    is_scarce: lines.iter().any(|(feature, _)| *feature == SCARCE_FEATURE),
                     asked_ms,
                     granted_ms,
                     took,
                 });
                 let recognizer = lines.first().map(|(feature, _)| *feature);
-                self.talk(guard, recognizer, granted_ms, lasts).await;
+                self.hold_license(guard, recognizer, granted_ms, lasts).await;
             }
-            Err(error) => self.note_denial(&error),
+            Err(error) => self.record_denial(&error),
         }
     }
 
-    async fn talk(
+    async fn hold_license(
         &self,
         guard: Guard,
         recognizer: Option<&'static str>,
@@ -208,12 +217,12 @@ impl Engine {
             () = tokio::time::sleep(lasts) => guard.deadline_ms().is_none(),
         };
         if let Some(recognizer) = recognizer {
-            self.tally.lock().recognitions += 1;
+            self.usage_counts.lock().recognitions += 1;
             guard.usage(recognizer, Usage { recognitions: 1, ..Usage::default() });
         }
         let lasted_ms = self.clock.now() - granted_ms;
         {
-            let mut counts = self.tally.lock();
+            let mut counts = self.usage_counts.lock();
             counts.ended += 1;
             counts.lost += u64::from(is_lost);
             counts.outlived_a_lifetime += u64::from(lasted_ms > CHECKOUT_TTL_MS);
@@ -222,8 +231,8 @@ impl Engine {
         let _ = guard.checkin().await;
     }
 
-    fn note_denial(&self, error: &CheckoutError) {
-        let mut counts = self.tally.lock();
+    fn record_denial(&self, error: &CheckoutError) {
+        let mut counts = self.usage_counts.lock();
         let reason = match error {
             CheckoutError::Denied(denial) => {
                 if let Some(feature) = &denial.feature {

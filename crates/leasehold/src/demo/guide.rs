@@ -4,16 +4,16 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use super::cluster::Cluster;
-use super::offer::{HOME, entitled};
-use super::{Plan, SITES, engines, story};
+use super::licenses::{HOME_SITE, entitled};
+use super::{Plan, SITES, engines, timeline};
 
 /// Time that the demo needs before the engines begin, and for the final check.
-const OVERHEAD: Duration = Duration::from_secs(6);
+const SETUP_OVERHEAD: Duration = Duration::from_secs(6);
 
 pub(super) fn announcement(plan: &Plan) -> String {
     let seconds = plan.traffic.as_secs();
-    let [follower, leader] = story::kills(plan.traffic);
-    let about = (story::duration(plan.traffic) + OVERHEAD).as_secs();
+    let [follower, leader] = timeline::kill_times(plan.traffic);
+    let about = (timeline::estimated_duration(plan.traffic) + SETUP_OVERHEAD).as_secs();
     let distance = plan.round_trip.map_or(String::new(), |round_trip| {
         format!(
             "\x20 * proxies delay the traffic between sites: a round trip takes {} ms\n",
@@ -24,7 +24,7 @@ pub(super) fn announcement(plan: &Plan) -> String {
         "Leasehold demo: about {about} s, on this machine alone. What will happen:\n\
          \x20 * three `leasehold serve` processes, for the sites {}, form a cluster\n{distance}\
          \x20 * a License Node sends the entitlement, with {} features: a license set for all \
-         sites, one for {HOME}, and a backup set for outages of the other sites\n\
+         sites, one for {HOME_SITE}, and a backup set for outages of the other sites\n\
          \x20 * {} engines make calls of {} to {} s for {seconds} s; each asks its own site first\n\
          \x20 * after {} s a follower is killed, and after {} s the leader; both are started \
          again; the License Node stops with the leader, because running nodes don't need it\n\
@@ -32,15 +32,15 @@ pub(super) fn announcement(plan: &Plan) -> String {
         SITES.join(", "),
         entitled(plan.engines).len(),
         plan.engines,
-        engines::CALL_LEAST.as_secs(),
-        engines::CALL_MOST.as_secs(),
+        engines::MIN_CALL_DURATION.as_secs(),
+        engines::MAX_CALL_DURATION.as_secs(),
         follower.as_secs(),
         leader.as_secs(),
     )
 }
 
 /// Returns commands to try while the nodes keep running.
-pub(super) fn commands(plan: &Plan, cluster: &Cluster, dashboard: &str) -> String {
+pub(super) fn suggested_commands(plan: &Plan, cluster: &Cluster, dashboard: &str) -> String {
     let program = plan.program.display();
     let admin = cluster.certificates("admin");
     let mut text = "The nodes run on:\n\n".to_owned();
@@ -78,7 +78,7 @@ pub(super) fn commands(plan: &Plan, cluster: &Cluster, dashboard: &str) -> Strin
         east.ports.admin,
         west.ports.engines,
         east.ports.http,
-        east.config().display(),
+        east.config_path().display(),
         cluster.directory().display()
     );
     text

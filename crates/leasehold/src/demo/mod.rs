@@ -9,19 +9,19 @@
 //!           └─▶ Screen, twice a second                      Summary ◀── verdict ◀───────────┘
 //! ```
 
+mod backup_activity;
+mod billing_check;
+mod bootstrap;
 mod cluster;
+mod dashboard_redirect;
 mod draws;
 mod engines;
-mod entrance;
-mod forming;
 mod guide;
-mod look;
-mod metered;
-mod offer;
-mod relief;
+mod licenses;
+mod observer;
 mod screen;
-mod story;
 mod summary;
+mod timeline;
 
 use std::future::Future;
 use std::path::PathBuf;
@@ -29,20 +29,20 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
+pub use backup_activity::Relief;
+pub use billing_check::Metered;
 pub use cluster::Cluster;
+use dashboard_redirect::DashboardRedirect;
 pub use draws::Draw;
-use draws::Draws;
+use draws::DrawProbes;
 pub use engines::{CallCounts, CallTally, Engines, GrantedCheckout};
-use entrance::Entrance;
-pub use look::MovedCalls;
-pub use metered::Metered;
-pub use offer::{entitled, sets};
-pub use relief::Relief;
+pub use licenses::{entitled, sets};
+pub use observer::MovedCalls;
 pub use screen::{Frame, Role, Screen, SiteRow};
-pub use story::NodeOutage;
-use story::{Story, TimelineResults};
-use summary::Observed;
+use summary::DemoObservations;
 pub use summary::{OutageSummary, Summary};
+pub use timeline::NodeOutage;
+use timeline::{DemoTimeline, TimelineResults};
 
 /// The settings of a demo.
 #[derive(Clone, Debug)]
@@ -79,7 +79,7 @@ pub async fn run(
     screen.note(&guide::announcement(plan))?;
     let mut cluster = Cluster::prepare(plan.program.clone(), &SITES, plan.round_trip).await?;
     // The demo spares the node of this site if it can, so a page stays live to the end.
-    let entrance = Entrance::open(cluster.operators_from(offer::HOME))?;
+    let entrance = DashboardRedirect::start(cluster.operators_preferring(licenses::HOME_SITE))?;
     screen.note(&format!("Watch it in your browser: {}\n", entrance.url))?;
     let mut interrupt = std::pin::pin!(interrupt);
     let summary = tokio::select! {
@@ -89,13 +89,13 @@ pub async fn run(
             cluster.stop().await;
             return Ok(Ending::Interrupted);
         }
-        summary = Box::pin(perform(plan, &mut cluster, screen)) => summary,
+        summary = Box::pin(run_scenario(plan, &mut cluster, screen)) => summary,
     };
     match summary {
         Ok(summary) => {
             screen.note(&summary.text())?;
             if plan.keep {
-                screen.note(&guide::commands(plan, &cluster, &entrance.url))?;
+                screen.note(&guide::suggested_commands(plan, &cluster, &entrance.url))?;
                 interrupt.await;
                 screen.note("The nodes are stopped, and their files deleted.")?;
             }
@@ -114,47 +114,48 @@ pub async fn run(
     }
 }
 
-async fn perform(
+async fn run_scenario(
     plan: &Plan,
     cluster: &mut Cluster,
     screen: &mut Screen,
 ) -> anyhow::Result<Summary> {
     let began = Instant::now();
-    let configs = forming::form(plan, cluster, screen).await?;
+    let configs = bootstrap::bootstrap_cluster(plan, cluster, screen).await?;
     let mut seed = [0; 8];
     getrandom::fill(&mut seed).context("the system gives no random numbers")?;
     let mut engines = Engines::start(plan.engines, &configs, u64::from_be_bytes(seed))?;
-    let mut draws = Draws::new(&engines, &configs)?;
-    let entitled = offer::entitled_in_the_end(plan.engines);
-    let mut story = Story::new(cluster, &engines, &mut draws, screen, entitled.clone());
+    let mut draws = DrawProbes::new(&engines, &configs)?;
+    let entitled = licenses::entitled_after_all_orders(plan.engines);
+    let mut story = DemoTimeline::new(cluster, &engines, &mut draws, screen, entitled.clone());
     story.begin().await;
     story.run_timeline(plan.traffic).await?;
     engines.hang_up();
-    story.settle().await?;
-    let TimelineResults { outages, moved, relief, sold_ms } = story.into_results();
+    story.wait_until_settled().await?;
+    let TimelineResults { outages, moved, backup_activity: relief, later_order_at_ms: sold_ms } =
+        story.into_results();
     draws.finish().await;
     engines.finish().await;
     // These are the uses before the final check, which uses all units at the same time.
     let calls = engines.record.intervals();
     let noted = engines.tally.counts().recognitions;
-    let not_free_again = draws::take_all(&engines, &configs, &entitled).await?;
-    let metered = Metered::bill(noted, cluster).await?;
-    Ok(Summary::of(Observed {
+    let not_free_again = draws::check_out_all_units(&engines, &configs, &entitled).await?;
+    let metered = Metered::report_and_collect(noted, cluster).await?;
+    Ok(Summary::from_observations(DemoObservations {
         took: began.elapsed(),
         engines: plan.engines,
         round_trip: plan.round_trip,
         sites: SITES.len(),
         counts: &engines.tally.counts(),
-        calls: &calls,
-        all: &engines.record.intervals(),
-        entitled: &offer::entitled_with_backup(plan.engines),
-        production: [&offer::entitled(plan.engines), &entitled],
-        sold_ms,
+        call_intervals: &calls,
+        all_intervals: &engines.record.intervals(),
+        entitled: &licenses::entitled_with_backup(plan.engines),
+        production_units: [&licenses::entitled(plan.engines), &entitled],
+        later_order_at_ms: sold_ms,
         outages,
-        relief,
-        metered,
+        backup_activity: relief,
+        billing_check: metered,
         moved,
-        draws: &draws.noted(),
+        draws: &draws.recorded(),
         not_free_again,
     }))
 }

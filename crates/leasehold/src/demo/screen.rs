@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use leasehold_proto::v1;
 
-use crate::text::{lines, table};
+use crate::text::{new_table, render_table};
 
 /// Writes to standard output, or to standard error if standard output is for the result.
 pub struct Screen {
@@ -49,7 +49,7 @@ pub struct SiteRow {
     pub calls: usize,
     /// Checkouts at the site's node, by any engine. `None` if the node does not answer.
     pub checkouts: Option<u64>,
-    /// Units that the ledger has allotted to the node.
+    /// Units that the ledger has allocated to the node.
     pub lent: u64,
     /// How many of the units in `lent` are in checkouts. `None` if the node does not answer.
     pub in_use: Option<u64>,
@@ -71,7 +71,7 @@ pub enum Role {
 
 /// The time between two plain lines. It is short enough to show that the demo runs, and long enough
 /// for the log of a build server.
-const PLAIN_EVERY: Duration = Duration::from_secs(5);
+const PLAIN_LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Screen {
     /// Writes to standard output.
@@ -111,10 +111,10 @@ impl Screen {
             if frame.elapsed < self.next_line_at {
                 return Ok(());
             }
-            self.next_line_at = frame.elapsed + PLAIN_EVERY;
+            self.next_line_at = frame.elapsed + PLAIN_LINE_INTERVAL;
             return self.note(&format!("{}; {}", headline(frame), sites_in_a_line(frame)));
         }
-        let text = format!("{}\n\n{}\n{}", headline(frame), sites(frame), pools(frame));
+        let text = format!("{}\n\n{}\n{}", headline(frame), sites_table(frame), pools_table(frame));
         self.clear()?;
         self.lines_drawn = text.lines().count();
         self.out.write_all(text.as_bytes())?;
@@ -137,11 +137,11 @@ fn can_redraw() -> bool {
     let is_dumb = std::env::var_os("TERM").is_none_or(|term| term == "dumb");
     let columns = rustix::termios::tcgetwinsize(io::stdout()).map_or(0, |size| size.ws_col);
     // Some terminals report 0 columns. They are seldom narrow.
-    !is_dumb && (columns == 0 || columns >= COLUMNS_LEAST)
+    !is_dumb && (columns == 0 || columns >= MIN_TERMINAL_COLUMNS)
 }
 
 /// The table's width.
-const COLUMNS_LEAST: u16 = 90;
+const MIN_TERMINAL_COLUMNS: u16 = 90;
 
 fn headline(frame: &Frame<'_>) -> String {
     let Frame { elapsed, running, ended, denied, lost, .. } = frame;
@@ -160,10 +160,10 @@ fn sites_in_a_line(frame: &Frame<'_>) -> String {
     named.collect::<Vec<_>>().join(", ")
 }
 
-fn sites(frame: &Frame<'_>) -> String {
+fn sites_table(frame: &Frame<'_>) -> String {
     let numbers = ["CALLS", "CHECKOUTS", "UNITS LENT", "IN USE", "FREE", "FROZEN"];
     let head = [&["SITE", "NODE", "ROLE"][..], &numbers].concat();
-    let mut table = table(&head, &numbers);
+    let mut table = new_table(&head, &numbers);
     let shown = |value: Option<u64>| value.map_or("-".to_owned(), |value| value.to_string());
     for row in &frame.sites {
         table.add_row([
@@ -178,7 +178,7 @@ fn sites(frame: &Frame<'_>) -> String {
             row.frozen.to_string(),
         ]);
     }
-    lines(&table)
+    render_table(&table)
 }
 
 impl fmt::Display for Role {
@@ -195,24 +195,24 @@ impl fmt::Display for Role {
 
 /// The units of one feature, as the ledger counts them.
 #[derive(Default)]
-struct Counted {
-    lent: u64,
+struct LedgerFeatureTotals {
+    allocated: u64,
     reserve: i64,
     frozen: u64,
 }
 
-fn pools(frame: &Frame<'_>) -> String {
-    let mut counted: BTreeMap<&str, Counted> = BTreeMap::new();
+fn pools_table(frame: &Frame<'_>) -> String {
+    let mut counted: BTreeMap<&str, LedgerFeatureTotals> = BTreeMap::new();
     for pool in frame.status.iter().flat_map(|status| &status.pools) {
         let counted = counted.entry(&pool.feature).or_default();
-        counted.lent += pool.lent;
+        counted.allocated += pool.lent;
         counted.reserve += pool.reserve;
         counted.frozen += pool.frozen;
     }
     // The last column shows a bar and has no heading.
     let numbers = ["ENTITLED", "ENGINES USE", "LENT", "RESERVE", "FROZEN", "DENIED", ""];
     let head = [&["FEATURE"][..], &numbers].concat();
-    let mut table = table(&head, &numbers[..6]);
+    let mut table = new_table(&head, &numbers[..6]);
     let of = |map: &BTreeMap<String, u64>, feature: &str| map.get(feature).copied().unwrap_or(0);
     for (feature, entitled) in frame.entitled {
         let in_use = of(frame.in_use, feature);
@@ -222,19 +222,19 @@ fn pools(frame: &Frame<'_>) -> String {
             feature.clone(),
             entitled.to_string(),
             in_use.to_string(),
-            shown(ledger.map(|ledger| ledger.lent.to_string())),
+            shown(ledger.map(|ledger| ledger.allocated.to_string())),
             shown(ledger.map(|ledger| ledger.reserve.to_string())),
             shown(ledger.map(|ledger| ledger.frozen.to_string())),
             of(frame.denied_by_feature, feature).to_string(),
-            bar(in_use, *entitled),
+            usage_bar(in_use, *entitled),
         ]);
     }
-    lines(&table)
+    render_table(&table)
 }
 
 const BAR_CELLS: u64 = 20;
 
-fn bar(used: u64, entitled: u64) -> String {
+fn usage_bar(used: u64, entitled: u64) -> String {
     let filled = (used * BAR_CELLS).div_ceil(entitled.max(1)).min(BAR_CELLS);
     (0..BAR_CELLS).map(|cell| if cell < filled { '#' } else { '.' }).collect()
 }
@@ -247,9 +247,9 @@ mod tests {
 
     /// Keeps the output of a [`Screen`].
     #[derive(Clone, Default)]
-    struct Page(Arc<Mutex<Vec<u8>>>);
+    struct CapturedScreen(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Page {
+    impl Write for CapturedScreen {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().extend_from_slice(bytes);
             Ok(bytes.len())
@@ -262,7 +262,7 @@ mod tests {
 
     /// Draws a frame at 0 s and another one at 1 s. Returns the output.
     fn draw_twice(is_terminal: bool) -> String {
-        let page = Page::default();
+        let page = CapturedScreen::default();
         let mut screen = Screen::new(Box::new(page.clone()), is_terminal);
         let entitled = BTreeMap::from([("cpa".to_owned(), 10)]);
         let in_use = BTreeMap::from([("cpa".to_owned(), 5)]);

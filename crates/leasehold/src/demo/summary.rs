@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leasehold_rig::verdict::{self, FeatureUse, Interval};
+use leasehold_rig::use_summary::{self, FeatureUse, UseInterval};
 use serde::Serialize;
 
+use super::backup_activity::Relief;
+use super::billing_check::Metered;
 use super::draws::{Draw, free_again_text};
 use super::engines::{CallCounts, GrantedCheckout};
-use super::look::MovedCalls;
-use super::metered::Metered;
-use super::offer::SCARCE;
-use super::relief::Relief;
-use super::story::NodeOutage;
-use crate::text::{lines, table};
+use super::licenses::SCARCE_FEATURE;
+use super::observer::MovedCalls;
+use super::timeline::NodeOutage;
+use crate::text::{new_table, render_table};
 
 /// All results on which the verdict is based.
 #[derive(Clone, Debug, Serialize)]
@@ -74,26 +74,26 @@ pub struct OutageSummary {
 
 /// The observations from which the summary is made.
 #[derive(Debug)]
-pub(super) struct Observed<'a> {
+pub(super) struct DemoObservations<'a> {
     pub(super) took: Duration,
     pub(super) engines: usize,
     pub(super) sites: usize,
     pub(super) round_trip: Option<Duration>,
     pub(super) counts: &'a CallCounts,
     /// When engines used units, before the final check.
-    pub(super) calls: &'a [Interval],
+    pub(super) call_intervals: &'a [UseInterval],
     /// When engines used units, including the final check.
-    pub(super) all: &'a [Interval],
+    pub(super) all_intervals: &'a [UseInterval],
     /// Units of all sets.
     pub(super) entitled: &'a BTreeMap<String, u64>,
     /// Units of the production sets after the first and after the later order. Until a site has
     /// failed, no more than these may be in use.
-    pub(super) production: [&'a BTreeMap<String, u64>; 2],
+    pub(super) production_units: [&'a BTreeMap<String, u64>; 2],
     /// When the later order was placed.
-    pub(super) sold_ms: u64,
+    pub(super) later_order_at_ms: u64,
     pub(super) outages: Vec<NodeOutage>,
-    pub(super) relief: Relief,
-    pub(super) metered: Metered,
+    pub(super) backup_activity: Relief,
+    pub(super) billing_check: Metered,
     pub(super) moved: MovedCalls,
     pub(super) draws: &'a [Draw],
     pub(super) not_free_again: BTreeMap<String, u64>,
@@ -104,11 +104,11 @@ pub(super) struct Observed<'a> {
 const WARM_UP_MS: u64 = 5_000;
 
 impl Summary {
-    pub(super) fn of(observed: Observed<'_>) -> Self {
+    pub(super) fn from_observations(observed: DemoObservations<'_>) -> Self {
         let first_kill_ms =
             observed.outages.iter().map(|it| it.killed_ms).min().unwrap_or(u64::MAX);
-        let features = judge(&observed, first_kill_ms);
-        let Observed { counts, draws, not_free_again, .. } = observed;
+        let features = check_feature_use(&observed, first_kill_ms);
+        let DemoObservations { counts, draws, not_free_again, .. } = observed;
         let granted = &counts.granted;
         let took_us = sorted(granted.iter().map(|checkout| micros(checkout.took)));
         let warm_ms = granted.iter().map(|it| it.asked_ms).min().unwrap_or(0) + WARM_UP_MS;
@@ -122,15 +122,15 @@ impl Summary {
         let outages: Vec<OutageSummary> = observed
             .outages
             .into_iter()
-            .map(|outage| OutageSummary::of(outage, granted, draws))
+            .map(|outage| OutageSummary::from_outage(outage, granted, draws))
             .collect();
-        let (relief, metered) = (observed.relief, observed.metered);
+        let (relief, metered) = (observed.backup_activity, observed.billing_check);
         let took_ms = micros(observed.took) / 1_000;
         let is_good = counts.lost == 0
             && counts.ended > 0
-            && verdict::is_clean(&features)
+            && use_summary::is_within_entitlement(&features)
             && not_free_again.is_empty()
-            && metered.wrong(outages.len(), took_ms).is_none()
+            && metered.discrepancy(outages.len(), took_ms).is_none()
             && outages.iter().all(OutageSummary::is_good)
             && relief.is_good(outages.iter().map(|it| &it.outage));
         Self {
@@ -174,7 +174,7 @@ impl Summary {
              \n  units over-issued      {}\
              \n  denied                 {}\
              \n  a checkout took        p50 {}, p99 {}, the longest {}; outages included\
-             \n    in health            p50 {}, p99 {}; without the start, and without {SCARCE}\
+             \n    in health            p50 {}, p99 {}; without the start, and without {SCARCE_FEATURE}\
              \n  a draw took            p50 {}, the longest {}, of {} by followers\
              \n  calls that moved       {}: {covered} got other units; {reclaimed} kept theirs, \
                                         because the dead node's\
@@ -184,7 +184,7 @@ impl Summary {
              \n  free again at the end  {}\
              \n\n{}\
              \nMost units in use at once, added up from what each engine noted:\n\n{}\n{}\n",
-            seconds(self.took_ms),
+            format_seconds(self.took_ms),
             self.engines,
             self.sites,
             self.round_trip_ms.map_or(String::new(), |ms| format!(", {ms} ms from each other")),
@@ -192,13 +192,13 @@ impl Summary {
             self.calls_granted,
             self.calls_lost,
             self.calls_that_outlived_a_lifetime,
-            self.over_issued(),
+            self.over_issued_text(),
             denials_text(&self.denied, &self.denied_by_feature),
-            milliseconds(self.checkout_p50_us),
-            milliseconds(self.checkout_p99_us),
-            milliseconds(self.checkout_longest_us),
-            milliseconds(self.usual_p50_us),
-            milliseconds(self.usual_p99_us),
+            format_us_as_ms(self.checkout_p50_us),
+            format_us_as_ms(self.checkout_p99_us),
+            format_us_as_ms(self.checkout_longest_us),
+            format_us_as_ms(self.usual_p50_us),
+            format_us_as_ms(self.usual_p99_us),
             self.in_round_trips(self.draw_p50_ms),
             self.in_round_trips(self.draw_longest_ms),
             self.draws,
@@ -206,9 +206,9 @@ impl Summary {
             self.relief.text(self.outages.iter().map(|it| it.outage.killed_ms).min()),
             self.metered.text(),
             free_again_text(&self.not_free_again),
-            self.kills(),
+            self.kills_table(),
             self.features(),
-            self.verdict()
+            self.verdict_text()
         )
     }
 
@@ -225,26 +225,28 @@ impl Summary {
     }
 
     /// Returns a table with one column for each kill.
-    fn kills(&self) -> String {
+    fn kills_table(&self) -> String {
         let line = |what: &str, value: &dyn Fn(&OutageSummary) -> String| {
             let values: String =
                 self.outages.iter().map(|outage| format!("  {:>20}", value(outage))).collect();
             format!("  {what:<52}{values}\n")
         };
-        let at = |ms: Option<u64>| ms.map_or("NEVER".to_owned(), short);
+        let at = |ms: Option<u64>| ms.map_or("NEVER".to_owned(), format_ms_or_seconds);
         [
             line("KILLED", &|it| format!("{}, {}", it.outage.node, it.role())),
             line("calls that ran", &|it| it.outage.calls_running.to_string()),
             line("  of its own site's engines", &|it| it.outage.calls_at_its_site.to_string()),
-            line("started again after", &|it| seconds(it.outage.away_ms())),
+            line("started again after", &|it| format_seconds(it.outage.downtime_ms())),
             line("its engines' first new call, at another site, after", &|it| {
                 at(it.first_checkout_ms)
             }),
             line("first draw by another node, after", &|it| at(it.first_draw_ms)),
             line("other sites: longest time without a new call", &|it| {
-                short(it.pause_elsewhere_ms)
+                format_ms_or_seconds(it.pause_elsewhere_ms)
             }),
-            line("  in as long a time before the kill", &|it| short(it.pause_before_ms)),
+            line("  in as long a time before the kill", &|it| {
+                format_ms_or_seconds(it.pause_before_ms)
+            }),
             line("units in use at its node", &|it| it.outage.units_in_use.to_string()),
             line("units in use at other sites, and the most after that", &|it| {
                 let NodeOutage { units_in_use_elsewhere, most_in_use_elsewhere, .. } = it.outage;
@@ -255,7 +257,7 @@ impl Summary {
         .concat()
     }
 
-    fn over_issued(&self) -> String {
+    fn over_issued_text(&self) -> String {
         let over: Vec<String> = self
             .features
             .iter()
@@ -268,7 +270,7 @@ impl Summary {
     fn features(&self) -> String {
         let numbers = ["MOST IN USE", "ENTITLED", "OVER-ISSUED"];
         let head = [&["FEATURE"][..], &numbers].concat();
-        let mut table = table(&head, &numbers);
+        let mut table = new_table(&head, &numbers);
         for used in &self.features {
             table.add_row([
                 used.feature.clone(),
@@ -277,11 +279,11 @@ impl Summary {
                 format!("{} ms", used.over_issued_ms),
             ]);
         }
-        let indented = lines(&table);
+        let indented = render_table(&table);
         indented.lines().map(|line| format!("  {line}\n")).collect()
     }
 
-    fn verdict(&self) -> String {
+    fn verdict_text(&self) -> String {
         if self.is_good {
             return "Verdict: good. No running call was lost, no unit was over-issued.".to_owned();
         }
@@ -299,7 +301,7 @@ impl Summary {
         if !self.not_free_again.is_empty() {
             wrong.push("units did not become free again".to_owned());
         }
-        wrong.extend(self.metered.wrong(self.outages.len(), self.took_ms));
+        wrong.extend(self.metered.discrepancy(self.outages.len(), self.took_ms));
         if !self.relief.is_good(self.outages.iter().map(|it| &it.outage)) {
             wrong.push("the backup set was not active, or is not on standby again".to_owned());
         }
@@ -311,7 +313,7 @@ impl Summary {
 }
 
 impl OutageSummary {
-    fn of(outage: NodeOutage, granted: &[GrantedCheckout], draws: &[Draw]) -> Self {
+    fn from_outage(outage: NodeOutage, granted: &[GrantedCheckout], draws: &[Draw]) -> Self {
         let NodeOutage { site, killed_ms, started_ms, .. } = outage;
         let grants_elsewhere = sorted(
             granted
@@ -328,7 +330,7 @@ impl OutageSummary {
             pause_elsewhere_ms: longest_pause(&grants_elsewhere, killed_ms, started_ms),
             pause_before_ms: longest_pause(
                 &grants_elsewhere,
-                killed_ms.saturating_sub(outage.away_ms()),
+                killed_ms.saturating_sub(outage.downtime_ms()),
                 killed_ms,
             ),
             first_checkout_ms: of_its_engines.map(|it| it.granted_ms - killed_ms).min(),
@@ -388,27 +390,30 @@ fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-fn milliseconds(us: u64) -> String {
+fn format_us_as_ms(us: u64) -> String {
     format!("{}.{:02} ms", us / 1_000, us % 1_000 / 10)
 }
 
-fn short(ms: u64) -> String {
-    if ms < 1_000 { format!("{ms} ms") } else { seconds(ms) }
+fn format_ms_or_seconds(ms: u64) -> String {
+    if ms < 1_000 { format!("{ms} ms") } else { format_seconds(ms) }
 }
 
-pub(super) fn seconds(ms: u64) -> String {
+pub(super) fn format_seconds(ms: u64) -> String {
     format!("{}.{} s", ms / 1_000, ms % 1_000 / 100)
 }
 
 /// Judges the use of each feature. Before the first kill, only units of production sets may be in
 /// use. Before the later order, only units of the first order may be in use.
-fn judge(observed: &Observed<'_>, first_kill_ms: u64) -> Vec<FeatureUse> {
-    let mut features = features(observed.calls, observed.all, observed.entitled);
-    let [first, later] = observed.production;
+fn check_feature_use(observed: &DemoObservations<'_>, first_kill_ms: u64) -> Vec<FeatureUse> {
+    let mut features =
+        overall_feature_use(observed.call_intervals, observed.all_intervals, observed.entitled);
+    let [first, later] = observed.production_units;
     // From the start until each `end_ms`, fewer units may be in use than at the end of the demo.
-    for (end_ms, entitled) in [(observed.sold_ms.min(first_kill_ms), first), (first_kill_ms, later)]
+    for (end_ms, entitled) in
+        [(observed.later_order_at_ms.min(first_kill_ms), first), (first_kill_ms, later)]
     {
-        let before = verdict::judge(&until(observed.calls, end_ms), entitled);
+        let before =
+            use_summary::use_by_feature(&clip_intervals(observed.call_intervals, end_ms), entitled);
         for used in &mut features {
             let before = before.iter().find(|before| before.feature == used.feature);
             let before_ms = before.map_or(0, |before| before.over_issued_ms);
@@ -420,13 +425,13 @@ fn judge(observed: &Observed<'_>, first_kill_ms: u64) -> Vec<FeatureUse> {
 
 /// Judges the use over the whole demo. `most_in_use` leaves out the final check, because that uses
 /// all units at the same time.
-fn features(
-    calls: &[Interval],
-    all: &[Interval],
+fn overall_feature_use(
+    calls: &[UseInterval],
+    all: &[UseInterval],
     entitled: &BTreeMap<String, u64>,
 ) -> Vec<FeatureUse> {
-    let mut features = verdict::judge(all, entitled);
-    let by_calls = verdict::judge(calls, entitled);
+    let mut features = use_summary::use_by_feature(all, entitled);
+    let by_calls = use_summary::use_by_feature(calls, entitled);
     for used in &mut features {
         let by_calls = by_calls.iter().find(|by_calls| by_calls.feature == used.feature);
         used.most_in_use = by_calls.map_or(0, |by_calls| by_calls.most_in_use);
@@ -435,9 +440,9 @@ fn features(
 }
 
 /// Returns the intervals as far as they are before `end_ms`.
-fn until(intervals: &[Interval], end_ms: u64) -> Vec<Interval> {
+fn clip_intervals(intervals: &[UseInterval], end_ms: u64) -> Vec<UseInterval> {
     let before = intervals.iter().filter(|it| it.from_ms < end_ms);
-    before.map(|it| Interval { until_ms: it.until_ms.min(end_ms), ..it.clone() }).collect()
+    before.map(|it| UseInterval { until_ms: it.until_ms.min(end_ms), ..it.clone() }).collect()
 }
 
 #[cfg(test)]
@@ -468,24 +473,24 @@ mod tests {
         Draw { site: 1, asked_ms, took_ms, at_a_kill }
     }
 
-    fn summary(counts: &CallCounts, intervals: &[Interval], missing: &[(&str, u64)]) -> Summary {
+    fn summary(counts: &CallCounts, intervals: &[UseInterval], missing: &[(&str, u64)]) -> Summary {
         let entitled = BTreeMap::from([("cpa".to_owned(), 1)]);
         let missing = missing.iter().map(|(feature, units)| ((*feature).to_owned(), *units));
         let draws = [draw(5_000, 7, false), draw(10_003, 1_900, true), draw(90_000, 1, true)];
-        Summary::of(Observed {
+        Summary::from_observations(DemoObservations {
             took: Duration::from_secs(60),
             engines: 3,
             sites: 2,
             round_trip: Some(Duration::from_millis(3)),
             counts,
-            calls: intervals,
-            all: intervals,
+            call_intervals: intervals,
+            all_intervals: intervals,
             entitled: &entitled,
-            production: [&entitled, &entitled],
-            sold_ms: 0,
+            production_units: [&entitled, &entitled],
+            later_order_at_ms: 0,
             outages: vec![outage()],
-            relief: Relief::default(),
-            metered: Metered::default(),
+            backup_activity: Relief::default(),
+            billing_check: Metered::default(),
             moved: MovedCalls::default(),
             draws: &draws,
             not_free_again: missing.collect(),
@@ -525,7 +530,7 @@ mod tests {
         let text = summary(&lost, &[], &[]).text();
         assert!(text.contains("BAD: 1 running calls lost their license"), "{text}");
 
-        let twice = [0, 5].map(|from_ms| Interval {
+        let twice = [0, 5].map(|from_ms| UseInterval {
             lines: vec![("cpa".to_owned(), 1)],
             from_ms,
             until_ms: 6,

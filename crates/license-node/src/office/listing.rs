@@ -7,23 +7,23 @@ use serde_json::{Map, Value};
 
 /// Rows under headings. As JSON, each row is an object whose field names are the headings.
 pub(crate) struct Listing {
-    heads: &'static [&'static str],
+    headers: &'static [&'static str],
     rows: Vec<Vec<Value>>,
 }
 
 impl Listing {
     pub(crate) fn new(heads: &'static [&'static str]) -> Self {
-        Self { heads, rows: Vec::new() }
+        Self { headers: heads, rows: Vec::new() }
     }
 
-    pub(crate) fn add<const COUNT: usize>(&mut self, row: [Value; COUNT]) {
-        debug_assert_eq!(COUNT, self.heads.len(), "a cell for each head");
+    pub(crate) fn add_row<const COUNT: usize>(&mut self, row: [Value; COUNT]) {
+        debug_assert_eq!(COUNT, self.headers.len(), "a cell for each head");
         self.rows.push(row.into());
     }
 
     pub(crate) fn write(self, as_json: bool, out: &mut impl Write) -> anyhow::Result<()> {
         if as_json {
-            let heads = || self.heads.iter().map(ToString::to_string);
+            let heads = || self.headers.iter().map(ToString::to_string);
             let rows = self.rows.into_iter().map(|row| heads().zip(row).collect::<Map<_, _>>());
             let rows: Vec<Value> = rows.map(Value::Object).collect();
             writeln!(out, "{}", serde_json::to_string_pretty(&rows)?)?;
@@ -35,14 +35,14 @@ impl Listing {
         }
         let mut table = Table::new();
         table.load_style(presets::NOTHING);
-        table.set_header(self.heads.iter().map(|head| head.to_uppercase().replace('_', " ")));
+        table.set_header(self.headers.iter().map(|head| head.to_uppercase().replace('_', " ")));
         for (index, column) in table.column_iter_mut().enumerate() {
             column.set_padding((0, 2));
             if self.rows.iter().all(|row| row.get(index).is_some_and(Value::is_number)) {
                 column.set_cell_alignment(CellAlignment::Right);
             }
         }
-        table.add_rows(self.rows.iter().map(|row| row.iter().map(text)));
+        table.add_rows(self.rows.iter().map(|row| row.iter().map(format_cell)));
         for line in table.to_string().lines() {
             writeln!(out, "{}", line.trim_end())?;
         }
@@ -50,17 +50,17 @@ impl Listing {
     }
 }
 
-fn text(cell: &Value) -> String {
+fn format_cell(cell: &Value) -> String {
     match cell {
         Value::Null => "-".to_owned(),
-        Value::String(text) => printable(text),
+        Value::String(text) => escape_control_chars(text),
         Value::Bool(_) | Value::Number(_) | Value::Array(_) | Value::Object(_) => cell.to_string(),
     }
 }
 
 /// Escapes control characters. The text may come from a cluster or a file, and must not control the
 /// terminal.
-pub(crate) fn printable(text: &str) -> String {
+pub(crate) fn escape_control_chars(text: &str) -> String {
     let shown = |character: char| match character.is_control() {
         true => character.escape_default().collect(),
         false => vec![character],

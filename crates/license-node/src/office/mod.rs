@@ -3,7 +3,7 @@
 
 mod listing;
 mod orders;
-mod placing;
+mod place_order;
 mod reports;
 pub(crate) mod setup;
 
@@ -13,12 +13,12 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 
 use crate::file;
-use crate::store::Store;
+use crate::store::VendorDatabase;
 pub(crate) use listing::Listing;
 
 /// The folder with the vendor's database and keys.
 #[derive(Args, Debug)]
-pub(crate) struct Folder {
+pub(crate) struct LicenseNodeDir {
     /// The License Node's folder: its database and its keys.
     #[arg(
         long,
@@ -30,23 +30,23 @@ pub(crate) struct Folder {
     pub(crate) dir: PathBuf,
 }
 
-impl Folder {
-    pub(crate) fn keys(&self) -> PathBuf {
+impl LicenseNodeDir {
+    pub(crate) fn keys_path(&self) -> PathBuf {
         self.dir.join("keys")
     }
 
-    pub(crate) fn database(&self) -> PathBuf {
+    pub(crate) fn database_path(&self) -> PathBuf {
         self.dir.join("license-node.db")
     }
 
     /// Makes the folder if it is missing. Only the system account that runs this program may enter
     /// it, because it holds customers' data and keys.
-    fn make(&self) -> anyhow::Result<()> {
+    fn create(&self) -> anyhow::Result<()> {
         file::make_private_folder(&self.dir)
     }
 
-    pub(crate) async fn store(&self) -> anyhow::Result<Store> {
-        Store::open(&self.database()).await
+    pub(crate) async fn open_store(&self) -> anyhow::Result<VendorDatabase> {
+        VendorDatabase::open(&self.database_path()).await
     }
 }
 
@@ -83,34 +83,42 @@ pub(crate) enum OfficeCommand {
 
 /// Runs a command. Returns true if the program must end with exit code 3.
 pub(crate) async fn run(
-    folder: &Folder,
+    folder: &LicenseNodeDir,
     command: &OfficeCommand,
     out: &mut impl Write,
 ) -> anyhow::Result<bool> {
-    let store = folder.store().await?;
-    let done = run_with(folder, &store, command, out).await;
+    let store = folder.open_store().await?;
+    let done = dispatch(folder, &store, command, out).await;
     store.close().await;
     done
 }
 
-async fn run_with(
-    folder: &Folder,
-    store: &Store,
+async fn dispatch(
+    folder: &LicenseNodeDir,
+    store: &VendorDatabase,
     command: &OfficeCommand,
     out: &mut impl Write,
 ) -> anyhow::Result<bool> {
     match command {
-        OfficeCommand::Customer(command) => orders::customer(store, command, out).await?,
-        OfficeCommand::Installation(command) => orders::installation(store, command, out).await?,
-        OfficeCommand::Order(command) => orders::order(store, command, out).await?,
-        OfficeCommand::Code(options) => orders::code(store, options, out).await?,
-        OfficeCommand::Cluster(command) => reports::cluster(store, command, out).await?,
-        OfficeCommand::Export(options) => reports::export((folder, store), options, out).await?,
-        OfficeCommand::Exchange(options) => {
-            reports::exchange((folder, store), options, out).await?;
+        OfficeCommand::Customer(command) => {
+            orders::run_customer_command(store, command, out).await?
         }
-        OfficeCommand::Usage(options) => reports::usage(store, options, out).await?,
-        OfficeCommand::Silent(options) => return reports::silent(store, options, out).await,
+        OfficeCommand::Installation(command) => {
+            orders::run_installation_command(store, command, out).await?
+        }
+        OfficeCommand::Order(command) => orders::run_order_command(store, command, out).await?,
+        OfficeCommand::Code(options) => orders::create_activation_code(store, options, out).await?,
+        OfficeCommand::Cluster(command) => {
+            reports::run_cluster_command(store, command, out).await?
+        }
+        OfficeCommand::Export(options) => {
+            reports::export_entitlement((folder, store), options, out).await?
+        }
+        OfficeCommand::Exchange(options) => {
+            reports::answer_report_file((folder, store), options, out).await?;
+        }
+        OfficeCommand::Usage(options) => reports::list_usage(store, options, out).await?,
+        OfficeCommand::Silent(options) => return reports::list_silent(store, options, out).await,
         OfficeCommand::Backup { to } => {
             store.back_up(to).await?;
             writeln!(out, "copied to {}", to.display())?;

@@ -7,9 +7,9 @@ use leasehold_terms::entitlement::Date;
 use leasehold_terms::exchange::ActivationCode;
 
 use super::Listing;
-use super::placing::{self, OrderOptions};
-use crate::issuer::Change;
-use crate::store::{Store, now_s, sales};
+use super::place_order::{self, OrderOptions};
+use crate::issuer::OrderChange;
+use crate::store::{VendorDatabase, now_s, sales};
 use crate::{draft, keys};
 
 #[derive(Subcommand)]
@@ -72,22 +72,22 @@ pub(crate) struct CodeOptions {
     days: u16,
 }
 
-pub(super) async fn customer(
-    store: &Store,
+pub(super) async fn run_customer_command(
+    store: &VendorDatabase,
     command: &CustomerCommand,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
     let mut transaction = store.begin().await?;
     match command {
         CustomerCommand::Keep { name, contact } => {
-            let id = sales::keep_customer(&mut transaction, name, contact).await?;
+            let id = sales::upsert_customer(&mut transaction, name, contact).await?;
             transaction.commit().await?;
             writeln!(out, "customer {id}: {name}")?;
         }
         CustomerCommand::List { json } => {
             let mut listing = Listing::new(&["customer", "contact"]);
             for (name, contact) in sales::customers(&mut transaction).await? {
-                listing.add([name.into(), contact.into()]);
+                listing.add_row([name.into(), contact.into()]);
             }
             // Ends the transaction first, because a slow reader of this output must not block
             // clusters' reports.
@@ -98,8 +98,8 @@ pub(super) async fn customer(
     Ok(())
 }
 
-pub(super) async fn installation(
-    store: &Store,
+pub(super) async fn run_installation_command(
+    store: &VendorDatabase,
     command: &InstallationCommand,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
@@ -116,7 +116,7 @@ pub(super) async fn installation(
             let mut listing = Listing::new(heads);
             for it in sales::installations(&mut transaction).await? {
                 let cluster = it.cluster.map(|cluster| cluster.to_string());
-                listing.add([
+                listing.add_row([
                     it.id.into(),
                     it.customer.into(),
                     it.name.into(),
@@ -132,8 +132,8 @@ pub(super) async fn installation(
     Ok(())
 }
 
-pub(super) async fn order(
-    store: &Store,
+pub(super) async fn run_order_command(
+    store: &VendorDatabase,
     command: &OrderCommand,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
@@ -141,15 +141,15 @@ pub(super) async fn order(
     match command {
         OrderCommand::Place(options) => {
             drop(transaction);
-            placing::place(store, options, out).await?;
+            place_order::place(store, options, out).await?;
         }
         OrderCommand::List { installation, json } => {
             let mut listing = Listing::new(&["serial", "placed_at", "reference", "changes"]);
             for order in sales::orders(&mut transaction, *installation).await? {
                 let at = jiff::Timestamp::from_second(order.placed_at)?.to_string();
-                let changes: Vec<String> = order.changes.iter().map(change_text).collect();
+                let changes: Vec<String> = order.changes.iter().map(describe_change).collect();
                 let changes = changes.join(", ");
-                listing.add([
+                listing.add_row([
                     order.serial.into(),
                     at.into(),
                     order.reference.into(),
@@ -163,12 +163,12 @@ pub(super) async fn order(
     Ok(())
 }
 
-fn change_text(change: &Change) -> String {
+fn describe_change(change: &OrderChange) -> String {
     match change {
-        Change::Put(set) => format!("set {} as given", set.name),
-        Change::Remove(set) => format!("without set {set}"),
-        Change::Units { set, feature, more } => format!("{more:+} {feature} in {set}"),
-        Change::Renew { set, contract_end, maintenance_until } => {
+        OrderChange::Put(set) => format!("set {} as given", set.name),
+        OrderChange::Remove(set) => format!("without set {set}"),
+        OrderChange::Units { set, feature, more } => format!("{more:+} {feature} in {set}"),
+        OrderChange::Renew { set, contract_end, maintenance_until } => {
             let date = |what, date: &Option<Date>| date.map(|it| format!(" {what} {it}"));
             let dates = [date("until", contract_end), date("maintained until", maintenance_until)];
             format!("{set}{}", dates.into_iter().flatten().collect::<String>())
@@ -176,14 +176,14 @@ fn change_text(change: &Change) -> String {
     }
 }
 
-pub(super) async fn code(
-    store: &Store,
+pub(super) async fn create_activation_code(
+    store: &VendorDatabase,
     options: &CodeOptions,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
     let mut random = [0; 15];
-    random.copy_from_slice(&keys::random()?[..15]);
-    let code = ActivationCode::of(random);
+    random.copy_from_slice(&keys::random_bytes()?[..15]);
+    let code = ActivationCode::from_random_bytes(random);
     let mut transaction = store.begin().await?;
     let installation = sales::installation(&mut transaction, options.installation).await?;
     let expires_at = now_s() + i64::from(options.days) * 86_400;

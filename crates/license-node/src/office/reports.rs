@@ -10,12 +10,12 @@ use leasehold_terms::limits::SEALED_REPORT_BYTES_MAX;
 use leasehold_terms::names::{ClusterId, Series};
 use serde_json::Value;
 
-use super::{Folder, Listing};
-use crate::service::exchange::Exchange;
+use super::{LicenseNodeDir, Listing};
+use crate::service::exchange::ReportHandler;
 use crate::service::silence;
 use crate::service::vault::Vault;
-use crate::store::clusters::{self, Flag, Used};
-use crate::store::{Store, WriteTransaction, sales, series, strangers};
+use crate::store::clusters::{self, ClusterFlag, ClusterUsageRow};
+use crate::store::{VendorDatabase, WriteTransaction, sales, series, unknown_clusters};
 use crate::{file, keys};
 
 /// A cluster is silent if it has not reported for seven days, as promised to customers.
@@ -118,16 +118,16 @@ pub(crate) struct ExchangeOptions {
     accept_test_clusters: bool,
 }
 
-pub(super) async fn cluster(
-    store: &Store,
+pub(super) async fn run_cluster_command(
+    store: &VendorDatabase,
     command: &ClusterCommand,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
     let mut transaction = store.begin().await?;
     match command {
-        ClusterCommand::List(options) => list(transaction, options, out).await?,
+        ClusterCommand::List(options) => list_clusters(transaction, options, out).await?,
         ClusterCommand::Reports { cluster } => {
-            let bodies = clusters::bodies(&mut transaction, *cluster).await?;
+            let bodies = clusters::report_bodies(&mut transaction, *cluster).await?;
             drop(transaction);
             for body in bodies {
                 out.write_all(&body)?;
@@ -169,7 +169,7 @@ pub(super) async fn cluster(
     Ok(())
 }
 
-async fn list(
+async fn list_clusters(
     mut transaction: WriteTransaction,
     options: &ListOptions,
     out: &mut impl Write,
@@ -186,11 +186,11 @@ async fn list(
         "flags",
     ];
     let mut listing = Listing::new(heads);
-    for cluster in clusters::all(&mut transaction).await? {
+    for cluster in clusters::list(&mut transaction).await? {
         let installation = sales::installation(&mut transaction, cluster.installation).await?;
         let flags = clusters::flags(&mut transaction, cluster.id).await?;
         let at = Timestamp::from_second(cluster.last_contact_at)?.to_string();
-        listing.add([
+        listing.add_row([
             cluster.id.to_string().into(),
             installation.id.into(),
             installation.customer.into(),
@@ -216,9 +216,9 @@ async fn list_series(
 ) -> anyhow::Result<()> {
     let heads = &["series", "last_report", "billed", "recognitions", "syntheses", "cpa_results"];
     let mut listing = Listing::new(heads);
-    for it in series::of(&mut transaction, cluster).await? {
+    for it in series::list_totals(&mut transaction, cluster).await? {
         let last = Timestamp::from_second(it.last_at)?.to_string();
-        listing.add([
+        listing.add_row([
             it.id.into(),
             if it.last_at == 0 { "" } else { last.as_str() }.into(),
             if it.is_billed { "yes" } else { "no" }.into(),
@@ -237,9 +237,9 @@ async fn list_unknown(
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
     let mut listing = Listing::new(&["cluster", "serial", "first_report", "last_report"]);
-    for stranger in strangers::all(&mut transaction).await? {
+    for stranger in unknown_clusters::list(&mut transaction).await? {
         let [first, last] = [stranger.first_at, stranger.last_at].map(Timestamp::from_second);
-        listing.add([
+        listing.add_row([
             stranger.id.to_string().into(),
             stranger.serial.into(),
             first?.to_string().into(),
@@ -259,10 +259,10 @@ async fn adopt(
 ) -> anyhow::Result<()> {
     let installation = sales::installation(transaction, installation).await?;
     anyhow::ensure!(
-        strangers::adopt(transaction, cluster, installation.id).await?,
+        unknown_clusters::adopt(transaction, cluster, installation.id).await?,
         "no unknown cluster {cluster} has reported: see `license-node cluster unknown`"
     );
-    if let Some(before) = sales::take_over(transaction, &installation, cluster).await? {
+    if let Some(before) = sales::assign_cluster(transaction, &installation, cluster).await? {
         clusters::retire(transaction, before).await?;
         writeln!(out, "cluster {before} is retired")?;
     }
@@ -279,7 +279,7 @@ async fn reconcile(
     let known = known.with_context(|| format!("cluster {cluster} is not known"))?;
     let installation = sales::installation(transaction, known.installation).await?;
     let flags = clusters::flags(transaction, known.id).await?;
-    if flags.iter().any(|flag| flag == Flag::SetBack.as_str()) {
+    if flags.iter().any(|flag| flag == ClusterFlag::DatabaseRolledBack.as_str()) {
         // The database was restored to an earlier state, so two different entitlements may have the
         // same serial. The next serial must be higher than any that was used.
         let serial = known.reported_serial.max(installation.serial) + 1;
@@ -290,15 +290,15 @@ async fn reconcile(
             installation.id
         );
         sales::set_serial(transaction, installation.id, serial).await?;
-        sales::note_complete(transaction, installation.id).await?;
+        sales::clear_lost_serials(transaction, installation.id).await?;
         writeln!(out, "the cluster's next reply has entitlement {serial}, with the orders here")?;
     }
     clusters::clear_flags(transaction, known.id).await?;
     Ok(())
 }
 
-pub(super) async fn export(
-    (folder, store): (&Folder, &Store),
+pub(super) async fn export_entitlement(
+    (folder, store): (&LicenseNodeDir, &VendorDatabase),
     options: &ExportOptions,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
@@ -310,30 +310,31 @@ pub(super) async fn export(
     let entitlement = sales::entitlement(&mut transaction, &installation, cluster).await?;
     // Ends the transaction first, because a disk that hangs must not block clusters' reports.
     transaction.rollback().await?;
-    let envelope = Vault::load(&folder.keys())?.issue(&entitlement)?;
+    let envelope = Vault::load(&folder.keys_path())?.sign_entitlement(&entitlement)?;
     file::replace_envelope(&options.out, envelope.as_bytes())?;
     writeln!(out, "entitlement {} in {}", entitlement.serial, options.out.display())?;
     Ok(())
 }
 
-pub(super) async fn exchange(
-    (folder, store): (&Folder, &Store),
+pub(super) async fn answer_report_file(
+    (folder, store): (&LicenseNodeDir, &VendorDatabase),
     options: &ExchangeOptions,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
-    let (store, vault) = (store.clone(), Vault::load(&folder.keys())?);
-    let exchange = Exchange { store, vault, accepts_test_clusters: options.accept_test_clusters };
+    let (store, vault) = (store.clone(), Vault::load(&folder.keys_path())?);
+    let exchange =
+        ReportHandler { store, vault, accepts_test_clusters: options.accept_test_clusters };
     let input = options.input.display();
     let sealed = file::read(&options.input, SEALED_REPORT_BYTES_MAX)?;
-    let answered = exchange.answer(&sealed, "file", keys::random()?).await;
+    let answered = exchange.handle_report(&sealed, "file", keys::random_bytes()?).await;
     let answered = answered.with_context(|| input.to_string())?;
     file::replace(&options.out, &answered.sealed)?;
     writeln!(out, "{}: bring {} to the cluster", answered.outcome, options.out.display())?;
     Ok(())
 }
 
-pub(super) async fn usage(
-    store: &Store,
+pub(super) async fn list_usage(
+    store: &VendorDatabase,
     options: &UsageOptions,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
@@ -342,7 +343,7 @@ pub(super) async fn usage(
         let mut listing =
             Listing::new(&["cluster", "set", "activations", "drills", "active_seconds"]);
         for (cluster, used) in clusters::backup_use(&mut transaction).await? {
-            listing.add([
+            listing.add_row([
                 cluster.to_string().into(),
                 used.set.to_string().into(),
                 used.activations.into(),
@@ -358,7 +359,9 @@ pub(super) async fn usage(
         false => &["cluster", "feature", "kind", "recognitions", "syntheses", "cpa_results"],
     };
     let mut listing = Listing::new(heads);
-    for Used { cluster, day, row } in clusters::usage(&mut transaction, options.by_day).await? {
+    for ClusterUsageRow { cluster, day, row } in
+        clusters::usage(&mut transaction, options.by_day).await?
+    {
         let cluster: Value = cluster.to_string().into();
         let (feature, kind) = (row.feature.to_string().into(), row.kind.to_string().into());
         let [recognitions, syntheses, cpa_results] =
@@ -366,10 +369,18 @@ pub(super) async fn usage(
         match options.by_day {
             true => {
                 let day = day.into();
-                listing.add([cluster, day, feature, kind, recognitions, syntheses, cpa_results]);
+                listing.add_row([
+                    cluster,
+                    day,
+                    feature,
+                    kind,
+                    recognitions,
+                    syntheses,
+                    cpa_results,
+                ]);
             }
             false => {
-                listing.add([cluster, feature, kind, recognitions, syntheses, cpa_results]);
+                listing.add_row([cluster, feature, kind, recognitions, syntheses, cpa_results]);
             }
         }
     }
@@ -377,21 +388,21 @@ pub(super) async fn usage(
     listing.write(options.json, out)
 }
 
-pub(super) async fn silent(
-    store: &Store,
+pub(super) async fn list_silent(
+    store: &VendorDatabase,
     options: &ListOptions,
     out: &mut impl Write,
 ) -> anyhow::Result<bool> {
-    let silent = silence::silent(store, SILENT_AFTER_S).await?;
+    let silent = silence::find_silent_clusters(store, SILENT_AFTER_S).await?;
     let heads = &["cluster", "customer", "contact", "silent_days", "left_days", "versions", "via"];
     let (mut listing, has_some) = (Listing::new(heads), !silent.is_empty());
     for it in silent {
-        listing.add([
+        listing.add_row([
             it.cluster.id.to_string().into(),
             it.installation.customer.into(),
             it.installation.contact.into(),
             it.silent_days.into(),
-            it.left_days.into(),
+            it.remaining_days.into(),
             it.cluster.versions.into(),
             it.cluster.last_via.into(),
         ]);

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 
-use super::Folder;
+use super::LicenseNodeDir;
 use crate::service::vault::Vault;
-use crate::store::Store;
-use crate::store::backup::{self, Restored};
+use crate::store::VendorDatabase;
+use crate::store::backup::{self, DatabaseRestoreSummary};
 
 #[derive(Subcommand)]
 pub(crate) enum SetupCommand {
@@ -36,19 +36,19 @@ pub(crate) enum SetupCommand {
 }
 
 pub(crate) async fn run(
-    folder: &Folder,
+    folder: &LicenseNodeDir,
     command: &SetupCommand,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
     match command {
         SetupCommand::Init { root } => init(folder, root.as_deref(), out).await,
         SetupCommand::RotateKeys { root, signing } => {
-            let version = Vault::rotate(&folder.keys(), root.as_deref(), *signing)?;
+            let version = Vault::rotate(&folder.keys_path(), root.as_deref(), *signing)?;
             writeln!(
                 out,
                 "key set {version} is in {}: restart `license-node serve`. Clusters that reach it \
                  get the key set by themselves. Bring the file to all others",
-                folder.keys().join("key-set.json").display()
+                folder.keys_path().join("key-set.json").display()
             )?;
             Ok(())
         }
@@ -56,11 +56,14 @@ pub(crate) async fn run(
     }
 }
 
-async fn restore(folder: &Folder, from: &Path, out: &mut impl Write) -> anyhow::Result<()> {
-    folder.make()?;
-    let Restored { former, newest_order, without_code } =
-        backup::restore(&folder.database(), from).await?;
-    writeln!(out, "restored {} from {}", folder.database().display(), from.display())?;
+async fn restore(folder: &LicenseNodeDir, from: &Path, out: &mut impl Write) -> anyhow::Result<()> {
+    folder.create()?;
+    let DatabaseRestoreSummary {
+        previous_database: former,
+        newest_order,
+        installations_with_voided_code: without_code,
+    } = backup::restore(&folder.database_path(), from).await?;
+    writeln!(out, "restored {} from {}", folder.database_path().display(), from.display())?;
     if let Some(former) = former {
         writeln!(out, "the database of before is now {}", former.display())?;
     }
@@ -77,8 +80,12 @@ async fn restore(folder: &Folder, from: &Path, out: &mut impl Write) -> anyhow::
              used since: make another one with `license-node code {installation}`"
         )?;
     }
-    if !folder.keys().exists() {
-        writeln!(out, "the keys are missing: copy their folder to {}", folder.keys().display())?;
+    if !folder.keys_path().exists() {
+        writeln!(
+            out,
+            "the keys are missing: copy their folder to {}",
+            folder.keys_path().display()
+        )?;
     }
     writeln!(
         out,
@@ -89,13 +96,17 @@ async fn restore(folder: &Folder, from: &Path, out: &mut impl Write) -> anyhow::
     Ok(())
 }
 
-async fn init(folder: &Folder, root: Option<&Path>, out: &mut impl Write) -> anyhow::Result<()> {
-    let store = folder.database();
+async fn init(
+    folder: &LicenseNodeDir,
+    root: Option<&Path>,
+    out: &mut impl Write,
+) -> anyhow::Result<()> {
+    let store = folder.database_path();
     anyhow::ensure!(!store.exists(), "{} exists already: choose another --dir", store.display());
-    folder.make()?;
-    Vault::create(&folder.keys(), root)?;
-    Store::create(&store).await?.close().await;
-    let keys = folder.keys();
+    folder.create()?;
+    Vault::create(&folder.keys_path(), root)?;
+    VendorDatabase::create(&store).await?.close().await;
+    let keys = folder.keys_path();
     writeln!(out, "made {}", folder.dir.display())?;
     if root.is_none() {
         let (public, private) = (keys.join("root.public.pem"), keys.join("root.private.pem"));

@@ -8,8 +8,8 @@
 //! The License Node only answers requests. It never opens a connection, and this program contains
 //! no HTTP client.
 
-pub(crate) mod clients;
 pub(crate) mod exchange;
 pub(crate) mod http;
+pub(crate) mod rate_limiter;
 pub(crate) mod silence;
 pub(crate) mod vault;

@@ -18,7 +18,9 @@ use std::{fs, io};
 use anyhow::{Context, bail};
 use ed25519_dalek::SigningKey;
 use leasehold_terms::entitlement::Entitlement;
-use leasehold_terms::exchange::sealed::{Message, OpeningKey, Recipient, recipient_of};
+use leasehold_terms::exchange::sealed::{
+    DecryptionKey, RecipientKeyId, SealedMessageKind, recipient_of,
+};
 use leasehold_terms::exchange::{KeySet, KeyUse, NamedKey, PublicKey, VendorReply};
 use leasehold_terms::names::ClusterId;
 
@@ -26,20 +28,21 @@ use super::exchange::UnknownKey;
 use crate::{file, keys};
 
 pub(crate) struct Vault {
-    issuer: SigningKey,
-    replier: SigningKey,
+    entitlement_key: SigningKey,
+    reply_key: SigningKey,
     /// The keys that decrypt reports, one for each key set. Clusters may still use an older key.
-    exchange: Vec<OpeningKey>,
+    decryption_keys: Vec<DecryptionKey>,
     key_set: KeySet,
     /// The signed text of `key_set`, as clusters get it.
     key_set_envelope: String,
 }
 
-const ROOT: &str = "root";
-const ISSUER: &str = "issuer";
-const REPLIER: &str = "reply";
-const KEY_SET: &str = "key-set.json";
-const SIGNERS: [(&str, KeyUse); 2] = [(ISSUER, KeyUse::Entitlement), (REPLIER, KeyUse::Reply)];
+const ROOT_KEY_NAME: &str = "root";
+const ISSUER_KEY_NAME: &str = "issuer";
+const REPLY_KEY_NAME: &str = "reply";
+const KEY_SET_FILE: &str = "key-set.json";
+const SIGNING_KEYS: [(&str, KeyUse); 2] =
+    [(ISSUER_KEY_NAME, KeyUse::Entitlement), (REPLY_KEY_NAME, KeyUse::Reply)];
 
 impl Vault {
     /// Makes all keys, and the first key set.
@@ -47,10 +50,10 @@ impl Vault {
         file::make_private_folder(folder)?;
         let root = match root {
             Some(root) => keys::read_private(root)?,
-            None => keys::make(folder, ROOT)?,
+            None => keys::generate_pair(folder, ROOT_KEY_NAME)?,
         };
-        keys::make(folder, ISSUER)?;
-        keys::make(folder, REPLIER)?;
+        keys::generate_pair(folder, ISSUER_KEY_NAME)?;
+        keys::generate_pair(folder, REPLY_KEY_NAME)?;
         Self::write_key_set(folder, &root, 1, false)
     }
 
@@ -62,21 +65,21 @@ impl Vault {
     /// The new keys are in force when the key set names them. If the program ends before that, they
     /// are made again. If it ends later, the next call completes the change.
     pub(crate) fn rotate(folder: &Path, root: Option<&Path>, signing: bool) -> anyhow::Result<u64> {
-        let own = private_path(folder, ROOT);
+        let own = private_path(folder, ROOT_KEY_NAME);
         let root = keys::read_private(root.unwrap_or(&own))?;
         let key_set = read_key_set(folder)?.0;
-        rename_new_keys(folder, &key_set)?;
+        promote_staged_keys(folder, &key_set)?;
         let version = key_set.version + 1;
-        for name in [ISSUER, REPLIER].into_iter().filter(|_| signing) {
-            let new = new_name(name);
-            keys::paths(folder, &new).iter().for_each(|path| file::remove(path));
-            keys::make(folder, &new)?;
+        for name in [ISSUER_KEY_NAME, REPLY_KEY_NAME].into_iter().filter(|_| signing) {
+            let new = staged_key_name(name);
+            keys::pair_paths(folder, &new).iter().for_each(|path| file::remove_best_effort(path));
+            keys::generate_pair(folder, &new)?;
         }
-        file::remove(&seed_path(folder, version));
+        file::remove_best_effort(&seed_path(folder, version));
         Self::write_key_set(folder, &root, version, signing)?;
-        rename_new_keys(folder, &read_key_set(folder)?.0)?;
+        promote_staged_keys(folder, &read_key_set(folder)?.0)?;
         // An administrator may run this, and the server may run as another user.
-        give_to_owner(folder)?;
+        chown_to_folder_owner(folder)?;
         Ok(version)
     }
 
@@ -88,40 +91,40 @@ impl Vault {
         version: u64,
         new_signers: bool,
     ) -> anyhow::Result<()> {
-        let seed = keys::random()?;
+        let seed = keys::random_bytes()?;
         // The seed is a secret. `PublicKey` is only used here for its text format.
         let text = PublicKey(seed).to_string();
         file::write_new(&seed_path(folder, version), text.as_bytes(), 0o600)?;
-        let signing = SIGNERS.map(|(name, used_for)| {
-            let name = if new_signers { new_name(name) } else { name.to_owned() };
+        let signing = SIGNING_KEYS.map(|(name, used_for)| {
+            let name = if new_signers { staged_key_name(name) } else { name.to_owned() };
             let key = keys::read_private(&private_path(folder, &name))?;
             Ok(NamedKey { public: PublicKey(key.verifying_key().to_bytes()), used_for })
         });
         let signing = signing.into_iter().collect::<anyhow::Result<_>>()?;
-        let keys = KeySet::new(version, signing, vec![OpeningKey::of(&seed).public()]);
-        file::replace(&folder.join(KEY_SET), &keys.seal(root))
+        let keys = KeySet::new(version, signing, vec![DecryptionKey::from_seed(&seed).public()]);
+        file::replace(&folder.join(KEY_SET_FILE), &keys.sign(root))
     }
 
     /// Reads all keys except the root key.
     pub(crate) fn load(folder: &Path) -> anyhow::Result<Self> {
         let (key_set, envelope) = read_key_set(folder)?;
-        file::close_to_others(folder);
-        rename_new_keys(folder, &key_set)?;
+        file::restrict_to_owner(folder);
+        promote_staged_keys(folder, &key_set)?;
         let signer = |name: &str, used_for| {
             let path = private_path(folder, name);
             let key = keys::read_private(&path)?;
             if !key_set.signers(used_for).contains(&key.verifying_key().to_bytes()) {
                 bail!(
-                    "{} is not named by {KEY_SET}: run `license-node rotate-keys`",
+                    "{} is not named by {KEY_SET_FILE}: run `license-node rotate-keys`",
                     path.display()
                 );
             }
             Ok(key)
         };
         Ok(Self {
-            issuer: signer(ISSUER, KeyUse::Entitlement)?,
-            replier: signer(REPLIER, KeyUse::Reply)?,
-            exchange: exchange_keys(folder)?,
+            entitlement_key: signer(ISSUER_KEY_NAME, KeyUse::Entitlement)?,
+            reply_key: signer(REPLY_KEY_NAME, KeyUse::Reply)?,
+            decryption_keys: read_decryption_keys(folder)?,
             key_set,
             key_set_envelope: envelope,
         })
@@ -133,7 +136,7 @@ impl Vault {
     }
 
     /// Returns the key set if its version is above `than`.
-    pub(crate) fn newer_keys(&self, than: u64) -> Option<String> {
+    pub(crate) fn key_set_newer_than(&self, than: u64) -> Option<String> {
         (self.key_set.version > than).then(|| self.key_set_envelope.clone())
     }
 
@@ -143,37 +146,40 @@ impl Vault {
     /// If the report is not encrypted to one of the vendor's keys, or is damaged.
     pub(crate) fn decrypt_report(&self, sealed: &[u8]) -> anyhow::Result<Vec<u8>> {
         let recipient = recipient_of(sealed)?;
-        let key = self.exchange.iter().find(|key| Recipient::of(&key.public()) == recipient);
+        let key = self
+            .decryption_keys
+            .iter()
+            .find(|key| RecipientKeyId::from_public_key(&key.public()) == recipient);
         let key = key.ok_or(UnknownKey)?;
-        Ok(key.open(Message::Report, sealed)?)
+        Ok(key.open(SealedMessageKind::Report, sealed)?)
     }
 
-    pub(crate) fn sign(&self, reply: &VendorReply) -> Vec<u8> {
-        reply.seal(&self.replier)
+    pub(crate) fn sign_reply(&self, reply: &VendorReply) -> Vec<u8> {
+        reply.sign(&self.reply_key)
     }
 
     /// Reads an entitlement that this License Node has issued to a cluster, with the present key.
     ///
     /// # Errors
     /// If this key has not signed it, or it is for another cluster.
-    pub(crate) fn issued_before(
+    pub(crate) fn verify_own_entitlement(
         &self,
         envelope: &str,
         cluster: ClusterId,
     ) -> anyhow::Result<Entitlement> {
-        let issuer = self.issuer.verifying_key().to_bytes();
+        let issuer = self.entitlement_key.verifying_key().to_bytes();
         Ok(Entitlement::open(envelope.as_bytes(), &[issuer], cluster, None)?)
     }
 
-    pub(crate) fn issue(&self, entitlement: &Entitlement) -> anyhow::Result<String> {
+    pub(crate) fn sign_entitlement(&self, entitlement: &Entitlement) -> anyhow::Result<String> {
         entitlement.validate()?;
-        Ok(String::from_utf8(entitlement.seal(&self.issuer))?)
+        Ok(String::from_utf8(entitlement.sign(&self.entitlement_key))?)
     }
 }
 
 /// Returns the newest key set, as data and as its signed text.
 fn read_key_set(folder: &Path) -> anyhow::Result<(KeySet, String)> {
-    let path = folder.join(KEY_SET);
+    let path = folder.join(KEY_SET_FILE);
     let envelope = fs::read_to_string(&path)
         .with_context(|| format!("{} can't be read: run `license-node init`", path.display()))?;
     let key_set = KeySet::decode_unverified(envelope.as_bytes())
@@ -182,15 +188,16 @@ fn read_key_set(folder: &Path) -> anyhow::Result<(KeySet, String)> {
 }
 
 /// Gives new signing keys their final names, if the key set names them. The former keys are kept.
-fn rename_new_keys(folder: &Path, key_set: &KeySet) -> anyhow::Result<()> {
-    for (name, used_for) in SIGNERS {
-        let new = new_name(name);
+fn promote_staged_keys(folder: &Path, key_set: &KeySet) -> anyhow::Result<()> {
+    for (name, used_for) in SIGNING_KEYS {
+        let new = staged_key_name(name);
         let Ok(key) = keys::read_private(&private_path(folder, &new)) else { continue };
         if !key_set.signers(used_for).contains(&key.verifying_key().to_bytes()) {
             continue;
         }
         let former = format!("{name}-before-{}", key_set.version);
-        let [new, current, former] = [&new, name, &former].map(|name| keys::paths(folder, name));
+        let [new, current, former] =
+            [&new, name, &former].map(|name| keys::pair_paths(folder, name));
         // The private key comes last, because it shows that there is something left to do.
         for half in [1, 0] {
             for (from, to) in [(&current[half], &former[half]), (&new[half], &current[half])] {
@@ -205,7 +212,7 @@ fn rename_new_keys(folder: &Path, key_set: &KeySet) -> anyhow::Result<()> {
 }
 
 /// Returns the name of a signing key that no key set names yet.
-fn new_name(name: &str) -> String {
+fn staged_key_name(name: &str) -> String {
     format!("{name}-new")
 }
 
@@ -215,12 +222,12 @@ fn seed_path(folder: &Path, version: u64) -> PathBuf {
 
 /// Gives the keys in `folder` to its owner, if this is root. The root key stays with the user who made
 /// it, because the server doesn't use it.
-fn give_to_owner(folder: &Path) -> anyhow::Result<()> {
+fn chown_to_folder_owner(folder: &Path) -> anyhow::Result<()> {
     let cannot = || format!("the keys in {} can't be given to their user", folder.display());
     let owner = fs::metadata(folder).with_context(cannot)?;
     for file in fs::read_dir(folder).with_context(cannot)? {
         let path = file.with_context(cannot)?.path();
-        if path == private_path(folder, ROOT) {
+        if path == private_path(folder, ROOT_KEY_NAME) {
             continue;
         }
         match chown(path, Some(owner.uid()), Some(owner.gid())) {
@@ -237,7 +244,7 @@ fn private_path(folder: &Path, name: &str) -> PathBuf {
     folder.join(format!("{name}.private.pem"))
 }
 
-fn exchange_keys(folder: &Path) -> anyhow::Result<Vec<OpeningKey>> {
+fn read_decryption_keys(folder: &Path) -> anyhow::Result<Vec<DecryptionKey>> {
     let mut keys = Vec::new();
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
@@ -245,7 +252,7 @@ fn exchange_keys(folder: &Path) -> anyhow::Result<Vec<OpeningKey>> {
             let text = fs::read_to_string(&path)?;
             let seed: PublicKey =
                 text.trim().parse().with_context(|| path.display().to_string())?;
-            keys.push(OpeningKey::of(&seed.0));
+            keys.push(DecryptionKey::from_seed(&seed.0));
         }
     }
     Ok(keys)

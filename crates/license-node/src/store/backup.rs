@@ -13,36 +13,36 @@ use jiff::Timestamp;
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqliteSynchronous};
 use sqlx::{Connection as _, Row, SqliteConnection};
 
-use super::identity::{self, sibling};
-use super::{Store, migrations, now_s};
+use super::identity::{self, path_with_suffix};
+use super::{VendorDatabase, migrations, now_s};
 use crate::file;
 
 /// The files that SQLite keeps next to a database.
 const SIDE_FILES: [&str; 3] = ["-wal", "-shm", "-journal"];
 
 /// What the person who restores a database must know.
-pub(crate) struct Restored {
+pub(crate) struct DatabaseRestoreSummary {
     /// Where the database of before is kept, if there was one.
-    pub(crate) former: Option<PathBuf>,
+    pub(crate) previous_database: Option<PathBuf>,
     /// The newest order in the backup, and when it was placed. Later ones are missing.
     pub(crate) newest_order: Option<(String, Timestamp)>,
     /// The installations whose unused activation code is void.
-    pub(crate) without_code: Vec<i64>,
+    pub(crate) installations_with_voided_code: Vec<i64>,
 }
 
-impl Store {
+impl VendorDatabase {
     /// Copies the database as it is now to a file that must not exist. The file has its name only
     /// when it is complete.
     pub(crate) async fn back_up(&self, to: &Path) -> anyhow::Result<()> {
         ensure!(!to.exists(), "{} exists already: choose another file", to.display());
-        let part = sibling(to, ".part");
-        file::remove(&part);
+        let part = path_with_suffix(to, ".part");
+        file::remove_best_effort(&part);
         let copied = self.copy_to(&part).await.and_then(|()| Ok(fs::rename(&part, to)?));
         copied.with_context(|| {
-            file::remove(&part);
+            file::remove_best_effort(&part);
             format!("{} can't be written", to.display())
         })?;
-        file::sync_folder(to)
+        file::sync_parent_folder(to)
     }
 
     async fn copy_to(&self, part: &Path) -> anyhow::Result<()> {
@@ -51,49 +51,54 @@ impl Store {
         file::write_new(part, b"", 0o600)?;
         let name = part.to_str().context("the name of the file must be UTF-8")?;
         sqlx::query("VACUUM INTO $1").bind(name).execute(&self.pool).await?;
-        let mut copy = open_copy(part).await?;
-        identity::renew(&mut copy).await?;
+        let mut copy = open_without_wal(part).await?;
+        identity::assign_new_id(&mut copy).await?;
         copy.close().await?;
         Ok(File::open(part)?.sync_all()?)
     }
 }
 
 /// Replaces the database at `path` by the backup `from`. The database of before is kept.
-pub(crate) async fn restore(path: &Path, from: &Path) -> anyhow::Result<Restored> {
+pub(crate) async fn restore(path: &Path, from: &Path) -> anyhow::Result<DatabaseRestoreSummary> {
     let is_same = fs::canonicalize(path).is_ok_and(|it| fs::canonicalize(from).ok() == Some(it));
     ensure!(!is_same, "{} is the database itself: name a backup", from.display());
-    let folder = file::open_folder(path)?;
+    let folder = file::open_parent_folder(path)?;
     if let Err(TryLockError::WouldBlock) = folder.try_lock() {
         bail!("{} is in use: stop `license-node serve`, then try again", path.display());
     }
-    let fresh = sibling(path, ".restoring");
-    let prepared = prepare(&fresh, from).await;
+    let fresh = path_with_suffix(path, ".restoring");
+    let prepared = stage_backup(&fresh, from).await;
     let (newest_order, without_code) = prepared.inspect_err(|_| remove_with_side_files(&fresh))?;
     // An administrator may run this, and the server may run as another user.
     let owner = folder.metadata()?;
     chown(&fresh, Some(owner.uid()), Some(owner.gid()))
         .with_context(|| format!("{} can't be given to its user", fresh.display()))?;
-    let former = set_aside(path).await.inspect_err(|_| remove_with_side_files(&fresh))?;
+    let former =
+        preserve_previous_database(path).await.inspect_err(|_| remove_with_side_files(&fresh))?;
     fs::rename(&fresh, path).with_context(|| format!("{} can't be replaced", path.display()))?;
-    file::sync_folder(path)?;
-    Ok(Restored { former, newest_order, without_code })
+    file::sync_parent_folder(path)?;
+    Ok(DatabaseRestoreSummary {
+        previous_database: former,
+        newest_order,
+        installations_with_voided_code: without_code,
+    })
 }
 
 /// Copies the backup `from` to `fresh`, checks it, and prepares it for use. Returns the newest order
 /// in it, and the installations that need a new activation code.
-async fn prepare(
+async fn stage_backup(
     fresh: &Path,
     from: &Path,
 ) -> anyhow::Result<(Option<(String, Timestamp)>, Vec<i64>)> {
     remove_with_side_files(fresh);
     copy_private(from, fresh)?;
     // A copy that was made without `license-node backup` may need its write-ahead log.
-    let log = sibling(from, "-wal");
+    let log = path_with_suffix(from, "-wal");
     if log.exists() {
-        copy_private(&log, &sibling(fresh, "-wal"))?;
+        copy_private(&log, &path_with_suffix(fresh, "-wal"))?;
     }
     let no_backup = || format!("{} is no backup of this program, or is damaged", from.display());
-    let mut copy = open_copy(fresh).await.with_context(no_backup)?;
+    let mut copy = open_without_wal(fresh).await.with_context(no_backup)?;
     let checked: String = sqlx::query_scalar("PRAGMA integrity_check")
         .fetch_one(&mut copy)
         .await
@@ -110,8 +115,8 @@ async fn prepare(
         let placed_at = Timestamp::from_second(row.try_get("placed_at")?)?;
         anyhow::Ok((row.try_get("reference")?, placed_at))
     });
-    let without_code = expect_forgotten(&mut copy).await?;
-    identity::renew(&mut copy).await?;
+    let without_code = void_codes_and_skip_serials(&mut copy).await?;
+    identity::assign_new_id(&mut copy).await?;
     copy.close().await?;
     File::open(fresh)?.sync_all()?;
     Ok((newest.transpose()?, without_code))
@@ -119,7 +124,7 @@ async fn prepare(
 
 /// Prepares a restored database for what it has forgotten. Returns the installations that had an
 /// unused activation code.
-async fn expect_forgotten(copy: &mut SqliteConnection) -> anyhow::Result<Vec<i64>> {
+async fn void_codes_and_skip_serials(copy: &mut SqliteConnection) -> anyhow::Result<Vec<i64>> {
     let mut transaction = copy.begin().await?;
     // After the backup, a cluster may have used its code. A thief of that code could use it again.
     let unused =
@@ -146,14 +151,14 @@ async fn expect_forgotten(copy: &mut SqliteConnection) -> anyhow::Result<Vec<i64
 
 /// Keeps the database of before under another name. It also stays in its place until it is
 /// replaced.
-async fn set_aside(path: &Path) -> anyhow::Result<Option<PathBuf>> {
+async fn preserve_previous_database(path: &Path) -> anyhow::Result<Option<PathBuf>> {
     if !path.exists() {
         return Ok(None);
     }
-    if identity::check(path).is_ok() {
+    if identity::check_wal_matches(path).is_ok() {
         // This writes the write-ahead log back. If the database is damaged, the log is kept beside
         // it.
-        match open_copy(path).await {
+        match open_without_wal(path).await {
             Ok(database) => drop(database.close().await),
             // Programs other than this one don't lock the folder.
             Err(error) if is_busy(&error) => bail!(
@@ -164,10 +169,10 @@ async fn set_aside(path: &Path) -> anyhow::Result<Option<PathBuf>> {
         }
     }
     let at = Timestamp::now().strftime("%Y-%m-%dT%H-%M-%S");
-    let names = (1..).map(|number| sibling(path, &format!(".before-{at}-{number}")));
+    let names = (1..).map(|number| path_with_suffix(path, &format!(".before-{at}-{number}")));
     let former = names.into_iter().find(|name| !name.exists()).context("no name is free")?;
     for ending in SIDE_FILES {
-        let (from, to) = (sibling(path, ending), sibling(&former, ending));
+        let (from, to) = (path_with_suffix(path, ending), path_with_suffix(&former, ending));
         if from.exists() {
             fs::rename(&from, &to).with_context(|| format!("{} can't be moved", from.display()))?;
         }
@@ -187,7 +192,7 @@ fn is_busy(error: &anyhow::Error) -> bool {
 }
 
 /// Opens a database without a write-ahead log, so that it is one file.
-async fn open_copy(path: &Path) -> anyhow::Result<SqliteConnection> {
+async fn open_without_wal(path: &Path) -> anyhow::Result<SqliteConnection> {
     let options = SqliteConnectOptions::new()
         .filename(path)
         .journal_mode(SqliteJournalMode::Delete)
@@ -206,8 +211,8 @@ fn copy_private(from: &Path, to: &Path) -> anyhow::Result<()> {
 }
 
 fn remove_with_side_files(path: &Path) {
-    file::remove(path);
+    file::remove_best_effort(path);
     for ending in SIDE_FILES {
-        file::remove(&sibling(path, ending));
+        file::remove_best_effort(&path_with_suffix(path, ending));
     }
 }

@@ -8,10 +8,10 @@ use leasehold_terms::names::{ClusterId, Series};
 use sqlx::Row;
 use sqlx::sqlite::SqliteRow;
 
-use super::{WriteTransaction, now_s, signed, unsigned};
+use super::{WriteTransaction, from_sql_integer, now_s, to_sql_integer};
 
 #[derive(Clone, Debug)]
-pub(crate) struct Cluster {
+pub(crate) struct ClusterRecord {
     pub(crate) id: ClusterId,
     pub(crate) installation: i64,
     /// Whether another cluster has replaced this one.
@@ -32,7 +32,7 @@ pub(crate) struct Cluster {
 }
 
 /// What is known of a series. A series is an unbroken sequence of reports.
-pub(crate) struct KnownSeries {
+pub(crate) struct SeriesRecord {
     pub(crate) last_seq: u64,
     pub(crate) last_at: i64,
     /// Whether the series must not continue. See [`close_series`].
@@ -41,7 +41,7 @@ pub(crate) struct KnownSeries {
 
 /// A problem that a person must look at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Flag {
+pub(crate) enum ClusterFlag {
     /// Two reports of a series had the same number. The cluster was copied, or restored to an
     /// earlier state.
     Fork,
@@ -51,20 +51,20 @@ pub(crate) enum Flag {
     Unbilled,
     /// A cluster has a newer entitlement than this database knows. The database was restored to an
     /// earlier state.
-    SetBack,
+    DatabaseRolledBack,
 }
 
 /// Usage of one feature that a cluster has reported.
 #[derive(Clone, Debug)]
-pub(crate) struct Used {
+pub(crate) struct ClusterUsageRow {
     pub(crate) cluster: ClusterId,
     /// Empty if this is the usage of all days, or if the day is not known.
     pub(crate) day: String,
     pub(crate) row: ReportedUse,
 }
 
-impl Used {
-    fn is_of_same(&self, other: &Self) -> bool {
+impl ClusterUsageRow {
+    fn has_same_key(&self, other: &Self) -> bool {
         let place = |it: &Self| (it.cluster, it.day.clone(), it.row.feature.clone(), it.row.kind);
         place(self) == place(other)
     }
@@ -77,13 +77,13 @@ impl Used {
     }
 }
 
-impl Flag {
+impl ClusterFlag {
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Fork => "fork",
             Self::Clone => "clone",
             Self::Unbilled => "unbilled",
-            Self::SetBack => "set back",
+            Self::DatabaseRolledBack => "set back",
         }
     }
 }
@@ -91,30 +91,30 @@ impl Flag {
 pub(crate) async fn find(
     transaction: &mut WriteTransaction,
     id: ClusterId,
-) -> anyhow::Result<Option<Cluster>> {
+) -> anyhow::Result<Option<ClusterRecord>> {
     let row = sqlx::query("SELECT * FROM clusters WHERE id = $1").bind(id.to_string());
-    row.fetch_optional(&mut **transaction).await?.as_ref().map(cluster_of).transpose()
+    row.fetch_optional(&mut **transaction).await?.as_ref().map(cluster_from_row).transpose()
 }
 
-pub(crate) async fn all(transaction: &mut WriteTransaction) -> anyhow::Result<Vec<Cluster>> {
+pub(crate) async fn list(transaction: &mut WriteTransaction) -> anyhow::Result<Vec<ClusterRecord>> {
     let rows = sqlx::query("SELECT * FROM clusters ORDER BY installation, is_retired, id");
-    rows.fetch_all(&mut **transaction).await?.iter().map(cluster_of).collect()
+    rows.fetch_all(&mut **transaction).await?.iter().map(cluster_from_row).collect()
 }
 
 /// Returns the clusters that are in use and have not reported since `at`.
 pub(crate) async fn silent_since(
     transaction: &mut WriteTransaction,
     at: i64,
-) -> anyhow::Result<Vec<Cluster>> {
+) -> anyhow::Result<Vec<ClusterRecord>> {
     let rows = sqlx::query(
         "SELECT * FROM clusters WHERE is_retired = 0 AND last_contact_at < $1 ORDER BY last_contact_at",
     );
-    rows.bind(at).fetch_all(&mut **transaction).await?.iter().map(cluster_of).collect()
+    rows.bind(at).fetch_all(&mut **transaction).await?.iter().map(cluster_from_row).collect()
 }
 
-fn cluster_of(row: &SqliteRow) -> anyhow::Result<Cluster> {
+fn cluster_from_row(row: &SqliteRow) -> anyhow::Result<ClusterRecord> {
     let text = |column: &str| row.try_get::<String, _>(column);
-    Ok(Cluster {
+    Ok(ClusterRecord {
         id: text("id")?.parse()?,
         installation: row.try_get("installation")?,
         is_retired: row.try_get::<i64, _>("is_retired")? != 0,
@@ -122,7 +122,7 @@ fn cluster_of(row: &SqliteRow) -> anyhow::Result<Cluster> {
         series: text("series")?.parse()?,
         last_contact_at: row.try_get("last_contact_at")?,
         last_via: row.try_get("last_via")?,
-        reported_serial: unsigned(row.try_get("reported_serial")?),
+        reported_serial: from_sql_integer(row.try_get("reported_serial")?),
         versions: row.try_get("versions")?,
         is_notice_sent: row.try_get::<i64, _>("is_silent")? != 0,
     })
@@ -130,7 +130,7 @@ fn cluster_of(row: &SqliteRow) -> anyhow::Result<Cluster> {
 
 /// Adds the cluster that sent `report`, or enrolls it again. From then on, only the key that the
 /// report names may sign the cluster's reports.
-pub(crate) async fn enrol(
+pub(crate) async fn enroll(
     transaction: &mut WriteTransaction,
     report: &Report,
     installation: i64,
@@ -162,7 +162,7 @@ pub(crate) async fn retire(
 
 /// Stores what the newest report says about its cluster. `signer` is the key that signed the
 /// report.
-pub(crate) async fn note_report(
+pub(crate) async fn update_from_report(
     transaction: &mut WriteTransaction,
     report: &Report,
     signer: PublicKey,
@@ -182,7 +182,7 @@ pub(crate) async fn note_report(
     .bind(report.series.to_string())
     .bind(now_s())
     .bind(via)
-    .bind(signed(report.serial))
+    .bind(to_sql_integer(report.serial))
     .bind(versions.join(", "));
     noted.execute(&mut **transaction).await?;
     Ok(())
@@ -192,12 +192,12 @@ pub(crate) async fn find_series(
     transaction: &mut WriteTransaction,
     cluster: ClusterId,
     series: Series,
-) -> anyhow::Result<Option<KnownSeries>> {
+) -> anyhow::Result<Option<SeriesRecord>> {
     let row = sqlx::query("SELECT * FROM series WHERE cluster = $1 AND id = $2");
     let row = row.bind(cluster.to_string()).bind(series.to_string());
     let Some(row) = row.fetch_optional(&mut **transaction).await? else { return Ok(None) };
-    Ok(Some(KnownSeries {
-        last_seq: unsigned(row.try_get("last_seq")?),
+    Ok(Some(SeriesRecord {
+        last_seq: from_sql_integer(row.try_get("last_seq")?),
         last_at: row.try_get("last_at")?,
         is_closed: row.try_get::<i64, _>("is_closed")? != 0,
     }))
@@ -215,7 +215,7 @@ pub(crate) async fn continue_series(
     )
     .bind(report.cluster.to_string())
     .bind(report.series.to_string())
-    .bind(signed(report.seq))
+    .bind(to_sql_integer(report.seq))
     .bind(now_s());
     continued.execute(&mut **transaction).await?;
     Ok(())
@@ -247,7 +247,7 @@ pub(crate) async fn stored_reply(
     )
     .bind(report.cluster.to_string())
     .bind(report.series.to_string())
-    .bind(signed(report.seq))
+    .bind(to_sql_integer(report.seq))
     .bind(digest.to_string());
     Ok(row.fetch_optional(&mut **transaction).await?.map(|row| row.try_get("reply")).transpose()?)
 }
@@ -262,9 +262,9 @@ pub(crate) async fn was_replaced(
     )
     .bind(report.cluster.to_string())
     .bind(report.series.to_string())
-    .bind(signed(report.seq));
+    .bind(to_sql_integer(report.seq));
     let Some(next) = next.fetch_optional(&mut **transaction).await? else { return Ok(false) };
-    let next = Report::read(next.try_get("body")?)?;
+    let next = Report::decode_payload(next.try_get("body")?)?;
     Ok(next.seq.saturating_sub(next.replaces) <= report.seq)
 }
 
@@ -282,7 +282,7 @@ pub(crate) async fn store_report(
     )
     .bind(report.cluster.to_string())
     .bind(report.series.to_string())
-    .bind(signed(report.seq))
+    .bind(to_sql_integer(report.seq))
     .bind(digest.to_string())
     .bind(body)
     .bind(reply)
@@ -292,7 +292,7 @@ pub(crate) async fn store_report(
 }
 
 /// Returns the bodies of all reports of a cluster, the newest last.
-pub(crate) async fn bodies(
+pub(crate) async fn report_bodies(
     transaction: &mut WriteTransaction,
     cluster: ClusterId,
 ) -> anyhow::Result<Vec<Vec<u8>>> {
@@ -303,7 +303,7 @@ pub(crate) async fn bodies(
 
 /// Raises the stored counts to those of a report. The counts of a series are cumulative, so the
 /// higher of two counts is valid. They are never added up.
-pub(crate) async fn raise_usage(
+pub(crate) async fn merge_usage(
     transaction: &mut WriteTransaction,
     report: &Report,
 ) -> anyhow::Result<()> {
@@ -320,9 +320,9 @@ pub(crate) async fn raise_usage(
             .bind(series.to_string())
             .bind(row.feature.as_str())
             .bind(row.kind.to_string())
-            .bind(signed(row.recognitions))
-            .bind(signed(row.syntheses))
-            .bind(signed(row.cpa_results));
+            .bind(to_sql_integer(row.recognitions))
+            .bind(to_sql_integer(row.syntheses))
+            .bind(to_sql_integer(row.cpa_results));
             raised.execute(&mut **transaction).await?;
         }
     }
@@ -340,9 +340,9 @@ pub(crate) async fn raise_usage(
             .bind(day.map(|day| day.to_string()).unwrap_or_default())
             .bind(row.feature.as_str())
             .bind(row.kind.to_string())
-            .bind(signed(row.recognitions))
-            .bind(signed(row.syntheses))
-            .bind(signed(row.cpa_results));
+            .bind(to_sql_integer(row.recognitions))
+            .bind(to_sql_integer(row.syntheses))
+            .bind(to_sql_integer(row.cpa_results));
             raised.execute(&mut **transaction).await?;
         }
     }
@@ -356,9 +356,9 @@ pub(crate) async fn raise_usage(
         )
         .bind(report.cluster.to_string())
         .bind(backup.set.as_str())
-        .bind(signed(backup.activations))
-        .bind(signed(backup.drills))
-        .bind(signed(backup.active_seconds));
+        .bind(to_sql_integer(backup.activations))
+        .bind(to_sql_integer(backup.drills))
+        .bind(to_sql_integer(backup.active_seconds));
         raised.execute(&mut **transaction).await?;
     }
     Ok(())
@@ -368,7 +368,7 @@ pub(crate) async fn raise_usage(
 pub(crate) async fn usage(
     transaction: &mut WriteTransaction,
     by_day: bool,
-) -> anyhow::Result<Vec<Used>> {
+) -> anyhow::Result<Vec<ClusterUsageRow>> {
     let rows = sqlx::query(match by_day {
         true => {
             "SELECT * FROM days WHERE (cluster, series) NOT IN (SELECT cluster, series FROM rehearsals) \
@@ -381,12 +381,12 @@ pub(crate) async fn usage(
         }
     });
     let rows = rows.fetch_all(&mut **transaction).await?;
-    let mut all: Vec<Used> = Vec::new();
+    let mut all: Vec<ClusterUsageRow> = Vec::new();
     for row in &rows {
-        let used = used_of(row)?;
+        let used = usage_from_row(row)?;
         // The series of a cluster are added up here and not in SQL. If a cluster reports absurd
         // numbers, an overflow in the query would hide the usage of all clusters.
-        let before = all.last_mut().filter(|before| before.is_of_same(&used));
+        let before = all.last_mut().filter(|before| before.has_same_key(&used));
         match before {
             Some(before) => before.add(&used.row),
             None => all.push(used),
@@ -395,9 +395,9 @@ pub(crate) async fn usage(
     Ok(all)
 }
 
-fn used_of(row: &SqliteRow) -> anyhow::Result<Used> {
+fn usage_from_row(row: &SqliteRow) -> anyhow::Result<ClusterUsageRow> {
     let text = |column: &str| row.try_get::<String, _>(column);
-    let number = |column: &str| row.try_get::<i64, _>(column).map(unsigned);
+    let number = |column: &str| row.try_get::<i64, _>(column).map(from_sql_integer);
     let is_backup = text("kind")? == SetKind::Backup.to_string();
     let row = ReportedUse {
         feature: text("feature")?.parse()?,
@@ -406,7 +406,7 @@ fn used_of(row: &SqliteRow) -> anyhow::Result<Used> {
         syntheses: number("syntheses")?,
         cpa_results: number("cpa_results")?,
     };
-    Ok(Used { cluster: text("cluster")?.parse()?, day: text("day")?, row })
+    Ok(ClusterUsageRow { cluster: text("cluster")?.parse()?, day: text("day")?, row })
 }
 
 /// Returns how often and for how long backup sets were active, by cluster.
@@ -416,7 +416,7 @@ pub(crate) async fn backup_use(
     let rows = sqlx::query("SELECT * FROM backup_use ORDER BY cluster, name");
     let rows = rows.fetch_all(&mut **transaction).await?;
     let used = rows.iter().map(|row| {
-        let number = |column: &str| row.try_get::<i64, _>(column).map(unsigned);
+        let number = |column: &str| row.try_get::<i64, _>(column).map(from_sql_integer);
         let text = |column: &str| row.try_get::<String, _>(column);
         let used = BackupUse {
             set: text("name")?.parse()?,
@@ -432,7 +432,7 @@ pub(crate) async fn backup_use(
 pub(crate) async fn raise_flag(
     transaction: &mut WriteTransaction,
     cluster: ClusterId,
-    flag: Flag,
+    flag: ClusterFlag,
 ) -> anyhow::Result<()> {
     let raised = sqlx::query(
         "INSERT INTO flags (cluster, kind, first_at, last_at) VALUES ($1, $2, $3, $3) \
@@ -457,7 +457,7 @@ pub(crate) async fn flags(
 pub(crate) async fn clear_flag(
     transaction: &mut WriteTransaction,
     cluster: ClusterId,
-    flag: Flag,
+    flag: ClusterFlag,
 ) -> anyhow::Result<()> {
     let cleared = sqlx::query("DELETE FROM flags WHERE cluster = $1 AND kind = $2");
     cleared.bind(cluster.to_string()).bind(flag.as_str()).execute(&mut **transaction).await?;
@@ -476,7 +476,7 @@ pub(crate) async fn clear_flags(
 
 /// Notes that the notice command has succeeded for a silent cluster. The cluster's next report clears
 /// this note.
-pub(crate) async fn note_notice_sent(
+pub(crate) async fn mark_notice_sent(
     transaction: &mut WriteTransaction,
     cluster: ClusterId,
 ) -> anyhow::Result<()> {

@@ -8,7 +8,7 @@
 //! | [`sales`] | customers, what they run, orders and activation codes |
 //! | [`clusters`] | clusters, their reports, and the totals of these reports |
 //! | [`series`] | the series of one cluster, and which of them are billed |
-//! | [`strangers`] | clusters that report without being enrolled |
+//! | [`unknown_clusters`] | clusters that report without being enrolled |
 //! | [`jobs`] | jobs that only one of several License Nodes runs |
 //!
 //! Changes that belong together are one transaction, and nothing is kept in memory between two
@@ -24,7 +24,7 @@ mod identity;
 pub(crate) mod jobs;
 pub(crate) mod sales;
 pub(crate) mod series;
-pub(crate) mod strangers;
+pub(crate) mod unknown_clusters;
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -45,29 +45,29 @@ use crate::file;
 pub(crate) type WriteTransaction = Transaction<'static, Sqlite>;
 
 #[derive(Clone, Debug)]
-pub(crate) struct Store {
+pub(crate) struct VendorDatabase {
     pool: SqlitePool,
     path: PathBuf,
     /// Locked while the database is in use, so that `restore` does not replace it.
-    _in_use: Arc<File>,
+    _folder_lock: Arc<File>,
 }
 
 /// How long to wait while another program writes. Each write takes some milliseconds.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// SQLite allows one writer at a time. Waiting in this pool's queue is better than SQLite's
 /// retries.
-const CONNECTIONS: u32 = 1;
+const POOL_SIZE: u32 = 1;
 /// How long to wait in that queue. With `BUSY_TIMEOUT`, it is well below the deadline of a request. So
 /// while another program blocks the database, the server asks clusters to retry.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 
-impl Store {
+impl VendorDatabase {
     /// Creates the database, which must not exist yet.
     pub(crate) async fn create(path: &Path) -> anyhow::Result<Self> {
         if path.exists() {
             bail!("{} exists already: choose another --dir", path.display());
         }
-        let in_use = share(path)?;
+        let in_use = lock_folder_shared(path)?;
         // SQLite accepts an empty file, and gives its own files the permissions of the database.
         file::write_new(path, b"", 0o600)?;
         Self::connect(path, in_use).await
@@ -78,12 +78,12 @@ impl Store {
         if !path.exists() {
             bail!("{} does not exist: run `license-node init` first", path.display());
         }
-        close_to_others(path);
-        Self::connect(path, share(path)?).await
+        restrict_database_files(path);
+        Self::connect(path, lock_folder_shared(path)?).await
     }
 
     async fn connect(path: &Path, in_use: File) -> anyhow::Result<Self> {
-        let number = identity::check(path)?;
+        let number = identity::check_wal_matches(path)?;
         let options = SqliteConnectOptions::new()
             .filename(path)
             .journal_mode(SqliteJournalMode::Wal)
@@ -93,7 +93,7 @@ impl Store {
         // The connection is never replaced. A new one needs a thread and three files, which the system
         // may not have then. A request that is canceled during the pool's test would close it, too.
         let pool = SqlitePoolOptions::new()
-            .max_connections(CONNECTIONS)
+            .max_connections(POOL_SIZE)
             .acquire_timeout(QUEUE_TIMEOUT)
             .idle_timeout(None)
             .max_lifetime(None)
@@ -102,8 +102,8 @@ impl Store {
         let pool = pool.await.with_context(|| format!("{} can't be opened", path.display()))?;
         let migrated = migrations().run(&pool).await;
         migrated.with_context(|| format!("{} is no database of this program", path.display()))?;
-        identity::note(path, number, &pool).await?;
-        Ok(Self { pool, path: path.to_owned(), _in_use: Arc::new(in_use) })
+        identity::record_id(path, number, &pool).await?;
+        Ok(Self { pool, path: path.to_owned(), _folder_lock: Arc::new(in_use) })
     }
 
     /// Closes the database. If no other program has it open, only the database file remains.
@@ -120,19 +120,19 @@ impl Store {
 
 /// Takes other users' access away from the database, from the files next to it, and from the databases
 /// that restores have kept. An earlier release may have left them open.
-fn close_to_others(path: &Path) {
+fn restrict_database_files(path: &Path) {
     let name = path.file_name().unwrap_or_default().as_encoded_bytes();
     let entries = std::fs::read_dir(path.with_file_name(".")).into_iter().flatten().flatten();
     for entry in entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(name)) {
-        file::close_to_others(&entry.path());
+        file::restrict_to_owner(&entry.path());
     }
-    file::close_to_others(&identity::noted_at(path));
+    file::restrict_to_owner(&identity::id_file_path(path));
 }
 
 /// Announces that the database at `path` is in use, with a lock on its folder that lasts until the
 /// returned file is closed.
-fn share(path: &Path) -> anyhow::Result<File> {
-    let folder = file::open_folder(path)?;
+fn lock_folder_shared(path: &Path) -> anyhow::Result<File> {
+    let folder = file::open_parent_folder(path)?;
     match folder.try_lock_shared() {
         Err(TryLockError::WouldBlock) => {
             bail!("{} is being restored: try again in a minute", path.display())
@@ -165,11 +165,11 @@ pub(crate) fn now_s() -> i64 {
 
 /// Converts a number for SQL, which has only signed numbers. A number that is too large becomes the
 /// maximum. No real value is so large: in seconds, the maximum is 292 billion years.
-pub(crate) fn signed(number: u64) -> i64 {
+pub(crate) fn to_sql_integer(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-pub(crate) fn unsigned(number: i64) -> u64 {
+pub(crate) fn from_sql_integer(number: i64) -> u64 {
     u64::try_from(number).unwrap_or(0)
 }
 
@@ -182,7 +182,7 @@ mod tests {
     #[tokio::test]
     async fn the_connection_outlasts_idle_times_and_canceled_requests() {
         let home = tempfile::tempdir().unwrap();
-        let store = Store::create(&home.path().join("test.db")).await.unwrap();
+        let store = VendorDatabase::create(&home.path().join("test.db")).await.unwrap();
         let options = store.pool.options();
         assert_eq!((options.get_idle_timeout(), options.get_max_lifetime()), (None, None));
         // Only this connection has the table.

@@ -10,8 +10,8 @@ use leasehold_terms::names::{ClusterId, FeatureId};
 use sqlx::Row;
 use sqlx::sqlite::SqliteRow;
 
-use super::{WriteTransaction, now_s, signed, unsigned};
-use crate::issuer::Change;
+use super::{WriteTransaction, from_sql_integer, now_s, to_sql_integer};
+use crate::issuer::OrderChange;
 
 /// What a customer runs as one cluster.
 #[derive(Clone, Debug)]
@@ -33,23 +33,23 @@ pub(crate) struct Installation {
 #[derive(Clone, Debug)]
 pub(crate) struct Order {
     pub(crate) reference: String,
-    pub(crate) changes: Vec<Change>,
+    pub(crate) changes: Vec<OrderChange>,
     pub(crate) placed_at: i64,
     pub(crate) serial: u64,
 }
 
 /// An activation code that a cluster has sent and that this database knows.
-pub(crate) struct KnownCode {
+pub(crate) struct ActivationCodeRecord {
     pub(crate) installation: i64,
     pub(crate) is_expired: bool,
     pub(crate) is_used: bool,
 }
 
-const INSTALLATIONS: &str = "SELECT installations.*, customers.name AS customer_name, customers.contact \
+const SELECT_INSTALLATIONS: &str = "SELECT installations.*, customers.name AS customer_name, customers.contact \
      FROM installations JOIN customers ON customers.id = customer ";
 
 /// Adds a customer, or changes the contact of a known one.
-pub(crate) async fn keep_customer(
+pub(crate) async fn upsert_customer(
     transaction: &mut WriteTransaction,
     name: &str,
     contact: &str,
@@ -98,25 +98,25 @@ pub(crate) async fn add_installation(
 pub(crate) async fn installations(
     transaction: &mut WriteTransaction,
 ) -> anyhow::Result<Vec<Installation>> {
-    let query = format!("{INSTALLATIONS} ORDER BY installations.id");
+    let query = format!("{SELECT_INSTALLATIONS} ORDER BY installations.id");
     let rows = sqlx::query(sqlx::AssertSqlSafe(query)).fetch_all(&mut **transaction).await?;
-    rows.iter().map(installation_of).collect()
+    rows.iter().map(installation_from_row).collect()
 }
 
 pub(crate) async fn installation(
     transaction: &mut WriteTransaction,
     id: i64,
 ) -> anyhow::Result<Installation> {
-    let query = format!("{INSTALLATIONS} WHERE installations.id = $1");
+    let query = format!("{SELECT_INSTALLATIONS} WHERE installations.id = $1");
     let row =
         sqlx::query(sqlx::AssertSqlSafe(query)).bind(id).fetch_optional(&mut **transaction).await?;
     let row = row.with_context(|| {
         format!("there is no installation {id}: see `license-node installation list`")
     })?;
-    installation_of(&row)
+    installation_from_row(&row)
 }
 
-fn installation_of(row: &SqliteRow) -> anyhow::Result<Installation> {
+fn installation_from_row(row: &SqliteRow) -> anyhow::Result<Installation> {
     let cluster: Option<String> = row.try_get("cluster")?;
     let issued: String = row.try_get("issued")?;
     Ok(Installation {
@@ -125,7 +125,7 @@ fn installation_of(row: &SqliteRow) -> anyhow::Result<Installation> {
         contact: row.try_get("contact")?,
         name: row.try_get("name")?,
         cluster: cluster.map(|id| id.parse()).transpose()?,
-        serial: unsigned(row.try_get("serial")?),
+        serial: from_sql_integer(row.try_get("serial")?),
         issued: issued.parse()?,
         contact_days: row.try_get::<i64, _>("contact_days")?.try_into()?,
     })
@@ -164,7 +164,7 @@ pub(crate) async fn entitlement(
 pub(crate) async fn place_order(
     transaction: &mut WriteTransaction,
     installation: &Installation,
-    order: (&str, &[Change]),
+    order: (&str, &[OrderChange]),
     sets: &[LicenseSet],
     (today, contact_days): (Date, Option<u32>),
 ) -> anyhow::Result<u64> {
@@ -178,7 +178,7 @@ pub(crate) async fn place_order(
     .bind(reference)
     .bind(serde_json::to_string(changes)?)
     .bind(now_s())
-    .bind(signed(serial));
+    .bind(to_sql_integer(serial));
     if added.execute(&mut **transaction).await?.rows_affected() == 0 {
         bail!("there is an order {reference:?} already: an order is placed once");
     }
@@ -204,13 +204,13 @@ pub(crate) async fn set_serial(
     serial: u64,
 ) -> anyhow::Result<()> {
     let set = sqlx::query("UPDATE installations SET serial = $2 WHERE id = $1");
-    set.bind(installation).bind(signed(serial)).execute(&mut **transaction).await?;
+    set.bind(installation).bind(to_sql_integer(serial)).execute(&mut **transaction).await?;
     Ok(())
 }
 
 /// Whether an entitlement with this serial was issued after the backup from which this database was
 /// restored. Its order is missing here.
-pub(crate) async fn is_forgotten(
+pub(crate) async fn is_serial_lost(
     transaction: &mut WriteTransaction,
     installation: i64,
     serial: u64,
@@ -218,13 +218,16 @@ pub(crate) async fn is_forgotten(
     let found = sqlx::query(
         "SELECT 1 FROM forgotten_serials WHERE installation = $1 AND above < $2 AND $2 < below",
     );
-    let found =
-        found.bind(installation).bind(signed(serial)).fetch_optional(&mut **transaction).await?;
+    let found = found
+        .bind(installation)
+        .bind(to_sql_integer(serial))
+        .fetch_optional(&mut **transaction)
+        .await?;
     Ok(found.is_some())
 }
 
 /// Notes that this database has all orders of the installation again.
-pub(crate) async fn note_complete(
+pub(crate) async fn clear_lost_serials(
     transaction: &mut WriteTransaction,
     installation: i64,
 ) -> anyhow::Result<()> {
@@ -236,17 +239,17 @@ pub(crate) async fn note_complete(
 /// Enters the orders that a restored database has forgotten, from the newest entitlement that `cluster`
 /// got before the restore. Returns false if the installation has newer orders: then a person must decide
 /// what was meant.
-pub(crate) async fn recover(
+pub(crate) async fn recover_orders(
     transaction: &mut WriteTransaction,
     installation: &Installation,
     issued: &Entitlement,
 ) -> anyhow::Result<bool> {
     let newer = sqlx::query("SELECT 1 FROM orders WHERE installation = $1 AND serial > $2");
-    let newer = newer.bind(installation.id).bind(signed(issued.serial));
+    let newer = newer.bind(installation.id).bind(to_sql_integer(issued.serial));
     if newer.fetch_optional(&mut **transaction).await?.is_some() {
         return Ok(false);
     }
-    let changes: Vec<Change> = issued.sets.iter().cloned().map(Change::Put).collect();
+    let changes: Vec<OrderChange> = issued.sets.iter().cloned().map(OrderChange::Put).collect();
     let reference =
         format!("all until entitlement {} of cluster {}", issued.serial, issued.cluster);
     let terms = (issued.issued, Some(issued.contact_days));
@@ -257,7 +260,11 @@ pub(crate) async fn recover(
     let known = sqlx::query(
         "UPDATE OR REPLACE forgotten_serials SET above = $2 WHERE installation = $1 AND above < $2 AND $2 < below",
     );
-    known.bind(installation.id).bind(signed(issued.serial)).execute(&mut **transaction).await?;
+    known
+        .bind(installation.id)
+        .bind(to_sql_integer(issued.serial))
+        .execute(&mut **transaction)
+        .await?;
     Ok(true)
 }
 
@@ -284,7 +291,7 @@ pub(crate) async fn orders(
             reference: row.try_get("reference")?,
             changes: serde_json::from_str(row.try_get("changes")?)?,
             placed_at: row.try_get("placed_at")?,
-            serial: unsigned(row.try_get("serial")?),
+            serial: from_sql_integer(row.try_get("serial")?),
         })
     });
     orders.collect()
@@ -302,19 +309,19 @@ pub(crate) async fn add_code(
     unused.bind(installation).execute(&mut **transaction).await?;
     let added =
         sqlx::query("INSERT INTO codes (digest, installation, expires_at) VALUES ($1, $2, $3)");
-    let added = added.bind(digest_of(code)).bind(installation).bind(expires_at);
+    let added = added.bind(code_digest(code)).bind(installation).bind(expires_at);
     added.execute(&mut **transaction).await?;
     Ok(())
 }
 
-pub(crate) async fn code(
+pub(crate) async fn find_code(
     transaction: &mut WriteTransaction,
     code: &ActivationCode,
-) -> anyhow::Result<Option<KnownCode>> {
-    let row = sqlx::query("SELECT * FROM codes WHERE digest = $1").bind(digest_of(code));
+) -> anyhow::Result<Option<ActivationCodeRecord>> {
+    let row = sqlx::query("SELECT * FROM codes WHERE digest = $1").bind(code_digest(code));
     let Some(row) = row.fetch_optional(&mut **transaction).await? else { return Ok(None) };
     let expires_at: i64 = row.try_get("expires_at")?;
-    Ok(Some(KnownCode {
+    Ok(Some(ActivationCodeRecord {
         installation: row.try_get("installation")?,
         is_expired: expires_at < now_s(),
         is_used: row.try_get::<Option<String>, _>("used_by")?.is_some(),
@@ -327,12 +334,12 @@ pub(crate) async fn use_code(
     user: ClusterId,
 ) -> anyhow::Result<()> {
     let used = sqlx::query("UPDATE codes SET used_by = $2 WHERE digest = $1");
-    used.bind(digest_of(code)).bind(user.to_string()).execute(&mut **transaction).await?;
+    used.bind(code_digest(code)).bind(user.to_string()).execute(&mut **transaction).await?;
     Ok(())
 }
 
 /// Assigns an installation to this cluster. Returns the cluster that it replaces, if any.
-pub(crate) async fn take_over(
+pub(crate) async fn assign_cluster(
     transaction: &mut WriteTransaction,
     installation: &Installation,
     cluster: ClusterId,
@@ -342,6 +349,6 @@ pub(crate) async fn take_over(
     Ok(installation.cluster.filter(|before| *before != cluster))
 }
 
-fn digest_of(code: &ActivationCode) -> String {
+fn code_digest(code: &ActivationCode) -> String {
     code.digest().iter().map(|byte| format!("{byte:02x}")).collect()
 }

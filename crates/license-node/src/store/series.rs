@@ -5,7 +5,7 @@ use leasehold_terms::exchange::Report;
 use leasehold_terms::names::{ClusterId, Series};
 use sqlx::Row;
 
-use super::{WriteTransaction, unsigned};
+use super::{WriteTransaction, from_sql_integer};
 
 /// A series with all that was counted in it.
 pub(crate) struct SeriesTotals {
@@ -19,7 +19,7 @@ pub(crate) struct SeriesTotals {
 }
 
 /// Returns the series of a cluster, the latest last.
-pub(crate) async fn of(
+pub(crate) async fn list_totals(
     transaction: &mut WriteTransaction,
     cluster: ClusterId,
 ) -> anyhow::Result<Vec<SeriesTotals>> {
@@ -36,8 +36,9 @@ pub(crate) async fn of(
         let used = sqlx::query("SELECT * FROM usage WHERE cluster = $1 AND series = $2");
         let used = used.bind(cluster.to_string()).bind(&id).fetch_all(&mut **transaction).await?;
         let sum = |column: &str| -> anyhow::Result<u64> {
-            used.iter()
-                .try_fold(0_u64, |sum, row| Ok(sum.saturating_add(unsigned(row.try_get(column)?))))
+            used.iter().try_fold(0_u64, |sum, row| {
+                Ok(sum.saturating_add(from_sql_integer(row.try_get(column)?)))
+            })
         };
         all.push(SeriesTotals {
             last_at: row.try_get("last_at")?,

@@ -13,15 +13,15 @@ use sqlx::{Connection as _, SqliteConnection};
 use tempfile::TempDir;
 
 /// A License Node with installation 1, which has 200 units of `asr.tier1` from 2026 to 2030.
-struct Office(TempDir);
+struct TestLicenseNode(TempDir);
 
-impl Office {
+impl TestLicenseNode {
     fn open() -> Self {
         let office = Self(tempfile::tempdir().expect("a temporary folder"));
         office.run(&["init"]);
         office.run(&["customer", "keep", "Bank", "--contact", "Ada"]);
         office.run(&["installation", "add", "--customer", "Bank"]);
-        office.order("first", "2026-01-01", "asr.tier1", "");
+        office.place_order("first", "2026-01-01", "asr.tier1", "");
         office
     }
 
@@ -49,14 +49,14 @@ impl Office {
         said
     }
 
-    fn refusal(&self, arguments: &[&str]) -> String {
+    fn run_failing(&self, arguments: &[&str]) -> String {
         let output = self.output(arguments);
         assert_eq!(output.status.code(), Some(1), "{arguments:?}");
         String::from_utf8(output.stderr).expect("text")
     }
 
     /// Runs a command on a terminal, where a person types `answer`. Returns what is on the screen.
-    fn on_terminal(&self, arguments: &[&str], answer: &str) -> String {
+    fn run_on_terminal(&self, arguments: &[&str], answer: &str) -> String {
         let line = format!("{} {}", env!("CARGO_BIN_EXE_license-node"), arguments.join(" "));
         // `script` runs a command on a pseudo-terminal.
         let mut script = Command::new("script");
@@ -71,7 +71,7 @@ impl Office {
     }
 
     /// Orders the set `production` with 200 units of a feature. `more` is added to the file.
-    fn order(&self, reference: &str, starts: &str, feature: &str, more: &str) -> String {
+    fn place_order(&self, reference: &str, starts: &str, feature: &str, more: &str) -> String {
         let dates = "contract_end = \"2030-12-31\"\nmaintenance_until = \"2030-12-31\"";
         let set = format!(
             "[[sets]]\nname = \"production\"\nkind = \"production\"\nstarts = \"{starts}\"\n{dates}\n\
@@ -81,17 +81,17 @@ impl Office {
         self.run(&["order", "place", "1", "--reference", reference, "--sets", "order.toml"])
     }
 
-    fn orders(&self) -> String {
+    fn list_orders(&self) -> String {
         self.run(&["order", "list", "1", "--json"])
     }
 
-    fn serve(&self) -> Server {
+    fn serve(&self) -> ServerGuard {
         self.start(self.command(&["serve", "--listen", "127.0.0.1:0"]))
     }
 
-    fn start(&self, mut command: Command) -> Server {
+    fn start(&self, mut command: Command) -> ServerGuard {
         let log = fs::File::create(self.path("log")).expect("a file");
-        let server = Server(command.stderr(log).spawn().expect("the program starts"));
+        let server = ServerGuard(command.stderr(log).spawn().expect("the program starts"));
         let log = || fs::read_to_string(self.path("log")).expect("the log");
         while !log().contains("listening for clusters") {
             std::thread::yield_now();
@@ -101,9 +101,9 @@ impl Office {
 }
 
 /// A running server, which is killed when this is dropped.
-struct Server(Child);
+struct ServerGuard(Child);
 
-impl Drop for Server {
+impl Drop for ServerGuard {
     fn drop(&mut self) {
         self.0.kill().expect("the server runs");
         self.0.wait().expect("the server has ended");
@@ -112,43 +112,52 @@ impl Drop for Server {
 
 #[test]
 fn an_order_says_what_the_customer_gains_and_loses_and_what_has_no_effect() {
-    let office = Office::open();
+    let office = TestLicenseNode::open();
     let rows = [
-        (office.run(&units("more", "300")), "gains  asr.tier1: 200 → 500 units"),
-        (office.order("typo", "2026-01-01", "asr.teir1", ""), "yet. Similar: asr.tier1"),
-        (office.order("lost", "2026-01-01", "cpa", ""), "loses  asr.teir1: 200 → 0 units"),
-        (office.order("days", "2026-01-01", "cpa", "contact_days = 180\n"), "give --contact-days"),
-        (office.order("key", "2026-01-01", "cpa", "remove = [\"x\"]\n"), "remove has no effect"),
-        (office.order("later", "2030-02-01", "asr.tier1", ""), "0 → 200 units, 2030-02-01 to 2030"),
+        (office.run(&units_order_arguments("more", "300")), "gains  asr.tier1: 200 → 500 units"),
+        (office.place_order("typo", "2026-01-01", "asr.teir1", ""), "yet. Similar: asr.tier1"),
+        (office.place_order("lost", "2026-01-01", "cpa", ""), "loses  asr.teir1: 200 → 0 units"),
+        (
+            office.place_order("days", "2026-01-01", "cpa", "contact_days = 180\n"),
+            "give --contact-days",
+        ),
+        (
+            office.place_order("key", "2026-01-01", "cpa", "remove = [\"x\"]\n"),
+            "remove has no effect",
+        ),
+        (
+            office.place_order("later", "2030-02-01", "asr.tier1", ""),
+            "0 → 200 units, 2030-02-01 to 2030",
+        ),
     ];
     for (said, expected) in rows {
         assert!(said.starts_with("entitlement ") && said.contains(expected), "{expected}: {said}");
     }
-    let before = office.orders();
-    let rehearsal = [&units("none", "+1")[..], &["--dry-run"]].concat();
+    let before = office.list_orders();
+    let rehearsal = [&units_order_arguments("none", "+1")[..], &["--dry-run"]].concat();
     assert!(office.run(&rehearsal).contains("nothing was changed"));
-    assert_eq!(office.orders(), before);
+    assert_eq!(office.list_orders(), before);
 }
 
 #[test]
 fn on_a_terminal_nothing_is_taken_away_before_a_person_agrees() {
-    let office = Office::open();
-    let before = office.orders();
+    let office = TestLicenseNode::open();
+    let before = office.list_orders();
     let order =
         ["order", "place", "1", "--reference", "less", "--units", "production:asr.tier1=-50"];
     for answer in ["n", ""] {
-        let screen = office.on_terminal(&order, answer);
+        let screen = office.run_on_terminal(&order, answer);
         let shown = screen.split_once("Place this order? [y/N]").map(|(shown, _)| shown);
         assert!(shown.is_some_and(|it| it.contains("200 → 150 units")), "{screen}");
         assert!(screen.contains("the order was not placed"), "{screen}");
-        assert_eq!(office.orders(), before);
+        assert_eq!(office.list_orders(), before);
     }
-    let screen = office.on_terminal(&order, "y");
+    let screen = office.run_on_terminal(&order, "y");
     assert!(screen.contains("entitlement 2"), "{screen}");
-    assert!(office.orders().contains("less"));
+    assert!(office.list_orders().contains("less"));
 }
 
-fn units<'a>(reference: &'a str, units: &str) -> [&'a str; 7] {
+fn units_order_arguments<'a>(reference: &'a str, units: &str) -> [&'a str; 7] {
     let units = match units {
         "300" => "production:asr.tier1=300",
         _ => "production:asr.tier1=+1",
@@ -158,13 +167,13 @@ fn units<'a>(reference: &'a str, units: &str) -> [&'a str; 7] {
 
 #[test]
 fn a_backup_is_restored_whole_also_after_a_kill_and_never_under_a_running_server() {
-    let office = Office::open();
-    let expected = office.orders();
+    let office = TestLicenseNode::open();
+    let expected = office.list_orders();
     office.run(&["backup", "backup.db"]);
-    assert!(office.refusal(&["backup", "backup.db"]).contains("exists already"));
+    assert!(office.run_failing(&["backup", "backup.db"]).contains("exists already"));
     let server = office.serve();
-    office.run(&units("lost", "+1"));
-    assert!(office.refusal(&["restore", "backup.db"]).contains("stop `license-node serve`"));
+    office.run(&units_order_arguments("lost", "+1"));
+    assert!(office.run_failing(&["restore", "backup.db"]).contains("stop `license-node serve`"));
     drop(server);
 
     // A person copies the backup by hand, though the killed server's log is still there.
@@ -172,36 +181,36 @@ fn a_backup_is_restored_whole_also_after_a_kill_and_never_under_a_running_server
     let killed = fs::read(&database).unwrap();
     assert!(office.path("office/license-node.db-wal").exists());
     fs::copy(office.path("backup.db"), &database).unwrap();
-    assert!(office.refusal(&["order", "list", "1"]).contains("license-node.db-wal belongs to"));
+    assert!(office.run_failing(&["order", "list", "1"]).contains("license-node.db-wal belongs to"));
     fs::write(&database, killed).unwrap();
 
     office.run(&["restore", "backup.db"]);
-    assert_eq!(office.orders(), expected);
-    let kept = kept_database(&office.path("office"));
+    assert_eq!(office.list_orders(), expected);
+    let kept = previous_database(&office.path("office"));
     fs::copy(kept, office.path("before.db")).unwrap();
     office.run(&["restore", "before.db"]);
-    assert!(office.orders().contains("lost"), "the database of before has the last order");
+    assert!(office.list_orders().contains("lost"), "the database of before has the last order");
 
     fs::write(office.path("garbage"), "garbage").unwrap();
-    assert!(office.refusal(&["restore", "garbage"]).contains("garbage is no backup"));
-    assert!(office.orders().contains("lost"));
+    assert!(office.run_failing(&["restore", "garbage"]).contains("garbage is no backup"));
+    assert!(office.list_orders().contains("lost"));
 }
 
 #[tokio::test]
 async fn a_database_that_another_program_has_open_is_not_replaced() {
-    let office = Office::open();
+    let office = TestLicenseNode::open();
     office.run(&["backup", "backup.db"]);
     let database = office.path("office/license-node.db");
     let mut other = SqliteConnection::connect(database.to_str().unwrap()).await.unwrap();
     sqlx::query("SELECT * FROM orders").fetch_all(&mut other).await.unwrap();
-    assert!(office.refusal(&["restore", "backup.db"]).contains("open in another program"));
+    assert!(office.run_failing(&["restore", "backup.db"]).contains("open in another program"));
     assert!(!office.path("office/license-node.db.restoring").exists());
     other.close().await.unwrap();
     office.run(&["restore", "backup.db"]);
 }
 
 /// Returns the database that a restore has kept.
-fn kept_database(folder: &Path) -> PathBuf {
+fn previous_database(folder: &Path) -> PathBuf {
     let files = fs::read_dir(folder).expect("a folder").flatten().map(|entry| entry.path());
     let mut kept = files.filter(|path| path.display().to_string().contains(".before-"));
     kept.next().expect("the database of before")
@@ -210,7 +219,7 @@ fn kept_database(folder: &Path) -> PathBuf {
 /// A rotation may end after any of its steps, for example because the disk is full.
 #[test]
 fn an_interrupted_rotation_of_keys_can_be_repeated_and_loses_no_key() {
-    let office = Office::open();
+    let office = TestLicenseNode::open();
     let keys = office.path("office/keys");
     let first = fs::read(keys.join("issuer.private.pem")).unwrap();
     // As after a failure before the key set was written.
@@ -235,7 +244,7 @@ fn an_interrupted_rotation_of_keys_can_be_repeated_and_loses_no_key() {
 /// `license-node rotate-keys` may run as root, while the server runs as another user.
 #[test]
 fn new_keys_belong_to_the_owner_of_their_folder() {
-    let office = Office::open();
+    let office = TestLicenseNode::open();
     let keys = office.path("office/keys");
     let own = fs::metadata(&keys).unwrap().uid();
     // Only root can give files away.
@@ -250,7 +259,7 @@ fn new_keys_belong_to_the_owner_of_their_folder() {
 /// The folder itself may be open to all, for example if it is a volume.
 #[test]
 fn other_users_can_read_neither_new_files_nor_those_of_an_earlier_release() {
-    let office = Office(tempfile::tempdir().unwrap());
+    let office = TestLicenseNode(tempfile::tempdir().unwrap());
     let at = |name: &str| office.path("office").join(name);
     let assert_private = |names: &[&str]| {
         for name in names {
@@ -272,7 +281,7 @@ fn other_users_can_read_neither_new_files_nor_those_of_an_earlier_release() {
 
 #[test]
 fn an_export_that_waits_for_its_keys_does_not_block_the_database() {
-    let office = Office::open();
+    let office = TestLicenseNode::open();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let path = office.path("office/license-node.db");
         let mut database = SqliteConnection::connect(path.to_str().unwrap()).await.unwrap();
@@ -288,7 +297,7 @@ fn an_export_that_waits_for_its_keys_does_not_block_the_database() {
     let mut export = office.command(&["export", "1", "--out", "entitlement"]).spawn().unwrap();
     // This returns when the export has opened the pipe.
     let mut pipe = fs::File::create(&keys).unwrap();
-    office.run(&units("meanwhile", "+1"));
+    office.run(&units_order_arguments("meanwhile", "+1"));
     pipe.write_all(&key_set).unwrap();
     drop(pipe);
     assert!(export.wait().unwrap().success());
@@ -296,7 +305,7 @@ fn an_export_that_waits_for_its_keys_does_not_block_the_database() {
 
 #[test]
 fn scrapers_that_stall_leave_open_files_for_clusters() {
-    let office = Office::open();
+    let office = TestLicenseNode::open();
     let free = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let [listen, metrics] = [free(), free()].map(|it| it.local_addr().unwrap());
     let program = env!("CARGO_BIN_EXE_license-node");

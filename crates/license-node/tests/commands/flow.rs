@@ -12,7 +12,7 @@ const EXAMPLE: &str = include_str!("../../../../deploy/entitlement.example.toml"
 
 #[test]
 fn a_key_is_made_an_entitlement_signed_and_shown() {
-    let home = Folder::new();
+    let home = SigningWorkDir::new();
     let made = home.run(&["keygen", "--out", "keys"]);
     let key_id = text(&made.stdout).strip_prefix("key      ").unwrap()[..16].to_owned();
     assert!(key_id.bytes().all(|byte| byte.is_ascii_hexdigit()), "{key_id}");
@@ -20,7 +20,7 @@ fn a_key_is_made_an_entitlement_signed_and_shown() {
     assert_eq!(mode & 0o777, 0o600);
 
     home.write("example.toml", EXAMPLE);
-    let signed = home.run(&to_sign("example.toml", &["--cluster", CLUSTER]));
+    let signed = home.run(&sign_arguments("example.toml", &["--cluster", CLUSTER]));
     let summary = "  cluster   0123456789abcdef0123456789abcdef
   serial    1, issued 2026-11-25
   customer  \"Example Bank\"
@@ -62,38 +62,38 @@ fn a_key_is_made_an_entitlement_signed_and_shown() {
 
 #[test]
 fn sign_replaces_an_older_entitlement_and_no_other_file() {
-    let home = Folder::with_key();
+    let home = SigningWorkDir::with_key();
     home.write("first.toml", &draft());
     home.write("second.toml", &draft().replace("serial = 1", "serial = 2"));
-    home.run(&to_sign("first.toml", &[]));
-    home.run(&to_sign("second.toml", &[]));
+    home.run(&sign_arguments("first.toml", &[]));
+    home.run(&sign_arguments("second.toml", &[]));
     let shown = home.run(&["show", "out.json"]);
     assert!(text(&shown.stdout).contains("serial    2"), "{}", text(&shown.stdout));
 
     let key = "keys/vendor.private.pem";
     let before = fs::read(home.path(key)).unwrap();
     let refused = ["sign", "--key", key, "--in", "first.toml", "--out", key];
-    home.refused(1, &refused, "exists and is no entitlement: choose another --out");
+    home.run_failing(1, &refused, "exists and is no entitlement: choose another --out");
     assert_eq!(fs::read(home.path(key)).unwrap(), before);
 }
 
 #[test]
 fn keys_are_never_overwritten() {
-    let home = Folder::with_key();
+    let home = SigningWorkDir::with_key();
     let before = fs::read(home.path("keys/vendor.private.pem")).unwrap();
-    home.refused(1, &["keygen", "--out", "keys"], "vendor.private.pem exists already");
+    home.run_failing(1, &["keygen", "--out", "keys"], "vendor.private.pem exists already");
     assert_eq!(fs::read(home.path("keys/vendor.private.pem")).unwrap(), before);
 
     home.write("keys/half.public.pem", "");
-    home.refused(1, &["keygen", "--out", "keys", "--name", "half"], "half.public.pem exists");
+    home.run_failing(1, &["keygen", "--out", "keys", "--name", "half"], "half.public.pem exists");
     assert!(!home.path("keys/half.private.pem").exists(), "a private key without its public key");
 }
 
 #[test]
 fn sign_fills_in_a_missing_issue_date_and_missing_contact_days() {
-    let home = Folder::with_key();
+    let home = SigningWorkDir::with_key();
     home.write("in.toml", &draft().replace("issued = \"2026-11-25\"\n", ""));
-    let signed = text(&home.run(&to_sign("in.toml", &[])).stdout);
+    let signed = text(&home.run(&sign_arguments("in.toml", &[])).stdout);
     assert!(signed.contains("serial    1, issued 2"), "{signed}");
     assert!(signed.contains("at least every 60 days"), "{signed}");
 }
@@ -124,24 +124,24 @@ fn an_error_names_the_file_the_wrong_field_and_its_value() {
         ("{ feature", "{ feature = \"cpa\", units = 1 }, { feature", "`cpa` is listed twice"),
         ("[[sets]]", "[[sets", "in.toml is not understood: TOML parse error at line 5"),
     ];
-    let home = Folder::with_key();
+    let home = SigningWorkDir::with_key();
     for (from, to, expected) in rows {
         let changed = draft().replace(from, to);
         assert_ne!(changed, draft(), "`{from}` is not in the draft");
         home.write("in.toml", &changed);
-        home.refused(1, &to_sign("in.toml", &[]), expected);
+        home.run_failing(1, &sign_arguments("in.toml", &[]), expected);
         assert!(!home.path("out.json").exists(), "{expected}: something was signed");
     }
 }
 
 #[test]
 fn wrong_arguments_end_with_an_exit_code_and_the_cause() {
-    let home = Folder::with_key();
+    let home = SigningWorkDir::with_key();
     home.run(&["keygen", "--out", "keys", "--name", "other"]);
     home.write("in.toml", &draft());
     home.write("no-cluster.toml", &draft().replace(&format!("cluster = \"{CLUSTER}\"\n"), ""));
     home.write("garbage", "garbage");
-    home.run(&to_sign("in.toml", &[]));
+    home.run(&sign_arguments("in.toml", &[]));
     let sealed = fs::read_to_string(home.path("out.json")).unwrap();
     home.write("cut.json", &sealed[..sealed.len() / 2]);
     // The program stops reading one byte after the limit of 1 MiB.
@@ -153,10 +153,22 @@ fn wrong_arguments_end_with_an_exit_code_and_the_cause() {
         (2, vec!["sing"], "unrecognized subcommand"),
         (2, vec!["keygen"], "--out <DIR>"),
         (2, vec!["keygen", "--out", "keys", "--name", "../x"], "expected 1 to 64 letters"),
-        (2, to_sign("in.toml", &["--cluster", "12"]), "ClusterId `12` is not valid: expected 32"),
-        (1, to_sign("no.toml", &[]), "cannot read no.toml: No such file"),
-        (1, to_sign("no-cluster.toml", &[]), "no-cluster.toml: cluster: missing: add cluster ="),
-        (1, to_sign("in.toml", &["--cluster", &other]), "in.toml: cluster: the file says 0123"),
+        (
+            2,
+            sign_arguments("in.toml", &["--cluster", "12"]),
+            "ClusterId `12` is not valid: expected 32",
+        ),
+        (1, sign_arguments("no.toml", &[]), "cannot read no.toml: No such file"),
+        (
+            1,
+            sign_arguments("no-cluster.toml", &[]),
+            "no-cluster.toml: cluster: missing: add cluster =",
+        ),
+        (
+            1,
+            sign_arguments("in.toml", &["--cluster", &other]),
+            "in.toml: cluster: the file says 0123",
+        ),
         (1, with_key("no.pem").to_vec(), "cannot read key file no.pem: No such file"),
         (1, with_key("garbage").to_vec(), "key file garbage is not an Ed25519 private key"),
         (1, with_key("keys/vendor.public.pem").to_vec(), "is not an Ed25519 private key"),
@@ -181,37 +193,37 @@ fn wrong_arguments_end_with_an_exit_code_and_the_cause() {
         ),
     ];
     for (code, arguments, expected) in rows {
-        home.refused(code, &arguments, expected);
+        home.run_failing(code, &arguments, expected);
         assert!(!home.path("new.json").exists(), "{expected}: something was signed");
     }
 }
 
 #[test]
 fn show_prints_an_entitlement_with_a_wrong_signature_and_fails() {
-    let home = Folder::with_key();
+    let home = SigningWorkDir::with_key();
     home.write("one.toml", &draft());
     home.write("two.toml", &draft().replace("units = 5", "units = 500"));
     let signature_at = "\"signatures\"";
-    home.run(&to_sign("one.toml", &[]));
+    home.run(&sign_arguments("one.toml", &[]));
     let one = fs::read_to_string(home.path("out.json")).unwrap();
-    home.run(&to_sign("two.toml", &[]));
+    home.run(&sign_arguments("two.toml", &[]));
     let two = fs::read_to_string(home.path("out.json")).unwrap();
     let (content, _) = two.split_once(signature_at).unwrap();
     let (_, signature) = one.split_once(signature_at).unwrap();
     home.write("forged.json", &format!("{content}{signature_at}{signature}"));
 
     let show = ["show", "forged.json", "--trust", "keys/vendor.public.pem"];
-    let output = home.refused(1, &show, "forged.json: wrong signature of key");
+    let output = home.run_failing(1, &show, "forged.json: wrong signature of key");
     let shown = text(&output.stdout);
     assert!(shown.contains("500") && !shown.contains("verified"), "{shown}");
 }
 
 /// A temporary folder in which the program runs.
-struct Folder {
+struct SigningWorkDir {
     folder: TempDir,
 }
 
-impl Folder {
+impl SigningWorkDir {
     fn new() -> Self {
         Self { folder: tempfile::tempdir().expect("a temporary folder") }
     }
@@ -232,15 +244,15 @@ impl Folder {
 
     /// Runs a command that must succeed.
     fn run(&self, arguments: &[&str]) -> Output {
-        let output = start(self.folder.path(), arguments);
+        let output = run_program(self.folder.path(), arguments);
         assert!(output.status.success(), "{arguments:?}: {}", text(&output.stderr));
         assert!(output.stderr.is_empty(), "{arguments:?}: {}", text(&output.stderr));
         output
     }
 
     /// Runs a command that must end with `code`, and print `expected` to standard error.
-    fn refused(&self, code: i32, arguments: &[&str], expected: &str) -> Output {
-        let output = start(self.folder.path(), arguments);
+    fn run_failing(&self, code: i32, arguments: &[&str], expected: &str) -> Output {
+        let output = run_program(self.folder.path(), arguments);
         let error = text(&output.stderr);
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {error}");
         assert!(error.contains(expected), "{arguments:?}: expected {expected}: {error}");
@@ -248,7 +260,7 @@ impl Folder {
     }
 }
 
-fn start(folder: &Path, arguments: &[&str]) -> Output {
+fn run_program(folder: &Path, arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_license-node"))
         .args(arguments)
         .current_dir(folder)
@@ -257,7 +269,7 @@ fn start(folder: &Path, arguments: &[&str]) -> Output {
 }
 
 /// Returns the arguments that sign the file `input`.
-fn to_sign<'a>(input: &'a str, more: &[&'a str]) -> Vec<&'a str> {
+fn sign_arguments<'a>(input: &'a str, more: &[&'a str]) -> Vec<&'a str> {
     let all = ["sign", "--key", "keys/vendor.private.pem", "--in", input, "--out", "out.json"];
     [&all[..], more].concat()
 }

@@ -1,4 +1,4 @@
-//! The journal actor: collects the usage that the desk has counted, keeps it in a [`Journal`] on
+//! The journal actor: collects the usage that the grantor has counted, keeps it in a [`Journal`] on
 //! disk, and sends it to the ledger, which adds it to the cluster's totals.
 //!
 //! If the journal can't be saved, it stays in memory, and the actor tries again. Only saved
@@ -10,48 +10,48 @@ use std::time::Duration;
 
 use leasehold_actor::{AskError, BoxError, CancellationToken, Inbox, Mailbox, ReplyTo, mailbox};
 use leasehold_core::id::CheckoutId;
-use leasehold_core::journal::{Dropped, Journal};
+use leasehold_core::journal::{DroppedSegments, Journal};
 use leasehold_core::ledger::Replica;
-use leasehold_core::ledger::command::{Command, MemberChange, Outcome, Refusal};
+use leasehold_core::ledger::command::{Command, CommandOutcome, CommandRefusal, MemberChange};
 use leasehold_core::limits::REPORTS_PER_COMMAND_MAX;
-use leasehold_core::usage::{Counter, EngineReport, Tally};
-use leasehold_storage::{Kept, StorageError, UsageStore};
+use leasehold_core::usage::{EngineReport, UsageCounter, UsageCounts};
+use leasehold_storage::{StorageError, StoredJournal, UsageStore};
 use metrics::{counter, gauge};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::Instant;
 
-use crate::actors::reach::Reach;
+use crate::actors::node_context::NodeContext;
 
 /// How often the counts are saved. A process that is killed loses what it has counted since then.
-const TAKE_EVERY: Duration = Duration::from_millis(200);
+const SAVE_INTERVAL: Duration = Duration::from_millis(200);
 /// How often usage is sent to the ledger. Each time takes a log entry. These entries are few on
 /// purpose, and small: with a thousand features, there is about one a minute.
-const FOLD_EVERY: Duration = Duration::from_secs(10);
-/// Features for which one pause of [`FOLD_EVERY`] is enough. After a segment with more features,
+const AGGREGATE_INTERVAL: Duration = Duration::from_secs(10);
+/// Features for which one pause of [`AGGREGATE_INTERVAL`] is enough. After a segment with more features,
 /// the pause is longer in proportion.
-const FEATURES_PER_PAUSE: usize = 200;
+const FEATURES_PER_INTERVAL: usize = 200;
 /// The pause before the next attempt, if the result of a fold is not known.
-const FOLD_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Reports of engines that arrive until the actor has saved the last ones.
 const MAILBOX_CAPACITY: usize = 1_024;
-/// How long callers wait: the time for an answer of the desk, and a write to the disk.
-const DEADLINE: Duration = Duration::from_secs(1);
+/// How long callers wait: the time for an answer of the grantor, and a write to the disk.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 enum JournalRequest {
-    Show { reply: ReplyTo<Journal> },
-    Finish { reply: ReplyTo<()> },
-    Report { report: EngineReport, reply: ReplyTo<Option<usize>> },
+    Snapshot { reply: ReplyTo<Journal> },
+    Flush { reply: ReplyTo<()> },
+    StoreReport { report: EngineReport, reply: ReplyTo<Option<usize>> },
 }
 
 #[derive(Clone, Debug)]
 pub struct JournalHandle(Mailbox<JournalRequest>);
 
 impl JournalHandle {
-    /// Returns the journal, with the desk's newest counts. `None`: the actor did not answer in
+    /// Returns the journal, with the grantor's newest counts. `None`: the actor did not answer in
     /// time.
-    pub async fn show(&self) -> Option<Journal> {
-        self.0.ask(DEADLINE, |reply| JournalRequest::Show { reply }).await.ok()
+    pub async fn snapshot(&self) -> Option<Journal> {
+        self.0.ask(REQUEST_TIMEOUT, |reply| JournalRequest::Snapshot { reply }).await.ok()
     }
 
     /// Keeps a report of an engine for the ledger. Returns how many reports wait for the ledger, once
@@ -59,14 +59,14 @@ impl JournalHandle {
     ///
     /// # Errors
     /// Overloaded, stopped, or the report could not be saved in time.
-    pub async fn report(&self, report: EngineReport) -> Result<Option<usize>, AskError> {
-        self.0.ask(DEADLINE, |reply| JournalRequest::Report { report, reply }).await
+    pub async fn store_report(&self, report: EngineReport) -> Result<Option<usize>, AskError> {
+        self.0.ask(REQUEST_TIMEOUT, |reply| JournalRequest::StoreReport { report, reply }).await
     }
 
     /// Has everything that was counted added to the totals, if that is possible soon.
-    pub async fn finish(&self) {
+    pub async fn flush(&self) {
         // Usage that could not be added in time stays on disk, and is added later.
-        let _ = self.0.ask(DEADLINE, |reply| JournalRequest::Finish { reply }).await;
+        let _ = self.0.ask(REQUEST_TIMEOUT, |reply| JournalRequest::Flush { reply }).await;
     }
 }
 
@@ -80,7 +80,7 @@ pub fn journal_mailbox() -> (JournalHandle, JournalInbox) {
 
 pub struct JournalTask {
     inbox: Inbox<JournalRequest>,
-    reach: Reach,
+    context: NodeContext,
     /// `None` while a disk operation runs.
     store: Option<UsageStore>,
     /// `None` until there is something to keep.
@@ -90,58 +90,58 @@ pub struct JournalTask {
     /// The file on disk has everything that `journal` has.
     is_saved: bool,
     /// The last attempt to save the journal has failed.
-    has_failed: bool,
+    has_save_failed: bool,
     /// What is being sent to the ledger. There is one fold at a time, and the oldest usage comes
     /// first.
-    folds: JoinSet<Folded>,
-    next_fold: Instant,
+    aggregations: JoinSet<AggregationResult>,
+    next_aggregation_at: Instant,
     /// The pause between the last fold and the next.
-    pause: Duration,
+    aggregation_interval: Duration,
     /// Since when the totals have lacked usage of this node.
-    lacking_since: Option<Instant>,
+    unaggregated_since: Option<Instant>,
     /// Callers that wait until the totals lack nothing.
-    finishing: Vec<ReplyTo<()>>,
+    flush_waiters: Vec<ReplyTo<()>>,
     /// Engines whose reports are in the journal, and not on disk yet.
-    reporting: Vec<ReplyTo<Option<usize>>>,
+    report_waiters: Vec<ReplyTo<Option<usize>>>,
 }
 
 /// What was sent to the ledger, and the outcome of each part. `None`: the outcomes are not known.
-struct Folded {
+struct AggregationResult {
     segment: Option<u64>,
     reports: Vec<EngineReport>,
-    outcomes: Option<Vec<Outcome>>,
+    outcomes: Option<Vec<CommandOutcome>>,
 }
 
 impl JournalTask {
     #[must_use]
-    pub fn new(JournalInbox(inbox): JournalInbox, reach: Reach, store: UsageStore) -> Self {
+    pub fn new(JournalInbox(inbox): JournalInbox, reach: NodeContext, store: UsageStore) -> Self {
         Self {
             inbox,
-            reach,
+            context: reach,
             store: Some(store),
             journal: None,
             is_damaged: false,
             is_saved: true,
-            has_failed: false,
-            folds: JoinSet::new(),
-            next_fold: Instant::now(),
-            pause: FOLD_EVERY,
-            lacking_since: None,
-            finishing: Vec::new(),
-            reporting: Vec::new(),
+            has_save_failed: false,
+            aggregations: JoinSet::new(),
+            next_aggregation_at: Instant::now(),
+            aggregation_interval: AGGREGATE_INTERVAL,
+            unaggregated_since: None,
+            flush_waiters: Vec::new(),
+            report_waiters: Vec::new(),
         }
     }
 
     /// # Errors
     /// A background task of this actor panicked.
     pub async fn run(mut self, stop: CancellationToken) -> Result<(), BoxError> {
-        // Loading may take long, but the desk grants and counts meanwhile.
+        // Loading may take long, but the grantor grants and counts meanwhile.
         tokio::select! {
             biased;
             () = stop.cancelled() => return Ok(()),
             loaded = self.load() => loaded?,
         }
-        let mut ticks = tokio::time::interval(TAKE_EVERY);
+        let mut ticks = tokio::time::interval(SAVE_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -152,26 +152,26 @@ impl JournalTask {
                     self.save_new_counts().await?;
                     return Ok(());
                 }
-                Some(folded) = self.folds.join_next() => self.on_fold(folded?),
+                Some(folded) = self.aggregations.join_next() => self.on_aggregation_result(folded?),
                 Some(request) = self.inbox.next() => self.handle(request).await?,
                 _ = ticks.tick() => self.save_new_counts().await?,
             }
-            self.fold_if_due().await?;
-            self.answer_finishing();
-            self.publish();
+            self.aggregate_if_due().await?;
+            self.notify_flush_waiters();
+            self.publish_metrics();
         }
     }
 
     /// Loads the journal that an earlier process has left.
     async fn load(&mut self) -> Result<(), BoxError> {
-        let checked_in = self.at_disk(|store| store.checked_in()).await?;
-        self.reach.desk.remember_checked_in(checked_in.into_iter().map(CheckoutId).collect());
-        let found = match self.at_disk(UsageStore::load).await? {
-            Kept::Nothing => return Ok(()),
-            Kept::Value(bytes) => Journal::of_bytes(&bytes),
-            Kept::Damaged => None,
+        let checked_in = self.with_store(|store| store.checked_in()).await?;
+        self.context.grantor.remember_checked_in(checked_in.into_iter().map(CheckoutId).collect());
+        let found = match self.with_store(UsageStore::load).await? {
+            StoredJournal::Empty => return Ok(()),
+            StoredJournal::Value(bytes) => Journal::from_bytes(&bytes),
+            StoredJournal::Damaged => None,
         };
-        let found = found.filter(|journal| journal.node() == self.reach.node);
+        let found = found.filter(|journal| journal.node() == self.context.node);
         // This seals the open segment, so the journal has to be saved again.
         self.journal = found.map(Journal::with_open_segment_sealed);
         self.is_damaged = self.journal.is_none();
@@ -181,57 +181,57 @@ impl JournalTask {
 
     async fn handle(&mut self, request: JournalRequest) -> Result<(), BoxError> {
         match request {
-            JournalRequest::Report { report, reply } => {
+            JournalRequest::StoreReport { report, reply } => {
                 let counted = report.counted.clone();
                 match self.journal().add_report(report) {
                     None => {
                         reply.send(None);
                         return Ok(());
                     }
-                    Some(true) => count_for_metrics(&counted),
+                    Some(true) => record_usage_metrics(&counted),
                     Some(false) => {}
                 }
                 // The next tick saves all reports that have arrived since the last one.
                 self.is_saved = false;
-                self.reporting.push(reply);
+                self.report_waiters.push(reply);
             }
-            JournalRequest::Show { reply } => {
+            JournalRequest::Snapshot { reply } => {
                 self.save_new_counts().await?;
                 reply.send(self.journal().clone());
             }
-            JournalRequest::Finish { reply } => {
+            JournalRequest::Flush { reply } => {
                 self.save_new_counts().await?;
-                self.next_fold = Instant::now();
-                self.finishing.push(reply);
+                self.next_aggregation_at = Instant::now();
+                self.flush_waiters.push(reply);
             }
         }
         Ok(())
     }
 
     fn journal(&mut self) -> &mut Journal {
-        let reach = &self.reach;
+        let reach = &self.context;
         self.journal.get_or_insert_with(|| {
-            let last = |replica: &Replica| replica.ledger.usage().last_number(reach.node);
+            let last = |replica: &Replica| replica.ledger.usage().last_segment_number(reach.node);
             Journal::new(reach.node, reach.consensus.read(last))
         })
     }
 
-    /// Takes the new counts from the desk, and saves them. If that fails, they stay in memory for
+    /// Takes the new counts from the grantor, and saves them. If that fails, they stay in memory for
     /// the next attempt.
     async fn save_new_counts(&mut self) -> Result<(), BoxError> {
-        let (counted, checked_in) = self.reach.desk.take_usage().await.unwrap_or_default();
+        let (counted, checked_in) = self.context.grantor.take_usage().await.unwrap_or_default();
         if !checked_in.is_empty() {
             // Without this file, a restarted node can't recognize late renewals of ended checkouts.
             let ids: Vec<[u8; 16]> = checked_in.into_iter().map(|id| id.0).collect();
-            let _ = self.at_disk(move |store| store.note_checked_in(&ids)).await?;
+            let _ = self.with_store(move |store| store.record_checked_in(&ids)).await?;
         }
         if !counted.is_empty() {
-            count_for_metrics(&counted);
-            let (series, has_days) = self.reach.consensus.read(|replica| {
-                (replica.ledger.usage().totals.series, replica.ledger.takes_reports())
+            record_usage_metrics(&counted);
+            let (series, has_days) = self.context.consensus.read(|replica| {
+                (replica.ledger.usage().totals.series, replica.ledger.supports_engine_reports())
             });
-            let day = self.reach.calendar.today().filter(|_| has_days);
-            self.journal().count(series, day, &counted);
+            let day = self.context.calendar.today().filter(|_| has_days);
+            self.journal().add_usage(series, day, &counted);
             self.is_saved = false;
         }
         self.save().await
@@ -239,41 +239,41 @@ impl JournalTask {
 
     async fn save(&mut self) -> Result<(), BoxError> {
         if self.is_damaged {
-            self.set_aside().await?;
+            self.set_aside_damaged().await?;
         }
         let is_due = !self.is_saved && !self.is_damaged;
         let Some(journal) = self.journal.as_ref().filter(|_| is_due) else { return Ok(()) };
         let bytes = journal.to_bytes();
-        let saved = self.at_disk(move |store| store.save(&bytes)).await?;
+        let saved = self.with_store(move |store| store.save(&bytes)).await?;
         self.is_saved = saved.is_ok();
         if self.is_saved {
             let waiting = self.journal().reports().count();
-            self.reporting.drain(..).for_each(|reply| reply.send(Some(waiting)));
+            self.report_waiters.drain(..).for_each(|reply| reply.send(Some(waiting)));
         } else {
-            self.reporting.retain(|reply| !reply.is_abandoned());
+            self.report_waiters.retain(|reply| !reply.is_abandoned());
         }
-        self.log_failure(saved.err());
+        self.log_save_result(saved.err());
         Ok(())
     }
 
     /// Renames the file of a damaged journal, so that the new journal does not overwrite it.
-    async fn set_aside(&mut self) -> Result<(), BoxError> {
-        match self.at_disk(UsageStore::set_aside).await? {
+    async fn set_aside_damaged(&mut self) -> Result<(), BoxError> {
+        match self.with_store(UsageStore::quarantine).await? {
             Ok(path) => {
                 tracing::error!(
                     path = %path.display(),
                     "the usage journal of this node is damaged: the node has renamed it, and begins a new one"
                 );
                 self.is_damaged = false;
-                self.note(MemberChange::JournalSetAside);
+                self.record_event(MemberChange::JournalSetAside);
             }
-            Err(error) => self.log_failure(Some(error)),
+            Err(error) => self.log_save_result(Some(error)),
         }
         Ok(())
     }
 
     /// Runs a disk operation on a thread that may block.
-    async fn at_disk<T: Send + 'static>(
+    async fn with_store<T: Send + 'static>(
         &mut self,
         work: impl FnOnce(&mut UsageStore) -> T + Send + 'static,
     ) -> Result<T, BoxError> {
@@ -288,9 +288,9 @@ impl JournalTask {
     }
 
     /// Logs when saving begins to fail, and when it works again.
-    fn log_failure(&mut self, error: Option<StorageError>) {
+    fn log_save_result(&mut self, error: Option<StorageError>) {
         let has_failed = error.is_some();
-        if std::mem::replace(&mut self.has_failed, has_failed) == has_failed {
+        if std::mem::replace(&mut self.has_save_failed, has_failed) == has_failed {
             return;
         }
         match error {
@@ -303,72 +303,80 @@ impl JournalTask {
         }
     }
 
-    async fn fold_if_due(&mut self) -> Result<(), BoxError> {
-        let is_due = self.next_fold <= Instant::now() && self.folds.is_empty();
+    async fn aggregate_if_due(&mut self) -> Result<(), BoxError> {
+        let is_due = self.next_aggregation_at <= Instant::now() && self.aggregations.is_empty();
         let Some(journal) = self.journal.as_mut().filter(|_| is_due) else { return Ok(()) };
         if journal.seal() {
             self.is_saved = false;
         }
         self.save().await?;
         let Some(journal) = self.journal.as_ref().filter(|_| self.is_saved) else { return Ok(()) };
-        let takes_reports = |replica: &Replica| replica.ledger.takes_reports();
-        let takes_reports = self.reach.consensus.read(takes_reports);
+        let takes_reports = |replica: &Replica| replica.ledger.supports_engine_reports();
+        let takes_reports = self.context.consensus.read(takes_reports);
         let reports = if takes_reports { journal.oldest_reports() } else { Vec::new() };
-        let segment = journal.oldest().cloned();
-        let features = segment.as_ref().map_or(0, |segment| segment.counted.features());
-        let pauses = features.div_ceil(FEATURES_PER_PAUSE).max(1);
-        self.pause = FOLD_EVERY * u32::try_from(pauses).unwrap_or(1);
-        let node = self.reach.node;
+        let segment = journal.oldest_sealed().cloned();
+        let features = segment.as_ref().map_or(0, |segment| segment.counted.feature_count());
+        let pauses = features.div_ceil(FEATURES_PER_INTERVAL).max(1);
+        self.aggregation_interval = AGGREGATE_INTERVAL * u32::try_from(pauses).unwrap_or(1);
+        let node = self.context.node;
         let number = segment.as_ref().map(|segment| segment.number);
-        let fold = segment.map(|segment| Command::Fold { node, segment });
+        let fold = segment.map(|segment| Command::AggregateUsage { node, segment });
         let count = || Command::CountReports { node, reports: reports.clone() };
         let count = (!reports.is_empty()).then(count);
         let commands: Vec<Command> = fold.into_iter().chain(count).collect();
         if commands.is_empty() {
-            self.next_fold = Instant::now() + FOLD_EVERY;
+            self.next_aggregation_at = Instant::now() + AGGREGATE_INTERVAL;
             return Ok(());
         }
-        let reach = self.reach.clone();
-        self.folds.spawn(async move {
+        let reach = self.context.clone();
+        self.aggregations.spawn(async move {
             let outcomes = reach.propose(commands).await.ok();
-            Folded { segment: number, reports, outcomes }
+            AggregationResult { segment: number, reports, outcomes }
         });
         Ok(())
     }
 
-    fn on_fold(&mut self, Folded { segment, reports, outcomes }: Folded) {
+    fn on_aggregation_result(
+        &mut self,
+        AggregationResult { segment, reports, outcomes }: AggregationResult,
+    ) {
         let mut outcomes = outcomes.into_iter().flatten();
-        let is_folded = segment.is_none_or(|number| self.on_segment(number, outcomes.next()));
-        let are_counted = reports.is_empty() || outcomes.next() == Some(Outcome::Done);
+        let is_folded =
+            segment.is_none_or(|number| self.on_segment_outcome(number, outcomes.next()));
+        let are_counted = reports.is_empty() || outcomes.next() == Some(CommandOutcome::Done);
         if are_counted {
             self.journal().on_reports_counted(&reports);
         }
         self.is_saved = false;
         let journal = self.journal();
-        let is_empty = journal.oldest().is_none() && journal.reports().next().is_none();
-        let has_more = journal.oldest().is_some() || reports.len() == REPORTS_PER_COMMAND_MAX;
+        let is_empty = journal.oldest_sealed().is_none() && journal.reports().next().is_none();
+        let has_more =
+            journal.oldest_sealed().is_some() || reports.len() == REPORTS_PER_COMMAND_MAX;
         if is_empty {
-            self.lacking_since = None;
+            self.unaggregated_since = None;
         }
-        self.finishing.retain(|asker| !asker.is_abandoned());
-        let is_urgent = has_more || !self.finishing.is_empty();
-        self.next_fold = Instant::now()
+        self.flush_waiters.retain(|asker| !asker.is_abandoned());
+        let is_urgent = has_more || !self.flush_waiters.is_empty();
+        self.next_aggregation_at = Instant::now()
             + match is_folded && are_counted {
                 true if is_urgent => Duration::ZERO,
-                true => self.pause,
+                true => self.aggregation_interval,
                 // There is no leader, or the ledger does not know this node yet.
-                false => FOLD_AGAIN,
+                false => RETRY_DELAY,
             };
     }
 
     /// Handles the ledger's answer to a segment. Returns `false` if the segment has to be sent again.
-    fn on_segment(&mut self, number: u64, outcome: Option<Outcome>) -> bool {
+    fn on_segment_outcome(&mut self, number: u64, outcome: Option<CommandOutcome>) -> bool {
         match outcome {
-            Some(Outcome::Done) => {
-                self.journal().on_folded(number);
+            Some(CommandOutcome::Done) => {
+                self.journal().on_aggregated(number);
                 true
             }
-            Some(Outcome::Refused(Refusal::FoldedBefore { number: last, digest })) => {
+            Some(CommandOutcome::Refused(CommandRefusal::AlreadyAggregated {
+                number: last,
+                digest,
+            })) => {
                 if let Some(dropped) = self.journal().on_refused(last, digest) {
                     self.report_dropped(dropped);
                 }
@@ -378,58 +386,63 @@ impl JournalTask {
         }
     }
 
-    fn report_dropped(&self, dropped: Dropped) {
-        let Dropped { first, last } = dropped;
+    fn report_dropped(&self, dropped: DroppedSegments) {
+        let DroppedSegments { first, last } = dropped;
         tracing::error!(
             first,
             last,
             "this node drops a part of its usage, because the cluster's totals have later usage of this \
              node: the data directory was restored to an earlier state, or a copy of it is in use"
         );
-        self.note(MemberChange::UsageDropped(dropped));
+        self.record_event(MemberChange::UsageDropped(dropped));
     }
 
     /// Records a change in the cluster's event log. This node's own log has a line about the
     /// change, too.
-    fn note(&self, change: MemberChange) {
-        let reach = self.reach.clone();
+    fn record_event(&self, change: MemberChange) {
+        let reach = self.context.clone();
         tokio::spawn(async move {
-            let note = Command::Note { node: reach.node, change };
+            let note = Command::RecordMemberChange { node: reach.node, change };
             // A node that has just started needs some seconds to find the leader.
-            for _ in 0..NOTE_TRIES {
-                if matches!(reach.propose(vec![note.clone()]).await.as_deref(), Ok([Outcome::Done]))
-                {
+            for _ in 0..MAX_EVENT_ATTEMPTS {
+                if matches!(
+                    reach.propose(vec![note.clone()]).await.as_deref(),
+                    Ok([CommandOutcome::Done])
+                ) {
                     return;
                 }
-                tokio::time::sleep(FOLD_AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         });
     }
 
-    /// Answers the callers of [`JournalHandle::finish`] once the totals lack nothing.
-    fn answer_finishing(&mut self) {
-        if self.folds.is_empty() && self.journal.as_ref().is_none_or(Journal::is_empty) {
-            self.finishing.drain(..).for_each(|reply| reply.send(()));
+    /// Answers the callers of [`JournalHandle::flush`] once the totals lack nothing.
+    fn notify_flush_waiters(&mut self) {
+        if self.aggregations.is_empty() && self.journal.as_ref().is_none_or(Journal::is_empty) {
+            self.flush_waiters.drain(..).for_each(|reply| reply.send(()));
         }
     }
 
-    fn publish(&mut self) {
+    fn publish_metrics(&mut self) {
         let lacks = self.journal.as_ref().is_some_and(|journal| !journal.is_empty());
-        self.lacking_since = self.lacking_since.or_else(|| Some(Instant::now())).filter(|_| lacks);
-        let age = self.lacking_since.map_or(Duration::ZERO, |since| since.elapsed());
+        self.unaggregated_since =
+            self.unaggregated_since.or_else(|| Some(Instant::now())).filter(|_| lacks);
+        let age = self.unaggregated_since.map_or(Duration::ZERO, |since| since.elapsed());
         gauge!("leasehold_usage_unfolded_seconds").set(age.as_secs_f64());
-        gauge!("leasehold_usage_unsaved").set(f64::from(u8::from(self.has_failed)));
+        gauge!("leasehold_usage_unsaved").set(f64::from(u8::from(self.has_save_failed)));
     }
 }
 
-const NOTE_TRIES: usize = 30;
+const MAX_EVENT_ATTEMPTS: usize = 30;
 
-fn count_for_metrics(counted: &Tally) {
+fn record_usage_metrics(counted: &UsageCounts) {
     for (feature, kind, counts) in counted.rows() {
         let labels = [("feature", feature.to_string()), ("set_kind", kind.to_string())];
         counter!("leasehold_recognitions_total", &labels)
-            .increment(counts.get(Counter::Recognitions));
-        counter!("leasehold_syntheses_total", &labels).increment(counts.get(Counter::Syntheses));
-        counter!("leasehold_cpa_results_total", &labels).increment(counts.get(Counter::CpaResults));
+            .increment(counts.get(UsageCounter::Recognitions));
+        counter!("leasehold_syntheses_total", &labels)
+            .increment(counts.get(UsageCounter::Syntheses));
+        counter!("leasehold_cpa_results_total", &labels)
+            .increment(counts.get(UsageCounter::CpaResults));
     }
 }

@@ -1,31 +1,31 @@
-//! The actors of a node. Desk, steward and courier each own one state machine of the crate
+//! The actors of a node. Grantor, allocator and vendor sync each own one state machine of the crate
 //! `leasehold_core`. The state machine decides, and the actor performs the effects, such as sending
 //! a message.
 //!
 //! ```text
-//!  engines ─▶ services ─▶ desk ──open, beat, operate──▶ steward (at the leader) ─▶ proposals
+//!  engines ─▶ services ─▶ grantor ──open, heartbeat, operate──▶ allocator (at the leader) ─▶ proposals
 //!                          ▲  └─◀──────recall─────────────┘                           │
 //!                          └──views of the ledger── consensus ◀──one entry per commit─┘
 //! ```
 //!
-//! The courier also works only at the leader. It reports to the vendor.
+//! The vendor sync also works only at the leader. It reports to the vendor.
 //!
 //! While an actor handles a message, it does not wait for another actor: the answer of the other
 //! actor comes back as a message. The journal, the history and the monitor are exceptions. They wait for other
-//! actors, but no actor waits for them. Desk and steward send requests to each other, so the
-//! handles of both are made first ([`reach`] holds them), and then their tasks.
+//! actors, but no actor waits for them. Grantor and allocator send requests to each other, so the
+//! handles of both are made first ([`node_context`] holds them), and then their tasks.
 
+pub mod allocator;
 pub mod audit;
-pub mod courier;
-pub mod desk;
+pub mod grantor;
 pub mod history;
 pub mod journal;
 pub mod monitor;
+pub mod node_context;
 pub mod proposals;
-pub mod reach;
-pub mod steward;
 #[cfg(test)]
 pub(crate) mod tests;
+pub mod vendor_sync;
 
 use leasehold_clock::Clock;
 use leasehold_core::time::{Moment, Now};

@@ -9,40 +9,40 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use leasehold_actor::{AskError, BoxError, CancellationToken, Inbox, Mailbox, ReplyTo, mailbox};
-use leasehold_consensus::{Consensus, ProposeError, Uncertain, encoded_bytes};
-use leasehold_core::ledger::command::{Command, Outcome};
+use leasehold_consensus::{Consensus, ProposeError, UnknownOutcomeCause, encoded_len};
+use leasehold_core::ledger::command::{Command, CommandOutcome};
 
 /// The most proposals that wait for a commit. There are never so many, because every node has only
 /// a few under way.
 const MAILBOX_CAPACITY: usize = 1_024;
 /// The most commands that are gathered into one entry.
-const COMMANDS_PER_ENTRY_MAX: usize = 256;
+const MAX_COMMANDS_PER_ENTRY: usize = 256;
 /// The most bytes that are gathered into one entry. This is far below the limit for a message
 /// between nodes. It is also quick to sync, because heartbeats may wait for the sync. A larger
 /// proposal gets an entry of its own.
-const BYTES_PER_ENTRY_MAX: usize = 512 << 10;
+const MAX_BYTES_PER_ENTRY: usize = 512 << 10;
 /// The most commits at the same time. If nodes are far apart, a commit that had to wait for the one
 /// before it would take two round trips instead of one. If they are close together, more commits
 /// would only mean smaller entries, with a sync each.
-const COMMITS_UNDER_WAY_MAX: usize = 4;
+const MAX_COMMITS_IN_FLIGHT: usize = 4;
 /// Commands that don't concern leases may begin a commit only while fewer than this are under way.
 /// So one commit is kept for leases.
-const BULK_UNDER_WAY_MAX: usize = COMMITS_UNDER_WAY_MAX - 1;
+const MAX_BULK_IN_FLIGHT: usize = MAX_COMMITS_IN_FLIGHT - 1;
 /// How long to wait for a commit, which takes a round trip and two syncs. After that, its callers
 /// get an error.
-const COMMIT_DEADLINE: Duration = Duration::from_secs(3);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a caller waits: for the commit before its own, and for its own.
-const DEADLINE: Duration = Duration::from_secs(6);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Where the outcomes of a proposal go.
-type Caller = ReplyTo<Result<Vec<Outcome>, ProposeError>>;
+type ProposalReplyTo = ReplyTo<Result<Vec<CommandOutcome>, ProposeError>>;
 
 #[derive(Debug)]
 struct ProposalRequest {
     commands: Vec<Command>,
     /// The space that the commands take in an entry.
     bytes: usize,
-    reply: Caller,
+    reply: ProposalReplyTo,
 }
 
 #[derive(Clone, Debug)]
@@ -58,53 +58,57 @@ impl ProposalsHandle {
     /// # Errors
     /// Not the leader, stopped, or overloaded. After `Unavailable`, the commands may have been
     /// committed.
-    pub async fn propose(&self, commands: Vec<Command>) -> Result<Vec<Outcome>, ProposeError> {
-        if let Some(refused) = self.refuse_unknown(&commands) {
+    pub async fn propose(
+        &self,
+        commands: Vec<Command>,
+    ) -> Result<Vec<CommandOutcome>, ProposeError> {
+        if let Some(refused) = self.refuse_unsupported(&commands) {
             return Ok(refused);
         }
-        let bytes = encoded_bytes(&commands);
-        let is_lease = |it: &Command| matches!(it, Command::Open { .. } | Command::Beat { .. });
+        let bytes = encoded_len(&commands);
+        let is_lease =
+            |it: &Command| matches!(it, Command::OpenLease { .. } | Command::Heartbeat { .. });
         let mailbox = if commands.iter().all(is_lease) { &self.leases } else { &self.bulk };
         let request = |reply| ProposalRequest { commands, bytes, reply };
-        let asked = mailbox.ask(DEADLINE, request).await;
-        asked.unwrap_or_else(|error| Err(of_ask(&error)))
+        let asked = mailbox.ask(REQUEST_TIMEOUT, request).await;
+        asked.unwrap_or_else(|error| Err(to_propose_error(&error)))
     }
 
     /// The ledger's refusal of commands that some member may not know. They must not reach the log,
     /// because that member could not read their entry.
-    pub(crate) fn refuse_unknown(&self, commands: &[Command]) -> Option<Vec<Outcome>> {
+    pub(crate) fn refuse_unsupported(&self, commands: &[Command]) -> Option<Vec<CommandOutcome>> {
         let refusal = self.consensus.read(|replica| {
-            commands.iter().find_map(|command| replica.ledger.require_known(command).err())
+            commands.iter().find_map(|command| replica.ledger.check_command_level(command).err())
         })?;
-        Some(vec![Outcome::Refused(refusal); commands.len()])
+        Some(vec![CommandOutcome::Refused(refusal); commands.len()])
     }
 }
 
 pub struct ProposalsTask {
-    leases: Queue,
-    bulk: Queue,
+    leases: ProposalQueue,
+    bulk: ProposalQueue,
     consensus: Consensus,
 }
 
 /// Proposals that go into the same entries.
-struct Queue {
+struct ProposalQueue {
     inbox: Inbox<ProposalRequest>,
     /// A proposal that was taken from the inbox, but did not fit into the last entry.
     next: Option<ProposalRequest>,
 }
 
 /// Commands of several proposals, and the callers, each with the number of its outcomes.
-struct Gathered {
+struct ProposalBatch {
     commands: Vec<Command>,
-    waiting: Vec<(usize, Caller)>,
+    callers: Vec<(usize, ProposalReplyTo)>,
 }
 
 /// Makes the actor.
 #[must_use]
-pub fn proposals(consensus: Consensus) -> (ProposalsHandle, ProposalsTask) {
+pub fn proposals_actor(consensus: Consensus) -> (ProposalsHandle, ProposalsTask) {
     let (leases, lease_inbox) = mailbox("lease proposals", MAILBOX_CAPACITY);
     let (bulk, bulk_inbox) = mailbox("proposals", MAILBOX_CAPACITY);
-    let queue = |inbox| Queue { inbox, next: None };
+    let queue = |inbox| ProposalQueue { inbox, next: None };
     let handle = ProposalsHandle { leases, bulk, consensus: consensus.clone() };
     let task = ProposalsTask { leases: queue(lease_inbox), bulk: queue(bulk_inbox), consensus };
     (handle, task)
@@ -123,21 +127,21 @@ impl ProposalsTask {
                 biased;
                 () = stop.cancelled() => break,
                 Some(()) = under_way.next() => continue,
-                Some(first) = self.leases.next(), if commits < COMMITS_UNDER_WAY_MAX => {
-                    self.leases.gather(first)
+                Some(first) = self.leases.next(), if commits < MAX_COMMITS_IN_FLIGHT => {
+                    self.leases.collect_batch(first)
                 }
-                Some(first) = self.bulk.next(), if commits < BULK_UNDER_WAY_MAX => {
-                    self.bulk.gather(first)
+                Some(first) = self.bulk.next(), if commits < MAX_BULK_IN_FLIGHT => {
+                    self.bulk.collect_batch(first)
                 }
             };
-            under_way.push(propose(self.consensus.clone(), gathered));
+            under_way.push(commit_batch(self.consensus.clone(), gathered));
         }
         while let Some(()) = under_way.next().await {}
         Ok(())
     }
 }
 
-impl Queue {
+impl ProposalQueue {
     /// Returns the next proposal. Safe to cancel in a `select!`.
     async fn next(&mut self) -> Option<ProposalRequest> {
         match self.next.take() {
@@ -147,27 +151,27 @@ impl Queue {
     }
 
     /// Puts `first`, and as many of the proposals that wait after it as fit, into one entry.
-    fn gather(&mut self, first: ProposalRequest) -> Gathered {
+    fn collect_batch(&mut self, first: ProposalRequest) -> ProposalBatch {
         let (mut commands, mut bytes) = (first.commands, first.bytes);
         let mut waiting = vec![(commands.len(), first.reply)];
-        while commands.len() < COMMANDS_PER_ENTRY_MAX {
+        while commands.len() < MAX_COMMANDS_PER_ENTRY {
             let Some(next) = self.inbox.try_next() else { break };
             bytes = bytes.saturating_add(next.bytes);
-            if bytes > BYTES_PER_ENTRY_MAX {
+            if bytes > MAX_BYTES_PER_ENTRY {
                 self.next = Some(next);
                 break;
             }
             waiting.push((next.commands.len(), next.reply));
             commands.extend(next.commands);
         }
-        Gathered { commands, waiting }
+        ProposalBatch { commands, callers: waiting }
     }
 }
 
 /// Commits an entry, and answers each caller with the outcomes of its own commands.
-async fn propose(consensus: Consensus, gathered: Gathered) {
-    let Gathered { commands, waiting } = gathered;
-    match consensus.propose(commands, COMMIT_DEADLINE).await {
+async fn commit_batch(consensus: Consensus, gathered: ProposalBatch) {
+    let ProposalBatch { commands, callers: waiting } = gathered;
+    match consensus.propose(commands, COMMIT_TIMEOUT).await {
         Ok(mut outcomes) => {
             for (count, reply) in waiting {
                 // The first `count` outcomes are this caller's. The rest belongs to the next
@@ -184,13 +188,13 @@ async fn propose(consensus: Consensus, gathered: Gathered) {
     }
 }
 
-fn of_ask(error: &AskError) -> ProposeError {
+fn to_propose_error(error: &AskError) -> ProposeError {
     match error {
         AskError::Stopped { .. } => ProposeError::Stopped,
         AskError::Overloaded { .. } | AskError::TimedOut { .. } => {
             // An overloaded mailbox rejects a proposal at once. After either error, callers do the
             // same: they ask again.
-            ProposeError::Unavailable { reason: Uncertain::Deadline(DEADLINE) }
+            ProposeError::Unavailable { reason: UnknownOutcomeCause::Deadline(REQUEST_TIMEOUT) }
         }
     }
 }

@@ -7,108 +7,118 @@ use std::time::Duration;
 
 use leasehold_actor::CancellationToken;
 use leasehold_clock::{Clock, SimulatedClock};
-use leasehold_consensus::testing::{Honesty, MemoryDisk};
-use leasehold_consensus::{Config, Consensus, Identity, Peer};
-use leasehold_core::desk::DeskConfig;
-use leasehold_core::desk::message::{Answer, CheckoutItem, FeatureUnits};
+use leasehold_consensus::testing::{MemoryDisk, SyncBehavior};
+use leasehold_consensus::{Consensus, ConsensusConfig, DirectoryIdentity, Peer};
 use leasehold_core::entitlement::SigningKey;
+use leasehold_core::grantor::GrantorConfig;
+use leasehold_core::grantor::message::{CheckoutItem, FeatureUnits, GrantorResponse};
 use leasehold_core::id::{ClientId, Incarnation, NodeId, ProcessId, RequestId};
 use leasehold_core::journal::Journal;
-use leasehold_core::ledger::command::{Command, Order};
-use leasehold_core::ledger::{Levels, Replica};
+use leasehold_core::ledger::command::{Command, OperatorOrder};
+use leasehold_core::ledger::{Replica, SupportedLevels};
 use leasehold_core::time::Timings;
-use leasehold_core::usage::Counter;
+use leasehold_core::usage::UsageCounter;
 use leasehold_rig::vendor;
-use leasehold_storage::{DataDirectory, DirectoryState, Kept, OpenError, Stamped, Use, read_usage};
+use leasehold_storage::{
+    DataDirectory, DirectoryOpenOptions, MembershipState, MembershipStore, OpenError,
+    StoredJournal, read_usage,
+};
 use tokio::sync::Mutex;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::actors::desk::{DeskIdentity, DeskTask};
+use crate::actors::grantor::{GrantorIdentity, GrantorTask};
 use crate::actors::journal::{JournalTask, journal_mailbox};
 use crate::calendar::Calendar;
-use crate::member::{Materials, Member};
+use crate::member::{Member, MemberParts};
 use crate::peers::Dialer;
 
 const NODE: NodeId = NodeId(1);
-const SYNC_MAX: Duration = Duration::from_millis(2);
+const MAX_SYNC_TIME: Duration = Duration::from_millis(2);
 /// How long to wait for things that take a second at most.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Keeps the node's membership state in memory, in the place of a data directory.
-struct Stamp(DirectoryState);
+struct InMemoryMetadata(MembershipState);
 
-impl Stamped for Stamp {
+impl MembershipStore for InMemoryMetadata {
     fn node(&self) -> NodeId {
         NODE
     }
 
-    fn standing(&self) -> DirectoryState {
+    fn membership_state(&self) -> MembershipState {
         self.0
     }
 
-    fn set_standing(&mut self, standing: DirectoryState) -> Result<(), OpenError> {
+    fn set_membership_state(&mut self, standing: MembershipState) -> Result<(), OpenError> {
         self.0 = standing;
         Ok(())
     }
 
-    fn record_opened(&self, _process: ProcessId) -> Result<(), OpenError> {
+    fn record_lease_opened(&self, _process: ProcessId) -> Result<(), OpenError> {
         Ok(())
     }
 }
 
 /// Starts a node that belongs to no cluster yet.
-async fn lone_member() -> Member {
-    lone_member_of(Clock::Steady, Levels::OURS).await
+async fn single_member() -> Member {
+    single_member_with(Clock::Steady, SupportedLevels::THIS_BUILD).await
 }
 
 /// The same, with another clock, or as another version of the software that supports these format levels.
-pub(crate) async fn lone_member_of(clock: Clock, levels: Levels) -> Member {
-    let (member, desk) = lone_member_with_idle_desk(clock, levels).await;
-    tokio::spawn(desk.run(CancellationToken::new()));
+pub(crate) async fn single_member_with(clock: Clock, levels: SupportedLevels) -> Member {
+    let (member, grantor) = single_member_with_idle_grantor(clock, levels).await;
+    tokio::spawn(grantor.run(CancellationToken::new()));
     member
 }
 
-/// The same, but the caller has to run the desk.
-pub(crate) async fn lone_member_with_idle_desk(clock: Clock, levels: Levels) -> (Member, DeskTask) {
-    let config = Config {
+/// The same, but the caller has to run the grantor.
+pub(crate) async fn single_member_with_idle_grantor(
+    clock: Clock,
+    levels: SupportedLevels,
+) -> (Member, GrantorTask) {
+    let config = ConsensusConfig {
         levels,
         heartbeat_ms: 50,
         election_min_ms: 150,
         election_max_ms: 300,
-        ..Config::new(NODE)
+        ..ConsensusConfig::new(NODE)
     };
     let incarnation = Incarnation([1; 16]);
-    let identity = Identity { incarnation, standing: DirectoryState::Fresh };
-    let disk = MemoryDisk::new(1, SYNC_MAX, Honesty::Keeps).open();
+    let identity = DirectoryIdentity { incarnation, membership_state: MembershipState::Fresh };
+    let disk = MemoryDisk::new(1, MAX_SYNC_TIME, SyncBehavior::AckAfterSync).open();
     let dialer = Dialer::InProcess(Arc::new(|address| panic!("no other node: {address}")));
     let transport = dialer.clone().transport();
-    let consensus = Consensus::start_on(config, identity, disk, clock.clone(), transport);
+    let consensus = Consensus::start_with_stores(config, identity, disk, clock.clone(), transport);
     let consensus = consensus.await.unwrap();
     let site = "east".parse().unwrap();
     let peer = Peer { address: "n1".to_owned(), site, name: NODE.into(), incarnation };
-    let identity = DeskIdentity {
-        desk: DeskConfig { node: NODE, site: peer.site.clone(), units_max: None },
+    let identity = GrantorIdentity {
+        config: GrantorConfig { node: NODE, site: peer.site.clone(), max_units_per_client: None },
         process: ProcessId([1; 16]),
-        gone: Vec::new(),
+        former_processes: Vec::new(),
         lost_checkout_ttl_ms: None,
-        record_opened: Arc::new(|_| Box::pin(ready(()))),
+        record_lease_opened: Arc::new(|_| Box::pin(ready(()))),
     };
-    let directory = Arc::new(Mutex::new(Stamp(DirectoryState::Fresh)));
+    let directory = Arc::new(Mutex::new(InMemoryMetadata(MembershipState::Fresh)));
     let calendar = Calendar::default();
     let is_rehearsal = false;
     let materials =
-        Materials { peer, identity, is_rehearsal, clock, calendar, consensus, dialer, directory };
+        MemberParts { peer, identity, is_rehearsal, clock, calendar, consensus, dialer, directory };
     let (member, tasks) = Member::new(materials);
     tokio::spawn(tasks.proposals.run(CancellationToken::new()));
-    tokio::spawn(tasks.steward.run(CancellationToken::new()));
-    (member, tasks.desk)
+    tokio::spawn(tasks.allocator.run(CancellationToken::new()));
+    (member, tasks.grantor)
 }
 
-async fn found(member: &Member) {
+async fn bootstrap(member: &Member) {
     let timings = Timings { heartbeat_ms: 100, ..Timings::default() };
     let trusted_keys = vec![vendor_key().verifying_key().to_bytes()];
-    member.founder(timings).found(None, trusted_keys, &Order::default()).await.unwrap();
+    member
+        .bootstrapper(timings)
+        .bootstrap(None, trusted_keys, &OperatorOrder::default())
+        .await
+        .unwrap();
 }
 
 fn vendor_key() -> SigningKey {
@@ -116,76 +126,83 @@ fn vendor_key() -> SigningKey {
 }
 
 /// Founds a cluster that has ten units of this feature.
-pub(crate) async fn found_with(member: &Member, feature: &str) {
-    found(member).await;
-    let cluster = member.consensus.read(|replica| replica.ledger.founding().unwrap().cluster);
-    let set = vendor::production("all", None, [(feature, 10)]).unwrap();
+pub(crate) async fn bootstrap_with_feature(member: &Member, feature: &str) {
+    bootstrap(member).await;
+    let cluster =
+        member.consensus.read(|replica| replica.ledger.bootstrap_config().unwrap().cluster);
+    let set = vendor::production_set("all", None, [(feature, 10)]).unwrap();
     let entitlement = vendor::entitlement(cluster, 1, vec![set]).unwrap();
-    let install = Command::install(entitlement.seal(&vendor_key()));
-    member.reach.proposals.propose(vec![install]).await.unwrap();
+    let install = Command::install_entitlement(entitlement.sign(&vendor_key()));
+    member.context.proposals.propose(vec![install]).await.unwrap();
 }
 
 /// Waits until the ledger, as this node has applied it, fulfils a condition.
-async fn until(member: &Member, what: &str, is_so: impl Fn(&Replica) -> bool) {
+async fn wait_until(member: &Member, what: &str, is_so: impl Fn(&Replica) -> bool) {
     let mut applied = member.consensus.subscribe_applied();
     let seen = async {
         while !member.consensus.read(&is_so) {
             applied.changed().await.unwrap();
         }
     };
-    assert!(timeout(PATIENCE, seen).await.is_ok(), "waited {PATIENCE:?} in vain for {what}");
+    assert!(
+        timeout(WAIT_TIMEOUT, seen).await.is_ok(),
+        "waited {WAIT_TIMEOUT:?} in vain for {what}"
+    );
 }
 
 /// The number of the node's newest heartbeat that was applied, or 0.
-fn newest_beat(replica: &Replica) -> u64 {
+fn newest_heartbeat(replica: &Replica) -> u64 {
     let lease = replica.ledger.node(NODE).and_then(|node| node.lease.as_ref());
-    let newest = lease.and_then(|lease| replica.notes.beat(NODE, lease.epoch));
+    let newest = lease.and_then(|lease| replica.applied_times.last_heartbeat(NODE, lease.epoch));
     newest.map_or(0, |(seq, _)| seq)
 }
 
 #[tokio::test]
-async fn a_lease_is_renewed_while_the_inbox_of_the_desk_is_never_empty() {
-    let member = lone_member().await;
-    found(&member).await;
-    until(&member, "the first heartbeat", |replica| newest_beat(replica) > 0).await;
-    // More requests than the desk handles in one turn.
+async fn a_lease_is_renewed_while_the_inbox_of_the_grantor_is_never_empty() {
+    let member = single_member().await;
+    bootstrap(&member).await;
+    wait_until(&member, "the first heartbeat", |replica| newest_heartbeat(replica) > 0).await;
+    // More requests than the grantor handles in one turn.
     for _ in 0..1_000 {
-        let desk = member.desk.clone();
-        tokio::spawn(async move { while desk.recall(Vec::new()).await.is_ok() {} });
+        let grantor = member.grantor.clone();
+        tokio::spawn(async move { while grantor.recall(Vec::new()).await.is_ok() {} });
     }
     yield_now().await;
-    let before = member.consensus.read(newest_beat);
-    until(&member, "five more heartbeats", |replica| newest_beat(replica) >= before + 5).await;
+    let before = member.consensus.read(newest_heartbeat);
+    wait_until(&member, "five more heartbeats", |replica| newest_heartbeat(replica) >= before + 5)
+        .await;
 }
 
 #[tokio::test]
-async fn the_leader_does_what_is_due_while_the_inbox_of_the_steward_is_never_empty() {
-    let member = lone_member().await;
+async fn the_leader_does_what_is_due_while_the_inbox_of_the_allocator_is_never_empty() {
+    let member = single_member().await;
     for _ in 0..1_000 {
-        let steward = member.reach.steward.clone();
+        let allocator = member.context.allocator.clone();
         tokio::spawn(async move {
             loop {
-                steward.node_reports().await;
+                allocator.node_reports().await;
             }
         });
     }
-    found(&member).await;
-    until(&member, "the leader's `Day`", |replica| replica.ledger.today().is_some()).await;
+    bootstrap(&member).await;
+    wait_until(&member, "the leader's `Day`", |replica| replica.ledger.today().is_some()).await;
 }
 
 #[tokio::test]
 async fn a_heartbeat_does_not_wait_for_all_earlier_proposals() {
-    let member = lone_member().await;
-    found(&member).await;
+    let member = single_member().await;
+    bootstrap(&member).await;
     let mut bulk = JoinSet::new();
     for _ in 0..100 {
-        let proposals = member.reach.proposals.clone();
+        let proposals = member.context.proposals.clone();
         let envelope = vec![7; 100_000];
-        bulk.spawn(async move { proposals.propose(vec![Command::install(envelope)]).await });
+        bulk.spawn(
+            async move { proposals.propose(vec![Command::install_entitlement(envelope)]).await },
+        );
     }
     yield_now().await;
-    let beat = Command::Beat { beats: Vec::new(), wall_ms: 0, elapsed_ms: 0 };
-    member.reach.proposals.propose(vec![beat]).await.unwrap();
+    let heartbeat = Command::Heartbeat { heartbeats: Vec::new(), wall_ms: 0, elapsed_ms: 0 };
+    member.context.proposals.propose(vec![heartbeat]).await.unwrap();
     let committed = std::iter::from_fn(|| bulk.try_join_next()).count();
     // Commits that were in progress before the heartbeat may end first.
     assert!(committed <= 50, "{committed} of 100 large proposals came before the heartbeat");
@@ -200,8 +217,8 @@ async fn what_a_node_has_counted_is_on_its_disk_after_200_ms() {
         let ms = i64::try_from(began.elapsed().as_millis()).unwrap();
         (ms.unsigned_abs(), wall_ms + ms)
     }));
-    let member = lone_member_of(clock, Levels::OURS).await;
-    found_with(&member, "cpa").await;
+    let member = single_member_with(clock, SupportedLevels::THIS_BUILD).await;
+    bootstrap_with_feature(&member, "cpa").await;
     let item = |request| CheckoutItem {
         request: RequestId([request; 16]),
         client: ClientId(1),
@@ -210,8 +227,8 @@ async fn what_a_node_has_counted_is_on_its_disk_after_200_ms() {
         engine_build: None,
     };
     let is_granted = async |request| {
-        let answers = member.desk.checkout(ClientId(1), vec![Ok(item(request))]).await.unwrap();
-        matches!(answers[..], [Answer::Granted { .. }])
+        let answers = member.grantor.checkout(ClientId(1), vec![Ok(item(request))]).await.unwrap();
+        matches!(answers[..], [GrantorResponse::Granted { .. }])
     };
     let mut asked = 1;
     while !is_granted(asked).await {
@@ -220,7 +237,7 @@ async fn what_a_node_has_counted_is_on_its_disk_after_200_ms() {
     }
 
     let home = tempfile::tempdir().unwrap();
-    let by = Use {
+    let by = DirectoryOpenOptions {
         node: NODE,
         incarnation: Incarnation([1; 16]),
         was_moved: false,
@@ -229,7 +246,7 @@ async fn what_a_node_has_counted_is_on_its_disk_after_200_ms() {
     };
     let store = DataDirectory::open(home.path(), by).unwrap().usage_store();
     let (_handle, inbox) = journal_mailbox();
-    let journal = JournalTask::new(inbox, member.reach.clone(), store);
+    let journal = JournalTask::new(inbox, member.context.clone(), store);
     let journal = tokio::spawn(journal.run(CancellationToken::new()));
     sleep(Duration::from_millis(1)).await;
     assert!(is_granted(asked + 1).await);
@@ -237,11 +254,13 @@ async fn what_a_node_has_counted_is_on_its_disk_after_200_ms() {
     journal.abort();
     assert!(journal.await.unwrap_err().is_cancelled());
 
-    let Kept::Value(saved) = read_usage(home.path()).unwrap() else { panic!("nothing is saved") };
-    let saved = Journal::of_bytes(&saved).unwrap();
+    let StoredJournal::Value(saved) = read_usage(home.path()).unwrap() else {
+        panic!("nothing is saved")
+    };
+    let saved = Journal::from_bytes(&saved).unwrap();
     let counted = member.consensus.read(|replica| {
         let usage = replica.ledger.usage();
-        usage.lacking(usage.totals.series, &[saved]).and(&usage.totals.counted)
+        usage.unaggregated_usage(usage.totals.series, &[saved]).plus(&usage.totals.counted)
     });
-    assert_eq!(counted.sum().get(Counter::Checkouts), 2);
+    assert_eq!(counted.sum().get(UsageCounter::Checkouts), 2);
 }

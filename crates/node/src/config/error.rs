@@ -4,9 +4,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use leasehold_cloud::Unusable;
+use leasehold_cloud::CloudSettingsError;
 use leasehold_core::time::InvalidTimings;
-use leasehold_terms::file_text::NotText;
+use leasehold_terms::file_text::TextEncodingError;
 
 /// A configuration file that can't be used.
 #[derive(Debug, thiserror::Error)]
@@ -31,13 +31,13 @@ pub enum InvalidConfig {
     #[error("{0}")]
     Syntax(String),
     #[error(transparent)]
-    NotText(#[from] NotText),
+    NotText(#[from] TextEncodingError),
     #[error(
         "\"{}\": only shells replace ~ by your home directory. Write the whole path, such as \
          /var/lib/leasehold",
         path.display()
     )]
-    HomeSign { path: PathBuf },
+    TildeInPath { path: PathBuf },
     #[error("node.data_dir is empty: expected a directory, such as /var/lib/leasehold")]
     NoDataDirectory,
     #[error(
@@ -54,14 +54,14 @@ pub enum InvalidConfig {
     #[error("timings.election_max_ms = {election_max_ms}: expected 5 or more, such as 1000")]
     ElectionMax { election_max_ms: u64 },
     #[error(transparent)]
-    Cloud(#[from] Unusable),
+    Cloud(#[from] CloudSettingsError),
     #[error("snapshots.every_entries = {every_entries}: expected 100 to 10000000, such as 20000")]
     SnapshotEvery { every_entries: u64 },
     #[error(
-        "snapshots.keep_entries = {keep_entries} is out of range: expected 0 to {most}, such as \
+        "snapshots.keep_entries = {keep_entries} is out of range: expected 0 to {max}, such as \
          100000"
     )]
-    SnapshotKeep { keep_entries: u64, most: u64 },
+    SnapshotKeep { keep_entries: u64, max: u64 },
     #[error("{first}.listen and {second}.listen are both {listen}: each needs its own port")]
     SameAddress { first: &'static str, second: &'static str, listen: SocketAddr },
     #[error(

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use serde::Deserialize;
 
 use super::InvalidConfig;
-use crate::tls::{Credentials, Limits, ListenerKind, ServerTls, TlsError, TlsFiles, Transport};
+use crate::tls::{
+    Credentials, ListenerKind, ListenerLimits, ServerTls, TlsError, TlsFiles, Transport,
+};
 
 /// One listener. Exactly one of `tls` and `plain_text` must be given.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -17,7 +19,7 @@ pub struct ListenerConfig {
     #[serde(deserialize_with = "address")]
     pub listen: SocketAddr,
     tls: Option<TlsConfig>,
-    plain_text: Option<PlainTextWords>,
+    plain_text: Option<PlainTextOptIn>,
     /// The most open connections. More are rejected. One client may have at most half of the
     /// connections that the other clients do not use.
     connections_max: Option<usize>,
@@ -45,7 +47,7 @@ pub struct TlsConfig {
 
 /// The only value of `plain_text`. It spells out the condition for turning encryption off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-enum PlainTextWords {
+enum PlainTextOptIn {
     #[serde(rename = "on loopback only")]
     OnLoopbackOnly,
 }
@@ -59,10 +61,10 @@ impl ListenerConfig {
 
     /// The limits of the listener.
     #[must_use]
-    pub fn limits(&self, kind: ListenerKind) -> Limits {
-        let limits = Limits::of(kind);
+    pub fn limits(&self, kind: ListenerKind) -> ListenerLimits {
+        let limits = ListenerLimits::for_kind(kind);
         let connections_max = self.connections_max.unwrap_or(limits.connections_max);
-        Limits { connections_max, ..limits }
+        ListenerLimits { connections_max, ..limits }
     }
 
     /// Units that one client may hold; `None`: no limit.
@@ -83,11 +85,12 @@ impl ListenerConfig {
         let Some(tls) = &self.tls else {
             return Ok(Transport::PlainText);
         };
-        ServerTls::with(kind, &open(tls.files())?, self.wants_certificate()).map(Transport::Tls)
+        ServerTls::from_credentials(kind, &open(tls.files())?, self.requires_client_certificate())
+            .map(Transport::Tls)
     }
 
     /// Whether the configuration requires client certificates.
-    pub(crate) fn wants_certificate(&self) -> bool {
+    pub(crate) fn requires_client_certificate(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.require_client_certificate == Some(true))
     }
 
@@ -96,7 +99,7 @@ impl ListenerConfig {
         match (&self.tls, self.plain_text) {
             (None, None) => return Err(InvalidConfig::NotProtected { listener }),
             (Some(_), Some(_)) => return Err(InvalidConfig::PlainTextAndTls { listener }),
-            (None, Some(PlainTextWords::OnLoopbackOnly)) => {
+            (None, Some(PlainTextOptIn::OnLoopbackOnly)) => {
                 let listen = self.listen;
                 if !listen.ip().is_loopback() {
                     return Err(InvalidConfig::PlainTextBeyondLoopback { listener, listen });
@@ -104,7 +107,7 @@ impl ListenerConfig {
             }
             (Some(tls), None) => {
                 let is_optional = tls.require_client_certificate == Some(false);
-                if is_optional && kind.always_wants_certificate() {
+                if is_optional && kind.always_requires_certificate() {
                     return Err(InvalidConfig::CertificateNotOptional { listener });
                 }
             }
@@ -114,7 +117,7 @@ impl ListenerConfig {
             return Err(InvalidConfig::UnitsMax { listener });
         }
         match self.connections_max {
-            Some(value) if !(1..=CONNECTIONS_MOST).contains(&value) => {
+            Some(value) if !(1..=MAX_CONNECTIONS_LIMIT).contains(&value) => {
                 Err(InvalidConfig::ConnectionsMax { listener, value })
             }
             Some(_) | None => Ok(()),
@@ -126,7 +129,7 @@ impl ListenerConfig {
         self.listen == other.listen && self.listen.port() != 0
     }
 
-    pub(super) fn resolve(&mut self, directory: &Path) {
+    pub(super) fn resolve_paths(&mut self, directory: &Path) {
         if let Some(tls) = &mut self.tls {
             let files = [&mut tls.ca, &mut tls.certificate, &mut tls.key];
             for file in files.into_iter().chain(&mut tls.revoked) {
@@ -149,7 +152,7 @@ impl TlsConfig {
 }
 
 /// The limit of `connections_max`. By default, Linux allows a process about a million open files.
-const CONNECTIONS_MOST: usize = 1_000_000;
+const MAX_CONNECTIONS_LIMIT: usize = 1_000_000;
 
 fn address<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
     let text = String::deserialize(deserializer)?;

@@ -12,15 +12,15 @@ use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 
 use leasehold_cloud::CloudSettings;
-use leasehold_core::id::{Address, NodeId, NodeName, ProcessId, SiteName, Words};
-use leasehold_core::ledger::Levels;
+use leasehold_core::id::{Address, NodeId, NodeName, ProcessId, ShortText, SiteName};
+use leasehold_core::ledger::SupportedLevels;
 use leasehold_core::ledger::command::{Announcement, Provenance};
 use leasehold_core::time::Timings;
-use leasehold_terms::file_text::{self, is_meant_for_shells};
+use leasehold_terms::file_text::{self, has_unexpanded_tilde};
 use serde::Deserialize;
 
 use crate::calendar::Calendar;
-use crate::host::host;
+use crate::host::collect_host_info;
 use crate::tls::{ListenerKind, TlsFiles};
 pub use error::{ConfigError, InvalidConfig};
 pub use listener::{ListenerConfig, TlsConfig};
@@ -159,18 +159,18 @@ impl NodeConfig {
         let mut config: Self = toml::from_str(text).map_err(|error| {
             let at = error.span().map_or(0, |span| span.start);
             let error = error.to_string().trim_end().to_owned();
-            let hint = file_text::explain(text, at, &error);
-            let section = settings::right_section(&error).unwrap_or_default();
+            let hint = file_text::explain_parse_error(text, at, &error);
+            let section = settings::misplaced_key_hint(&error).unwrap_or_default();
             InvalidConfig::Syntax(error + &hint + &section)
         })?;
         config.validate()?;
-        config.reject_home_sign(directory)?;
-        config.resolve(directory);
+        config.reject_tilde_paths(directory)?;
+        config.resolve_paths(directory);
         Ok(config)
     }
 
     /// Rejects `~/data`, which would create a folder named `~`. A folder that has this name is used.
-    fn reject_home_sign(&self, directory: &Path) -> Result<(), InvalidConfig> {
+    fn reject_tilde_paths(&self, directory: &Path) -> Result<(), InvalidConfig> {
         let listeners = self.listeners().into_iter().filter_map(|(_, listener)| listener.tls());
         let files = listeners.flat_map(|tls| {
             let TlsFiles { ca, certificate, key, revoked } = tls.files();
@@ -178,8 +178,8 @@ impl NodeConfig {
         });
         let others = [self.node.data_dir.clone()].into_iter().chain(self.audit.file.clone());
         let mut paths = others.chain(files);
-        match paths.find(|path| is_meant_for_shells(path, directory)) {
-            Some(path) => Err(InvalidConfig::HomeSign { path }),
+        match paths.find(|path| has_unexpanded_tilde(path, directory)) {
+            Some(path) => Err(InvalidConfig::TildeInPath { path }),
             None => Ok(()),
         }
     }
@@ -192,7 +192,7 @@ impl NodeConfig {
         self.node.validate()?;
         self.timings.validate()?;
         let election_max_ms = self.timings.election_max_ms;
-        if election_max_ms < ELECTION_MAX_MS_LEAST {
+        if election_max_ms < MIN_ELECTION_TIMEOUT_MS {
             return Err(InvalidConfig::ElectionMax { election_max_ms });
         }
         self.snapshots.validate()?;
@@ -220,22 +220,22 @@ impl NodeConfig {
     /// What this node announces to the others about this start.
     #[must_use]
     pub fn announcement(&self, process: ProcessId, provenance: Provenance) -> Announcement {
-        let [engine_address, admin_address] = self.told_addresses();
+        let [engine_address, admin_address] = self.advertised_addresses();
         Announcement {
-            build: Words::of(env!("CARGO_PKG_VERSION")),
-            level: Levels::OURS.highest,
+            build: ShortText::from_text_lossy(env!("CARGO_PKG_VERSION")),
+            level: SupportedLevels::THIS_BUILD.highest,
             engine_address,
             admin_address,
-            lends: true,
+            grants_licenses: true,
             process,
             provenance,
-            host: Some(host()),
-            has_old_flag: false,
+            host: Some(collect_host_info()),
+            has_stale_start_flag: false,
         }
     }
 
     /// Where engines and where operators reach this node, as far as the node knows.
-    pub(crate) fn told_addresses(&self) -> [Option<Address>; 2] {
+    pub(crate) fn advertised_addresses(&self) -> [Option<Address>; 2] {
         let address_of = |given: &Option<Address>, listener: &ListenerConfig| {
             let listen = Some(listener.listen).filter(|it| !it.ip().is_unspecified());
             given.clone().or_else(|| listen?.to_string().parse().ok())
@@ -248,8 +248,9 @@ impl NodeConfig {
 
     /// The addresses that the node announces, by their keys in the section `[node]`.
     #[must_use]
-    pub fn own_addresses(&self) -> Vec<(&'static str, String)> {
-        let [engines, admin] = self.told_addresses().map(|address| Some(address?.to_string()));
+    pub fn advertised_addresses_by_key(&self) -> Vec<(&'static str, String)> {
+        let [engines, admin] =
+            self.advertised_addresses().map(|address| Some(address?.to_string()));
         let peers = Some(self.peer_address()).filter(|address| !address.is_empty());
         let all = [("engine_address", engines), ("admin_address", admin), ("peer_address", peers)];
         all.into_iter().filter_map(|(key, address)| Some((key, address?))).collect()
@@ -274,15 +275,15 @@ impl NodeConfig {
         listeners
     }
 
-    fn resolve(&mut self, directory: &Path) {
+    fn resolve_paths(&mut self, directory: &Path) {
         self.node.data_dir = directory.join(&self.node.data_dir);
-        self.cloud.resolve(directory);
+        self.cloud.resolve_paths(directory);
         if let Some(file) = &mut self.audit.file {
             *file = directory.join(&file);
         }
         let listeners = [&mut self.engines, &mut self.admin, &mut self.http];
         for listener in listeners.into_iter().chain(&mut self.peers).chain(&mut self.dashboard) {
-            listener.resolve(directory);
+            listener.resolve_paths(directory);
         }
     }
 }
@@ -311,7 +312,7 @@ impl NodeSettings {
     /// There is no such time zone.
     pub fn calendar(&self) -> Result<Calendar, InvalidConfig> {
         let name = &self.time_zone;
-        Calendar::of(name).ok_or_else(|| InvalidConfig::TimeZone { name: name.clone() })
+        Calendar::for_time_zone(name).ok_or_else(|| InvalidConfig::TimeZone { name: name.clone() })
     }
 }
 
@@ -327,24 +328,25 @@ impl Default for SnapshotPolicy {
 impl SnapshotPolicy {
     fn validate(self) -> Result<(), InvalidConfig> {
         let Self { every_entries, keep_entries } = self;
-        if !(EVERY_ENTRIES_LEAST..=EVERY_ENTRIES_MOST).contains(&every_entries) {
+        if !(MIN_SNAPSHOT_INTERVAL_ENTRIES..=MAX_SNAPSHOT_INTERVAL_ENTRIES).contains(&every_entries)
+        {
             return Err(InvalidConfig::SnapshotEvery { every_entries });
         }
-        if keep_entries > KEEP_ENTRIES_MOST {
-            return Err(InvalidConfig::SnapshotKeep { keep_entries, most: KEEP_ENTRIES_MOST });
+        if keep_entries > MAX_RETAINED_ENTRIES {
+            return Err(InvalidConfig::SnapshotKeep { keep_entries, max: MAX_RETAINED_ENTRIES });
         }
         Ok(())
     }
 }
 
 /// With less, there would be no whole millisecond between a leader's heartbeats.
-const ELECTION_MAX_MS_LEAST: u64 = 5;
+const MIN_ELECTION_TIMEOUT_MS: u64 = 5;
 /// The limits of `every_entries`. With less, a node would take snapshots all the time. With more, a
 /// start would take minutes.
-const EVERY_ENTRIES_LEAST: u64 = 100;
-const EVERY_ENTRIES_MOST: u64 = 10_000_000;
+const MIN_SNAPSHOT_INTERVAL_ENTRIES: u64 = 100;
+const MAX_SNAPSHOT_INTERVAL_ENTRIES: u64 = 10_000_000;
 /// The limit of `keep_entries`: a few gigabytes of log.
-const KEEP_ENTRIES_MOST: u64 = 10_000_000;
+const MAX_RETAINED_ENTRIES: u64 = 10_000_000;
 
 #[cfg(test)]
 mod tests;

@@ -6,7 +6,7 @@ use std::path::Path;
 use leasehold_core::time::Timings;
 
 use super::{AuditConfig, ListenerConfig, LogConfig, NodeConfig, SnapshotPolicy, utc};
-use crate::tls::{Limits, ListenerKind};
+use crate::tls::{ListenerKind, ListenerLimits};
 
 /// A setting of a node, written as in its configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub enum DefaultValue {
 impl Setting {
     /// Whether the setting has a default, and another value.
     #[must_use]
-    pub fn is_changed(&self) -> bool {
+    pub fn differs_from_default(&self) -> bool {
         matches!(&self.default, DefaultValue::Is(default) if *default != self.value)
     }
 }
@@ -47,80 +47,81 @@ impl NodeConfig {
     /// Every setting of the node, section by section, in the order of the example.
     #[must_use]
     pub fn settings(&self) -> Vec<Setting> {
-        let mut all = self.of_node();
+        let mut all = self.node_settings();
         for (kind, listener) in self.listeners() {
-            all.extend(of_listener(kind, listener));
+            all.extend(listener_settings(kind, listener));
         }
-        let mut cloud = Section::new("cloud");
+        let mut cloud = SettingsSection::new("cloud");
         for (key, value) in self.cloud.values() {
             cloud.add(key, value.map(quoted), None);
         }
         cloud.add("ca_only", Some(self.cloud.trusts_only_ca_file()), Some(false));
         all.extend(cloud.settings);
-        all.extend(of_timings(&self.timings));
+        all.extend(timings_settings(&self.timings));
         let (SnapshotPolicy { every_entries, keep_entries }, default) =
             (self.snapshots, SnapshotPolicy::default());
-        let mut snapshots = Section::new("snapshots");
+        let mut snapshots = SettingsSection::new("snapshots");
         snapshots.add("every_entries", Some(every_entries), Some(default.every_entries));
         snapshots.add("keep_entries", Some(keep_entries), Some(default.keep_entries));
         all.extend(snapshots.settings);
         let (LogConfig { level, format }, default) = (self.log, LogConfig::default());
-        let mut log = Section::new("log");
+        let mut log = SettingsSection::new("log");
         let lower = |value: &dyn fmt::Debug| quoted(format!("{value:?}").to_lowercase());
         log.add("level", Some(lower(&level)), Some(lower(&default.level)));
         log.add("format", Some(lower(&format)), Some(lower(&default.format)));
         all.extend(log.settings);
         let AuditConfig { file, journald, syslog } = &self.audit;
-        let mut audit = Section::new("audit");
-        audit.add("file", file.as_deref().map(path), None);
+        let mut audit = SettingsSection::new("audit");
+        audit.add("file", file.as_deref().map(quoted_path), None);
         audit.add("journald", Some(journald), Some(&false));
         audit.add("syslog", Some(syslog), Some(&false));
         all.extend(audit.settings);
         all
     }
 
-    fn of_node(&self) -> Vec<Setting> {
+    fn node_settings(&self) -> Vec<Setting> {
         let node = &self.node;
-        let mut section = Section::new("node");
-        section.require("id", node.id());
-        section.require("name", quoted(node.name()));
-        section.require("site", quoted(&node.site));
+        let mut section = SettingsSection::new("node");
+        section.add_required("id", node.id());
+        section.add_required("name", quoted(node.name()));
+        section.add_required("site", quoted(&node.site));
         section.add("time_zone", Some(quoted(&node.time_zone)), Some(quoted(utc())));
-        section.require("data_dir", path(&node.data_dir));
-        let [engines, admin] = self.told_addresses();
+        section.add_required("data_dir", quoted_path(&node.data_dir));
+        let [engines, admin] = self.advertised_addresses();
         let peers = Some(self.peer_address()).filter(|address| !address.is_empty());
-        section.depend("peer_address", peers.map(quoted));
-        section.depend("engine_address", engines.map(quoted));
-        section.depend("admin_address", admin.map(quoted));
+        section.add_derived("peer_address", peers.map(quoted));
+        section.add_derived("engine_address", engines.map(quoted));
+        section.add_derived("admin_address", admin.map(quoted));
         section.settings
     }
 }
 
-fn of_listener(kind: ListenerKind, listener: &ListenerConfig) -> Vec<Setting> {
-    let mut section = Section::new(kind.as_str());
-    section.require("listen", quoted(listener.listen));
-    let connections_max = [listener.limits(kind), Limits::of(kind)].map(|it| it.connections_max);
+fn listener_settings(kind: ListenerKind, listener: &ListenerConfig) -> Vec<Setting> {
+    let mut section = SettingsSection::new(kind.as_str());
+    section.add_required("listen", quoted(listener.listen));
+    let connections_max =
+        [listener.limits(kind), ListenerLimits::for_kind(kind)].map(|it| it.connections_max);
     section.add("connections_max", Some(connections_max[0]), Some(connections_max[1]));
     if kind == ListenerKind::Engines {
         section.add("units_max", listener.units_max(), None);
     }
     let Some(tls) = listener.tls() else {
-        section.require("plain_text", quoted("on loopback only"));
+        section.add_required("plain_text", quoted("on loopback only"));
         return section.settings;
     };
-    let mut protection = Section::new(&format!("{}.tls", kind.as_str()));
+    let mut protection = SettingsSection::new(&format!("{}.tls", kind.as_str()));
     let files = tls.files();
-    protection.require("ca", path(&files.ca));
-    protection.require("certificate", path(&files.certificate));
-    protection.require("key", path(&files.key));
-    protection.add("revoked", files.revoked.as_deref().map(path), None);
-    let always = kind.always_wants_certificate();
-    let is_required = always || listener.wants_certificate();
+    protection.add_required("ca", quoted_path(&files.ca));
+    protection.add_required("certificate", quoted_path(&files.certificate));
+    protection.add_required("key", quoted_path(&files.key));
+    protection.add("revoked", files.revoked.as_deref().map(quoted_path), None);
+    let always = kind.always_requires_certificate();
+    let is_required = always || listener.requires_client_certificate();
     protection.add("require_client_certificate", Some(is_required), Some(always));
     section.settings.into_iter().chain(protection.settings).collect()
 }
 
-fn of_timings(timings: &Timings) -> Vec<Setting> {
+fn timings_settings(timings: &Timings) -> Vec<Setting> {
     let values = |it: &Timings| {
         let Timings { lease_ms, heartbeat_ms, checkout_ttl_ms, .. } = *it;
         let Timings { clock_drift_ppm, margin_ms, election_max_ms, .. } = *it;
@@ -133,7 +134,7 @@ fn of_timings(timings: &Timings) -> Vec<Setting> {
             ("election_max_ms", election_max_ms),
         ]
     };
-    let mut section = Section::new("timings");
+    let mut section = SettingsSection::new("timings");
     for ((key, value), (_, default)) in values(timings).into_iter().zip(values(&Timings::default()))
     {
         section.add(key, Some(value), Some(default));
@@ -142,7 +143,7 @@ fn of_timings(timings: &Timings) -> Vec<Setting> {
 }
 
 /// A configuration with every section, to look up keys.
-const EVERY_SECTION: &str = r#"
+const CONFIG_WITH_ALL_SECTIONS: &str = r#"
 node = { id = 1, site = "a", data_dir = "a" }
 engines = { listen = "127.0.0.1:1", tls = { ca = "a", certificate = "a", key = "a" } }
 admin = { listen = "127.0.0.1:2", plain_text = "on loopback only" }
@@ -150,32 +151,32 @@ http = { listen = "127.0.0.1:3", plain_text = "on loopback only" }
 "#;
 
 /// Explains the parser's error about a key that stands in the wrong section.
-pub(super) fn right_section(error: &str) -> Option<String> {
+pub(super) fn misplaced_key_hint(error: &str) -> Option<String> {
     let (_, rest) = error.split_once("unknown field `")?;
     let (key, _) = rest.split_once('`')?;
-    let settings = toml::from_str::<NodeConfig>(EVERY_SECTION).ok()?.settings();
+    let settings = toml::from_str::<NodeConfig>(CONFIG_WITH_ALL_SECTIONS).ok()?.settings();
     let section = settings.into_iter().find(|setting| setting.key == key)?.section;
     Some(format!("\n{key} belongs to the section [{section}]"))
 }
 
 /// A section of the file, while its settings are collected.
-struct Section {
+struct SettingsSection {
     name: String,
     settings: Vec<Setting>,
 }
 
-impl Section {
+impl SettingsSection {
     fn new(name: &str) -> Self {
         Self { name: name.to_owned(), settings: Vec::new() }
     }
 
     /// Adds a setting that has no default.
-    fn require(&mut self, key: &'static str, value: impl Display) {
-        self.depend(key, Some(value));
+    fn add_required(&mut self, key: &'static str, value: impl Display) {
+        self.add_derived(key, Some(value));
     }
 
     /// Adds a setting whose default depends on other settings.
-    fn depend(&mut self, key: &'static str, value: Option<impl Display>) {
+    fn add_derived(&mut self, key: &'static str, value: Option<impl Display>) {
         self.push(key, value.map(|it| it.to_string()), DefaultValue::Missing);
     }
 
@@ -198,6 +199,6 @@ fn quoted(text: impl Display) -> String {
     toml::Value::String(text.to_string()).to_string()
 }
 
-fn path(path: &Path) -> String {
+fn quoted_path(path: &Path) -> String {
     quoted(path.display())
 }

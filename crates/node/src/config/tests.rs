@@ -4,7 +4,7 @@ use super::*;
 
 const EXAMPLE: &str = include_str!("../../../../deploy/node.example.toml");
 
-const SMALL: &str = r#"
+const MINIMAL_CONFIG: &str = r#"
 [node]
 id = 7
 site = "east"
@@ -24,10 +24,10 @@ fn parse(text: &str) -> Result<NodeConfig, InvalidConfig> {
     NodeConfig::parse(text, Path::new("/etc/leasehold"))
 }
 
-/// The error for [`SMALL`] with `from` replaced by `to`, followed by the cause of the error.
-fn refusal(from: &str, to: &str) -> String {
-    assert!(SMALL.contains(from), "{from}");
-    let error = parse(&SMALL.replacen(from, to, 1)).expect_err(to);
+/// The error for [`MINIMAL_CONFIG`] with `from` replaced by `to`, followed by the cause of the error.
+fn error_after_replacing(from: &str, to: &str) -> String {
+    assert!(MINIMAL_CONFIG.contains(from), "{from}");
+    let error = parse(&MINIMAL_CONFIG.replacen(from, to, 1)).expect_err(to);
     let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}"));
     format!("{error}{}", cause.unwrap_or_default())
 }
@@ -86,7 +86,7 @@ fn the_example_is_valid_and_shows_the_defaults() {
 
 #[test]
 fn relative_paths_start_at_the_files_directory() {
-    let config = parse(SMALL).unwrap();
+    let config = parse(MINIMAL_CONFIG).unwrap();
     assert_eq!(config.node.data_dir, Path::new("/etc/leasehold/data"));
     assert_eq!(config.node.name().as_str(), "node-7");
     let example = parse(EXAMPLE).unwrap();
@@ -98,28 +98,31 @@ fn relative_paths_start_at_the_files_directory() {
 fn an_unknown_key_is_refused_with_its_place() {
     for (section, key) in [("[node]", "idd = 1"), ("[http]", "port = 1"), ("[engines]", "tsl = 1")]
     {
-        let message = refusal(section, &format!("{section}\n{key}"));
+        let message = error_after_replacing(section, &format!("{section}\n{key}"));
         let name = key.split(' ').next().unwrap();
         assert_contains(
             &message,
             &["line ", "column 1", &format!("unknown field `{name}`"), "expected"],
         );
     }
-    let message = refusal("[http]", "[http]\ntime_zone = \"UTC\"");
+    let message = error_after_replacing("[http]", "[http]\ntime_zone = \"UTC\"");
     assert_contains(&message, &["time_zone belongs to the section [node]"]);
-    let message = refusal("[node]", "[clock]\n[node]");
+    let message = error_after_replacing("[node]", "[clock]\n[node]");
     assert_contains(&message, &["unknown field `clock`", "line 2"]);
 }
 
 #[test]
 fn a_missing_or_mistyped_value_is_refused_with_its_place() {
-    let missing = refusal("site = \"east\"\n", "");
+    let missing = error_after_replacing("site = \"east\"\n", "");
     assert_contains(&missing, &["missing field `site`", "line 2"]);
-    assert_contains(&refusal("id = 7", "id = 0"), &["line 3", "id = 0", "nonzero"]);
-    assert_contains(&refusal("id = 7", "id = \"x\""), &["line 3", "expected a nonzero u64"]);
-    let site = refusal("\"east\"", "\"East Coast\"");
+    assert_contains(&error_after_replacing("id = 7", "id = 0"), &["line 3", "id = 0", "nonzero"]);
+    assert_contains(
+        &error_after_replacing("id = 7", "id = \"x\""),
+        &["line 3", "expected a nonzero u64"],
+    );
+    let site = error_after_replacing("\"east\"", "\"East Coast\"");
     assert_contains(&site, &["line 4", "site `East Coast` is not valid", "such as east"]);
-    let message = refusal("\"127.0.0.1:0\"", "\"localhost:7400\"");
+    let message = error_after_replacing("\"127.0.0.1:0\"", "\"localhost:7400\"");
     assert_contains(
         &message,
         &["line 7", "`localhost:7400`", "expected IP:PORT", "127.0.0.1:7400"],
@@ -129,13 +132,16 @@ fn a_missing_or_mistyped_value_is_refused_with_its_place() {
 #[test]
 fn plain_text_needs_the_exact_words_and_a_loopback_address() {
     let words = "plain_text = \"on loopback only\"\n";
-    assert_contains(&refusal(words, "plain_text = \"yes\"\n"), &["line 8", "on loopback only"]);
-    let message = refusal(words, "");
+    assert_contains(
+        &error_after_replacing(words, "plain_text = \"yes\"\n"),
+        &["line 8", "on loopback only"],
+    );
+    let message = error_after_replacing(words, "");
     assert_contains(&message, &["[engines]", "[engines.tls]", "on loopback only"]);
-    let message = refusal("127.0.0.1:0", "0.0.0.0:7400");
+    let message = error_after_replacing("127.0.0.1:0", "0.0.0.0:7400");
     assert_contains(&message, &["engines.listen = 0.0.0.0:7400", "[engines.tls]"]);
     let tls = "[engines.tls]\nca = \"a\"\ncertificate = \"b\"\nkey = \"c\"\n[admin]";
-    assert_contains(&refusal("[admin]", tls), &["engines.plain_text", "remove one"]);
+    assert_contains(&error_after_replacing("[admin]", tls), &["engines.plain_text", "remove one"]);
 }
 
 #[test]
@@ -147,25 +153,32 @@ fn admins_always_show_a_certificate() {
         (from, format!("{listen}{tls}require_client_certificate = {value}\n"))
     };
     let (from, to) = tls(false);
-    assert_contains(&refusal(&from, &to), &["admin.tls.require_client_certificate", "remove"]);
+    assert_contains(
+        &error_after_replacing(&from, &to),
+        &["admin.tls.require_client_certificate", "remove"],
+    );
     let (from, to) = tls(true);
-    parse(&SMALL.replacen(&from, &to, 1)).unwrap();
+    parse(&MINIMAL_CONFIG.replacen(&from, &to, 1)).unwrap();
 }
 
 #[test]
 fn an_invalid_value_is_refused_with_an_example_of_a_valid_one() {
-    let timings = refusal("[engines]", "[timings]\nlease_ms = 2000\n[engines]");
+    let timings = error_after_replacing("[engines]", "[timings]\nlease_ms = 2000\n[engines]");
     assert_contains(&timings, &["timings", "lease_ms = 2000", "lease_ms = "]);
-    let election = refusal("[engines]", "[timings]\nelection_max_ms = 4\n[engines]");
+    let election = error_after_replacing("[engines]", "[timings]\nelection_max_ms = 4\n[engines]");
     assert_contains(&election, &["timings.election_max_ms = 4", "such as 1000"]);
-    let every = refusal("[engines]", "[snapshots]\nevery_entries = 5\n[engines]");
+    let every = error_after_replacing("[engines]", "[snapshots]\nevery_entries = 5\n[engines]");
     assert_contains(&every, &["snapshots.every_entries = 5", "such as 20000"]);
-    let keep = refusal("[engines]", "[snapshots]\nkeep_entries = 10000001\n[engines]");
+    let keep =
+        error_after_replacing("[engines]", "[snapshots]\nkeep_entries = 10000001\n[engines]");
     assert_contains(&keep, &["snapshots.keep_entries = 10000001", "such as 100000"]);
-    let name = refusal("id = 7", "id = 7\nname = \"a b\"");
+    let name = error_after_replacing("id = 7", "id = 7\nname = \"a b\"");
     assert_contains(&name, &["name = \"a b\"", "node name `a b`", "expected"]);
-    assert_contains(&refusal("\"data\"", "\"\""), &["node.data_dir", "/var/lib/leasehold"]);
-    let most = refusal("[engines]", "[engines]\nconnections_max = 0");
+    assert_contains(
+        &error_after_replacing("\"data\"", "\"\""),
+        &["node.data_dir", "/var/lib/leasehold"],
+    );
+    let most = error_after_replacing("[engines]", "[engines]\nconnections_max = 0");
     assert_contains(&most, &["engines.connections_max = 0", "such as 16384"]);
 }
 
@@ -185,7 +198,7 @@ fn a_node_that_listens_on_all_addresses_needs_a_peer_address() {
 
 #[test]
 fn two_listeners_on_one_address_are_refused() {
-    let text = SMALL.replace("127.0.0.1:0", "127.0.0.1:7400");
+    let text = MINIMAL_CONFIG.replace("127.0.0.1:0", "127.0.0.1:7400");
     let message = parse(&text).unwrap_err().to_string();
     assert_contains(&message, &["engines.listen", "admin.listen", "127.0.0.1:7400"]);
 }
@@ -222,17 +235,21 @@ fn the_settings_in_force_contain_every_key_of_the_example() {
         assert!(found, "{section}.{key} is missing");
     }
     let changed = |text: &str| {
-        let settings = parse(text).unwrap().settings().into_iter().filter(Setting::is_changed);
+        let settings =
+            parse(text).unwrap().settings().into_iter().filter(Setting::differs_from_default);
         settings.map(|it| it.to_string()).collect::<Vec<_>>()
     };
     assert_eq!(changed(EXAMPLE), Vec::<String>::new());
-    assert_eq!(changed(&format!("{SMALL}connections_max = 9\n")), ["http.connections_max = 9"]);
+    assert_eq!(
+        changed(&format!("{MINIMAL_CONFIG}connections_max = 9\n")),
+        ["http.connections_max = 9"]
+    );
 }
 
 #[test]
 fn a_home_sign_is_refused_unless_a_folder_has_that_name() {
     let home = tempfile::tempdir().unwrap();
-    let text = SMALL.replace("\"data\"", "\"~/data\"");
+    let text = MINIMAL_CONFIG.replace("\"data\"", "\"~/data\"");
     let error = NodeConfig::parse(&text, home.path()).unwrap_err().to_string();
     assert_contains(&error, &["\"~/data\"", "only shells", "/var/lib/leasehold"]);
     std::fs::create_dir(home.path().join("~")).unwrap();
@@ -251,18 +268,18 @@ fn a_file_is_read_as_editors_save_it_or_the_error_names_the_character() {
             .map_err(|error| std::error::Error::source(&error).unwrap().to_string())
     };
     assert_eq!(
-        load(format!("\u{FEFF}{SMALL}").replace('\n', "\r\n").as_bytes()).as_deref(),
+        load(format!("\u{FEFF}{MINIMAL_CONFIG}").replace('\n', "\r\n").as_bytes()).as_deref(),
         Ok("east")
     );
-    let latin_1 = SMALL.replace("[node]", "[node] # Z?rich").replace('?', "\u{FC}");
+    let latin_1 = MINIMAL_CONFIG.replace("[node]", "[node] # Z?rich").replace('?', "\u{FC}");
     let latin_1: Vec<u8> = latin_1.chars().map(|it| u8::try_from(u32::from(it)).unwrap()).collect();
     assert_contains(&load(&latin_1).unwrap_err(), &["line 2", "0xFC", "save the file as UTF-8"]);
-    let spaced = SMALL.replace("site =", "site\u{A0}=");
+    let spaced = MINIMAL_CONFIG.replace("site =", "site\u{A0}=");
     assert_contains(
         &load(spaced.as_bytes()).unwrap_err(),
         &["line 4", "U+00A0: type a plain space"],
     );
-    let curly = SMALL.replace("\"east\"", "\u{201C}east\u{201D}");
+    let curly = MINIMAL_CONFIG.replace("\"east\"", "\u{201C}east\u{201D}");
     assert_contains(
         &load(curly.as_bytes()).unwrap_err(),
         &["line 4", "U+201C: type a plain quote"],

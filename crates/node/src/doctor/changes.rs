@@ -8,35 +8,37 @@ use leasehold_proto::v1::{
 };
 
 /// What makes a path the same in two runs: its two ends, and the URL if it leads to the vendor.
-type Ends<'a> = (u64, u64, &'a str);
+type DiagnosticPathKey<'a> = (u64, u64, &'a str);
 
 /// The paths that differ between two runs. Times are not compared, because they always differ.
-pub(super) fn changes(before: &DiagnosticRun, now: &DiagnosticRun) -> Vec<DiagnosticChange> {
+pub(super) fn diff_runs(before: &DiagnosticRun, now: &DiagnosticRun) -> Vec<DiagnosticChange> {
     let in_both = &checking_nodes(before) & &checking_nodes(now);
-    let sides = before.paths.iter().map(|path| (ends(path), Some(path), None));
-    let sides = sides.chain(now.paths.iter().map(|path| (ends(path), None, Some(path))));
+    let sides = before.paths.iter().map(|path| (path_key(path), Some(path), None));
+    let sides = sides.chain(now.paths.iter().map(|path| (path_key(path), None, Some(path))));
     let mut sides: Vec<_> = sides.filter(|((from, ..), ..)| in_both.contains(from)).collect();
     // The sort is stable, so the earlier side of a path comes first.
     sides.sort_by_key(|(ends, ..)| *ends);
     let paths = sides.chunk_by(|one, other| one.0 == other.0);
-    paths.filter_map(|sides| change(sides.first()?.1, sides.last()?.2)).collect()
+    paths.filter_map(|sides| diff_path(sides.first()?.1, sides.last()?.2)).collect()
 }
 
 fn checking_nodes(run: &DiagnosticRun) -> BTreeSet<u64> {
     run.paths.iter().map(|path| path.from_node).chain([run.node_id]).collect()
 }
 
-fn ends(path: &DiagnosticPath) -> Ends<'_> {
+fn path_key(path: &DiagnosticPath) -> DiagnosticPathKey<'_> {
     (path.from_node, path.to_node, if path.to_node == 0 { &path.address } else { "" })
 }
 
-fn change(
+fn diff_path(
     before: Option<&DiagnosticPath>,
     now: Option<&DiagnosticPath>,
 ) -> Option<DiagnosticChange> {
     let text = match (before, now) {
-        (Some(before), Some(now)) => difference(before, now)?,
-        (None, Some(now)) => format!("is new, and {}", state(now, ["passes", "fails", "warns"])),
+        (Some(before), Some(now)) => describe_difference(before, now)?,
+        (None, Some(now)) => {
+            format!("is new, and {}", describe_result(now, ["passes", "fails", "warns"]))
+        }
         (Some(_), None) => "is gone".to_owned(),
         (None, None) => return None,
     };
@@ -52,14 +54,14 @@ fn change(
     })
 }
 
-fn difference(before: &DiagnosticPath, now: &DiagnosticPath) -> Option<String> {
-    let is = || state(now, ["passes", "fails", "warns"]);
+fn describe_difference(before: &DiagnosticPath, now: &DiagnosticPath) -> Option<String> {
+    let is = || describe_result(now, ["passes", "fails", "warns"]);
     let outcome = |step: &DiagnosticStep| (step.kind, step.result);
-    if !troubles(before).map(outcome).eq(troubles(now).map(outcome)) {
+    if !problem_steps(before).map(outcome).eq(problem_steps(now).map(outcome)) {
         return Some(format!(
             "{}, and {} before",
             is(),
-            state(before, ["passed", "failed", "warned"])
+            describe_result(before, ["passed", "failed", "warned"])
         ));
     }
     if before.address != now.address {
@@ -69,32 +71,32 @@ fn difference(before: &DiagnosticPath, now: &DiagnosticPath) -> Option<String> {
     let differs = |(one, other): (&DiagnosticStep, &DiagnosticStep)| {
         one.repair != other.repair && !one.repair.is_empty() && !other.repair.is_empty()
     };
-    troubles(before)
-        .zip(troubles(now))
+    problem_steps(before)
+        .zip(problem_steps(now))
         .any(differs)
         .then(|| format!("{}, for another reason", is()))
 }
 
 /// The steps that have failed or have a warning.
-fn troubles(path: &DiagnosticPath) -> impl Iterator<Item = &DiagnosticStep> {
-    path.steps.iter().filter(|step| is_trouble(step))
+fn problem_steps(path: &DiagnosticPath) -> impl Iterator<Item = &DiagnosticStep> {
+    path.steps.iter().filter(|step| is_problem(step))
 }
 
-pub(super) fn is_trouble(step: &DiagnosticStep) -> bool {
+pub(super) fn is_problem(step: &DiagnosticStep) -> bool {
     matches!(step.result(), DiagnosticResult::Failed | DiagnosticResult::Warned)
 }
 
 /// Such as `fails at “connection”`.
-fn state(path: &DiagnosticPath, [passes, fails, warns]: [&str; 3]) -> String {
-    let steps = troubles(path).map(|step| {
+fn describe_result(path: &DiagnosticPath, [passes, fails, warns]: [&str; 3]) -> String {
+    let steps = problem_steps(path).map(|step| {
         let verb = if step.result() == DiagnosticResult::Failed { fails } else { warns };
-        format!("{verb} at “{}”", name(step.kind()))
+        format!("{verb} at “{}”", step_name(step.kind()))
     });
     let steps: Vec<String> = steps.collect();
     if steps.is_empty() { passes.to_owned() } else { steps.join(", ") }
 }
 
-fn name(kind: Kind) -> &'static str {
+fn step_name(kind: Kind) -> &'static str {
     match kind {
         Kind::Unspecified => "an unknown step",
         Kind::Name => "name",
@@ -112,10 +114,10 @@ mod tests {
     use super::*;
 
     /// A path from, to and at an address. It fails at "connection" if it has a repair.
-    type Row = (u64, u64, &'static str, &'static str);
+    type PathRow = (u64, u64, &'static str, &'static str);
 
-    fn run(rows: &[Row]) -> DiagnosticRun {
-        let path = |&(from_node, to_node, address, repair): &Row| {
+    fn run(rows: &[PathRow]) -> DiagnosticRun {
+        let path = |&(from_node, to_node, address, repair): &PathRow| {
             let failed = !repair.is_empty();
             let result = if failed { DiagnosticResult::Failed } else { DiagnosticResult::Passed };
             let (kind, result, repair) = (Kind::Connection.into(), result.into(), repair.into());
@@ -130,7 +132,7 @@ mod tests {
     #[test]
     fn each_kind_of_change_has_its_text() {
         let (good, bad) = ((1, 2, "b:1", ""), (1, 2, "b:1", "open it"));
-        let rows: [(&[Row], &[Row], &[&str]); 7] = [
+        let rows: [(&[PathRow], &[PathRow], &[&str]); 7] = [
             (&[bad], &[bad], &[]),
             (&[good], &[bad], &["fails at “connection”, and passed before"]),
             (&[bad], &[good], &["passes, and failed at “connection” before"]),
@@ -145,7 +147,7 @@ mod tests {
             (&[good, (2, 1, "a:1", "open it")], &[good], &[]),
         ];
         for (before, now, expected) in rows {
-            let found = changes(&run(before), &run(now));
+            let found = diff_runs(&run(before), &run(now));
             let texts: Vec<&str> = found.iter().map(|change| change.text.as_str()).collect();
             assert_eq!(texts, expected, "{before:?} {now:?}");
         }

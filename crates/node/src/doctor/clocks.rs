@@ -5,54 +5,55 @@ use std::cmp::Ordering;
 
 use leasehold_proto::v1::DiagnosticStepKind as Kind;
 
-use super::trail::{Finding, Target, Trail};
+use super::path_recorder::{PathRecorder, PathTarget, StepFinding};
 
 /// Time services keep clocks within a second. So a larger difference shows that one of the machines
 /// has none.
-const WARNED_MS: u64 = 5_000;
+const WARN_SKEW_MS: u64 = 5_000;
 /// From this difference on, `leasehold status` calls a clock wrong, too.
-const FAILED_MS: u64 = 60_000;
+const FAIL_SKEW_MS: u64 = 60_000;
 
 /// How far another clock is at least ahead of this node's. That clock showed a time within `other` at
 /// some moment within `own`. So a slow answer never makes a clock seem wrong.
-pub(super) fn ahead_ms([sent, received]: [i64; 2], [earliest, latest]: [i64; 2]) -> i64 {
+pub(super) fn min_skew_ms([sent, received]: [i64; 2], [earliest, latest]: [i64; 2]) -> i64 {
     earliest.saturating_sub(received).max(0).saturating_add(latest.saturating_sub(sent).min(0))
 }
 
-pub(super) fn judge(trails: &mut [Trail]) {
+pub(super) fn check_skew(trails: &mut [PathRecorder]) {
     // This node's own clock is one of the clocks.
-    let all: Vec<i64> = trails.iter().filter_map(|trail| trail.ahead_ms).chain([0]).collect();
-    let agreeing = |with: i64| all.iter().filter(|it| it.abs_diff(with) < WARNED_MS).count();
+    let all: Vec<i64> = trails.iter().filter_map(|trail| trail.clock_skew_ms).chain([0]).collect();
+    let agreeing = |with: i64| all.iter().filter(|it| it.abs_diff(with) < WARN_SKEW_MS).count();
     for trail in trails {
-        let Some(ahead_ms) = trail.ahead_ms else { continue };
-        let (own, other) = (Target::Node(trail.from), trail.to);
-        trail.resume();
-        if ahead_ms.unsigned_abs() < WARNED_MS {
+        let Some(ahead_ms) = trail.clock_skew_ms else { continue };
+        let (own, other) = (PathTarget::Node(trail.from), trail.to);
+        trail.restart_step_timer();
+        if ahead_ms.unsigned_abs() < WARN_SKEW_MS {
             trail.pass(Kind::Clock, "the clocks agree");
             continue;
         }
         let finding = match (agreeing(0).cmp(&agreeing(ahead_ms)), other) {
-            (Ordering::Less, _) => {
-                Finding::new(difference(own, ahead_ms.saturating_neg(), other), set_clock(own))
+            (Ordering::Less, _) => StepFinding::new(
+                describe_skew(own, ahead_ms.saturating_neg(), other),
+                clock_repair(own),
+            ),
+            (Ordering::Greater, PathTarget::Node(_)) => {
+                StepFinding::new(describe_skew(other, ahead_ms, own), clock_repair(other))
             }
-            (Ordering::Greater, Target::Node(_)) => {
-                Finding::new(difference(other, ahead_ms, own), set_clock(other))
-            }
-            (Ordering::Equal, Target::Node(_)) => Finding::new(
-                difference(other, ahead_ms, own),
+            (Ordering::Equal, PathTarget::Node(_)) => StepFinding::new(
+                describe_skew(other, ahead_ms, own),
                 format!(
                     "Compare the clocks of {own} and {other} with a time server, and turn on NTP on both."
                 ),
             ),
             // All nodes of a site may follow one wrong time server.
-            (Ordering::Equal | Ordering::Greater, Target::Vendor) => Finding::new(
-                difference(other, ahead_ms, own),
+            (Ordering::Equal | Ordering::Greater, PathTarget::Vendor) => StepFinding::new(
+                describe_skew(other, ahead_ms, own),
                 format!(
                     "Check the clock and the time server of {own}. If they are right, tell the vendor."
                 ),
             ),
         };
-        if ahead_ms.unsigned_abs() < FAILED_MS {
+        if ahead_ms.unsigned_abs() < FAIL_SKEW_MS {
             trail.warn(Kind::Clock, &finding);
         } else {
             trail.fail(Kind::Clock, &finding);
@@ -60,14 +61,14 @@ pub(super) fn judge(trails: &mut [Trail]) {
     }
 }
 
-fn set_clock(node: Target) -> String {
+fn clock_repair(node: PathTarget) -> String {
     format!(
         "Set the clock of {node}, and turn on NTP there: `timedatectl set-ntp true`. In the \
          firewall, allow UDP from {node} to its time servers, port 123."
     )
 }
 
-fn difference(of: Target, ahead_ms: i64, other: Target) -> String {
+fn describe_skew(of: PathTarget, ahead_ms: i64, other: PathTarget) -> String {
     const UNITS: [(u64, &str); 3] =
         [(86_400_000, "days"), (3_600_000, "hours"), (60_000, "minutes")];
     let off_ms = ahead_ms.unsigned_abs();
@@ -88,9 +89,9 @@ mod tests {
 
     #[test]
     fn only_a_difference_beyond_the_round_trip_counts() {
-        assert_eq!(ahead_ms([1_000, 9_000], [5_000, 5_000]), 0);
-        assert_eq!(ahead_ms([1_000, 2_000], [9_000, 9_000]), 7_000);
-        assert_eq!(ahead_ms([8_000, 9_000], [1_000, 3_000]), -5_000);
+        assert_eq!(min_skew_ms([1_000, 9_000], [5_000, 5_000]), 0);
+        assert_eq!(min_skew_ms([1_000, 2_000], [9_000, 9_000]), 7_000);
+        assert_eq!(min_skew_ms([8_000, 9_000], [1_000, 3_000]), -5_000);
     }
 
     #[test]
@@ -117,13 +118,13 @@ mod tests {
         ];
         for (differences, result, expected) in rows {
             let trail = |(node, ahead_ms): (u64, &i64)| {
-                let to = Target::Node(NodeId(node));
-                let mut trail = Trail::new(NodeId(1), to, String::new(), Instant::now());
-                trail.ahead_ms = Some(*ahead_ms);
+                let to = PathTarget::Node(NodeId(node));
+                let mut trail = PathRecorder::new(NodeId(1), to, String::new(), Instant::now());
+                trail.clock_skew_ms = Some(*ahead_ms);
                 trail
             };
-            let mut trails: Vec<Trail> = (2..).zip(differences).map(trail).collect();
-            judge(&mut trails);
+            let mut trails: Vec<PathRecorder> = (2..).zip(differences).map(trail).collect();
+            check_skew(&mut trails);
             let path = trails.remove(0).into_path();
             let step = path.steps.iter().find(|step| step.kind() == Kind::Clock).unwrap();
             assert_eq!(step.result(), result, "{step:?}");

@@ -16,78 +16,87 @@ use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use super::steps::{self, Hop, Opened, handshake_repair, host_of, large_bodies_repair, rejected};
-use super::trail::{Ended, Finding, STEP_DEADLINE, Target, Trail};
-use super::{Parts, clocks};
+use super::path_recorder::{PathAborted, PathRecorder, PathTarget, STEP_TIMEOUT, StepFinding};
+use super::steps::{
+    self, FirstHop, OpenedTcpConnection, describe_rejected_certificate, handshake_repair, host_of,
+    large_bodies_repair,
+};
+use super::{DoctorInner, clocks};
 use crate::tls::{
-    CertificateRefusal, ConnectorError, LastRefusal, PeerConnectError, ShownCertificate, TlsFault,
+    CertificateRejection, ConnectorError, LastCertificateRejection, PeerConnectError, TlsFault,
+    UnverifiedCertificate,
 };
 
 /// How many small requests are sent. The quickest one counts, because the first one also waits for
 /// the start of HTTP/2.
-const ECHOES: usize = 3;
+const ECHO_COUNT: usize = 3;
 
 /// A path to a node whose connection is open.
 struct PeerCheck<'a> {
-    parts: &'a Parts,
-    trail: &'a mut Trail,
+    doctor: &'a DoctorInner,
+    recorder: &'a mut PathRecorder,
     node: NodeId,
-    hop: Hop,
-    rule: String,
+    hop: FirstHop,
+    firewall_rule: String,
 }
 
-pub(super) async fn check(
-    parts: &Parts,
+pub(super) async fn check_path(
+    parts: &DoctorInner,
     node: NodeId,
     address: String,
     filler_bytes: u32,
     ends: Instant,
-) -> Trail {
-    let mut trail = Trail::new(parts.reach.node, Target::Node(node), address.clone(), ends);
+) -> PathRecorder {
+    let mut trail =
+        PathRecorder::new(parts.context.node, PathTarget::Node(node), address.clone(), ends);
     let correction = format!("correct it with `leasehold node set-address {node} HOST:PORT`");
-    let hop = Hop { name: trail.to.to_string(), address, correction };
-    if let Ok(Opened { tcp, remote, rule }) =
-        steps::open(&mut trail, &hop, parts.connector.resolver()).await
+    let hop = FirstHop { name: trail.to.to_string(), address, address_advice: correction };
+    if let Ok(OpenedTcpConnection { tcp, remote, firewall_rule: rule }) =
+        steps::resolve_and_connect(&mut trail, &hop, parts.connector.resolver()).await
     {
         trail.skip(Kind::Proxy, "nodes connect to each other without a proxy");
-        let mut check = PeerCheck { parts, trail: &mut trail, node, hop, rule };
+        let mut check =
+            PeerCheck { doctor: parts, recorder: &mut trail, node, hop, firewall_rule: rule };
         // The trail has the step that has failed.
-        let _ = check.follow(tcp, remote, filler_bytes).await;
+        let _ = check.run_steps(tcp, remote, filler_bytes).await;
     }
     trail
 }
 
 impl PeerCheck<'_> {
-    async fn follow(
+    async fn run_steps(
         &mut self,
         tcp: TcpStream,
         remote: SocketAddr,
         filler_bytes: u32,
-    ) -> Result<(), Ended> {
-        let (channel, refusal) = self.secure(tcp, remote).await?;
-        self.answer(&channel, &refusal).await?;
-        self.large_bodies(&channel, filler_bytes).await
+    ) -> Result<(), PathAborted> {
+        let (channel, refusal) = self.check_tls(tcp, remote).await?;
+        self.check_answer(&channel, &refusal).await?;
+        self.check_large_bodies(&channel, filler_bytes).await
     }
 
-    async fn secure(
+    async fn check_tls(
         &mut self,
         tcp: TcpStream,
         remote: SocketAddr,
-    ) -> Result<(Channel, LastRefusal), Ended> {
+    ) -> Result<(Channel, LastCertificateRejection), PathAborted> {
         let Ok(endpoint) = Endpoint::from_shared(format!("http://{}", self.hop.address)) else {
-            let finding = self.wrong_address("the address is not of the form HOST:PORT");
-            return Err(self.trail.fail(Kind::Tls, &finding));
+            let finding = self.wrong_address_finding("the address is not of the form HOST:PORT");
+            return Err(self.recorder.fail(Kind::Tls, &finding));
         };
-        let expected = self.parts.reach.consensus.expected(Some(self.node));
-        let secured =
-            self.parts.connector.clone().secure_to_peer(tcp, endpoint.uri().clone(), expected);
-        let finding = match self.trail.within(STEP_DEADLINE, secured).await {
+        let expected = self.doctor.context.consensus.expected_peer(Some(self.node));
+        let secured = self.doctor.connector.clone().handshake_with_peer(
+            tcp,
+            endpoint.uri().clone(),
+            expected,
+        );
+        let finding = match self.recorder.with_timeout(STEP_TIMEOUT, secured).await {
             Some(Ok((socket, refusal))) => {
-                if self.parts.connector.is_encrypted() {
+                if self.doctor.connector.is_encrypted() {
                     let seen = format!("the certificate is that of node {}", self.node);
-                    self.trail.pass(Kind::Tls, &seen);
+                    self.recorder.pass(Kind::Tls, &seen);
                 } else {
-                    self.trail.skip(Kind::Tls, "the nodes use plain text");
+                    self.recorder.skip(Kind::Tls, "the nodes use plain text");
                 }
                 // The channel gets only this connection, so that it can't hide a break.
                 let mut socket = Some(socket);
@@ -96,34 +105,47 @@ impl PeerCheck<'_> {
                 });
                 return Ok((endpoint.connect_with_connector_lazy(once), refusal));
             }
-            Some(Err(error)) => self.not_secured(error, remote).await,
-            None => Finding::new(
-                format!("the handshake did not end in {}", self.trail.waited()),
-                handshake_repair(self.trail, &self.rule),
+            Some(Err(error)) => self.diagnose_tls_failure(error, remote).await,
+            None => StepFinding::new(
+                format!("the handshake did not end in {}", self.recorder.elapsed_text()),
+                handshake_repair(self.recorder, &self.firewall_rule),
             ),
         };
-        Err(self.trail.fail(Kind::Tls, &finding))
+        Err(self.recorder.fail(Kind::Tls, &finding))
     }
 
-    async fn not_secured(&self, error: PeerConnectError, remote: SocketAddr) -> Finding {
-        let from = self.trail.from;
+    async fn diagnose_tls_failure(
+        &self,
+        error: PeerConnectError,
+        remote: SocketAddr,
+    ) -> StepFinding {
+        let from = self.recorder.from;
         match error {
             PeerConnectError::Connect(ConnectorError::Handshake { source, host, .. }) => {
-                if let Some(refusal) = CertificateRefusal::of(&source) {
-                    return self.own_certificate_refused(refusal);
+                if let Some(refusal) = CertificateRejection::from_error(&source) {
+                    return self.rejected_certificate_finding(refusal);
                 }
-                let Some(fault) = TlsFault::of_handshake(&source) else {
+                let Some(fault) = TlsFault::from_handshake_error(&source) else {
                     let seen = format!("the connection broke during the handshake: {source}");
-                    return Finding::new(seen, handshake_repair(self.trail, &self.rule));
+                    return StepFinding::new(
+                        seen,
+                        handshake_repair(self.recorder, &self.firewall_rule),
+                    );
                 };
                 let shown = async {
-                    ShownCertificate::at(TcpStream::connect(remote).await.ok()?, &host).await
+                    UnverifiedCertificate::fetch(TcpStream::connect(remote).await.ok()?, &host)
+                        .await
                 };
-                let shown = self.trail.within(STEP_DEADLINE, shown).await.flatten();
-                let seen = rejected(fault, shown.as_ref(), &host, &source.to_string());
-                Finding::new(seen, self.certificate_repair(fault))
+                let shown = self.recorder.with_timeout(STEP_TIMEOUT, shown).await.flatten();
+                let seen = describe_rejected_certificate(
+                    fault,
+                    shown.as_ref(),
+                    &host,
+                    &source.to_string(),
+                );
+                StepFinding::new(seen, self.certificate_repair(fault))
             }
-            PeerConnectError::Connect(ConnectorError::Expired { until, .. }) => Finding::new(
+            PeerConnectError::Connect(ConnectorError::Expired { until, .. }) => StepFinding::new(
                 format!(
                     "the certificate of node {from} itself has expired: it was valid until {until}"
                 ),
@@ -132,7 +154,7 @@ impl PeerCheck<'_> {
                 ),
             ),
             PeerConnectError::Connect(error @ ConnectorError::PlainTextBeyondLoopback { .. }) => {
-                Finding::new(
+                StepFinding::new(
                     error.to_string(),
                     "Add [peers.tls] to the configuration of all nodes.",
                 )
@@ -141,16 +163,16 @@ impl PeerCheck<'_> {
                 ConnectorError::BadAddress { .. }
                 | ConnectorError::Unreachable { .. }
                 | ConnectorError::Lookup(_)
-                | ConnectorError::Late { .. },
+                | ConnectorError::TimedOut { .. },
             )
-            | PeerConnectError::Another(_) => self.wrong_address(&error.to_string()),
+            | PeerConnectError::WrongPeer(_) => self.wrong_address_finding(&error.to_string()),
         }
     }
 
     fn certificate_repair(&self, fault: TlsFault) -> String {
-        let (from, to, rule) = (self.trail.from, self.node, &self.rule);
+        let (from, to, rule) = (self.recorder.from, self.node, &self.firewall_rule);
         match fault {
-            TlsFault::UnknownAuthority => format!(
+            TlsFault::UnknownCa => format!(
                 "If a firewall intercepts TLS, {rule}, without TLS inspection. If this is the \
                  authority of node {to}, add it to the file `ca` in [peers.tls] on node {from}."
             ),
@@ -161,102 +183,115 @@ impl PeerCheck<'_> {
             TlsFault::WrongHost => format!(
                 "Give node {to} a certificate for {} in [peers.tls]. If the address is wrong, {}.",
                 host_of(&self.hop.address),
-                self.hop.correction
+                self.hop.address_advice
             ),
             TlsFault::Revoked => format!("Give node {to} a new certificate in [peers.tls]."),
             TlsFault::NotTls | TlsFault::Other => format!(
                 "Check that this is the port of [peers] on node {to}, and that it has [peers.tls]. \
                  If the address is wrong, {}.",
-                self.hop.correction
+                self.hop.address_advice
             ),
         }
     }
 
-    fn own_certificate_refused(&self, refusal: CertificateRefusal) -> Finding {
-        let (from, to) = (self.trail.from, self.node);
+    fn rejected_certificate_finding(&self, refusal: CertificateRejection) -> StepFinding {
+        let (from, to) = (self.recorder.from, self.node);
         let repair = match refusal {
-            CertificateRefusal::Authority => format!(
+            CertificateRejection::UnknownCa => format!(
                 "Add the authority of node {from} to the file `ca` in [peers.tls] on node {to}."
             ),
-            CertificateRefusal::Expired => format!(
+            CertificateRejection::Expired => format!(
                 "Check the date on node {to}. If it is right, renew the certificate in [peers.tls] \
                  on node {from}."
             ),
-            CertificateRefusal::Role => format!(
+            CertificateRejection::WrongRole => format!(
                 "Check that this is the port of [peers] on node {to}. If the address is wrong, {}.",
-                self.hop.correction
+                self.hop.address_advice
             ),
-            CertificateRefusal::Revoked
-            | CertificateRefusal::Missing
-            | CertificateRefusal::Other => {
+            CertificateRejection::Revoked
+            | CertificateRejection::Missing
+            | CertificateRejection::Other => {
                 format!("Give node {from} a new certificate in [peers.tls].")
             }
         };
-        Finding::new(format!("node {to} rejects the certificate of node {from}: {refusal}"), repair)
+        StepFinding::new(
+            format!("node {to} rejects the certificate of node {from}: {refusal}"),
+            repair,
+        )
     }
 
-    fn wrong_address(&self, seen: &str) -> Finding {
-        let Hop { name, address, correction } = &self.hop;
+    fn wrong_address_finding(&self, seen: &str) -> StepFinding {
+        let FirstHop { name, address, address_advice: correction } = &self.hop;
         let repair = format!(
             "Check that {name} listens at {address}. If the address is wrong, {correction}."
         );
-        Finding::new(seen, repair)
+        StepFinding::new(seen, repair)
     }
 
     /// The step "answer". It also reads the other node's clock.
-    async fn answer(&mut self, channel: &Channel, refusal: &LastRefusal) -> Result<(), Ended> {
-        let (from, to) = (self.trail.from, self.node);
-        let finding = match self.trail.within(STEP_DEADLINE, self.quickest_echo(channel)).await {
+    async fn check_answer(
+        &mut self,
+        channel: &Channel,
+        refusal: &LastCertificateRejection,
+    ) -> Result<(), PathAborted> {
+        let (from, to) = (self.recorder.from, self.node);
+        let finding = match self
+            .recorder
+            .with_timeout(STEP_TIMEOUT, self.quickest_echo(channel))
+            .await
+        {
             Some((round_trip, Ok(ahead_ms))) => {
-                self.trail.round_trip = Some(round_trip);
-                self.trail.ahead_ms = Some(ahead_ms);
-                self.trail.pass(Kind::Answer, &format!("node {to} answered"));
+                self.recorder.round_trip = Some(round_trip);
+                self.recorder.clock_skew_ms = Some(ahead_ms);
+                self.recorder.pass(Kind::Answer, &format!("node {to} answered"));
                 return Ok(());
             }
             Some((round_trip, Err(status))) if status.code() == Code::Unimplemented => {
-                self.trail.round_trip = Some(round_trip);
-                let finding = Finding::new(
+                self.recorder.round_trip = Some(round_trip);
+                let finding = StepFinding::new(
                     format!("node {to} answered, but runs a release without diagnostics"),
                     format!("Upgrade node {to} to check its clock and large bodies, too."),
                 );
-                self.trail.warn(Kind::Answer, &finding);
-                return Err(Ended);
+                self.recorder.warn(Kind::Answer, &finding);
+                return Err(PathAborted);
             }
-            Some((_, Err(status))) => match (refusal.of(&status), cause(&status)) {
-                // With TLS 1.3, this rejection arrives after the handshake.
-                (Some(refusal), _) => {
-                    let finding = self.own_certificate_refused(refusal);
-                    return Err(self.trail.fail(Kind::Tls, &finding));
+            Some((_, Err(status))) => {
+                match (refusal.reason_for(&status), connection_error(&status)) {
+                    // With TLS 1.3, this rejection arrives after the handshake.
+                    (Some(refusal), _) => {
+                        let finding = self.rejected_certificate_finding(refusal);
+                        return Err(self.recorder.fail(Kind::Tls, &finding));
+                    }
+                    (None, Some(cause)) => {
+                        self.wrong_address_finding(&format!("the connection broke: {cause}"))
+                    }
+                    (None, None) => StepFinding::new(
+                        format!("node {to} rejects requests of node {from}: {}", status.message()),
+                        format!("Do what node {to} says. Its log has more about the rejection."),
+                    ),
                 }
-                (None, Some(cause)) => {
-                    self.wrong_address(&format!("the connection broke: {cause}"))
-                }
-                (None, None) => Finding::new(
-                    format!("node {to} rejects requests of node {from}: {}", status.message()),
-                    format!("Do what node {to} says. Its log has more about the rejection."),
-                ),
-            },
-            None => Finding::new(
-                format!("node {to} did not answer in {}", self.trail.waited()),
+            }
+            None => StepFinding::new(
+                format!("node {to} did not answer in {}", self.recorder.elapsed_text()),
                 format!(
                     "Check that node {to} is not stalled or overloaded: see its log and its processors."
                 ),
             ),
         };
-        Err(self.trail.fail(Kind::Answer, &finding))
+        Err(self.recorder.fail(Kind::Answer, &finding))
     }
 
     /// Returns the shortest round trip, and how far the other node's clock was ahead in it.
     async fn quickest_echo(&self, channel: &Channel) -> (Duration, Result<i64, Status>) {
         let mut quickest = (Duration::MAX, Ok(0));
-        for _ in 0..ECHOES {
-            let (sent, sent_ms) = (Instant::now(), self.parts.reach.clock.wall_ms());
+        for _ in 0..ECHO_COUNT {
+            let (sent, sent_ms) = (Instant::now(), self.doctor.context.clock.wall_ms());
             let answer = self.echo(channel, 0, 0).await;
             let round_trip = sent.elapsed();
-            let own = [sent_ms, self.parts.reach.clock.wall_ms()];
+            let own = [sent_ms, self.doctor.context.clock.wall_ms()];
             match answer {
                 Ok(answer) if round_trip < quickest.0 => {
-                    quickest = (round_trip, Ok(clocks::ahead_ms(own, [answer.unix_ms; 2])));
+                    quickest = (round_trip, Ok(clocks::min_skew_ms(own, [answer.unix_ms; 2])));
                 }
                 Ok(_) => {}
                 Err(status) => return (round_trip, Err(status)),
@@ -266,25 +301,34 @@ impl PeerCheck<'_> {
     }
 
     /// Sends a large request, and then asks for a large answer, so that a failure names its direction.
-    async fn large_bodies(&mut self, channel: &Channel, bytes: u32) -> Result<(), Ended> {
-        let (from, to, size) = (self.trail.from, self.node, bytes >> 10);
+    async fn check_large_bodies(
+        &mut self,
+        channel: &Channel,
+        bytes: u32,
+    ) -> Result<(), PathAborted> {
+        let (from, to, size) = (self.recorder.from, self.node, bytes >> 10);
         for (sent, wanted, [sender, receiver]) in [(bytes, 0, [from, to]), (0, bytes, [to, from])] {
-            let how = match self.trail.within(STEP_DEADLINE, self.echo(channel, sent, wanted)).await
+            let how = match self
+                .recorder
+                .with_timeout(STEP_TIMEOUT, self.echo(channel, sent, wanted))
+                .await
             {
                 Some(Ok(_)) => continue,
                 Some(Err(status)) => {
-                    let cause = cause(&status).unwrap_or_else(|| status.message().to_owned());
+                    let cause =
+                        connection_error(&status).unwrap_or_else(|| status.message().to_owned());
                     format!("the request failed: {cause}")
                 }
-                None => format!("they did not arrive in {}", self.trail.waited()),
+                None => format!("they did not arrive in {}", self.recorder.elapsed_text()),
             };
             let seen = format!(
                 "large bodies are cut: node {sender} sent {size} KiB to node {receiver}, but {how}"
             );
-            let finding = Finding::new(seen, large_bodies_repair(self.trail, &self.rule));
-            return Err(self.trail.fail(Kind::LargeBodies, &finding));
+            let finding =
+                StepFinding::new(seen, large_bodies_repair(self.recorder, &self.firewall_rule));
+            return Err(self.recorder.fail(Kind::LargeBodies, &finding));
         }
-        self.trail.pass(Kind::LargeBodies, &format!("{size} KiB arrived in both directions"));
+        self.recorder.pass(Kind::LargeBodies, &format!("{size} KiB arrived in both directions"));
         Ok(())
     }
 
@@ -294,7 +338,7 @@ impl PeerCheck<'_> {
         sent_bytes: u32,
         wanted_bytes: u32,
     ) -> Result<EchoResponse, Status> {
-        let header = self.parts.reach.consensus.header(self.node);
+        let header = self.doctor.context.consensus.header_for(self.node);
         let request =
             EchoRequest { header, filler: vec![0; sent_bytes as usize].into(), wanted_bytes };
         Ok(DoctorClient::new(channel.clone()).echo(request).await?.into_inner())
@@ -302,7 +346,7 @@ impl PeerCheck<'_> {
 }
 
 /// Why the connection of a request broke. `None`: the status is the other node's answer.
-fn cause(status: &Status) -> Option<String> {
+fn connection_error(status: &Status) -> Option<String> {
     std::iter::successors(status.source(), |cause| (*cause).source())
         .last()
         .map(ToString::to_string)

@@ -8,64 +8,65 @@ use leasehold_host::{LookupError, Resolver};
 use leasehold_proto::v1::DiagnosticStepKind as Kind;
 use tokio::net::TcpStream;
 
-use super::trail::{Ended, Finding, STEP_DEADLINE, Target, Trail};
-use crate::tls::{ShownCertificate, TlsFault};
+use super::path_recorder::{PathAborted, PathRecorder, PathTarget, STEP_TIMEOUT, StepFinding};
+use crate::tls::{TlsFault, UnverifiedCertificate};
 
 /// How many addresses of a name share the time of the step "connection". Each gets a second or more.
-const ADDRESSES_TIMED: u32 = 3;
+const MAX_TIMEOUT_SHARES: u32 = 3;
 
 /// What a node opens its connection to: the target of the path, or a proxy.
-pub(super) struct Hop {
+pub(super) struct FirstHop {
     /// Such as `node 2` or `the proxy`.
     pub(super) name: String,
     /// `HOST:PORT`.
     pub(super) address: String,
     /// How to correct the address, as a part of a sentence.
-    pub(super) correction: String,
+    pub(super) address_advice: String,
 }
 
 /// An open connection.
-pub(super) struct Opened {
+pub(super) struct OpenedTcpConnection {
     pub(super) tcp: TcpStream,
     pub(super) remote: SocketAddr,
     /// The firewall rule that the connection needs.
-    pub(super) rule: String,
+    pub(super) firewall_rule: String,
 }
 
 /// The steps "name" and "connection".
-pub(super) async fn open(
-    trail: &mut Trail,
-    hop: &Hop,
+pub(super) async fn resolve_and_connect(
+    trail: &mut PathRecorder,
+    hop: &FirstHop,
     resolver: &Resolver,
-) -> Result<Opened, Ended> {
+) -> Result<OpenedTcpConnection, PathAborted> {
     let addresses = resolve(trail, hop, resolver).await?;
-    let shares = u32::try_from(addresses.len()).unwrap_or(u32::MAX).clamp(1, ADDRESSES_TIMED);
-    let mut first: Option<(bool, Finding)> = None;
+    let shares = u32::try_from(addresses.len()).unwrap_or(u32::MAX).clamp(1, MAX_TIMEOUT_SHARES);
+    let mut first: Option<(bool, StepFinding)> = None;
     for remote in addresses {
-        let rule = rule(trail, remote);
-        let error = match trail.within(STEP_DEADLINE / shares, TcpStream::connect(remote)).await {
-            Some(Ok(tcp)) => {
-                match first {
-                    // An address that drops packets delays new connections between nodes.
-                    Some((true, finding)) if trail.to != Target::Vendor => {
-                        trail.warn(Kind::Connection, &finding);
+        let rule = firewall_rule_for(trail, remote);
+        let error =
+            match trail.with_timeout(STEP_TIMEOUT / shares, TcpStream::connect(remote)).await {
+                Some(Ok(tcp)) => {
+                    match first {
+                        // An address that drops packets delays new connections between nodes.
+                        Some((true, finding)) if trail.to != PathTarget::Vendor => {
+                            trail.warn(Kind::Connection, &finding);
+                        }
+                        Some(_) | None => {
+                            trail.pass(Kind::Connection, &format!("connected to {remote}"))
+                        }
                     }
-                    Some(_) | None => {
-                        trail.pass(Kind::Connection, &format!("connected to {remote}"))
-                    }
+                    return Ok(OpenedTcpConnection { tcp, remote, firewall_rule: rule });
                 }
-                return Ok(Opened { tcp, remote, rule });
-            }
-            Some(Err(error)) => error,
-            None => ErrorKind::TimedOut.into(),
-        };
+                Some(Err(error)) => error,
+                None => ErrorKind::TimedOut.into(),
+            };
         // An address that drops packets says more than one without a route, such as one of IPv6.
         let is_silent = error.kind() == ErrorKind::TimedOut;
         if first.as_ref().is_none_or(|(was_silent, _)| is_silent && !was_silent) {
-            first = Some((is_silent, not_connected(trail, hop, remote, &error, &rule)));
+            first = Some((is_silent, connect_failure_finding(trail, hop, remote, &error, &rule)));
         }
     }
-    let finding = first.map_or_else(|| not_found(trail, hop), |(_, finding)| finding);
+    let finding = first.map_or_else(|| name_not_found_finding(trail, hop), |(_, finding)| finding);
     Err(trail.fail(Kind::Connection, &finding))
 }
 
@@ -75,25 +76,25 @@ pub(super) fn host_of(address: &str) -> &str {
 }
 
 async fn resolve(
-    trail: &mut Trail,
-    hop: &Hop,
+    trail: &mut PathRecorder,
+    hop: &FirstHop,
     resolver: &Resolver,
-) -> Result<Vec<SocketAddr>, Ended> {
+) -> Result<Vec<SocketAddr>, PathAborted> {
     let (from, host) = (trail.from, host_of(&hop.address));
     if let Ok(address) = hop.address.parse() {
         trail.pass(Kind::Name, &format!("{host} is an IP address"));
         return Ok(vec![address]);
     }
-    let finding = match trail.within(STEP_DEADLINE, resolver.look_up(&hop.address)).await {
+    let finding = match trail.with_timeout(STEP_TIMEOUT, resolver.look_up(&hop.address)).await {
         Some(Ok(addresses)) => {
-            trail.pass(Kind::Name, &format!("{host} is {}", listed(&addresses)));
+            trail.pass(Kind::Name, &format!("{host} is {}", format_addresses(&addresses)));
             return Ok(addresses);
         }
-        Some(Err(LookupError::NotFound { .. })) => not_found(trail, hop),
-        Some(Err(_)) | None => Finding::new(
+        Some(Err(LookupError::NotFound { .. })) => name_not_found_finding(trail, hop),
+        Some(Err(_)) | None => StepFinding::new(
             format!(
                 "the resolver is slow or down: no name server answered the question for {host} in {}",
-                trail.waited()
+                trail.elapsed_text()
             ),
             format!(
                 "Check the name servers in /etc/resolv.conf on node {from}: each one that is down \
@@ -103,22 +104,25 @@ async fn resolve(
         ),
     };
     // Nodes keep each other's addresses, so the path may still work. Requests to the vendor don't.
-    let known = resolver.known(&hop.address);
-    if known.is_empty() || trail.to == Target::Vendor {
+    let known = resolver.cached_addresses(&hop.address);
+    if known.is_empty() || trail.to == PathTarget::Vendor {
         return Err(trail.fail(Kind::Name, &finding));
     }
-    let seen = format!("{}. The node keeps using {}", finding.seen, listed(&known));
-    trail.warn(Kind::Name, &Finding { seen, ..finding });
+    let seen = format!("{}. The node keeps using {}", finding.seen, format_addresses(&known));
+    trail.warn(Kind::Name, &StepFinding { seen, ..finding });
     Ok(known)
 }
 
-fn listed(addresses: &[SocketAddr]) -> String {
+fn format_addresses(addresses: &[SocketAddr]) -> String {
     addresses.iter().map(|address| address.ip().to_string()).collect::<Vec<_>>().join(", ")
 }
 
-fn not_found(trail: &Trail, Hop { address, correction, .. }: &Hop) -> Finding {
+fn name_not_found_finding(
+    trail: &PathRecorder,
+    FirstHop { address, address_advice: correction, .. }: &FirstHop,
+) -> StepFinding {
     let (from, host) = (trail.from, host_of(address));
-    Finding::new(
+    StepFinding::new(
         format!("the name {host} was not found"),
         format!(
             "Add {host} to the DNS, or to /etc/hosts on node {from}. If the name is wrong, {correction}."
@@ -126,15 +130,15 @@ fn not_found(trail: &Trail, Hop { address, correction, .. }: &Hop) -> Finding {
     )
 }
 
-fn not_connected(
-    trail: &Trail,
-    Hop { name, correction, .. }: &Hop,
+fn connect_failure_finding(
+    trail: &PathRecorder,
+    FirstHop { name, address_advice: correction, .. }: &FirstHop,
     remote: SocketAddr,
     error: &io::Error,
     rule: &str,
-) -> Finding {
+) -> StepFinding {
     if error.kind() == ErrorKind::ConnectionRefused {
-        return Finding::new(
+        return StepFinding::new(
             format!("the port is closed: {remote} refused the connection"),
             format!(
                 "Check that {name} runs and listens at {remote}. If a firewall rejects the \
@@ -143,14 +147,14 @@ fn not_connected(
         );
     }
     if error.kind() == ErrorKind::TimedOut {
-        return Finding::new(
-            format!("packets are dropped: {remote} did not answer in {}", trail.waited()),
+        return StepFinding::new(
+            format!("packets are dropped: {remote} did not answer in {}", trail.elapsed_text()),
             format!(
                 "In the firewall, {rule}. If that is allowed, check that the machine of {name} is up."
             ),
         );
     }
-    Finding::new(
+    StepFinding::new(
         format!("no connection to {remote}: {error}"),
         format!(
             "Check that the machine of {name} is up, and that node {} has a route to it. In the \
@@ -161,14 +165,14 @@ fn not_connected(
 }
 
 /// The firewall rule that lets this node connect to `remote`.
-fn rule(trail: &Trail, remote: SocketAddr) -> String {
-    let own = own_address(remote).map(|own| format!(" ({own})")).unwrap_or_default();
+fn firewall_rule_for(trail: &PathRecorder, remote: SocketAddr) -> String {
+    let own = source_address(remote).map(|own| format!(" ({own})")).unwrap_or_default();
     format!("allow TCP from node {}{own} to {}, port {}", trail.from, remote.ip(), remote.port())
 }
 
 /// The address from which this machine sends to `remote`. Connecting a UDP socket only chooses the
 /// route, and sends nothing.
-fn own_address(remote: SocketAddr) -> Option<IpAddr> {
+fn source_address(remote: SocketAddr) -> Option<IpAddr> {
     let any: IpAddr =
         if remote.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).ok()?;
@@ -177,15 +181,15 @@ fn own_address(remote: SocketAddr) -> Option<IpAddr> {
 }
 
 /// What a node has seen of a certificate that it rejects. `error` is the text of the TLS library.
-pub(super) fn rejected(
+pub(super) fn describe_rejected_certificate(
     fault: TlsFault,
-    shown: Option<&ShownCertificate>,
+    shown: Option<&UnverifiedCertificate>,
     host: &str,
     error: &str,
 ) -> String {
-    let detail = |of: fn(&ShownCertificate) -> String| shown.map(of).unwrap_or_default();
+    let detail = |of: fn(&UnverifiedCertificate) -> String| shown.map(of).unwrap_or_default();
     match fault {
-        TlsFault::UnknownAuthority => {
+        TlsFault::UnknownCa => {
             let issuer = detail(|it| format!(": “{}”", it.issuer));
             format!("the certificate comes from an authority that is not trusted{issuer}")
         }
@@ -211,7 +215,7 @@ pub(super) fn rejected(
 }
 
 /// The repair for a connection that opens, and then stalls or breaks during the TLS handshake.
-pub(super) fn handshake_repair(trail: &Trail, rule: &str) -> String {
+pub(super) fn handshake_repair(trail: &PathRecorder, rule: &str) -> String {
     format!(
         "Check that {} is not stalled, and that all devices on the way have the same MTU. In the \
          firewall, {rule}, without TLS inspection.",
@@ -220,7 +224,7 @@ pub(super) fn handshake_repair(trail: &Trail, rule: &str) -> String {
 }
 
 /// The repair for a path that carries small messages, and no large ones.
-pub(super) fn large_bodies_repair(trail: &Trail, rule: &str) -> String {
+pub(super) fn large_bodies_repair(trail: &PathRecorder, rule: &str) -> String {
     format!(
         "Give all devices between node {} and {} the same MTU, or let ICMP “packet too big” and \
          “fragmentation needed” pass. In firewalls and proxies, {rule}, without a limit of size.",

@@ -22,19 +22,21 @@ use axum::routing::get;
 use tokio_util::sync::CancellationToken;
 
 use crate::tls::{Listener, serve_http};
-pub use readiness::{Check, NEW_CHECKOUTS, RESPONSIVE, Readiness, SITE_OPEN};
-use scrapes::SharedPage;
-pub use telemetry::{InstallError, Telemetry};
+pub use readiness::{
+    NEW_CHECKOUTS_CHECK, RESPONSIVE_CHECK, Readiness, ReadinessCheck, SITE_OPEN_CHECK,
+};
+use scrapes::ScrapeCoalescer;
+pub use telemetry::{Telemetry, TelemetryInstallError};
 
 /// What `/metrics` and `/readyz` show.
 #[derive(Clone, Debug)]
-pub struct Pages {
+pub struct HttpState {
     pub telemetry: Telemetry,
     pub readiness: Readiness,
 }
 
 /// Serves the pages until `stop`, then lets running requests finish.
-pub async fn serve(listener: Listener, pages: Pages, stop: CancellationToken) {
+pub async fn serve(listener: Listener, pages: HttpState, stop: CancellationToken) {
     let telemetry = pages.telemetry.clone();
     let upkeep = async move {
         let mut interval = tokio::time::interval(UPKEEP_INTERVAL);
@@ -53,8 +55,8 @@ pub async fn serve(listener: Listener, pages: Pages, stop: CancellationToken) {
 /// the samples of 5 s take a few megabytes.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-fn router(pages: Pages) -> Router {
-    let page = SharedPage::default();
+fn router(pages: HttpState) -> Router {
+    let page = ScrapeCoalescer::default();
     Router::new()
         .route("/metrics", get(move |pages| metrics(pages, page)))
         .route("/livez", get(livez))
@@ -63,19 +65,19 @@ fn router(pages: Pages) -> Router {
         .with_state(pages)
 }
 
-async fn metrics(State(pages): State<Pages>, page: SharedPage) -> Response {
+async fn metrics(State(pages): State<HttpState>, page: ScrapeCoalescer) -> Response {
     let format = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
-    (format, page.get(|| pages.telemetry.render()).await).into_response()
+    (format, page.get_or_render(|| pages.telemetry.render()).await).into_response()
 }
 
-async fn livez(State(pages): State<Pages>) -> (StatusCode, String) {
-    match pages.readiness.hang() {
+async fn livez(State(pages): State<HttpState>) -> (StatusCode, String) {
+    match pages.readiness.hang_detail() {
         None => (StatusCode::OK, "ok\n".to_owned()),
         Some(hang) => (StatusCode::SERVICE_UNAVAILABLE, format!("{hang}\n")),
     }
 }
 
-async fn readyz(State(pages): State<Pages>, RawQuery(query): RawQuery) -> Response {
+async fn readyz(State(pages): State<HttpState>, RawQuery(query): RawQuery) -> Response {
     let is_verbose = query.is_some_and(|query| query.split('&').any(|key| key == "verbose"));
     let (is_ready, text) = pages.readiness.report(is_verbose);
     let counter = if is_ready {

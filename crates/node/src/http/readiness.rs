@@ -8,41 +8,41 @@ use tokio::sync::watch;
 
 /// The check that fails while operators drain the node's site. New engines should go elsewhere, but
 /// the node itself is well: engines with running checkouts renew them here.
-pub const SITE_OPEN: &str = "site_open";
+pub const SITE_OPEN_CHECK: &str = "site_open";
 /// The check that fails while the cluster denies every new checkout. The node stays ready, because
 /// no other node is better, and engines still renew here.
-pub const NEW_CHECKOUTS: &str = "new_checkouts";
+pub const NEW_CHECKOUTS_CHECK: &str = "new_checkouts";
 /// The check that fails while a loop hangs that granting needs. Only this one fails `/livez`.
-pub const RESPONSIVE: &str = "responsive";
+pub const RESPONSIVE_CHECK: &str = "responsive";
 
-/// Named checks; cheap to clone. Ready means that all pass, except [`NEW_CHECKOUTS`].
+/// Named checks; cheap to clone. Ready means that all pass, except [`NEW_CHECKOUTS_CHECK`].
 #[derive(Clone, Debug)]
 pub struct Readiness {
-    checks: Arc<watch::Sender<Checks>>,
+    checks: Arc<watch::Sender<ReadinessChecks>>,
 }
 
 /// The latest result of one check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Check {
+pub struct ReadinessCheck {
     pub ok: bool,
     /// For people: what is in order, or what is missing.
     pub detail: String,
 }
 
-type Checks = BTreeMap<&'static str, Check>;
+type ReadinessChecks = BTreeMap<&'static str, ReadinessCheck>;
 
 impl Readiness {
     /// Checks that all fail until they are first set.
     #[must_use]
     pub fn requiring(names: &[&'static str]) -> Self {
-        let unknown = || Check { ok: false, detail: "not checked yet".to_owned() };
+        let unknown = || ReadinessCheck { ok: false, detail: "not checked yet".to_owned() };
         let checks = names.iter().map(|name| (*name, unknown())).collect();
         Self { checks: Arc::new(watch::Sender::new(checks)) }
     }
 
     /// Records the result of the check `name`.
     pub fn set(&self, name: &'static str, ok: bool, detail: impl Into<String>) {
-        let check = Check { ok, detail: detail.into() };
+        let check = ReadinessCheck { ok, detail: detail.into() };
         self.checks.send_if_modified(|checks| {
             let is_new = checks.get(name) != Some(&check);
             checks.insert(name, check);
@@ -58,25 +58,25 @@ impl Readiness {
 
     /// Whether the node grants new checkouts.
     #[must_use]
-    pub fn grants_new(&self) -> bool {
+    pub fn can_grant_new(&self) -> bool {
         all_pass(&self.checks.borrow(), &[])
     }
 
-    /// What hangs, if the check [`RESPONSIVE`] fails.
+    /// What hangs, if the check [`RESPONSIVE_CHECK`] fails.
     #[must_use]
-    pub fn hang(&self) -> Option<String> {
+    pub fn hang_detail(&self) -> Option<String> {
         let checks = self.checks.borrow();
-        checks.get(RESPONSIVE).filter(|check| !check.ok).map(|check| check.detail.clone())
+        checks.get(RESPONSIVE_CHECK).filter(|check| !check.ok).map(|check| check.detail.clone())
     }
 
-    /// Whether the node can serve engines. Unlike readiness, this does not depend on [`SITE_OPEN`].
+    /// Whether the node can serve engines. Unlike readiness, this does not depend on [`SITE_OPEN_CHECK`].
     #[must_use]
     pub fn can_serve(&self) -> bool {
-        all_pass(&self.checks.borrow(), &[SITE_OPEN, NEW_CHECKOUTS])
+        all_pass(&self.checks.borrow(), &[SITE_OPEN_CHECK, NEW_CHECKOUTS_CHECK])
     }
 
     /// Completes when the node is ready.
-    pub async fn ready(&self) {
+    pub async fn wait_until_ready(&self) {
         let mut changes = self.checks.subscribe();
         // `self` holds the sender, so the channel stays open during the wait.
         let _ = changes.wait_for(is_ready).await;
@@ -84,7 +84,7 @@ impl Readiness {
 
     /// A receiver that is notified when the result of a check changes.
     #[must_use]
-    pub fn observe(&self) -> watch::Receiver<BTreeMap<&'static str, Check>> {
+    pub fn subscribe(&self) -> watch::Receiver<BTreeMap<&'static str, ReadinessCheck>> {
         self.checks.subscribe()
     }
 
@@ -105,11 +105,11 @@ impl Readiness {
     }
 }
 
-fn is_ready(checks: &Checks) -> bool {
-    all_pass(checks, &[NEW_CHECKOUTS])
+fn is_ready(checks: &ReadinessChecks) -> bool {
+    all_pass(checks, &[NEW_CHECKOUTS_CHECK])
 }
 
-fn all_pass(checks: &Checks, except: &[&str]) -> bool {
+fn all_pass(checks: &ReadinessChecks, except: &[&str]) -> bool {
     checks.iter().all(|(name, check)| check.ok || except.contains(name))
 }
 
@@ -125,13 +125,14 @@ mod tests {
             readiness.report(false),
             (false, "[-] leader: not checked yet\nnot ready\n".to_owned())
         );
-        let (waiting, ()) =
-            tokio::join!(readiness.ready(), async { readiness.set("leader", true, "node 2") });
+        let (waiting, ()) = tokio::join!(readiness.wait_until_ready(), async {
+            readiness.set("leader", true, "node 2")
+        });
         assert_eq!(waiting, ());
         assert_eq!(readiness.report(false), (true, "ok\n".to_owned()));
         let verbose = "[+] leader: node 2\n[+] storage: open\nok\n";
         assert_eq!(readiness.report(true), (true, verbose.to_owned()));
-        readiness.set(SITE_OPEN, false, "drained");
+        readiness.set(SITE_OPEN_CHECK, false, "drained");
         assert!(!readiness.is_ready() && readiness.can_serve());
         readiness.set("leader", false, "none");
         assert!(!readiness.can_serve());
@@ -140,7 +141,7 @@ mod tests {
     #[test]
     fn an_unchanged_result_of_a_check_notifies_no_observer() {
         let readiness = Readiness::requiring(&["storage"]);
-        let mut changes = readiness.observe();
+        let mut changes = readiness.subscribe();
         readiness.set("storage", true, "open");
         assert!(changes.has_changed().unwrap());
         changes.mark_unchanged();

@@ -12,34 +12,34 @@ use tokio::time::{Instant, sleep_until};
 /// of one processor at most.
 const PAUSE_FACTOR: u32 = 19;
 /// A scrape never waits for longer, even if one page was very slow.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The newest page. Clones share it.
 #[derive(Clone, Default)]
-pub(super) struct SharedPage(Arc<Mutex<Option<Page>>>);
+pub(super) struct ScrapeCoalescer(Arc<Mutex<Option<RenderedMetrics>>>);
 
-struct Page {
+struct RenderedMetrics {
     text: Bytes,
     began: Instant,
-    next_at: Instant,
+    next_render_at: Instant,
 }
 
-impl SharedPage {
+impl ScrapeCoalescer {
     /// Returns a page that was begun after this call, so it is never older than the request. All
     /// requests that wait get the same one.
-    pub(super) async fn get(&self, render: impl FnOnce() -> String) -> Bytes {
+    pub(super) async fn get_or_render(&self, render: impl FnOnce() -> String) -> Bytes {
         let asked = Instant::now();
         let mut newest = self.0.lock().await;
         if let Some(page) = &*newest {
             if page.began > asked {
                 return page.text.clone();
             }
-            sleep_until(page.next_at).await;
+            sleep_until(page.next_render_at).await;
         }
         let began = Instant::now();
         let text = Bytes::from(render());
-        let next_at = Instant::now() + PAUSE_MAX.min(began.elapsed() * PAUSE_FACTOR);
-        newest.insert(Page { text, began, next_at }).text.clone()
+        let next_at = Instant::now() + MAX_PAUSE.min(began.elapsed() * PAUSE_FACTOR);
+        newest.insert(RenderedMetrics { text, began, next_render_at: next_at }).text.clone()
     }
 }
 
@@ -53,12 +53,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn requests_that_come_during_a_pause_share_one_new_page() {
-        let next_at = Instant::now() + PAUSE_MAX;
-        let old = Page { text: Bytes::new(), began: Instant::now(), next_at };
-        let (page, renders) = (SharedPage(Arc::new(Mutex::new(Some(old)))), Cell::new(0));
+        let next_at = Instant::now() + MAX_PAUSE;
+        let old =
+            RenderedMetrics { text: Bytes::new(), began: Instant::now(), next_render_at: next_at };
+        let (page, renders) = (ScrapeCoalescer(Arc::new(Mutex::new(Some(old)))), Cell::new(0));
         let render = || format!("page {}", renders.replace(renders.get() + 1));
-        assert_eq!(join_all((0..100).map(|_| page.get(render))).await, ["page 0"; 100]);
+        assert_eq!(join_all((0..100).map(|_| page.get_or_render(render))).await, ["page 0"; 100]);
         assert_eq!(Instant::now(), next_at);
-        assert_eq!(page.get(render).await, "page 1");
+        assert_eq!(page.get_or_render(render).await, "page 1");
     }
 }

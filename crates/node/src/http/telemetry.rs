@@ -20,11 +20,11 @@ pub struct Telemetry {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum InstallError {
+pub enum TelemetryInstallError {
     #[error("the buckets of a histogram are not valid")]
     Buckets(#[from] BuildError),
     #[error("another recorder of metrics is installed in this process already")]
-    Installed,
+    AlreadyInstalled,
 }
 
 impl Telemetry {
@@ -33,10 +33,11 @@ impl Telemetry {
     ///
     /// # Errors
     /// The process has a recorder already.
-    pub fn install() -> Result<Self, InstallError> {
-        let recorder = recorder()?;
+    pub fn install() -> Result<Self, TelemetryInstallError> {
+        let recorder = build_recorder()?;
         let handle = recorder.handle();
-        metrics::set_global_recorder(recorder).map_err(|_| InstallError::Installed)?;
+        metrics::set_global_recorder(recorder)
+            .map_err(|_| TelemetryInstallError::AlreadyInstalled)?;
         let telemetry =
             Self { handle, state: Arc::default(), process: Collector::default(), log: None };
         telemetry.process.describe();
@@ -86,31 +87,31 @@ impl Telemetry {
     }
 }
 
-/// Buckets for durations: from the desk's microseconds to the longest wait in a queue.
-const SECONDS: [f64; 16] = [
+/// Buckets for durations: from the grantor's microseconds to the longest wait in a queue.
+const DURATION_BUCKETS: [f64; 16] = [
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
     1.0, 5.0, 30.0,
 ];
 /// Buckets for round trips of heartbeats, which may take 200 ms. The alert on slow peers compares
 /// with 150 ms.
-const ROUND_TRIP_SECONDS: [f64; 12] =
+const ROUND_TRIP_BUCKETS: [f64; 12] =
     [0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.15, 0.2, 0.25];
 /// Buckets for sizes: from a small request to a large snapshot.
-const BYTES: [f64; 8] =
+const SIZE_BUCKETS: [f64; 8] =
     [256.0, 1_024.0, 4_096.0, 16_384.0, 65_536.0, 1_048_576.0, 16_777_216.0, 268_435_456.0];
 /// Buckets for counts, such as the entries of a batch. Without buckets, the exporter would make a
 /// summary of a histogram, and summaries can't be added up over nodes.
-const COUNTS: [f64; 8] = [1.0, 2.0, 4.0, 8.0, 16.0, 64.0, 256.0, 1_024.0];
+const COUNT_BUCKETS: [f64; 8] = [1.0, 2.0, 4.0, 8.0, 16.0, 64.0, 256.0, 1_024.0];
 
-fn recorder() -> Result<PrometheusRecorder, BuildError> {
+fn build_recorder() -> Result<PrometheusRecorder, BuildError> {
     let suffix = |unit: &str| Matcher::Suffix(unit.to_owned());
     Ok(PrometheusBuilder::new()
-        .set_buckets_for_metric(suffix("_seconds"), &SECONDS)?
+        .set_buckets_for_metric(suffix("_seconds"), &DURATION_BUCKETS)?
         .set_buckets_for_metric(
             Matcher::Full("leasehold_network_peer_round_trip_time_seconds".to_owned()),
-            &ROUND_TRIP_SECONDS,
+            &ROUND_TRIP_BUCKETS,
         )?
-        .set_buckets_for_metric(suffix("_bytes"), &BYTES)?
-        .set_buckets(&COUNTS)?
+        .set_buckets_for_metric(suffix("_bytes"), &SIZE_BUCKETS)?
+        .set_buckets(&COUNT_BUCKETS)?
         .build_recorder())
 }

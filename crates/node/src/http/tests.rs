@@ -7,32 +7,32 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::tls::{Limits, ListenerKind, Transport};
+use crate::tls::{ListenerKind, ListenerLimits, Transport};
 
-struct Running {
+struct TestHttpServer {
     address: SocketAddr,
     readiness: Readiness,
     stop: CancellationToken,
     server: JoinHandle<()>,
 }
 
-fn start() -> Running {
+fn start() -> TestHttpServer {
     let readiness = Readiness::requiring(&["leader", "storage"]);
-    let pages = Pages { telemetry: test_telemetry().clone(), readiness: readiness.clone() };
+    let pages = HttpState { telemetry: test_telemetry().clone(), readiness: readiness.clone() };
     let address = "127.0.0.1:0".parse().expect("an address");
     let listener = Listener::bind(
         ListenerKind::Http,
         address,
         Transport::PlainText,
-        Limits::of(ListenerKind::Http),
+        ListenerLimits::for_kind(ListenerKind::Http),
     );
     let listener = listener.expect("a free port");
     let (address, stop) = (listener.address(), CancellationToken::new());
     let server = tokio::spawn(serve(listener, pages, stop.clone()));
-    Running { address, readiness, stop, server }
+    TestHttpServer { address, readiness, stop, server }
 }
 
-impl Running {
+impl TestHttpServer {
     async fn get(&self, path: &str) -> std::io::Result<String> {
         let mut connection = TcpStream::connect(self.address).await?;
         let request = format!("GET {path} HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n");
@@ -63,11 +63,11 @@ async fn readiness_follows_its_checks_and_liveness_does_not() {
 async fn a_loop_that_hangs_fails_both_pages_and_lapsed_contact_fails_neither() {
     let http = start();
     ["leader", "storage"].into_iter().for_each(|name| http.readiness.set(name, true, "yes"));
-    http.readiness.set(NEW_CHECKOUTS, false, "lapsed");
+    http.readiness.set(NEW_CHECKOUTS_CHECK, false, "lapsed");
     assert!(http.get("/readyz").await.unwrap().ends_with("\r\n\r\nok\n"));
     let verbose = http.get("/readyz?verbose").await.unwrap();
     assert!(verbose.starts_with("HTTP/1.1 200 ") && verbose.contains("[-] new_checkouts: lapsed"));
-    http.readiness.set(RESPONSIVE, false, "desk hangs");
+    http.readiness.set(RESPONSIVE_CHECK, false, "desk hangs");
     for page in ["/livez", "/readyz"] {
         let answer = http.get(page).await.unwrap();
         assert!(answer.starts_with("HTTP/1.1 503 ") && answer.contains("desk hangs"), "{answer}");

@@ -8,24 +8,28 @@
 
 use std::time::Duration;
 
-use leasehold_consensus::{Admission, NotAdmitted, Peer, ProposeError, Status as RaftStatus};
+use leasehold_consensus::{
+    AdmissionProgress, ConsensusStatus as RaftStatus, JoinConflict, Peer, ProposeError,
+};
 use leasehold_core::id::{Address, Generation, NodeId};
-use leasehold_core::ledger::command::{Command, MemberChange, Order, Outcome, Refusal};
-use leasehold_core::ledger::{Ledger, Levels};
+use leasehold_core::ledger::command::{
+    Command, CommandOutcome, CommandRefusal, MemberChange, OperatorOrder,
+};
+use leasehold_core::ledger::{Ledger, SupportedLevels};
 
 use tokio::time::Instant;
 
-use super::{Change, Membership, MembershipError, by_operator, not_now, refused};
+use super::{Membership, MembershipChange, MembershipError, refused, unavailable, with_order};
 
 /// A learner that lacks at most this many entries has caught up. A busy cluster writes as many in
 /// less than a second.
-const LAG_MAX: u64 = 16;
+const MAX_LEARNER_LAG: u64 = 16;
 /// How long to wait for the voters' answers to a new leader: a few heartbeats.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const QUORUM_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long to wait for a change of Raft's members. It takes two commits: into the joint membership
 /// and out of it.
-const CHANGE_DEADLINE: Duration = Duration::from_secs(8);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl Membership {
     /// At the leader: admits a new node. If the same data directory asks again, this completes what
@@ -38,52 +42,55 @@ impl Membership {
         &self,
         node: NodeId,
         peer: Peer,
-        order: Order,
+        order: OperatorOrder,
     ) -> Result<Generation, MembershipError> {
-        let _changing = self.changing.lock().await;
-        self.require_ready()?;
-        self.require_nothing_forgotten()?;
-        if self.reach.is_rehearsal {
+        let _changing = self.change_lock.lock().await;
+        self.require_ready_leader()?;
+        self.require_restore_wait_over()?;
+        if self.context.is_rehearsal {
             return Err(refused("this node is a rehearsal of a restore, so no node can join it"));
         }
-        let Some((cluster, generation)) = self.consensus.standing().generation() else {
+        let Some((cluster, generation)) = self.consensus.membership_state().generation() else {
             return Err(refused("this node belongs to no cluster yet"));
         };
-        let admission = self.consensus.judge_joiner(node, &peer);
+        let admission = self.consensus.check_joining_node(node, &peer);
         let admission = admission.map_err(|error| match error {
-            NotAdmitted::OtherValues { .. } => {
-                MembershipError::Differs { reason: error.to_string() }
+            JoinConflict::OtherValues { .. } => {
+                MembershipError::Mismatch { reason: error.to_string() }
             }
-            NotAdmitted::OtherDirectory { .. } => refused(error.to_string()),
+            JoinConflict::OtherDirectory { .. } => refused(error.to_string()),
         })?;
-        if admission == Admission::Done {
+        if admission == AdmissionProgress::Done {
             return Ok(generation);
         }
         let levels = self.call_back(cluster, node, &peer).await?;
-        self.require_fit(node, levels)?;
-        if admission == Admission::New {
+        self.require_level_supported(node, levels)?;
+        if admission == AdmissionProgress::New {
             let Peer { site, name, .. } = peer.clone();
-            let entered =
-                self.commit(by_operator(order, Command::Admit { node, site, name })).await;
+            let entered = self.commit(with_order(order, Command::Admit { node, site, name })).await;
             // The ledger refuses the command if an earlier request, whose answer was lost, has
             // entered the node already. That is no error.
-            if self.consensus.judge_joiner(node, &peer) != Ok(Admission::Begun) {
+            if self.consensus.check_joining_node(node, &peer) != Ok(AdmissionProgress::Started) {
                 entered?;
             }
         }
         // The format level may have risen since the first check. It can't rise any more, because
         // the ledger has the node now, and waits until the node announces which levels it can
         // apply.
-        self.require_fit(node, levels)?;
-        in_time(self.consensus.add_learner(node, peer)).await?;
+        self.require_level_supported(node, levels)?;
+        with_change_timeout(self.consensus.add_learner(node, peer)).await?;
         Ok(generation)
     }
 
     /// Rejects a node that can't apply the ledger, because such a node would end at once.
-    fn require_fit(&self, node: NodeId, levels: Levels) -> Result<(), MembershipError> {
+    fn require_level_supported(
+        &self,
+        node: NodeId,
+        levels: SupportedLevels,
+    ) -> Result<(), MembershipError> {
         let level = self.consensus.read(|replica| replica.ledger.level());
         levels
-            .require(level)
+            .check_supported(level)
             .map_err(|unsupported| refused(format!("node {node} can't join yet: {unsupported}")))
     }
 
@@ -94,24 +101,24 @@ impl Membership {
     ///
     /// # Errors
     /// There is no such member, the change is not possible now, or the log can't be written.
-    pub async fn change_here(
+    pub async fn change_as_leader(
         &self,
         node: NodeId,
-        change: Change,
-        order: Order,
+        change: MembershipChange,
+        order: OperatorOrder,
     ) -> Result<bool, MembershipError> {
-        if change == Change::Remove && node == self.node {
-            self.hand_over_leadership().await;
+        if change == MembershipChange::Remove && node == self.node {
+            self.transfer_leadership().await;
         }
-        self.require_ready()?;
+        self.require_ready_leader()?;
         match change {
-            Change::Promote => {
-                let _changing = self.changing.lock().await;
-                if self.consensus.settled().voters.contains_key(&node) {
+            MembershipChange::Promote => {
+                let _changing = self.change_lock.lock().await;
+                if self.consensus.committed_status().voters.contains_key(&node) {
                     return Ok(false);
                 }
                 self.promote(node).await?;
-                let noted = self.note(node, MemberChange::Promoted, order).await;
+                let noted = self.record_event(node, MemberChange::Promoted, order).await;
                 noted.map_err(|error| {
                     let reason = error.reason();
                     refused(format!(
@@ -119,23 +126,23 @@ impl Membership {
                     ))
                 })?;
             }
-            Change::Remove => {
-                let _changing = self.changing.lock().await;
+            MembershipChange::Remove => {
+                let _changing = self.change_lock.lock().await;
                 self.remove(node, order).await?;
             }
-            Change::SetAddress { peer_address } => {
-                let _changing = self.changing.lock().await;
+            MembershipChange::SetAddress { peer_address } => {
+                let _changing = self.change_lock.lock().await;
                 self.set_address(node, peer_address, order).await?;
             }
-            Change::Fence { powered_off } => self.fence(node, powered_off, order).await?,
-            Change::StepDown => return self.step_down(node).await,
-            Change::Unfence => {
+            MembershipChange::Fence { powered_off } => self.fence(node, powered_off, order).await?,
+            MembershipChange::StepDown => return self.step_down(node).await,
+            MembershipChange::Unfence => {
                 let is_unfenced =
                     |ledger: &Ledger| ledger.node(node).is_some_and(|it| it.fence.is_none());
                 if self.consensus.read(|replica| is_unfenced(&replica.ledger)) {
                     return Ok(false);
                 }
-                self.commit(by_operator(order, Command::Unfence { node })).await?;
+                self.commit(with_order(order, Command::Unfence { node })).await?;
             }
         }
         Ok(true)
@@ -144,12 +151,12 @@ impl Membership {
     /// Hands the leadership over if `node` is this leader. Returns `false` if it is another member.
     async fn step_down(&self, node: NodeId) -> Result<bool, MembershipError> {
         if node != self.node {
-            let is_member = self.reach.members().contains(&node);
+            let is_member = self.context.members().contains(&node);
             return is_member
                 .then_some(false)
                 .ok_or_else(|| refused(format!("node {node} is no member")));
         }
-        self.hand_over_leadership().await;
+        self.transfer_leadership().await;
         if self.consensus.leadership().borrow().is_leader {
             return Err(refused(format!(
                 "node {node} still leads, because no other voter took over"
@@ -160,19 +167,19 @@ impl Membership {
 
     /// Requires that this node leads and is ready. Only such a leader knows everything that is
     /// committed.
-    fn require_ready(&self) -> Result<(), MembershipError> {
+    fn require_ready_leader(&self) -> Result<(), MembershipError> {
         if self.consensus.leadership().borrow().is_ready {
             return Ok(());
         }
         let reason = format!("node {} does not lead, or has only begun to", self.node);
-        Err(MembershipError::Undone { reason })
+        Err(MembershipError::NotExecuted { reason })
     }
 
     /// A restored node waits until all checkouts that it has forgotten must have ended, and grants
     /// nothing before that. No other node may join meanwhile, because a new node would get units at
     /// once that may still be in use.
-    fn require_nothing_forgotten(&self) -> Result<(), MembershipError> {
-        let Some(process) = self.restored else { return Ok(()) };
+    fn require_restore_wait_over(&self) -> Result<(), MembershipError> {
+        let Some(process) = self.restored_process else { return Ok(()) };
         let has_waited = self.consensus.read(|replica| {
             let lease = replica.ledger.node(self.node).and_then(|node| node.lease.as_ref());
             // A restored process opens its lease only after that wait.
@@ -181,14 +188,14 @@ impl Membership {
         if has_waited {
             return Ok(());
         }
-        Err(not_now(format!(
+        Err(unavailable(format!(
             "node {} was restored, so no node can join before it grants units again",
             self.node
         )))
     }
 
     pub(super) async fn promote(&self, node: NodeId) -> Result<(), MembershipError> {
-        let status = self.consensus.settled();
+        let status = self.consensus.committed_status();
         if status.voters.contains_key(&node) {
             return Ok(());
         }
@@ -196,31 +203,31 @@ impl Membership {
             return Err(refused(format!("node {node} is no member: let it join first")));
         }
         if !has_caught_up(&status, node) {
-            return Err(not_now(format!("node {node} has not caught up with the log yet")));
+            return Err(unavailable(format!("node {node} has not caught up with the log yet")));
         }
-        in_time(self.consensus.promote(node)).await
+        with_change_timeout(self.consensus.promote(node)).await
     }
 
-    async fn remove(&self, node: NodeId, order: Order) -> Result<(), MembershipError> {
-        let status = self.consensus.settled();
+    async fn remove(&self, node: NodeId, order: OperatorOrder) -> Result<(), MembershipError> {
+        let status = self.consensus.committed_status();
         let is_last = status.voters.len() == 1 && status.voters.contains_key(&node);
         if is_last {
             return Err(refused(format!("node {node} is the last voter: stop it instead")));
         }
         if node == self.node {
             let reason = format!("node {node} leads, and could not hand leadership over");
-            return Err(MembershipError::Undone { reason });
+            return Err(MembershipError::NotExecuted { reason });
         }
         let began = Instant::now();
-        while let Err(lacking) = self.require_majority_without(node, &status) {
+        while let Err(lacking) = self.require_quorum_without(node, &status) {
             // A new leader may not have answers from all voters yet.
-            if began.elapsed() > ANSWERS_WITHIN {
+            if began.elapsed() > QUORUM_WAIT_TIMEOUT {
                 return Err(lacking);
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        self.reach.finish_usage(node).await;
-        match self.commit(by_operator(order, Command::Remove { node })).await {
+        self.context.flush_usage(node).await;
+        match self.commit(with_order(order, Command::Remove { node })).await {
             // The node is removed already: an earlier removal was interrupted after this step. This
             // one completes it.
             Err(MembershipError::Refused { .. }) if self.is_removed(node) => {}
@@ -235,32 +242,32 @@ impl Membership {
         &self,
         node: NodeId,
         address: Address,
-        order: Order,
+        order: OperatorOrder,
     ) -> Result<(), MembershipError> {
-        let status = self.consensus.settled();
+        let status = self.consensus.committed_status();
         let Some(member) = status.member(node) else {
             return Err(refused(format!("node {node} is no member: let it join first")));
         };
-        let Some((cluster, _)) = self.consensus.standing().generation() else {
+        let Some((cluster, _)) = self.consensus.membership_state().generation() else {
             return Err(refused("this node belongs to no cluster yet"));
         };
         if member.address != address.as_str() {
             let peer = Peer { address: address.to_string(), ..member.clone() };
             self.call_back(cluster, node, &peer).await?;
-            in_time(self.consensus.set_peer(node, peer)).await?;
+            with_change_timeout(self.consensus.set_peer(node, peer)).await?;
         }
-        self.note(node, MemberChange::Reached { at: address }, order).await
+        self.record_event(node, MemberChange::AddressChanged { at: address }, order).await
     }
 
     /// Records a change of Raft's membership in the event log, because Raft does not
     /// record who ordered it.
-    async fn note(
+    async fn record_event(
         &self,
         node: NodeId,
         change: MemberChange,
-        order: Order,
+        order: OperatorOrder,
     ) -> Result<(), MembershipError> {
-        self.commit(by_operator(order, Command::Note { node, change })).await
+        self.commit(with_order(order, Command::RecordMemberChange { node, change })).await
     }
 
     pub(super) fn is_removed(&self, node: NodeId) -> bool {
@@ -270,15 +277,15 @@ impl Membership {
 
     /// Removes a node from Raft's membership, after the ledger has removed it.
     pub(super) async fn remove_from_raft(&self, node: NodeId) -> Result<(), MembershipError> {
-        if self.consensus.settled().member(node).is_none() {
+        if self.consensus.committed_status().member(node).is_none() {
             return Ok(());
         }
-        in_time(self.consensus.remove(node)).await
+        with_change_timeout(self.consensus.remove(node)).await
     }
 
     /// Requires that a majority of the remaining voters answers. Otherwise neither this change nor
     /// any later one could be committed.
-    pub(super) fn require_majority_without(
+    pub(super) fn require_quorum_without(
         &self,
         node: NodeId,
         status: &RaftStatus,
@@ -288,7 +295,7 @@ impl Membership {
         }
         let remaining: Vec<NodeId> =
             status.voters.keys().copied().filter(|voter| *voter != node).collect();
-        let answering = self.consensus.answering();
+        let answering = self.consensus.reachable_nodes();
         let up = remaining.iter().filter(|voter| answering.contains(voter)).count();
         if up > remaining.len() / 2 {
             return Ok(());
@@ -304,52 +311,58 @@ impl Membership {
         &self,
         node: NodeId,
         powered_off: bool,
-        order: Order,
+        order: OperatorOrder,
     ) -> Result<(), MembershipError> {
         let epoch = self.consensus.read(|replica| replica.ledger.view(node).newest_epoch);
-        self.commit(by_operator(order, Command::Fence { node, epoch, powered_off })).await
+        self.commit(with_order(order, Command::Fence { node, epoch, powered_off })).await
     }
 
     pub(super) async fn commit(&self, command: Command) -> Result<(), MembershipError> {
-        let outcomes =
-            self.reach.proposals.propose(vec![command]).await.map_err(|it| of_propose(&it))?;
+        let outcomes = self
+            .context
+            .proposals
+            .propose(vec![command])
+            .await
+            .map_err(|it| to_membership_error(&it))?;
         match outcomes.into_iter().next() {
             // Of the commands from this module, only a fence can get this refusal. A fence names
             // the node's epoch, and the node has opened another lease since `fence` read the epoch.
-            Some(Outcome::Refused(refusal @ Refusal::EpochIs { .. })) => {
-                Err(MembershipError::Undone { reason: refusal.to_string() })
+            Some(CommandOutcome::Refused(refusal @ CommandRefusal::EpochMismatch { .. })) => {
+                Err(MembershipError::NotExecuted { reason: refusal.to_string() })
             }
-            Some(Outcome::Refused(refusal)) => Err(refused(refusal.to_string())),
+            Some(CommandOutcome::Refused(refusal)) => Err(refused(refusal.to_string())),
             Some(_) => Ok(()),
-            None => Err(not_now("the ledger gave no answer")),
+            None => Err(unavailable("the ledger gave no answer")),
         }
     }
 }
 
 pub(super) fn has_caught_up(status: &RaftStatus, node: NodeId) -> bool {
     let matched = status.matched.get(&node).copied().flatten();
-    matched.is_some_and(|matched| matched + LAG_MAX >= status.last_log.unwrap_or(0))
+    matched.is_some_and(|matched| matched + MAX_LEARNER_LAG >= status.last_log.unwrap_or(0))
 }
 
-pub(super) async fn in_time(
+pub(super) async fn with_change_timeout(
     change: impl Future<Output = Result<(), ProposeError>>,
 ) -> Result<(), MembershipError> {
-    match tokio::time::timeout(CHANGE_DEADLINE, change).await {
+    match tokio::time::timeout(CHANGE_TIMEOUT, change).await {
         // The error is never `Undone`: voters change in two steps, and the first may be done.
-        Ok(changed) => changed.map_err(|error| not_now(error.to_string())),
-        Err(_) => Err(not_now(format!(
-            "no majority confirmed the change within {CHANGE_DEADLINE:?}; it may still happen"
+        Ok(changed) => changed.map_err(|error| unavailable(error.to_string())),
+        Err(_) => Err(unavailable(format!(
+            "no majority confirmed the change within {CHANGE_TIMEOUT:?}; it may still happen"
         ))),
     }
 }
 
-fn of_propose(error: &ProposeError) -> MembershipError {
+fn to_membership_error(error: &ProposeError) -> MembershipError {
     match error {
         ProposeError::TooLarge { .. } => refused(error.to_string()),
-        ProposeError::NotLeader { .. } => MembershipError::Undone { reason: error.to_string() },
+        ProposeError::NotLeader { .. } => {
+            MembershipError::NotExecuted { reason: error.to_string() }
+        }
         // Another change of members is under way, or the leader is new.
         ProposeError::Refused { .. } | ProposeError::Unavailable { .. } | ProposeError::Stopped => {
-            not_now(error.to_string())
+            unavailable(error.to_string())
         }
     }
 }

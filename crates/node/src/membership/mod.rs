@@ -18,39 +18,39 @@
 //! The ledger keeps every id for ever. A node that has lost its disk must not return under its old
 //! id, because it may have given a vote that it no longer remembers.
 
-mod at_leader;
 mod change;
+mod forward;
+mod reconcile;
 mod succession;
-mod upkeep;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use leasehold_consensus::{Consensus, Peer, Wire, removed};
+use leasehold_consensus::{Consensus, Peer, PeerGrpcChannel, node_removed_status};
 use leasehold_core::id::{ClusterId, Generation, NodeId, ProcessId};
-use leasehold_core::ledger::command::{Command, Order};
-use leasehold_core::ledger::{Level, Levels};
+use leasehold_core::ledger::command::{Command, OperatorOrder};
+use leasehold_core::ledger::{Level, SupportedLevels};
 use leasehold_proto::internal::v1 as wire;
 use leasehold_proto::internal::v1::membership_client::MembershipClient;
-use leasehold_storage::Stamped;
+use leasehold_storage::MembershipStore;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::actors::reach::Reach;
-pub use crate::peers::Change;
+use crate::actors::node_context::NodeContext;
+pub use crate::peers::MembershipChange;
 use crate::peers::{DialError, Dialer};
-use crate::retry::{is_undone, undone};
+use crate::retry::{not_executed, was_not_executed};
 
 /// How long another node may take to answer. The answer to a request to join takes longest, because
 /// the leader needs two round trips and a commit for it.
-const JOIN_DEADLINE: Duration = Duration::from_secs(10);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the leader may take to connect back to a node that joins, with one round trip. The node
-/// waits meanwhile, and must get its answer within [`JOIN_DEADLINE`].
-const CALL_BACK_DEADLINE: Duration = Duration::from_secs(3);
-const CALL_BACK_AGAIN_AFTER: Duration = Duration::from_millis(200);
+/// waits meanwhile, and must get its answer within [`JOIN_TIMEOUT`].
+const CALL_BACK_TIMEOUT: Duration = Duration::from_secs(3);
+const CALL_BACK_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Clone)]
 pub struct Membership {
@@ -58,13 +58,13 @@ pub struct Membership {
     pub(crate) peer: Peer,
     pub(crate) consensus: Consensus,
     pub(crate) dialer: Dialer,
-    pub(crate) directory: Arc<Mutex<dyn Stamped>>,
-    pub(crate) reach: Reach,
+    pub(crate) directory: Arc<Mutex<dyn MembershipStore>>,
+    pub(crate) context: NodeContext,
     /// The id of this process, if its ledger was restored from an earlier state.
-    pub(crate) restored: Option<ProcessId>,
+    pub(crate) restored_process: Option<ProcessId>,
     /// Locked during a change of members. A change takes two commits. Without the lock, the upkeep
     /// would take a change between its commits for an interrupted one.
-    pub(crate) changing: Arc<Mutex<()>>,
+    pub(crate) change_lock: Arc<Mutex<()>>,
     /// Set when this node is being stopped, so that it is not made the leader.
     pub(crate) is_stopping: Arc<AtomicBool>,
 }
@@ -75,22 +75,22 @@ pub enum MembershipError {
     Refused { reason: String },
     /// The node that asks to join is a member already, but with other values than it names.
     #[error("{reason}")]
-    Differs { reason: String },
+    Mismatch { reason: String },
     /// The order may succeed later. A part of it may have been carried out.
     #[error("{reason}; ask again")]
-    NotNow { reason: String },
+    Unavailable { reason: String },
     /// The order may succeed later. Certainly no part of it was carried out.
     #[error("{reason}; ask again")]
-    Undone { reason: String },
+    NotExecuted { reason: String },
 }
 
 impl From<MembershipError> for Status {
     fn from(error: MembershipError) -> Self {
         match error {
             MembershipError::Refused { .. } => Self::failed_precondition(error.to_string()),
-            MembershipError::Differs { .. } => Self::already_exists(error.to_string()),
-            MembershipError::NotNow { .. } => Self::unavailable(error.to_string()),
-            MembershipError::Undone { .. } => undone(error.to_string()),
+            MembershipError::Mismatch { .. } => Self::already_exists(error.to_string()),
+            MembershipError::Unavailable { .. } => Self::unavailable(error.to_string()),
+            MembershipError::NotExecuted { .. } => not_executed(error.to_string()),
         }
     }
 }
@@ -99,9 +99,9 @@ impl MembershipError {
     fn reason(self) -> String {
         match self {
             Self::Refused { reason }
-            | Self::Differs { reason }
-            | Self::NotNow { reason }
-            | Self::Undone { reason } => reason,
+            | Self::Mismatch { reason }
+            | Self::Unavailable { reason }
+            | Self::NotExecuted { reason } => reason,
         }
     }
 }
@@ -113,52 +113,56 @@ impl Membership {
     ///
     /// # Errors
     /// No node answers there, this node belongs to another cluster, or the leader refuses it.
-    pub async fn join(&self, via: &str, order: &Order) -> Result<ClusterId, MembershipError> {
+    pub async fn join(
+        &self,
+        via: &str,
+        order: &OperatorOrder,
+    ) -> Result<ClusterId, MembershipError> {
         let mut directory = self.directory.lock().await;
         if self.peer.address.is_empty() {
             return Err(refused("this node has no section [peers]: the others could not reach it"));
         }
-        let known = self.describe(via).await?;
+        let known = self.fetch_description(via).await?;
         let cluster = <[u8; 16]>::try_from(&known.cluster_id[..]).map(ClusterId).map_err(|_| {
             refused(format!("the node at {via} belongs to no cluster yet: found one there first"))
         })?;
         if known.is_removed {
-            return Err(error_of(&removed(self.node)));
+            return Err(error_from_status(&node_removed_status(self.node)));
         }
         if known.leader_address.is_empty() {
             let reason = format!("the node at {via} knows no leader");
-            return Err(MembershipError::Undone { reason });
+            return Err(MembershipError::NotExecuted { reason });
         }
         // The node records on disk that it joins, and only then asks the leader. Until it knows the
         // result, it must neither found a cluster nor give a vote, even after a restart.
         directory.begin_joining(cluster).map_err(|error| refused(error.to_string()))?;
-        self.consensus.set_standing(directory.standing());
-        let asked = self.ask_to_join(cluster, &known, order).await;
+        self.consensus.set_membership_state(directory.membership_state());
+        let asked = self.request_join(cluster, &known, order).await;
         match asked {
             Ok(generation) => {
                 directory
                     .become_member(cluster, generation)
-                    .map_err(|it| not_now(it.to_string()))?;
+                    .map_err(|it| unavailable(it.to_string()))?;
             }
             Err(MembershipError::Refused { .. }) => {
-                directory.give_up_joining().map_err(|error| not_now(error.to_string()))?;
+                directory.abort_joining().map_err(|error| unavailable(error.to_string()))?;
             }
             // The node was admitted, or may have been. The leader's log entries will tell.
             Err(
-                MembershipError::Differs { .. }
-                | MembershipError::NotNow { .. }
-                | MembershipError::Undone { .. },
+                MembershipError::Mismatch { .. }
+                | MembershipError::Unavailable { .. }
+                | MembershipError::NotExecuted { .. },
             ) => {}
         }
-        self.consensus.set_standing(directory.standing());
+        self.consensus.set_membership_state(directory.membership_state());
         asked.map(|_| cluster)
     }
 
-    async fn ask_to_join(
+    async fn request_join(
         &self,
         cluster: ClusterId,
         known: &wire::DescribeResponse,
-        order: &Order,
+        order: &OperatorOrder,
     ) -> Result<Generation, MembershipError> {
         let request = wire::JoinRequest {
             cluster_id: cluster.0.to_vec().into(),
@@ -171,14 +175,16 @@ impl Membership {
             reason: order.reason.to_string(),
         };
         let leader = Some(NodeId(known.leader));
-        let client = self.client(&known.leader_address, leader, JOIN_DEADLINE).await;
+        let client = self.connect(&known.leader_address, leader, JOIN_TIMEOUT).await;
         // The leader may have died since the node at `via` named it. Nothing was sent to it, so the
         // error is `Undone`.
         let mut client =
-            client.map_err(|error| MembershipError::Undone { reason: error.reason() })?;
-        let answered = client.join(request).await.map_err(|it| error_of(&it))?;
+            client.map_err(|error| MembershipError::NotExecuted { reason: error.reason() })?;
+        let answered = client.join(request).await.map_err(|it| error_from_status(&it))?;
         let generation = <[u8; 16]>::try_from(&answered.into_inner().generation[..]);
-        generation.map(Generation).map_err(|_| not_now("the leader's answer names no generation"))
+        generation
+            .map(Generation)
+            .map_err(|_| unavailable("the leader's answer names no generation"))
     }
 
     /// Records that this node, which asked to join, is a member. Called when the leader's first log
@@ -186,14 +192,14 @@ impl Membership {
     ///
     /// # Errors
     /// The node belongs to another cluster, or the directory can't be written.
-    pub(crate) async fn admitted(
+    pub(crate) async fn record_admission(
         &self,
         cluster: ClusterId,
         generation: Generation,
     ) -> Result<(), String> {
         let mut directory = self.directory.lock().await;
         directory.become_member(cluster, generation).map_err(|error| error.to_string())?;
-        self.consensus.set_standing(directory.standing());
+        self.consensus.set_membership_state(directory.membership_state());
         Ok(())
     }
 
@@ -201,12 +207,12 @@ impl Membership {
     /// id of a data directory, and `is_meant` says whether that is this node's. The response does
     /// not contain the id, because this node accepts a sender that knows the id as its leader.
     #[must_use]
-    pub fn identification(&self, asked: &wire::CallBackRequest) -> wire::CallBackResponse {
-        let levels = self.consensus.read(|replica| replica.levels);
+    pub fn answer_call_back(&self, asked: &wire::CallBackRequest) -> wire::CallBackResponse {
+        let levels = self.consensus.read(|replica| replica.supported_levels);
         wire::CallBackResponse {
             node_id: self.node.0,
             is_meant: asked.incarnation == self.peer.incarnation.0[..],
-            format: leasehold_consensus::FORMAT,
+            format: leasehold_consensus::MESSAGE_FORMAT,
             lowest_level: levels.lowest.0,
             highest_level: levels.highest.0,
             leaves: self.is_stopping.load(Ordering::Relaxed),
@@ -221,20 +227,20 @@ impl Membership {
         cluster: ClusterId,
         node: NodeId,
         peer: &Peer,
-    ) -> Result<Levels, MembershipError> {
+    ) -> Result<SupportedLevels, MembershipError> {
         let address = &peer.address;
         let unreachable = |reason: String| {
             refused(format!(
                 "the peer_address {address} of node {node} can't be reached from here: {reason}"
             ))
         };
-        let give_up_at = Instant::now() + CALL_BACK_DEADLINE;
+        let give_up_at = Instant::now() + CALL_BACK_TIMEOUT;
         let mut client = loop {
-            match self.client(address, Some(node), CALL_BACK_DEADLINE).await {
+            match self.connect(address, Some(node), CALL_BACK_TIMEOUT).await {
                 Ok(client) => break client,
                 // One broken connection does not prove that the address is wrong.
-                Err(MembershipError::NotNow { .. }) if Instant::now() < give_up_at => {
-                    tokio::time::sleep(CALL_BACK_AGAIN_AFTER).await;
+                Err(MembershipError::Unavailable { .. }) if Instant::now() < give_up_at => {
+                    tokio::time::sleep(CALL_BACK_RETRY_DELAY).await;
                 }
                 // The node that asked to join gets a definite refusal.
                 Err(error) => return Err(unreachable(error.reason())),
@@ -254,14 +260,14 @@ impl Membership {
                 "a node of the same id with another data directory answers there".to_owned(),
             ));
         }
-        if at.format != leasehold_consensus::FORMAT {
+        if at.format != leasehold_consensus::MESSAGE_FORMAT {
             return Err(unreachable(format!(
                 "its messages have format {}, this node's {}: install the version that runs here",
                 at.format,
-                leasehold_consensus::FORMAT
+                leasehold_consensus::MESSAGE_FORMAT
             )));
         }
-        Ok(Levels { lowest: Level(at.lowest_level), highest: Level(at.highest_level) })
+        Ok(SupportedLevels { lowest: Level(at.lowest_level), highest: Level(at.highest_level) })
     }
 
     /// Makes the node whose `peers` listener is at `address` join this node's cluster.
@@ -269,11 +275,15 @@ impl Membership {
     /// # Errors
     /// This node has no cluster or no `peers` listener, nothing answers there, or that
     /// node or the leader refuses.
-    pub async fn invite(&self, address: &str, order: &Order) -> Result<NodeId, MembershipError> {
+    pub async fn invite(
+        &self,
+        address: &str,
+        order: &OperatorOrder,
+    ) -> Result<NodeId, MembershipError> {
         if self.peer.address.is_empty() {
             return Err(refused("this node has no section [peers]: ask a node that has one"));
         }
-        if self.consensus.standing().generation().is_none() {
+        if self.consensus.membership_state().generation().is_none() {
             return Err(refused(
                 "this node belongs to no cluster yet: `leasehold status` says whether to run `leasehold cluster init`",
             ));
@@ -283,51 +293,51 @@ impl Membership {
             by: order.by.to_string(),
             reason: order.reason.to_string(),
         };
-        let mut client = self.client(address, None, JOIN_DEADLINE).await?;
-        let joined = client.invite(request).await.map_err(|it| error_of(&it))?;
+        let mut client = self.connect(address, None, JOIN_TIMEOUT).await?;
+        let joined = client.invite(request).await.map_err(|it| error_from_status(&it))?;
         Ok(NodeId(joined.into_inner().node_id))
     }
 
     /// Asks the node at an address which cluster it belongs to, and who leads there.
-    async fn describe(&self, at: &str) -> Result<wire::DescribeResponse, MembershipError> {
+    async fn fetch_description(&self, at: &str) -> Result<wire::DescribeResponse, MembershipError> {
         let request = wire::DescribeRequest { node_id: self.node.0 };
-        let answered = self.client(at, None, JOIN_DEADLINE).await?.describe(request).await;
+        let answered = self.connect(at, None, JOIN_TIMEOUT).await?.describe(request).await;
         answered.map(tonic::Response::into_inner).map_err(|status| {
             // Only an error of the connection has a cause.
             if std::error::Error::source(&status).is_some() {
-                return not_now(format!(
+                return unavailable(format!(
                     "{at} closed the connection: check that this is a node's peer_address, and not another port"
                 ));
             }
-            error_of(&status)
+            error_from_status(&status)
         })
     }
 
     /// Connects to an address. `node` is the node that must be there, if that is known.
-    async fn client(
+    async fn connect(
         &self,
         address: &str,
         node: Option<NodeId>,
         deadline: Duration,
-    ) -> Result<MembershipClient<Wire>, MembershipError> {
-        let expected = self.consensus.expected(node);
+    ) -> Result<MembershipClient<PeerGrpcChannel>, MembershipError> {
+        let expected = self.consensus.expected_peer(node);
         let connected = self.dialer.connect(address, expected, deadline).await;
         connected.map(MembershipClient::new).map_err(|error| match error {
-            DialError::NoAddress { .. } => refused(error.to_string()),
-            DialError::NoConnection { .. } => not_now(error.to_string()),
+            DialError::InvalidAddress { .. } => refused(error.to_string()),
+            DialError::NoConnection { .. } => unavailable(error.to_string()),
         })
     }
 
     /// Describes this node's cluster to the node `asker`. `asker` is `None` if the id of that node
     /// is not known. If `asker` was removed from the cluster, the response says so, and does not
     /// name the leader.
-    pub async fn description(&self, asker: Option<NodeId>) -> wire::DescribeResponse {
+    pub async fn describe_cluster(&self, asker: Option<NodeId>) -> wire::DescribeResponse {
         let is_removed = asker.is_some_and(|asker| self.consensus.has_left(asker));
-        let leader = if is_removed { None } else { self.reach.leading_node().await };
+        let leader = if is_removed { None } else { self.context.leader_id().await };
         let leader_address = leader.and_then(|leader| self.consensus.address(leader));
         // A node that is still joining names no cluster, because it doesn't know yet whether it was
         // admitted.
-        let member_of = self.consensus.standing().generation().map(|(cluster, _)| cluster);
+        let member_of = self.consensus.membership_state().generation().map(|(cluster, _)| cluster);
         wire::DescribeResponse {
             cluster_id: member_of.map(|cluster| cluster.0.to_vec().into()).unwrap_or_default(),
             leader: leader.map_or(0, |leader| leader.0),
@@ -338,12 +348,12 @@ impl Membership {
 }
 
 /// Adds to a command who ordered it, and why.
-pub(crate) fn by_operator(order: Order, command: Command) -> Command {
+pub(crate) fn with_order(order: OperatorOrder, command: Command) -> Command {
     Command::Ordered { order, command: Box::new(command) }
 }
 
 /// The members of a new cluster: this node alone.
-pub(crate) fn first_members(node: NodeId, peer: &Peer) -> BTreeMap<NodeId, Peer> {
+pub(crate) fn initial_members(node: NodeId, peer: &Peer) -> BTreeMap<NodeId, Peer> {
     BTreeMap::from([(node, peer.clone())])
 }
 
@@ -351,26 +361,26 @@ fn refused(reason: impl Into<String>) -> MembershipError {
     MembershipError::Refused { reason: reason.into() }
 }
 
-fn not_now(reason: impl Into<String>) -> MembershipError {
-    MembershipError::NotNow { reason: reason.into() }
+fn unavailable(reason: impl Into<String>) -> MembershipError {
+    MembershipError::Unavailable { reason: reason.into() }
 }
 
 /// Converts another node's error. The codes below are definite answers. Any other code may come
 /// from a connection that broke during the request, so what was asked may have happened.
-fn error_of(status: &Status) -> MembershipError {
+fn error_from_status(status: &Status) -> MembershipError {
     use tonic::Code::{
         AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated,
         Unimplemented,
     };
-    if is_undone(status) {
-        return MembershipError::Undone { reason: status.message().to_owned() };
+    if was_not_executed(status) {
+        return MembershipError::NotExecuted { reason: status.message().to_owned() };
     }
     if status.code() == AlreadyExists {
-        return MembershipError::Differs { reason: status.message().to_owned() };
+        return MembershipError::Mismatch { reason: status.message().to_owned() };
     }
     let is_definite = matches!(
         status.code(),
         FailedPrecondition | InvalidArgument | PermissionDenied | Unauthenticated | Unimplemented
     );
-    if is_definite { refused(status.message()) } else { not_now(status.message()) }
+    if is_definite { refused(status.message()) } else { unavailable(status.message()) }
 }

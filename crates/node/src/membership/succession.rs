@@ -9,7 +9,7 @@ use leasehold_core::id::NodeId;
 use super::Membership;
 
 /// How many successors are tried. The first one may die at the moment when it is chosen.
-const ATTEMPTS: u8 = 2;
+const MAX_TRANSFER_ATTEMPTS: u8 = 2;
 
 impl Membership {
     /// Marks this node as being stopped, so that no leader hands over leadership to it.
@@ -19,8 +19,8 @@ impl Membership {
 
     /// If this node leads, makes another voter the leader, so that no node has to
     /// wait for an election.
-    pub(crate) async fn hand_over_leadership(&self) {
-        for _ in 0..ATTEMPTS {
+    pub(crate) async fn transfer_leadership(&self) {
+        for _ in 0..MAX_TRANSFER_ATTEMPTS {
             if !self.consensus.leadership().borrow().is_leader {
                 return;
             }
@@ -28,7 +28,7 @@ impl Membership {
             if voters.len() < 2 {
                 return;
             }
-            let Some(successor) = self.successor(|_| true).await else {
+            let Some(successor) = self.choose_successor(|_| true).await else {
                 tracing::warn!(
                     "no other voter can take over leadership: the cluster has to elect a leader"
                 );
@@ -46,12 +46,15 @@ impl Membership {
     /// differs from most others is chosen only if there is no other. Next, a voter with a live
     /// lease is preferred, then one that has not failed to reach the vendor, and then the one that
     /// has most of the log. Equal voters take turns, in the order of their ids.
-    pub(super) async fn successor(&self, may_lead: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+    pub(super) async fn choose_successor(
+        &self,
+        may_lead: impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
         let status = self.consensus.status();
         let others = status.voters.keys().copied();
         let others = others.filter(|voter| *voter != self.node && may_lead(*voter));
         let asked =
-            others.map(async |voter| (voter, self.reach.peers.is_not_stopping(voter).await));
+            others.map(async |voter| (voter, self.context.peers.is_not_stopping(voter).await));
         let candidates = join_all(asked).await.into_iter();
         let candidates =
             candidates.filter(|(_, is_not_stopping)| matches!(is_not_stopping, Ok(true)));
@@ -60,9 +63,9 @@ impl Membership {
         let (odd, live, failed) = self.consensus.read(|replica| {
             let live = replica.ledger.leases().filter(|(_, lease)| lease.live);
             let live: Vec<NodeId> = live.map(|(node, _)| node).collect();
-            let has_failed = |node: &NodeId| replica.ledger.failed_to_report_ms(*node).is_some();
+            let has_failed = |node: &NodeId| replica.ledger.last_report_failure_ms(*node).is_some();
             let failed: Vec<NodeId> = status.voters.keys().copied().filter(has_failed).collect();
-            (replica.agreement.odd_nodes(self.node), live, failed)
+            (replica.divergence_detector.diverged_nodes(self.node), live, failed)
         });
         let matched = self.consensus.status().matched;
         candidates.map(|(voter, _)| voter).max_by_key(|voter| {

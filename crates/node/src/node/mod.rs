@@ -8,15 +8,15 @@
 //! ```
 
 mod listeners;
+mod shutdown;
 mod state;
-mod stop;
 mod tasks;
 
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use leasehold_actor::System;
-use leasehold_consensus::Skip;
+use leasehold_actor::ActorSystem;
+use leasehold_consensus::EntrySkip;
 use leasehold_host::Watchdog;
 use leasehold_storage::{DataDirectory, OpenError};
 use tokio::sync::Mutex;
@@ -24,16 +24,16 @@ use tonic_health::server::health_reporter;
 
 use self::listeners::Listeners;
 pub use self::listeners::{Certificates, check_files};
+pub use self::shutdown::{RunError, serve_as_removed};
 use self::state::{OpenedState, open_state};
-pub use self::stop::{RunError, stay_removed};
-use self::tasks::Stages;
-use crate::actors::monitor::{CHECKS, DependencyMonitor, Monitor, publish_not_serving};
+use self::tasks::ShutdownStages;
+use crate::actors::monitor::{DependencyMonitor, Monitor, READINESS_CHECKS, publish_not_serving};
+use crate::address_check::AddressChecker;
 use crate::config::NodeConfig;
 use crate::dependencies::Dependency;
-use crate::http::{Pages, Readiness, Telemetry};
+use crate::http::{HttpState, Readiness, Telemetry};
 use crate::liveness;
 use crate::member::Member;
-use crate::own_addresses::OwnAddresses;
 use crate::peers::Dialer;
 use crate::tls::{BindError, TlsError};
 
@@ -43,7 +43,7 @@ pub enum StartError {
     #[error(transparent)]
     Directory(#[from] OpenError),
     #[error(transparent)]
-    Consensus(#[from] leasehold_consensus::StartError),
+    Consensus(#[from] leasehold_consensus::ConsensusStartError),
     #[error(transparent)]
     Tls(#[from] TlsError),
     #[error(transparent)]
@@ -53,7 +53,7 @@ pub enum StartError {
          knows, the members are {members:?}. The others know what this node has forgotten. Remove \
          this node there, and let it join under a new id with an empty data directory"
     )]
-    RestoredAmongOthers { members: Vec<u64> },
+    RestoredWithOtherMembers { members: Vec<u64> },
     #[error("the operating system gave no random bytes")]
     Random(#[from] getrandom::Error),
     #[error("the node has too few threads: raise their limit (TasksMax=, ulimit -u)")]
@@ -62,7 +62,7 @@ pub enum StartError {
 
 /// The flags that the operator gives for this one start.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Start {
+pub struct StartOptions {
     /// The data directory was moved here, and its former place is out of use for good.
     pub was_moved: bool,
     /// The data directory was restored to an earlier state. The node then starts only if it is the
@@ -75,12 +75,12 @@ pub struct Start {
     /// vendor, also after later starts.
     pub is_rehearsal: bool,
     /// A log entry to skip, because it can't be applied.
-    pub skip: Option<Skip>,
+    pub skip: Option<EntrySkip>,
 }
 
 /// A started node.
 pub struct Node {
-    system: System,
+    system: ActorSystem,
     watchdog: Watchdog,
     member: Member,
     certificates: Certificates,
@@ -96,56 +96,56 @@ impl Node {
     /// to do about it.
     pub fn start(
         config: NodeConfig,
-        start: Start,
+        start: StartOptions,
         telemetry: Telemetry,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
         // Boxed, because otherwise each crate that starts a node would compile this
         // whole future again.
-        Box::pin(Self::begin(config, start, telemetry))
+        Box::pin(Self::start_inner(config, start, telemetry))
     }
 
-    async fn begin(
+    async fn start_inner(
         config: NodeConfig,
-        start: Start,
+        start: StartOptions,
         telemetry: Telemetry,
     ) -> Result<Self, StartError> {
         // Binding comes before anything is written: if a port is in use, the disk stays as it is.
         let (listeners, certificates, connector) = Listeners::bind(&config)?;
         let dialer = Dialer::Network(connector.clone());
         let opened = open_state(&config, start, dialer).await?;
-        let OpenedState { materials, directory, announcement } = opened;
+        let OpenedState { member_parts: materials, directory, announcement } = opened;
         let clock = materials.clock.clone();
         let (member, mut tasks) = Member::new(materials);
-        tasks.desk.report_connections(listeners.engines_places());
+        tasks.grantor.report_connections(listeners.engine_connection_budget());
 
-        let mut system = System::new();
-        let stages = Stages::of(&mut system);
+        let mut system = ActorSystem::new();
+        let stages = ShutdownStages::new(&mut system);
         let (usage, history) = {
             let directory = directory.lock().await;
             (directory.usage_store(), directory.history())
         };
         stages
-            .run_actors(tasks, member.reach.clone(), usage, &config, history)
+            .spawn_actors(tasks, member.context.clone(), usage, &config, history)
             .map_err(StartError::Threads)?;
-        let dependencies = member.reach.observations.dependencies.clone();
-        certificates.follow(&stages.edge, &dependencies);
+        let dependencies = member.context.observations.dependencies.clone();
+        certificates.spawn_watchers(&stages.edge, &dependencies);
         let log = telemetry.log().cloned();
         log.iter().for_each(|log| dependencies.add(Dependency::Log, log.health()));
-        let readiness = Readiness::requiring(&CHECKS);
+        let readiness = Readiness::requiring(&READINESS_CHECKS);
         liveness::start(&stages.watchdog, member.consensus.clone(), readiness.clone(), log)
             .map_err(StartError::Threads)?;
-        let pages = Pages { telemetry: telemetry.clone(), readiness: readiness.clone() };
+        let pages = HttpState { telemetry: telemetry.clone(), readiness: readiness.clone() };
         let (health, health_service) = health_reporter();
         publish_not_serving(&health).await;
         let monitor = Monitor {
             clock: clock.clone(),
-            reach: member.reach.clone(),
+            context: member.context.clone(),
             readiness,
             telemetry,
             dependencies: DependencyMonitor::new(
                 dependencies,
                 connector,
-                listeners.rejected_visitors(),
+                listeners.http_rejections(),
             ),
             certificates: certificates.clone(),
             rejected_engines: listeners.rejected_engines(),
@@ -153,11 +153,12 @@ impl Node {
         };
         let announcer = member.announcer(announcement);
         let cloud = config.cloud.clone();
-        let as_engine = certificates.as_engine(&config.engines);
-        let own_addresses = OwnAddresses::of(&config, member.reach.observations.clone(), as_engine);
+        let as_engine = certificates.engine_connector(&config.engines);
+        let own_addresses =
+            AddressChecker::new(&config, member.context.observations.clone(), as_engine);
         let membership = member.membership.clone();
-        stages.run_upkeep(monitor, health, announcer, membership, cloud, own_addresses);
-        let founder = member.founder(config.timings);
+        stages.spawn_background_tasks(monitor, health, announcer, membership, cloud, own_addresses);
+        let founder = member.bootstrapper(config.timings);
         listeners.serve(&stages, &member, founder, clock, pages, health_service);
         Ok(Self { system, watchdog: stages.watchdog, member, certificates, directory })
     }

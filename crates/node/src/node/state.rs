@@ -3,24 +3,24 @@
 use std::sync::Arc;
 
 use leasehold_clock::Clock;
-use leasehold_consensus::{Config, Consensus, Peer, Status};
-use leasehold_core::desk::DeskConfig;
+use leasehold_consensus::{Consensus, ConsensusConfig, ConsensusStatus, Peer};
+use leasehold_core::grantor::GrantorConfig;
 use leasehold_core::id::{Incarnation, NodeId, ProcessId};
 use leasehold_core::ledger::command::{Announcement, Provenance};
 use leasehold_core::time::LOST_CHECKOUT_TTL_MS;
-use leasehold_storage::{DataDirectory, Flag, Stamped, Use};
+use leasehold_storage::{DataDirectory, DirectoryOpenOptions, MembershipStore, RecoveryFlag};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
-use super::{Start, StartError};
-use crate::actors::desk::{DeskIdentity, RecordOpened};
+use super::{StartError, StartOptions};
+use crate::actors::grantor::{GrantorIdentity, RecordLeaseOpened};
 use crate::config::NodeConfig;
-use crate::member::Materials;
+use crate::member::MemberParts;
 use crate::peers::Dialer;
 use crate::random::random;
 
 pub(super) struct OpenedState {
-    pub(super) materials: Materials,
+    pub(super) member_parts: MemberParts,
     pub(super) directory: Arc<Mutex<DataDirectory>>,
     /// What this node announces to the cluster about this start.
     pub(super) announcement: Announcement,
@@ -29,7 +29,7 @@ pub(super) struct OpenedState {
 /// Opens the data directory, records in it that this process uses it, and starts the consensus.
 pub(super) async fn open_state(
     config: &NodeConfig,
-    start: Start,
+    start: StartOptions,
     dialer: Dialer,
 ) -> Result<OpenedState, StartError> {
     let (node, process) = (config.node.id(), ProcessId(random()?));
@@ -37,7 +37,7 @@ pub(super) async fn open_state(
     let former_processes = directory.record_process(process)?;
     let clock = Clock::Steady;
     let consensus = Consensus::start(
-        Config { skip: start.skip, ..consensus_config(config) },
+        ConsensusConfig { skip: start.skip, ..consensus_config(config) },
         &directory,
         clock.clone(),
         dialer.clone().transport(),
@@ -59,29 +59,29 @@ pub(super) async fn open_state(
         );
     }
     let ignored_flag = directory.ignored_flag();
-    let was_moved = start.was_moved && ignored_flag != Some(Flag::Moved);
+    let was_moved = start.was_moved && ignored_flag != Some(RecoveryFlag::Moved);
     let provenance = match (was_restored, was_moved) {
         (true, _) => Provenance::Restored,
         (false, true) => Provenance::Moved,
         (false, false) => Provenance::InPlace,
     };
-    let peer = peer(config, directory.incarnation());
+    let peer = local_peer(config, directory.incarnation());
     let directory = Arc::new(Mutex::new(directory));
-    let identity = DeskIdentity {
-        desk: DeskConfig {
+    let identity = GrantorIdentity {
+        config: GrantorConfig {
             node,
             site: config.node.site.clone(),
-            units_max: config.engines.units_max(),
+            max_units_per_client: config.engines.units_max(),
         },
         process,
-        gone: former_processes,
+        former_processes,
         lost_checkout_ttl_ms,
-        record_opened: recorder(&directory),
+        record_lease_opened: lease_opened_recorder(&directory),
     };
     let stamp = directory.clone();
     // The configuration was checked, so the time zone exists.
     let calendar = config.node.calendar().unwrap_or_default();
-    let materials = Materials {
+    let materials = MemberParts {
         peer,
         identity,
         is_rehearsal,
@@ -92,14 +92,23 @@ pub(super) async fn open_state(
         directory: stamp,
     };
     let has_old_flag = ignored_flag.is_some();
-    let announcement = Announcement { has_old_flag, ..config.announcement(process, provenance) };
-    Ok(OpenedState { materials, directory, announcement })
+    let announcement = Announcement {
+        has_stale_start_flag: has_old_flag,
+        ..config.announcement(process, provenance)
+    };
+    Ok(OpenedState { member_parts: materials, directory, announcement })
 }
 
-fn open_directory(config: &NodeConfig, start: Start) -> Result<DataDirectory, StartError> {
-    let Start { was_moved, was_restored, is_rehearsal, .. } = start;
+fn open_directory(config: &NodeConfig, start: StartOptions) -> Result<DataDirectory, StartError> {
+    let StartOptions { was_moved, was_restored, is_rehearsal, .. } = start;
     let incarnation = Incarnation(random()?);
-    let by = Use { node: config.node.id(), incarnation, was_moved, was_restored, is_rehearsal };
+    let by = DirectoryOpenOptions {
+        node: config.node.id(),
+        incarnation,
+        was_moved,
+        was_restored,
+        is_rehearsal,
+    };
     let directory = DataDirectory::open(&config.node.data_dir, by)?;
     if let Some(flag) = directory.ignored_flag() {
         tracing::warn!(
@@ -117,7 +126,7 @@ fn open_directory(config: &NodeConfig, start: Start) -> Result<DataDirectory, St
 }
 
 /// Records the restore. Returns how long a checkout that was granted after the backup may last.
-fn confirm_restored(directory: &mut DataDirectory, start: Start) -> Result<u64, StartError> {
+fn confirm_restored(directory: &mut DataDirectory, start: StartOptions) -> Result<u64, StartError> {
     let given_ms = start.longest_checkout_ms.unwrap_or(LOST_CHECKOUT_TTL_MS);
     let longest_ms = directory.confirm_restored(start.was_restored.then_some(given_ms))?;
     let longest_ms = longest_ms.unwrap_or(LOST_CHECKOUT_TTL_MS);
@@ -130,15 +139,15 @@ fn confirm_restored(directory: &mut DataDirectory, start: Start) -> Result<u64, 
     Ok(longest_ms)
 }
 
-/// Returns the function with which the desk records on disk that this process has opened a lease.
-/// The desk runs it in the background, because the function waits for the disk.
-fn recorder(directory: &Arc<Mutex<DataDirectory>>) -> RecordOpened {
+/// Returns the function with which the grantor records on disk that this process has opened a lease.
+/// The grantor runs it in the background, because the function waits for the disk.
+fn lease_opened_recorder(directory: &Arc<Mutex<DataDirectory>>) -> RecordLeaseOpened {
     let directory = Arc::clone(directory);
     Arc::new(move |process| {
         let directory = Arc::clone(&directory);
         Box::pin(async move {
             let directory = directory.lock_owned().await;
-            let recorded = spawn_blocking(move || directory.record_opened(process)).await;
+            let recorded = spawn_blocking(move || directory.record_lease_opened(process)).await;
             if let Ok(Err(error)) = recorded {
                 tracing::warn!(%error, "this node could not record on its disk that it has a lease: check the disk");
             }
@@ -154,30 +163,30 @@ async fn require_only_member(node: NodeId, consensus: &Consensus) -> Result<(), 
     // `is_initialized` waits for the answer of the Raft core. `status` has the members only after
     // that.
     let is_known = consensus.is_initialized().await.is_ok();
-    let Status { voters, learners, .. } = consensus.status();
+    let ConsensusStatus { voters, learners, .. } = consensus.status();
     let members: Vec<u64> = voters.keys().chain(learners.keys()).map(|member| member.0).collect();
     // The last condition rejects a node that is only a learner: its cluster has other members.
     if is_known && members == [node.0] && learners.is_empty() {
         return Ok(());
     }
     consensus.shutdown().await;
-    Err(StartError::RestoredAmongOthers { members })
+    Err(StartError::RestoredWithOtherMembers { members })
 }
 
-fn consensus_config(config: &NodeConfig) -> Config {
+fn consensus_config(config: &NodeConfig) -> ConsensusConfig {
     let election_max_ms = config.timings.election_max_ms;
-    Config {
+    ConsensusConfig {
         // A follower starts an election when four or five heartbeats are missing.
         heartbeat_ms: election_max_ms / 5,
         election_min_ms: election_max_ms * 3 / 4,
         election_max_ms,
         snapshot_after_entries: config.snapshots.every_entries,
-        entries_kept: config.snapshots.keep_entries,
-        ..Config::new(config.node.id())
+        retained_entries: config.snapshots.keep_entries,
+        ..ConsensusConfig::new(config.node.id())
     }
 }
 
-fn peer(config: &NodeConfig, incarnation: Incarnation) -> Peer {
+fn local_peer(config: &NodeConfig, incarnation: Incarnation) -> Peer {
     let address = config.peer_address();
     Peer { address, site: config.node.site.clone(), name: config.node.name(), incarnation }
 }

@@ -4,45 +4,47 @@
 use std::convert::Infallible;
 use std::io;
 
-use leasehold_actor::{Backoff, BoxError, CancellationToken, Stage, System, on_own_thread};
+use leasehold_actor::{
+    ActorSystem, Backoff, BoxError, CancellationToken, ShutdownStage, run_on_dedicated_thread,
+};
 use leasehold_cloud::CloudSettings;
 use leasehold_host::Watchdog;
 use leasehold_storage::{HistoryDirectory, UsageStore};
 use tonic_health::server::HealthReporter;
 
 use crate::actors::audit::AuditTask;
-use crate::actors::courier::CourierTask;
 use crate::actors::history::HistoryTask;
 use crate::actors::journal::JournalTask;
 use crate::actors::monitor::{Monitor, follow_readiness};
-use crate::actors::reach::Reach;
+use crate::actors::node_context::NodeContext;
+use crate::actors::vendor_sync::VendorSyncTask;
+use crate::address_check::AddressChecker;
 use crate::announcer::Announcer;
 use crate::config::NodeConfig;
 use crate::dependencies::Dependency;
-use crate::member::Tasks;
+use crate::member::MemberTasks;
 use crate::membership::Membership;
-use crate::own_addresses::OwnAddresses;
 use crate::service_manager::ServiceManager;
 
 /// The stages, in the order in which they stop.
-pub(super) struct Stages {
-    pub(super) edge: Stage,
-    pub(super) services: Stage,
-    journal: Stage,
-    desk: Stage,
-    log: Stage,
+pub(super) struct ShutdownStages {
+    pub(super) edge: ShutdownStage,
+    pub(super) services: ShutdownStage,
+    journal: ShutdownStage,
+    grantor: ShutdownStage,
+    log: ShutdownStage,
     /// Watches the actors that granting needs.
     pub(super) watchdog: Watchdog,
 }
 
-impl Stages {
-    pub(super) fn of(system: &mut System) -> Self {
+impl ShutdownStages {
+    pub(super) fn new(system: &mut ActorSystem) -> Self {
         Self {
-            edge: system.stage("edge"),
-            services: system.stage("services"),
-            journal: system.stage("journal"),
-            desk: system.stage("desk"),
-            log: system.stage("log"),
+            edge: system.add_stage("edge"),
+            services: system.add_stage("services"),
+            journal: system.add_stage("journal"),
+            grantor: system.add_stage("desk"),
+            log: system.add_stage("log"),
             watchdog: Watchdog::default(),
         }
     }
@@ -52,10 +54,10 @@ impl Stages {
     ///
     /// # Errors
     /// The system gives no thread.
-    pub(super) fn run_actors(
+    pub(super) fn spawn_actors(
         &self,
-        tasks: Tasks,
-        reach: Reach,
+        tasks: MemberTasks,
+        reach: NodeContext,
         usage: UsageStore,
         config: &NodeConfig,
         history: HistoryDirectory,
@@ -64,28 +66,29 @@ impl Stages {
         // Services note what operators do until they have stopped.
         let audit =
             AuditTask::new(tasks.audit, &config.audit, &config.node.data_dir, dependencies)?;
-        self.journal.spawn("audit", |stop| on_own_thread("audit", audit.run(stop)));
+        self.journal.spawn("audit", |stop| run_on_dedicated_thread("audit", audit.run(stop)));
         let history = HistoryTask::new(tasks.history, reach.clone(), history);
-        self.journal.spawn("history", |stop| on_own_thread("history", history.run(stop)));
+        self.journal.spawn("history", |stop| run_on_dedicated_thread("history", history.run(stop)));
         let journal = JournalTask::new(tasks.journal, reach.clone(), usage);
         self.journal.spawn("journal", |stop| journal.run(stop));
 
-        let [for_raft, for_proposals, for_steward, for_desk] =
+        let [for_raft, for_proposals, for_allocator, for_grantor] =
             std::array::from_fn(|_| self.watchdog.clone());
         let consensus = reach.consensus;
         self.edge.spawn("raft pulse", |stop| async move {
-            until(stop, for_raft.watch_answers("raft", || consensus.core_responds())).await
+            run_until_stopped(stop, for_raft.watch_with_probe("raft", || consensus.ping_core()))
+                .await
         });
         self.log
             .spawn("proposals", |stop| for_proposals.watch("proposals", tasks.proposals.run(stop)));
-        self.log.spawn("steward", |stop| for_steward.watch("steward", tasks.steward.run(stop)));
-        // The desk has its own thread, so the lease waits for one turn of an engine at most.
+        self.log.spawn("steward", |stop| for_allocator.watch("steward", tasks.allocator.run(stop)));
+        // The grantor has its own thread, so the lease waits for one turn of an engine at most.
         let peers = reach.peers;
-        self.desk.spawn("desk", |stop| {
-            on_own_thread("desk", async {
-                // This task ends with the desk's runtime.
-                tokio::spawn(peers.keep_lease_connections());
-                for_desk.watch("desk", tasks.desk.run(stop)).await
+        self.grantor.spawn("desk", |stop| {
+            run_on_dedicated_thread("desk", async {
+                // This task ends with the grantor's runtime.
+                tokio::spawn(peers.maintain_lease_connections());
+                for_grantor.watch("desk", tasks.grantor.run(stop)).await
             })
         });
         Ok(())
@@ -93,42 +96,42 @@ impl Stages {
 
     /// Runs the actors that look after the node and report about it. Most are
     /// restarted if they fail.
-    pub(super) fn run_upkeep(
+    pub(super) fn spawn_background_tasks(
         &self,
         monitor: Monitor,
         health: HealthReporter,
         announcer: Announcer,
         membership: Membership,
         cloud: CloudSettings,
-        own_addresses: OwnAddresses,
+        own_addresses: AddressChecker,
     ) {
         let retry = Backoff::default();
-        let (clock, reach) = (monitor.clock.clone(), monitor.reach.clone());
+        let (clock, reach) = (monitor.clock.clone(), monitor.context.clone());
         let (readiness, peers) = (monitor.readiness.clone(), reach.peers.clone());
         let service_manager = ServiceManager {
             readiness: readiness.clone(),
             health: reach.observations.dependencies.track(Dependency::ServiceManager),
         };
         self.edge.spawn("service manager", |stop| service_manager.run(stop));
-        self.edge.spawn_restarted("courier", retry, move |stop| {
-            CourierTask::new(clock.clone(), reach.clone(), cloud.clone()).run(stop)
+        self.edge.spawn_restartable("courier", retry, move |stop| {
+            VendorSyncTask::new(clock.clone(), reach.clone(), cloud.clone()).run(stop)
         });
-        self.edge.spawn_restarted("monitor", retry, move |stop| monitor.clone().run(stop));
+        self.edge.spawn_restartable("monitor", retry, move |stop| monitor.clone().run(stop));
         self.edge.spawn("own addresses", |stop| own_addresses.run(stop));
         self.edge.spawn("announcer", |stop| announcer.run(stop));
-        self.edge.spawn_restarted("membership", retry, move |stop| membership.clone().run(stop));
-        self.edge.spawn_restarted("standby connections", retry, move |stop| {
-            until(stop, peers.clone().keep_other_connections())
+        self.edge.spawn_restartable("membership", retry, move |stop| membership.clone().run(stop));
+        self.edge.spawn_restartable("standby connections", retry, move |stop| {
+            run_until_stopped(stop, peers.clone().maintain_other_connections())
         });
         // With a thread of its own, the health changes even if the node's runtime hangs.
         self.edge.spawn("health", |stop| {
-            on_own_thread("health", follow_readiness(health, readiness, stop))
+            run_on_dedicated_thread("health", follow_readiness(health, readiness, stop))
         });
     }
 }
 
 /// Makes an actor of work that never ends by itself.
-async fn until(
+async fn run_until_stopped(
     stop: CancellationToken,
     work: impl Future<Output = Infallible>,
 ) -> Result<(), BoxError> {

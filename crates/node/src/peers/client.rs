@@ -5,15 +5,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use leasehold_consensus::{Consensus, Wire, says_removed};
-use leasehold_core::desk::message::{
-    BeatAnswer, HandOver, OpenAnswer, Operated, Operation, Recall,
+use leasehold_consensus::{Consensus, PeerGrpcChannel, is_node_removed_status};
+use leasehold_core::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
+use leasehold_core::grantor::message::{
+    HandOverOutcome, HeartbeatAck, LedgerOperation, OpenLeaseResponse, OperationResponse, Recall,
 };
-use leasehold_core::history::Minute;
+use leasehold_core::history::MinuteRecord;
 use leasehold_core::id::{Epoch, NodeId, PoolId};
 use leasehold_core::journal::Journal;
-use leasehold_core::ledger::command::{Command, Order, Outcome};
-use leasehold_core::steward::message::{BeatRequest, OpenRequest};
+use leasehold_core::ledger::command::{Command, CommandOutcome, OperatorOrder};
 use leasehold_proto::internal::v1 as wire;
 use leasehold_proto::internal::v1::desk_client::DeskClient;
 use leasehold_proto::internal::v1::history_client::HistoryClient;
@@ -25,65 +25,65 @@ use tokio::runtime::Handle;
 use tonic::{Request, Status};
 
 use super::connect::Dialer;
-use super::{Change, NodeReports, VIEW_BYTES_MAX, decode, encode, figures};
-use crate::retry::{is_undone, undone};
+use super::{MAX_RESPONSE_BYTES, MembershipChange, NodeReports, decode, encode, node_reports};
+use crate::retry::{not_executed, was_not_executed};
 
-/// For requests to the leader's steward: the time of a commit across sites. It can be short,
+/// For requests to the leader's allocator: the time of a commit across sites. It can be short,
 /// because the caller tries again.
-const STEWARD_DEADLINE: Duration = Duration::from_secs(3);
+const ALLOCATOR_TIMEOUT: Duration = Duration::from_secs(3);
 /// For receipts that are sent to another node. Before that node hands over a checkout, the ledger
 /// must move it, and an engine waits for that.
-const HAND_OVER_DEADLINE: Duration = Duration::from_millis(700);
+const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(700);
 /// For a recall: one round trip. The node answers from memory, and a checkout elsewhere waits for
 /// the units.
-const RECALL_DEADLINE: Duration = Duration::from_millis(300);
+const RECALL_TIMEOUT: Duration = Duration::from_millis(300);
 /// For the reports of all nodes: one round trip. An operator waits, and gets only this node's own
 /// status if there is no answer.
-const NODE_REPORTS_DEADLINE: Duration = Duration::from_secs(1);
+const NODE_REPORTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// For a node's journal. The node may first wait for the commit that adds its usage to the totals.
-const USAGE_DEADLINE: Duration = Duration::from_secs(2);
+const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// For [`Peers::is_not_stopping`]: one round trip. A leader that is being stopped waits for it.
-const NOT_STOPPING_DEADLINE: Duration = Duration::from_millis(500);
+const STOPPING_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// For what operators ask all nodes. An operator waits, and is told which nodes did not answer.
-const SURVEY_DEADLINE: Duration = Duration::from_secs(4);
+const FANOUT_TIMEOUT: Duration = Duration::from_secs(4);
 /// For operators' orders. A change of members takes two commits, and an operator waits for it.
-const CHANGE_DEADLINE: Duration = Duration::from_secs(10);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connections to every other node of the cluster; cheap to clone.
 #[derive(Clone)]
 pub struct Peers {
     pub(super) consensus: Consensus,
     dialer: Dialer,
-    channels: Arc<Mutex<Channels>>,
-    /// Runs the connections of [`Lane::Work`], whichever thread sends their first request.
+    channels: Arc<Mutex<PeerChannels>>,
+    /// Runs the connections of [`PeerLane::General`], whichever thread sends their first request.
     runtime: Handle,
 }
 
 /// The channels to other nodes. Each one is kept with its address, so that a changed address is
 /// noticed.
-type Channels = BTreeMap<(NodeId, Lane), (String, Wire)>;
+type PeerChannels = BTreeMap<(NodeId, PeerLane), (String, PeerGrpcChannel)>;
 
 /// Selects one of the two connections to a node. If one connection is slow or breaks, requests on
 /// the other one are not affected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Lane {
-    /// Only for opening and renewing leases, so that no other request delays them. Only the desk
+pub(super) enum PeerLane {
+    /// Only for opening and renewing leases, so that no other request delays them. Only the grantor
     /// may use this lane: a connection runs on the thread that sends its first request, and the
-    /// desk has a thread of its own.
+    /// grantor has a thread of its own.
     Lease,
     /// For all other requests.
-    Work,
+    General,
 }
 
 /// Why another node gave no answer.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     #[error("node {node} is not a member that this node knows")]
-    Unknown { node: NodeId },
+    UnknownNode { node: NodeId },
     #[error("this node belongs to no cluster yet")]
     NoCluster,
     #[error("the address of node {node} can't be used")]
-    Address { node: NodeId, source: tonic::transport::Error },
+    InvalidAddress { node: NodeId, source: tonic::transport::Error },
     #[error("node {node}: {}", .status.message())]
     Call { node: NodeId, status: Status },
 }
@@ -92,7 +92,7 @@ impl PeerError {
     /// Whether a member of this cluster says that this node was removed from it.
     #[must_use]
     pub fn is_removal(&self) -> bool {
-        matches!(self, Self::Call { status, .. } if says_removed(status))
+        matches!(self, Self::Call { status, .. } if is_node_removed_status(status))
     }
 }
 
@@ -100,11 +100,13 @@ impl From<PeerError> for Status {
     /// The error for a client whose request this node passed on to another node.
     fn from(error: PeerError) -> Self {
         match error {
-            PeerError::Call { status, .. } if is_undone(&status) => undone(status.message()),
-            PeerError::Call { status, .. } => Self::new(status.code(), status.message()),
-            PeerError::Unknown { .. } | PeerError::NoCluster | PeerError::Address { .. } => {
-                undone(error.to_string())
+            PeerError::Call { status, .. } if was_not_executed(&status) => {
+                not_executed(status.message())
             }
+            PeerError::Call { status, .. } => Self::new(status.code(), status.message()),
+            PeerError::UnknownNode { .. }
+            | PeerError::NoCluster
+            | PeerError::InvalidAddress { .. } => not_executed(error.to_string()),
         }
     }
 }
@@ -119,41 +121,54 @@ impl Peers {
     ///
     /// # Errors
     /// No answer in time, or a refusal.
-    pub async fn open(&self, leader: NodeId, asked: OpenRequest) -> Result<OpenAnswer, PeerError> {
-        let mut steward = self.steward(leader, Lane::Lease)?;
+    pub async fn open_lease(
+        &self,
+        leader: NodeId,
+        asked: OpenLeaseRequest,
+    ) -> Result<OpenLeaseResponse, PeerError> {
+        let mut allocator = self.allocator_client(leader, PeerLane::Lease)?;
         let message = |header| Ok(wire::OpenRequest { header, payload: encode(&asked)? });
-        let send = async |request| decode(&steward.open(request).await?.get_ref().payload);
-        self.ask(leader, STEWARD_DEADLINE, message, send).await
+        let send = async |request| decode(&allocator.open(request).await?.get_ref().payload);
+        self.call(leader, ALLOCATOR_TIMEOUT, message, send).await
     }
 
     /// Sends a heartbeat to the leader, which renews this node's lease.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
-    pub async fn beat(&self, leader: NodeId, asked: BeatRequest) -> Result<BeatAnswer, PeerError> {
-        let mut steward = self.steward(leader, Lane::Lease)?;
+    pub async fn heartbeat(
+        &self,
+        leader: NodeId,
+        asked: HeartbeatRequest,
+    ) -> Result<HeartbeatAck, PeerError> {
+        let mut allocator = self.allocator_client(leader, PeerLane::Lease)?;
         let message = |header| {
             let payload = encode(&(&asked.report, asked.applied, asked.since))?;
-            let BeatRequest { epoch: Epoch(epoch), seq, heard: heard_seq, .. } = asked;
+            let HeartbeatRequest { epoch: Epoch(epoch), seq, last_answered_seq: heard_seq, .. } =
+                asked;
             Ok(wire::BeatRequest { header, epoch, seq, heard_seq, payload })
         };
-        let send = async |request| decode(&steward.beat(request).await?.get_ref().payload);
-        self.ask(leader, STEWARD_DEADLINE, message, send).await
+        let send = async |request| decode(&allocator.beat(request).await?.get_ref().payload);
+        self.call(leader, ALLOCATOR_TIMEOUT, message, send).await
     }
 
-    /// Sends an operation of this node's desk to the leader.
+    /// Sends an operation of this node's grantor to the leader.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
-    pub async fn operate(&self, leader: NodeId, asked: Operation) -> Result<Operated, PeerError> {
-        let mut steward = self.steward(leader, Lane::Work)?;
+    pub async fn operate(
+        &self,
+        leader: NodeId,
+        asked: LedgerOperation,
+    ) -> Result<OperationResponse, PeerError> {
+        let mut allocator = self.allocator_client(leader, PeerLane::General)?;
         let message = |header| {
-            let payload = encode(&(&asked.actions, &asked.wants, asked.since))?;
-            let Operation { epoch: Epoch(epoch), number: operation, .. } = asked;
+            let payload = encode(&(&asked.actions, &asked.requests, asked.since))?;
+            let LedgerOperation { epoch: Epoch(epoch), number: operation, .. } = asked;
             Ok(wire::OperateRequest { header, epoch, operation, payload })
         };
-        let send = async |request| decode(&steward.operate(request).await?.get_ref().payload);
-        self.ask(leader, STEWARD_DEADLINE, message, send).await
+        let send = async |request| decode(&allocator.operate(request).await?.get_ref().payload);
+        self.call(leader, ALLOCATOR_TIMEOUT, message, send).await
     }
 
     /// Asks the node `from` for running checkouts. Returns one answer per receipt, in order.
@@ -164,11 +179,11 @@ impl Peers {
         &self,
         from: NodeId,
         receipts: Vec<Bytes>,
-    ) -> Result<Vec<HandOver>, PeerError> {
-        let mut desk = self.desk(from)?;
+    ) -> Result<Vec<HandOverOutcome>, PeerError> {
+        let mut grantor = self.grantor_client(from)?;
         let message = |header| Ok(wire::HandOverRequest { header, receipts });
-        let send = async |request| decode(&desk.hand_over(request).await?.get_ref().payload);
-        self.ask(from, HAND_OVER_DEADLINE, message, send).await
+        let send = async |request| decode(&grantor.hand_over(request).await?.get_ref().payload);
+        self.call(from, HAND_OVER_TIMEOUT, message, send).await
     }
 
     /// Passes on check-ins to the node that has the checkouts. Returns whether each checkout has
@@ -176,15 +191,15 @@ impl Peers {
     ///
     /// # Errors
     /// No answer in time, or a refusal.
-    pub async fn pass_checkins(
+    pub async fn forward_checkins(
         &self,
         to: NodeId,
         receipts: Vec<Bytes>,
     ) -> Result<Vec<bool>, PeerError> {
-        let mut desk = self.desk(to)?;
+        let mut grantor = self.grantor_client(to)?;
         let message = |header| Ok(wire::PassCheckinRequest { header, receipts });
-        let send = async |request| Ok(desk.pass_checkin(request).await?.into_inner().ended);
-        self.ask(to, HAND_OVER_DEADLINE, message, send).await
+        let send = async |request| Ok(grantor.pass_checkin(request).await?.into_inner().ended);
+        self.call(to, HAND_OVER_TIMEOUT, message, send).await
     }
 
     /// Asks a node to return idle units. Returns how many units of each pool it will return.
@@ -196,10 +211,10 @@ impl Peers {
         node: NodeId,
         recalls: Vec<Recall>,
     ) -> Result<Vec<(PoolId, u64)>, PeerError> {
-        let mut desk = self.desk(node)?;
+        let mut grantor = self.grantor_client(node)?;
         let message = |header| Ok(wire::RecallRequest { header, payload: encode(&recalls)? });
-        let send = async |request| decode(&desk.recall(request).await?.get_ref().payload);
-        self.ask(node, RECALL_DEADLINE, message, send).await
+        let send = async |request| decode(&grantor.recall(request).await?.get_ref().payload);
+        self.call(node, RECALL_TIMEOUT, message, send).await
     }
 
     /// Returns the node's journal, with everything that the node has counted.
@@ -207,22 +222,22 @@ impl Peers {
     /// # Errors
     /// No answer in time, or a refusal.
     pub async fn journal(&self, node: NodeId) -> Result<Journal, PeerError> {
-        self.usage(node, false).await
+        self.request_usage(node, false).await
     }
 
     /// Has the node add its usage to the totals. Returns what is left in the node's journal.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
-    pub async fn finish_usage(&self, node: NodeId) -> Result<Journal, PeerError> {
-        self.usage(node, true).await
+    pub async fn flush_usage(&self, node: NodeId) -> Result<Journal, PeerError> {
+        self.request_usage(node, true).await
     }
 
-    async fn usage(&self, node: NodeId, finish: bool) -> Result<Journal, PeerError> {
-        let mut desk = self.desk(node)?;
+    async fn request_usage(&self, node: NodeId, finish: bool) -> Result<Journal, PeerError> {
+        let mut grantor = self.grantor_client(node)?;
         let message = |header| Ok(wire::UsageRequest { header, finish });
-        let send = async |request| decode(&desk.usage(request).await?.get_ref().payload);
-        self.ask(node, USAGE_DEADLINE, message, send).await
+        let send = async |request| decode(&grantor.usage(request).await?.get_ref().payload);
+        self.call(node, USAGE_TIMEOUT, message, send).await
     }
 
     /// Returns the last changes and refused attempts at a node.
@@ -234,12 +249,12 @@ impl Peers {
         node: NodeId,
         request: v1::ListAuditRequest,
     ) -> Result<Vec<v1::AuditEntry>, PeerError> {
-        let mut survey = self.survey(node)?;
+        let mut survey = self.fanout_client(node)?;
         let message = |header| Ok(wire::AuditSurvey { header, request: Some(request) });
         let send = async |request| {
             Ok(survey.audit(request).await?.into_inner().response.unwrap_or_default().entries)
         };
-        self.ask(node, SURVEY_DEADLINE, message, send).await
+        self.call(node, FANOUT_TIMEOUT, message, send).await
     }
 
     /// Returns which clients hold licenses of a node.
@@ -251,12 +266,12 @@ impl Peers {
         node: NodeId,
         request: v1::ListHoldersRequest,
     ) -> Result<v1::ListHoldersResponse, PeerError> {
-        let mut survey = self.survey(node)?;
+        let mut survey = self.fanout_client(node)?;
         let message = |header| Ok(wire::HoldersSurvey { header, request: Some(request) });
         let send = async |request| {
             Ok(survey.holders(request).await?.into_inner().response.unwrap_or_default())
         };
-        self.ask(node, SURVEY_DEADLINE, message, send).await
+        self.call(node, FANOUT_TIMEOUT, message, send).await
     }
 
     /// Returns the last checkouts that a node has denied.
@@ -268,45 +283,45 @@ impl Peers {
         node: NodeId,
         request: v1::ListDenialsRequest,
     ) -> Result<v1::ListDenialsResponse, PeerError> {
-        let mut survey = self.survey(node)?;
+        let mut survey = self.fanout_client(node)?;
         let message = |header| Ok(wire::DenialsSurvey { header, request: Some(request) });
         let send = async |request| {
             Ok(survey.denials(request).await?.into_inner().response.unwrap_or_default())
         };
-        self.ask(node, SURVEY_DEADLINE, message, send).await
+        self.call(node, FANOUT_TIMEOUT, message, send).await
     }
 
     /// Returns what a node would tell an engine now.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
-    pub async fn outlook(
+    pub async fn dry_run(
         &self,
         node: NodeId,
         request: v1::ExplainRequest,
     ) -> Result<v1::ExplainResponse, PeerError> {
-        let mut survey = self.survey(node)?;
+        let mut survey = self.fanout_client(node)?;
         let message = |header| Ok(wire::OutlookSurvey { header, request: Some(request) });
         let send = async |request| {
             Ok(survey.outlook(request).await?.into_inner().response.unwrap_or_default())
         };
-        self.ask(node, SURVEY_DEADLINE, message, send).await
+        self.call(node, FANOUT_TIMEOUT, message, send).await
     }
 
     /// Sends the record of a minute to a node.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
-    pub async fn keep_history(
+    pub async fn send_history_minute(
         &self,
         node: NodeId,
         payload: Bytes,
         is_over: bool,
     ) -> Result<(), PeerError> {
-        let mut history = self.history(node)?;
+        let mut history = self.history_client(node)?;
         let message = |header| Ok(wire::KeepRequest { header, payload, is_over });
         let send = async |request| history.keep(request).await.map(drop);
-        self.ask(node, SURVEY_DEADLINE, message, send).await
+        self.call(node, FANOUT_TIMEOUT, message, send).await
     }
 
     /// Returns a block of a node's history.
@@ -319,21 +334,21 @@ impl Peers {
         quarters: bool,
         block: u64,
     ) -> Result<wire::FetchResponse, PeerError> {
-        let mut history = self.history(node)?;
+        let mut history = self.history_client(node)?;
         let message = |header| Ok(wire::FetchRequest { header, quarters, block });
         let send = async |request| Ok(history.fetch(request).await?.into_inner());
-        self.ask(node, SURVEY_DEADLINE, message, send).await
+        self.call(node, FANOUT_TIMEOUT, message, send).await
     }
 
     /// Returns what the leader has recorded of the current minute.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
-    pub async fn current_history(&self, leader: NodeId) -> Result<Minute, PeerError> {
-        let mut history = self.history(leader)?;
+    pub async fn current_history(&self, leader: NodeId) -> Result<MinuteRecord, PeerError> {
+        let mut history = self.history_client(leader)?;
         let message = |header| Ok(wire::CurrentRequest { header });
         let send = async |request| decode(&history.current(request).await?.get_ref().payload);
-        self.ask(leader, SURVEY_DEADLINE, message, send).await
+        self.call(leader, FANOUT_TIMEOUT, message, send).await
     }
 
     /// Returns what every node last reported to the leader, and how many log entries each node
@@ -345,10 +360,11 @@ impl Peers {
         &self,
         leader: NodeId,
     ) -> Result<(NodeReports, BTreeMap<NodeId, u64>), PeerError> {
-        let mut steward = self.steward(leader, Lane::Work)?;
+        let mut allocator = self.allocator_client(leader, PeerLane::General)?;
         let message = |header| Ok(wire::FiguresRequest { header, takes_lists: true });
-        let send = async |request| figures::unpack(steward.figures(request).await?.into_inner());
-        self.ask(leader, NODE_REPORTS_DEADLINE, message, send).await
+        let send =
+            async |request| node_reports::unpack(allocator.figures(request).await?.into_inner());
+        self.call(leader, NODE_REPORTS_TIMEOUT, message, send).await
     }
 
     /// Has the leader commit commands.
@@ -359,30 +375,30 @@ impl Peers {
         &self,
         leader: NodeId,
         commands: &[Command],
-    ) -> Result<Vec<Outcome>, PeerError> {
-        let mut members = self.membership(leader)?;
+    ) -> Result<Vec<CommandOutcome>, PeerError> {
+        let mut members = self.membership_client(leader)?;
         let message = |header| Ok(wire::ProposeRequest { header, payload: encode(&commands)? });
         let send = async |request| decode(&members.propose(request).await?.get_ref().payload);
-        self.ask(leader, CHANGE_DEADLINE, message, send).await
+        self.call(leader, CHANGE_TIMEOUT, message, send).await
     }
 
     /// Has the leader change a member. Returns `false` if there was nothing to change.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
-    pub async fn change(
+    pub async fn change_member(
         &self,
         leader: NodeId,
         NodeId(node_id): NodeId,
-        change: Change,
-        order: &Order,
+        change: MembershipChange,
+        order: &OperatorOrder,
     ) -> Result<bool, PeerError> {
-        let mut members = self.membership(leader)?;
+        let mut members = self.membership_client(leader)?;
         let (by, reason) = (order.by.to_string(), order.reason.to_string());
         let change = Some(change.into_wire());
         let message = |header| Ok(wire::ChangeRequest { header, node_id, change, by, reason });
         let send = async |request| Ok(!members.change(request).await?.into_inner().was_so);
-        self.ask(leader, CHANGE_DEADLINE, message, send).await
+        self.call(leader, CHANGE_TIMEOUT, message, send).await
     }
 
     /// Whether a node answers and is not being stopped. Older versions never report a stop.
@@ -390,65 +406,76 @@ impl Peers {
     /// # Errors
     /// No answer in time.
     pub async fn is_not_stopping(&self, node: NodeId) -> Result<bool, PeerError> {
-        let mut members = self.membership(node)?;
+        let mut members = self.membership_client(node)?;
         // This request can stay empty, because every response says whether the node is being
         // stopped.
         let message = |_| Ok(wire::CallBackRequest::default());
         let send = async |request| Ok(!members.call_back(request).await?.get_ref().leaves);
-        self.ask(node, NOT_STOPPING_DEADLINE, message, send).await
+        self.call(node, STOPPING_CHECK_TIMEOUT, message, send).await
     }
 
     /// Sends one request to another node. `message` builds the request around the header, and
     /// `send` sends it and reads the response.
-    async fn ask<Q, A, S: Future<Output = Result<A, Status>>>(
+    async fn call<Q, A, S: Future<Output = Result<A, Status>>>(
         &self,
         node: NodeId,
         deadline: Duration,
         message: impl FnOnce(Option<wire::Header>) -> Result<Q, Status>,
         send: impl FnOnce(Request<Q>) -> S,
     ) -> Result<A, PeerError> {
-        let header = self.consensus.header(node).ok_or(PeerError::NoCluster)?;
+        let header = self.consensus.header_for(node).ok_or(PeerError::NoCluster)?;
         let failed = |status| PeerError::Call { node, status };
         let mut request = Request::new(message(Some(header)).map_err(failed)?);
         request.set_timeout(deadline);
         send(request).await.map_err(failed)
     }
 
-    fn steward(&self, node: NodeId, lane: Lane) -> Result<StewardClient<Wire>, PeerError> {
+    fn allocator_client(
+        &self,
+        node: NodeId,
+        lane: PeerLane,
+    ) -> Result<StewardClient<PeerGrpcChannel>, PeerError> {
         let client = self.channel(node, lane).map(StewardClient::new)?;
-        Ok(client.max_decoding_message_size(VIEW_BYTES_MAX))
+        Ok(client.max_decoding_message_size(MAX_RESPONSE_BYTES))
     }
 
-    fn membership(&self, node: NodeId) -> Result<MembershipClient<Wire>, PeerError> {
-        self.channel(node, Lane::Work).map(MembershipClient::new)
+    fn membership_client(
+        &self,
+        node: NodeId,
+    ) -> Result<MembershipClient<PeerGrpcChannel>, PeerError> {
+        self.channel(node, PeerLane::General).map(MembershipClient::new)
     }
 
-    fn desk(&self, node: NodeId) -> Result<DeskClient<Wire>, PeerError> {
-        self.channel(node, Lane::Work).map(DeskClient::new)
+    fn grantor_client(&self, node: NodeId) -> Result<DeskClient<PeerGrpcChannel>, PeerError> {
+        self.channel(node, PeerLane::General).map(DeskClient::new)
     }
 
-    fn survey(&self, node: NodeId) -> Result<SurveyClient<Wire>, PeerError> {
-        let client = self.channel(node, Lane::Work).map(SurveyClient::new)?;
-        Ok(client.max_decoding_message_size(VIEW_BYTES_MAX))
+    fn fanout_client(&self, node: NodeId) -> Result<SurveyClient<PeerGrpcChannel>, PeerError> {
+        let client = self.channel(node, PeerLane::General).map(SurveyClient::new)?;
+        Ok(client.max_decoding_message_size(MAX_RESPONSE_BYTES))
     }
 
-    fn history(&self, node: NodeId) -> Result<HistoryClient<Wire>, PeerError> {
-        let client = self.channel(node, Lane::Work).map(HistoryClient::new)?;
-        Ok(client.max_decoding_message_size(VIEW_BYTES_MAX))
+    fn history_client(&self, node: NodeId) -> Result<HistoryClient<PeerGrpcChannel>, PeerError> {
+        let client = self.channel(node, PeerLane::General).map(HistoryClient::new)?;
+        Ok(client.max_decoding_message_size(MAX_RESPONSE_BYTES))
     }
 
     /// The channel to a node. If the node's address has changed, this makes a new one.
-    pub(super) fn channel(&self, node: NodeId, lane: Lane) -> Result<Wire, PeerError> {
-        let address = self.consensus.address(node).ok_or(PeerError::Unknown { node })?;
+    pub(super) fn channel(
+        &self,
+        node: NodeId,
+        lane: PeerLane,
+    ) -> Result<PeerGrpcChannel, PeerError> {
+        let address = self.consensus.address(node).ok_or(PeerError::UnknownNode { node })?;
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((known, channel)) = channels.get(&(node, lane))
             && *known == address
         {
             return Ok(channel.clone());
         }
-        let _runtime = (lane == Lane::Work).then(|| self.runtime.enter());
-        let made = self.dialer.channel(&address, self.consensus.expected(Some(node)));
-        let made = made.map_err(|source| PeerError::Address { node, source })?;
+        let _runtime = (lane == PeerLane::General).then(|| self.runtime.enter());
+        let made = self.dialer.channel(&address, self.consensus.expected_peer(Some(node)));
+        let made = made.map_err(|source| PeerError::InvalidAddress { node, source })?;
         channels.insert((node, lane), (address, made.clone()));
         Ok(made)
     }

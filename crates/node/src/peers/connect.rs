@@ -4,7 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leasehold_consensus::{ExpectedPeer, Transport, Wire, WireError, wire};
+use leasehold_consensus::{
+    ExpectedPeer, PeerChannelError, PeerChannelFactory, PeerGrpcChannel, box_channel,
+};
 use tokio::time::timeout;
 use tonic::codegen::StdError;
 use tonic::transport::{Endpoint, Error};
@@ -12,19 +14,19 @@ use tonic::transport::{Endpoint, Error};
 use crate::tls::{Connector, PeerConnector};
 
 /// How long to wait for a connection and its TLS handshake. That is enough between any two sites.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// With its first name server down, the resolver answers after 5 s.
-const RESOLVER_DEADLINE: Duration = Duration::from_secs(6);
+const RESOLVER_TIMEOUT: Duration = Duration::from_secs(6);
 /// The interval of pings, and also the wait for each reply. So a broken connection is noticed
 /// within about 10 s, and replaced.
-const KEEP_ALIVE: Duration = Duration::from_secs(5);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why there is no connection to an address.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
     #[error("`{address}` is no address: expected HOST:PORT")]
-    NoAddress { address: String },
-    #[error("no connection to {address}: {}", cause(.source))]
+    InvalidAddress { address: String },
+    #[error("no connection to {address}: {}", describe_cause(.source))]
     NoConnection { address: String, source: Error },
 }
 
@@ -34,7 +36,7 @@ pub enum Dialer {
     Network(Connector),
     /// Nodes in one process, on a simulated network. It has no certificates that could be compared
     /// with the expected node, and it limits the time of requests itself.
-    InProcess(Arc<dyn Fn(&str) -> Wire + Send + Sync>),
+    InProcess(Arc<dyn Fn(&str) -> PeerGrpcChannel + Send + Sync>),
 }
 
 impl Dialer {
@@ -43,12 +45,14 @@ impl Dialer {
     ///
     /// # Errors
     /// The address is malformed.
-    pub fn channel(&self, address: &str, expected: ExpectedPeer) -> Result<Wire, Error> {
+    pub fn channel(&self, address: &str, expected: ExpectedPeer) -> Result<PeerGrpcChannel, Error> {
         match self {
             Self::Network(connector) => {
-                let connector =
-                    PeerConnector::logging(connector.clone().within(CONNECT_DEADLINE), expected);
-                Ok(wire(endpoint(address)?.connect_with_connector_lazy(connector)))
+                let connector = PeerConnector::with_logging(
+                    connector.clone().with_timeout(CONNECT_TIMEOUT),
+                    expected,
+                );
+                Ok(box_channel(endpoint(address)?.connect_with_connector_lazy(connector)))
             }
             Self::InProcess(dial) => Ok(dial(address)),
         }
@@ -64,26 +68,26 @@ impl Dialer {
         address: &str,
         expected: ExpectedPeer,
         request_timeout: Duration,
-    ) -> Result<Wire, DialError> {
+    ) -> Result<PeerGrpcChannel, DialError> {
         match self {
             Self::Network(connector) => {
                 let address = || address.to_owned();
                 let endpoint = endpoint(&address())
-                    .map_err(|_| DialError::NoAddress { address: address() })?
+                    .map_err(|_| DialError::InvalidAddress { address: address() })?
                     .timeout(request_timeout);
                 // This connection has only one attempt, so it waits for a slow resolver. The
                 // attempt reports a failure.
-                if connector.resolver().known(&address()).is_empty() {
+                if connector.resolver().cached_addresses(&address()).is_empty() {
                     let _ =
-                        timeout(RESOLVER_DEADLINE, connector.resolver().look_up(&address())).await;
+                        timeout(RESOLVER_TIMEOUT, connector.resolver().look_up(&address())).await;
                 }
-                let connector = PeerConnector::not_logging(
-                    connector.clone().within(CONNECT_DEADLINE),
+                let connector = PeerConnector::without_logging(
+                    connector.clone().with_timeout(CONNECT_TIMEOUT),
                     expected,
                 );
                 let connected = endpoint.connect_with_connector(connector).await;
                 connected
-                    .map(wire)
+                    .map(box_channel)
                     .map_err(|source| DialError::NoConnection { address: address(), source })
             }
             Self::InProcess(dial) => Ok(dial(address)),
@@ -92,16 +96,16 @@ impl Dialer {
 
     /// How consensus reaches its peers.
     #[must_use]
-    pub fn transport(self) -> Transport {
+    pub fn transport(self) -> PeerChannelFactory {
         Arc::new(move |expected, peer| {
             let channel = self.channel(&peer.address, expected);
-            channel.map_err(|error| WireError::from(StdError::from(error)))
+            channel.map_err(|error| PeerChannelError::from(StdError::from(error)))
         })
     }
 }
 
 /// The cause of a connection error. The channel's own message only says that it has failed.
-fn cause(error: &Error) -> String {
+fn describe_cause(error: &Error) -> String {
     std::error::Error::source(error).map_or_else(|| error.to_string(), ToString::to_string)
 }
 
@@ -111,7 +115,7 @@ fn cause(error: &Error) -> String {
 /// The address is malformed.
 fn endpoint(address: &str) -> Result<Endpoint, Error> {
     Ok(Endpoint::from_shared(format!("http://{address}"))?
-        .http2_keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE)
+        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .keep_alive_timeout(KEEP_ALIVE_INTERVAL)
         .keep_alive_while_idle(true))
 }

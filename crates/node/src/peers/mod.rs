@@ -2,7 +2,7 @@
 //! of them is only for leases.
 //!
 //! ```text
-//!  desk ── Reach ──▶ Peers ══ mutual TLS ══▶ PeerService ──▶ steward, desk
+//!  grantor ── Reach ──▶ Peers ══ mutual TLS ══▶ PeerService ──▶ allocator, grantor
 //!                (header: cluster, from, to)   (checks it, and the certificate's node)
 //! ```
 //!
@@ -10,14 +10,14 @@
 
 mod client;
 mod connect;
-pub(crate) mod figures;
+pub(crate) mod node_reports;
 mod standby;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::str::FromStr;
 
-use leasehold_core::desk::message::DeskReport;
+use leasehold_core::grantor::message::GrantorReport;
 use leasehold_core::id::{Address, Epoch, NodeId};
 use leasehold_proto::internal::v1 as wire;
 use leasehold_proto::internal::v1::change_request::Change as WireChange;
@@ -28,10 +28,10 @@ use tonic::Status;
 pub use client::{PeerError, Peers};
 pub use connect::{DialError, Dialer};
 
-/// The size limit of a steward's response. The largest response contains the complete view of a
+/// The size limit of an allocator's response. The largest response contains the complete view of a
 /// node that has taken over as many calls as one machine can carry. Most responses are small,
 /// because they contain only what has changed.
-const VIEW_BYTES_MAX: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// Encodes a payload as MessagePack with named fields. [`leasehold_consensus::FORMAT`] is the
 /// version of this encoding.
@@ -47,25 +47,25 @@ pub(crate) fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, Status> {
 }
 
 /// Parses the text of a field. The error names the field.
-pub(crate) fn parsed<T: FromStr<Err: Display>>(field: &str, text: &str) -> Result<T, Status> {
+pub(crate) fn parse_field<T: FromStr<Err: Display>>(field: &str, text: &str) -> Result<T, Status> {
     text.parse().map_err(|error| Status::invalid_argument(format!("{field}: {error}")))
 }
 
 /// The newest known report of each node.
 pub type NodeReports = BTreeMap<NodeId, AgedReport>;
 
-/// What a node's desk last reported to the leader, and how long ago.
+/// What a node's grantor last reported to the leader, and how long ago.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AgedReport {
     pub epoch: Epoch,
     /// The age of the report, as measured by the leader.
     pub age_ms: u64,
-    pub report: DeskReport,
+    pub report: GrantorReport,
 }
 
 /// A change of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum MembershipChange {
     /// Gives a learner its vote.
     Promote,
     Remove,
@@ -83,7 +83,7 @@ pub enum Change {
     },
 }
 
-impl Change {
+impl MembershipChange {
     fn into_wire(self) -> WireChange {
         match self {
             Self::Promote => WireChange::Promote(wire::Promote {}),
@@ -108,7 +108,7 @@ impl Change {
             Some(WireChange::Unfence(_)) => Self::Unfence,
             Some(WireChange::StepDown(_)) => Self::StepDown,
             Some(WireChange::SetAddress(set)) => {
-                Self::SetAddress { peer_address: parsed("peer_address", &set.peer_address)? }
+                Self::SetAddress { peer_address: parse_field("peer_address", &set.peer_address)? }
             }
             None => return Err(Status::invalid_argument("change: unknown to this node's version")),
         })

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use leasehold_consensus::{Status, Wire};
+use leasehold_consensus::{ConsensusStatus, PeerGrpcChannel};
 use leasehold_core::id::NodeId;
 use leasehold_proto::internal::v1::CallBackRequest;
 use leasehold_proto::internal::v1::membership_client::MembershipClient;
@@ -17,33 +17,33 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tonic::Request;
 
 use super::Peers;
-use super::client::Lane;
+use super::client::PeerLane;
 
 /// How often to look for new members, and for pings that are due.
-const CHECK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after an answered ping. A connection that broke opens again with the next one.
-const PING_EVERY: Duration = Duration::from_secs(5);
+const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a failed ping.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// For the answer to a ping, from the moment at which the connection is open.
-const PING_DEADLINE: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Peers {
-    /// Keeps the connections for leases open. This must run on the desk's thread: see [`Lane::Lease`].
-    pub(crate) async fn keep_lease_connections(self) -> Infallible {
-        self.keep_open(|node| self.channel(node, Lane::Lease).ok()).await
+    /// Keeps the connections for leases open. This must run on the grantor's thread: see [`PeerLane::Lease`].
+    pub(crate) async fn maintain_lease_connections(self) -> Infallible {
+        self.keep_open(|node| self.channel(node, PeerLane::Lease).ok()).await
     }
 
     /// Keeps the connections for Raft and for all other requests open.
-    pub(crate) async fn keep_other_connections(self) -> Infallible {
+    pub(crate) async fn maintain_other_connections(self) -> Infallible {
         tokio::select! {
-            never = self.keep_open(|node| self.channel(node, Lane::Work).ok()) => never,
+            never = self.keep_open(|node| self.channel(node, PeerLane::General).ok()) => never,
             never = self.keep_open(|node| self.consensus.raft_channel(node)) => never,
         }
     }
 
-    async fn keep_open(&self, channel: impl Fn(NodeId) -> Option<Wire>) -> Infallible {
-        let mut checks = tokio::time::interval(CHECK_EVERY);
+    async fn keep_open(&self, channel: impl Fn(NodeId) -> Option<PeerGrpcChannel>) -> Infallible {
+        let mut checks = tokio::time::interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // When the next ping to each node is due. `None`: one is in flight.
         let mut due: BTreeMap<NodeId, Option<Instant>> = BTreeMap::new();
@@ -51,11 +51,11 @@ impl Peers {
         loop {
             tokio::select! {
                 Some((node, has_answered)) = pings.next() => {
-                    let pause = if has_answered { PING_EVERY } else { RETRY_AFTER };
+                    let pause = if has_answered { PING_INTERVAL } else { RETRY_DELAY };
                     due.insert(node, Some(Instant::now() + pause));
                 }
                 now = checks.tick() => {
-                    for node in partners(self.consensus.node(), &self.consensus.status()) {
+                    for node in failover_peers(self.consensus.node(), &self.consensus.status()) {
                         if due.entry(node).or_insert(Some(now)).take_if(|at| *at <= now).is_some() {
                             pings.push(ping(node, channel(node)));
                         }
@@ -67,15 +67,18 @@ impl Peers {
 }
 
 /// The nodes that `own` talks to after some election.
-fn partners(own: NodeId, Status { voters, learners, .. }: &Status) -> BTreeSet<NodeId> {
+fn failover_peers(
+    own: NodeId,
+    ConsensusStatus { voters, learners, .. }: &ConsensusStatus,
+) -> BTreeSet<NodeId> {
     let learners = learners.keys().filter(|_| voters.contains_key(&own));
     voters.keys().chain(learners).copied().filter(|node| *node != own).collect()
 }
 
 /// Sends a request that changes nothing. Returns the node, and whether it has answered.
-async fn ping(node: NodeId, channel: Option<Wire>) -> (NodeId, bool) {
+async fn ping(node: NodeId, channel: Option<PeerGrpcChannel>) -> (NodeId, bool) {
     let Some(channel) = channel else { return (node, false) };
     let mut request = Request::new(CallBackRequest::default());
-    request.set_timeout(PING_DEADLINE);
+    request.set_timeout(PING_TIMEOUT);
     (node, MembershipClient::new(channel).call_back(request).await.is_ok())
 }

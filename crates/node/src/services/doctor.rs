@@ -1,13 +1,13 @@
 //! Network diagnostics, for operators and for other nodes.
 
-use leasehold_core::id::Words;
+use leasehold_core::id::ShortText;
 use leasehold_proto::internal::v1 as wire;
 use leasehold_proto::internal::v1::doctor_server::{self, DoctorServer};
 use leasehold_proto::v1;
 use leasehold_proto::v1::diagnostics_server::Diagnostics;
 use tonic::{Extensions, Request, Response, Status};
 
-use crate::doctor::{Doctor, FILLER_BYTES_MAX};
+use crate::doctor::{Doctor, MAX_FILLER_BYTES};
 use crate::services::peers::PeerService;
 use crate::tls::PeerInfo;
 
@@ -26,7 +26,9 @@ impl DoctorService {
         header: Option<&wire::Header>,
         extensions: &Extensions,
     ) -> Result<(), Status> {
-        PeerService { reach: self.doctor.reach().clone() }.sender(header, extensions).map(drop)
+        PeerService { context: self.doctor.context().clone() }
+            .verify_sender(header, extensions)
+            .map(drop)
     }
 }
 
@@ -37,7 +39,9 @@ impl Diagnostics for DoctorService {
         request: Request<v1::RunDiagnosticsRequest>,
     ) -> Result<Response<v1::RunDiagnosticsResponse>, Status> {
         let identity = request.extensions().get::<PeerInfo>().and_then(|it| it.identity.as_deref());
-        let who = Words::of(identity.and_then(|it| it.name.as_deref()).unwrap_or_default());
+        let who = ShortText::from_text_lossy(
+            identity.and_then(|it| it.name.as_deref()).unwrap_or_default(),
+        );
         Ok(Response::new(self.doctor.run(request.get_ref().all, who).await))
     }
 
@@ -63,8 +67,8 @@ impl doctor_server::Doctor for DoctorService {
         request: Request<wire::EchoRequest>,
     ) -> Result<Response<wire::EchoResponse>, Status> {
         self.require_member(request.get_ref().header.as_ref(), request.extensions())?;
-        let filler = vec![0; request.get_ref().wanted_bytes.min(FILLER_BYTES_MAX) as usize].into();
-        let unix_ms = self.doctor.reach().clock.wall_ms();
+        let filler = vec![0; request.get_ref().wanted_bytes.min(MAX_FILLER_BYTES) as usize].into();
+        let unix_ms = self.doctor.context().clock.wall_ms();
         Ok(Response::new(wire::EchoResponse { unix_ms, filler }))
     }
 
@@ -73,6 +77,6 @@ impl doctor_server::Doctor for DoctorService {
         request: Request<wire::CheckPathsRequest>,
     ) -> Result<Response<wire::CheckPathsResponse>, Status> {
         self.require_member(request.get_ref().header.as_ref(), request.extensions())?;
-        Ok(Response::new(wire::CheckPathsResponse { paths: self.doctor.own_paths().await }))
+        Ok(Response::new(wire::CheckPathsResponse { paths: self.doctor.check_own_paths().await }))
     }
 }

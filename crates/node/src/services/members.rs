@@ -1,16 +1,16 @@
 //! The membership service, for requests from other nodes.
 
-use leasehold_consensus::{Peer, removed};
-use leasehold_core::id::{Address, Incarnation, NodeId, Words};
-use leasehold_core::ledger::command::{Command, Order, Proposer};
+use leasehold_consensus::{Peer, node_removed_status};
+use leasehold_core::id::{Address, Incarnation, NodeId, ShortText};
+use leasehold_core::ledger::command::{Command, OperatorOrder, Proposer};
 use leasehold_proto::internal::v1 as wire;
 use leasehold_proto::internal::v1::membership_server::Membership as MembershipRpc;
 use tonic::{Extensions, Request, Response, Status};
 
-use crate::actors::reach::propose_status;
+use crate::actors::node_context::propose_error_to_status;
 use crate::membership::Membership;
-use crate::peers::{Change, decode, encode, parsed};
-use crate::services::peers::{PeerService, certificate};
+use crate::peers::{MembershipChange, decode, encode, parse_field};
+use crate::services::peers::{PeerService, peer_certificate};
 
 #[derive(Clone)]
 pub struct MembershipService {
@@ -26,9 +26,9 @@ impl MembershipService {
         claimed: Option<NodeId>,
         extensions: &Extensions,
     ) -> Result<(), Status> {
-        let consensus = &self.peers.reach.consensus;
-        match consensus.check_caller(certificate(extensions).as_ref(), claimed)? {
-            Some(caller) if consensus.has_left(caller) => Err(removed(caller)),
+        let consensus = &self.peers.context.consensus;
+        match consensus.check_caller(peer_certificate(extensions).as_ref(), claimed)? {
+            Some(caller) if consensus.has_left(caller) => Err(node_removed_status(caller)),
             Some(_) | None => Ok(()),
         }
     }
@@ -42,7 +42,7 @@ impl MembershipRpc for MembershipService {
     ) -> Result<Response<wire::InviteResponse>, Status> {
         self.require_sender(None, request.extensions())?;
         let wire::InviteRequest { via, by, reason } = request.into_inner();
-        let cluster = self.membership.join(&via, &order(&by, &reason)).await?;
+        let cluster = self.membership.join(&via, &order_from_wire(&by, &reason)).await?;
         tracing::info!(%cluster, via, "this node has joined the cluster, because a member asked it to");
         Ok(Response::new(wire::InviteResponse { node_id: self.membership.node.0 }))
     }
@@ -52,9 +52,9 @@ impl MembershipRpc for MembershipService {
         request: Request<wire::DescribeRequest>,
     ) -> Result<Response<wire::DescribeResponse>, Status> {
         let claimed = Some(request.get_ref().node_id).filter(|node| *node != 0).map(NodeId);
-        let holder = certificate(request.extensions());
-        let asker = self.peers.reach.consensus.check_caller(holder.as_ref(), claimed)?;
-        Ok(Response::new(self.membership.description(asker).await))
+        let holder = peer_certificate(request.extensions());
+        let asker = self.peers.context.consensus.check_caller(holder.as_ref(), claimed)?;
+        Ok(Response::new(self.membership.describe_cluster(asker).await))
     }
 
     async fn join(
@@ -67,21 +67,21 @@ impl MembershipRpc for MembershipService {
         }
         self.require_sender(Some(node), request.extensions())?;
         let asked = request.into_inner();
-        if asked.cluster_id != self.membership.description(None).await.cluster_id {
+        if asked.cluster_id != self.membership.describe_cluster(None).await.cluster_id {
             return Err(Status::failed_precondition("this node belongs to another cluster"));
         }
-        let address: Address = parsed("peer_address", &asked.peer_address)?;
+        let address: Address = parse_field("peer_address", &asked.peer_address)?;
         let incarnation = <[u8; 16]>::try_from(&asked.incarnation[..]).map(Incarnation);
         let incarnation = incarnation.map_err(|_| {
             Status::invalid_argument("incarnation: expected the 16 bytes of a data directory's id")
         })?;
         let peer = Peer {
             address: address.to_string(),
-            site: parsed("site", &asked.site)?,
-            name: parsed("name", &asked.name)?,
+            site: parse_field("site", &asked.site)?,
+            name: parse_field("name", &asked.name)?,
             incarnation,
         };
-        let order = order(&asked.by, &asked.reason);
+        let order = order_from_wire(&asked.by, &asked.reason);
         let generation = self.membership.admit(node, peer, order).await?;
         tracing::info!(%node, "a node has joined the cluster");
         Ok(Response::new(wire::JoinResponse { generation: generation.0.to_vec().into() }))
@@ -93,18 +93,20 @@ impl MembershipRpc for MembershipService {
         request: Request<wire::CallBackRequest>,
     ) -> Result<Response<wire::CallBackResponse>, Status> {
         self.require_sender(None, request.extensions())?;
-        Ok(Response::new(self.membership.identification(request.get_ref())))
+        Ok(Response::new(self.membership.answer_call_back(request.get_ref())))
     }
 
     async fn change(
         &self,
         request: Request<wire::ChangeRequest>,
     ) -> Result<Response<wire::ChangeResponse>, Status> {
-        self.peers.sender(request.get_ref().header.as_ref(), request.extensions())?;
+        self.peers.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
         let wire::ChangeRequest { node_id, change, by, reason, .. } = request.into_inner();
-        let change = Change::from_wire(change)?;
-        let is_new =
-            self.membership.change_here(NodeId(node_id), change, order(&by, &reason)).await?;
+        let change = MembershipChange::from_wire(change)?;
+        let is_new = self
+            .membership
+            .change_as_leader(NodeId(node_id), change, order_from_wire(&by, &reason))
+            .await?;
         Ok(Response::new(wire::ChangeResponse { was_so: !is_new }))
     }
 
@@ -112,35 +114,36 @@ impl MembershipRpc for MembershipService {
         &self,
         request: Request<wire::ProposeRequest>,
     ) -> Result<Response<wire::ProposeResponse>, Status> {
-        let from = self.peers.sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let from =
+            self.peers.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
         let commands: Vec<Command> = decode(&request.get_ref().payload)?;
         // Any node may propose to add the usage of a node that is down, from the journal on that
         // node's disk.
-        let consensus = &self.peers.reach.consensus;
+        let consensus = &self.peers.context.consensus;
         let is_down = |node| !consensus.read(|replica| replica.ledger.is_live_and_connected(node));
         let is_salvaged = |it: &Command| {
-            matches!(it, Command::Fold { node, .. } | Command::CountReports { node, .. }
+            matches!(it, Command::AggregateUsage { node, .. } | Command::CountReports { node, .. }
                 if is_down(*node))
         };
         let mut forbidden = commands.iter().filter(|it| !may_propose(from, it) && !is_salvaged(it));
         if let Some(command) = forbidden.next() {
             return Err(Status::permission_denied(format!(
                 "node {from} may not propose this for others: {}",
-                name_of(command)
+                command_name(command)
             )));
         }
         // This node, the leader, may have been rolled back to an older version a moment ago. The
         // older version could not run at the new level.
-        let can = consensus.read(|replica| replica.levels.highest);
+        let can = consensus.read(|replica| replica.supported_levels.highest);
         let is_too_high = |it: &Command| matches!(it, Command::RaiseLevel { to, .. } if *to > can);
         if commands.iter().any(is_too_high) {
-            let node = self.peers.reach.node;
+            let node = self.peers.context.node;
             return Err(Status::failed_precondition(format!(
                 "node {node} leads, and supports format level {can} at most: upgrade it first"
             )));
         }
-        let outcomes = self.peers.reach.proposals.propose(commands).await;
-        let outcomes = outcomes.map_err(|error| propose_status(&error))?;
+        let outcomes = self.peers.context.proposals.propose(commands).await;
+        let outcomes = outcomes.map_err(|error| propose_error_to_status(&error))?;
         Ok(Response::new(wire::ProposeResponse { payload: encode(&outcomes)? }))
     }
 }
@@ -157,11 +160,11 @@ fn may_propose(from: NodeId, command: &Command) -> bool {
 }
 
 /// The name under which a command is stored, without its contents, which may be secret.
-fn name_of(command: &Command) -> String {
+fn command_name(command: &Command) -> String {
     let json = serde_json::to_string(command).unwrap_or_default();
     json.split('"').nth(1).unwrap_or_default().to_owned()
 }
 
-fn order(by: &str, reason: &str) -> Order {
-    Order { by: Words::of(by), reason: Words::of(reason) }
+fn order_from_wire(by: &str, reason: &str) -> OperatorOrder {
+    OperatorOrder { by: ShortText::from_text_lossy(by), reason: ShortText::from_text_lossy(reason) }
 }

@@ -1,13 +1,13 @@
 //! Requests from other nodes.
 
 use bytes::Bytes;
-use leasehold_consensus::{PeerCertificate, removed};
-use leasehold_core::desk::message::{DeskReport, Operation, Recall, Want};
+use leasehold_consensus::{PeerCertificate, node_removed_status};
+use leasehold_core::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
+use leasehold_core::grantor::message::{AllocationRequest, GrantorReport, LedgerOperation, Recall};
 use leasehold_core::id::{Epoch, NodeId};
 use leasehold_core::ledger::Checkpoint;
-use leasehold_core::ledger::command::Action;
+use leasehold_core::ledger::command::AllocationAction;
 use leasehold_core::limits::ITEMS_PER_CALL_MAX;
-use leasehold_core::steward::message::{BeatRequest, OpenRequest};
 use leasehold_proto::internal::v1 as wire;
 use leasehold_proto::internal::v1::desk_server::Desk;
 use leasehold_proto::internal::v1::history_server::History;
@@ -16,41 +16,41 @@ use leasehold_proto::internal::v1::survey_server::Survey;
 use leasehold_proto::v1;
 use tonic::{Extensions, Request, Response, Status};
 
-use crate::actors::reach::Reach;
-use crate::peers::{decode, encode, figures};
-use crate::survey::{denials, holders, outlook};
+use crate::actors::node_context::NodeContext;
+use crate::peers::{decode, encode, node_reports};
+use crate::survey::{denials, dry_run, holders};
 use crate::tls::PeerInfo;
 
 /// The services for other nodes, except Raft's and [membership](crate::services::members). These
-/// services don't check whether this node leads, because the steward actor rejects requests if this
+/// services don't check whether this node leads, because the allocator actor rejects requests if this
 /// node does not lead.
 #[derive(Clone)]
 pub struct PeerService {
-    pub reach: Reach,
+    pub context: NodeContext,
 }
 
 impl PeerService {
     /// Checks that a message is from a member of this cluster and for this node.
     /// Returns the sender.
-    pub(crate) fn sender(
+    pub(crate) fn verify_sender(
         &self,
         header: Option<&wire::Header>,
         extensions: &Extensions,
     ) -> Result<NodeId, Status> {
-        self.reach.consensus.check_header(header, certificate(extensions).as_ref())?;
+        self.context.consensus.check_header(header, peer_certificate(extensions).as_ref())?;
         let from = NodeId(header.map_or(0, |header| header.from_node));
         let standing = self
-            .reach
+            .context
             .consensus
             .read(|replica| replica.ledger.node(from).map(|member| member.removed));
         match standing {
             Some(false) => Ok(from),
             // The sender must not be told that it was removed, because then it would end. It is
             // needed until the change that removes it is committed.
-            Some(true) if !self.reach.consensus.has_left(from) => {
+            Some(true) if !self.context.consensus.has_left(from) => {
                 Err(Status::unavailable(format!("node {from} is being removed")))
             }
-            Some(true) => Err(removed(from)),
+            Some(true) => Err(node_removed_status(from)),
             // This node has not applied the sender's admission yet, because it may be behind.
             None => Err(Status::unavailable(format!("node {from} is not known here yet"))),
         }
@@ -63,10 +63,11 @@ impl Steward for PeerService {
         &self,
         request: Request<wire::OpenRequest>,
     ) -> Result<Response<wire::OpenResponse>, Status> {
-        let from = self.sender(request.get_ref().header.as_ref(), request.extensions())?;
-        let asked: OpenRequest = decode(&request.get_ref().payload)?;
-        let answer = self.reach.steward.open(OpenRequest { node: from, ..asked }).await;
-        let payload = encode(&answer.ok_or_else(unknown)?)?;
+        let from = self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let asked: OpenLeaseRequest = decode(&request.get_ref().payload)?;
+        let answer =
+            self.context.allocator.open_lease(OpenLeaseRequest { node: from, ..asked }).await;
+        let payload = encode(&answer.ok_or_else(outcome_unknown_status)?)?;
         Ok(Response::new(wire::OpenResponse { payload }))
     }
 
@@ -74,12 +75,14 @@ impl Steward for PeerService {
         &self,
         request: Request<wire::BeatRequest>,
     ) -> Result<Response<wire::BeatResponse>, Status> {
-        let node = self.sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let node = self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
         let wire::BeatRequest { epoch, seq, heard_seq, payload, .. } = request.into_inner();
-        let (report, applied, since): (DeskReport, Option<Checkpoint>, u64) = decode(&payload)?;
+        let (report, applied, since): (GrantorReport, Option<Checkpoint>, u64) = decode(&payload)?;
         let (epoch, heard) = (Epoch(epoch), heard_seq);
-        let asked = BeatRequest { node, epoch, seq, heard, since, applied, report };
-        let answer = self.reach.steward.beat(asked).await.ok_or_else(unknown)?;
+        let asked =
+            HeartbeatRequest { node, epoch, seq, last_answered_seq: heard, since, applied, report };
+        let answer =
+            self.context.allocator.heartbeat(asked).await.ok_or_else(outcome_unknown_status)?;
         Ok(Response::new(wire::BeatResponse { payload: encode(&answer)? }))
     }
 
@@ -87,12 +90,18 @@ impl Steward for PeerService {
         &self,
         request: Request<wire::OperateRequest>,
     ) -> Result<Response<wire::OperateResponse>, Status> {
-        let node = self.sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let node = self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
         let wire::OperateRequest { epoch, operation, payload, .. } = request.into_inner();
-        let (actions, wants, since): (Vec<Action>, Vec<Want>, u64) = decode(&payload)?;
+        let (actions, wants, since): (Vec<AllocationAction>, Vec<AllocationRequest>, u64) =
+            decode(&payload)?;
         let (epoch, number) = (Epoch(epoch), operation);
-        let operation = Operation { epoch, number, since, actions, wants };
-        let answer = self.reach.steward.operate(node, operation).await.ok_or_else(unknown)?;
+        let operation = LedgerOperation { epoch, number, since, actions, requests: wants };
+        let answer = self
+            .context
+            .allocator
+            .operate(node, operation)
+            .await
+            .ok_or_else(outcome_unknown_status)?;
         Ok(Response::new(wire::OperateResponse { payload: encode(&answer)? }))
     }
 
@@ -100,11 +109,11 @@ impl Steward for PeerService {
         &self,
         request: Request<wire::FiguresRequest>,
     ) -> Result<Response<wire::FiguresResponse>, Status> {
-        self.sender(request.get_ref().header.as_ref(), request.extensions())?;
-        let reports = self.reach.steward.node_reports().await;
+        self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let reports = self.context.allocator.node_reports().await;
         let reports = reports.ok_or_else(|| Status::unavailable("not the leader"))?;
-        let behind = self.reach.consensus.status().behind();
-        figures::pack((reports, behind), request.get_ref().takes_lists).map(Response::new)
+        let behind = self.context.consensus.status().replication_lag();
+        node_reports::pack((reports, behind), request.get_ref().takes_lists).map(Response::new)
     }
 }
 
@@ -114,9 +123,10 @@ impl Desk for PeerService {
         &self,
         request: Request<wire::HandOverRequest>,
     ) -> Result<Response<wire::HandOverResponse>, Status> {
-        let to = self.sender(request.get_ref().header.as_ref(), request.extensions())?;
-        let receipts = require_few(request.into_inner().receipts)?;
-        let answers = self.reach.desk.hand_over(receipts, to).await.map_err(busy)?;
+        let to = self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let receipts = require_receipt_limit(request.into_inner().receipts)?;
+        let answers =
+            self.context.grantor.hand_over(receipts, to).await.map_err(ask_error_to_status)?;
         Ok(Response::new(wire::HandOverResponse { payload: encode(&answers)? }))
     }
 
@@ -124,9 +134,14 @@ impl Desk for PeerService {
         &self,
         request: Request<wire::PassCheckinRequest>,
     ) -> Result<Response<wire::PassCheckinResponse>, Status> {
-        self.sender(request.get_ref().header.as_ref(), request.extensions())?;
-        let receipts = require_few(request.into_inner().receipts)?;
-        let ended = self.reach.desk.take_passed_checkins(receipts).await.map_err(busy)?;
+        self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let receipts = require_receipt_limit(request.into_inner().receipts)?;
+        let ended = self
+            .context
+            .grantor
+            .handle_forwarded_checkins(receipts)
+            .await
+            .map_err(ask_error_to_status)?;
         Ok(Response::new(wire::PassCheckinResponse { ended }))
     }
 
@@ -134,9 +149,9 @@ impl Desk for PeerService {
         &self,
         request: Request<wire::RecallRequest>,
     ) -> Result<Response<wire::RecallResponse>, Status> {
-        self.sender(request.get_ref().header.as_ref(), request.extensions())?;
+        self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
         let recalls: Vec<Recall> = decode(&request.into_inner().payload)?;
-        let returning = self.reach.desk.recall(recalls).await.map_err(busy)?;
+        let returning = self.context.grantor.recall(recalls).await.map_err(ask_error_to_status)?;
         Ok(Response::new(wire::RecallResponse { payload: encode(&returning)? }))
     }
 
@@ -144,11 +159,11 @@ impl Desk for PeerService {
         &self,
         request: Request<wire::UsageRequest>,
     ) -> Result<Response<wire::UsageResponse>, Status> {
-        self.sender(request.get_ref().header.as_ref(), request.extensions())?;
+        self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
         if request.get_ref().finish {
-            self.reach.journal.finish().await;
+            self.context.journal.flush().await;
         }
-        let journal = self.reach.journal.show().await;
+        let journal = self.context.journal.snapshot().await;
         let journal = journal.ok_or_else(|| Status::unavailable("the journal gives no answer"))?;
         Ok(Response::new(wire::UsageResponse { payload: encode(&journal)? }))
     }
@@ -160,9 +175,9 @@ impl Survey for PeerService {
         &self,
         request: Request<wire::AuditSurvey>,
     ) -> Result<Response<wire::AuditAnswer>, Status> {
-        self.sender(request.get_ref().header.as_ref(), request.extensions())?;
+        self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
         let question = request.into_inner().request.unwrap_or_default();
-        let entries = self.reach.audit.list(question).await.ok_or_else(no_answer)?;
+        let entries = self.context.audit.list(question).await.ok_or_else(too_busy_status)?;
         let response = Some(v1::ListAuditResponse { entries, silent_nodes: Vec::new() });
         Ok(Response::new(wire::AuditAnswer { response }))
     }
@@ -171,30 +186,36 @@ impl Survey for PeerService {
         &self,
         request: Request<wire::HoldersSurvey>,
     ) -> Result<Response<wire::HoldersAnswer>, Status> {
-        self.sender(request.get_ref().header.as_ref(), request.extensions())?;
+        self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
         let question = request.into_inner().request.unwrap_or_default();
-        let answer = holders::of_node(&self.reach, &question).await;
-        Ok(Response::new(wire::HoldersAnswer { response: Some(answer.ok_or_else(no_answer)?) }))
+        let answer = holders::local_response(&self.context, &question).await;
+        Ok(Response::new(wire::HoldersAnswer {
+            response: Some(answer.ok_or_else(too_busy_status)?),
+        }))
     }
 
     async fn denials(
         &self,
         request: Request<wire::DenialsSurvey>,
     ) -> Result<Response<wire::DenialsAnswer>, Status> {
-        self.sender(request.get_ref().header.as_ref(), request.extensions())?;
+        self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
         let question = request.into_inner().request.unwrap_or_default();
-        let answer = denials::of_node(&self.reach, &question).await;
-        Ok(Response::new(wire::DenialsAnswer { response: Some(answer.ok_or_else(no_answer)?) }))
+        let answer = denials::local_response(&self.context, &question).await;
+        Ok(Response::new(wire::DenialsAnswer {
+            response: Some(answer.ok_or_else(too_busy_status)?),
+        }))
     }
 
     async fn outlook(
         &self,
         request: Request<wire::OutlookSurvey>,
     ) -> Result<Response<wire::OutlookAnswer>, Status> {
-        self.sender(request.get_ref().header.as_ref(), request.extensions())?;
+        self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
         let question = request.into_inner().request.unwrap_or_default();
-        let answer = outlook::of_node(&self.reach, &question).await;
-        Ok(Response::new(wire::OutlookAnswer { response: Some(answer.ok_or_else(no_answer)?) }))
+        let answer = dry_run::local_response(&self.context, &question).await;
+        Ok(Response::new(wire::OutlookAnswer {
+            response: Some(answer.ok_or_else(too_busy_status)?),
+        }))
     }
 }
 
@@ -204,9 +225,9 @@ impl History for PeerService {
         &self,
         request: Request<wire::KeepRequest>,
     ) -> Result<Response<wire::KeepResponse>, Status> {
-        let from = self.sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let from = self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
         let wire::KeepRequest { payload, is_over, .. } = request.into_inner();
-        self.reach.history.keep(from, decode(&payload)?, is_over);
+        self.context.history.store_minute(from, decode(&payload)?, is_over);
         Ok(Response::new(wire::KeepResponse {}))
     }
 
@@ -214,29 +235,29 @@ impl History for PeerService {
         &self,
         request: Request<wire::FetchRequest>,
     ) -> Result<Response<wire::FetchResponse>, Status> {
-        self.sender(request.get_ref().header.as_ref(), request.extensions())?;
-        let answer = self.reach.history.fetch(request.into_inner()).await;
-        answer.map(Response::new).ok_or_else(no_answer)
+        self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let answer = self.context.history.fetch_block(request.into_inner()).await;
+        answer.map(Response::new).ok_or_else(too_busy_status)
     }
 
     async fn current(
         &self,
         request: Request<wire::CurrentRequest>,
     ) -> Result<Response<wire::CurrentResponse>, Status> {
-        self.sender(request.get_ref().header.as_ref(), request.extensions())?;
-        let current = self.reach.history.current().await.ok_or_else(no_answer)?;
+        self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let current = self.context.history.current_minute().await.ok_or_else(too_busy_status)?;
         Ok(Response::new(wire::CurrentResponse { payload: encode(&current)? }))
     }
 }
 
 /// The identity in the sender's certificate; `None` on plain text.
-pub(crate) fn certificate(extensions: &Extensions) -> Option<PeerCertificate> {
+pub(crate) fn peer_certificate(extensions: &Extensions) -> Option<PeerCertificate> {
     let identity = extensions.get::<PeerInfo>()?.identity.clone()?;
     Some(PeerCertificate { node: identity.node, cluster: identity.cluster })
 }
 
-/// Limits the receipts of a request. The desk can tell only 65,536 items of one request apart.
-fn require_few(receipts: Vec<Bytes>) -> Result<Vec<Bytes>, Status> {
+/// Limits the receipts of a request. The grantor can tell only 65,536 items of one request apart.
+fn require_receipt_limit(receipts: Vec<Bytes>) -> Result<Vec<Bytes>, Status> {
     let count = receipts.len();
     if count <= ITEMS_PER_CALL_MAX {
         return Ok(receipts);
@@ -244,14 +265,14 @@ fn require_few(receipts: Vec<Bytes>) -> Result<Vec<Bytes>, Status> {
     Err(Status::invalid_argument(format!("receipts: {count}, at most {ITEMS_PER_CALL_MAX}")))
 }
 
-fn unknown() -> Status {
+fn outcome_unknown_status() -> Status {
     Status::unavailable("not committed, or it is not known whether it was: ask again")
 }
 
-fn no_answer() -> Status {
+fn too_busy_status() -> Status {
     Status::unavailable("this node is too busy to answer")
 }
 
-fn busy(error: leasehold_actor::AskError) -> Status {
+fn ask_error_to_status(error: leasehold_actor::AskError) -> Status {
     Status::unavailable(error.to_string())
 }

@@ -4,34 +4,34 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use leasehold_core::desk::HeldCheckout;
+use leasehold_core::grantor::RunningCheckout;
 use leasehold_core::id::{ClientId, FeatureId, PoolId};
 use leasehold_core::time::Moment;
 use leasehold_proto::v1;
 
-use super::{Answers, limit_of, silent, site_of, unix_ms};
-use crate::actors::reach::Reach;
+use super::{NodeResponses, effective_limit, silent_node_ids, site_of, to_unix_ms};
+use crate::actors::node_context::NodeContext;
 
 /// Each node sends all rows up to the end of the page, which are some megabytes with this many.
-pub(crate) const SKIP_MAX: u32 = 100_000;
+pub(crate) const MAX_SKIP: u32 = 100_000;
 
 /// What a client holds of one feature.
 #[derive(Clone, Copy, Debug, Default)]
-struct Held {
+struct FeatureHolding {
     units: u64,
     checkouts: u64,
     since: Moment,
 }
 
 /// The holders of licenses of this node. They are not cut into pages, because only all nodes
-/// together have pages. `None`: the desk is too busy.
-pub(crate) async fn of_node(
-    reach: &Reach,
+/// together have pages. `None`: the grantor is too busy.
+pub(crate) async fn local_response(
+    reach: &NodeContext,
     request: &v1::ListHoldersRequest,
 ) -> Option<v1::ListHoldersResponse> {
     let site = site_of(reach, reach.node).map(String::from).unwrap_or_default();
     let is_asked = request.site.is_empty() || request.site == site;
-    let held = if is_asked { read(reach, request).await? } else { BTreeMap::new() };
+    let held = if is_asked { read_holdings(reach, request).await? } else { BTreeMap::new() };
 
     let mut features: BTreeMap<&FeatureId, v1::HeldFeature> = BTreeMap::new();
     for ((_, feature), held) in &held {
@@ -55,8 +55,11 @@ pub(crate) async fn of_node(
         held.sort_by_key(|(_, held)| Reverse(held.units));
     }
     held.truncate(end_of_page(request));
-    let names =
-        reach.desk.names(held.iter().map(|((client, _), _)| *client).collect()).await.ok()?;
+    let names = reach
+        .grantor
+        .client_names(held.iter().map(|((client, _), _)| *client).collect())
+        .await
+        .ok()?;
     let holders = held.into_iter().zip(names).map(|(((_, feature), held), name)| v1::Holder {
         client: name.unwrap_or_default(),
         feature: feature.into(),
@@ -64,18 +67,18 @@ pub(crate) async fn of_node(
         node_id,
         units: held.units,
         checkouts: held.checkouts,
-        since_unix_ms: unix_ms(reach, held.since),
+        since_unix_ms: to_unix_ms(reach, held.since),
     });
     let holders = holders.collect();
     Some(v1::ListHoldersResponse { holders, count, features, silent_nodes: Vec::new() })
 }
 
 /// Puts the answers of all nodes together, and cuts out the page.
-pub(crate) fn joined(
-    answers: Answers<v1::ListHoldersResponse>,
+pub(crate) fn merge_responses(
+    answers: NodeResponses<v1::ListHoldersResponse>,
     request: &v1::ListHoldersRequest,
 ) -> v1::ListHoldersResponse {
-    let silent_nodes = silent(&answers);
+    let silent_nodes = silent_node_ids(&answers);
     let mut all = v1::ListHoldersResponse { silent_nodes, ..v1::ListHoldersResponse::default() };
     for answer in answers.into_values().flatten() {
         all.holders.extend(answer.holders);
@@ -96,44 +99,45 @@ pub(crate) fn joined(
 }
 
 fn end_of_page(request: &v1::ListHoldersRequest) -> usize {
-    (request.skip as usize).saturating_add(limit_of(request.limit))
+    (request.skip as usize).saturating_add(effective_limit(request.limit))
 }
 
-/// Reads the desk's book step by step, so that no engine waits long.
-async fn read(
-    reach: &Reach,
+/// Reads the grantor's book step by step, so that no engine waits long.
+async fn read_holdings(
+    reach: &NodeContext,
     request: &v1::ListHoldersRequest,
-) -> Option<BTreeMap<(ClientId, FeatureId), Held>> {
+) -> Option<BTreeMap<(ClientId, FeatureId), FeatureHolding>> {
     let features: BTreeMap<PoolId, FeatureId> = reach.consensus.read(|replica| {
         let pools = replica.ledger.pools().iter();
-        let features = pools.map(|(pool, it)| (*pool, it.terms.feature.clone()));
+        let features = pools.map(|(pool, it)| (*pool, it.spec.feature.clone()));
         let is_asked =
             |feature: &FeatureId| request.feature.is_empty() || request.feature == feature.as_str();
         features.filter(|(_, feature)| is_asked(feature)).collect()
     });
-    let client = (!request.client.is_empty()).then(|| client_named(&request.client));
+    let client = (!request.client.is_empty()).then(|| parse_client_id(&request.client));
     let mut held = BTreeMap::new();
     let mut from = Some(0);
     while let Some(position) = from {
-        let part = reach.desk.read_book(position).await.ok()?;
-        let asked = part.held.iter().filter(|it| client.is_none_or(|client| it.client == client));
-        asked.for_each(|checkout| add(&mut held, &features, checkout));
+        let part = reach.grantor.read_checkouts(position).await.ok()?;
+        let asked =
+            part.checkouts.iter().filter(|it| client.is_none_or(|client| it.client == client));
+        asked.for_each(|checkout| add_checkout(&mut held, &features, checkout));
         from = part.next;
     }
     Some(held)
 }
 
-fn add(
-    held: &mut BTreeMap<(ClientId, FeatureId), Held>,
+fn add_checkout(
+    held: &mut BTreeMap<(ClientId, FeatureId), FeatureHolding>,
     features: &BTreeMap<PoolId, FeatureId>,
-    checkout: &HeldCheckout,
+    checkout: &RunningCheckout,
 ) {
     let feature = |pool: PoolId| features.get(&pool);
     for (index, line) in checkout.lines.iter().enumerate() {
         let Some(of_line) = feature(line.pool) else { continue };
         let sum = held
             .entry((checkout.client, of_line.clone()))
-            .or_insert(Held { since: checkout.since, ..Held::default() });
+            .or_insert(FeatureHolding { since: checkout.since, ..FeatureHolding::default() });
         sum.units = sum.units.saturating_add(line.units.get());
         sum.since = sum.since.min(checkout.since);
         // Several sets may serve one feature of a checkout.
@@ -143,8 +147,8 @@ fn add(
 }
 
 /// A client is known by the name in its certificate, or by its address.
-fn client_named(text: &str) -> ClientId {
-    text.parse::<IpAddr>().map_or_else(|_| ClientId::named(text), ClientId::at)
+fn parse_client_id(text: &str) -> ClientId {
+    text.parse::<IpAddr>().map_or_else(|_| ClientId::from_name(text), ClientId::from_address)
 }
 
 #[cfg(test)]
@@ -164,13 +168,13 @@ mod tests {
 
     #[test]
     fn pages_go_over_all_nodes_and_name_those_that_are_silent() {
-        let answers: Answers<_> =
+        let answers: NodeResponses<_> =
             [(1, Some(answer(1, &[9, 5, 1]))), (2, Some(answer(2, &[7, 3]))), (3, None)]
                 .map(|(node, answer)| (NodeId(node), answer))
                 .into();
         let page = |skip| {
             let request = v1::ListHoldersRequest { skip, limit: 2, ..Default::default() };
-            let page = joined(answers.clone(), &request);
+            let page = merge_responses(answers.clone(), &request);
             assert_eq!((page.count, &page.silent_nodes[..]), (5, &[3][..]));
             page.holders.iter().map(|holder| holder.units).collect::<Vec<_>>()
         };

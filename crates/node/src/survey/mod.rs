@@ -10,39 +10,39 @@
 //! (`joined`). Both use the messages of the operators' API.
 
 pub(crate) mod denials;
+pub(crate) mod dry_run;
 pub(crate) mod holders;
-pub(crate) mod outlook;
 
 use std::collections::BTreeMap;
 
 use leasehold_core::id::{NodeId, SiteName};
 use leasehold_core::time::Moment;
 
-use crate::actors::reach::Reach;
+use crate::actors::node_context::NodeContext;
 
 /// The answers of all members. `None`: the node did not answer.
-pub(crate) type Answers<T> = BTreeMap<NodeId, Option<T>>;
+pub(crate) type NodeResponses<T> = BTreeMap<NodeId, Option<T>>;
 
 /// The members that did not answer.
-pub(crate) fn silent<T>(answers: &Answers<T>) -> Vec<u64> {
+pub(crate) fn silent_node_ids<T>(answers: &NodeResponses<T>) -> Vec<u64> {
     answers.iter().filter(|(_, answer)| answer.is_none()).map(|(node, _)| node.0).collect()
 }
 
 /// How many entries are returned: `limit`, or the usual number if it is 0.
-pub(crate) fn limit_of(limit: u32) -> usize {
-    if limit == 0 { USUAL_LIMIT } else { (limit as usize).min(LIMIT_MAX) }
+pub(crate) fn effective_limit(limit: u32) -> usize {
+    if limit == 0 { DEFAULT_LIMIT } else { (limit as usize).min(MAX_LIMIT) }
 }
 
-const USUAL_LIMIT: usize = 100;
+const DEFAULT_LIMIT: usize = 100;
 /// With this many entries, an answer has about a megabyte.
-const LIMIT_MAX: usize = 10_000;
+const MAX_LIMIT: usize = 10_000;
 
-fn site_of(reach: &Reach, node: NodeId) -> Option<SiteName> {
+fn site_of(reach: &NodeContext, node: NodeId) -> Option<SiteName> {
     reach.consensus.read(|replica| replica.ledger.site_of(node).cloned())
 }
 
 /// The Unix time of a moment on this node's steady clock.
-fn unix_ms(reach: &Reach, at: Moment) -> i64 {
+fn to_unix_ms(reach: &NodeContext, at: Moment) -> i64 {
     let (steady_ms, wall_ms) = reach.clock.reading();
     wall_ms.saturating_sub_unsigned(Moment(steady_ms).since(at))
 }

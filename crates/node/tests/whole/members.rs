@@ -17,7 +17,7 @@ async fn a_member_adds_a_new_node_to_its_cluster() {
     let unfounded = admin.add_node(add(second.peers.to_string())).await.unwrap_err();
     assert!(unfounded.message().contains("cluster init"), "{unfounded:?}");
 
-    found(&first).await;
+    bootstrap(&first).await;
     let unreachable = admin.add_node(add("127.0.0.1:1".to_owned())).await.unwrap_err();
     assert!(unreachable.message().contains("127.0.0.1:1"), "{unreachable:?}");
     let added = admin.add_node(add(second.peers.to_string())).await.unwrap().into_inner();
@@ -34,12 +34,12 @@ async fn a_member_adds_a_new_node_to_its_cluster() {
 async fn a_cluster_of_one_node_can_grow_after_its_address_has_changed() {
     let homes = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let founder = start(1, homes[0].path()).await;
-    found(&founder).await;
+    bootstrap(&founder).await;
     founder.stop().await;
     let (first, second) = (start(1, homes[0].path()).await, start(2, homes[1].path()).await);
     let mut admin = second.admin().await;
     let began = Instant::now();
-    while let Err(refused) = admin.join_cluster(joining(first.peers.to_string())).await {
+    while let Err(refused) = admin.join_cluster(join_request(first.peers.to_string())).await {
         assert!(began.elapsed() < Duration::from_secs(20), "{refused:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -50,19 +50,19 @@ async fn a_cluster_of_one_node_can_grow_after_its_address_has_changed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_node_ends_by_itself_and_its_id_is_never_used_again() {
-    let (_homes, [first, second, third]) = cluster().await;
+    let (_homes, [first, second, third]) = start_cluster().await;
 
     let empty = tempfile::tempdir().unwrap();
     let impostor = start(3, empty.path()).await;
     let via = first.peers.to_string();
-    let refused = impostor.admin().await.join_cluster(joining(via)).await;
+    let refused = impostor.admin().await.join_cluster(join_request(via)).await;
     let message = refused.unwrap_err().message().to_owned();
     assert!(message.contains("joins under a new id"), "{message}");
     impostor.stop().await;
 
     // The second node is a follower, and passes the change on to the leader.
-    second.admin().await.remove_node(removal(3)).await.unwrap();
-    let message = third.ended().await.unwrap_err();
+    second.admin().await.remove_node(remove_request(3)).await.unwrap();
+    let message = third.wait_for_exit().await.unwrap_err();
     assert!(message.contains("removed"), "{message}");
     second.stop().await;
     first.stop().await;
@@ -71,13 +71,13 @@ async fn a_removed_node_ends_by_itself_and_its_id_is_never_used_again() {
 /// The removed node knows the old key, and could still make receipts with it.
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_removal_running_checkouts_get_receipts_under_a_new_key() {
-    let (_homes, [first, second, third]) = cluster().await;
+    let (_homes, [first, second, third]) = start_cluster().await;
     let mut engine = first.engine().await;
     let granted = checkout_once_ready(&mut engine, 1).await;
     let renewed = renew_once_ready(&mut engine, &granted.receipt).await;
     assert!(renewed.receipt.is_empty(), "the engine got a new receipt before the removal");
-    first.admin().await.remove_node(removal(3)).await.unwrap();
-    third.ended().await.unwrap_err();
+    first.admin().await.remove_node(remove_request(3)).await.unwrap();
+    third.wait_for_exit().await.unwrap_err();
     let began = Instant::now();
     let renewed = loop {
         let renewed = renew_once_ready(&mut engine, &granted.receipt).await;
@@ -99,21 +99,21 @@ async fn after_a_removal_running_checkouts_get_receipts_under_a_new_key() {
 /// the removal is committed.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_leader_can_be_removed_until_one_node_is_left() {
-    let (_homes, [first, second, third]) = cluster().await;
+    let (_homes, [first, second, third]) = start_cluster().await;
 
-    first.admin().await.remove_node(removal(1)).await.unwrap();
-    let message = first.ended().await.unwrap_err();
+    first.admin().await.remove_node(remove_request(1)).await.unwrap();
+    let message = first.wait_for_exit().await.unwrap_err();
     assert!(message.contains("removed"), "{message}");
     let leader = wait_for_leader(&second).await;
     let (leads, follows) = if leader == 2 { (second, third) } else { (third, second) };
 
-    leads.admin().await.remove_node(removal(leader)).await.unwrap();
-    let message = leads.ended().await.unwrap_err();
+    leads.admin().await.remove_node(remove_request(leader)).await.unwrap();
+    let message = leads.wait_for_exit().await.unwrap_err();
     assert!(message.contains("removed"), "{message}");
     checkout_once_ready(&mut follows.engine().await, 1).await;
     // Nodes 2 and 3 were left, and one of them was the leader.
     let last = 5 - leader;
-    let refused = follows.admin().await.remove_node(removal(last)).await;
+    let refused = follows.admin().await.remove_node(remove_request(last)).await;
     assert!(refused.unwrap_err().message().contains("the last voter"));
     follows.stop().await;
 }
@@ -121,10 +121,10 @@ async fn every_leader_can_be_removed_until_one_node_is_left() {
 /// No other node sends messages to a removed node, so the node itself must ask.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_was_removed_while_it_was_down_ends_after_its_next_start() {
-    let (homes, [first, second, third]) = cluster().await;
+    let (homes, [first, second, third]) = start_cluster().await;
     third.stop().await;
-    first.admin().await.remove_node(removal(3)).await.unwrap();
-    let message = start(3, homes[2].path()).await.ended().await.unwrap_err();
+    first.admin().await.remove_node(remove_request(3)).await.unwrap();
+    let message = start(3, homes[2].path()).await.wait_for_exit().await.unwrap_err();
     assert!(message.contains("removed"), "{message}");
     second.stop().await;
     first.stop().await;
@@ -132,7 +132,7 @@ async fn a_node_that_was_removed_while_it_was_down_ends_after_its_next_start() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fenced_node_grants_nothing_until_it_is_unfenced() {
-    let (_homes, [first, second]) = cluster().await;
+    let (_homes, [first, second]) = start_cluster().await;
     let mut engine = second.engine().await;
     checkout_once_ready(&mut engine, 1).await;
 
@@ -161,7 +161,7 @@ async fn a_fenced_node_grants_nothing_until_it_is_unfenced() {
 async fn first_denial(engine: &mut LicensingClient<Channel>) -> v1::Denied {
     // The request ids below 100 belong to `checkout_once_ready`.
     for request in 100..=250 {
-        let receipt = match checkout(engine, item(request, 1)).await {
+        let receipt = match checkout(engine, checkout_item(request, 1)).await {
             Err(denied) => return denied,
             Ok(granted) => granted.receipt,
         };
@@ -173,7 +173,7 @@ async fn first_denial(engine: &mut LicensingClient<Channel>) -> v1::Denied {
     panic!("the fenced node still grants units");
 }
 
-async fn wait_for_lease(asked: &Running, node: u64, lease: v1::LeaseState) {
+async fn wait_for_lease(asked: &WholeTestNode, node: u64, lease: v1::LeaseState) {
     let began = Instant::now();
     loop {
         let status = asked.admin().await.status(v1::StatusRequest {}).await.unwrap().into_inner();

@@ -9,7 +9,7 @@ use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_report_counts_once_although_two_nodes_have_it() {
-    let (_homes, [first, second]) = cluster().await;
+    let (_homes, [first, second]) = start_cluster().await;
     let mut engine = first.engine().await;
     let granted = checkout_once_ready(&mut engine, 1).await;
     assert!(granted.takes_reports);

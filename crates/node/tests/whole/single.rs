@@ -13,17 +13,17 @@ use crate::support::*;
 async fn a_running_call_survives_the_restart_of_its_node() {
     let data = tempfile::tempdir().unwrap();
     let first = start(1, data.path()).await;
-    found(&first).await;
+    bootstrap(&first).await;
     let mut engine = first.engine().await;
     let granted = checkout_once_ready(&mut engine, 2).await;
     assert!(granted.valid_for_ms > 29_000 && granted.receipt.len() <= 256);
 
-    let too_many = checkout(&mut engine, item(200, UNITS)).await.unwrap_err();
+    let too_many = checkout(&mut engine, checkout_item(200, UNITS)).await.unwrap_err();
     assert_eq!(too_many.reason(), v1::Reason::Exhausted);
     assert_eq!(too_many.units_entitled, UNITS);
     let unknown = v1::CheckoutItem {
         lines: vec![v1::CheckoutLine { feature: "asr.none".to_owned(), units: 1 }],
-        ..item(201, 1)
+        ..checkout_item(201, 1)
     };
     assert_eq!(checkout(&mut engine, unknown).await.unwrap_err().reason(), v1::Reason::NotEntitled);
     first.stop().await;
@@ -46,7 +46,7 @@ async fn the_health_of_the_whole_server_is_that_of_the_licensing_service() {
     let data = tempfile::tempdir().unwrap();
     let node = start(1, data.path()).await;
     assert_eq!(health(&node).await, [NotServing; 2], "the node belongs to no cluster yet");
-    found(&node).await;
+    bootstrap(&node).await;
     let began = std::time::Instant::now();
     while health(&node).await != [Serving; 2] {
         assert!(began.elapsed() < std::time::Duration::from_secs(20), "{:?}", health(&node).await);
@@ -56,7 +56,7 @@ async fn the_health_of_the_whole_server_is_that_of_the_licensing_service() {
 }
 
 /// The health of the whole server, and that of the engines' API.
-async fn health(node: &Running) -> [ServingStatus; 2] {
+async fn health(node: &WholeTestNode) -> [ServingStatus; 2] {
     let engines = Endpoint::from_shared(format!("http://{}", node.engines)).unwrap();
     let mut client = HealthClient::new(engines.connect_lazy());
     let mut health = Vec::new();
@@ -72,9 +72,10 @@ async fn health(node: &Running) -> [ServingStatus; 2] {
 async fn a_request_with_only_malformed_items_is_denied_and_the_node_keeps_running() {
     let data = tempfile::tempdir().unwrap();
     let node = start(1, data.path()).await;
-    found(&node).await;
+    bootstrap(&node).await;
     let mut engine = node.engine().await;
-    let malformed = v1::CheckoutItem { engine_build_date: "2030-13-01".to_owned(), ..item(1, 1) };
+    let malformed =
+        v1::CheckoutItem { engine_build_date: "2030-13-01".to_owned(), ..checkout_item(1, 1) };
     let denied = checkout(&mut engine, malformed).await.unwrap_err();
     assert_eq!(denied.reason(), v1::Reason::BadRequest);
     checkout_once_ready(&mut engine, 1).await;
@@ -87,11 +88,11 @@ async fn a_request_with_only_malformed_items_is_denied_and_the_node_keeps_runnin
 async fn canceled_requests_leave_the_connection_open_for_the_others() {
     let data = tempfile::tempdir().unwrap();
     let node = start(1, data.path()).await;
-    found(&node).await;
+    bootstrap(&node).await;
     let engine = node.engine().await;
     checkout_once_ready(&mut engine.clone(), UNITS).await;
     let mut waiting = engine.clone();
-    let patient = v1::CheckoutItem { wait_ms: 1_500, ..item(201, 1) };
+    let patient = v1::CheckoutItem { wait_ms: 1_500, ..checkout_item(201, 1) };
     let waits = tokio::spawn(async move { checkout(&mut waiting, patient).await });
     for _ in 0..5 {
         let calls = (0..100).map(|_| {
@@ -117,7 +118,7 @@ async fn canceled_requests_leave_the_connection_open_for_the_others() {
 async fn a_reader_that_follows_events_does_not_hold_up_a_stop() {
     let data = tempfile::tempdir().unwrap();
     let node = start(1, data.path()).await;
-    found(&node).await;
+    bootstrap(&node).await;
     let mut admin = node.admin().await;
     let request = v1::EventsRequest { since: 0, follow: true };
     let mut events = admin.events(request).await.unwrap().into_inner();
@@ -132,7 +133,7 @@ async fn a_reader_that_follows_events_does_not_hold_up_a_stop() {
 async fn the_status_shows_the_overrun_of_each_pool() {
     let data = tempfile::tempdir().unwrap();
     let node = start(1, data.path()).await;
-    found(&node).await;
+    bootstrap(&node).await;
     let mut engine = node.engine().await;
     let receipt = checkout_once_ready(&mut engine, 1).await.receipt;
     let item = v1::RenewItem { receipt, age_ms: 1_000, overrun_ms: 2_500, usage: Vec::new() };
@@ -154,7 +155,7 @@ async fn the_status_shows_the_overrun_of_each_pool() {
 async fn timings_can_change_while_calls_run_unless_another_change_came_first() {
     let data = tempfile::tempdir().unwrap();
     let node = start(1, data.path()).await;
-    found(&node).await;
+    bootstrap(&node).await;
     let mut engine = node.engine().await;
     let before = checkout_once_ready(&mut engine, 2).await;
     assert!(before.valid_for_ms > 29_000, "{}", before.valid_for_ms);

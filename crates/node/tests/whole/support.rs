@@ -9,11 +9,11 @@ use leasehold_core::entitlement::SigningKey;
 use leasehold_core::id::ClusterId;
 use leasehold_node::config::NodeConfig;
 use leasehold_node::http::Telemetry;
-use leasehold_node::{Node, Start};
+use leasehold_node::{Node, StartOptions};
 use leasehold_proto::v1;
 use leasehold_proto::v1::admin_client::AdminClient;
 use leasehold_proto::v1::licensing_client::LicensingClient;
-use leasehold_rig::layout::{Layout, PlainText, Ports};
+use leasehold_rig::layout::{NodeLayout, NodePorts, PlainTextListeners};
 use leasehold_rig::vendor;
 use tempfile::TempDir;
 use tokio::sync::oneshot;
@@ -24,7 +24,7 @@ use tonic::transport::Channel;
 pub(crate) const UNITS: u64 = 10;
 
 /// A running node, and the addresses of its listeners.
-pub(crate) struct Running {
+pub(crate) struct WholeTestNode {
     pub(crate) engines: SocketAddr,
     pub(crate) admin: SocketAddr,
     pub(crate) peers: SocketAddr,
@@ -33,25 +33,25 @@ pub(crate) struct Running {
 }
 
 /// Starts node `id` in a site of its own, on free ports.
-pub(crate) async fn start(id: u64, data: &Path) -> Running {
+pub(crate) async fn start(id: u64, data: &Path) -> WholeTestNode {
     static TELEMETRY: OnceLock<Telemetry> = OnceLock::new();
     let telemetry = TELEMETRY.get_or_init(|| Telemetry::install().unwrap()).clone();
-    let layout = Layout {
+    let layout = NodeLayout {
         id,
         name: format!("node-{id}"),
         site: format!("site-{id}"),
         directory: data.to_owned(),
-        certificates: PathBuf::new(),
-        ports: Ports::free().unwrap(),
+        certificates_dir: PathBuf::new(),
+        ports: NodePorts::find_free().unwrap(),
         peer_address: None,
         timings: None,
         snapshot_every: None,
         keeps_log: true,
-        cloud: String::new(),
-        plain_text: PlainText::All,
+        cloud_section: String::new(),
+        plain_text: PlainTextListeners::All,
     };
-    let config = NodeConfig::parse(&layout.text(), &layout.directory).unwrap();
-    let node = Node::start(config, Start::default(), telemetry).await.unwrap();
+    let config = NodeConfig::parse(&layout.config_text(), &layout.directory).unwrap();
+    let node = Node::start(config, StartOptions::default(), telemetry).await.unwrap();
     let (stop, stopped) = oneshot::channel();
     let node = tokio::spawn(async move {
         node.run(async {
@@ -60,18 +60,18 @@ pub(crate) async fn start(id: u64, data: &Path) -> Running {
         .await
         .map_err(|error| error.to_string())
     });
-    let Ports { engines, admin, peers, .. } = layout.ports;
-    Running { engines, admin, peers, stop, node }
+    let NodePorts { engines, admin, peers, .. } = layout.ports;
+    WholeTestNode { engines, admin, peers, stop, node }
 }
 
-impl Running {
+impl WholeTestNode {
     pub(crate) async fn stop(self) {
         self.stop.send(()).unwrap();
         self.node.await.unwrap().unwrap();
     }
 
     /// Waits until the node has ended by itself.
-    pub(crate) async fn ended(self) -> Result<(), String> {
+    pub(crate) async fn wait_for_exit(self) -> Result<(), String> {
         let ended = tokio::time::timeout(Duration::from_secs(20), self.node).await;
         ended.expect("the node did not end within 20 s").unwrap()
     }
@@ -86,7 +86,7 @@ impl Running {
 }
 
 /// Founds a cluster, and installs an entitlement with two features.
-pub(crate) async fn found(running: &Running) {
+pub(crate) async fn bootstrap(running: &WholeTestNode) {
     let key = SigningKey::from_bytes(&[7; 32]);
     let mut admin = running.admin().await;
     let trusted_keys = vec![key.verifying_key().to_bytes().to_vec().into()];
@@ -94,17 +94,17 @@ pub(crate) async fn found(running: &Running) {
     let founded = admin.init_cluster(request).await.unwrap().into_inner();
     let cluster = ClusterId(founded.cluster_id[..].try_into().unwrap());
     let features = [("asr.tier1", UNITS), ("tts.chris", UNITS)];
-    let set = vendor::production("production", None, features).unwrap();
+    let set = vendor::production_set("production", None, features).unwrap();
     let entitlement = vendor::entitlement(cluster, 1, vec![set]).unwrap();
     let request = v1::InstallEntitlementRequest {
-        entitlement: entitlement.seal(&key).into(),
+        entitlement: entitlement.sign(&key).into(),
         ..Default::default()
     };
     assert_eq!(admin.install_entitlement(request).await.unwrap().into_inner().serial, 1);
 }
 
 /// A request for `units` of both features. `request` makes its id.
-pub(crate) fn item(request: u8, units: u64) -> v1::CheckoutItem {
+pub(crate) fn checkout_item(request: u8, units: u64) -> v1::CheckoutItem {
     let line = |feature: &str| v1::CheckoutLine { feature: feature.to_owned(), units };
     v1::CheckoutItem {
         request_id: vec![request; 16].into(),
@@ -134,7 +134,7 @@ pub(crate) async fn checkout_once_ready(
 ) -> v1::Granted {
     let began = Instant::now();
     for request in 1.. {
-        match checkout(engine, item(request, units)).await {
+        match checkout(engine, checkout_item(request, units)).await {
             Ok(granted) => return granted,
             Err(denied) => assert!(
                 began.elapsed() < Duration::from_secs(20),
@@ -168,36 +168,36 @@ pub(crate) async fn renew_once_ready(
     }
 }
 
-pub(crate) fn joining(via: String) -> v1::JoinClusterRequest {
+pub(crate) fn join_request(via: String) -> v1::JoinClusterRequest {
     v1::JoinClusterRequest { via, reason: String::new() }
 }
 
-pub(crate) fn removal(node_id: u64) -> v1::RemoveNodeRequest {
+pub(crate) fn remove_request(node_id: u64) -> v1::RemoveNodeRequest {
     v1::RemoveNodeRequest { node_id, reason: String::new() }
 }
 
 /// A founded cluster of nodes 1 to N, and their data directories, which are deleted when dropped.
-pub(crate) async fn cluster<const N: usize>() -> ([TempDir; N], [Running; N]) {
+pub(crate) async fn start_cluster<const N: usize>() -> ([TempDir; N], [WholeTestNode; N]) {
     let homes = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let mut nodes = Vec::new();
     for (id, home) in (1..).zip(&homes) {
         nodes.push(start(id, home.path()).await);
     }
-    found(&nodes[0]).await;
+    bootstrap(&nodes[0]).await;
     join_all(&nodes[0], &nodes[1..]).await;
     (homes, nodes.try_into().ok().unwrap())
 }
 
-async fn join_all(first: &Running, others: &[Running]) {
+async fn join_all(first: &WholeTestNode, others: &[WholeTestNode]) {
     for node in others {
         let via = first.peers.to_string();
-        node.admin().await.join_cluster(joining(via)).await.unwrap();
+        node.admin().await.join_cluster(join_request(via)).await.unwrap();
     }
     wait_for_voters(first, others.len() + 1).await;
 }
 
 /// Waits until a node other than node 1 leads.
-pub(crate) async fn wait_for_leader(node: &Running) -> u64 {
+pub(crate) async fn wait_for_leader(node: &WholeTestNode) -> u64 {
     let began = Instant::now();
     loop {
         let status = node.admin().await.status(v1::StatusRequest {}).await.unwrap().into_inner();
@@ -209,7 +209,7 @@ pub(crate) async fn wait_for_leader(node: &Running) -> u64 {
     }
 }
 
-pub(crate) async fn wait_for_voters(node: &Running, count: usize) {
+pub(crate) async fn wait_for_voters(node: &WholeTestNode, count: usize) {
     let began = Instant::now();
     loop {
         let status = node.admin().await.status(v1::StatusRequest {}).await.unwrap().into_inner();
@@ -224,7 +224,7 @@ pub(crate) async fn wait_for_voters(node: &Running, count: usize) {
     }
 }
 
-pub(crate) async fn event_kinds(node: &Running) -> Vec<String> {
+pub(crate) async fn event_kinds(node: &WholeTestNode) -> Vec<String> {
     let request = v1::EventsRequest { since: 0, follow: false };
     let mut events = node.admin().await.events(request).await.unwrap().into_inner();
     let mut kinds = Vec::new();

@@ -10,14 +10,14 @@ use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nodes_share_one_pool_and_a_running_call_outlives_its_node() {
-    let (_homes, [first, second, third]) = cluster().await;
+    let (_homes, [first, second, third]) = start_cluster().await;
 
     // The second node has drawn no units yet, and can get all units of the pool.
     let mut at_second = second.engine().await;
     let all_but_one = checkout_once_ready(&mut at_second, UNITS - 1).await;
     let mut at_third = third.engine().await;
     checkout_once_ready(&mut at_third, 1).await;
-    let denied = checkout(&mut at_third, item(250, 1)).await.unwrap_err();
+    let denied = checkout(&mut at_third, checkout_item(250, 1)).await.unwrap_err();
     assert_eq!(denied.reason(), v1::Reason::Exhausted, "CUT_OFF would mean: not certain");
     assert_eq!((denied.units_in_use, denied.units_entitled), (UNITS, UNITS));
 
@@ -32,7 +32,7 @@ async fn three_nodes_share_one_pool_and_a_running_call_outlives_its_node() {
     assert!(kinds.contains(&"lease.closed".to_owned()), "the node kept its lease: {kinds:?}");
     assert!(!kinds.contains(&"lease.ended".to_owned()), "the leader ended the lease: {kinds:?}");
     assert!(!renewed.receipt.is_empty());
-    let denied = checkout(&mut at_third, item(251, 1)).await.unwrap_err();
+    let denied = checkout(&mut at_third, checkout_item(251, 1)).await.unwrap_err();
     assert_eq!(denied.reason(), v1::Reason::Exhausted, "the call's unit was granted twice");
 
     first.stop().await;
@@ -42,8 +42,8 @@ async fn three_nodes_share_one_pool_and_a_running_call_outlives_its_node() {
 /// A node that stops returns its idle units to the reserve. If they froze with the units in use,
 /// new calls would wait for them up to the TTL after each restart.
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_units_of_a_stopped_node_can_be_granted_elsewhere_before_any_thaw() {
-    let (_homes, [first, second, third]) = cluster().await;
+async fn idle_units_of_a_stopped_node_can_be_granted_elsewhere_before_any_unfreeze() {
+    let (_homes, [first, second, third]) = start_cluster().await;
     let mut at_second = second.engine().await;
     checkout_once_ready(&mut at_second, 1).await;
     second.stop().await;
@@ -58,7 +58,7 @@ async fn idle_units_of_a_stopped_node_can_be_granted_elsewhere_before_any_thaw()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_leader_hands_over_without_an_election_timeout() {
-    let (_homes, [first, second, third]) = cluster().await;
+    let (_homes, [first, second, third]) = start_cluster().await;
     first.stop().await;
     wait_for_leader(&second).await;
     second.stop().await;
@@ -69,7 +69,7 @@ async fn a_stopping_leader_hands_over_without_an_election_timeout() {
 /// leader could find the order there and commit it, although the operator got an error.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_a_majority_refuses_orders_because_there_is_no_leader() {
-    let (_homes, [first, second, third]) = cluster().await;
+    let (_homes, [first, second, third]) = start_cluster().await;
     first.stop().await;
     second.stop().await;
     let mut admin = third.admin().await;
@@ -90,7 +90,7 @@ async fn status(admin: &mut AdminClient<Channel>) -> v1::StatusResponse {
 
 /// Waits until the status of this node shows the use of all nodes. Every node can show that, and
 /// not only the leader.
-async fn wait_for_complete_status(node: &Running) {
+async fn wait_for_complete_status(node: &WholeTestNode) {
     let mut admin = node.admin().await;
     let began = Instant::now();
     loop {

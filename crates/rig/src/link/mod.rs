@@ -9,14 +9,14 @@
 //! repairs loss. If a way is cut, its connections stay open and nothing arrives, not even the news
 //! that a connection was closed. After the repair, everything that was sent arrives late, like
 //! retransmitted segments. A delay does not limit the throughput. Memory is limited: if a way holds
-//! [`HELD_BYTES_MOST`] bytes of a connection, it stops reading, which has the same effect on the
+//! [`MAX_BUFFERED_BYTES`] bytes of a connection, it stops reading, which has the same effect on the
 //! sender as a full socket.
 
 mod mesh;
-mod owner;
 mod proxy;
+mod socket_owner;
 #[cfg(test)]
 mod tests;
 
-pub use mesh::Mesh;
-pub use proxy::{Condition, HELD_BYTES_MOST, Link, Proxy, Way};
+pub use mesh::ProxyMesh;
+pub use proxy::{DuplexLink, FaultProxy, MAX_BUFFERED_BYTES, OneWayRoute, RouteCondition};

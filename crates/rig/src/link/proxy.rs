@@ -14,28 +14,28 @@ use tokio::time::{Instant, sleep_until};
 
 /// Both directions of the connections that one party opens to another.
 #[derive(Clone, Debug, Default)]
-pub struct Link {
+pub struct DuplexLink {
     /// From the client to the node.
-    pub forth: Way,
+    pub to_node: OneWayRoute,
     /// From the node to the client.
-    pub back: Way,
+    pub to_client: OneWayRoute,
 }
 
 /// Passes connections on to a node. Dropping it closes them and the listener.
 #[derive(Debug)]
-pub struct Proxy {
+pub struct FaultProxy {
     task: AbortHandle,
 }
 
 /// The most connections at the same time. Further ones wait in the listener's queue.
-const CONNECTIONS_MOST: usize = 4_096;
+const MAX_CONNECTIONS: usize = 4_096;
 /// How long the proxy keeps a new connection waiting while its way is cut. None of our clients
 /// waits longer.
-const OPENING_MOST: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after an accept failed, for example because there are too many open files.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-impl Proxy {
+impl FaultProxy {
     /// Listens for connections to `target`. `link_of` returns the link for a client's address. If
     /// it returns none, the connection is closed.
     ///
@@ -44,7 +44,7 @@ impl Proxy {
     pub async fn start(
         listen: SocketAddr,
         target: SocketAddr,
-        link_of: impl Fn(SocketAddr) -> Option<Link> + Send + 'static,
+        link_of: impl Fn(SocketAddr) -> Option<DuplexLink> + Send + 'static,
     ) -> io::Result<Self> {
         let listener = TcpListener::bind(listen).await?;
         let task = tokio::spawn(serve(listener, target, link_of)).abort_handle();
@@ -52,7 +52,7 @@ impl Proxy {
     }
 }
 
-impl Drop for Proxy {
+impl Drop for FaultProxy {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -61,20 +61,20 @@ impl Drop for Proxy {
 async fn serve(
     listener: TcpListener,
     target: SocketAddr,
-    link_of: impl Fn(SocketAddr) -> Option<Link>,
+    link_of: impl Fn(SocketAddr) -> Option<DuplexLink>,
 ) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             Some(_) = connections.join_next() => {}
-            accepted = listener.accept(), if connections.len() < CONNECTIONS_MOST => {
+            accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => {
                 match accepted {
                     Ok((caller, address)) => {
                         if let Some(link) = link_of(address) {
-                            connections.spawn(connect(caller, target, link));
+                            connections.spawn(forward_connection(caller, target, link));
                         }
                     }
-                    Err(_) => tokio::time::sleep(ACCEPT_AGAIN).await,
+                    Err(_) => tokio::time::sleep(ACCEPT_BACKOFF).await,
                 }
             }
         }
@@ -82,17 +82,17 @@ async fn serve(
 }
 
 /// Passes one connection on. Its errors are not reported, because both ends notice them.
-async fn connect(mut caller: TcpStream, target: SocketAddr, link: Link) {
-    let (mut forth, back) = (link.forth.watch(), link.back.watch());
-    let resets = [&forth, &back].map(|way| way.borrow().resets);
-    let opened = tokio::time::timeout(OPENING_MOST, async {
+async fn forward_connection(mut caller: TcpStream, target: SocketAddr, link: DuplexLink) {
+    let (mut forth, back) = (link.to_node.subscribe(), link.to_client.subscribe());
+    let resets = [&forth, &back].map(|way| way.borrow().reset_count);
+    let opened = tokio::time::timeout(CONNECT_TIMEOUT, async {
         // An error means that nothing can change the way any more. Then there is nothing to wait
         // for.
         let _ = forth.wait_for(|condition| !condition.is_cut).await;
         TcpStream::connect(target).await
     });
     let Ok(Ok(mut node)) = opened.await else {
-        return hang_up(&caller);
+        return reset_on_close(&caller);
     };
     // Without this, the system would add a delay of its own.
     let _ = (caller.set_nodelay(true), node.set_nodelay(true));
@@ -103,13 +103,13 @@ async fn connect(mut caller: TcpStream, target: SocketAddr, link: Link) {
         pump(from_node, to_caller, back, resets[1]),
     );
     if passed.is_err() {
-        hang_up(&caller);
-        hang_up(&node);
+        reset_on_close(&caller);
+        reset_on_close(&node);
     }
 }
 
 /// Resets a connection, so that the client does not wait for more.
-fn hang_up(stream: &TcpStream) {
+fn reset_on_close(stream: &TcpStream) {
     // An error means that the other end has closed it already.
     let _ = stream.set_zero_linger();
 }
@@ -117,65 +117,65 @@ fn hang_up(stream: &TcpStream) {
 /// The direction from one party to another. All connections between the two use it, whichever side
 /// opened them. Cheap to clone, and clones are the same way.
 #[derive(Clone, Debug, Default)]
-pub struct Way(watch::Sender<Condition>);
+pub struct OneWayRoute(watch::Sender<RouteCondition>);
 
 /// What happens to bytes on a way. By default nothing, as in a good network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Condition {
+pub struct RouteCondition {
     /// How long each byte takes to arrive.
     pub delay: Duration,
     /// While this is true, nothing arrives.
     pub is_cut: bool,
     /// If the way is slow: the time between two bytes, which are then sent one by one.
-    pub byte_every: Option<Duration>,
+    pub byte_interval: Option<Duration>,
     /// How often the connections of this way were reset.
-    resets: u64,
+    reset_count: u64,
 }
 
-impl Way {
+impl OneWayRoute {
     #[must_use]
-    pub fn condition(&self) -> Condition {
+    pub fn condition(&self) -> RouteCondition {
         *self.0.borrow()
     }
 
     /// Changes the condition from now on, also for open connections.
-    pub fn change(&self, change: impl FnOnce(&mut Condition)) {
+    pub fn update(&self, change: impl FnOnce(&mut RouteCondition)) {
         self.0.send_modify(change);
     }
 
     /// Ends every connection that uses this way, like a firewall that has lost its state.
     pub fn reset(&self) {
-        self.0.send_modify(|condition| condition.resets += 1);
+        self.0.send_modify(|condition| condition.reset_count += 1);
     }
 
-    fn watch(&self) -> watch::Receiver<Condition> {
+    fn subscribe(&self) -> watch::Receiver<RouteCondition> {
         self.0.subscribe()
     }
 }
 
 /// The most bytes that one direction of a connection holds: enough for 25 MB/s with a delay of 40
 /// ms.
-pub const HELD_BYTES_MOST: usize = 1 << 20;
+pub const MAX_BUFFERED_BYTES: usize = 1 << 20;
 /// The most pieces that one direction holds. At this number, it stops reading, and the bytes wait
 /// in the socket's buffer.
-const PIECES_MOST: usize = 4_096;
+const MAX_BUFFERED_CHUNKS: usize = 4_096;
 /// The most bytes read at a time.
-const PIECE_BYTES: usize = 16 << 10;
+const MAX_CHUNK_BYTES: usize = 16 << 10;
 
 /// Bytes that arrived together. An empty piece is the end of the connection.
-struct Piece {
+struct DelayedChunk {
     due: Instant,
     bytes: Vec<u8>,
     /// How many of the bytes have been passed on.
-    passed: usize,
+    forwarded_bytes: usize,
 }
 
 /// The pieces that were read and not yet passed on.
 #[derive(Default)]
-struct Line {
-    pieces: VecDeque<Piece>,
-    bytes: usize,
-    has_ended: bool,
+struct DelayBuffer {
+    chunks: VecDeque<DelayedChunk>,
+    buffered_bytes: usize,
+    has_read_eof: bool,
 }
 
 /// Passes bytes on until the sender has no more. `resets` is the way's count of resets when the
@@ -186,21 +186,21 @@ struct Line {
 async fn pump(
     mut from: ReadHalf<'_>,
     mut to: WriteHalf<'_>,
-    mut way: watch::Receiver<Condition>,
+    mut way: watch::Receiver<RouteCondition>,
     resets: u64,
 ) -> io::Result<()> {
-    let mut line = Line::default();
-    let mut buffer = vec![0; PIECE_BYTES];
+    let mut line = DelayBuffer::default();
+    let mut buffer = vec![0; MAX_CHUNK_BYTES];
     let mut slow_until = Instant::now();
     loop {
         let condition = *way.borrow_and_update();
-        if condition.resets != resets {
+        if condition.reset_count != resets {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
         let now = Instant::now();
-        let next = line.pieces.front().map(|piece| piece.due.max(slow_until));
+        let next = line.chunks.front().map(|piece| piece.due.max(slow_until));
         let is_due = next.is_some_and(|due| due <= now);
-        if is_due && !condition.is_cut && line.is_at_end() {
+        if is_due && !condition.is_cut && line.is_eof_next() {
             // An error means that the other side has closed first.
             let _ = to.shutdown().await;
             return Ok(());
@@ -208,46 +208,49 @@ async fn pump(
         tokio::select! {
             biased;
             Ok(()) = way.changed() => {}
-            written = to.write(line.sendable(condition)), if is_due && !condition.is_cut => {
-                line.pass(written?);
-                slow_until = Instant::now() + condition.byte_every.unwrap_or_default();
+            written = to.write(line.next_bytes(condition)), if is_due && !condition.is_cut => {
+                line.consume(written?);
+                slow_until = Instant::now() + condition.byte_interval.unwrap_or_default();
             }
             () = sleep_until(next.unwrap_or(now)), if next.is_some() && !is_due => {}
-            read = from.read(&mut buffer), if !condition.is_cut && line.has_room() => {
-                line.hold(&buffer[..read?], Instant::now() + condition.delay);
+            read = from.read(&mut buffer), if !condition.is_cut && line.has_capacity() => {
+                line.push(&buffer[..read?], Instant::now() + condition.delay);
             }
         }
     }
 }
 
-impl Line {
-    fn has_room(&self) -> bool {
-        !self.has_ended && self.bytes < HELD_BYTES_MOST && self.pieces.len() < PIECES_MOST
+impl DelayBuffer {
+    fn has_capacity(&self) -> bool {
+        !self.has_read_eof
+            && self.buffered_bytes < MAX_BUFFERED_BYTES
+            && self.chunks.len() < MAX_BUFFERED_CHUNKS
     }
 
-    fn hold(&mut self, bytes: &[u8], due: Instant) {
-        self.has_ended = bytes.is_empty();
-        self.bytes += bytes.len();
-        self.pieces.push_back(Piece { due, bytes: bytes.to_vec(), passed: 0 });
+    fn push(&mut self, bytes: &[u8], due: Instant) {
+        self.has_read_eof = bytes.is_empty();
+        self.buffered_bytes += bytes.len();
+        self.chunks.push_back(DelayedChunk { due, bytes: bytes.to_vec(), forwarded_bytes: 0 });
     }
 
-    fn is_at_end(&self) -> bool {
-        self.pieces.front().is_some_and(|piece| piece.bytes.is_empty())
+    fn is_eof_next(&self) -> bool {
+        self.chunks.front().is_some_and(|piece| piece.bytes.is_empty())
     }
 
     /// The bytes to send next: only one if the way is slow.
-    fn sendable(&self, condition: Condition) -> &[u8] {
-        let bytes = self.pieces.front().map_or(&[][..], |piece| &piece.bytes[piece.passed..]);
-        let most = if condition.byte_every.is_some() { 1 } else { bytes.len() };
+    fn next_bytes(&self, condition: RouteCondition) -> &[u8] {
+        let bytes =
+            self.chunks.front().map_or(&[][..], |piece| &piece.bytes[piece.forwarded_bytes..]);
+        let most = if condition.byte_interval.is_some() { 1 } else { bytes.len() };
         &bytes[..most.min(bytes.len())]
     }
 
-    fn pass(&mut self, written: usize) {
-        self.bytes -= written;
-        if let Some(piece) = self.pieces.front_mut() {
-            piece.passed += written;
-            if piece.passed == piece.bytes.len() {
-                self.pieces.pop_front();
+    fn consume(&mut self, written: usize) {
+        self.buffered_bytes -= written;
+        if let Some(piece) = self.chunks.front_mut() {
+            piece.forwarded_bytes += written;
+            if piece.forwarded_bytes == piece.bytes.len() {
+                self.chunks.pop_front();
             }
         }
     }

@@ -7,19 +7,19 @@ use rocksdb::{
     ColumnFamily, ColumnFamilyDescriptor, DB, DBRecoveryMode, IteratorMode, LogLevel, Options,
 };
 
-use super::{Purged, frame};
+use super::{PurgeRecord, frame};
 use crate::error::StorageError;
 
-pub(super) const LOGS: &str = "logs";
-pub(super) const META: &str = "meta";
-pub(super) const VOTE: &[u8] = b"vote";
-pub(super) const COMMITTED: &[u8] = b"committed";
-pub(super) const PURGED: &[u8] = b"purged";
+pub(super) const LOGS_FAMILY: &str = "logs";
+pub(super) const META_FAMILY: &str = "meta";
+pub(super) const VOTE_KEY: &[u8] = b"vote";
+pub(super) const COMMITTED_KEY: &[u8] = b"committed";
+pub(super) const PURGED_KEY: &[u8] = b"purged";
 /// The number of the last write: see `tail.rs`.
-pub(super) const WRITES: &[u8] = b"writes";
+pub(super) const LAST_WRITE_KEY: &[u8] = b"writes";
 /// Stored with each write: the number of the last write that was on disk by then. See
 /// `tail.rs`.
-pub(super) const SYNCED: &[u8] = b"synced";
+pub(super) const LAST_SYNCED_KEY: &[u8] = b"synced";
 
 /// At this size, RocksDB writes a table from memory to disk. The whole log is a few of these
 /// tables.
@@ -39,14 +39,14 @@ pub(super) fn open(path: &Path) -> Result<DB, StorageError> {
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     // Detects a missing write-ahead log file.
     options.set_track_and_verify_wals_in_manifest(true);
-    // The tables of both column families are written to disk together. Otherwise `META`, which
+    // The tables of both column families are written to disk together. Otherwise `META_FAMILY`, which
     // seldom changes, would keep old write-ahead log files in use.
     options.set_atomic_flush(true);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
     options.set_keep_log_file_num(TEXT_LOG_FILES);
     options.set_max_log_file_size(TEXT_LOG_BYTES);
     options.set_log_level(LogLevel::Warn);
-    let families = [LOGS, META].map(|name| {
+    let families = [LOGS_FAMILY, META_FAMILY].map(|name| {
         let mut options = Options::default();
         options.set_write_buffer_size(MEMTABLE_BYTES);
         ColumnFamilyDescriptor::new(name, options)
@@ -55,54 +55,54 @@ pub(super) fn open(path: &Path) -> Result<DB, StorageError> {
         .map_err(|error| StorageError::rocksdb(path, "opening the log", error))
 }
 
-/// The family named `name`, which [`open`] has created.
+/// The family named `name`, which [`decode`] has created.
 pub(super) fn column_family<'a>(db: &'a DB, name: &str) -> &'a ColumnFamily {
     db.cf_handle(name).expect("both column families are created when the log is opened")
 }
 
 pub(super) fn read_meta(db: &DB, path: &Path, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
     let value = db
-        .get_cf(column_family(db, META), key)
+        .get_cf(column_family(db, META_FAMILY), key)
         .map_err(|error| StorageError::rocksdb(path, "reading the log", error))?;
     let Some(value) = value else { return Ok(None) };
-    let content = frame::open(key, &value).map_err(|what| StorageError::damaged(path, what))?;
+    let content = frame::decode(key, &value).map_err(|what| StorageError::damaged(path, what))?;
     Ok(Some(content.to_vec()))
 }
 
-pub(super) fn read_purged(db: &DB, path: &Path) -> Result<Option<Purged>, StorageError> {
-    let Some(note) = read_meta(db, path, PURGED)? else { return Ok(None) };
+pub(super) fn read_purged(db: &DB, path: &Path) -> Result<Option<PurgeRecord>, StorageError> {
+    let Some(note) = read_meta(db, path, PURGED_KEY)? else { return Ok(None) };
     let Some((index, content)) = note.split_first_chunk::<8>() else {
         return Err(StorageError::damaged(path, "the note of what was purged is cut short"));
     };
-    Ok(Some(Purged { index: u64::from_be_bytes(*index), content: content.to_vec() }))
+    Ok(Some(PurgeRecord { index: u64::from_be_bytes(*index), content: content.to_vec() }))
 }
 
 /// What a log holds when it is opened.
-pub(super) struct Found {
+pub(super) struct RecoveredLog {
     pub(super) entries: Range<u64>,
     /// Whether the next entry must have the index `entries.end`. The first entry of a new log may
     /// have any index.
     pub(super) is_anchored: bool,
     /// The number of the last write.
-    pub(super) writes: u64,
+    pub(super) last_write: u64,
 }
 
 /// Reads the whole log: every checksum must match and no entry may be missing.
-pub(super) fn inspect(db: &DB, path: &Path) -> Result<Found, StorageError> {
-    for key in [VOTE, COMMITTED] {
+pub(super) fn verify_log(db: &DB, path: &Path) -> Result<RecoveredLog, StorageError> {
+    for key in [VOTE_KEY, COMMITTED_KEY] {
         read_meta(db, path, key)?;
     }
-    let writes = match read_meta(db, path, WRITES)? {
+    let writes = match read_meta(db, path, LAST_WRITE_KEY)? {
         None => 0,
         Some(bytes) => u64::from_be_bytes(bytes.try_into().unwrap_or_default()),
     };
     let purged = read_purged(db, path)?.map(|purged| purged.index);
     let mut first = purged.map(|index| index + 1);
     let mut next = first.unwrap_or(0);
-    for item in db.iterator_cf(column_family(db, LOGS), IteratorMode::Start) {
+    for item in db.iterator_cf(column_family(db, LOGS_FAMILY), IteratorMode::Start) {
         let (key, value) =
             item.map_err(|error| StorageError::rocksdb(path, "reading the log", error))?;
-        frame::open(&key, &value).map_err(|what| StorageError::damaged(path, what))?;
+        frame::decode(&key, &value).map_err(|what| StorageError::damaged(path, what))?;
         let index = u64::from_be_bytes(key[..].try_into().unwrap_or_default());
         let first = *first.get_or_insert(index);
         next = next.max(first);
@@ -113,5 +113,5 @@ pub(super) fn inspect(db: &DB, path: &Path) -> Result<Found, StorageError> {
         next += 1;
     }
     let is_anchored = first.is_some();
-    Ok(Found { entries: first.unwrap_or(0)..next, is_anchored, writes })
+    Ok(RecoveredLog { entries: first.unwrap_or(0)..next, is_anchored, last_write: writes })
 }

@@ -14,14 +14,14 @@ use std::time::Duration;
 
 use rocksdb::{DB, FlushOptions};
 
-use super::database::{LOGS, META, column_family};
+use super::database::{LOGS_FAMILY, META_FAMILY, column_family};
 use crate::error::StorageError;
 use crate::files;
 
 /// How often the files are checked. A check reads only the names and sizes of a few files.
-pub(super) const INTERVAL: Duration = Duration::from_secs(30);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// A key that is written only to give RocksDB something to flush. Nothing reads it.
-const RENEWED: &[u8] = b"renewed";
+const FORCE_FLUSH_KEY: &[u8] = b"renewed";
 /// The length of a record's header in the write-ahead log. The header is never all zeros.
 const RECORD_HEADER_BYTES: u64 = 7;
 
@@ -30,19 +30,25 @@ pub(super) struct FileChecker {
     /// The database's directory.
     path: PathBuf,
     /// The write-ahead log files at the last check, by number, with their lengths.
-    known: BTreeMap<u64, u64>,
+    wal_sizes: BTreeMap<u64, u64>,
     /// Tables that were missing at the last check.
-    missing: BTreeSet<String>,
+    missing_tables: BTreeSet<String>,
     /// Files that can't be repaired, as last reported to the operator.
-    lost: Vec<String>,
+    lost_files: Vec<String>,
 }
 
 impl FileChecker {
     pub(super) fn new(db: Arc<DB>, path: PathBuf) -> Self {
         // The metrics must exist from the start, or monitoring misses their first change.
-        note_repaired(0);
+        record_repaired(0);
         metrics::gauge!("leasehold_disk_files_lost").set(0.0);
-        Self { db, path, known: BTreeMap::new(), missing: BTreeSet::new(), lost: Vec::new() }
+        Self {
+            db,
+            path,
+            wal_sizes: BTreeMap::new(),
+            missing_tables: BTreeSet::new(),
+            lost_files: Vec::new(),
+        }
     }
 
     /// Checks all files. Repairs a file if its content is still available, and reports the others.
@@ -50,10 +56,10 @@ impl FileChecker {
         let io_error =
             |path: &Path, source| StorageError::io(path, "checking the files of the log", source);
         self.restore_current().map_err(|source| io_error(&self.path, source))?;
-        let found = write_ahead_logs(&self.path).map_err(|source| io_error(&self.path, source))?;
-        if is_damaged(&self.known, &found) {
-            self.renew()?;
-            note_repaired(1);
+        let found = list_wal_files(&self.path).map_err(|source| io_error(&self.path, source))?;
+        if is_wal_damaged(&self.wal_sizes, &found) {
+            self.flush_and_rotate_wal()?;
+            record_repaired(1);
             tracing::error!(
                 path = %self.path.display(),
                 "a write-ahead log file was emptied or deleted while this node runs. Its content \
@@ -61,17 +67,17 @@ impl FileChecker {
                  directory: its `*.log` files are no text logs"
             );
         }
-        let found = write_ahead_logs(&self.path).map_err(|source| io_error(&self.path, source))?;
-        self.known = found.into_iter().map(|(number, file)| (number, file.bytes)).collect();
+        let found = list_wal_files(&self.path).map_err(|source| io_error(&self.path, source))?;
+        self.wal_sizes = found.into_iter().map(|(number, file)| (number, file.bytes)).collect();
         self.check_tables()
     }
 
     /// Writes the log from memory to tables on disk. RocksDB then begins a new write-ahead log.
-    fn renew(&self) -> Result<(), StorageError> {
+    fn flush_and_rotate_wal(&self) -> Result<(), StorageError> {
         let error = |error| StorageError::rocksdb(&self.path, "writing the log again", error);
         // Without a new write, RocksDB has nothing to flush, and keeps the old file in use.
-        self.db.put_cf(column_family(&self.db, META), RENEWED, []).map_err(error)?;
-        let families = [LOGS, META].map(|name| column_family(&self.db, name));
+        self.db.put_cf(column_family(&self.db, META_FAMILY), FORCE_FLUSH_KEY, []).map_err(error)?;
+        let families = [LOGS_FAMILY, META_FAMILY].map(|name| column_family(&self.db, name));
         self.db
             .flush_cfs_opt(&[&families[0], &families[1]], &FlushOptions::default())
             .map_err(error)
@@ -100,27 +106,27 @@ impl FileChecker {
         // RocksDB also deletes tables that it no longer needs. Such a table may be missing in one
         // check, but not in two. So a table that is missing in two checks was deleted by someone
         // else.
-        let is_gone = gone.intersection(&self.missing).next().is_some();
-        self.missing = gone;
+        let is_gone = gone.intersection(&self.missing_tables).next().is_some();
+        self.missing_tables = gone;
         if !self.has_manifest() {
             lost.push("MANIFEST".to_owned());
         }
         if is_gone && lost.is_empty() {
             // A full compaction writes all tables again.
-            for name in [LOGS, META] {
+            for name in [LOGS_FAMILY, META_FAMILY] {
                 let mut options = rocksdb::CompactOptions::default();
                 options.set_bottommost_level_compaction(rocksdb::BottommostLevelCompaction::Force);
                 let family = column_family(&self.db, name);
                 self.db.compact_range_cf_opt(family, None::<&[u8]>, None::<&[u8]>, &options);
             }
-            note_repaired(1);
+            record_repaired(1);
             tracing::error!(
                 path = %self.path.display(),
                 "a file of the log was deleted while this node runs, and was written again. Keep \
                  clean-up jobs out of the data directory"
             );
         }
-        if lost != self.lost && !lost.is_empty() {
+        if lost != self.lost_files && !lost.is_empty() {
             tracing::error!(
                 path = %self.path.display(), files = ?lost,
                 "files of the log were damaged while this node runs, and the node will not start \
@@ -129,7 +135,7 @@ impl FileChecker {
             );
         }
         metrics::gauge!("leasehold_disk_files_lost").set(if lost.is_empty() { 0.0 } else { 1.0 });
-        self.lost = lost;
+        self.lost_files = lost;
         Ok(())
     }
 
@@ -137,7 +143,7 @@ impl FileChecker {
     fn has_manifest(&self) -> bool {
         let current = fs::read_to_string(self.path.join("CURRENT")).unwrap_or_default();
         let manifest = self.path.join(current.trim());
-        !current.is_empty() && examine(&manifest).is_ok_and(|found| !found.is_blank)
+        !current.is_empty() && inspect_record_file(&manifest).is_ok_and(|found| !found.is_blank)
     }
 
     /// Writes the file `CURRENT` again if it was emptied or deleted. This file names the manifest
@@ -153,7 +159,7 @@ impl FileChecker {
         let Some(newest) = names.filter(|name| name.starts_with("MANIFEST-")).max() else {
             return Ok(());
         };
-        note_repaired(1);
+        record_repaired(1);
         tracing::error!(
             path = %current.display(),
             "this file was emptied or deleted while this node runs, and was written again. Keep \
@@ -163,20 +169,20 @@ impl FileChecker {
     }
 }
 
-fn note_repaired(files: u64) {
+fn record_repaired(files: u64) {
     metrics::counter!("leasehold_disk_files_repaired_total").increment(files);
 }
 
 /// A write-ahead log file or a manifest, which both consist of records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Records {
+struct RecordFileInfo {
     bytes: u64,
     /// Whether the file is empty or begins with zeros. Zeros mean that the file was emptied, and
     /// that RocksDB continued to write at its old position.
     is_blank: bool,
 }
 
-fn write_ahead_logs(path: &Path) -> io::Result<BTreeMap<u64, Records>> {
+fn list_wal_files(path: &Path) -> io::Result<BTreeMap<u64, RecordFileInfo>> {
     let mut found = BTreeMap::new();
     for file in fs::read_dir(path)? {
         let path = file?.path();
@@ -184,7 +190,7 @@ fn write_ahead_logs(path: &Path) -> io::Result<BTreeMap<u64, Records>> {
         let (Some(number), true) = (number, path.extension().is_some_and(|it| it == "log")) else {
             continue;
         };
-        match examine(&path) {
+        match inspect_record_file(&path) {
             Ok(file) => drop(found.insert(number, file)),
             // RocksDB has deleted the file, because it no longer needs it.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -194,18 +200,18 @@ fn write_ahead_logs(path: &Path) -> io::Result<BTreeMap<u64, Records>> {
     Ok(found)
 }
 
-fn examine(path: &Path) -> io::Result<Records> {
+fn inspect_record_file(path: &Path) -> io::Result<RecordFileInfo> {
     let file = File::open(path)?;
     let bytes = file.metadata()?.len();
     let mut beginning = Vec::new();
     file.take(RECORD_HEADER_BYTES).read_to_end(&mut beginning)?;
-    Ok(Records { bytes, is_blank: beginning.iter().all(|byte| *byte == 0) })
+    Ok(RecordFileInfo { bytes, is_blank: beginning.iter().all(|byte| *byte == 0) })
 }
 
 /// Whether a write-ahead log file was damaged since the last check. RocksDB itself only appends to
 /// these files, and never deletes the newest one.
-fn is_damaged(known: &BTreeMap<u64, u64>, found: &BTreeMap<u64, Records>) -> bool {
-    let is_cut = |(number, file): (&u64, &Records)| {
+fn is_wal_damaged(known: &BTreeMap<u64, u64>, found: &BTreeMap<u64, RecordFileInfo>) -> bool {
+    let is_cut = |(number, file): (&u64, &RecordFileInfo)| {
         known.get(number).is_some_and(|bytes| file.bytes < *bytes)
     };
     let is_newest_gone = found.keys().next_back() < known.keys().next_back();

@@ -15,13 +15,13 @@ use tokio::sync::watch;
 
 use super::OnDurable;
 use super::file_checker::{self, FileChecker};
-use super::tail::{self, DurableTail, Mark};
+use super::tail::{self, DurableMark, DurableTail};
 use crate::error::StorageError;
 
 /// A write that waits for the disk.
-pub(super) struct Waiting {
+pub(super) struct PendingSync {
     /// The state of the log after this write.
-    pub(super) reached: DurableTail,
+    pub(super) tail: DurableTail,
     pub(super) on_durable: OnDurable,
 }
 
@@ -29,9 +29,9 @@ pub(super) struct Flusher {
     pub(super) db: Arc<DB>,
     /// The data directory.
     pub(super) directory: PathBuf,
-    pub(super) mark: Mark,
+    pub(super) mark: DurableMark,
     pub(super) file_checker: FileChecker,
-    pub(super) requests: Receiver<Waiting>,
+    pub(super) requests: Receiver<PendingSync>,
     pub(super) health: Arc<DiskHealth>,
 }
 
@@ -40,7 +40,7 @@ impl Flusher {
     pub(super) fn run(mut self) {
         let mut saved = DurableTail::default();
         let mut durable = DurableTail::default();
-        let mut next_save = Instant::now() + tail::INTERVAL;
+        let mut next_save = Instant::now() + tail::SAVE_INTERVAL;
         let mut next_check = Instant::now();
         loop {
             let wait = next_save.saturating_duration_since(Instant::now());
@@ -53,11 +53,11 @@ impl Flusher {
             self.health.begin_sync();
             if Instant::now() >= next_save {
                 saved = self.save_tail(saved, durable);
-                next_save = Instant::now() + tail::INTERVAL;
+                next_save = Instant::now() + tail::SAVE_INTERVAL;
             }
             if Instant::now() >= next_check {
                 self.check_files();
-                next_check = Instant::now() + file_checker::INTERVAL;
+                next_check = Instant::now() + file_checker::CHECK_INTERVAL;
             }
             self.health.end_wait();
         }
@@ -72,10 +72,11 @@ impl Flusher {
 
     /// Syncs `first` and all writes that wait behind it, and calls their completions. Returns how
     /// far the log is then on disk. `durable` is how far it was before.
-    fn flush(&self, first: Waiting, durable: DurableTail) -> DurableTail {
-        let group: Vec<Waiting> = std::iter::once(first).chain(self.requests.try_iter()).collect();
+    fn flush(&self, first: PendingSync, durable: DurableTail) -> DurableTail {
+        let group: Vec<PendingSync> =
+            std::iter::once(first).chain(self.requests.try_iter()).collect();
         // Writes are numbered in the order of the queue, so the last one has the highest number.
-        let reached = group.last().map_or(durable, |waiting| waiting.reached);
+        let reached = group.last().map_or(durable, |waiting| waiting.tail);
         let result = self.sync(reached);
         for waiting in group {
             (waiting.on_durable)(result.clone());
@@ -97,10 +98,10 @@ impl Flusher {
         // lost, the next start notices it.
         let marked = synced.and_then(|()| self.mark.set(reached));
         if marked.is_ok() {
-            self.health.note_synced(reached.write);
+            self.health.record_synced(reached.write);
         }
         self.health.end_sync();
-        marked.map_err(|error| self.health.fail(error))
+        marked.map_err(|error| self.health.record_failure(error))
     }
 
     /// Writes `durable` to the file `durable-tail`, unless it is there already: `saved` is what the
@@ -114,7 +115,7 @@ impl Flusher {
             // An older tail is still true, and the mark, whose file is open, has the newest one.
             Err(error) if error.is_out_of_files() => saved,
             Err(error) => {
-                self.health.fail(error);
+                self.health.record_failure(error);
                 saved
             }
         }
@@ -122,28 +123,33 @@ impl Flusher {
 }
 
 /// Heartbeats alone cause a few syncs each second, so these cover half a minute or less.
-const SYNCS_KEPT: usize = 50;
+const SYNC_LATENCY_SAMPLES: usize = 50;
 
 /// The health of the disk: the first failure, how long a sync has been running, and the last write
 /// that was synced.
 #[derive(Debug)]
 pub(super) struct DiskHealth {
     failure: watch::Sender<Option<StorageError>>,
-    sync_began: Mutex<Option<Instant>>,
+    sync_started_at: Mutex<Option<Instant>>,
     /// How long the last syncs took, the newest last.
-    last_syncs: Mutex<VecDeque<Duration>>,
+    recent_sync_latencies: Mutex<VecDeque<Duration>>,
     /// The number of the last write that is on disk.
-    synced: AtomicU64,
+    last_synced_write: AtomicU64,
 }
 
 impl DiskHealth {
     pub(super) fn new() -> Self {
         let (failure, synced) = (watch::Sender::new(None), AtomicU64::new(0));
-        Self { failure, sync_began: Mutex::new(None), last_syncs: Mutex::default(), synced }
+        Self {
+            failure,
+            sync_started_at: Mutex::new(None),
+            recent_sync_latencies: Mutex::default(),
+            last_synced_write: synced,
+        }
     }
 
     /// Records a failure. Returns the first failure, which may be an earlier one.
-    pub(super) fn fail(&self, error: StorageError) -> StorageError {
+    pub(super) fn record_failure(&self, error: StorageError) -> StorageError {
         let first = self.failure.send_if_modified(|failure| {
             let is_first = failure.is_none();
             failure.get_or_insert_with(|| error.clone());
@@ -165,41 +171,42 @@ impl DiskHealth {
     }
 
     pub(super) fn begin_sync(&self) {
-        *self.sync_began.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.sync_started_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 
     /// Ends a wait for the disk, and returns when it began. Unlike [`DiskHealth::end_sync`], this
     /// leaves it out of the usual time of a sync.
     pub(super) fn end_wait(&self) -> Option<Instant> {
-        self.sync_began.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.sync_started_at.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
     pub(super) fn end_sync(&self) {
         let began = self.end_wait();
-        let mut last = self.last_syncs.lock().unwrap_or_else(PoisonError::into_inner);
-        if last.len() >= SYNCS_KEPT {
+        let mut last = self.recent_sync_latencies.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.len() >= SYNC_LATENCY_SAMPLES {
             last.pop_front();
         }
         last.extend(began.map(|began| began.elapsed()));
     }
 
-    pub(super) fn usual_sync(&self) -> Option<Duration> {
-        let last = self.last_syncs.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    pub(super) fn sync_latency_p90(&self) -> Option<Duration> {
+        let last =
+            self.recent_sync_latencies.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let mut last = Vec::from(last);
         last.sort_unstable();
         last.get(last.len().checked_sub(1)? * 9 / 10).copied()
     }
 
-    pub(super) fn note_synced(&self, write: u64) {
-        self.synced.fetch_max(write, Ordering::Relaxed);
+    pub(super) fn record_synced(&self, write: u64) {
+        self.last_synced_write.fetch_max(write, Ordering::Relaxed);
     }
 
-    pub(super) fn synced(&self) -> u64 {
-        self.synced.load(Ordering::Relaxed)
+    pub(super) fn last_synced_write(&self) -> u64 {
+        self.last_synced_write.load(Ordering::Relaxed)
     }
 
-    pub(super) fn sync_running_for(&self) -> Duration {
-        let began = *self.sync_began.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(super) fn current_sync_duration(&self) -> Duration {
+        let began = *self.sync_started_at.lock().unwrap_or_else(PoisonError::into_inner);
         began.map_or(Duration::ZERO, |began| began.elapsed())
     }
 }

@@ -5,7 +5,7 @@
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 5;
 
-pub(super) fn seal(key: &[u8], content: &[u8]) -> Vec<u8> {
+pub(super) fn encode(key: &[u8], content: &[u8]) -> Vec<u8> {
     let mut value = Vec::with_capacity(HEADER_BYTES + content.len());
     value.push(VERSION);
     value.extend_from_slice(&checksum(key, content).to_le_bytes());
@@ -14,16 +14,19 @@ pub(super) fn seal(key: &[u8], content: &[u8]) -> Vec<u8> {
 }
 
 /// The content of a value, or what is wrong with it.
-pub(super) fn open<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], String> {
+pub(super) fn decode<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], String> {
     let Some((header, content)) = value.split_first_chunk::<HEADER_BYTES>() else {
-        return Err(format!("the value of {} is cut short", name(key)));
+        return Err(format!("the value of {} is cut short", describe_key(key)));
     };
     let [version, checksum_bytes @ ..] = *header;
     if version != VERSION {
-        return Err(format!("the value of {} has the unknown version {version}", name(key)));
+        return Err(format!(
+            "the value of {} has the unknown version {version}",
+            describe_key(key)
+        ));
     }
     if u32::from_le_bytes(checksum_bytes) != checksum(key, content) {
-        return Err(format!("the checksum of {} does not match", name(key)));
+        return Err(format!("the checksum of {} does not match", describe_key(key)));
     }
     Ok(content)
 }
@@ -32,7 +35,7 @@ fn checksum(key: &[u8], content: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(key), content)
 }
 
-fn name(key: &[u8]) -> String {
+fn describe_key(key: &[u8]) -> String {
     match <[u8; 8]>::try_from(key) {
         // The key of an entry is its index in 8 bytes. The first byte is 0 in every real log.
         Ok(index) if key.first() == Some(&0) => format!("entry {}", u64::from_be_bytes(index)),
@@ -46,21 +49,21 @@ mod tests {
 
     #[test]
     fn the_bytes_of_a_value_never_change() {
-        assert_eq!(seal(b"vote", b"abc"), b"\x01\xe9\x6d\x85\xb7abc");
+        assert_eq!(encode(b"vote", b"abc"), b"\x01\xe9\x6d\x85\xb7abc");
     }
 
     #[test]
     fn a_damaged_value_or_a_wrong_key_is_noticed() {
         let key = 7_u64.to_be_bytes();
-        let good = seal(&key, b"entry");
-        assert_eq!(open(&key, &good), Ok(&b"entry"[..]));
+        let good = encode(&key, b"entry");
+        assert_eq!(decode(&key, &good), Ok(&b"entry"[..]));
         for position in 0..good.len() {
             let mut bad = good.clone();
             bad[position] ^= 0x80;
-            let message = open(&key, &bad).unwrap_err();
+            let message = decode(&key, &bad).unwrap_err();
             assert!(message.contains("entry 7"), "{message}");
         }
-        open(&8_u64.to_be_bytes(), &good).unwrap_err();
-        open(&key, &good[..3]).unwrap_err();
+        decode(&8_u64.to_be_bytes(), &good).unwrap_err();
+        decode(&key, &good[..3]).unwrap_err();
     }
 }

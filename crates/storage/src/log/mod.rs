@@ -23,10 +23,10 @@ use std::time::{Duration, Instant};
 use rocksdb::{DB, WriteBatch};
 use tokio::sync::watch;
 
-use self::database::{COMMITTED, PURGED, SYNCED, VOTE, WRITES};
+use self::database::{COMMITTED_KEY, LAST_SYNCED_KEY, LAST_WRITE_KEY, PURGED_KEY, VOTE_KEY};
 use self::file_checker::FileChecker;
-use self::flusher::{DiskHealth, Flusher, Waiting};
-use self::tail::{DurableTail, Mark, WriteNumbers};
+use self::flusher::{DiskHealth, Flusher, PendingSync};
+use self::tail::{DurableMark, DurableTail, WriteNumbers};
 use crate::error::StorageError;
 use crate::lock::DirectoryLock;
 
@@ -34,11 +34,11 @@ use crate::lock::DirectoryLock;
 pub type OnDurable = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 
 /// One entry: its index, and bytes that only the writer understands.
-pub type Entry = (u64, Vec<u8>);
+pub type RawLogEntry = (u64, Vec<u8>);
 
 /// The index of the last purged entry, and bytes that only the writer understands.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Purged {
+pub struct PurgeRecord {
     pub index: u64,
     pub content: Vec<u8>,
 }
@@ -48,12 +48,12 @@ pub struct Purged {
 /// A write can be read as soon as the method returns. The write is durable when its completion,
 /// `on_durable`, is called. Writes become durable in the order in which they were made, and their
 /// completions are called in this order. The log closes when its last handle is dropped.
-pub trait Log: Debug + Send + Sync + 'static {
+pub trait LogStorage: Debug + Send + Sync + 'static {
     /// Adds entries, which must follow the last one.
     ///
     /// # Errors
     /// There would be a gap, or the log can't be written; `on_durable` is then not called.
-    fn append(&self, entries: &[Entry], on_durable: OnDurable) -> Result<(), StorageError>;
+    fn append(&self, entries: &[RawLogEntry], on_durable: OnDurable) -> Result<(), StorageError>;
 
     /// Replaces the vote.
     ///
@@ -86,68 +86,68 @@ pub trait Log: Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// The log can't be written.
-    fn purge(&self, purged: &Purged) -> Result<(), StorageError>;
+    fn purge(&self, purged: &PurgeRecord) -> Result<(), StorageError>;
 
     /// # Errors
     /// The record of what was purged is damaged or can't be read.
-    fn purged(&self) -> Result<Option<Purged>, StorageError>;
+    fn purged(&self) -> Result<Option<PurgeRecord>, StorageError>;
 
     /// The entries of `range` that the log holds, in order. The result stops before it would have
     /// more than `bytes_max` bytes, but it always contains the first entry.
     ///
     /// # Errors
     /// An entry is damaged or can't be read.
-    fn read(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>, StorageError>;
+    fn read(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<RawLogEntry>, StorageError>;
 
     /// The last entry, `None` if there is none.
     ///
     /// # Errors
     /// The entry is damaged or can't be read.
-    fn last(&self) -> Result<Option<Entry>, StorageError>;
+    fn last(&self) -> Result<Option<RawLogEntry>, StorageError>;
 
     /// Becomes `Some` when a write or sync has failed. The process must then end.
     fn watch_failure(&self) -> watch::Receiver<Option<StorageError>>;
 
     /// How long the current sync has been running. Zero if no sync is running.
-    fn sync_running_for(&self) -> Duration;
+    fn current_sync_duration(&self) -> Duration;
 
     /// The time within which 9 of 10 of the last syncs were complete. `None`: that is not measured.
-    fn usual_sync(&self) -> Option<Duration> {
+    fn sync_latency_p90(&self) -> Option<Duration> {
         None
     }
 }
 
 /// How many writes may wait for the disk before a writer is blocked. Raft keeps far fewer in
 /// flight. The limit only keeps a stalled disk from filling the memory.
-const WAITING_MAX: usize = 4_096;
+const MAX_PENDING_SYNCS: usize = 4_096;
 
 /// The log of one data directory. Clones share the log, which closes when the last clone is
 /// dropped.
 #[derive(Clone)]
 pub struct LogStore {
-    shared: Arc<Shared>,
+    inner: Arc<LogStoreInner>,
 }
 
-struct Shared {
+struct LogStoreInner {
     db: Arc<DB>,
     path: PathBuf,
-    writer: Mutex<Writer>,
+    writer: Mutex<LogWriterState>,
     health: Arc<DiskHealth>,
     flusher: Option<JoinHandle<()>>,
     _lock: Arc<DirectoryLock>,
 }
 
 /// What the log holds. A thread must lock this before it writes to the log.
-struct Writer {
+struct LogWriterState {
     /// The log holds the entries `first..next`. If it holds none, `first == next`.
-    first: u64,
-    next: u64,
+    first_index: u64,
+    next_index: u64,
     /// Whether the next append must begin at `next`. The very first entry may have any index.
     is_anchored: bool,
     /// The number of the last write.
-    write: u64,
+    last_write: u64,
     /// `None` once the log is closing.
-    flusher: Option<SyncSender<Waiting>>,
+    flusher: Option<SyncSender<PendingSync>>,
 }
 
 impl LogStore {
@@ -159,19 +159,19 @@ impl LogStore {
         // When RocksDB opens, it drops records that it can't read. Before that, `raise` records how
         // far the log was synced. So this start and every later one notices if synced writes are
         // lost.
-        tail::raise(directory, numbers.synced)?;
+        tail::advance_to(directory, numbers.synced)?;
         let db = Arc::new(database::open(&path)?);
-        let found = database::inspect(&db, &path)?;
+        let found = database::verify_log(&db, &path)?;
         let last = found.entries.end.saturating_sub(1);
-        let recovered = DurableTail { write: found.writes, entry: last };
-        tail::check(directory, recovered, numbers.written)?;
+        let recovered = DurableTail { write: found.last_write, entry: last };
+        tail::check_no_lost_writes(directory, recovered, numbers.written)?;
 
-        let (sender, requests) = sync_channel(WAITING_MAX);
+        let (sender, requests) = sync_channel(MAX_PENDING_SYNCS);
         let health = Arc::new(DiskHealth::new());
         let flusher = Flusher {
             db: Arc::clone(&db),
             directory: directory.to_owned(),
-            mark: Mark::open(directory)?,
+            mark: DurableMark::open(directory)?,
             file_checker: FileChecker::new(Arc::clone(&db), path.clone()),
             requests,
             health: Arc::clone(&health),
@@ -180,22 +180,24 @@ impl LogStore {
             .name("log-flusher".to_owned())
             .spawn(move || flusher.run())
             .map_err(|source| StorageError::io(&path, "starting the flusher", source))?;
-        let writer = Mutex::new(Writer {
+        let writer = Mutex::new(LogWriterState {
             is_anchored: found.is_anchored,
-            first: found.entries.start,
-            next: found.entries.end,
-            write: found.writes,
+            first_index: found.entries.start,
+            next_index: found.entries.end,
+            last_write: found.last_write,
             flusher: Some(sender),
         });
         let flusher = Some(flusher);
-        Ok(Self { shared: Arc::new(Shared { db, path, writer, health, flusher, _lock: lock }) })
+        Ok(Self {
+            inner: Arc::new(LogStoreInner { db, path, writer, health, flusher, _lock: lock }),
+        })
     }
 
     /// The indexes of the entries that the log holds.
     #[must_use]
     pub fn indexes(&self) -> Range<u64> {
         let writer = self.writer();
-        writer.first..writer.next
+        writer.first_index..writer.next_index
     }
 
     /// Closes the log if this is its last handle. In that case, every waiting write is on disk when
@@ -204,50 +206,55 @@ impl LogStore {
         drop(self);
     }
 
-    fn writer(&self) -> MutexGuard<'_, Writer> {
-        self.shared.writer.lock().unwrap_or_else(PoisonError::into_inner)
+    fn writer(&self) -> MutexGuard<'_, LogWriterState> {
+        self.inner.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write(&self, writer: &mut Writer, mut batch: WriteBatch) -> Result<(), StorageError> {
-        self.shared.health.check()?;
-        let number = writer.write + 1;
-        let synced = self.shared.health.synced();
-        for (key, number) in [(WRITES, number), (SYNCED, synced)] {
-            batch.put_cf(self.shared.meta(), key, frame::seal(key, &number.to_be_bytes()));
+    fn write(
+        &self,
+        writer: &mut LogWriterState,
+        mut batch: WriteBatch,
+    ) -> Result<(), StorageError> {
+        self.inner.health.check()?;
+        let number = writer.last_write + 1;
+        let synced = self.inner.health.last_synced_write();
+        for (key, number) in [(LAST_WRITE_KEY, number), (LAST_SYNCED_KEY, synced)] {
+            batch.put_cf(self.inner.meta_family(), key, frame::encode(key, &number.to_be_bytes()));
         }
         let bytes = batch.size_in_bytes() as u64;
         let began = Instant::now();
-        let written = self.shared.db.write(batch);
+        let written = self.inner.db.write(batch);
         metrics::histogram!("leasehold_disk_backend_commit_duration_seconds")
             .record(began.elapsed());
         written.map_err(|error| {
-            let error = StorageError::rocksdb(&self.shared.path, "writing the log", error);
-            self.shared.health.fail(error)
+            let error = StorageError::rocksdb(&self.inner.path, "writing the log", error);
+            self.inner.health.record_failure(error)
         })?;
         metrics::counter!("leasehold_disk_wal_write_bytes_total").increment(bytes);
-        writer.write = number;
+        writer.last_write = number;
         Ok(())
     }
 
     fn call_when_durable(
         &self,
-        writer: &Writer,
+        writer: &LogWriterState,
         on_durable: OnDurable,
     ) -> Result<(), StorageError> {
-        let entry = writer.next.saturating_sub(1);
-        let waiting = Waiting { reached: DurableTail { write: writer.write, entry }, on_durable };
+        let entry = writer.next_index.saturating_sub(1);
+        let waiting =
+            PendingSync { tail: DurableTail { write: writer.last_write, entry }, on_durable };
         // The writer is still locked here, so the queue has the order of the writes.
         let flusher = writer.flusher.as_ref().ok_or(StorageError::Closed)?;
         flusher.send(waiting).map_err(|_| StorageError::Closed)
     }
 }
 
-impl Log for LogStore {
-    fn append(&self, entries: &[Entry], on_durable: OnDurable) -> Result<(), StorageError> {
+impl LogStorage for LogStore {
+    fn append(&self, entries: &[RawLogEntry], on_durable: OnDurable) -> Result<(), StorageError> {
         let mut writer = self.writer();
         let mut batch = WriteBatch::default();
-        let mut next = writer.next;
-        let mut first = writer.first;
+        let mut next = writer.next_index;
+        let mut first = writer.first_index;
         for (position, (index, content)) in entries.iter().enumerate() {
             if position == 0 && !writer.is_anchored {
                 (first, next) = (*index, *index);
@@ -256,50 +263,54 @@ impl Log for LogStore {
                 return Err(StorageError::Gap { index: *index, last: next.saturating_sub(1) });
             }
             let key = index.to_be_bytes();
-            batch.put_cf(self.shared.logs(), key, frame::seal(&key, content));
+            batch.put_cf(self.inner.logs_family(), key, frame::encode(&key, content));
             next += 1;
         }
         self.write(&mut writer, batch)?;
         writer.is_anchored |= !entries.is_empty();
-        (writer.first, writer.next) = (first, next);
+        (writer.first_index, writer.next_index) = (first, next);
         self.call_when_durable(&writer, on_durable)
     }
 
     fn save_vote(&self, vote: &[u8], on_durable: OnDurable) -> Result<(), StorageError> {
         let mut writer = self.writer();
         let mut batch = WriteBatch::default();
-        batch.put_cf(self.shared.meta(), VOTE, frame::seal(VOTE, vote));
+        batch.put_cf(self.inner.meta_family(), VOTE_KEY, frame::encode(VOTE_KEY, vote));
         self.write(&mut writer, batch)?;
         self.call_when_durable(&writer, on_durable)
     }
 
     fn vote(&self) -> Result<Option<Vec<u8>>, StorageError> {
-        self.shared.read_meta(VOTE)
+        self.inner.read_meta(VOTE_KEY)
     }
 
     fn save_committed(&self, committed: &[u8]) -> Result<(), StorageError> {
         let mut batch = WriteBatch::default();
-        batch.put_cf(self.shared.meta(), COMMITTED, frame::seal(COMMITTED, committed));
+        batch.put_cf(
+            self.inner.meta_family(),
+            COMMITTED_KEY,
+            frame::encode(COMMITTED_KEY, committed),
+        );
         self.write(&mut self.writer(), batch)
     }
 
     fn committed(&self) -> Result<Option<Vec<u8>>, StorageError> {
-        self.shared.read_meta(COMMITTED)
+        self.inner.read_meta(COMMITTED_KEY)
     }
 
     fn truncate_from(&self, index: u64) -> Result<(), StorageError> {
         let mut writer = self.writer();
-        let from = index.max(writer.first);
+        let from = index.max(writer.first_index);
         let mut batch = WriteBatch::default();
-        for gone in from..writer.next {
-            batch.delete_cf(self.shared.logs(), gone.to_be_bytes());
+        for gone in from..writer.next_index {
+            batch.delete_cf(self.inner.logs_family(), gone.to_be_bytes());
         }
         self.write(&mut writer, batch)?;
-        writer.next = from.min(writer.next);
+        writer.next_index = from.min(writer.next_index);
         Ok(())
     }
 
-    fn purge(&self, purged: &Purged) -> Result<(), StorageError> {
+    fn purge(&self, purged: &PurgeRecord) -> Result<(), StorageError> {
         let mut writer = self.writer();
         let keep_from = purged.index + 1;
         // The record and the deletions are one batch, so that a crash can't leave entries that are
@@ -307,34 +318,34 @@ impl Log for LogStore {
         // down every later scan.
         let mut batch = WriteBatch::default();
         let note = [&purged.index.to_be_bytes()[..], &purged.content].concat();
-        batch.put_cf(self.shared.meta(), PURGED, frame::seal(PURGED, &note));
-        for gone in writer.first..keep_from.min(writer.next) {
-            batch.delete_cf(self.shared.logs(), gone.to_be_bytes());
+        batch.put_cf(self.inner.meta_family(), PURGED_KEY, frame::encode(PURGED_KEY, &note));
+        for gone in writer.first_index..keep_from.min(writer.next_index) {
+            batch.delete_cf(self.inner.logs_family(), gone.to_be_bytes());
         }
         self.write(&mut writer, batch)?;
         writer.is_anchored = true;
-        writer.first = writer.first.max(keep_from);
-        writer.next = writer.next.max(keep_from);
+        writer.first_index = writer.first_index.max(keep_from);
+        writer.next_index = writer.next_index.max(keep_from);
         Ok(())
     }
 
-    fn purged(&self) -> Result<Option<Purged>, StorageError> {
-        database::read_purged(&self.shared.db, &self.shared.path)
+    fn purged(&self) -> Result<Option<PurgeRecord>, StorageError> {
+        database::read_purged(&self.inner.db, &self.inner.path)
     }
 
-    fn read(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {
+    fn read(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<RawLogEntry>, StorageError> {
         let there = self.indexes();
         let range = range.start.max(there.start)..range.end.min(there.end);
         let mut entries = Vec::new();
         let mut bytes = 0;
         for index in range {
             let key = index.to_be_bytes();
-            let value = self.shared.get(self.shared.logs(), &key)?;
+            let value = self.inner.get(self.inner.logs_family(), &key)?;
             // Another thread has purged or truncated the entry, so the reader needs no more of
             // them.
             let Some(value) = value else { break };
-            let content = frame::open(&key, &value)
-                .map_err(|what| StorageError::damaged(&self.shared.path, what))?;
+            let content = frame::decode(&key, &value)
+                .map_err(|what| StorageError::damaged(&self.inner.path, what))?;
             bytes += content.len();
             if !entries.is_empty() && bytes > bytes_max {
                 break;
@@ -344,37 +355,37 @@ impl Log for LogStore {
         Ok(entries)
     }
 
-    fn last(&self) -> Result<Option<Entry>, StorageError> {
+    fn last(&self) -> Result<Option<RawLogEntry>, StorageError> {
         let next = self.indexes().end;
         Ok(self.read(next.saturating_sub(1)..next, usize::MAX)?.pop())
     }
 
     fn watch_failure(&self) -> watch::Receiver<Option<StorageError>> {
-        self.shared.health.watch_failure()
+        self.inner.health.watch_failure()
     }
 
-    fn sync_running_for(&self) -> Duration {
-        self.shared.health.sync_running_for()
+    fn current_sync_duration(&self) -> Duration {
+        self.inner.health.current_sync_duration()
     }
 
-    fn usual_sync(&self) -> Option<Duration> {
-        self.shared.health.usual_sync()
+    fn sync_latency_p90(&self) -> Option<Duration> {
+        self.inner.health.sync_latency_p90()
     }
 }
 
 impl Debug for LogStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LogStore").field("path", &self.shared.path).finish_non_exhaustive()
+        f.debug_struct("LogStore").field("path", &self.inner.path).finish_non_exhaustive()
     }
 }
 
-impl Shared {
-    fn logs(&self) -> &rocksdb::ColumnFamily {
-        database::column_family(&self.db, database::LOGS)
+impl LogStoreInner {
+    fn logs_family(&self) -> &rocksdb::ColumnFamily {
+        database::column_family(&self.db, database::LOGS_FAMILY)
     }
 
-    fn meta(&self) -> &rocksdb::ColumnFamily {
-        database::column_family(&self.db, database::META)
+    fn meta_family(&self) -> &rocksdb::ColumnFamily {
+        database::column_family(&self.db, database::META_FAMILY)
     }
 
     fn get(
@@ -392,7 +403,7 @@ impl Shared {
     }
 }
 
-impl Drop for Shared {
+impl Drop for LogStoreInner {
     fn drop(&mut self) {
         let writer = self.writer.get_mut().unwrap_or_else(PoisonError::into_inner);
         // This closes the queue, so the flusher ends after the last waiting write.
@@ -407,7 +418,7 @@ impl Drop for Shared {
 }
 
 #[cfg(test)]
-mod clean_ups;
+mod file_loss_tests;
 #[cfg(test)]
 mod power_cuts;
 #[cfg(test)]

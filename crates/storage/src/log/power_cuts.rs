@@ -15,7 +15,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 
-use super::tests::{append, copy, entry, newest_wal, open, wait};
+use super::tests::{append, copy_directory, entry, newest_wal, open, wait_until_durable};
 use super::*;
 
 /// The number of power cuts. `make sim T=cuts` runs more.
@@ -23,55 +23,61 @@ const CUTS: u64 = 300;
 /// The number of power cuts for each log that is written.
 const CUTS_PER_LOG: u64 = 20;
 /// A disk writes a block of this many bytes completely or not at all.
-const PAGE: usize = 4_096;
+const PAGE_BYTES: usize = 4_096;
 
 /// The files of a node whose last writes were not synced.
-struct Image {
+struct UnsyncedDiskImage {
     home: TempDir,
     /// The length of the write-ahead log at its last sync.
-    synced: usize,
+    synced_bytes: usize,
     /// The length of the write-ahead log at the sync before the last one.
-    synced_before: usize,
+    previously_synced_bytes: usize,
     /// The number of entries that were acknowledged.
     acknowledged: u64,
     /// The number of entries that were written, acknowledged or not.
     written: u64,
 }
 
-impl Image {
-    fn make(random: &mut SmallRng) -> Self {
+impl UnsyncedDiskImage {
+    fn create(random: &mut SmallRng) -> Self {
         let home = tempfile::tempdir().unwrap();
         let live = tempfile::tempdir().unwrap();
         let log = open(live.path()).unwrap();
         let length = || fs::read(newest_wal(live.path())).unwrap().len();
         let before = random.random_range(2..62);
         append(&log, 0..before);
-        wait(|done| log.save_vote(b"vote 7", done)).unwrap();
+        wait_until_durable(|done| log.save_vote(b"vote 7", done)).unwrap();
         let synced_before = length();
-        let held = Held::after(&log, before);
+        let held = FlusherPauseGuard::pause_after_entry(&log, before);
         let (synced, acknowledged) = (length(), before + 1);
         let written = acknowledged + random.random_range(0..200);
         for index in acknowledged..written {
             log.append(&[entry(index)], Box::new(|_| {})).unwrap();
         }
-        copy(live.path(), home.path());
+        copy_directory(live.path(), home.path());
         drop(held);
-        Self { home, synced, synced_before, acknowledged, written }
+        Self {
+            home,
+            synced_bytes: synced,
+            previously_synced_bytes: synced_before,
+            acknowledged,
+            written,
+        }
     }
 
     /// The disk after a power cut.
-    fn cut(&self, random: &mut SmallRng) -> TempDir {
+    fn cut_power(&self, random: &mut SmallRng) -> TempDir {
         let disk = tempfile::tempdir().unwrap();
-        copy(self.home.path(), disk.path());
+        copy_directory(self.home.path(), disk.path());
         let path = newest_wal(disk.path());
         let mut bytes = fs::read(&path).unwrap();
-        let unsynced = bytes.len() - self.synced;
-        bytes.truncate(self.synced + random.random_range(0..=unsynced));
+        let unsynced = bytes.len() - self.synced_bytes;
+        bytes.truncate(self.synced_bytes + random.random_range(0..=unsynced));
         // Each page that was not synced is lost with a probability of one in three.
-        for page in self.synced / PAGE..=bytes.len() / PAGE {
+        for page in self.synced_bytes / PAGE_BYTES..=bytes.len() / PAGE_BYTES {
             if random.random_ratio(1, 3) {
-                let start = (page * PAGE).max(self.synced).min(bytes.len());
-                let end = ((page + 1) * PAGE).min(bytes.len());
+                let start = (page * PAGE_BYTES).max(self.synced_bytes).min(bytes.len());
+                let end = ((page + 1) * PAGE_BYTES).min(bytes.len());
                 bytes[start..end].fill(0);
             }
         }
@@ -89,11 +95,13 @@ impl Image {
 
 /// While this value exists, the flusher doesn't sync. It waits in a completion until the value is
 /// dropped.
-struct Held(#[expect(dead_code, reason = "the flusher waits for its drop")] mpsc::Sender<()>);
+struct FlusherPauseGuard(
+    #[expect(dead_code, reason = "the flusher waits for its drop")] mpsc::Sender<()>,
+);
 
-impl Held {
+impl FlusherPauseGuard {
     /// Appends entry `index`, which is synced and acknowledged when this returns.
-    fn after(log: &LogStore, index: u64) -> Self {
+    fn pause_after_entry(log: &LogStore, index: u64) -> Self {
         let (reached, is_reached) = mpsc::channel();
         let (go_on, goes_on) = mpsc::channel::<()>();
         let done = Box::new(move |result: Result<(), StorageError>| {
@@ -112,9 +120,9 @@ fn after_a_power_cut_all_acknowledged_writes_are_there() {
     let cuts = std::env::var("LEASEHOLD_POWER_CUTS").map_or(CUTS, |cuts| cuts.parse().unwrap());
     for seed in 0..cuts / CUTS_PER_LOG {
         let mut random = SmallRng::seed_from_u64(seed);
-        let image = Image::make(&mut random);
+        let image = UnsyncedDiskImage::create(&mut random);
         for cut in 0..CUTS_PER_LOG {
-            let disk = image.cut(&mut random);
+            let disk = image.cut_power(&mut random);
             let log = open(disk.path()).unwrap_or_else(|error| panic!("{seed}, {cut}: {error}"));
             let there = log.indexes();
             assert!(
@@ -122,7 +130,7 @@ fn after_a_power_cut_all_acknowledged_writes_are_there() {
                 "{seed}, {cut}: {there:?}"
             );
             assert_eq!(log.vote().unwrap().unwrap(), b"vote 7", "{seed}, {cut}");
-            let expected: Vec<Entry> = there.clone().map(entry).collect();
+            let expected: Vec<RawLogEntry> = there.clone().map(entry).collect();
             assert_eq!(log.read(there, usize::MAX).unwrap(), expected, "{seed}, {cut}");
             // The log can still be written.
             append(&log, log.indexes().end..log.indexes().end + 1);
@@ -140,7 +148,7 @@ fn after_a_power_cut_a_log_of_several_files_has_all_acknowledged_writes() {
     let log = open(live.path()).unwrap();
     append(&log, 0..5);
     let first = newest_wal(live.path());
-    let held = Held::after(&log, 5);
+    let held = FlusherPauseGuard::pause_after_entry(&log, 5);
     for index in 6..30 {
         log.append(&[(index, vec![1; MEGABYTE])], Box::new(|_| {})).unwrap();
     }
@@ -149,11 +157,17 @@ fn after_a_power_cut_a_log_of_several_files_has_all_acknowledged_writes() {
         assert!(began.elapsed() < Duration::from_secs(30), "the first file was not deleted");
         thread::sleep(Duration::from_millis(10));
     }
-    copy(live.path(), home.path());
+    copy_directory(live.path(), home.path());
     drop(held);
-    let image = Image { home, synced: 0, synced_before: 0, acknowledged: 6, written: 30 };
+    let image = UnsyncedDiskImage {
+        home,
+        synced_bytes: 0,
+        previously_synced_bytes: 0,
+        acknowledged: 6,
+        written: 30,
+    };
     for cut in 0..5 {
-        let disk = image.cut(&mut random);
+        let disk = image.cut_power(&mut random);
         let there = open(disk.path()).unwrap_or_else(|error| panic!("{cut}: {error}")).indexes();
         assert!((6..=30).contains(&there.end), "{cut}: {there:?}");
     }
@@ -165,9 +179,9 @@ fn after_a_power_cut_a_log_of_several_files_has_all_acknowledged_writes() {
 fn later_writes_reveal_a_flipped_bit_in_a_synced_write() {
     for seed in 0..CUTS / CUTS_PER_LOG {
         let mut random = SmallRng::seed_from_u64(seed);
-        let image = Image::make(&mut random);
+        let image = UnsyncedDiskImage::create(&mut random);
         // The last synced write records that everything before it was synced.
-        flip(image.home.path(), 0..image.synced_before, &mut random);
+        flip_random_bit(image.home.path(), 0..image.previously_synced_bytes, &mut random);
         fs::remove_file(image.home.path().join("durable-mark")).unwrap();
         for start in 0..3 {
             let error = open(image.home.path()).map(|log| log.indexes()).unwrap_err();
@@ -178,7 +192,7 @@ fn later_writes_reveal_a_flipped_bit_in_a_synced_write() {
     }
 }
 
-fn flip(home: &Path, range: Range<usize>, random: &mut SmallRng) {
+fn flip_random_bit(home: &Path, range: Range<usize>, random: &mut SmallRng) {
     let path = newest_wal(home);
     let mut bytes = fs::read(&path).unwrap();
     let at = random.random_range(range);

@@ -6,7 +6,7 @@
 //! leader. So the log numbers its writes, and this file holds the number of a write that was
 //! synced. If RocksDB recovers fewer writes, the node doesn't start.
 //!
-//! The file may be [`INTERVAL`] behind the log, or more while no file can be opened, but never
+//! The file may be [`SAVE_INTERVAL`] behind the log, or more while no file can be opened, but never
 //! ahead. Later records in the log show which writes
 //! were synced since then: see [`WriteNumbers`]. Only the very last sync has no later record.
 //!
@@ -21,16 +21,16 @@ use std::time::Duration;
 
 use memchr::memmem;
 
-use super::database::{SYNCED, WRITES};
+use super::database::{LAST_SYNCED_KEY, LAST_WRITE_KEY};
 use super::frame;
 use crate::error::StorageError;
 use crate::files;
 
 /// How often the tail is saved. If a disk loses synced writes in a power cut, those of the last
 /// interval may be missing unnoticed. One more sync per interval is cheap.
-pub(super) const INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 const FILE: &str = "durable-tail";
-const MARK: &str = "durable-mark";
+const MARK_FILE: &str = "durable-mark";
 
 /// A point of the log that is on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,22 +46,22 @@ impl DurableTail {
         let path = directory.join(FILE);
         // The rename isn't synced. If a crash undoes it, the file holds an older tail, which is
         // still true.
-        files::replace_lazily(&path, &[&self.seal(FILE)])
+        files::replace_without_directory_sync(&path, &[&self.encode(FILE)])
             .map_err(|source| StorageError::io(&path, "writing the durable tail", source))
     }
 
-    fn seal(self, name: &str) -> Vec<u8> {
+    fn encode(self, name: &str) -> Vec<u8> {
         let content = [self.write.to_le_bytes(), self.entry.to_le_bytes()].concat();
-        frame::seal(name.as_bytes(), &content)
+        frame::encode(name.as_bytes(), &content)
     }
 
     /// Reads the tail in the file `name`. `None` if there is no such file.
     fn load(directory: &Path, name: &str) -> Result<Option<Self>, StorageError> {
         let path = directory.join(name);
-        let bytes = files::read_if_there(&path)
+        let bytes = files::read_if_exists(&path)
             .map_err(|source| StorageError::io(&path, "reading the durable tail", source))?;
         let Some(bytes) = bytes else { return Ok(None) };
-        let content = frame::open(name.as_bytes(), &bytes)
+        let content = frame::decode(name.as_bytes(), &bytes)
             .map_err(|what| StorageError::damaged(&path, what))?;
         let Some((write, entry)) = content.split_first_chunk::<8>() else {
             return Err(StorageError::damaged(&path, "the file is cut short"));
@@ -73,14 +73,14 @@ impl DurableTail {
 }
 
 /// The file `durable-mark`, which is written with each sync.
-pub(super) struct Mark {
+pub(super) struct DurableMark {
     path: PathBuf,
     file: File,
 }
 
-impl Mark {
+impl DurableMark {
     pub(super) fn open(directory: &Path) -> Result<Self, StorageError> {
-        let path = directory.join(MARK);
+        let path = directory.join(MARK_FILE);
         let file = File::options().write(true).create(true).truncate(false).open(&path);
         let file = file.map_err(|source| StorageError::io(&path, "opening the mark", source))?;
         Ok(Self { path, file })
@@ -90,14 +90,14 @@ impl Mark {
     /// works on a full disk, too.
     pub(super) fn set(&self, durable: DurableTail) -> Result<(), StorageError> {
         self.file
-            .write_all_at(&durable.seal(MARK), 0)
+            .write_all_at(&durable.encode(MARK_FILE), 0)
             .map_err(|source| StorageError::io(&self.path, "writing the mark", source))
     }
 }
 
 /// Records that all writes up to `write` were on disk, unless the file `durable-tail` already says
 /// so.
-pub(super) fn raise(directory: &Path, write: u64) -> Result<(), StorageError> {
+pub(super) fn advance_to(directory: &Path, write: u64) -> Result<(), StorageError> {
     match DurableTail::load(directory, FILE)? {
         Some(tail) if tail.write < write => {
             DurableTail { write, ..tail }.save(directory)?;
@@ -110,14 +110,14 @@ pub(super) fn raise(directory: &Path, write: u64) -> Result<(), StorageError> {
 
 /// Checks that RocksDB has recovered every write that was known to be on disk. `written` is the
 /// last write of which the log files hold a part.
-pub(super) fn check(
+pub(super) fn check_no_lost_writes(
     directory: &Path,
     recovered: DurableTail,
     written: u64,
 ) -> Result<(), StorageError> {
     let tail = DurableTail::load(directory, FILE)?;
     // A mark that can't be read is ignored.
-    let mark = DurableTail::load(directory, MARK).ok().flatten();
+    let mark = DurableTail::load(directory, MARK_FILE).ok().flatten();
     // If the tail is missing, the mark is ignored, too, and the missing file is an error.
     match tail.max(mark.filter(|_| tail.is_some())) {
         Some(durable) if recovered.write < durable.write && written > recovered.write => {
@@ -165,8 +165,8 @@ impl WriteNumbers {
             let file = file.map_err(io_error)?.path();
             if file.extension().is_some_and(|extension| extension == "log") {
                 let bytes = fs::read(&file).map_err(io_error)?;
-                numbers.synced = numbers.synced.max(newest(&bytes, SYNCED));
-                numbers.written = numbers.written.max(newest(&bytes, WRITES));
+                numbers.synced = numbers.synced.max(highest_write_number(&bytes, LAST_SYNCED_KEY));
+                numbers.written = numbers.written.max(highest_write_number(&bytes, LAST_WRITE_KEY));
             }
         }
         Ok(numbers)
@@ -176,12 +176,12 @@ impl WriteNumbers {
 /// The highest number that is stored under `key` anywhere in `bytes`. A value that is split over
 /// two blocks of the file is not found. That does no harm, because the next write has a newer
 /// value.
-fn newest(bytes: &[u8], key: &[u8]) -> u64 {
-    let value_bytes = frame::seal(key, &0_u64.to_be_bytes()).len();
+fn highest_write_number(bytes: &[u8], key: &[u8]) -> u64 {
+    let value_bytes = frame::encode(key, &0_u64.to_be_bytes()).len();
     let found = memmem::find_iter(bytes, key).filter_map(|at| {
         // In a batch, the byte before the value holds its length.
         let value = bytes.get(at + key.len() + 1..)?.get(..value_bytes)?;
-        let content = frame::open(key, value).ok()?;
+        let content = frame::decode(key, value).ok()?;
         Some(u64::from_be_bytes(content.try_into().ok()?))
     });
     found.max().unwrap_or(0)

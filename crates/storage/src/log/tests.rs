@@ -7,7 +7,7 @@ use std::{fs, io};
 use leasehold_core::id::{Incarnation, NodeId};
 
 use super::*;
-use crate::{DataDirectory, Use};
+use crate::{DataDirectory, DirectoryOpenOptions};
 
 #[test]
 fn written_values_can_be_read_at_once_and_after_a_restart() {
@@ -15,7 +15,7 @@ fn written_values_can_be_read_at_once_and_after_a_restart() {
     let log = open(home.path()).unwrap();
     append(&log, 1..6);
     log.save_committed(b"committed 4").unwrap();
-    wait(|done| log.save_vote(b"vote 2", done)).unwrap();
+    wait_until_durable(|done| log.save_vote(b"vote 2", done)).unwrap();
     let check = |log: &LogStore| {
         assert_eq!(log.indexes(), 1..6);
         assert_eq!(log.read(2..4, usize::MAX).unwrap(), [entry(2), entry(3)]);
@@ -45,7 +45,7 @@ fn truncated_and_purged_entries_are_gone_and_leave_no_gap() {
     let log = open(home.path()).unwrap();
     append(&log, 0..10);
     log.truncate_from(8).unwrap();
-    let purged = Purged { index: 3, content: b"term 1".to_vec() };
+    let purged = PurgeRecord { index: 3, content: b"term 1".to_vec() };
     log.purge(&purged).unwrap();
     let log = reopen(log, home.path());
     assert_eq!(log.indexes(), 4..8);
@@ -57,7 +57,7 @@ fn truncated_and_purged_entries_are_gone_and_leave_no_gap() {
     append(&log, 8..9);
 
     // A snapshot from the leader may contain more entries than the whole log.
-    log.purge(&Purged { index: 50, content: Vec::new() }).unwrap();
+    log.purge(&PurgeRecord { index: 50, content: Vec::new() }).unwrap();
     let log = reopen(log, home.path());
     assert_eq!(log.indexes(), 51..51);
     assert_eq!(log.last().unwrap(), None);
@@ -88,7 +88,7 @@ fn after_a_failure_nothing_is_acknowledged() {
     append(&log, 0..1);
     let failed = log.watch_failure();
     let cause = io::Error::from(io::ErrorKind::StorageFull);
-    log.shared.health.fail(StorageError::io(home.path(), "writing", cause));
+    log.inner.health.record_failure(StorageError::io(home.path(), "writing", cause));
     assert!(matches!(*failed.borrow(), Some(StorageError::DiskFull { .. })));
     log.append(&[entry(1)], Box::new(|_| {})).unwrap_err();
     log.save_committed(b"x").unwrap_err();
@@ -114,19 +114,19 @@ fn a_flipped_byte_in_an_entry_is_refused() {
 
 #[test]
 fn a_log_that_lost_acknowledged_writes_is_refused() {
-    for lost in [Lost::Tail, Lost::Everything] {
+    for lost in [LostWrites::Tail, LostWrites::Everything] {
         let home = tempfile::tempdir().unwrap();
         let log = open(home.path()).unwrap();
         append(&log, 0..100);
         log.close();
         match lost {
-            Lost::Tail => {
+            LostWrites::Tail => {
                 let wal = newest_wal(home.path());
                 let bytes = fs::read(&wal).unwrap();
                 let cut = find(&bytes, &entry(90).1);
                 fs::write(&wal, &bytes[..cut]).unwrap();
             }
-            Lost::Everything => fs::remove_dir_all(home.path().join("log")).unwrap(),
+            LostWrites::Everything => fs::remove_dir_all(home.path().join("log")).unwrap(),
         }
         let error = open(home.path()).unwrap_err();
         assert!(matches!(error, StorageError::Reverted { durable_entry: 99, .. }), "{error}");
@@ -143,7 +143,7 @@ fn a_log_that_lost_its_very_last_acknowledged_write_is_refused() {
     append(&log, 0..100);
     // These are the files if the process is killed now. `durable-tail` is older than the writes.
     let killed = tempfile::tempdir().unwrap();
-    copy(home.path(), killed.path());
+    copy_directory(home.path(), killed.path());
     log.close();
     let wal = newest_wal(killed.path());
     let bytes = fs::read(&wal).unwrap();
@@ -161,7 +161,7 @@ fn a_log_that_lost_its_very_last_acknowledged_write_is_refused() {
 
 /// Copies the data directory `from`. An open log deletes and renames files in the background, so a
 /// copy counts only if nothing changed while it was made.
-pub(super) fn copy(from: &Path, to: &Path) {
+pub(super) fn copy_directory(from: &Path, to: &Path) {
     let began = Instant::now();
     while !copy_unchanged(from, to).is_ok_and(|is_unchanged| is_unchanged) {
         assert!(began.elapsed() < Duration::from_secs(30), "the files of the log kept changing");
@@ -199,7 +199,7 @@ fn list(directory: &Path) -> io::Result<Vec<(PathBuf, u64, SystemTime)>> {
 }
 
 #[derive(Clone, Copy)]
-enum Lost {
+enum LostWrites {
     Tail,
     Everything,
 }
@@ -235,7 +235,7 @@ pub(super) fn open(path: &Path) -> Result<LogStore, StorageError> {
     // Some tests open a copy in place of a disk that was set back. The node refuses copies, so each
     // start has the flag `--moved`, and the record of an earlier start with this flag is deleted.
     let _ = fs::remove_file(path.join("said-moved"));
-    let by = Use {
+    let by = DirectoryOpenOptions {
         node: NodeId(1),
         incarnation: Incarnation([1; 16]),
         was_moved: true,
@@ -250,19 +250,19 @@ fn reopen(log: LogStore, path: &Path) -> LogStore {
     open(path).unwrap()
 }
 
-pub(super) fn entry(index: u64) -> Entry {
+pub(super) fn entry(index: u64) -> RawLogEntry {
     (index, format!("the content of entry {index:04}").into_bytes())
 }
 
 /// Appends the entries one by one. Each is durable before the next one is written.
 pub(super) fn append(log: &LogStore, indexes: Range<u64>) {
     for index in indexes {
-        wait(|done| log.append(&[entry(index)], done)).unwrap();
+        wait_until_durable(|done| log.append(&[entry(index)], done)).unwrap();
     }
 }
 
 /// Calls `write`, and waits until the write is durable or has failed.
-pub(super) fn wait(
+pub(super) fn wait_until_durable(
     write: impl FnOnce(OnDurable) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
     let (sender, receiver) = mpsc::channel();

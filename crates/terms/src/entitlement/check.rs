@@ -29,11 +29,11 @@ impl Entitlement {
         if self.contact_days < CONTACT_DAYS_MIN {
             return Err(InvalidEntitlement::ContactDays {
                 days: self.contact_days,
-                least: CONTACT_DAYS_MIN,
+                min: CONTACT_DAYS_MIN,
             });
         }
         if self.sets.len() > SETS_MAX {
-            return Err(InvalidEntitlement::TooManySets { count: self.sets.len(), most: SETS_MAX });
+            return Err(InvalidEntitlement::TooManySets { count: self.sets.len(), max: SETS_MAX });
         }
         let mut names = BTreeSet::new();
         for set in &self.sets {
@@ -54,7 +54,7 @@ fn check_customer(customer: &str) -> Result<(), InvalidEntitlement> {
     if !(1..=CUSTOMER_CHARACTERS_MAX).contains(&characters) {
         return Err(InvalidEntitlement::CustomerLength {
             characters,
-            most: CUSTOMER_CHARACTERS_MAX,
+            max: CUSTOMER_CHARACTERS_MAX,
         });
     }
     match customer.chars().find(|character| !is_printable(*character)) {
@@ -110,7 +110,7 @@ fn check_sites(set: &LicenseSet) -> Result<(), InvalidEntitlement> {
             return Err(InvalidEntitlement::DuplicateCover { set: set_name(), site: site_name() });
         }
         if site.as_str() == ANY_SITE && set.covers.len() > 1 {
-            return Err(InvalidEntitlement::AnyAndMore { set: set_name() });
+            return Err(InvalidEntitlement::AnyWithOtherSites { set: set_name() });
         }
         if set.home.as_ref() == Some(site) {
             return Err(InvalidEntitlement::HomeIsCovered { set: set_name(), site: site_name() });
@@ -127,7 +127,7 @@ fn check_autonomy(set: &LicenseSet) -> Result<(), InvalidEntitlement> {
     }
     if !(1..=AUTONOMY_S_MAX).contains(&autonomy_s) {
         let most = AUTONOMY_S_MAX;
-        return Err(InvalidEntitlement::Autonomy { set: set_name(), autonomy_s, most });
+        return Err(InvalidEntitlement::Autonomy { set: set_name(), autonomy_s, max: most });
     }
     Ok(())
 }
@@ -139,7 +139,7 @@ fn check_features(set: &LicenseSet) -> Result<(), InvalidEntitlement> {
         1..=FEATURES_PER_SET_MAX => {}
         count => {
             let most = FEATURES_PER_SET_MAX;
-            return Err(InvalidEntitlement::TooManyFeatures { set: set_name(), count, most });
+            return Err(InvalidEntitlement::TooManyFeatures { set: set_name(), count, max: most });
         }
     }
     let mut seen = BTreeSet::new();
@@ -156,7 +156,7 @@ fn check_features(set: &LicenseSet) -> Result<(), InvalidEntitlement> {
                 set: set_name(),
                 feature: feature(),
                 units: line.units,
-                most: UNITS_PER_POOL_MAX,
+                max: UNITS_PER_POOL_MAX,
             });
         }
     }

@@ -36,14 +36,14 @@ pub enum InvalidEntitlement {
     Format { format: u32 },
     #[error("serial = 0 is out of range: expected 1 or more")]
     SerialZero,
-    #[error("customer has {characters} characters: expected 1 to {most}")]
-    CustomerLength { characters: usize, most: usize },
+    #[error("customer has {characters} characters: expected 1 to {max}")]
+    CustomerLength { characters: usize, max: usize },
     #[error("customer contains {character}: expected printable characters only")]
     CustomerNotPrintable { character: String },
-    #[error("contact_days = {days} is too short: expected {least} or more")]
-    ContactDays { days: u32, least: u32 },
-    #[error("sets has {count} entries: expected at most {most}")]
-    TooManySets { count: usize, most: usize },
+    #[error("contact_days = {days} is too short: expected {min} or more")]
+    ContactDays { days: u32, min: u32 },
+    #[error("sets has {count} entries: expected at most {max}")]
+    TooManySets { count: usize, max: usize },
     #[error("set `{set}` is listed twice: give each set its own name")]
     DuplicateSet { set: SetName },
     #[error(
@@ -61,7 +61,7 @@ pub enum InvalidEntitlement {
     #[error("set `{set}`: covers names `{site}` twice: expected each site once")]
     DuplicateCover { set: SetName, site: SiteName },
     #[error("set `{set}`: covers names other sites beside `any`: expected `any` alone, or sites")]
-    AnyAndMore { set: SetName },
+    AnyWithOtherSites { set: SetName },
     #[error(
         "set `{set}`: home `{site}` is also in covers: a set cannot stand in for the site it is \
          at; remove it from one of them"
@@ -72,16 +72,16 @@ pub enum InvalidEntitlement {
          autonomy: give it a home, or remove autonomy_s"
     )]
     AutonomyWithoutHome { set: SetName, autonomy_s: u64 },
-    #[error("set `{set}`: autonomy_s = {autonomy_s} is out of range: expected 1 to {most}")]
-    Autonomy { set: SetName, autonomy_s: u64, most: u64 },
+    #[error("set `{set}`: autonomy_s = {autonomy_s} is out of range: expected 1 to {max}")]
+    Autonomy { set: SetName, autonomy_s: u64, max: u64 },
     #[error("set `{set}`: features is empty: expected at least one")]
     NoFeatures { set: SetName },
-    #[error("set `{set}`: features has {count} entries: expected at most {most}")]
-    TooManyFeatures { set: SetName, count: usize, most: usize },
+    #[error("set `{set}`: features has {count} entries: expected at most {max}")]
+    TooManyFeatures { set: SetName, count: usize, max: usize },
     #[error("set `{set}`: feature `{feature}` is listed twice: add its units up in one line")]
     DuplicateFeature { set: SetName, feature: FeatureId },
     #[error(
-        "set `{set}`: feature `{feature}`: units = {units} is out of range: expected 1 to {most}"
+        "set `{set}`: feature `{feature}`: units = {units} is out of range: expected 1 to {max}"
     )]
-    Units { set: SetName, feature: FeatureId, units: u64, most: u64 },
+    Units { set: SetName, feature: FeatureId, units: u64, max: u64 },
 }

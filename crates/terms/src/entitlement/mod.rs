@@ -28,7 +28,7 @@ use crate::dsse::DocumentType;
 pub use crate::dsse::key_id;
 use crate::limits::{CONTACT_DAYS_MIN, ENTITLEMENT_BYTES_MAX};
 use crate::names::{ClusterId, FeatureId, SetName, SiteName};
-use crate::parsers::Parsers;
+use crate::parsers::ParserVersions;
 
 /// The format that this software writes and reads. It is one of the rules of parser 1, which must
 /// keep rejecting later formats.
@@ -38,7 +38,7 @@ pub const FORMAT: u32 = 1;
 /// between fields. The rules of a version never change. Different rules get a new version, and the
 /// old one stays. The reason is that nodes with different software read the same log, and their
 /// ledgers must be equal.
-pub const PARSERS: Parsers = Parsers(&[1]);
+pub const PARSERS: ParserVersions = ParserVersions(&[1]);
 /// The newest of [`PARSERS`]. A ledger uses the one of its format level instead.
 pub const PARSER: u32 = PARSERS.newest();
 
@@ -115,7 +115,7 @@ pub struct FeatureLine {
 /// The content of an envelope whose signatures were not checked. A program may show the content,
 /// but must make no decision with it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unverified {
+pub struct UnverifiedEntitlement {
     pub entitlement: Entitlement,
     /// The ids of the keys that the signatures claim to be made with.
     pub key_ids: Vec<String>,
@@ -133,14 +133,14 @@ impl Entitlement {
         cluster: ClusterId,
         newer_than: Option<u64>,
     ) -> Result<Self, EntitlementError> {
-        Self::open_by(PARSER, envelope, trusted, cluster, newer_than)
+        Self::open_with_parser(PARSER, envelope, trusted, cluster, newer_than)
     }
 
     /// Like [`Entitlement::open`], by the rules of the version `parser`.
     ///
     /// # Errors
     /// As [`Entitlement::open`], or there is no such version.
-    pub fn open_by(
+    pub fn open_with_parser(
         parser: u32,
         envelope: &[u8],
         trusted: &[[u8; 32]],
@@ -170,15 +170,15 @@ impl Entitlement {
     ///
     /// # Errors
     /// The envelope can't be read.
-    pub fn decode_unverified(envelope: &[u8]) -> Result<Unverified, EntitlementError> {
+    pub fn decode_unverified(envelope: &[u8]) -> Result<UnverifiedEntitlement, EntitlementError> {
         let (payload, key_ids) = DOCUMENT.read_unverified(envelope)?;
-        Ok(Unverified { entitlement: decode_payload(&payload)?, key_ids })
+        Ok(UnverifiedEntitlement { entitlement: decode_payload(&payload)?, key_ids })
     }
 
     /// The envelope that holds this entitlement, signed with `key`. The entitlement is not checked:
     /// the issuer calls [`Entitlement::validate`] first.
     #[must_use]
-    pub fn seal(&self, key: &SigningKey) -> Vec<u8> {
+    pub fn sign(&self, key: &SigningKey) -> Vec<u8> {
         let payload = serde_json::to_vec(self).expect("plain data without maps is always JSON");
         DOCUMENT.sign(&payload, [key])
     }

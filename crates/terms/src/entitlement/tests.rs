@@ -24,14 +24,14 @@ fn the_bytes_of_an_envelope_never_change() {
         r#"dClt9XBbuemtwD2teZzgUwedCA=="}]}"#,
     );
     let small = Entitlement { sets: vec![production("all", &[("cpa", 5)])], ..example() };
-    assert_eq!(String::from_utf8(small.seal(&key())).unwrap(), golden);
+    assert_eq!(String::from_utf8(small.sign(&key())).unwrap(), golden);
     assert_eq!(open(golden.as_bytes()), Ok(small));
 }
 
 #[test]
 fn a_sealed_entitlement_can_be_opened() {
-    assert_eq!(open(&example().seal(&key())), Ok(example()));
-    let unverified = Entitlement::decode_unverified(&example().seal(&other_key())).unwrap();
+    assert_eq!(open(&example().sign(&key())), Ok(example()));
+    let unverified = Entitlement::decode_unverified(&example().sign(&other_key())).unwrap();
     assert_eq!(unverified.entitlement, example());
     assert_eq!(unverified.key_ids, [id_of(&other_key())]);
 }
@@ -52,8 +52,8 @@ fn fields_left_out_have_defaults() {
 
 #[test]
 fn one_signature_of_a_trusted_key_is_enough() {
-    let ours = text(&example().seal(&key()));
-    let theirs = text(&example().seal(&other_key()));
+    let ours = text(&example().sign(&key()));
+    let theirs = text(&example().sign(&other_key()));
     let foreign = signature_of(&theirs);
     let both = ours.replace(r#""signatures":["#, &format!(r#""signatures":[{foreign},"#));
     assert_eq!(open(both.as_bytes()), Ok(example()));
@@ -67,8 +67,8 @@ fn one_signature_of_a_trusted_key_is_enough() {
 #[test]
 fn parser_1_accepts_format_1_and_rejects_format_2() {
     let open = |format| {
-        let sealed = Entitlement { format, ..example() }.seal(&key());
-        Entitlement::open_by(1, &sealed, &[public(&key())], CLUSTER_ID, None)
+        let sealed = Entitlement { format, ..example() }.sign(&key());
+        Entitlement::open_with_parser(1, &sealed, &[public(&key())], CLUSTER_ID, None)
     };
     assert_eq!(open(1).map(|it| it.serial), Ok(7));
     let expected = "format 2 is newer than this software, which reads 1: upgrade first";
@@ -77,7 +77,7 @@ fn parser_1_accepts_format_1_and_rejects_format_2() {
 
 #[test]
 fn a_serial_must_rise() {
-    let sealed = example().seal(&key());
+    let sealed = example().sign(&key());
     let open = |newer_than| Entitlement::open(&sealed, &[public(&key())], CLUSTER_ID, newer_than);
     assert_eq!(open(Some(6)), Ok(example()));
     for current in [7, 8, u64::MAX] {
@@ -87,10 +87,10 @@ fn a_serial_must_rise() {
 
 #[test]
 fn each_wrong_envelope_is_refused() {
-    let good = text(&example().seal(&key()));
+    let good = text(&example().sign(&key()));
     let signature = signature_of(&good);
     let many = [signature.as_str(); SIGNATURES_MAX + 1].join(",");
-    let forged = signature_of(&text(&Entitlement { serial: 8, ..example() }.seal(&key())));
+    let forged = signature_of(&text(&Entitlement { serial: 8, ..example() }.sign(&key())));
     let rows: Vec<(&str, Vec<u8>, &str)> = vec![
         ("empty", vec![], "not an entitlement, or cut off: EOF while parsing"),
         ("no JSON", b"-----BEGIN".to_vec(), "not an entitlement, or cut off: "),
@@ -120,7 +120,7 @@ fn each_wrong_envelope_is_refused() {
         ("short sig", replace_sig(&good, "AAAA").into_bytes(), "wrong signature of key"),
         ("no signature", good.replace(&signature, "").into_bytes(), "signatures is empty"),
         ("nine signatures", good.replace(&signature, &many).into_bytes(), "signatures has 9"),
-        ("unknown key", example().seal(&other_key()), "signed with unknown key"),
+        ("unknown key", example().sign(&other_key()), "signed with unknown key"),
         ("wrong signature", good.replace(&signature, &forged).into_bytes(), "wrong signature"),
     ];
     for (what, envelope, expected) in rows {
@@ -172,10 +172,10 @@ fn each_wrong_payload_is_refused() {
 fn a_backup_set_that_covers_any_site_names_no_other_site() {
     let mut entitlement = example();
     entitlement.sets[1].covers = vec![site("any")];
-    let opened = open(&entitlement.seal(&key())).unwrap();
+    let opened = open(&entitlement.sign(&key())).unwrap();
     assert!(covers(&opened.sets[1].covers, &site("wherever")));
     entitlement.sets[1].covers.push(site("east"));
-    let error = open(&entitlement.seal(&key())).unwrap_err().to_string();
+    let error = open(&entitlement.sign(&key())).unwrap_err().to_string();
     assert!(error.contains("set `spare`: covers names other sites beside `any`"), "{error}");
 }
 
@@ -244,7 +244,7 @@ fn each_contradiction_is_refused() {
     for (change, expected) in rows {
         let mut entitlement = example();
         change(&mut entitlement);
-        let error = open(&entitlement.seal(&key())).unwrap_err().to_string();
+        let error = open(&entitlement.sign(&key())).unwrap_err().to_string();
         assert!(error.contains(expected), "expected {expected}: {error}");
     }
 }
@@ -257,12 +257,12 @@ fn the_largest_entitlement_of_each_kind_is_accepted() {
     entitlement.sets[0].features[0].units = UNITS_PER_POOL_MAX;
     entitlement.sets[0].contract_end = entitlement.sets[0].starts;
     entitlement.sets[0].autonomy_s = Some(AUTONOMY_S_MAX);
-    assert_eq!(open(&entitlement.seal(&key())), Ok(entitlement));
+    assert_eq!(open(&entitlement.sign(&key())), Ok(entitlement));
 
     let many = Entitlement { sets: sets(SETS_MAX), ..example() };
-    assert_eq!(open(&many.seal(&key())), Ok(many));
+    assert_eq!(open(&many.sign(&key())), Ok(many));
     let none = Entitlement { sets: vec![], ..example() };
-    assert_eq!(open(&none.seal(&key())), Ok(none));
+    assert_eq!(open(&none.sign(&key())), Ok(none));
 }
 
 #[test]
@@ -278,7 +278,7 @@ fn a_key_of_small_order_signs_nothing() {
     // `Entitlement::open` uses `verify_strict`, which refuses such keys.
     assert!(weak.verify(any, &Signature::from_bytes(&signature)).is_ok(), "`verify` accepts them");
 
-    let good = text(&example().seal(&key()));
+    let good = text(&example().sign(&key()));
     let encoded = {
         use base64::Engine;
         base64::engine::general_purpose::STANDARD.encode(signature)

@@ -38,11 +38,11 @@ const SYMBOLS: usize = RANDOM_SYMBOLS + 2;
 const ALPHABET: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
 const CHECK_MODULUS: u128 = 1021;
 /// Symbols between two dashes.
-const GROUP: usize = 6;
+const SYMBOLS_PER_GROUP: usize = 6;
 
 impl ActivationCode {
     #[must_use]
-    pub fn of(random: [u8; RANDOM_BYTES]) -> Self {
+    pub fn from_random_bytes(random: [u8; RANDOM_BYTES]) -> Self {
         Self(random)
     }
 
@@ -62,7 +62,7 @@ impl fmt::Display for ActivationCode {
         let (number, check) = (self.number(), self.number() % CHECK_MODULUS);
         let values = (0..RANDOM_SYMBOLS).rev().map(|at| number >> (5 * at));
         for (at, value) in values.chain([check >> 5, check]).enumerate() {
-            if at > 0 && at % GROUP == 0 {
+            if at > 0 && at % SYMBOLS_PER_GROUP == 0 {
                 f.write_str("-")?;
             }
             // `value & 31` is below 32, so there always is a symbol.
@@ -85,7 +85,7 @@ impl FromStr for ActivationCode {
 
     fn from_str(text: &str) -> Result<Self, InvalidCode> {
         let symbols = text.chars().filter(|it| *it != '-' && !it.is_whitespace());
-        let values = symbols.map(value_of).collect::<Result<Vec<u128>, _>>()?;
+        let values = symbols.map(symbol_value).collect::<Result<Vec<u128>, _>>()?;
         if values.len() != SYMBOLS {
             return Err(InvalidCode::Length { symbols: values.len() });
         }
@@ -102,7 +102,7 @@ impl FromStr for ActivationCode {
 }
 
 /// The value of a symbol. People read O as 0, and I and L as 1.
-fn value_of(symbol: char) -> Result<u128, InvalidCode> {
+fn symbol_value(symbol: char) -> Result<u128, InvalidCode> {
     let upper = match symbol.to_ascii_uppercase() {
         'O' => '0',
         'I' | 'L' => '1',
@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn a_code_is_read_as_people_write_it() {
-        let code = ActivationCode::of([7; RANDOM_BYTES]);
+        let code = ActivationCode::from_random_bytes([7; RANDOM_BYTES]);
         let text = code.to_string();
         assert_eq!(text.len(), SYMBOLS + 4, "{text}");
         let sloppy = text.to_lowercase().replace('-', " ").replace('0', "o").replace('1', "l");
@@ -141,14 +141,14 @@ mod tests {
         }
         assert_eq!(format!("{code:?}"), "ActivationCode(***)");
         for byte in [0, 0x5a, 0xff] {
-            let code = ActivationCode::of([byte; RANDOM_BYTES]);
+            let code = ActivationCode::from_random_bytes([byte; RANDOM_BYTES]);
             assert_eq!(code.to_string().parse(), Ok(code));
         }
     }
 
     #[test]
     fn each_typing_error_is_noticed() {
-        let text = ActivationCode::of([0x5a; RANDOM_BYTES]).to_string();
+        let text = ActivationCode::from_random_bytes([0x5a; RANDOM_BYTES]).to_string();
         let read = |text: &str| text.parse::<ActivationCode>();
         assert_eq!(read(&text[1..]), Err(InvalidCode::Length { symbols: SYMBOLS - 1 }));
         assert_eq!(read(&text.replace('-', "?")), Err(InvalidCode::Symbol { symbol: '?' }));

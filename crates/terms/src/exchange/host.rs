@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 
 /// What the vendor learns of a machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Host {
+pub struct ReportedHost {
     os: OsName,
     /// Such as `12` or `24.04`. Empty if the system names no version of that form.
-    os_version: Numbers,
-    kernel: Numbers,
+    os_version: MajorMinorVersion,
+    kernel: MajorMinorVersion,
     arch: Arch,
     cpus: u32,
     memory_gib: u32,
@@ -27,7 +27,7 @@ pub struct BuildVersion(Option<[u16; 3]>);
 /// Up to two numbers, joined by a dot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
-struct Numbers([Option<u16>; 2]);
+struct MajorMinorVersion([Option<u16>; 2]);
 
 /// Makes an enum of known texts. Every other text becomes the variant after `else`.
 macro_rules! listed {
@@ -63,7 +63,7 @@ listed! {
     Arch { X86 = "x86_64", Arm = "aarch64" } else Other = "other"
 }
 
-impl Host {
+impl ReportedHost {
     /// Takes from the texts only what can't name a customer.
     #[must_use]
     pub fn new(
@@ -87,7 +87,7 @@ impl Host {
     }
 }
 
-impl From<String> for Numbers {
+impl From<String> for MajorMinorVersion {
     /// The first two numbers at the beginning of a text, such as `6.1` of `6.1.0-31-acme`.
     fn from(text: String) -> Self {
         // Each part is the number at its beginning, and whether nothing follows that number.
@@ -101,8 +101,8 @@ impl From<String> for Numbers {
     }
 }
 
-impl From<Numbers> for String {
-    fn from(Numbers(numbers): Numbers) -> String {
+impl From<MajorMinorVersion> for String {
+    fn from(MajorMinorVersion(numbers): MajorMinorVersion) -> String {
         let numbers = numbers.iter().flatten().map(ToString::to_string);
         numbers.collect::<Vec<_>>().join(".")
     }
@@ -137,7 +137,7 @@ mod tests {
     #[test]
     fn text_that_could_name_a_customer_is_left_out() {
         let host = |os, version, kernel, arch| {
-            serde_json::to_string(&Host::new(os, version, kernel, arch, 16, 67_300_000_000))
+            serde_json::to_string(&ReportedHost::new(os, version, kernel, arch, 16, 67_300_000_000))
                 .unwrap()
         };
         assert_eq!(
@@ -156,7 +156,7 @@ mod tests {
     #[test]
     fn text_that_could_name_a_customer_is_not_read_either() {
         let text = r#"{"os":"acme","os_version":"acme","kernel":"1.acme","arch":"acme","cpus":1,"memory_gib":1}"#;
-        let host: Host = serde_json::from_str(text).unwrap();
+        let host: ReportedHost = serde_json::from_str(text).unwrap();
         assert!(!serde_json::to_string(&host).unwrap().contains("acme"));
     }
 

@@ -64,16 +64,16 @@ pub enum KeySetError {
     #[error("key set of format {format}, but this software reads {FORMAT}: upgrade first")]
     NewerFormat { format: u32 },
     #[error("key set {version} is not above {current}, the one in force: fetch the newest")]
-    Old { version: u64, current: u64 },
+    OldVersion { version: u64, current: u64 },
     #[error(
-        "key set {version} is too far above {current}, the one in force: expected at most {most}; ask the \
+        "key set {version} is too far above {current}, the one in force: expected at most {max}; ask the \
          vendor whether his keys were stolen"
     )]
-    TooFar { version: u64, current: u64, most: u64 },
-    #[error("key set without a key that {lacking}")]
-    Incomplete { lacking: &'static str },
-    #[error("key set with more than {most} keys of a kind")]
-    TooMany { most: usize },
+    VersionTooFarAhead { version: u64, current: u64, max: u64 },
+    #[error("key set without a key that {missing}")]
+    Incomplete { missing: &'static str },
+    #[error("key set with more than {max} keys of a kind")]
+    TooManyKeys { max: usize },
 }
 
 impl KeySet {
@@ -90,16 +90,16 @@ impl KeySet {
     /// # Errors
     /// The first thing that is wrong.
     pub fn open(envelope: &[u8], roots: &[[u8; 32]], current: u64) -> Result<Self, KeySetError> {
-        let keys = Self::read(&DOCUMENT.verify(envelope, roots)?)?;
+        let keys = Self::decode_payload(&DOCUMENT.verify(envelope, roots)?)?;
         keys.validate()?;
         let (version, most) = (keys.version, current.saturating_add(KEY_SETS_SKIPPED_MAX));
         if version <= current {
-            return Err(KeySetError::Old { version, current });
+            return Err(KeySetError::OldVersion { version, current });
         }
         // Without this limit, a thief of a root key could issue the highest version possible, and
         // no key set could follow. The first key set may have any version.
         if current > 0 && version > most {
-            return Err(KeySetError::TooFar { version, current, most });
+            return Err(KeySetError::VersionTooFarAhead { version, current, max: most });
         }
         Ok(keys)
     }
@@ -109,12 +109,12 @@ impl KeySet {
     /// # Errors
     /// The envelope can't be read.
     pub fn decode_unverified(envelope: &[u8]) -> Result<Self, KeySetError> {
-        Self::read(&DOCUMENT.read_unverified(envelope)?.0)
+        Self::decode_payload(&DOCUMENT.read_unverified(envelope)?.0)
     }
 
     /// The envelope that holds this key set, signed by a root.
     #[must_use]
-    pub fn seal(&self, root: &ed25519_dalek::SigningKey) -> Vec<u8> {
+    pub fn sign(&self, root: &ed25519_dalek::SigningKey) -> Vec<u8> {
         let payload = serde_json::to_vec(self).expect("plain data without maps is always JSON");
         DOCUMENT.sign(&payload, [root])
     }
@@ -131,7 +131,7 @@ impl KeySet {
         self.exchange.iter().find(|key| key.suite == SUITE).map(|key| key.public)
     }
 
-    fn read(payload: &[u8]) -> Result<Self, KeySetError> {
+    fn decode_payload(payload: &[u8]) -> Result<Self, KeySetError> {
         #[derive(Deserialize)]
         struct Probe {
             format: u32,
@@ -148,7 +148,7 @@ impl KeySet {
     fn validate(&self) -> Result<(), KeySetError> {
         let most = TRUSTED_KEYS_MAX;
         if [self.signing.len(), self.exchange.len(), self.roots.len()].iter().any(|it| *it > most) {
-            return Err(KeySetError::TooMany { most });
+            return Err(KeySetError::TooManyKeys { max: most });
         }
         let lacking = if self.signers(KeyUse::Reply).is_empty() {
             "signs replies"
@@ -159,6 +159,6 @@ impl KeySet {
         } else {
             return Ok(());
         };
-        Err(KeySetError::Incomplete { lacking })
+        Err(KeySetError::Incomplete { missing: lacking })
     }
 }

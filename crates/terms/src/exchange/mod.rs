@@ -28,17 +28,18 @@ use serde::{Deserialize, Serialize};
 
 pub use self::bytes::{PublicKey, ReportDigest};
 pub use self::code::{ActivationCode, InvalidCode};
-pub use self::host::{BuildVersion, Host};
+pub use self::host::{BuildVersion, ReportedHost};
 pub use self::keys::{ExchangeKey, KeySet, KeySetError, KeyUse, NamedKey};
 pub use self::reply::{ReplyError, ReportVerdict, VendorReply};
 pub use self::report::{
-    BackupUse, EarlierSeries, Machine, Reads, Report, ReportError, ReportedDay, ReportedUse,
+    BackupUse, EarlierSeries, Report, ReportError, ReportedDay, ReportedNode, ReportedUse,
+    SupportedFormats,
 };
-use crate::parsers::Parsers;
+use crate::parsers::ParserVersions;
 
 /// The step at which an attempt to reach the vendor failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Step {
+pub enum ExchangeStep {
     /// There was no connection. If there is a proxy, this means the connection to the proxy.
     Connect,
     /// The proxy rejected the request, or could not reach the License Node.
@@ -51,7 +52,7 @@ pub enum Step {
     Reply,
 }
 
-impl Step {
+impl ExchangeStep {
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -66,7 +67,7 @@ impl Step {
 
 /// The versions of the rules for checking and interpreting replies and key sets. As with
 /// [entitlements](crate::entitlement::PARSERS), the rules of a version never change.
-pub const PARSERS: Parsers = Parsers(&[1]);
+pub const PARSERS: ParserVersions = ParserVersions(&[1]);
 /// The newest of [`PARSERS`]. A ledger uses the one of its format level instead.
 pub const PARSER: u32 = PARSERS.newest();
 

@@ -111,7 +111,7 @@ impl VendorReply {
         cluster: ClusterId,
         report: ReportDigest,
     ) -> Result<Self, ReplyError> {
-        let reply = Self::read(&DOCUMENT.verify(envelope, signers)?)?;
+        let reply = Self::decode_payload(&DOCUMENT.verify(envelope, signers)?)?;
         // The series and the number need no check, because the report's digest covers them, too.
         if (reply.cluster, reply.report) != (cluster, report) {
             return Err(ReplyError::OtherReport);
@@ -124,10 +124,10 @@ impl VendorReply {
     /// # Errors
     /// The envelope can't be read.
     pub fn decode_unverified(envelope: &[u8]) -> Result<Self, ReplyError> {
-        Self::read(&DOCUMENT.read_unverified(envelope)?.0)
+        Self::decode_payload(&DOCUMENT.read_unverified(envelope)?.0)
     }
 
-    fn read(payload: &[u8]) -> Result<Self, ReplyError> {
+    fn decode_payload(payload: &[u8]) -> Result<Self, ReplyError> {
         let reply: Self = serde_json::from_slice(payload)
             .map_err(|error| ReplyError::Payload { reason: error.to_string() })?;
         // Logs contain replies of every released format.
@@ -140,7 +140,7 @@ impl VendorReply {
 
     /// The envelope that holds this reply.
     #[must_use]
-    pub fn seal(&self, key: &SigningKey) -> Vec<u8> {
+    pub fn sign(&self, key: &SigningKey) -> Vec<u8> {
         let payload = serde_json::to_vec(self).expect("plain data without maps is always JSON");
         DOCUMENT.sign(&payload, [key])
     }

@@ -8,7 +8,7 @@ use ed25519_dalek::SigningKey;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::{ActivationCode, BuildVersion, Host, PublicKey, ReportDigest};
+use super::{ActivationCode, BuildVersion, PublicKey, ReportDigest, ReportedHost};
 use crate::date::Date;
 use crate::dsse::{DocumentType, DsseError};
 use crate::entitlement::SetKind;
@@ -44,7 +44,7 @@ pub struct Report {
     pub serial: u64,
     /// The version of the vendor's key set that the cluster has.
     pub keys: u64,
-    pub reads: Reads,
+    pub reads: SupportedFormats,
     /// `from` is the day of the last accepted report, if there was one. `to` is the day of this
     /// report.
     pub from: Option<Date>,
@@ -57,7 +57,7 @@ pub struct Report {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub retired: bool,
     /// The order of the nodes has no meaning.
-    pub nodes: Vec<Machine>,
+    pub nodes: Vec<ReportedNode>,
     /// The counts that have risen since the last accepted report, each with its present total.
     pub usage: Vec<ReportedUse>,
     pub backup: Vec<BackupUse>,
@@ -80,16 +80,16 @@ pub struct Report {
 
 /// The newest version of each document that the cluster reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reads {
+pub struct SupportedFormats {
     pub entitlement: u32,
     pub keys: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Machine {
+pub struct ReportedNode {
     pub version: BuildVersion,
     #[serde(flatten)]
-    pub host: Option<Host>,
+    pub host: Option<ReportedHost>,
 }
 
 /// The total count of a feature in its series.
@@ -135,7 +135,7 @@ pub enum ReportError {
     #[error("report refused: {reason}")]
     Payload { reason: String },
     #[error("report with too many rows")]
-    TooMany,
+    TooManyRows,
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
@@ -154,7 +154,7 @@ impl Report {
 
     /// # Errors
     /// The payload is not a report that this version reads.
-    pub fn read(payload: &[u8]) -> Result<Self, ReportError> {
+    pub fn decode_payload(payload: &[u8]) -> Result<Self, ReportError> {
         let malformed =
             |error: serde_json::Error| ReportError::Payload { reason: error.to_string() };
         let report: Self = serde_json::from_slice(payload).map_err(malformed)?;
@@ -167,7 +167,7 @@ impl Report {
             || report.earlier.len() > EARLIER_SERIES_MAX
             || report.backup.len() > SETS_MAX;
         if is_too_long {
-            return Err(ReportError::TooMany);
+            return Err(ReportError::TooManyRows);
         }
         Ok(report)
     }
@@ -209,6 +209,6 @@ impl Report {
     /// # Errors
     /// The envelope can't be read.
     pub fn decode_unverified(envelope: &[u8]) -> Result<Self, ReportError> {
-        Self::read(&DOCUMENT.read_unverified(envelope)?.0)
+        Self::decode_payload(&DOCUMENT.read_unverified(envelope)?.0)
     }
 }

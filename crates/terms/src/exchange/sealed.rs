@@ -34,7 +34,7 @@ type PrivateKey = <X25519HkdfSha256 as Kem>::PrivateKey;
 
 /// The kind of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Message {
+pub enum SealedMessageKind {
     Report,
     /// The reply to the report with this digest.
     Reply(ReportDigest),
@@ -42,14 +42,14 @@ pub enum Message {
 
 /// A key that opens what was sealed to its public half.
 #[derive(Clone)]
-pub struct OpeningKey {
+pub struct DecryptionKey {
     private: PrivateKey,
     public: PublicKey,
 }
 
 /// Tells which key a message is for, without naming that key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Recipient([u8; 8]);
+pub struct RecipientKeyId([u8; 8]);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
@@ -75,16 +75,16 @@ pub enum UnsealError {
 const MAGIC: &[u8; 4] = b"LHEX";
 const VERSION: u8 = 1;
 const SUITE: u8 = 1;
-const HEAD: usize = 16;
-const ENCAPSULATED: usize = 32;
+const HEADER_BYTES: usize = 16;
+const ENCAPSULATED_KEY_BYTES: usize = 32;
 /// The size of the sealed part is a multiple of this, because the exact length of a report shows
 /// how much a customer does.
-const STEP: usize = 4_096;
+const PADDING_BLOCK_BYTES: usize = 4_096;
 
-impl OpeningKey {
+impl DecryptionKey {
     /// Derives the two keys from 32 random bytes.
     #[must_use]
-    pub fn of(seed: &[u8; 32]) -> Self {
+    pub fn from_seed(seed: &[u8; 32]) -> Self {
         let (private, public) = X25519HkdfSha256::derive_keypair(seed);
         Self { private, public: PublicKey(public.to_bytes().into()) }
     }
@@ -98,31 +98,31 @@ impl OpeningKey {
     ///
     /// # Errors
     /// The message was not sealed to this key, or is not of this kind.
-    pub fn open(&self, message: Message, sealed: &[u8]) -> Result<Vec<u8>, UnsealError> {
+    pub fn open(&self, message: SealedMessageKind, sealed: &[u8]) -> Result<Vec<u8>, UnsealError> {
         let recipient = recipient_of(sealed)?;
-        let (head, rest) = sealed.split_at(HEAD);
-        if head.get(5) != Some(&message.kind()) {
+        let (head, rest) = sealed.split_at(HEADER_BYTES);
+        if head.get(5) != Some(&message.kind_byte()) {
             return Err(UnsealError::Altered);
         }
-        if recipient != Recipient::of(&self.public) {
+        if recipient != RecipientKeyId::from_public_key(&self.public) {
             return Err(UnsealError::OtherKey);
         }
-        let (encapsulated, text) = rest.split_at(ENCAPSULATED);
+        let (encapsulated, text) = rest.split_at(ENCAPSULATED_KEY_BYTES);
         let encapsulated =
             Deserializable::from_bytes(encapsulated).map_err(|_| UnsealError::Altered)?;
         let opened = hpke::single_shot_open::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>(
             &OpModeR::Base,
             &self.private,
             &encapsulated,
-            message.info(),
+            message.hpke_info(),
             text,
-            &message.authenticated(head),
+            &message.associated_data(head),
         );
         unpad(opened.map_err(|_| UnsealError::Altered)?).ok_or(UnsealError::Altered)
     }
 }
 
-impl fmt::Debug for OpeningKey {
+impl fmt::Debug for DecryptionKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("OpeningKey").field("public", &self.public).finish_non_exhaustive()
     }
@@ -134,21 +134,26 @@ impl fmt::Debug for OpeningKey {
 /// # Errors
 /// The key is not valid, or the text is too long.
 pub fn seal(
-    message: Message,
+    message: SealedMessageKind,
     text: &[u8],
     to: &PublicKey,
     random: [u8; 32],
 ) -> Result<Vec<u8>, SealError> {
     let public = Deserializable::from_bytes(&to.0).map_err(|_| SealError::BadKey)?;
-    let head = [&MAGIC[..], &[VERSION, message.kind(), SUITE, 0], &Recipient::of(to).0].concat();
+    let head = [
+        &MAGIC[..],
+        &[VERSION, message.kind_byte(), SUITE, 0],
+        &RecipientKeyId::from_public_key(to).0,
+    ]
+    .concat();
     let (encapsulated, sealed) =
         hpke::single_shot_seal_with_rng::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>(
             &OpModeS::Base,
             &public,
-            message.info(),
+            message.hpke_info(),
             &pad(text)?,
-            &message.authenticated(&head),
-            &mut CallersRandom(random),
+            &message.associated_data(&head),
+            &mut CallerSuppliedRng(random),
         )
         .map_err(|_| SealError::BadKey)?;
     Ok([head.as_slice(), &encapsulated.to_bytes(), &sealed].concat())
@@ -158,23 +163,23 @@ pub fn seal(
 ///
 /// # Errors
 /// This is not a sealed message, or not one that this version can open.
-pub fn recipient_of(sealed: &[u8]) -> Result<Recipient, UnsealError> {
+pub fn recipient_of(sealed: &[u8]) -> Result<RecipientKeyId, UnsealError> {
     let not_sealed = UnsealError::NotSealed { bytes: sealed.len() };
-    if sealed.len() < HEAD + ENCAPSULATED || !sealed.starts_with(MAGIC) {
+    if sealed.len() < HEADER_BYTES + ENCAPSULATED_KEY_BYTES || !sealed.starts_with(MAGIC) {
         return Err(not_sealed);
     }
-    let Some([version, _, suite, zero, recipient @ ..]) = sealed.get(4..HEAD) else {
+    let Some([version, _, suite, zero, recipient @ ..]) = sealed.get(4..HEADER_BYTES) else {
         return Err(not_sealed);
     };
     if (*version, *suite, *zero) != (VERSION, SUITE, 0) {
         return Err(UnsealError::OtherSuite { version: *version, suite: *suite });
     }
-    recipient.try_into().map(Recipient).map_err(|_| not_sealed)
+    recipient.try_into().map(RecipientKeyId).map_err(|_| not_sealed)
 }
 
-impl Recipient {
+impl RecipientKeyId {
     #[must_use]
-    pub fn of(public: &PublicKey) -> Self {
+    pub fn from_public_key(public: &PublicKey) -> Self {
         let digest = Sha256::new().chain_update([SUITE]).chain_update(public.0).finalize();
         let mut first = [0; 8];
         first.iter_mut().zip(digest).for_each(|(to, from)| *to = from);
@@ -182,22 +187,22 @@ impl Recipient {
     }
 }
 
-impl Message {
-    fn kind(self) -> u8 {
+impl SealedMessageKind {
+    fn kind_byte(self) -> u8 {
         match self {
             Self::Report => 1,
             Self::Reply(_) => 2,
         }
     }
 
-    fn info(self) -> &'static [u8] {
+    fn hpke_info(self) -> &'static [u8] {
         match self {
             Self::Report => b"leasehold exchange v1 request",
             Self::Reply(_) => b"leasehold exchange v1 reply",
         }
     }
 
-    fn authenticated(self, head: &[u8]) -> Vec<u8> {
+    fn associated_data(self, head: &[u8]) -> Vec<u8> {
         match self {
             Self::Report => head.to_vec(),
             Self::Reply(ReportDigest(report)) => [head, &report].concat(),
@@ -208,7 +213,7 @@ impl Message {
 fn pad(text: &[u8]) -> Result<Vec<u8>, SealError> {
     let length = u32::try_from(text.len()).map_err(|_| SealError::TooLong)?;
     let mut padded = [&length.to_be_bytes(), text].concat();
-    padded.resize(padded.len().next_multiple_of(STEP), 0);
+    padded.resize(padded.len().next_multiple_of(PADDING_BLOCK_BYTES), 0);
     Ok(padded)
 }
 
@@ -225,9 +230,9 @@ fn unpad(mut padded: Vec<u8>) -> Option<Vec<u8>> {
 
 /// A random number generator that returns the caller's random bytes, because this crate makes none
 /// itself. HPKE asks for 32 bytes, once.
-struct CallersRandom([u8; 32]);
+struct CallerSuppliedRng([u8; 32]);
 
-impl TryRng for CallersRandom {
+impl TryRng for CallerSuppliedRng {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
@@ -252,4 +257,4 @@ impl TryRng for CallersRandom {
     }
 }
 
-impl TryCryptoRng for CallersRandom {}
+impl TryCryptoRng for CallerSuppliedRng {}

@@ -3,7 +3,7 @@
 use ed25519_dalek::SigningKey;
 use serde_json::Value;
 
-use super::sealed::{Message, OpeningKey, SealError, UnsealError, recipient_of, seal};
+use super::sealed::{DecryptionKey, SealError, SealedMessageKind, UnsealError, recipient_of, seal};
 use super::*;
 use crate::entitlement::SetKind;
 use crate::limits::{KEY_SETS_SKIPPED_MAX, REPORT_ROWS_MAX};
@@ -11,9 +11,9 @@ use crate::names::{ClusterId, Series};
 
 #[test]
 fn a_message_opens_only_with_its_key_and_as_its_kind() {
-    let (key, other) = (OpeningKey::of(&[1; 32]), OpeningKey::of(&[2; 32]));
-    let reply = Message::Reply(ReportDigest([3; 32]));
-    for message in [Message::Report, reply] {
+    let (key, other) = (DecryptionKey::from_seed(&[1; 32]), DecryptionKey::from_seed(&[2; 32]));
+    let reply = SealedMessageKind::Reply(ReportDigest([3; 32]));
+    for message in [SealedMessageKind::Report, reply] {
         // With its length, a text of 4,092 bytes fills one step of 4,096 bytes.
         for length in [0, 1, 4_091, 4_092, 4_093, 100_000] {
             let text = vec![7; length];
@@ -25,8 +25,8 @@ fn a_message_opens_only_with_its_key_and_as_its_kind() {
         }
     }
     let sealed = seal(reply, b"yes", &key.public(), [9; 32]).unwrap();
-    let to_another = Message::Reply(ReportDigest([4; 32]));
-    for wrong in [Message::Report, to_another] {
+    let to_another = SealedMessageKind::Reply(ReportDigest([4; 32]));
+    for wrong in [SealedMessageKind::Report, to_another] {
         assert_eq!(key.open(wrong, &sealed), Err(UnsealError::Altered));
     }
     let again = seal(reply, b"yes", &key.public(), [8; 32]).unwrap();
@@ -36,8 +36,8 @@ fn a_message_opens_only_with_its_key_and_as_its_kind() {
 
 #[test]
 fn each_altered_byte_is_noticed() {
-    let key = OpeningKey::of(&[1; 32]);
-    let sealed = seal(Message::Report, b"a report", &key.public(), [9; 32]).unwrap();
+    let key = DecryptionKey::from_seed(&[1; 32]);
+    let sealed = seal(SealedMessageKind::Report, b"a report", &key.public(), [9; 32]).unwrap();
     for at in (0..64).chain([100, sealed.len() - 1]) {
         let mut altered = sealed.clone();
         altered[at] ^= 1;
@@ -50,10 +50,10 @@ fn each_altered_byte_is_noticed() {
             8..16 => UnsealError::OtherKey,
             _ => UnsealError::Altered,
         };
-        assert_eq!(key.open(Message::Report, &altered), Err(expected), "byte {at}");
+        assert_eq!(key.open(SealedMessageKind::Report, &altered), Err(expected), "byte {at}");
     }
     for length in [0, 3, 47, 48, 64, sealed.len() - 1] {
-        assert!(key.open(Message::Report, &sealed[..length]).is_err(), "{length} bytes");
+        assert!(key.open(SealedMessageKind::Report, &sealed[..length]).is_err(), "{length} bytes");
     }
     assert!(recipient_of(&sealed[..47]).is_err());
 }
@@ -63,8 +63,8 @@ fn each_wrong_key_set_is_refused() {
     let root = key(1);
     let trusted = [public(&root)];
     let good = key_set(5);
-    assert_eq!(KeySet::open(&good.seal(&root), &trusted, 4), Ok(good.clone()));
-    assert_eq!(KeySet::open(&good.seal(&root), &trusted, 0), Ok(good.clone()), "the first key set");
+    assert_eq!(KeySet::open(&good.sign(&root), &trusted, 4), Ok(good.clone()));
+    assert_eq!(KeySet::open(&good.sign(&root), &trusted, 0), Ok(good.clone()), "the first key set");
     type Change = fn(&mut KeySet);
     let rows: &[(Change, &str)] = &[
         (|keys| keys.version = 4, "key set 4 is not above 4"),
@@ -77,10 +77,10 @@ fn each_wrong_key_set_is_refused() {
     for (change, expected) in rows {
         let mut keys = good.clone();
         change(&mut keys);
-        let error = KeySet::open(&keys.seal(&root), &trusted, 4).unwrap_err().to_string();
+        let error = KeySet::open(&keys.sign(&root), &trusted, 4).unwrap_err().to_string();
         assert!(error.contains(expected), "{expected}: {error}");
     }
-    let error = KeySet::open(&good.seal(&key(2)), &trusted, 4).unwrap_err().to_string();
+    let error = KeySet::open(&good.sign(&key(2)), &trusted, 4).unwrap_err().to_string();
     assert!(error.contains("signed with unknown key"), "{error}");
 }
 
@@ -88,7 +88,7 @@ fn each_wrong_key_set_is_refused() {
 fn a_reply_needs_the_right_report_and_a_key_for_replies() {
     let (cluster, digest) = (ClusterId([1; 16]), ReportDigest([2; 32]));
     let reply = VendorReply::new(cluster, Series(7), 3, digest, ReportVerdict::Accepted);
-    let envelope = reply.seal(&key(3));
+    let envelope = reply.sign(&key(3));
     let signers = key_set(1).signers(KeyUse::Reply);
     assert_eq!(VendorReply::open(&envelope, &signers, cluster, digest), Ok(reply));
     for (cluster, digest) in [(ClusterId([9; 16]), digest), (cluster, ReportDigest([9; 32]))] {
@@ -104,15 +104,15 @@ fn a_reply_needs_the_right_report_and_a_key_for_replies() {
 fn a_report_may_have_unknown_fields_but_not_another_format() {
     let report = report();
     let payload = report.payload();
-    assert_eq!(Report::read(&payload), Ok(report.clone()));
+    assert_eq!(Report::decode_payload(&payload), Ok(report.clone()));
     let text = String::from_utf8(payload).unwrap();
     let more = text.replacen('{', r#"{"new":[1],"#, 1);
-    assert_eq!(Report::read(more.as_bytes()), Ok(report.clone()));
+    assert_eq!(Report::decode_payload(more.as_bytes()), Ok(report.clone()));
     let newer = text.replacen(r#""format":1"#, r#""format":2"#, 1);
-    assert!(Report::read(newer.as_bytes()).is_err());
+    assert!(Report::decode_payload(newer.as_bytes()).is_err());
     let usage = vec![report.usage[0].clone(); REPORT_ROWS_MAX + 1];
     let long = Report { usage, ..report };
-    assert_eq!(Report::read(&long.payload()), Err(ReportError::TooMany));
+    assert_eq!(Report::decode_payload(&long.payload()), Err(ReportError::TooManyRows));
 }
 
 /// These are all fields that leave a site. Before a new one is sent, docs/vendor-reporting.md must describe
@@ -121,7 +121,7 @@ fn a_report_may_have_unknown_fields_but_not_another_format() {
 fn a_report_has_these_fields_and_no_other() {
     let report = report();
     let mut paths = Vec::new();
-    collect("", &serde_json::from_slice(&report.payload()).unwrap(), &mut paths);
+    collect_field_paths("", &serde_json::from_slice(&report.payload()).unwrap(), &mut paths);
     let expected = "backup[].activations backup[].active_seconds backup[].drills backup[].set cluster code \
                     earlier[].series earlier[].usage[].cpa_results earlier[].usage[].feature earlier[].usage[].kind \
                     earlier[].usage[].recognitions earlier[].usage[].syntheses format from identity keys \
@@ -155,20 +155,25 @@ fn the_largest_report_fits() {
     assert!(payload.len() <= crate::limits::REPORT_BYTES_MAX, "{} bytes", payload.len());
     let envelope = Report::sign(&payload, [&key(1), &key(2)]);
     assert_eq!(Report::verify(&envelope, &[public(&key(2))]), Ok(payload));
-    let sealed = seal(Message::Report, &envelope, &OpeningKey::of(&[1; 32]).public(), [9; 32]);
+    let sealed = seal(
+        SealedMessageKind::Report,
+        &envelope,
+        &DecryptionKey::from_seed(&[1; 32]).public(),
+        [9; 32],
+    );
     assert!(sealed.unwrap().len() <= crate::limits::SEALED_REPORT_BYTES_MAX);
 }
 
-fn collect(path: &str, value: &Value, paths: &mut Vec<String>) {
+fn collect_field_paths(path: &str, value: &Value, paths: &mut Vec<String>) {
     match value {
         Value::Object(fields) => {
             for (name, value) in fields {
                 let dot = if path.is_empty() { "" } else { "." };
-                collect(&format!("{path}{dot}{name}"), value, paths);
+                collect_field_paths(&format!("{path}{dot}{name}"), value, paths);
             }
         }
         Value::Array(items) => {
-            items.iter().for_each(|item| collect(&format!("{path}[]"), item, paths));
+            items.iter().for_each(|item| collect_field_paths(&format!("{path}[]"), item, paths));
         }
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {
             paths.push(path.to_owned());
@@ -190,7 +195,7 @@ fn public(key: &SigningKey) -> [u8; 32] {
 fn key_set(version: u64) -> KeySet {
     let signing = [(2, KeyUse::Entitlement), (3, KeyUse::Reply)]
         .map(|(number, used_for)| NamedKey { public: PublicKey(public(&key(number))), used_for });
-    KeySet::new(version, signing.to_vec(), vec![OpeningKey::of(&[4; 32]).public()])
+    KeySet::new(version, signing.to_vec(), vec![DecryptionKey::from_seed(&[4; 32]).public()])
 }
 
 /// A report with every field.
@@ -202,23 +207,23 @@ fn report() -> Report {
         syntheses: 0,
         cpa_results: 3,
     };
-    let host = Host::new("debian", "12", "6.1.0-31-amd64", "x86_64", 16, 64 << 30);
+    let host = ReportedHost::new("debian", "12", "6.1.0-31-amd64", "x86_64", 16, 64 << 30);
     Report {
         format: Report::FORMAT,
         cluster: ClusterId([0x11; 16]),
         series: Series(0xfe),
         seq: 42,
         replaces: 0,
-        reply_key: OpeningKey::of(&[5; 32]).public(),
+        reply_key: DecryptionKey::from_seed(&[5; 32]).public(),
         identity: PublicKey(public(&key(6))),
         serial: 12,
         keys: 3,
-        reads: Reads { entitlement: 1, keys: 1 },
+        reads: SupportedFormats { entitlement: 1, keys: 1 },
         from: "2026-12-21".parse().ok(),
         to: "2026-12-22".parse().ok(),
         test: true,
         retired: false,
-        nodes: vec![Machine { version: "0.1.0".to_owned().into(), host: Some(host) }],
+        nodes: vec![ReportedNode { version: "0.1.0".to_owned().into(), host: Some(host) }],
         usage: vec![row.clone()],
         backup: vec![BackupUse {
             set: "dr-east".parse().unwrap(),
@@ -229,6 +234,6 @@ fn report() -> Report {
         earlier: vec![EarlierSeries { series: Series(1), usage: vec![row] }],
         days: Vec::new(),
         entitlement: None,
-        code: Some(ActivationCode::of([7; 15])),
+        code: Some(ActivationCode::from_random_bytes([7; 15])),
     }
 }

@@ -9,8 +9,8 @@ use rustls::pki_types::ServerName;
 use rustls::server::ParsedCertificate;
 use serde::Deserialize;
 
-use crate::certificates::pem::certificates;
-use crate::certificates::revoked::Revoked;
+use crate::certificates::pem::parse_certificates;
+use crate::certificates::revocation::RevocationSet;
 
 /// PEM files of a certificate's holder. Anyone who can read `key` can impersonate the holder, and
 /// anyone who can write `ca` decides whom the holder trusts.
@@ -35,8 +35,8 @@ impl TlsFiles {
     ///
     /// # Errors
     /// The certificate can't be read.
-    pub fn is_for_host(&self, host: &str) -> Result<bool, TlsError> {
-        let chain = certificates(&self.certificate, &read(&self.certificate)?)?;
+    pub fn is_valid_for_host(&self, host: &str) -> Result<bool, TlsError> {
+        let chain = parse_certificates(&self.certificate, &read_file(&self.certificate)?)?;
         let parsed = ParsedCertificate::try_from(&chain[0]);
         let name = ServerName::try_from(host.trim_start_matches('[').trim_end_matches(']'));
         Ok(parsed
@@ -47,19 +47,19 @@ impl TlsFiles {
 
     /// # Errors
     /// The revocation lists can't be used.
-    pub fn check_revoked(&self) -> Result<(), TlsError> {
+    pub fn validate_revocation_file(&self) -> Result<(), TlsError> {
         let Some(file) = &self.revoked else { return Ok(()) };
-        Revoked::parse(file, &read(file)?).map(drop)
+        RevocationSet::parse(file, &read_file(file)?).map(drop)
     }
 }
 
 /// The same files for a program that may have no certificate of its own, such as an engine.
 /// [`TlsFiles`] is for programs that must have one, and converts to this type.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Files {
+pub struct CredentialPaths {
     pub ca: PathBuf,
     /// The files with the certificate and with its key, in this order.
-    pub own: Option<(PathBuf, PathBuf)>,
+    pub certificate_and_key: Option<(PathBuf, PathBuf)>,
     pub revoked: Option<PathBuf>,
     /// Where a node keeps a copy of `revoked` as it was last in use. If the file can't be used at a
     /// start, the copy is.
@@ -149,27 +149,28 @@ pub enum TlsError {
 
 /// What the files held at one moment, to compare with what they hold later.
 #[derive(PartialEq, Eq)]
-pub(crate) struct Contents {
+pub(crate) struct CredentialBytes {
     pub(crate) ca: Vec<u8>,
     /// The contents of the certificate file and of the key file, in this order.
-    pub(crate) own: Option<(Vec<u8>, Vec<u8>)>,
+    pub(crate) certificate_and_key: Option<(Vec<u8>, Vec<u8>)>,
     pub(crate) revoked: Option<Vec<u8>>,
 }
 
-impl Files {
-    pub(crate) fn read(&self) -> Result<Contents, TlsError> {
-        let revoked = self.revoked.as_deref().map(read).transpose()?;
-        Ok(Contents { revoked, ..self.read_others()? })
+impl CredentialPaths {
+    pub(crate) fn read(&self) -> Result<CredentialBytes, TlsError> {
+        let revoked = self.revoked.as_deref().map(read_file).transpose()?;
+        Ok(CredentialBytes { revoked, ..self.read_without_revocations()? })
     }
 
     /// Reads the files for a start. If the revocation lists can't be used, this returns those that were
     /// last in use, and the error: a mistake in a list must not stop a node.
-    pub(crate) fn read_at_start(&self) -> Result<(Contents, Option<TlsError>), TlsError> {
+    pub(crate) fn read_at_start(&self) -> Result<(CredentialBytes, Option<TlsError>), TlsError> {
         let Some(file) = &self.revoked else { return Ok((self.read()?, None)) };
-        let found = read(file).and_then(|lists| Revoked::parse(file, &lists).map(|_| lists));
+        let found =
+            read_file(file).and_then(|lists| RevocationSet::parse(file, &lists).map(|_| lists));
         let copy = || {
-            let lists = read(self.revoked_copy.as_deref()?).ok()?;
-            Revoked::parse(file, &lists).is_ok().then_some(lists)
+            let lists = read_file(self.revoked_copy.as_deref()?).ok()?;
+            RevocationSet::parse(file, &lists).is_ok().then_some(lists)
         };
         let (revoked, error) = match found {
             Ok(lists) => (lists, None),
@@ -178,17 +179,19 @@ impl Files {
                 None => return Err(error),
             },
         };
-        Ok((Contents { revoked: Some(revoked), ..self.read_others()? }, error))
+        Ok((CredentialBytes { revoked: Some(revoked), ..self.read_without_revocations()? }, error))
     }
 
-    fn read_others(&self) -> Result<Contents, TlsError> {
-        let own = self.own.as_ref();
-        let own = own.map(|(certificate, key)| Ok((read(certificate)?, read(key)?))).transpose()?;
-        Ok(Contents { ca: read(&self.ca)?, own, revoked: None })
+    fn read_without_revocations(&self) -> Result<CredentialBytes, TlsError> {
+        let own = self.certificate_and_key.as_ref();
+        let own = own
+            .map(|(certificate, key)| Ok((read_file(certificate)?, read_file(key)?)))
+            .transpose()?;
+        Ok(CredentialBytes { ca: read_file(&self.ca)?, certificate_and_key: own, revoked: None })
     }
 
     /// Keeps a copy of the revocation lists, because they are in use now.
-    pub(crate) fn keep_revoked(&self, contents: &Contents) {
+    pub(crate) fn save_revocation_copy(&self, contents: &CredentialBytes) {
         let (Some(copy), Some(lists)) = (&self.revoked_copy, &contents.revoked) else { return };
         // A new node has no folder for the copy yet.
         let has_folder = copy.parent().is_some_and(Path::is_dir);
@@ -207,12 +210,12 @@ impl Files {
     }
 }
 
-impl From<TlsFiles> for Files {
+impl From<TlsFiles> for CredentialPaths {
     fn from(TlsFiles { ca, certificate, key, revoked }: TlsFiles) -> Self {
-        Self { ca, own: Some((certificate, key)), revoked, revoked_copy: None }
+        Self { ca, certificate_and_key: Some((certificate, key)), revoked, revoked_copy: None }
     }
 }
 
-fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
+fn read_file(file: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(file).map_err(|source| TlsError::Unreadable { file: file.to_owned(), source })
 }

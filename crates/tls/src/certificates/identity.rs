@@ -66,7 +66,7 @@ impl Role {
     /// The highest role of a client at the operators' port. A client without a certificate has all rights,
     /// because that port accepts such clients only in plain text from this machine.
     #[must_use]
-    pub fn of_operator(identity: Option<&Identity>) -> Option<Self> {
+    pub fn highest_operator_role(identity: Option<&Identity>) -> Option<Self> {
         let Some(identity) = identity else { return Some(Self::Admin) };
         [Self::Admin, Self::Operator, Self::Viewer]
             .into_iter()
@@ -75,7 +75,7 @@ impl Role {
 
     /// The role with this name.
     #[must_use]
-    pub fn named(text: &str) -> Option<Self> {
+    pub fn from_name(text: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|role| role.as_str() == text)
     }
 }
@@ -88,7 +88,7 @@ impl Identity {
 
     /// The identity with which the node `node` connects to other nodes.
     #[must_use]
-    pub fn of_node(node: NodeId, name: &str) -> Self {
+    pub fn for_node(node: NodeId, name: &str) -> Self {
         Self { node: Some(node), ..Self::new(Role::Peer, name) }
     }
 
@@ -96,7 +96,7 @@ impl Identity {
     ///
     /// # Errors
     /// If the certificate or its SAN is not DER.
-    pub fn of_certificate(der: &[u8]) -> Result<Self, MalformedCertificate> {
+    pub fn from_certificate(der: &[u8]) -> Result<Self, MalformedCertificate> {
         let (_, certificate) = X509Certificate::from_der(der).map_err(|_| MalformedCertificate)?;
         let names = certificate.subject_alternative_name().map_err(|_| MalformedCertificate)?;
         let mut identity = Self::default();
@@ -110,7 +110,7 @@ impl Identity {
 
     /// Whether the holder has one of `roles`.
     #[must_use]
-    pub fn has_any(&self, roles: &[Role]) -> bool {
+    pub fn has_any_role(&self, roles: &[Role]) -> bool {
         roles.iter().any(|role| self.roles.contains(role))
     }
 
@@ -120,12 +120,12 @@ impl Identity {
         let name = self.name.as_ref().map(|name| format!("/{name}")).unwrap_or_default();
         let roles = self.roles.iter();
         let mut uris: Vec<String> =
-            roles.map(|role| format!("{SCHEME}role/{}{name}", role.as_str())).collect();
+            roles.map(|role| format!("{URI_SCHEME}role/{}{name}", role.as_str())).collect();
         match (self.cluster, self.node) {
             (Some(cluster), Some(node)) => {
-                uris.push(format!("{SCHEME}cluster/{cluster}/node/{node}"));
+                uris.push(format!("{URI_SCHEME}cluster/{cluster}/node/{node}"));
             }
-            (None, Some(node)) => uris.push(format!("{SCHEME}node/{node}")),
+            (None, Some(node)) => uris.push(format!("{URI_SCHEME}node/{node}")),
             (Some(_) | None, None) => {}
         }
         uris
@@ -134,12 +134,12 @@ impl Identity {
     /// Adds what a URI says. A holder can have several roles. If several URIs give a name or a
     /// node, the first one counts.
     fn add_uri(&mut self, uri: &str) {
-        let Some(path) = uri.strip_prefix(SCHEME) else { return };
+        let Some(path) = uri.strip_prefix(URI_SCHEME) else { return };
         let parts: Vec<&str> = path.split('/').collect();
         match parts.as_slice() {
-            ["role", role] => self.roles.extend(Role::named(role)),
+            ["role", role] => self.roles.extend(Role::from_name(role)),
             ["role", role, name] if !name.is_empty() => {
-                self.roles.extend(Role::named(role));
+                self.roles.extend(Role::from_name(role));
                 self.name.get_or_insert_with(|| (*name).to_owned());
             }
             ["cluster", cluster, "node", node] => {
@@ -169,25 +169,25 @@ impl fmt::Display for Identity {
 /// Whether an authority may issue certificates only for certain hosts. Such an authority must not
 /// grant roles, because its limit covers host names, and not the URIs that grant roles. Otherwise,
 /// a company's branch that may issue certificates for its own hosts could create administrators.
-pub(crate) fn is_constrained(authority: &[u8]) -> bool {
+pub(crate) fn has_name_constraints(authority: &[u8]) -> bool {
     let parsed = X509Certificate::from_der(authority);
     parsed.is_ok_and(|(_, it)| !matches!(it.name_constraints(), Ok(None)))
 }
 
 /// Returns when a certificate expires.
-pub(crate) fn end_of(certificate: &[u8]) -> Option<SystemTime> {
+pub(crate) fn certificate_expiry(certificate: &[u8]) -> Option<SystemTime> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let end_s = u64::try_from(certificate.validity().not_after.timestamp()).ok()?;
     SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(end_s))
 }
 
-const SCHEME: &str = "leasehold://";
+const URI_SCHEME: &str = "leasehold://";
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn of(uris: &[&str]) -> Identity {
+    fn identity_from_uris(uris: &[&str]) -> Identity {
         let mut identity = Identity::default();
         uris.iter().for_each(|uri| identity.add_uri(uri));
         identity
@@ -199,10 +199,13 @@ mod tests {
         (node.cluster, node.node) = (Some(ClusterId([7; 16])), Some(NodeId(3)));
         node.roles.insert(Role::Admin);
         let uris = node.uris();
-        assert_eq!(of(&uris.iter().map(String::as_str).collect::<Vec<_>>()), node);
+        assert_eq!(identity_from_uris(&uris.iter().map(String::as_str).collect::<Vec<_>>()), node);
         assert_eq!(node.to_string(), "`east-1` (admin and peer)");
-        let node = Identity::of_node(NodeId(4), "east-2");
-        assert_eq!(of(&["leasehold://role/peer/east-2", "leasehold://node/4"]), node);
+        let node = Identity::for_node(NodeId(4), "east-2");
+        assert_eq!(
+            identity_from_uris(&["leasehold://role/peer/east-2", "leasehold://node/4"]),
+            node
+        );
         assert_eq!(node.uris(), ["leasehold://role/peer/east-2", "leasehold://node/4"]);
     }
 
@@ -219,12 +222,12 @@ mod tests {
             "leasehold://cluster/12/node/1",
             "leasehold://cluster/07070707070707070707070707070707/node/-1",
         ] {
-            assert_eq!(of(&[uri]), Identity::default(), "{uri}");
+            assert_eq!(identity_from_uris(&[uri]), Identity::default(), "{uri}");
         }
     }
 
     #[test]
     fn a_certificate_that_is_not_der_is_malformed() {
-        assert_eq!(Identity::of_certificate(b"garbage"), Err(MalformedCertificate));
+        assert_eq!(Identity::from_certificate(b"garbage"), Err(MalformedCertificate));
     }
 }

@@ -12,24 +12,24 @@ use rustls::server::VerifierBuilderError;
 use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::time::ASN1Time;
 
-use crate::certificates::authorities;
-use crate::certificates::files::{Contents, Files, TlsError};
-use crate::certificates::pem::{certificates, private_key, warn_of_lists};
-use crate::certificates::revoked::Revoked;
+use crate::certificates::ca;
+use crate::certificates::files::{CredentialBytes, CredentialPaths, TlsError};
+use crate::certificates::pem::{parse_certificates, parse_private_key, warn_if_contains_crls};
+use crate::certificates::revocation::RevocationSet;
 use crate::{Identity, Role};
 
-pub(crate) struct Material {
-    files: Files,
+pub(crate) struct TlsMaterial {
+    files: CredentialPaths,
     pub(crate) roots: RootCertStore,
-    authorities: Vec<CertificateDer<'static>>,
-    pub(crate) own: Option<Own>,
-    pub(crate) revoked: Arc<Revoked>,
+    ca_certificates: Vec<CertificateDer<'static>>,
+    pub(crate) own: Option<OwnCertificate>,
+    pub(crate) revoked: Arc<RevocationSet>,
     /// When the certificates in the holder's chain of trust expire.
     pub(crate) expiries: Vec<CertificateExpiry>,
 }
 
 /// The certificate and key with which the holder identifies itself.
-pub(crate) struct Own {
+pub(crate) struct OwnCertificate {
     /// The holder's certificate, then those between it and its authority. Not empty.
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
@@ -37,76 +37,76 @@ pub(crate) struct Own {
     pub(crate) not_after_unix_s: i64,
 }
 
-impl Material {
+impl TlsMaterial {
     /// Parses and checks the files. If `node` is given, the certificate must identify that node.
     pub(crate) fn parse(
-        files: &Files,
-        contents: &Contents,
+        files: &CredentialPaths,
+        contents: &CredentialBytes,
         node: Option<NodeId>,
     ) -> Result<Self, TlsError> {
-        let authorities = certificates(&files.ca, &contents.ca)?;
+        let authorities = parse_certificates(&files.ca, &contents.ca)?;
         if contents.revoked.as_ref() != Some(&contents.ca) {
-            warn_of_lists(&files.ca, &contents.ca);
+            warn_if_contains_crls(&files.ca, &contents.ca);
         }
         let mut roots = RootCertStore::empty();
         for authority in &authorities {
             let refused = |source| TlsError::Refused { file: files.ca.clone(), source };
             roots.add(authority.clone()).map_err(refused)?;
         }
-        let own = match (&files.own, &contents.own) {
+        let own = match (&files.certificate_and_key, &contents.certificate_and_key) {
             (Some((file, key_file)), Some((certificate, key))) => {
-                let chain = certificates(file, certificate)?;
-                let key = private_key(key_file, key)?;
-                warn_if_readable(key_file);
-                let not_after_unix_s = check_dates(file, &chain[0])?;
+                let chain = parse_certificates(file, certificate)?;
+                let key = parse_private_key(key_file, key)?;
+                warn_if_world_readable(key_file);
+                let not_after_unix_s = check_validity_period(file, &chain[0])?;
                 if let Some(node) = node {
-                    require_node(file, &chain[0], node)?;
+                    check_node_identity(file, &chain[0], node)?;
                 }
-                Some(Own { chain, key, not_after_unix_s })
+                Some(OwnCertificate { chain, key, not_after_unix_s })
             }
             _ => None,
         };
         let revoked = match (&files.revoked, &contents.revoked) {
             (Some(file), Some(lists)) => {
-                Revoked::parse(file, lists)?.of_authorities(file, &authorities)
+                RevocationSet::parse(file, lists)?.with_trusted_cas(file, &authorities)
             }
-            _ => Revoked::default(),
+            _ => RevocationSet::default(),
         };
         // Without a certificate of its own, the holder depends only on the authorities.
         let shown = own.as_ref().map_or(&authorities[..], |own| &own.chain);
-        let expiries = expiries(shown, &authorities);
+        let expiries = chain_expiries(shown, &authorities);
         let (files, revoked) = (files.clone(), Arc::new(revoked));
-        Ok(Self { files, roots, authorities, own, revoked, expiries })
+        Ok(Self { files, roots, ca_certificates: authorities, own, revoked, expiries })
     }
 
     /// Returns the authorities that may make administrators, or `None` if all of them may.
-    pub(crate) fn roots_of_admins(&self) -> Option<RootCertStore> {
-        authorities::of_admins(&self.authorities, self.shown())
+    pub(crate) fn admin_roots(&self) -> Option<RootCertStore> {
+        ca::admin_roots(&self.ca_certificates, self.own_chain())
     }
 
     /// Logs a warning if some clients may take another authority for that of the holder, or if the
     /// holder does not accept the administrators of an authority.
-    pub(crate) fn warn_of_authorities(&self) {
-        let Some((file, _)) = &self.files.own else { return };
-        authorities::warn_if_ambiguous(file, &self.authorities, self.shown());
-        authorities::warn_if_limited(&self.files.ca, &self.authorities, self.shown());
+    pub(crate) fn warn_about_cas(&self) {
+        let Some((file, _)) = &self.files.certificate_and_key else { return };
+        ca::warn_if_issuer_ambiguous(file, &self.ca_certificates, self.own_chain());
+        ca::warn_about_non_admin_cas(&self.files.ca, &self.ca_certificates, self.own_chain());
     }
 
     /// The holder's certificate, then those between it and its authority.
-    fn shown(&self) -> &[CertificateDer<'static>] {
+    fn own_chain(&self) -> &[CertificateDer<'static>] {
         self.own.as_ref().map(|own| &own.chain[..]).unwrap_or_default()
     }
 
-    pub(crate) fn refuse_authority(&self, error: &VerifierBuilderError) -> TlsError {
+    pub(crate) fn invalid_ca_error(&self, error: &VerifierBuilderError) -> TlsError {
         let source = rustls::Error::General(error.to_string());
         TlsError::Refused { file: self.files.ca.clone(), source }
     }
 
     /// Turns rustls's error about the holder's own certificate into one that names the file.
     #[allow(clippy::wildcard_enum_match_arm, reason = "rustls's enums are open")]
-    pub(crate) fn explain(&self, purpose: &'static str, error: rustls::Error) -> TlsError {
+    pub(crate) fn to_tls_error(&self, purpose: &'static str, error: rustls::Error) -> TlsError {
         use rustls::{CertificateError, Error};
-        let Some((certificate, key)) = self.files.own.clone() else {
+        let Some((certificate, key)) = self.files.certificate_and_key.clone() else {
             return TlsError::Refused { file: self.files.ca.clone(), source: error };
         };
         match &error {
@@ -130,7 +130,7 @@ impl Material {
             Error::InvalidCertificate(CertificateError::Other(other))
                 if format!("{other:?}").contains("UnsupportedCriticalExtension") =>
             {
-                let extension = unknown_critical(self.shown());
+                let extension = describe_unknown_critical_extension(self.own_chain());
                 TlsError::CriticalExtension { file: certificate, extension }
             }
             Error::InconsistentKeys(_) => TlsError::KeyMismatch { key, certificate },
@@ -140,28 +140,31 @@ impl Material {
 }
 
 /// The critical extensions that webpki knows.
-const KNOWN_CRITICAL: [&str; 5] = ["2.5.29.15", "2.5.29.17", "2.5.29.19", "2.5.29.30", "2.5.29.37"];
+const KNOWN_CRITICAL_OIDS: [&str; 5] =
+    ["2.5.29.15", "2.5.29.17", "2.5.29.19", "2.5.29.30", "2.5.29.37"];
 /// Authorities of companies often mark this extension as critical.
-const POLICIES: &str = "2.5.29.32";
+const CERTIFICATE_POLICIES_OID: &str = "2.5.29.32";
 
 /// The first critical extension in these certificates that webpki doesn't know, for people.
-fn unknown_critical(shown: &[CertificateDer<'_>]) -> String {
+fn describe_unknown_critical_extension(shown: &[CertificateDer<'_>]) -> String {
     let parsed = shown.iter().filter_map(|it| X509Certificate::from_der(it).ok());
     let critical = parsed.flat_map(|(_, certificate)| {
         let extensions = certificate.extensions().iter().filter(|it| it.critical);
         extensions.map(|it| it.oid.to_id_string()).collect::<Vec<_>>()
     });
-    let unknown = critical.into_iter().find(|oid| !KNOWN_CRITICAL.contains(&oid.as_str()));
+    let unknown = critical.into_iter().find(|oid| !KNOWN_CRITICAL_OIDS.contains(&oid.as_str()));
     match unknown.as_deref() {
-        Some(POLICIES) => "the certificate policies".to_owned(),
+        Some(CERTIFICATE_POLICIES_OID) => "the certificate policies".to_owned(),
         Some(oid) => format!("the one with the number {oid}"),
         None => "which one is not known".to_owned(),
     }
 }
 
-impl Own {
+impl OwnCertificate {
     /// Returns the holder's certificate, and those between it and its authority.
-    pub(crate) fn parts(&self) -> (&CertificateDer<'static>, &[CertificateDer<'static>]) {
+    pub(crate) fn leaf_and_intermediates(
+        &self,
+    ) -> (&CertificateDer<'static>, &[CertificateDer<'static>]) {
         (&self.chain[0], &self.chain[1..])
     }
 }
@@ -169,7 +172,7 @@ impl Own {
 /// Warns if every user can read the private key, because anyone with the key can impersonate the
 /// holder. This is no error, because some systems provide keys with such permissions, but let no
 /// other user access them.
-fn warn_if_readable(key_file: &Path) {
+fn warn_if_world_readable(key_file: &Path) {
     const OTHERS: u32 = 0o007;
     if std::fs::metadata(key_file).is_ok_and(|it| it.permissions().mode() & OTHERS != 0) {
         tracing::warn!(
@@ -180,7 +183,7 @@ fn warn_if_readable(key_file: &Path) {
 }
 
 /// Checks that a certificate is valid now. Returns the Unix time at which it expires.
-fn check_dates(file: &Path, certificate: &CertificateDer<'_>) -> Result<i64, TlsError> {
+fn check_validity_period(file: &Path, certificate: &CertificateDer<'_>) -> Result<i64, TlsError> {
     let file = file.to_owned();
     let Ok((_, parsed)) = X509Certificate::from_der(certificate) else {
         return Err(TlsError::NotACertificate { file });
@@ -188,25 +191,29 @@ fn check_dates(file: &Path, certificate: &CertificateDer<'_>) -> Result<i64, Tls
     let validity = parsed.validity();
     let now = ASN1Time::now();
     if now > validity.not_after {
-        return Err(TlsError::Expired { file, not_after: in_utc(validity.not_after) });
+        return Err(TlsError::Expired { file, not_after: format_utc(validity.not_after) });
     }
     if now < validity.not_before {
-        return Err(TlsError::NotYetValid { file, not_before: in_utc(validity.not_before) });
+        return Err(TlsError::NotYetValid { file, not_before: format_utc(validity.not_before) });
     }
     Ok(validity.not_after.timestamp())
 }
 
 /// Formats a time to the minute, in UTC.
-pub(crate) fn in_utc(time: ASN1Time) -> String {
+pub(crate) fn format_utc(time: ASN1Time) -> String {
     let time = time.to_datetime();
     format!("{} {:02}:{:02} UTC", time.date(), time.hour(), time.minute())
 }
 
 /// Checks that the certificate identifies `node`, as another node would check it.
-fn require_node(file: &Path, own: &CertificateDer<'_>, node: NodeId) -> Result<(), TlsError> {
-    let identity = Identity::of_certificate(own)
+fn check_node_identity(
+    file: &Path,
+    own: &CertificateDer<'_>,
+    node: NodeId,
+) -> Result<(), TlsError> {
+    let identity = Identity::from_certificate(own)
         .map_err(|_| TlsError::NotACertificate { file: file.to_owned() })?;
-    if identity.has_any(&[Role::Peer]) && identity.node == Some(node) {
+    if identity.has_any_role(&[Role::Peer]) && identity.node == Some(node) {
         return Ok(());
     }
     let holder = match identity.node {
@@ -219,7 +226,7 @@ fn require_node(file: &Path, own: &CertificateDer<'_>, node: NodeId) -> Result<(
 /// Returns when the shown certificates and their authorities expire. If several authorities have the
 /// same name, the one that expires last counts. Certificates that have expired already are ignored,
 /// because the holder does not depend on them.
-fn expiries(
+fn chain_expiries(
     shown: &[CertificateDer<'_>],
     authorities: &[CertificateDer<'_>],
 ) -> Vec<CertificateExpiry> {
@@ -229,7 +236,7 @@ fn expiries(
     let parsed = |der: &CertificateDer<'_>| {
         let (_, it) = X509Certificate::from_der(der).ok()?;
         let (not_before, not_after) = (it.validity().not_before, it.validity().not_after);
-        let expiry = CertificateExpiry::of(unix_s(not_before), unix_s(not_after));
+        let expiry = CertificateExpiry::from_validity(unix_s(not_before), unix_s(not_after));
         let [subject, issuer] = [it.subject(), it.issuer()].map(|name| name.as_raw().to_vec());
         (not_after >= now).then_some((expiry, subject, issuer))
     };

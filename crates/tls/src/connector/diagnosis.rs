@@ -14,14 +14,16 @@ use tokio_rustls::TlsConnector;
 use tonic::codegen::http::Uri;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::peer::verify;
-use crate::certificates::material::in_utc;
-use crate::{Connector, LastRefusal, PeerConnectError, WatchedSocket, provider};
+use super::peer::verify_peer;
+use crate::certificates::material::format_utc;
+use crate::{
+    Connector, LastCertificateRejection, PeerConnectError, WatchedSocket, crypto_provider,
+};
 
 /// Why this side has ended a handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TlsFault {
-    UnknownAuthority,
+    UnknownCa,
     Expired,
     NotValidYet,
     /// The certificate is for other hosts.
@@ -34,7 +36,7 @@ pub enum TlsFault {
 
 /// A server's certificate. Nothing in it is verified, so it is only good for showing to people.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ShownCertificate {
+pub struct UnverifiedCertificate {
     pub subject: String,
     pub issuer: String,
     pub valid_from: String,
@@ -49,22 +51,22 @@ impl Connector {
     ///
     /// # Errors
     /// The handshake has failed, or the other side is not the `expected` node.
-    pub async fn secure_to_peer(
+    pub async fn handshake_with_peer(
         self,
         tcp: TcpStream,
         uri: Uri,
         expected: ExpectedPeer,
-    ) -> Result<(TokioIo<WatchedSocket>, LastRefusal), PeerConnectError> {
-        let socket = self.secure(tcp, uri).await?;
-        verify(&socket, expected).map_err(PeerConnectError::Another)?;
-        let last = LastRefusal::default();
-        Ok((TokioIo::new(WatchedSocket { socket, last: last.clone() }), last))
+    ) -> Result<(TokioIo<WatchedSocket>, LastCertificateRejection), PeerConnectError> {
+        let socket = self.handshake(tcp, uri).await?;
+        verify_peer(&socket, expected).map_err(PeerConnectError::WrongPeer)?;
+        let last = LastCertificateRejection::default();
+        Ok((TokioIo::new(WatchedSocket { socket, last_rejection: last.clone() }), last))
     }
 }
 
 impl TlsFault {
     #[must_use]
-    pub fn of(error: &Error) -> Self {
+    pub fn from_tls_error(error: &Error) -> Self {
         use CertificateError::{
             BadSignature, Expired, ExpiredContext, NotValidForName, NotValidForNameContext,
             NotValidYet, NotValidYetContext, Revoked, UnknownIssuer,
@@ -75,7 +77,7 @@ impl TlsFault {
         let Error::InvalidCertificate(reason) = error else { return Self::Other };
         let rows = [
             // `BadSignature` means that the issuer is another authority of the same name.
-            (matches!(reason, UnknownIssuer | BadSignature), Self::UnknownAuthority),
+            (matches!(reason, UnknownIssuer | BadSignature), Self::UnknownCa),
             (matches!(reason, Expired | ExpiredContext { .. }), Self::Expired),
             (matches!(reason, NotValidYet | NotValidYetContext { .. }), Self::NotValidYet),
             (matches!(reason, NotValidForName | NotValidForNameContext { .. }), Self::WrongHost),
@@ -86,17 +88,17 @@ impl TlsFault {
 
     /// `None`: the connection broke, and TLS has found nothing wrong.
     #[must_use]
-    pub fn of_handshake(error: &io::Error) -> Option<Self> {
-        error.get_ref()?.downcast_ref().map(Self::of)
+    pub fn from_handshake_error(error: &io::Error) -> Option<Self> {
+        error.get_ref()?.downcast_ref().map(Self::from_tls_error)
     }
 }
 
-impl ShownCertificate {
+impl UnverifiedCertificate {
     /// Begins a handshake with `host` on an open connection, and ends it when the server has shown
     /// its certificate. So the server gets no data, and no certificate of this side.
-    pub async fn at(tcp: TcpStream, host: &str) -> Option<Self> {
-        let reader = Arc::new(Reader::default());
-        let config = ClientConfig::builder_with_provider(provider())
+    pub async fn fetch(tcp: TcpStream, host: &str) -> Option<Self> {
+        let reader = Arc::new(CapturingVerifier::default());
+        let config = ClientConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()
             .ok()?
             .dangerous()
@@ -111,11 +113,11 @@ impl ShownCertificate {
 
 /// Notes the server's certificate, and rejects it.
 #[derive(Debug, Default)]
-struct Reader(OnceLock<ShownCertificate>);
+struct CapturingVerifier(OnceLock<UnverifiedCertificate>);
 
 const REJECTED: Error = Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure);
 
-impl ServerCertVerifier for Reader {
+impl ServerCertVerifier for CapturingVerifier {
     fn verify_server_cert(
         &self,
         shown: &CertificateDer<'_>,
@@ -125,11 +127,11 @@ impl ServerCertVerifier for Reader {
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         if let Ok((_, certificate)) = X509Certificate::from_der(shown) {
-            self.0.get_or_init(|| ShownCertificate {
+            self.0.get_or_init(|| UnverifiedCertificate {
                 subject: certificate.subject().to_string(),
                 issuer: certificate.issuer().to_string(),
-                valid_from: in_utc(certificate.validity().not_before),
-                valid_until: in_utc(certificate.validity().not_after),
+                valid_from: format_utc(certificate.validity().not_before),
+                valid_until: format_utc(certificate.validity().not_after),
                 is_current: certificate.validity().is_valid(),
             });
         }
@@ -155,6 +157,6 @@ impl ServerCertVerifier for Reader {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider().signature_verification_algorithms.supported_schemes()
+        crypto_provider().signature_verification_algorithms.supported_schemes()
     }
 }

@@ -27,16 +27,16 @@ use tonic::Status;
 use tonic::codegen::http::Uri;
 use tower::Service;
 
-use crate::certificates::credentials::{Credentials, Current};
-use crate::certificates::files::{Files, TlsError};
-use crate::certificates::material::{Material, Own};
-use crate::certificates::revoked::Revoked;
+use crate::certificates::credentials::{Credentials, ReloadableConfig};
+use crate::certificates::files::{CredentialPaths, TlsError};
+use crate::certificates::material::{OwnCertificate, TlsMaterial};
+use crate::certificates::revocation::RevocationSet;
 use crate::connection::Socket;
-use crate::provider;
+use crate::crypto_provider;
 
 /// How long a connection waits for the certificate files, before it uses their last contents. This
 /// leaves most of an SDK's second for the connection, even if the files are on a mount that hangs.
-const READ_DEADLINE: Duration = Duration::from_millis(250);
+const FILE_READ_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Makes connections, for [`tonic::transport::Endpoint::connect_with_connector`]. Cheap to clone.
 ///
@@ -48,23 +48,23 @@ pub struct Connector {
     tls: Option<ClientTls>,
     resolver: Resolver,
     /// The time for a connection with its handshake. `None`: the caller limits it.
-    limit: Option<Duration>,
+    connect_timeout: Option<Duration>,
 }
 
 /// The certificate that a client shows, and the authorities that it trusts. Each connection uses
 /// the files' current contents.
 #[derive(Clone, Debug)]
 struct ClientTls {
-    current: Arc<Current<ClientSettings>>,
+    settings: Arc<ReloadableConfig<TlsClientSettings>>,
     /// The name expected in the other side's certificate. By default, the host of the address.
-    name: Option<ServerName<'static>>,
+    server_name: Option<ServerName<'static>>,
 }
 
 /// The settings for outgoing connections, made from one version of the files.
 #[derive(Debug)]
-struct ClientSettings {
+struct TlsClientSettings {
     config: Arc<ClientConfig>,
-    revoked: Arc<Revoked>,
+    revoked: Arc<RevocationSet>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -82,7 +82,7 @@ pub enum ConnectorError {
          what it is sent?",
         .uri.authority().map_or("", |address| address.as_str())
     )]
-    Late { uri: Uri, limit: Duration },
+    TimedOut { uri: Uri, limit: Duration },
     #[error(
         "no TLS with {host}:{port}: check that this is a TLS port, that both certificates come \
          from the same authority, and that the role fits"
@@ -115,26 +115,29 @@ impl Connector {
     /// Connects without encryption, and only to loopback addresses.
     #[must_use]
     pub fn plain_text() -> Self {
-        Self { tls: None, resolver: Resolver::default(), limit: None }
+        Self { tls: None, resolver: Resolver::default(), connect_timeout: None }
     }
 
     /// Uses certificates from files. `label` names the purpose in logs and metrics.
     ///
     /// # Errors
     /// If the files can't be used now.
-    pub fn tls(label: &'static str, files: impl Into<Files>) -> Result<Self, TlsError> {
-        Self::with(label, &Credentials::open(files)?)
+    pub fn tls(label: &'static str, files: impl Into<CredentialPaths>) -> Result<Self, TlsError> {
+        Self::from_credentials(label, &Credentials::open(files)?)
     }
 
     /// Like [`Connector::tls`], with credentials that listeners or other connectors also use.
     ///
     /// # Errors
     /// If the files can't be used now.
-    pub fn with(label: &'static str, credentials: &Arc<Credentials>) -> Result<Self, TlsError> {
-        Self::showing(true, label, credentials)
+    pub fn from_credentials(
+        label: &'static str,
+        credentials: &Arc<Credentials>,
+    ) -> Result<Self, TlsError> {
+        Self::new_tls(true, label, credentials)
     }
 
-    /// Like [`Connector::with`], for a client that shows no certificate.
+    /// Like [`Connector::from_credentials`], for a client that shows no certificate.
     ///
     /// # Errors
     /// If the files can't be used now.
@@ -142,20 +145,20 @@ impl Connector {
         label: &'static str,
         credentials: &Arc<Credentials>,
     ) -> Result<Self, TlsError> {
-        Self::showing(false, label, credentials)
+        Self::new_tls(false, label, credentials)
     }
 
-    fn showing(
+    fn new_tls(
         own: bool,
         label: &'static str,
         credentials: &Arc<Credentials>,
     ) -> Result<Self, TlsError> {
-        let current = credentials.make(label, move |material| {
+        let current = credentials.register_config(label, move |material| {
             let own = material.own.as_ref().filter(|_| own);
             let config = Arc::new(client_config(material, own)?);
-            Ok(ClientSettings { config, revoked: Arc::clone(&material.revoked) })
+            Ok(TlsClientSettings { config, revoked: Arc::clone(&material.revoked) })
         });
-        let tls = Some(ClientTls { current: Arc::new(current?), name: None });
+        let tls = Some(ClientTls { settings: Arc::new(current?), server_name: None });
         Ok(Self { tls, ..Self::plain_text() })
     }
 
@@ -163,9 +166,9 @@ impl Connector {
     ///
     /// # Errors
     /// If the name is not a valid host name.
-    pub fn expecting(self, name: &str) -> Result<Self, InvalidDnsNameError> {
+    pub fn with_server_name(self, name: &str) -> Result<Self, InvalidDnsNameError> {
         let name = Some(ServerName::try_from(name.to_owned())?);
-        Ok(Self { tls: self.tls.map(|tls| ClientTls { name, ..tls }), ..self })
+        Ok(Self { tls: self.tls.map(|tls| ClientTls { server_name: name, ..tls }), ..self })
     }
 
     /// Gives up on a connection that takes longer than `limit`. The error proves that the other side
@@ -175,8 +178,8 @@ impl Connector {
     /// [`was_never_connected`] looks for that. A timeout by `Endpoint::connect_timeout` lies outside
     /// the wrapper. It is a plain I/O error, and proves nothing.
     #[must_use]
-    pub fn within(self, limit: Duration) -> Self {
-        Self { limit: Some(limit), ..self }
+    pub fn with_timeout(self, limit: Duration) -> Self {
+        Self { connect_timeout: Some(limit), ..self }
     }
 
     #[must_use]
@@ -205,9 +208,9 @@ impl Connector {
     ) -> Result<TokioIo<Socket>, E> {
         let (host, port) = host_and_port(&uri)?;
         let address = format!("{}:{port}", uri.host().unwrap_or_default());
-        let limit = self.limit.unwrap_or(Duration::MAX);
+        let limit = self.connect_timeout.unwrap_or(Duration::MAX);
         let handshake = |tcp| {
-            let (secured, check) = (self.secure(tcp, uri.clone()), &check);
+            let (secured, check) = (self.handshake(tcp, uri.clone()), &check);
             async move {
                 let socket = secured.await?;
                 check(&socket).map(|()| socket)
@@ -221,16 +224,16 @@ impl Connector {
                 Ok(Err(ConnectFailure::Tcp(source))) => {
                     ConnectorError::Unreachable { host, port, source }
                 }
-                Err(_) => match self.resolver.blame(&address) {
+                Err(_) => match self.resolver.timeout_cause(&address) {
                     Some(error) => ConnectorError::Lookup(error),
-                    None => ConnectorError::Late { uri: uri.clone(), limit },
+                    None => ConnectorError::TimedOut { uri: uri.clone(), limit },
                 },
             };
         Err(error.into())
     }
 
     /// Does the TLS handshake on an open connection to `uri`, if this connector uses TLS.
-    async fn secure(&self, tcp: TcpStream, uri: Uri) -> Result<Socket, ConnectorError> {
+    async fn handshake(&self, tcp: TcpStream, uri: Uri) -> Result<Socket, ConnectorError> {
         let (host, port) = host_and_port(&uri)?;
         let _ = tcp.set_nodelay(true);
         let stream = match &self.tls {
@@ -240,13 +243,13 @@ impl Connector {
                 }
                 Socket::Plain(tcp)
             }
-            Some(ClientTls { current, name }) => {
+            Some(ClientTls { settings: current, server_name: name }) => {
                 let Ok(host_name) = ServerName::try_from(host.clone()) else {
                     return Err(ConnectorError::BadAddress { uri });
                 };
                 let credentials = current.credentials();
-                credentials.refresh_within(READ_DEADLINE).await;
-                if let Some((certificate, until)) = credentials.expired() {
+                credentials.refresh_with_timeout(FILE_READ_TIMEOUT).await;
+                if let Some((certificate, until)) = credentials.expired_certificate() {
                     return Err(ConnectorError::Expired { certificate, until });
                 }
                 let calling = current.get();
@@ -270,11 +273,11 @@ fn host_and_port(uri: &Uri) -> Result<(String, u16), ConnectorError> {
     Ok((host.trim_start_matches('[').trim_end_matches(']').to_owned(), port))
 }
 
-impl ClientSettings {
+impl TlsClientSettings {
     /// Rejects the other side if its certificate was revoked.
     fn reject_revoked(&self, stream: TlsStream<TcpStream>) -> io::Result<TlsStream<TcpStream>> {
         let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        if self.revoked.has_any_of(&shown.iter().collect::<Vec<_>>()) {
+        if self.revoked.is_any_revoked(&shown.iter().collect::<Vec<_>>()) {
             let revoked = rustls::Error::from(CertificateError::Revoked);
             return Err(io::Error::new(io::ErrorKind::InvalidData, revoked));
         }
@@ -296,21 +299,24 @@ impl Service<Uri> for Connector {
     }
 }
 
-fn client_config(material: &Material, own: Option<&Own>) -> Result<ClientConfig, TlsError> {
+fn client_config(
+    material: &TlsMaterial,
+    own: Option<&OwnCertificate>,
+) -> Result<ClientConfig, TlsError> {
     let roots = Arc::new(material.roots.clone());
-    let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider())
+    let verifier = WebPkiServerVerifier::builder_with_provider(roots, crypto_provider())
         .build()
-        .map_err(|error| material.refuse_authority(&error))?;
-    let builder = ClientConfig::builder_with_provider(provider())
+        .map_err(|error| material.invalid_ca_error(&error))?;
+    let builder = ClientConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
-        .map_err(|error| material.explain("client", error))?
+        .map_err(|error| material.to_tls_error("client", error))?
         .with_webpki_verifier(verifier);
     let mut config = match own {
         None => builder.with_no_client_auth(),
         Some(own) => {
-            verify_own(material, own)?;
+            verify_own_certificate(material, own)?;
             let made = builder.with_client_auth_cert(own.chain.clone(), own.key.clone_key());
-            made.map_err(|error| material.explain("client", error))?
+            made.map_err(|error| material.to_tls_error("client", error))?
         }
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
@@ -318,14 +324,14 @@ fn client_config(material: &Material, own: Option<&Own>) -> Result<ClientConfig,
 }
 
 /// Checks this side's certificate as a server would, to find an error before the first connection.
-fn verify_own(material: &Material, own: &Own) -> Result<(), TlsError> {
+fn verify_own_certificate(material: &TlsMaterial, own: &OwnCertificate) -> Result<(), TlsError> {
     let roots = Arc::new(material.roots.clone());
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots, crypto_provider())
         .build()
-        .map_err(|error| material.refuse_authority(&error))?;
-    let (own, intermediates) = own.parts();
+        .map_err(|error| material.invalid_ca_error(&error))?;
+    let (own, intermediates) = own.leaf_and_intermediates();
     let verified = verifier.verify_client_cert(own, intermediates, UnixTime::now());
-    verified.map(drop).map_err(|error| material.explain("client", error))
+    verified.map(drop).map_err(|error| material.to_tls_error("client", error))
 }
 
 /// Whether a request failed because no connection was made. Then no node has received it.
@@ -351,7 +357,7 @@ mod tests {
         let full = socket.listen(0).unwrap();
         let address = full.local_addr().unwrap();
         let _waiting = TcpStream::connect(address).await.unwrap();
-        let mut connector = Connector::plain_text().within(Duration::from_millis(10));
+        let mut connector = Connector::plain_text().with_timeout(Duration::from_millis(10));
         let late = connector.call(format!("http://{address}").parse().unwrap()).await.unwrap_err();
         assert!(late.to_string().contains(&format!("no connection to {address} within 10ms")));
     }
@@ -360,10 +366,11 @@ mod tests {
     async fn a_request_that_never_got_a_connection_was_certainly_not_sent() {
         let (_answer, answers) = std::sync::mpsc::channel();
         let answers = std::sync::Mutex::new(answers);
-        let resolver =
-            Resolver::with(move |_| answers.lock().unwrap().recv().map_err(io::Error::other));
+        let resolver = Resolver::with_lookup(move |_| {
+            answers.lock().unwrap().recv().map_err(io::Error::other)
+        });
         let connector = Connector { resolver, ..Connector::plain_text() };
-        let connector = connector.within(Duration::from_millis(10));
+        let connector = connector.with_timeout(Duration::from_millis(10));
         let endpoint = Endpoint::from_static("http://node-1:7400");
         let mut client = HealthClient::new(endpoint.connect_with_connector_lazy(connector));
         let failed = client.check(HealthCheckRequest::default()).await.unwrap_err();

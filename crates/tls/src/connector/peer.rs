@@ -12,7 +12,7 @@ use leasehold_terms::certificate::{ExpectedPeer, PeerCertificate, WrongCertifica
 use tonic::codegen::http::Uri;
 use tower::Service;
 
-use crate::certificates::identity::is_constrained;
+use crate::certificates::identity::has_name_constraints;
 use crate::{Connector, ConnectorError, Identity, MalformedCertificate, Role, Socket};
 
 /// A [`Connector`] that sends data only to the expected node.
@@ -22,7 +22,7 @@ pub struct PeerConnector {
     expected: ExpectedPeer,
     /// Whether the log already says that another node answers. This is logged only once, because a
     /// channel connects again and again.
-    is_logged: Arc<AtomicBool>,
+    is_mismatch_logged: Arc<AtomicBool>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -30,60 +30,62 @@ pub enum PeerConnectError {
     #[error(transparent)]
     Connect(#[from] ConnectorError),
     #[error("the expected node does not answer there: {0}")]
-    Another(NotThePeer),
+    WrongPeer(PeerMismatch),
 }
 
 /// Why the other side is not the expected node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotThePeer {
+pub enum PeerMismatch {
     #[error(transparent)]
     Malformed(#[from] MalformedCertificate),
     #[error("the certificate is that of {holder}, which is no node")]
-    NoPeer { holder: String },
+    MissingPeerRole { holder: String },
     #[error(transparent)]
-    Wrong(#[from] WrongCertificate),
+    WrongNode(#[from] WrongCertificate),
 }
 
 impl PeerConnector {
     /// Returns a connector for a channel, which reconnects when necessary. If a node other than the
     /// expected one answers, the connector logs that once.
     #[must_use]
-    pub fn logging(connector: Connector, expected: ExpectedPeer) -> Self {
-        Self { connector, expected, is_logged: Arc::default() }
+    pub fn with_logging(connector: Connector, expected: ExpectedPeer) -> Self {
+        Self { connector, expected, is_mismatch_logged: Arc::default() }
     }
 
     /// Returns a connector for a single connection. The caller gets its error, so the connector
     /// logs nothing.
     #[must_use]
-    pub fn not_logging(connector: Connector, expected: ExpectedPeer) -> Self {
-        Self { connector, expected, is_logged: Arc::new(AtomicBool::new(true)) }
+    pub fn without_logging(connector: Connector, expected: ExpectedPeer) -> Self {
+        Self { connector, expected, is_mismatch_logged: Arc::new(AtomicBool::new(true)) }
     }
 
     async fn connect(self, uri: Uri) -> Result<TokioIo<Socket>, PeerConnectError> {
-        let check =
-            |socket: &Socket| verify(socket, self.expected).map_err(PeerConnectError::Another);
+        let check = |socket: &Socket| {
+            verify_peer(socket, self.expected).map_err(PeerConnectError::WrongPeer)
+        };
         let connected = self.connector.connect(uri.clone(), check).await;
-        let Err(PeerConnectError::Another(wrong)) = connected else { return connected };
+        let Err(PeerConnectError::WrongPeer(wrong)) = connected else { return connected };
         metrics::counter!("leasehold_network_peer_refused_total", "reason" => "callee")
             .increment(1);
-        if !self.is_logged.swap(true, Ordering::Relaxed) {
+        if !self.is_mismatch_logged.swap(true, Ordering::Relaxed) {
             tracing::warn!(%uri, "a node other than the expected one answers at this address: {wrong}");
         }
-        Err(PeerConnectError::Another(wrong))
+        Err(PeerConnectError::WrongPeer(wrong))
     }
 }
 
-pub(super) fn verify(socket: &Socket, expected: ExpectedPeer) -> Result<(), NotThePeer> {
+pub(super) fn verify_peer(socket: &Socket, expected: ExpectedPeer) -> Result<(), PeerMismatch> {
     // Without TLS, there is no certificate to check. Only nodes on the same machine use plain text.
-    let Some(der) = socket.certificate() else { return Ok(()) };
-    let identity = Identity::of_certificate(der)?;
+    let Some(der) = socket.peer_certificate() else { return Ok(()) };
+    let identity = Identity::from_certificate(der)?;
     // The first certificate is the node's own. The others are those of its authorities.
-    let may_grant_roles = !socket.certificates().iter().skip(1).any(|it| is_constrained(it));
-    if !may_grant_roles || !identity.has_any(&[Role::Peer]) {
-        return Err(NotThePeer::NoPeer { holder: identity.to_string() });
+    let may_grant_roles =
+        !socket.peer_certificates().iter().skip(1).any(|it| has_name_constraints(it));
+    if !may_grant_roles || !identity.has_any_role(&[Role::Peer]) {
+        return Err(PeerMismatch::MissingPeerRole { holder: identity.to_string() });
     }
     let certificate = PeerCertificate { node: identity.node, cluster: identity.cluster };
-    certificate.require(expected)?;
+    certificate.verify_identity(expected)?;
     Ok(())
 }
 

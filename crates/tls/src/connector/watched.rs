@@ -22,18 +22,18 @@ use crate::{Connector, ConnectorError};
 #[derive(Clone, Debug)]
 pub struct WatchedConnector {
     connector: Connector,
-    last: LastRefusal,
+    last_rejection: LastCertificateRejection,
 }
 
 /// Why the newest connection was closed, if the other side rejected this side's certificate.
 #[derive(Clone, Debug, Default)]
-pub struct LastRefusal(Arc<Mutex<Option<CertificateRefusal>>>);
+pub struct LastCertificateRejection(Arc<Mutex<Option<CertificateRejection>>>);
 
 /// A connection that records the other side's TLS alert about the certificate.
 #[derive(Debug)]
 pub struct WatchedSocket {
     pub(super) socket: Socket,
-    pub(super) last: LastRefusal,
+    pub(super) last_rejection: LastCertificateRejection,
 }
 
 impl Connector {
@@ -41,36 +41,36 @@ impl Connector {
     /// rejected. Use the connector for one address only, because the record is about the newest
     /// connection.
     #[must_use]
-    pub fn watched(self) -> (WatchedConnector, LastRefusal) {
-        let last = LastRefusal::default();
-        (WatchedConnector { connector: self, last: last.clone() }, last)
+    pub fn watched(self) -> (WatchedConnector, LastCertificateRejection) {
+        let last = LastCertificateRejection::default();
+        (WatchedConnector { connector: self, last_rejection: last.clone() }, last)
     }
 }
 
 impl WatchedConnector {
-    /// Like [`Connector::within`].
+    /// Like [`Connector::with_timeout`].
     #[must_use]
-    pub fn within(self, limit: Duration) -> Self {
-        Self { connector: self.connector.within(limit), ..self }
+    pub fn with_timeout(self, limit: Duration) -> Self {
+        Self { connector: self.connector.with_timeout(limit), ..self }
     }
 }
 
-impl LastRefusal {
+impl LastCertificateRejection {
     /// Returns why this side's certificate was rejected, if it was. The reason is in the `error` of
     /// a failed request, or else in the record of the newest connection.
     #[must_use]
-    pub fn of(&self, error: &(dyn Error + 'static)) -> Option<CertificateRefusal> {
-        CertificateRefusal::of(error).or_else(|| self.recorded())
+    pub fn reason_for(&self, error: &(dyn Error + 'static)) -> Option<CertificateRejection> {
+        CertificateRejection::from_error(error).or_else(|| self.recorded())
     }
 
     /// Returns why the other side of the newest connection rejected this side's certificate, if it
     /// did.
     #[must_use]
-    pub fn recorded(&self) -> Option<CertificateRefusal> {
+    pub fn recorded(&self) -> Option<CertificateRejection> {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn set(&self, refusal: Option<CertificateRefusal>) {
+    fn set(&self, refusal: Option<CertificateRejection>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = refusal;
     }
 }
@@ -85,11 +85,11 @@ impl Service<Uri> for WatchedConnector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let (connecting, last) = (self.connector.call(uri), self.last.clone());
+        let (connecting, last) = (self.connector.call(uri), self.last_rejection.clone());
         Box::pin(async move {
             last.set(None);
             let socket = connecting.await?.into_inner();
-            Ok(TokioIo::new(WatchedSocket { socket, last }))
+            Ok(TokioIo::new(WatchedSocket { socket, last_rejection: last }))
         })
     }
 }
@@ -103,7 +103,7 @@ impl AsyncRead for WatchedSocket {
         let this = self.get_mut();
         let read = ready!(Pin::new(&mut this.socket).poll_read(cx, buffer));
         if let Err(error) = &read {
-            this.last.set(CertificateRefusal::of(error));
+            this.last_rejection.set(CertificateRejection::from_error(error));
         }
         Poll::Ready(read)
     }
@@ -143,11 +143,11 @@ impl AsyncWrite for WatchedSocket {
 /// A client has finished its own part of the handshake before the alert arrives, so its first
 /// request fails, and not the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CertificateRefusal {
+pub enum CertificateRejection {
     /// The certificate lacks the role that the port requires.
-    Role,
+    WrongRole,
     /// The certificate comes from an authority that the other side does not trust.
-    Authority,
+    UnknownCa,
     Expired,
     Revoked,
     /// This side showed no certificate.
@@ -155,21 +155,22 @@ pub enum CertificateRefusal {
     Other,
 }
 
-impl CertificateRefusal {
+impl CertificateRejection {
     /// Looks for a TLS alert about the certificate among the causes of an error.
     #[must_use]
-    pub fn of(error: &(dyn Error + 'static)) -> Option<Self> {
+    pub fn from_error(error: &(dyn Error + 'static)) -> Option<Self> {
         let mut causes = std::iter::successors(Some(error), |cause| (*cause).source());
         // This searches the text, because HTTP/2 keeps the text of an error, but not its type.
-        causes.find_map(|cause| Self::named(cause.to_string().split_once(ALERT)?.1))
+        causes
+            .find_map(|cause| Self::from_alert_name(cause.to_string().split_once(ALERT_PREFIX)?.1))
     }
 
     /// The meaning of an alert, by its name in rustls.
-    fn named(alert: &str) -> Option<Self> {
+    fn from_alert_name(alert: &str) -> Option<Self> {
         let name = alert.split(|c: char| !c.is_ascii_alphanumeric()).next()?;
         Some(match name {
-            "AccessDenied" => Self::Role,
-            "UnknownCA" | "DecryptError" => Self::Authority,
+            "AccessDenied" => Self::WrongRole,
+            "UnknownCA" | "DecryptError" => Self::UnknownCa,
             "CertificateExpired" => Self::Expired,
             "CertificateRevoked" => Self::Revoked,
             "CertificateRequired" => Self::Missing,
@@ -179,13 +180,13 @@ impl CertificateRefusal {
     }
 }
 
-const ALERT: &str = "received fatal alert: ";
+const ALERT_PREFIX: &str = "received fatal alert: ";
 
-impl fmt::Display for CertificateRefusal {
+impl fmt::Display for CertificateRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Role => "it does not have the role that this port requires",
-            Self::Authority => "it comes from an authority that the node does not trust",
+            Self::WrongRole => "it does not have the role that this port requires",
+            Self::UnknownCa => "it comes from an authority that the node does not trust",
             Self::Expired => "it has expired",
             Self::Revoked => "it was revoked",
             Self::Missing => "the port requires a certificate, and none was shown",
@@ -201,11 +202,11 @@ mod tests {
     #[test]
     fn only_a_tls_alert_about_the_certificate_counts_as_its_refusal() {
         let error = |text: &str| io::Error::other(text.to_owned());
-        let of = |text| CertificateRefusal::of(&error(text));
-        assert_eq!(of("received fatal alert: AccessDenied"), Some(CertificateRefusal::Role));
+        let of = |text| CertificateRejection::from_error(&error(text));
+        assert_eq!(of("received fatal alert: AccessDenied"), Some(CertificateRejection::WrongRole));
         assert_eq!(
             of("connection: received fatal alert: UnknownCA (48)"),
-            Some(CertificateRefusal::Authority)
+            Some(CertificateRejection::UnknownCa)
         );
         assert_eq!(of("received fatal alert: HandshakeFailure"), None);
         assert_eq!(of("connection reset by peer"), None);

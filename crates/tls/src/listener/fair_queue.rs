@@ -10,13 +10,13 @@ pub struct FairQueue<T> {
     /// A client without items has no entry.
     clients: BTreeMap<ClientId, VecDeque<T>>,
     /// The client that had the last turn.
-    last: ClientId,
+    last_served: ClientId,
 }
 
 impl<T> FairQueue<T> {
     #[must_use]
     pub fn new() -> Self {
-        Self { clients: BTreeMap::new(), last: ClientId::default() }
+        Self { clients: BTreeMap::new(), last_served: ClientId::default() }
     }
 
     #[must_use]
@@ -24,20 +24,20 @@ impl<T> FairQueue<T> {
         self.clients.is_empty()
     }
 
-    pub fn add(&mut self, client: ClientId, item: T) {
+    pub fn push(&mut self, client: ClientId, item: T) {
         self.clients.entry(client).or_default().push_back(item);
     }
 
     /// Returns the first item of the client whose turn is next.
     pub fn pop(&mut self) -> Option<T> {
         // Turns follow the order of client ids. After the last client, the first is next.
-        let after = (Bound::Excluded(self.last), Bound::Unbounded);
+        let after = (Bound::Excluded(self.last_served), Bound::Unbounded);
         let next = self.clients.range(after).next().or_else(|| self.clients.first_key_value());
-        self.last = *next?.0;
-        let items = self.clients.get_mut(&self.last)?;
+        self.last_served = *next?.0;
+        let items = self.clients.get_mut(&self.last_served)?;
         let item = items.pop_front();
         if items.is_empty() {
-            self.clients.remove(&self.last);
+            self.clients.remove(&self.last_served);
         }
         item
     }

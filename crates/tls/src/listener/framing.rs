@@ -2,7 +2,7 @@
 
 /// Follows a request's bytes, in whatever parts they arrive.
 #[derive(Debug, Default)]
-pub struct Framing {
+pub struct GrpcFrameTracker {
     missing: usize,
     /// How many bytes of the next prefix were read.
     prefix_read: usize,
@@ -10,7 +10,7 @@ pub struct Framing {
     length: u32,
 }
 
-impl Framing {
+impl GrpcFrameTracker {
     /// A prefix has a flag, and the length in four bytes, the highest first.
     pub const PREFIX_BYTES: usize = 5;
 
@@ -21,7 +21,7 @@ impl Framing {
     }
 
     /// Follows the next part of the request.
-    pub fn read(&mut self, mut part: &[u8]) {
+    pub fn advance(&mut self, mut part: &[u8]) {
         loop {
             let of_message = self.missing.min(part.len());
             self.missing -= of_message;
@@ -45,8 +45,8 @@ mod tests {
         let messages: [&[u8]; 3] = [&[0, 0, 0, 0, 2, 9, 9], &[0, 0, 0, 0, 0], &[1, 0, 1, 0, 3, 9]];
         let request = messages.concat();
         for size in 1..=request.len() {
-            let mut framing = Framing::default();
-            request.chunks(size).for_each(|part| framing.read(part));
+            let mut framing = GrpcFrameTracker::default();
+            request.chunks(size).for_each(|part| framing.advance(part));
             assert_eq!(framing.missing(), 0x1_0002, "parts of {size}");
         }
     }

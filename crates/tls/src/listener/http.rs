@@ -24,27 +24,27 @@ use tonic::{Code, Status};
 use tower::{Service, ServiceExt};
 
 use crate::connection::Socket;
-use crate::listener::visit::Visit;
+use crate::listener::connection_state::ConnectionState;
 use crate::{Listener, ListenerKind, PeerInfo};
 
 /// Time to receive the head of a request. It fits in one packet, so a client that needs longer only
 /// holds a connection.
-const HEAD_DEADLINE: Duration = Duration::from_secs(10);
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the server pings an idle connection, so that a client that vanished frees its place. A
 /// client that answers is alive, even if it has not sent a request yet. So the interval is shorter
-/// than [`VisitLimits::first_request`](crate::VisitLimits::first_request).
-const KEEPALIVE_EVERY: Duration = Duration::from_secs(20);
-const KEEPALIVE_WITHIN: Duration = Duration::from_secs(10);
+/// than [`ConnectionTimeouts::first_request`](crate::VisitLimits::first_request).
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Requests in progress on one connection. An engine host with a thousand phone calls batches its
 /// requests.
 const STREAMS_PER_CONNECTION_MAX: u32 = 1_024;
 /// Requests that a client may cancel before the node has read them: as many as may be in progress.
 /// hyper's own limit is some twenty. With that, an engine that cancels all its requests at once
 /// would lose its connection, and running phone calls would lose their renewals.
-const RESETS_MAX: usize = STREAMS_PER_CONNECTION_MAX as usize;
+const MAX_RESET_STREAMS: usize = STREAMS_PER_CONNECTION_MAX as usize;
 /// How long requests in progress may take when a server stops. A client that stalls can't delay the
 /// stop for longer.
-const STOP_GRACE: Duration = Duration::from_secs(1);
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Serves pages until `stop`, then lets requests in progress finish. The service finds a
 /// [`PeerInfo`] in the extensions of each request. If this panics, start it again with a clone of
@@ -61,7 +61,10 @@ where
     let tracked = tower::service_fn(move |request: Request<Incoming>| {
         // While `call` exists, the connection counts as used. It reserves 0 bytes, because the
         // service itself limits what a request may send.
-        let call = request.extensions().get().and_then(|peer: &PeerInfo| peer.visit.begin(0));
+        let call = request
+            .extensions()
+            .get()
+            .and_then(|peer: &PeerInfo| peer.connection_state.try_begin_request(0));
         let answered = service.clone().oneshot(request);
         async move {
             let answer = answered.await;
@@ -69,7 +72,7 @@ where
             answer
         }
     });
-    serve(listener, http1, tracked, stop).await;
+    serve(listener, http1_builder, tracked, stop).await;
 }
 
 /// Like [`serve_http`], for gRPC services such as tonic's `Routes`.
@@ -82,26 +85,26 @@ where
     S::Future: Send,
 {
     let service = service.map_request(|request: Request<Incoming>| request.map(Body::new));
-    serve(listener, http2, service, stop).await;
+    serve(listener, http2_builder, service, stop).await;
 }
 
-fn http1(executor: ClientExecutor) -> Builder<ClientExecutor> {
+fn http1_builder(executor: ClientExecutor) -> Builder<ClientExecutor> {
     // HTTP/1 only: a client that begins HTTP/2 and then stops would hold its connection forever.
     let mut builder = Builder::new(executor).http1_only();
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_DEADLINE);
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT);
     builder
 }
 
-fn http2(executor: ClientExecutor) -> Builder<ClientExecutor> {
+fn http2_builder(executor: ClientExecutor) -> Builder<ClientExecutor> {
     let mut builder = Builder::new(executor).http2_only();
     builder
         .http2()
         .timer(TokioTimer::new())
-        .keep_alive_interval(KEEPALIVE_EVERY)
-        .keep_alive_timeout(KEEPALIVE_WITHIN)
+        .keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
-        .max_pending_accept_reset_streams(RESETS_MAX)
-        .max_local_error_reset_streams(RESETS_MAX);
+        .max_pending_accept_reset_streams(MAX_RESET_STREAMS)
+        .max_local_error_reset_streams(MAX_RESET_STREAMS);
     builder
 }
 
@@ -132,7 +135,7 @@ async fn serve<S, B>(
             },
         };
         let peer = connection.peer().clone();
-        let visit = Arc::clone(&peer.visit);
+        let visit = Arc::clone(&peer.connection_state);
         let builder = protocol(ClientExecutor(Arc::clone(&visit)));
         let with_peer = service.clone().map_request(move |mut request: Request<Incoming>| {
             request.extensions_mut().insert(peer.clone());
@@ -146,7 +149,7 @@ async fn serve<S, B>(
             let ended = tokio::select! {
                 ended = &mut served => Some(ended),
                 () = stop.cancelled() => None,
-                () = visit.until_must_close() => None,
+                () = visit.wait_for_max_age() => None,
             };
             let ended = match ended {
                 Some(ended) => ended,
@@ -163,13 +166,13 @@ async fn serve<S, B>(
     }
     let workers = incoming.into_workers();
     let ended = async { while open.join_next().await.is_some() {} };
-    let _ = tokio::time::timeout(STOP_GRACE, ended).await;
+    let _ = tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, ended).await;
     workers.stop().await;
 }
 
 /// Starts a task for each gRPC request of a connection. hyper calls this.
 #[derive(Clone, Debug)]
-struct ClientExecutor(Arc<Visit>);
+struct ClientExecutor(Arc<ConnectionState>);
 
 impl<F> Executor<F> for ClientExecutor
 where
@@ -185,22 +188,30 @@ pub const NO_FREE_CONNECTIONS: &str = "this node has no free connections: use an
                                        close connections that are not needed";
 /// How long such a client may take to send its first request, and to read the response. A client
 /// connects because it has a request, so one round trip is enough.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether a node answered a request only to say that it has no free connections. Then it did
 /// nothing else.
 #[must_use]
-pub fn was_turned_away(status: &Status) -> bool {
+pub fn is_connection_limit_error(status: &Status) -> bool {
     status.code() == Code::Unavailable && status.message() == NO_FREE_CONNECTIONS
 }
 
 /// Tells a client that the node has no free connections: answers the first request on this
 /// connection, and closes it. With an ordinary response, the client knows the reason, and that the
 /// node did nothing.
-pub(crate) async fn turn_away(stream: Socket, kind: ListenerKind, visit: &Arc<Visit>) {
+pub(crate) async fn reject_over_limit(
+    stream: Socket,
+    kind: ListenerKind,
+    visit: &Arc<ConnectionState>,
+) {
     let (protocol, answer): (fn(_) -> _, fn() -> _) = match kind {
-        ListenerKind::Engines | ListenerKind::Admin | ListenerKind::Peers => (http2, status),
-        ListenerKind::Http | ListenerKind::Dashboard | ListenerKind::Exchange => (http1, page),
+        ListenerKind::Engines | ListenerKind::Admin | ListenerKind::Peers => {
+            (http2_builder, connection_limit_status)
+        }
+        ListenerKind::Http | ListenerKind::Dashboard | ListenerKind::Exchange => {
+            (http1_builder, connection_limit_page)
+        }
     };
     let answered = Arc::new(Notify::new());
     let asked = Arc::clone(&answered);
@@ -221,14 +232,14 @@ pub(crate) async fn turn_away(stream: Socket, kind: ListenerKind, visit: &Arc<Vi
         let _ = served.await;
     };
     // The result does not matter: the client has read the reason by now, or never will.
-    let _ = tokio::time::timeout(PATIENCE, serve).await;
+    let _ = tokio::time::timeout(REJECTION_TIMEOUT, serve).await;
 }
 
-fn status() -> Response<Body> {
+fn connection_limit_status() -> Response<Body> {
     Status::unavailable(NO_FREE_CONNECTIONS).into_http()
 }
 
-fn page() -> Response<Body> {
+fn connection_limit_page() -> Response<Body> {
     let mut page = Response::new(Body::new(format!("{NO_FREE_CONNECTIONS}\n")));
     *page.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
     let text = HeaderValue::from_static("text/plain; charset=utf-8");

@@ -3,20 +3,20 @@
 //!
 //! A task accepts connections and passes them on after their handshake. A slow handshake does not
 //! delay the others. If there are too many, the task drops one whose client has stopped answering.
-//! Dropping [`Incoming`] ends the task and the handshakes in progress. The socket closes, too,
+//! Dropping [`IncomingConnections`] ends the task and the handshakes in progress. The socket closes, too,
 //! unless a clone of the [`Listener`] still exists.
 
-pub(crate) mod budget;
-pub(crate) mod calls;
+pub(crate) mod connection_state;
 pub(crate) mod fair_queue;
+pub(crate) mod fair_scheduler;
+pub(crate) mod fair_semaphore;
 pub(crate) mod framing;
 mod handshakes;
 pub(crate) mod http;
+pub(crate) mod metering;
 pub(crate) mod open_files;
 mod rejections;
 pub(crate) mod server;
-pub(crate) mod turns;
-pub(crate) mod visit;
 pub(crate) mod workers;
 
 use std::cell::RefCell;
@@ -37,23 +37,23 @@ use tokio::sync::mpsc;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::certificates::identity::end_of;
-use crate::connection::{Socket, Trust};
+use crate::certificates::identity::certificate_expiry;
+use crate::connection::{ClientVerification, Socket};
 use crate::{Connection, Identity, ListenerKind, PeerInfo, Role, Transport};
-use budget::{Budget, Share};
-use handshakes::{Handshakes, Place, Silence};
-use http::turn_away;
-pub use rejections::{OnRejected, RecentRejections, Rejected};
-use rejections::{Rejection, Rejections};
+use connection_state::{ConnectionState, ConnectionTimeouts, ListenerState};
+use fair_scheduler::{ScheduledTaskKind, SchedulerHandle};
+use fair_semaphore::{FairPermit, FairSemaphore};
+use handshakes::{HandshakeSlot, HandshakeTable, StallTimer};
+use http::reject_over_limit;
+use rejections::{ConnectionRejection, RejectionLog};
+pub use rejections::{RecentRejections, RejectedClient, RejectionCallback};
 use server::ROLE_REFUSAL;
-use turns::{Turns, Urgency};
-use visit::{Room, Visit, VisitLimits};
-use workers::{WorkerChoice, Workers};
+use workers::{ListenerWorkers, WorkerBalancer};
 
 /// How long, and how many bytes, a rejected client may still send before the node closes the
 /// connection. This is enough for a first request, and for the client to read why it was rejected.
-const CLOSE_GRACE: Duration = Duration::from_secs(1);
-const FAREWELL_BYTES: u64 = 1 << 20;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_DRAIN_BYTES: u64 = 1 << 20;
 
 /// A bound socket that does not accept yet. Clones share the socket, so that a server that failed
 /// can start again without binding the address again. The socket closes with the last clone.
@@ -61,14 +61,14 @@ const FAREWELL_BYTES: u64 = 1 << 20;
 pub struct Listener {
     socket: Arc<TcpListener>,
     address: SocketAddr,
-    gate: Gate,
+    admission_control: AdmissionControl,
     /// Watches the listener's own threads. `None`: it has none.
-    own_threads: Option<Watchdog>,
+    thread_watchdog: Option<Watchdog>,
 }
 
 /// The limits of a listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
+pub struct ListenerLimits {
     /// Open connections. Each takes some 50 kB of memory. A client gets at most half of the places
     /// that the other clients leave.
     pub connections_max: usize,
@@ -77,10 +77,10 @@ pub struct Limits {
     pub handshakes_max: usize,
     /// Time from accepting a connection to the end of its handshake. Three round trips around the
     /// globe take 1 s.
-    pub handshake_deadline: Duration,
+    pub handshake_timeout: Duration,
     /// Bytes of all requests in progress, and of answers that clients have not read yet.
     pub bytes_max: usize,
-    pub visit: VisitLimits,
+    pub timeouts: ConnectionTimeouts,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -101,31 +101,31 @@ pub enum BindError {
 
 /// The connections that a listener has accepted.
 #[derive(Debug)]
-pub struct Incoming {
+pub struct IncomingConnections {
     connections: mpsc::Receiver<Connection>,
-    workers: Workers,
+    workers: ListenerWorkers,
 }
 
 /// The place of an open connection. Dropping it frees the place.
 #[derive(Debug)]
-pub(crate) struct Admission {
-    _place: Share,
-    _counted: Counted,
+pub(crate) struct ConnectionPermit {
+    _slot: FairPermit,
+    _gauge: OpenConnectionGuard,
 }
 
 /// Counts an open socket in the metrics.
 #[derive(Debug)]
-struct Counted(Gauge);
+struct OpenConnectionGuard(Gauge);
 
 /// The checks and limits that a connection must pass.
 #[derive(Clone, Debug)]
-struct Gate {
+struct AdmissionControl {
     transport: Transport,
-    limits: Limits,
-    places: Budget,
-    room: Room,
-    rejections: Arc<Rejections>,
-    open: Gauge,
+    limits: ListenerLimits,
+    connection_slots: FairSemaphore,
+    listener_state: ListenerState,
+    rejections: Arc<RejectionLog>,
+    open_connections: Gauge,
     kind: ListenerKind,
 }
 
@@ -134,14 +134,14 @@ struct Gate {
 const BACKLOG: u32 = 4_096;
 /// Connections that wait to be served after their handshake. A few places are enough, because the
 /// server takes connections at once.
-const HANDED_OVER_MAX: usize = 64;
+const ACCEPT_QUEUE_CAPACITY: usize = 64;
 /// How long to accept nothing after an error of the system, such as too many open files.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(100);
 
-impl Limits {
+impl ListenerLimits {
     /// Returns the usual limits for a kind of listener: what it needs, and some more.
     #[must_use]
-    pub fn of(kind: ListenerKind) -> Self {
+    pub fn for_kind(kind: ListenerKind) -> Self {
         let (connections_max, handshakes_max, bytes_max) = match kind {
             // Each engine process has one connection. After a restart of the node, all engines
             // connect at once.
@@ -158,15 +158,15 @@ impl Limits {
         Self {
             connections_max,
             handshakes_max,
-            handshake_deadline: Duration::from_secs(5),
+            handshake_timeout: Duration::from_secs(5),
             bytes_max,
-            visit: VisitLimits::default(),
+            timeouts: ConnectionTimeouts::default(),
         }
     }
 
     /// How many open files the listener may need.
     #[must_use]
-    pub fn files(&self) -> usize {
+    pub fn max_open_files(&self) -> usize {
         self.connections_max.saturating_add(self.handshakes_max)
     }
 }
@@ -180,7 +180,7 @@ impl Listener {
         kind: ListenerKind,
         address: SocketAddr,
         transport: Transport,
-        limits: Limits,
+        limits: ListenerLimits,
     ) -> Result<Self, BindError> {
         let listener = kind.as_str();
         let may_be_plain = address.ip().is_loopback() || kind == ListenerKind::Exchange;
@@ -196,23 +196,28 @@ impl Listener {
         })?;
         let open = metrics::gauge!("leasehold_connections_open", "listener" => listener);
         open.set(0.0);
-        let bytes = Budget::new(limits.bytes_max, listener, "bytes");
-        let gate = Gate {
+        let bytes = FairSemaphore::new(limits.bytes_max, listener, "bytes");
+        let gate = AdmissionControl {
             transport,
             limits,
-            places: Budget::new(limits.connections_max, listener, "connections"),
-            room: Room { bytes, listener },
-            rejections: Arc::new(Rejections::new(kind)),
-            open,
+            connection_slots: FairSemaphore::new(limits.connections_max, listener, "connections"),
+            listener_state: ListenerState { bytes, listener },
+            rejections: Arc::new(RejectionLog::new(kind)),
+            open_connections: open,
             kind,
         };
-        Ok(Self { socket: Arc::new(socket), address, gate, own_threads: None })
+        Ok(Self {
+            socket: Arc::new(socket),
+            address,
+            admission_control: gate,
+            thread_watchdog: None,
+        })
     }
 
     /// Gives the listener a thread for each processor. Otherwise it works on the runtime that serves it.
     #[must_use]
     pub fn with_own_threads(self, watchdog: Watchdog) -> Self {
-        Self { own_threads: Some(watchdog), ..self }
+        Self { thread_watchdog: Some(watchdog), ..self }
     }
 
     /// The address that the listener is bound to.
@@ -223,66 +228,69 @@ impl Listener {
 
     /// The places for connections, which clients share.
     #[must_use]
-    pub fn places(&self) -> Budget {
-        self.gate.places.clone()
+    pub fn connection_slots(&self) -> FairSemaphore {
+        self.admission_control.connection_slots.clone()
     }
 
     /// Passes rejected connections to `on_rejected`, for each address at most one in a minute. Only
     /// the first call has an effect.
-    pub fn report_rejections(&self, on_rejected: OnRejected) {
-        let _ = self.gate.rejections.on_logged.set(on_rejected);
+    pub fn report_rejections(&self, on_rejected: RejectionCallback) {
+        let _ = self.admission_control.rejections.on_logged.set(on_rejected);
     }
 
     /// The clients that this listener has rejected in the last minute.
     #[must_use]
     pub fn recent_rejections(&self) -> RecentRejections {
-        RecentRejections(Arc::clone(&self.gate.rejections))
+        RecentRejections(Arc::clone(&self.admission_control.rejections))
     }
 
     /// Whether the listener uses TLS.
     #[must_use]
     pub fn is_encrypted(&self) -> bool {
-        matches!(self.gate.transport, Transport::Tls(_))
+        matches!(self.admission_control.transport, Transport::Tls(_))
     }
 
     /// Starts to accept connections. Must be called on a runtime.
     #[must_use]
-    pub fn incoming(self) -> Incoming {
-        let workers = Workers::start(self.gate.kind.as_str(), self.own_threads.as_ref());
-        let (sender, connections) = mpsc::channel(HANDED_OVER_MAX);
-        tokio::spawn(self.accept_until_dropped(sender, workers.choice.clone()));
-        Incoming { connections, workers }
+    pub fn incoming(self) -> IncomingConnections {
+        let workers = ListenerWorkers::start(
+            self.admission_control.kind.as_str(),
+            self.thread_watchdog.as_ref(),
+        );
+        let (sender, connections) = mpsc::channel(ACCEPT_QUEUE_CAPACITY);
+        tokio::spawn(self.accept_until_dropped(sender, workers.balancer.clone()));
+        IncomingConnections { connections, workers }
     }
 
-    async fn accept_until_dropped(self, sender: mpsc::Sender<Connection>, workers: WorkerChoice) {
-        let mut handshakes = Handshakes::default();
+    async fn accept_until_dropped(self, sender: mpsc::Sender<Connection>, workers: WorkerBalancer) {
+        let mut handshakes = HandshakeTable::default();
         loop {
             tokio::select! {
                 biased;
                 () = sender.closed() => return,
-                Some(()) = handshakes.next_end() => {}
+                Some(()) = handshakes.join_next() => {}
                 accepted = self.socket.accept() => match accepted {
                     Ok((stream, address)) => {
-                        let client = ClientId::at(address.ip());
-                        let rejections = &self.gate.rejections;
-                        let most = self.gate.limits.handshakes_max;
+                        let client = ClientId::from_address(address.ip());
+                        let rejections = &self.admission_control.rejections;
+                        let most = self.admission_control.limits.handshakes_max;
                         let place = tokio::select! {
                             () = sender.closed() => return,
-                            place = handshakes.place_for(client, most) => place,
+                            place = handshakes.acquire_slot(client, most) => place,
                         };
                         match place {
-                            Place::Free => {}
-                            Place::GivenUp(silent) => {
-                                rejections.record(silent, &Rejection::HandshakeTimedOut);
+                            HandshakeSlot::Free => {}
+                            HandshakeSlot::Evicted(silent) => {
+                                rejections.record(silent, &ConnectionRejection::HandshakeTimedOut);
                             }
-                            Place::None => {
-                                rejections.record(address, &Rejection::TooManyConnections);
+                            HandshakeSlot::Unavailable => {
+                                rejections.record(address, &ConnectionRejection::TooManyConnections);
                                 continue;
                             }
                         }
                         let Ok(stream) = stream.into_std() else { continue };
-                        let (gate, sender, turns) = (self.gate.clone(), sender.clone(), workers.next());
-                        let (silence, own) = (Silence::default(), turns.clone());
+                        let (gate, sender, turns) = (self.admission_control.clone(), sender.clone(), workers.least_loaded());
+                        let (silence, own) = (StallTimer::default(), turns.clone());
                         let opening = async move {
                             if let Some(connection) = gate.establish(stream, address, own).await {
                                 // An error means that the listener is stopping.
@@ -290,53 +298,53 @@ impl Listener {
                             }
                         };
                         // The client's name is not known yet, so its address takes the turns.
-                        let urgency = Urgency::Handshake(silence.clone());
-                        let opening = turns.spawn_watched(client, urgency, opening);
-                        handshakes.begin(client, address, silence, opening);
+                        let urgency = ScheduledTaskKind::Handshake(silence.clone());
+                        let opening = turns.spawn_abort_on_drop(client, urgency, opening);
+                        handshakes.spawn(client, address, silence, opening);
                     }
-                    Err(error) => pause(&error).await,
+                    Err(error) => back_off_after_accept_error(&error).await,
                 }
             }
         }
     }
 }
 
-impl Incoming {
+impl IncomingConnections {
     /// Returns the next connection, or `None` when the runtime is shutting down.
     pub async fn next(&mut self) -> Option<Connection> {
         self.connections.recv().await
     }
 
     /// Stops accepting. The workers go on with the connections that they have.
-    pub(crate) fn into_workers(self) -> Workers {
+    pub(crate) fn into_workers(self) -> ListenerWorkers {
         self.workers
     }
 }
 
-impl Gate {
+impl AdmissionControl {
     /// Runs on the worker that has `turns`, whose runtime then watches the socket.
     async fn establish(
         &self,
         stream: std::net::TcpStream,
         address: SocketAddr,
-        turns: Turns,
+        turns: SchedulerHandle,
     ) -> Option<Connection> {
         let stream = TcpStream::from_std(stream).ok()?;
         // Requests are small and wait for their answers, so Nagle's algorithm would only delay
         // them.
         let _ = stream.set_nodelay(true);
-        let counted = Counted::new(&self.open);
+        let counted = OpenConnectionGuard::new(&self.open_connections);
         let trust = match &self.transport {
             Transport::PlainText => None,
-            Transport::Tls(tls) => Some(Trust::of(tls)),
+            Transport::Tls(tls) => Some(ClientVerification::new(tls)),
         };
         let (stream, identity, expires) = match &trust {
             None => (Socket::Plain(stream), None, None),
-            Some(trust) => match self.shake_hands(trust.config(), stream).await {
+            Some(trust) => match self.tls_handshake(trust.config(), stream).await {
                 Ok(stream) => {
-                    let (mut identity, expires) = shown_by(&stream).unzip();
+                    let (mut identity, expires) = peer_identity_and_expiry(&stream).unzip();
                     let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
-                    let admin = identity.as_mut().filter(|it| it.has_any(&[Role::Admin]));
+                    let admin = identity.as_mut().filter(|it| it.has_any_role(&[Role::Admin]));
                     if let Some(admin) = admin.filter(|_| !trust.may_be_admin(shown)) {
                         admin.roles.remove(&Role::Admin);
                     }
@@ -352,58 +360,72 @@ impl Gate {
             },
         };
         let name = identity.as_ref().and_then(|identity| identity.name.as_deref());
-        let client = name.map_or_else(|| ClientId::at(address.ip()), ClientId::named);
+        let client = name.map_or_else(|| ClientId::from_address(address.ip()), ClientId::from_name);
         // Requests of other nodes don't wait for a turn, because a node must follow the Raft log,
         // whatever else there is to do.
         let turns = (self.kind != ListenerKind::Peers).then_some(turns);
-        let visit = Visit::new(client, self.room.clone(), turns, self.limits.visit, expires);
-        let Some(place) = self.places.take(client, 1) else {
-            self.rejections.record(address, &Rejection::TooManyConnections);
+        let visit = ConnectionState::new(
+            client,
+            self.listener_state.clone(),
+            turns,
+            self.limits.timeouts,
+            expires,
+        );
+        let Some(place) = self.connection_slots.try_acquire(client, 1) else {
+            self.rejections.record(address, &ConnectionRejection::TooManyConnections);
             // Meanwhile, the connection keeps its place among the handshakes.
-            turn_away(stream, self.kind, &visit).await;
+            reject_over_limit(stream, self.kind, &visit).await;
             return None;
         };
-        let admission = Admission { _place: place, _counted: counted };
+        let admission = ConnectionPermit { _slot: place, _gauge: counted };
         let next_check = Box::pin(tokio::time::sleep(Duration::ZERO));
         let of_operator = trust.as_ref().filter(|_| self.kind == ListenerKind::Admin);
-        let certificate = of_operator.map(|trust| trust.keep(stream.certificates()));
-        let peer = PeerInfo { address, identity, certificate, client, visit };
-        Some(Connection { stream, peer, trust, next_check, _admission: admission })
+        let certificate =
+            of_operator.map(|trust| trust.client_certificate(stream.peer_certificates()));
+        let peer = PeerInfo { address, identity, certificate, client, connection_state: visit };
+        Some(Connection { stream, peer, verification: trust, next_check, _admission: admission })
     }
 
     /// Does the TLS handshake. If it fails, returns the reason and the socket, on which the client
     /// may still read the reason. After a timeout there is no socket.
-    async fn shake_hands(
+    async fn tls_handshake(
         &self,
         config: Arc<ServerConfig>,
         stream: TcpStream,
-    ) -> Result<TlsStream<TcpStream>, (Rejection, Option<TcpStream>)> {
+    ) -> Result<TlsStream<TcpStream>, (ConnectionRejection, Option<TcpStream>)> {
         let handshake = async move {
             let refusal = || ROLE_REFUSAL.with(RefCell::take);
             let mut hello = pin!(LazyConfigAcceptor::new(Acceptor::default(), stream));
             let started = match hello.as_mut().await {
                 Ok(started) => started,
-                Err(error) => return Err((Rejection::of(&error, refusal()), hello.take_io())),
+                Err(error) => {
+                    return Err((
+                        ConnectionRejection::from_handshake_error(&error, refusal()),
+                        hello.take_io(),
+                    ));
+                }
             };
             let accepted = started.into_stream(config).into_fallible().await;
-            accepted.map_err(|(error, stream)| (Rejection::of(&error, refusal()), Some(stream)))
+            accepted.map_err(|(error, stream)| {
+                (ConnectionRejection::from_handshake_error(&error, refusal()), Some(stream))
+            })
         };
         let handshake = ROLE_REFUSAL.scope(RefCell::new(None), handshake);
         // Boxed, because the state of a handshake takes kilobytes and this future is moved around.
-        tokio::time::timeout(self.limits.handshake_deadline, Box::pin(handshake))
+        tokio::time::timeout(self.limits.handshake_timeout, Box::pin(handshake))
             .await
-            .unwrap_or(Err((Rejection::HandshakeTimedOut, None)))
+            .unwrap_or(Err((ConnectionRejection::HandshakeTimedOut, None)))
     }
 }
 
-impl Counted {
+impl OpenConnectionGuard {
     fn new(open: &Gauge) -> Self {
         open.increment(1.0);
         Self(open.clone())
     }
 }
 
-impl Drop for Counted {
+impl Drop for OpenConnectionGuard {
     fn drop(&mut self) {
         self.0.decrement(1.0);
     }
@@ -414,10 +436,10 @@ impl Drop for Counted {
 async fn drain_before_close(mut stream: TcpStream) {
     let read_on = async {
         stream.shutdown().await?;
-        tokio::io::copy(&mut stream.take(FAREWELL_BYTES), &mut tokio::io::sink()).await
+        tokio::io::copy(&mut stream.take(MAX_DRAIN_BYTES), &mut tokio::io::sink()).await
     };
     // The result does not matter: the client has read the reason by now, or never will.
-    let _ = tokio::time::timeout(CLOSE_GRACE, read_on).await;
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, read_on).await;
 }
 
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
@@ -430,16 +452,16 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Returns who the client is and when its certificate expires, or `None` if the client showed no
 /// certificate. The verifier has read the certificate before, so reading it again can't fail here.
-fn shown_by(stream: &TlsStream<TcpStream>) -> Option<(Identity, SystemTime)> {
+fn peer_identity_and_expiry(stream: &TlsStream<TcpStream>) -> Option<(Identity, SystemTime)> {
     let certificate = stream.get_ref().1.peer_certificates()?.first()?;
-    Some((Identity::of_certificate(certificate).ok()?, end_of(certificate)?))
+    Some((Identity::from_certificate(certificate).ok()?, certificate_expiry(certificate)?))
 }
 
-async fn pause(error: &io::Error) {
+async fn back_off_after_accept_error(error: &io::Error) {
     // The client is gone already, which is no reason to pause.
     if matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) {
         return;
     }
     tracing::error!(%error, "this process can't accept connections: check its limit of open files");
-    tokio::time::sleep(ACCEPT_PAUSE).await;
+    tokio::time::sleep(ACCEPT_ERROR_BACKOFF).await;
 }

@@ -2,24 +2,24 @@
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 
-use super::Limits;
+use super::ListenerLimits;
 
 /// Divides the open files of a process between its listeners, and keeps some for its other work.
 /// So clients of one listener can take neither the files of another one, nor those of a database.
 #[derive(Clone, Copy, Debug)]
-pub struct OpenFiles {
+pub struct OpenFileBudget {
     /// Open files that all listeners need to reach their configured limits.
-    wanted: usize,
+    required: usize,
     /// Open files that the listeners may have together.
     available: usize,
 }
 
-impl OpenFiles {
+impl OpenFileBudget {
     /// Raises the process's limit, and logs a warning if it is still too low for these listeners and
     /// for `reserved` further files.
     #[must_use]
-    pub fn divide(listeners: impl IntoIterator<Item = Limits>, reserved: usize) -> Self {
-        let wanted = listeners.into_iter().map(|limits| limits.files()).sum();
+    pub fn divide(listeners: impl IntoIterator<Item = ListenerLimits>, reserved: usize) -> Self {
+        let wanted = listeners.into_iter().map(|limits| limits.max_open_files()).sum();
         let most = raise_open_files_limit().and_then(|most| usize::try_from(most).ok());
         // If the process may open very few files, the listeners get half of them.
         let available = most.map_or(wanted, |most| most - reserved.min(most / 2));
@@ -31,18 +31,18 @@ impl OpenFiles {
                  connections: raise it (LimitNOFILE=, ulimit -n)"
             );
         }
-        Self { wanted, available }
+        Self { required: wanted, available }
     }
 
     /// Lowers the limits of a listener if there are too few files for all. The limits of all
     /// listeners are lowered in the same proportion.
     #[must_use]
-    pub fn fit(&self, limits: Limits) -> Limits {
+    pub fn scale_limits(&self, limits: ListenerLimits) -> ListenerLimits {
         // One client gets half of a listener's places, so it needs two.
-        let share = |of: usize| of.min((of * self.available / self.wanted).max(2));
+        let share = |of: usize| of.min((of * self.available / self.required).max(2));
         let (connections_max, handshakes_max) =
             (share(limits.connections_max), share(limits.handshakes_max));
-        Limits { connections_max, handshakes_max, ..limits }
+        ListenerLimits { connections_max, handshakes_max, ..limits }
     }
 }
 

@@ -12,12 +12,12 @@ use rustls::{
     SignatureScheme,
 };
 
-use crate::certificates::credentials::{Credentials, Current};
-use crate::certificates::files::{Files, TlsError};
-use crate::certificates::identity::is_constrained;
-use crate::certificates::material::{Material, Own};
-use crate::certificates::revoked::Revoked;
-use crate::{Identity, Role, provider};
+use crate::certificates::credentials::{Credentials, ReloadableConfig};
+use crate::certificates::files::{CredentialPaths, TlsError};
+use crate::certificates::identity::has_name_constraints;
+use crate::certificates::material::{OwnCertificate, TlsMaterial};
+use crate::certificates::revocation::RevocationSet;
+use crate::{Identity, Role, crypto_provider};
 
 /// The listeners of a node, and the listener of a License Node. Each accepts only its own roles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,12 +37,12 @@ pub enum ListenerKind {
 #[derive(Debug)]
 pub struct ServerTls {
     kind: ListenerKind,
-    current: Current<ServerSettings>,
+    current: ReloadableConfig<TlsServerSettings>,
 }
 
 /// A listener's settings, made from one version of the files.
 #[derive(Debug)]
-pub(crate) struct ServerSettings {
+pub(crate) struct TlsServerSettings {
     pub(crate) config: Arc<ServerConfig>,
     verifier: Arc<RoleVerifier>,
 }
@@ -62,7 +62,7 @@ impl ListenerKind {
     }
 
     /// If a client shows a certificate, it must have one of these roles.
-    fn roles(self) -> &'static [Role] {
+    fn accepted_roles(self) -> &'static [Role] {
         match self {
             // Admins may check units out by hand.
             ListenerKind::Engines => &[Role::Engine, Role::Admin],
@@ -79,7 +79,7 @@ impl ListenerKind {
 
     /// Whether clients must show a certificate, whatever the configuration says.
     #[must_use]
-    pub fn always_wants_certificate(self) -> bool {
+    pub fn always_requires_certificate(self) -> bool {
         match self {
             ListenerKind::Admin | ListenerKind::Peers => true,
             ListenerKind::Engines
@@ -89,7 +89,7 @@ impl ListenerKind {
         }
     }
 
-    fn protocols(self) -> Vec<Vec<u8>> {
+    fn alpn_protocols(self) -> Vec<Vec<u8>> {
         match self {
             ListenerKind::Engines | ListenerKind::Admin | ListenerKind::Peers => {
                 vec![b"h2".to_vec()]
@@ -109,24 +109,24 @@ impl ServerTls {
     /// If the files can't be used now.
     pub fn open(
         kind: ListenerKind,
-        files: impl Into<Files>,
+        files: impl Into<CredentialPaths>,
         wants_certificate: bool,
     ) -> Result<Arc<Self>, TlsError> {
-        Self::with(kind, &Credentials::open(files)?, wants_certificate)
+        Self::from_credentials(kind, &Credentials::open(files)?, wants_certificate)
     }
 
     /// Like [`ServerTls::open`], with credentials that connectors or other listeners also use.
     ///
     /// # Errors
     /// If the files can't be used now.
-    pub fn with(
+    pub fn from_credentials(
         kind: ListenerKind,
         credentials: &Arc<Credentials>,
         wants_certificate: bool,
     ) -> Result<Arc<Self>, TlsError> {
-        let mandatory = wants_certificate || kind.always_wants_certificate();
-        let build = move |material: &Material| server_config(kind, mandatory, material);
-        let current = credentials.make(kind.as_str(), build)?;
+        let mandatory = wants_certificate || kind.always_requires_certificate();
+        let build = move |material: &TlsMaterial| server_config(kind, mandatory, material);
+        let current = credentials.register_config(kind.as_str(), build)?;
         Ok(Arc::new(Self { kind, current }))
     }
 
@@ -146,12 +146,12 @@ impl ServerTls {
         Arc::clone(&self.current().config)
     }
 
-    pub(crate) fn current(&self) -> Arc<ServerSettings> {
+    pub(crate) fn current(&self) -> Arc<TlsServerSettings> {
         self.current.get()
     }
 }
 
-impl ServerSettings {
+impl TlsServerSettings {
     /// Whether a client with these certificates would be accepted now. A client that showed no
     /// certificate when it connected stays accepted.
     pub(crate) fn trusts(&self, shown: &[CertificateDer<'_>]) -> bool {
@@ -169,34 +169,34 @@ impl ServerSettings {
 fn server_config(
     kind: ListenerKind,
     mandatory: bool,
-    material: &Material,
-) -> Result<ServerSettings, TlsError> {
+    material: &TlsMaterial,
+) -> Result<TlsServerSettings, TlsError> {
     let Some(own) = &material.own else {
         let error = rustls::Error::General("a listener needs a certificate".to_owned());
-        return Err(material.explain("server", error));
+        return Err(material.to_tls_error("server", error));
     };
-    verify_own(material, own)?;
+    verify_own_certificate(material, own)?;
     let verifier = Arc::new(RoleVerifier::new(kind, mandatory, material)?);
     let (chain, key) = (own.chain.clone(), own.key.clone_key());
-    let mut config = ServerConfig::builder_with_provider(provider())
+    let mut config = ServerConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
-        .map_err(|error| material.explain("server", error))?
+        .map_err(|error| material.to_tls_error("server", error))?
         .with_client_cert_verifier(verifier.clone())
         .with_single_cert(chain, key)
-        .map_err(|error| material.explain("server", error))?;
-    config.alpn_protocols = kind.protocols();
+        .map_err(|error| material.to_tls_error("server", error))?;
+    config.alpn_protocols = kind.alpn_protocols();
     // Connections live long, so resumed TLS sessions would save nothing. Without them, each
     // connection is fully verified, against the current authorities and dates.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
-    Ok(ServerSettings { config: Arc::new(config), verifier })
+    Ok(TlsServerSettings { config: Arc::new(config), verifier })
 }
 
 /// Checks the node's own certificate before it is used. Otherwise only the clients would notice a
 /// wrong authority or purpose.
-fn verify_own(material: &Material, own: &Own) -> Result<(), TlsError> {
-    let (own, intermediates) = own.parts();
-    let algorithms = provider().signature_verification_algorithms;
+fn verify_own_certificate(material: &TlsMaterial, own: &OwnCertificate) -> Result<(), TlsError> {
+    let (own, intermediates) = own.leaf_and_intermediates();
+    let algorithms = crypto_provider().signature_verification_algorithms;
     ParsedCertificate::try_from(own)
         .and_then(|parsed| {
             rustls::client::verify_server_cert_signed_by_trust_anchor(
@@ -207,7 +207,7 @@ fn verify_own(material: &Material, own: &Own) -> Result<(), TlsError> {
                 algorithms.all,
             )
         })
-        .map_err(|error| material.explain("server", error))
+        .map_err(|error| material.to_tls_error("server", error))
 }
 
 tokio::task_local! {
@@ -221,29 +221,30 @@ tokio::task_local! {
 struct RoleVerifier {
     inner: Arc<dyn ClientCertVerifier>,
     /// Knows only the authorities that may make administrators. `None` if all may.
-    of_admins: Option<Arc<dyn ClientCertVerifier>>,
-    revoked: Arc<Revoked>,
+    admin_verifier: Option<Arc<dyn ClientCertVerifier>>,
+    revoked: Arc<RevocationSet>,
     kind: ListenerKind,
 }
 
 impl RoleVerifier {
-    fn new(kind: ListenerKind, mandatory: bool, material: &Material) -> Result<Self, TlsError> {
+    fn new(kind: ListenerKind, mandatory: bool, material: &TlsMaterial) -> Result<Self, TlsError> {
         let verifier = |roots: RootCertStore| {
-            let builder = WebPkiClientVerifier::builder_with_provider(roots.into(), provider());
+            let builder =
+                WebPkiClientVerifier::builder_with_provider(roots.into(), crypto_provider());
             let builder = if mandatory { builder } else { builder.allow_unauthenticated() };
-            builder.build().map_err(|error| material.refuse_authority(&error))
+            builder.build().map_err(|error| material.invalid_ca_error(&error))
         };
         let inner = verifier(material.roots.clone())?;
         let of_admins = match kind {
             ListenerKind::Admin | ListenerKind::Engines => {
-                material.roots_of_admins().map(verifier).transpose()?
+                material.admin_roots().map(verifier).transpose()?
             }
             ListenerKind::Peers
             | ListenerKind::Http
             | ListenerKind::Dashboard
             | ListenerKind::Exchange => None,
         };
-        Ok(Self { inner, of_admins, revoked: Arc::clone(&material.revoked), kind })
+        Ok(Self { inner, admin_verifier: of_admins, revoked: Arc::clone(&material.revoked), kind })
     }
 
     /// Whether a client's certificate comes from an authority that may make administrators.
@@ -252,27 +253,28 @@ impl RoleVerifier {
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
     ) -> bool {
-        let Some(verifier) = &self.of_admins else { return true };
+        let Some(verifier) = &self.admin_verifier else { return true };
         verifier.verify_client_cert(end_entity, intermediates, UnixTime::now()).is_ok()
     }
 
     fn check_role(&self, certificate: &CertificateDer<'_>) -> Result<(), rustls::Error> {
-        let identity = Identity::of_certificate(certificate)
+        let identity = Identity::from_certificate(certificate)
             .map_err(|_| rustls::Error::InvalidCertificate(CertificateError::BadEncoding))?;
-        if identity.has_any(self.kind.roles()) {
+        if identity.has_any_role(self.kind.accepted_roles()) {
             return Ok(());
         }
-        let wanted: Vec<&str> = self.kind.roles().iter().map(|role| role.as_str()).collect();
+        let wanted: Vec<&str> =
+            self.kind.accepted_roles().iter().map(|role| role.as_str()).collect();
         // The names of engines are in no log.
-        let name = identity.name.clone().filter(|_| !identity.has_any(&[Role::Engine]));
+        let name = identity.name.clone().filter(|_| !identity.has_any_role(&[Role::Engine]));
         let identity = Identity { name, ..identity };
-        Err(refuse_role(&format!("{identity} does not have the role {}", wanted.join(" or "))))
+        Err(reject_role(&format!("{identity} does not have the role {}", wanted.join(" or "))))
     }
 }
 
 /// Leaves the reason for the task that does the handshake, and returns the error for the client.
-fn refuse_role(reason: &str) -> rustls::Error {
-    // An error means that there is no handshake: `ServerSettings::trusts` checks an open connection.
+fn reject_role(reason: &str) -> rustls::Error {
+    // An error means that there is no handshake: `TlsServerSettings::trusts` checks an open connection.
     // Then nothing needs the reason.
     let _ = ROLE_REFUSAL.try_with(|cell| cell.replace(Some(reason.to_owned())));
     CertificateError::ApplicationVerificationFailure.into()
@@ -287,16 +289,16 @@ impl ClientCertVerifier for RoleVerifier {
     ) -> Result<ClientCertVerified, rustls::Error> {
         let verified = self.inner.verify_client_cert(end_entity, intermediates, now)?;
         let shown: Vec<_> = intermediates.iter().chain([end_entity]).collect();
-        if self.revoked.has_any_of(&shown) {
+        if self.revoked.is_any_revoked(&shown) {
             return Err(CertificateError::Revoked.into());
         }
-        if intermediates.iter().any(|it| is_constrained(it)) {
-            return Err(refuse_role(
+        if intermediates.iter().any(|it| has_name_constraints(it)) {
+            return Err(reject_role(
                 "an authority that may issue certificates only for some names can't grant a role",
             ));
         }
         if self.kind == ListenerKind::Admin && !self.may_be_admin(end_entity, intermediates) {
-            return Err(refuse_role(
+            return Err(reject_role(
                 "its authority may issue certificates only for some names, so it can't make administrators",
             ));
         }

@@ -4,17 +4,17 @@
 use std::io;
 use std::sync::Arc;
 
-use leasehold_host::{Watchdog, runtime_with_reserve};
+use leasehold_host::{Watchdog, runtime_with_reserved_threads};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::listener::turns::{TurnTaker, Turns};
+use crate::listener::fair_scheduler::{FairScheduler, SchedulerHandle};
 
 /// Dropping this ends the workers and their tasks.
 #[derive(Debug)]
-pub(crate) struct Workers {
-    pub(crate) choice: WorkerChoice,
+pub(crate) struct ListenerWorkers {
+    pub(crate) balancer: WorkerBalancer,
     stop: DropGuard,
     /// Closes when all workers have ended.
     ended: mpsc::Receiver<()>,
@@ -22,10 +22,10 @@ pub(crate) struct Workers {
 
 /// Chooses a worker for each connection.
 #[derive(Clone, Debug)]
-pub(crate) struct WorkerChoice(Arc<[Turns]>);
+pub(crate) struct WorkerBalancer(Arc<[SchedulerHandle]>);
 
 /// Each runtime has some open files, which the limits of listeners don't count. So many threads answer
-/// far more requests than one desk can.
+/// far more requests than one grantor can.
 const THREADS_MAX: usize = 32;
 
 /// A runtime for listeners that have no threads of their own. It has one thread more than there are
@@ -33,11 +33,11 @@ const THREADS_MAX: usize = 32;
 ///
 /// # Errors
 /// If the system gives no threads.
-pub fn runtime() -> io::Result<Runtime> {
-    runtime_with_reserve(processors() + 1)
+pub fn build_runtime() -> io::Result<Runtime> {
+    runtime_with_reserved_threads(cpu_count() + 1)
 }
 
-impl Workers {
+impl ListenerWorkers {
     /// With `own_threads`, each processor gets a thread with a runtime of its own, which that
     /// watchdog watches. Otherwise the workers are tasks of the current runtime.
     pub(crate) fn start(listener: &'static str, own_threads: Option<&Watchdog>) -> Self {
@@ -45,8 +45,9 @@ impl Workers {
         let shared = Handle::current().metrics().num_workers().saturating_sub(2).max(1);
         let (stop, (running, ended)) = (CancellationToken::new(), mpsc::channel(1));
         let worker = || {
-            let (taker, stop, running) = (TurnTaker::new(listener), stop.clone(), running.clone());
-            (taker.turns(), async move {
+            let (taker, stop, running) =
+                (FairScheduler::new(listener), stop.clone(), running.clone());
+            (taker.handle(), async move {
                 stop.run_until_cancelled(taker.run()).await;
                 drop(running);
             })
@@ -66,11 +67,11 @@ impl Workers {
         };
         let all = match own_threads {
             Some(watchdog) => {
-                (0..processors().min(THREADS_MAX)).map(|_| on_own_thread(watchdog)).collect()
+                (0..cpu_count().min(THREADS_MAX)).map(|_| on_own_thread(watchdog)).collect()
             }
             None => std::iter::repeat_with(on_this_runtime).take(shared).collect(),
         };
-        Self { choice: WorkerChoice(all), stop: stop.drop_guard(), ended }
+        Self { balancer: WorkerBalancer(all), stop: stop.drop_guard(), ended }
     }
 
     /// Returns when all tasks have been dropped.
@@ -80,9 +81,9 @@ impl Workers {
     }
 }
 
-impl WorkerChoice {
+impl WorkerBalancer {
     /// The worker with the fewest connections.
-    pub(crate) fn next(&self) -> Turns {
+    pub(crate) fn least_loaded(&self) -> SchedulerHandle {
         self.0.iter().min_by_key(|turns| turns.load()).unwrap_or(&self.0[0]).clone()
     }
 }
@@ -101,7 +102,7 @@ fn spawn_thread(name: &str, work: impl Future<Output = ()> + Send + 'static) -> 
     is_built.recv().map_err(io::Error::other)?
 }
 
-fn processors() -> usize {
+fn cpu_count() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
@@ -111,12 +112,13 @@ mod tests {
 
     #[test]
     fn connections_that_end_at_once_dont_send_the_lasting_ones_to_one_worker() {
-        let choice = WorkerChoice([(); 2].map(|()| TurnTaker::new("engines").turns()).into());
+        let choice =
+            WorkerBalancer([(); 2].map(|()| FairScheduler::new("engines").handle()).into());
         let after_a_probe = |_| {
-            drop(choice.next());
-            choice.next()
+            drop(choice.least_loaded());
+            choice.least_loaded()
         };
-        let lasting: Vec<Turns> = (0..6).map(after_a_probe).collect();
+        let lasting: Vec<SchedulerHandle> = (0..6).map(after_a_probe).collect();
         assert!(lasting.iter().all(|turns| turns.load() == 1 + 3));
     }
 }

@@ -7,13 +7,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use leasehold_rig::authority::{Authority, Subject, Validity};
+use leasehold_rig::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
 use leasehold_terms::certificate::ExpectedPeer;
 use leasehold_terms::names::{ClusterId, NodeId};
 use leasehold_tls::{
-    CertificateRefusal, Connector, Credentials, Files, Identity, Limits, Listener, ListenerKind,
-    NO_FREE_CONNECTIONS, PeerConnector, PeerInfo, Role, ServerTls, Socket, TlsFiles, Transport,
-    VisitLimits, raise_open_files_limit, serve_grpc, was_turned_away,
+    CertificateRejection, ConnectionTimeouts, Connector, CredentialPaths, Credentials, Identity,
+    Listener, ListenerKind, ListenerLimits, NO_FREE_CONNECTIONS, PeerConnector, PeerInfo, Role,
+    ServerTls, Socket, TlsFiles, Transport, is_connection_limit_error, raise_open_files_limit,
+    serve_grpc,
 };
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
@@ -24,23 +25,25 @@ use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tower::Service;
 
-use crate::support::{Greeter, LOOPBACK, METRICS, connect, greeted, greeting, limits};
+use crate::support::{
+    GreetingServer, LOOPBACK, METRICS, connect, fetch_greeting, limits, read_greeting,
+};
 
 /// An authority that issues certificates, and the directory for the files.
-struct Issuer {
+struct CertificateIssuer {
     directory: TempDir,
-    authority: Authority,
+    ca: DevelopmentCa,
 }
 
-impl Issuer {
+impl CertificateIssuer {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let authority = Authority::create("test authority", Validity::days(2)).unwrap();
+        let authority = DevelopmentCa::create("test authority", ValidityPeriod::days(2)).unwrap();
         std::fs::write(directory.path().join("ca.pem"), authority.pem()).unwrap();
-        Self { directory, authority }
+        Self { directory, ca: authority }
     }
 
-    fn issue(&self, role: Role, name: &str, hosts: &[&str], validity: Validity) -> TlsFiles {
+    fn issue(&self, role: Role, name: &str, hosts: &[&str], validity: ValidityPeriod) -> TlsFiles {
         self.issue_to(Identity::new(role, name), name, hosts, validity)
     }
 
@@ -49,19 +52,19 @@ impl Issuer {
         identity: Identity,
         name: &str,
         hosts: &[&str],
-        validity: Validity,
+        validity: ValidityPeriod,
     ) -> TlsFiles {
         let hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
-        let issued = self.authority.issue(&Subject { identity, hosts, validity }).unwrap();
+        let issued = self.ca.issue(&CertificateSubject { identity, hosts, validity }).unwrap();
         issued.write(self.path(), name).unwrap()
     }
 
-    fn node(&self, name: &str) -> TlsFiles {
-        self.issue(Role::Peer, name, &["localhost", "127.0.0.1"], Validity::days(1))
+    fn issue_node(&self, name: &str) -> TlsFiles {
+        self.issue(Role::Peer, name, &["localhost", "127.0.0.1"], ValidityPeriod::days(1))
     }
 
-    fn client(&self, role: Role) -> TlsFiles {
-        self.issue(role, role.as_str(), &[], Validity::days(1))
+    fn issue_client(&self, role: Role) -> TlsFiles {
+        self.issue(role, role.as_str(), &[], ValidityPeriod::days(1))
     }
 
     fn path(&self) -> &Path {
@@ -70,14 +73,14 @@ impl Issuer {
 }
 
 /// The validity of a certificate that expired an hour ago.
-fn past() -> Validity {
+fn expired_validity() -> ValidityPeriod {
     let hours = |count: u64| SystemTime::now() - Duration::from_secs(count * 3_600);
-    Validity { from: hours(2), until: hours(1) }
+    ValidityPeriod { from: hours(2), until: hours(1) }
 }
 
 /// Connects with plain rustls instead of our connector, and returns the server's greeting. The
 /// client trusts the authority in the file `trusted`, and shows the certificate `shown`, if any.
-async fn greeting_by_rustls(
+async fn fetch_greeting_with_rustls(
     address: SocketAddr,
     trusted: &Path,
     shown: Option<&TlsFiles>,
@@ -102,7 +105,7 @@ async fn greeting_by_rustls(
     let name = ServerName::try_from("localhost").unwrap();
     let tls = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, tcp).await;
     let tls = tls.map_err(|error| error.to_string())?;
-    greeting(Ok(Socket::Tls(Box::new(tls.into())))).await
+    read_greeting(Ok(Socket::Tls(Box::new(tls.into())))).await
 }
 
 /// Waits until `is_so`. After 20 s, the test fails with the message `what`.
@@ -116,7 +119,7 @@ async fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
 }
 
 /// How many connections a listener has rejected for this reason, as the metrics say.
-fn rejected(listener: &str, reason: &str) -> u64 {
+fn rejection_count(listener: &str, reason: &str) -> u64 {
     let page = METRICS.render();
     let name =
         format!("leasehold_tls_rejected_total{{listener=\"{listener}\",reason=\"{reason}\"}} ");
@@ -127,9 +130,10 @@ fn rejected(listener: &str, reason: &str) -> u64 {
 #[tokio::test]
 async fn each_listener_accepts_only_its_own_roles() {
     use ListenerKind::{Admin, Engines, Http, Peers};
-    let issuer = Issuer::new();
-    let node = issuer.node("east-1");
-    let clients = [Role::Engine, Role::Admin, Role::Peer].map(|role| (role, issuer.client(role)));
+    let issuer = CertificateIssuer::new();
+    let node = issuer.issue_node("east-1");
+    let clients =
+        [Role::Engine, Role::Admin, Role::Peer].map(|role| (role, issuer.issue_client(role)));
     // For each listener, whether it accepts an engine, an admin and a peer.
     for (kind, accepts) in [
         (Engines, [true, true, false]),
@@ -137,12 +141,12 @@ async fn each_listener_accepts_only_its_own_roles() {
         (Peers, [false, false, true]),
         (Http, [false, true, true]),
     ] {
-        let greeter = Greeter::tls(kind, node.clone(), limits());
+        let greeter = GreetingServer::tls(kind, node.clone(), limits());
         for ((role, files), is_accepted) in clients.iter().zip(accepts) {
             // Our connector uses HTTP/2, which the HTTP listener does not.
             let said = match matches!(kind, Http) {
-                true => greeting_by_rustls(greeter.address, &files.ca, Some(files)).await,
-                false => greeted(greeter.address, files).await,
+                true => fetch_greeting_with_rustls(greeter.address, &files.ca, Some(files)).await,
+                false => fetch_greeting(greeter.address, files).await,
             };
             let expected = Identity::new(*role, role.as_str()).to_string();
             match said {
@@ -155,7 +159,7 @@ async fn each_listener_accepts_only_its_own_roles() {
         }
     }
     wait_until("the rejections of the admin listener were not counted", || {
-        rejected("admin", "wrong_role") >= 2
+        rejection_count("admin", "wrong_role") >= 2
     })
     .await;
 }
@@ -164,9 +168,9 @@ async fn each_listener_accepts_only_its_own_roles() {
 /// fail, and HTTP/2 would close the connection before it has read the alert with the reason.
 #[tokio::test]
 async fn a_rejected_client_learns_the_reason_even_if_it_has_sent_data() {
-    let issuer = Issuer::new();
-    let greeter = Greeter::tls(ListenerKind::Admin, issuer.node("east-1"), limits());
-    let engine = issuer.client(Role::Engine);
+    let issuer = CertificateIssuer::new();
+    let greeter = GreetingServer::tls(ListenerKind::Admin, issuer.issue_node("east-1"), limits());
+    let engine = issuer.issue_client(Role::Engine);
     let connector = Connector::tls("test", engine).unwrap();
     let mut socket = connect(greeter.address, connector).await.unwrap();
     // The client believes that it is connected until it reads.
@@ -175,23 +179,23 @@ async fn a_rejected_client_learns_the_reason_even_if_it_has_sent_data() {
         socket.flush().await.expect("the node keeps reading");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let error = greeting(Ok(socket)).await.unwrap_err();
+    let error = read_greeting(Ok(socket)).await.unwrap_err();
     assert!(error.contains("AccessDenied"), "{error}");
 }
 
 #[tokio::test]
 async fn a_certificate_without_a_role_is_rejected_by_all_listeners() {
-    let issuer = Issuer::new();
-    let node = issuer.node("east-1");
-    let nobody = Subject {
+    let issuer = CertificateIssuer::new();
+    let node = issuer.issue_node("east-1");
+    let nobody = CertificateSubject {
         identity: Identity { name: Some("nobody".to_owned()), ..Identity::default() },
         hosts: vec![],
-        validity: Validity::days(1),
+        validity: ValidityPeriod::days(1),
     };
-    let nobody = issuer.authority.issue(&nobody).unwrap().write(issuer.path(), "nobody").unwrap();
+    let nobody = issuer.ca.issue(&nobody).unwrap().write(issuer.path(), "nobody").unwrap();
     for kind in [ListenerKind::Engines, ListenerKind::Admin, ListenerKind::Peers] {
-        let greeter = Greeter::tls(kind, node.clone(), limits());
-        let error = greeted(greeter.address, &nobody).await.unwrap_err();
+        let greeter = GreetingServer::tls(kind, node.clone(), limits());
+        let error = fetch_greeting(greeter.address, &nobody).await.unwrap_err();
         assert!(error.contains("AccessDenied"), "{kind:?}: {error}");
     }
 }
@@ -199,9 +203,9 @@ async fn a_certificate_without_a_role_is_rejected_by_all_listeners() {
 /// A certificate for the right host is not enough. Otherwise its holder could vote as another node.
 #[tokio::test]
 async fn a_node_connects_only_to_the_expected_node() {
-    let issuer = Issuer::new();
+    let issuer = CertificateIssuer::new();
     let (ours, other) = (ClusterId([1; 16]), ClusterId([2; 16]));
-    let node = |number, cluster| Identity { cluster, ..Identity::of_node(NodeId(number), "east") };
+    let node = |number, cluster| Identity { cluster, ..Identity::for_node(NodeId(number), "east") };
     let engine = Identity { node: Some(NodeId(2)), ..Identity::new(Role::Engine, "east") };
     // The identity of the node that answers, and a part of the connector's error, if any.
     let rows = [
@@ -212,14 +216,14 @@ async fn a_node_connects_only_to_the_expected_node() {
         (Identity::new(Role::Peer, "east"), Some("names no node")),
         (engine, Some("`east` (engine), which is no node")),
     ];
-    let caller = Connector::tls("test", issuer.node("caller")).unwrap();
+    let caller = Connector::tls("test", issuer.issue_node("caller")).unwrap();
     let expected = ExpectedPeer { node: Some(NodeId(2)), cluster: Some(ours) };
     for (number, (identity, refusal)) in rows.into_iter().enumerate() {
         let (name, hosts) = (format!("callee-{number}"), ["localhost", "127.0.0.1"]);
-        let files = issuer.issue_to(identity, &name, &hosts, Validity::days(1));
-        let greeter = Greeter::tls(ListenerKind::Peers, files, limits());
+        let files = issuer.issue_to(identity, &name, &hosts, ValidityPeriod::days(1));
+        let greeter = GreetingServer::tls(ListenerKind::Peers, files, limits());
         let uri = format!("http://{}", greeter.address).parse().unwrap();
-        let called = PeerConnector::not_logging(caller.clone(), expected).call(uri).await;
+        let called = PeerConnector::without_logging(caller.clone(), expected).call(uri).await;
         match (called, refusal) {
             (Ok(_), None) => {}
             (Err(error), Some(refusal)) => {
@@ -232,57 +236,64 @@ async fn a_node_connects_only_to_the_expected_node() {
 
 #[tokio::test]
 async fn engines_need_a_certificate_only_if_configured_and_admins_always_do() {
-    let issuer = Issuer::new();
-    let node = issuer.node("east-1");
+    let issuer = CertificateIssuer::new();
+    let node = issuer.issue_node("east-1");
     let ca = &node.ca;
-    let greeter = Greeter::tls(ListenerKind::Engines, node.clone(), limits());
-    assert_eq!(greeting_by_rustls(greeter.address, ca, None).await, Ok("nobody".to_owned()));
+    let greeter = GreetingServer::tls(ListenerKind::Engines, node.clone(), limits());
+    assert_eq!(
+        fetch_greeting_with_rustls(greeter.address, ca, None).await,
+        Ok("nobody".to_owned())
+    );
 
     let strict = ServerTls::open(ListenerKind::Engines, node.clone(), true).unwrap();
-    let strict = Greeter::start(ListenerKind::Engines, Transport::Tls(strict), None, limits());
-    let admin = Greeter::tls(ListenerKind::Admin, node.clone(), limits());
+    let strict =
+        GreetingServer::start(ListenerKind::Engines, Transport::Tls(strict), None, limits());
+    let admin = GreetingServer::tls(ListenerKind::Admin, node.clone(), limits());
     for greeter in [strict, admin] {
-        let error = greeting_by_rustls(greeter.address, ca, None).await.unwrap_err();
+        let error = fetch_greeting_with_rustls(greeter.address, ca, None).await.unwrap_err();
         assert!(error.contains("CertificateRequired"), "{error}");
     }
-    wait_until("the rejection was not counted", || rejected("admin", "no_certificate") >= 1).await;
+    wait_until("the rejection was not counted", || rejection_count("admin", "no_certificate") >= 1)
+        .await;
 }
 
 #[tokio::test]
 async fn expired_certificates_and_those_of_other_authorities_are_rejected_and_counted() {
-    let (issuer, other) = (Issuer::new(), Issuer::new());
-    let node = issuer.node("east-1");
-    let greeter = Greeter::tls(ListenerKind::Peers, node.clone(), limits());
-    let foreign = other.client(Role::Peer);
+    let (issuer, other) = (CertificateIssuer::new(), CertificateIssuer::new());
+    let node = issuer.issue_node("east-1");
+    let greeter = GreetingServer::tls(ListenerKind::Peers, node.clone(), limits());
+    let foreign = other.issue_client(Role::Peer);
     // Both authorities have the same name, so only their signatures differ.
-    let error = greeting_by_rustls(greeter.address, &node.ca, Some(&foreign)).await.unwrap_err();
+    let error =
+        fetch_greeting_with_rustls(greeter.address, &node.ca, Some(&foreign)).await.unwrap_err();
     assert!(error.contains("DecryptError"), "{error}");
-    let expired = issuer.issue(Role::Peer, "expired", &[], past());
-    let error = greeting_by_rustls(greeter.address, &node.ca, Some(&expired)).await.unwrap_err();
+    let expired = issuer.issue(Role::Peer, "expired", &[], expired_validity());
+    let error =
+        fetch_greeting_with_rustls(greeter.address, &node.ca, Some(&expired)).await.unwrap_err();
     assert!(error.contains("CertificateExpired"), "{error}");
     // A client that trusts only another authority rejects this node.
-    let error = greeted(greeter.address, &foreign).await.unwrap_err();
+    let error = fetch_greeting(greeter.address, &foreign).await.unwrap_err();
     assert!(error.contains("no TLS with") && error.contains("BadSignature"), "{error}");
     wait_until("the rejections were not counted", || {
         ["wrong_authority", "expired_certificate", "refused_by_client"]
             .iter()
-            .all(|reason| rejected("peers", reason) >= 1)
+            .all(|reason| rejection_count("peers", reason) >= 1)
     })
     .await;
 }
 
 #[tokio::test]
 async fn renewed_files_are_used_for_new_connections_and_old_connections_stay_open() {
-    let issuer = Issuer::new();
-    let node = issuer.node("east-1");
-    let admin = issuer.client(Role::Admin);
-    let greeter = Greeter::tls(ListenerKind::Admin, node.clone(), limits());
+    let issuer = CertificateIssuer::new();
+    let node = issuer.issue_node("east-1");
+    let admin = issuer.issue_client(Role::Admin);
+    let greeter = GreetingServer::tls(ListenerKind::Admin, node.clone(), limits());
     let tls = greeter.tls.clone().unwrap();
     let mut before =
         connect(greeter.address, Connector::tls("test", admin.clone()).unwrap()).await.unwrap();
     let old = server_certificate(&before);
 
-    let renewed = issuer.node("renewed");
+    let renewed = issuer.issue_node("renewed");
     std::fs::copy(&renewed.certificate, &node.certificate).unwrap();
     tls.credentials().refresh().await;
     let connector = Connector::tls("test", admin.clone()).unwrap();
@@ -301,7 +312,7 @@ async fn renewed_files_are_used_for_new_connections_and_old_connections_stay_ope
     tls.credentials().refresh().await;
     let after = connect(greeter.address, connector).await.unwrap();
     assert_ne!(server_certificate(&after), old);
-    assert!(greeting(Ok(after)).await.is_ok());
+    assert!(read_greeting(Ok(after)).await.is_ok());
     let mut first = [0];
     before.read_exact(&mut first).await.expect("the old connection is still open");
 }
@@ -313,10 +324,10 @@ fn server_certificate(socket: &Socket) -> Vec<u8> {
 
 #[tokio::test(start_paused = true)]
 async fn changed_files_are_loaded_and_invalid_ones_are_reported_once() {
-    let issuer = Issuer::new();
-    let node = issuer.node("east-1");
+    let issuer = CertificateIssuer::new();
+    let node = issuer.issue_node("east-1");
     let credentials = Credentials::open(node.clone()).unwrap();
-    let tls = ServerTls::with(ListenerKind::Engines, &credentials, false).unwrap();
+    let tls = ServerTls::from_credentials(ListenerKind::Engines, &credentials, false).unwrap();
     assert!(!credentials.reload().unwrap());
     std::fs::write(&node.key, "garbage").unwrap();
     let error = credentials.reload().unwrap_err().to_string();
@@ -326,14 +337,14 @@ async fn changed_files_are_loaded_and_invalid_ones_are_reported_once() {
     let stop = CancellationToken::new();
     let follower = tokio::spawn({
         let (credentials, stop) = (Arc::clone(&credentials), stop.clone());
-        async move { credentials.follow(stop).await }
+        async move { credentials.watch_files(stop).await }
     });
-    let renewed = issuer.node("renewed");
+    let renewed = issuer.issue_node("renewed");
     std::fs::copy(&renewed.certificate, &node.certificate).unwrap();
     std::fs::copy(&renewed.key, &node.key).unwrap();
-    let greeter = Greeter::start(ListenerKind::Engines, Transport::Tls(tls), None, limits());
-    let expected = certificate_in(&renewed);
-    let connector = Connector::tls("test", issuer.client(Role::Engine)).unwrap();
+    let greeter = GreetingServer::start(ListenerKind::Engines, Transport::Tls(tls), None, limits());
+    let expected = read_certificate(&renewed);
+    let connector = Connector::tls("test", issuer.issue_client(Role::Engine)).unwrap();
     loop {
         let socket = connect(greeter.address, connector.clone()).await.unwrap();
         if server_certificate(&socket) == expected {
@@ -345,7 +356,7 @@ async fn changed_files_are_loaded_and_invalid_ones_are_reported_once() {
     follower.await.unwrap();
 }
 
-fn certificate_in(files: &TlsFiles) -> Vec<u8> {
+fn read_certificate(files: &TlsFiles) -> Vec<u8> {
     use rustls::pki_types::CertificateDer;
     use rustls::pki_types::pem::PemObject;
     CertificateDer::from_pem_file(&files.certificate).unwrap().to_vec()
@@ -356,26 +367,27 @@ fn certificate_in(files: &TlsFiles) -> Vec<u8> {
 /// certificate has expired.
 #[tokio::test]
 async fn renewed_files_take_effect_everywhere_or_nowhere() {
-    let issuer = Issuer::new();
+    let issuer = CertificateIssuer::new();
     let node = issuer.issue_to(
-        Identity::of_node(NodeId(1), "east-1"),
+        Identity::for_node(NodeId(1), "east-1"),
         "east-1",
         &["localhost", "127.0.0.1"],
-        Validity::days(1),
+        ValidityPeriod::days(1),
     );
-    let credentials = Credentials::of_node(node.clone(), NodeId(1)).unwrap();
-    let engines = ServerTls::with(ListenerKind::Engines, &credentials, false).unwrap();
-    let _connector = Connector::with("test", &credentials).unwrap();
-    let greeter = Greeter::start(ListenerKind::Engines, Transport::Tls(engines), None, limits());
-    let old = certificate_in(&node);
-    let client = Connector::tls("test", issuer.client(Role::Engine)).unwrap();
+    let credentials = Credentials::open_for_node(node.clone(), NodeId(1)).unwrap();
+    let engines = ServerTls::from_credentials(ListenerKind::Engines, &credentials, false).unwrap();
+    let _connector = Connector::from_credentials("test", &credentials).unwrap();
+    let greeter =
+        GreetingServer::start(ListenerKind::Engines, Transport::Tls(engines), None, limits());
+    let old = read_certificate(&node);
+    let client = Connector::tls("test", issuer.issue_client(Role::Engine)).unwrap();
 
     // A listener could use this certificate, but it names another node.
     let of_another = issuer.issue_to(
-        Identity::of_node(NodeId(2), "east-2"),
+        Identity::for_node(NodeId(2), "east-2"),
         "east-2",
         &["localhost", "127.0.0.1"],
-        Validity::days(1),
+        ValidityPeriod::days(1),
     );
     std::fs::copy(&of_another.certificate, &node.certificate).unwrap();
     std::fs::copy(&of_another.key, &node.key).unwrap();
@@ -383,7 +395,7 @@ async fn renewed_files_take_effect_everywhere_or_nowhere() {
     assert!(error.contains("`east-2` (peer), node 2") && error.contains("node/1"), "{error}");
     let socket = connect(greeter.address, client).await.unwrap();
     assert_eq!(server_certificate(&socket), old);
-    let error = Credentials::of_node(of_another, NodeId(1)).unwrap_err().to_string();
+    let error = Credentials::open_for_node(of_another, NodeId(1)).unwrap_err().to_string();
     assert!(error.contains("other nodes would refuse it"), "{error}");
 }
 
@@ -391,30 +403,30 @@ async fn renewed_files_take_effect_everywhere_or_nowhere() {
 /// not reconnect after its first certificate has expired, although the disk has a new one.
 #[tokio::test]
 async fn each_new_connection_uses_the_current_files() {
-    let issuer = Issuer::new();
-    let greeter = Greeter::tls(ListenerKind::Engines, issuer.node("east-1"), limits());
+    let issuer = CertificateIssuer::new();
+    let greeter = GreetingServer::tls(ListenerKind::Engines, issuer.issue_node("east-1"), limits());
     let soon = SystemTime::now() + Duration::from_secs(2);
-    let short = Validity { until: soon, ..Validity::days(1) };
+    let short = ValidityPeriod { until: soon, ..ValidityPeriod::days(1) };
     let engine = issuer.issue(Role::Engine, "short", &[], short);
     let connector = Connector::tls("test", engine.clone()).unwrap();
     wait_until("still not expired", || SystemTime::now() > soon + Duration::from_secs(1)).await;
     let error = connect(greeter.address, connector.clone()).await.unwrap_err();
     assert!(error.contains("short.pem expired on"), "{error}");
 
-    let renewed = issuer.client(Role::Engine);
+    let renewed = issuer.issue_client(Role::Engine);
     std::fs::copy(&renewed.certificate, &engine.certificate).unwrap();
     std::fs::copy(&renewed.key, &engine.key).unwrap();
-    let said = greeting(connect(greeter.address, connector).await).await;
+    let said = read_greeting(connect(greeter.address, connector).await).await;
     assert_eq!(said, Ok("`engine` (engine)".to_owned()));
 }
 
 #[tokio::test]
 async fn garbage_and_slow_handshakes_are_dropped_and_delay_no_other_client() {
-    let issuer = Issuer::new();
-    let node = issuer.node("east-1");
+    let issuer = CertificateIssuer::new();
+    let node = issuer.issue_node("east-1");
     let deadline = Duration::from_secs(3);
-    let limits = Limits { handshake_deadline: deadline, ..limits() };
-    let greeter = Greeter::tls(ListenerKind::Engines, node.clone(), limits);
+    let limits = ListenerLimits { handshake_timeout: deadline, ..limits() };
+    let greeter = GreetingServer::tls(ListenerKind::Engines, node.clone(), limits);
     let mut slow = Vec::new();
     for _ in 0..200 {
         let mut silent = TcpStream::connect(greeter.address).await.unwrap();
@@ -426,9 +438,9 @@ async fn garbage_and_slow_handshakes_are_dropped_and_delay_no_other_client() {
         // The node may close the connection after an alert, or reset it.
         let _ = garbage.read_to_end(&mut answer).await;
     }
-    let engine = issuer.client(Role::Engine);
+    let engine = issuer.issue_client(Role::Engine);
     let began = std::time::Instant::now();
-    greeted(greeter.address, &engine).await.unwrap();
+    fetch_greeting(greeter.address, &engine).await.unwrap();
     assert!(began.elapsed() < deadline, "a client waited for slow handshakes of others");
     for mut silent in slow {
         let mut answer = Vec::new();
@@ -436,13 +448,14 @@ async fn garbage_and_slow_handshakes_are_dropped_and_delay_no_other_client() {
         assert!(ended.is_ok(), "a slow handshake was not dropped");
     }
     wait_until("the rejections were not counted", || {
-        rejected("engines", "not_tls") >= 200 && rejected("engines", "handshake_timed_out") >= 200
+        rejection_count("engines", "not_tls") >= 200
+            && rejection_count("engines", "handshake_timed_out") >= 200
     })
     .await;
 }
 
 /// The fingerprint, as `openssl x509 -noout -fingerprint -sha256` writes it.
-fn fingerprint_of(certificate: &[u8]) -> String {
+fn fingerprint_line(certificate: &[u8]) -> String {
     let bytes = Sha256::digest(certificate);
     let hex: Vec<String> = bytes.iter().map(|byte| format!("{byte:02X}")).collect();
     format!("sha256 Fingerprint={}\n", hex.join(":"))
@@ -451,18 +464,18 @@ fn fingerprint_of(certificate: &[u8]) -> String {
 /// Without revocation, a stolen certificate would be accepted until it expires.
 #[tokio::test]
 async fn a_client_with_a_revoked_certificate_is_rejected_and_its_open_connection_closes() {
-    let issuer = Issuer::new();
+    let issuer = CertificateIssuer::new();
     let revoked = issuer.path().join("revoked.pem");
-    std::fs::write(&revoked, issuer.authority.revoke(&[]).unwrap()).unwrap();
-    let files = TlsFiles { revoked: Some(revoked.clone()), ..issuer.node("east-1") };
-    let own = certificate_in(&files);
+    std::fs::write(&revoked, issuer.ca.revoke(&[]).unwrap()).unwrap();
+    let files = TlsFiles { revoked: Some(revoked.clone()), ..issuer.issue_node("east-1") };
+    let own = read_certificate(&files);
     let tls = ServerTls::open(ListenerKind::Admin, files, false).unwrap();
     let transport = Transport::Tls(Arc::clone(&tls));
     let listener = Listener::bind(ListenerKind::Admin, LOOPBACK, transport, limits()).unwrap();
     let address = listener.address();
     let mut incoming = listener.incoming();
-    let [thief, other] =
-        ["thief", "other"].map(|name| issuer.issue(Role::Admin, name, &[], Validity::days(1)));
+    let [thief, other] = ["thief", "other"]
+        .map(|name| issuer.issue(Role::Admin, name, &[], ValidityPeriod::days(1)));
     let mut open = Vec::new();
     for files in [&thief, &other] {
         let socket =
@@ -470,9 +483,9 @@ async fn a_client_with_a_revoked_certificate_is_rejected_and_its_open_connection
         open.push((socket, incoming.next().await.unwrap()));
     }
 
-    let certificate = certificate_in(&thief);
+    let certificate = read_certificate(&thief);
     let (_, parsed) = x509_parser::parse_x509_certificate(&certificate).unwrap();
-    std::fs::write(&revoked, issuer.authority.revoke(&[parsed.raw_serial()]).unwrap()).unwrap();
+    std::fs::write(&revoked, issuer.ca.revoke(&[parsed.raw_serial()]).unwrap()).unwrap();
     tls.credentials().refresh().await;
     let error = open[0].1.read_u8().await.unwrap_err();
     assert!(error.to_string().contains("was revoked"), "{error}");
@@ -480,20 +493,22 @@ async fn a_client_with_a_revoked_certificate_is_rejected_and_its_open_connection
     assert!(silence.is_err(), "the connection of another client ended: {silence:?}");
     // With TLS 1.3, the client learns of its rejection only after its part of the handshake.
     let stolen = thief.clone();
-    let refused = greeting(connect(address, Connector::tls("test", thief).unwrap()).await).await;
+    let refused =
+        read_greeting(connect(address, Connector::tls("test", thief).unwrap()).await).await;
     assert!(refused.unwrap_err().contains("CertificateRevoked"));
 
     // If the authority has no revocation list, the operator lists the certificate's fingerprint.
-    std::fs::write(&revoked, fingerprint_of(&certificate)).unwrap();
+    std::fs::write(&revoked, fingerprint_line(&certificate)).unwrap();
     tls.credentials().reload().unwrap();
-    let refused = greeting(connect(address, Connector::tls("test", stolen).unwrap()).await).await;
+    let refused =
+        read_greeting(connect(address, Connector::tls("test", stolen).unwrap()).await).await;
     assert!(refused.unwrap_err().contains("CertificateRevoked"));
     std::fs::write(&revoked, "sha256 Fingerprint=12\n").unwrap();
     let error = tls.credentials().reload().unwrap_err().to_string();
     assert!(error.contains("a line with an invalid fingerprint"), "{error}");
 
     // A connector rejects a node whose certificate is listed.
-    std::fs::write(&revoked, fingerprint_of(&own)).unwrap();
+    std::fs::write(&revoked, fingerprint_line(&own)).unwrap();
     let caller = TlsFiles { revoked: Some(revoked.clone()), ..other };
     let refused = connect(address, Connector::tls("test", caller).unwrap()).await;
     assert!(refused.unwrap_err().contains("Revoked"));
@@ -508,16 +523,16 @@ async fn a_client_with_a_revoked_certificate_is_rejected_and_its_open_connection
 /// its certificates from 1 again.
 #[tokio::test]
 async fn every_list_in_the_file_is_in_force_and_belongs_to_the_key_that_signed_it() {
-    let issuer = Issuer::new();
-    let renewed = Authority::create("test authority", Validity::days(2)).unwrap();
-    let admin = issuer.issue(Role::Admin, "admin", &[], Validity::days(1));
-    let certificate = certificate_in(&admin);
+    let issuer = CertificateIssuer::new();
+    let renewed = DevelopmentCa::create("test authority", ValidityPeriod::days(2)).unwrap();
+    let admin = issuer.issue(Role::Admin, "admin", &[], ValidityPeriod::days(1));
+    let certificate = read_certificate(&admin);
     let (_, parsed) = x509_parser::parse_x509_certificate(&certificate).unwrap();
-    let own = |serials: &[&[u8]]| issuer.authority.revoke(serials).unwrap();
+    let own = |serials: &[&[u8]]| issuer.ca.revoke(serials).unwrap();
     let of_renewed = renewed.revoke(&[parsed.raw_serial()]).unwrap();
     let (old, new) = (own(&[]), own(&[parsed.raw_serial()]));
     let revoked = issuer.path().join("revoked.pem");
-    let node = issuer.node("east-1");
+    let node = issuer.issue_node("east-1");
     for (lists, is_revoked) in [
         (format!("{old}{new}"), true),
         (format!("{new}{old}"), true),
@@ -526,9 +541,9 @@ async fn every_list_in_the_file_is_in_force_and_belongs_to_the_key_that_signed_i
     ] {
         std::fs::write(&revoked, lists).unwrap();
         let files = TlsFiles { revoked: Some(revoked.clone()), ..node.clone() };
-        let greeter = Greeter::tls(ListenerKind::Admin, files, limits());
+        let greeter = GreetingServer::tls(ListenerKind::Admin, files, limits());
         let connector = Connector::tls("test", admin.clone()).unwrap();
-        let answer = greeting(connect(greeter.address, connector).await).await;
+        let answer = read_greeting(connect(greeter.address, connector).await).await;
         assert_eq!(answer.is_err(), is_revoked, "{answer:?}");
     }
 }
@@ -536,13 +551,13 @@ async fn every_list_in_the_file_is_in_force_and_belongs_to_the_key_that_signed_i
 /// A mistake in a revocation list must not stop a node, and must not let a revoked client in.
 #[test]
 fn at_a_restart_with_an_unusable_list_the_last_one_stays_in_use() {
-    let issuer = Issuer::new();
+    let issuer = CertificateIssuer::new();
     let [revoked, copy] = ["revoked.pem", "copy.pem"].map(|name| issuer.path().join(name));
-    let files = TlsFiles { revoked: Some(revoked.clone()), ..issuer.node("east-1") };
-    let files = Files { revoked_copy: Some(copy.clone()), ..files.into() };
+    let files = TlsFiles { revoked: Some(revoked.clone()), ..issuer.issue_node("east-1") };
+    let files = CredentialPaths { revoked_copy: Some(copy.clone()), ..files.into() };
     std::fs::write(&revoked, "garbage").unwrap();
     assert!(Credentials::open(files.clone()).is_err(), "no list was ever in use");
-    let list = issuer.authority.revoke(&[]).unwrap();
+    let list = issuer.ca.revoke(&[]).unwrap();
     std::fs::write(&revoked, &list).unwrap();
     drop(Credentials::open(files.clone()).unwrap());
     for unusable in ["garbage", ""] {
@@ -559,9 +574,9 @@ fn at_a_restart_with_an_unusable_list_the_last_one_stays_in_use() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unfinished_handshakes_of_one_address_do_not_delay_other_clients() {
     const FLOOD: usize = 4_000;
-    let issuer = Issuer::new();
-    let engine = issuer.client(Role::Engine);
-    let greeter = Greeter::tls(ListenerKind::Engines, issuer.node("east-1"), limits());
+    let issuer = CertificateIssuer::new();
+    let engine = issuer.issue_client(Role::Engine);
+    let greeter = GreetingServer::tls(ListenerKind::Engines, issuer.issue_node("east-1"), limits());
     let provider = rustls::crypto::aws_lc_rs::default_provider();
     let config = ClientConfig::builder_with_provider(Arc::new(provider));
     let config = config.with_safe_default_protocol_versions().unwrap();
@@ -591,7 +606,7 @@ async fn unfinished_handshakes_of_one_address_do_not_delay_other_clients() {
         });
     }
     let before = answered.load(std::sync::atomic::Ordering::Relaxed);
-    greeted(greeter.address, &engine).await.unwrap();
+    fetch_greeting(greeter.address, &engine).await.unwrap();
     let meanwhile = answered.load(std::sync::atomic::Ordering::Relaxed) - before;
     assert!(before < FLOOD / 2, "{before} of {FLOOD} were answered before the engine connected");
     assert!(meanwhile < FLOOD / 20, "the engine waited for {meanwhile} other handshakes");
@@ -599,23 +614,26 @@ async fn unfinished_handshakes_of_one_address_do_not_delay_other_clients() {
 
 #[tokio::test]
 async fn a_stalled_handshake_is_dropped_for_a_new_one() {
-    let issuer = Issuer::new();
-    let node = issuer.node("east-1");
-    let limits =
-        Limits { handshakes_max: 2, handshake_deadline: Duration::from_secs(600), ..limits() };
-    let greeter = Greeter::tls(ListenerKind::Engines, node.clone(), limits);
+    let issuer = CertificateIssuer::new();
+    let node = issuer.issue_node("east-1");
+    let limits = ListenerLimits {
+        handshakes_max: 2,
+        handshake_timeout: Duration::from_secs(600),
+        ..limits()
+    };
+    let greeter = GreetingServer::tls(ListenerKind::Engines, node.clone(), limits);
     let mut slow = Vec::new();
     for _ in 0..6 {
         slow.push(TcpStream::connect(greeter.address).await.unwrap());
     }
-    let engine = issuer.client(Role::Engine);
-    let greeting = async { while greeted(greeter.address, &engine).await.is_err() {} };
+    let engine = issuer.issue_client(Role::Engine);
+    let greeting = async { while fetch_greeting(greeter.address, &engine).await.is_err() {} };
     tokio::time::timeout(Duration::from_secs(20), greeting).await.unwrap();
 }
 
 #[tokio::test]
 async fn one_address_gets_at_most_half_of_the_connections() {
-    let limits = Limits { connections_max: 4, ..limits() };
+    let limits = ListenerLimits { connections_max: 4, ..limits() };
     let listener =
         Listener::bind(ListenerKind::Http, LOOPBACK, Transport::PlainText, limits).unwrap();
     let address = listener.address();
@@ -632,8 +650,9 @@ async fn one_address_gets_at_most_half_of_the_connections() {
 
 #[tokio::test]
 async fn a_client_that_completes_no_request_loses_its_connection() {
-    let visit = VisitLimits { first_request: Duration::from_millis(100), ..limits().visit };
-    let limits = Limits { visit, ..limits() };
+    let visit =
+        ConnectionTimeouts { first_request: Duration::from_millis(100), ..limits().timeouts };
+    let limits = ListenerLimits { timeouts: visit, ..limits() };
     let listener =
         Listener::bind(ListenerKind::Http, LOOPBACK, Transport::PlainText, limits).unwrap();
     let mut incoming = listener.clone().incoming();
@@ -655,11 +674,13 @@ async fn a_client_that_completes_no_request_loses_its_connection() {
 /// could go on using it.
 #[tokio::test]
 async fn a_connection_closes_when_the_clients_certificate_expires() {
-    let issuer = Issuer::new();
-    let validity =
-        Validity { until: SystemTime::now() + Duration::from_secs(3), ..Validity::days(1) };
+    let issuer = CertificateIssuer::new();
+    let validity = ValidityPeriod {
+        until: SystemTime::now() + Duration::from_secs(3),
+        ..ValidityPeriod::days(1)
+    };
     let client = issuer.issue(Role::Admin, "admin", &[], validity);
-    let tls = ServerTls::open(ListenerKind::Admin, issuer.node("east-1"), false).unwrap();
+    let tls = ServerTls::open(ListenerKind::Admin, issuer.issue_node("east-1"), false).unwrap();
     let listener =
         Listener::bind(ListenerKind::Admin, LOOPBACK, Transport::Tls(tls), limits()).unwrap();
     let connector = Connector::tls("test", client).unwrap();
@@ -675,9 +696,9 @@ async fn a_connection_closes_when_the_clients_certificate_expires() {
 async fn two_thousand_idle_connections_leave_room_for_one_more() {
     let room = raise_open_files_limit();
     assert!(room.is_none_or(|files| files > 5_000), "only {room:?} open files are allowed");
-    let issuer = Issuer::new();
-    let engine = issuer.client(Role::Engine);
-    let greeter = Greeter::tls(ListenerKind::Engines, issuer.node("east-1"), limits());
+    let issuer = CertificateIssuer::new();
+    let engine = issuer.issue_client(Role::Engine);
+    let greeter = GreetingServer::tls(ListenerKind::Engines, issuer.issue_node("east-1"), limits());
     let connector = Connector::tls("test", engine.clone()).unwrap();
     let mut opening = tokio::task::JoinSet::new();
     for _ in 0..2_000 {
@@ -685,7 +706,7 @@ async fn two_thousand_idle_connections_leave_room_for_one_more() {
     }
     let idle: Vec<Socket> = opening.join_all().await.into_iter().collect::<Result<_, _>>().unwrap();
     assert_eq!(idle.len(), 2_000);
-    let said = greeted(greeter.address, &engine).await;
+    let said = fetch_greeting(greeter.address, &engine).await;
     assert_eq!(said, Ok("`engine` (engine)".to_owned()));
 }
 
@@ -710,20 +731,21 @@ async fn plain_text_needs_a_loopback_address_and_a_port_in_use_is_named() {
     let error = bind(first.address()).unwrap_err().to_string();
     assert!(error.contains(&first.address().to_string()) && error.contains("ss -ltnp"), "{error}");
 
-    let greeter = Greeter::start(ListenerKind::Engines, Transport::PlainText, None, limits());
-    let said = greeting(connect(greeter.address, Connector::plain_text()).await).await;
+    let greeter =
+        GreetingServer::start(ListenerKind::Engines, Transport::PlainText, None, limits());
+    let said = read_greeting(connect(greeter.address, Connector::plain_text()).await).await;
     assert_eq!(said, Ok("nobody".to_owned()));
 }
 
 #[tokio::test]
 async fn the_error_tells_whether_a_certificate_is_for_another_host() {
-    let issuer = Issuer::new();
-    let greeter = Greeter::tls(ListenerKind::Engines, issuer.node("east-1"), limits());
+    let issuer = CertificateIssuer::new();
+    let greeter = GreetingServer::tls(ListenerKind::Engines, issuer.issue_node("east-1"), limits());
     let uri: tonic::codegen::http::Uri = format!("http://{}", greeter.address).parse().unwrap();
-    let credentials = Credentials::open(issuer.client(Role::Engine)).unwrap();
+    let credentials = Credentials::open(issuer.issue_client(Role::Engine)).unwrap();
     for (host, is_wrong) in [("localhost", false), ("east-1.example", true)] {
         let connector = Connector::without_certificate("test", &credentials).unwrap();
-        let connected = connector.expecting(host).unwrap().call(uri.clone()).await;
+        let connected = connector.with_server_name(host).unwrap().call(uri.clone()).await;
         assert_eq!(connected.is_err_and(|error| error.is_wrong_host()), is_wrong, "{host}");
     }
 }
@@ -761,8 +783,8 @@ fn the_error_names_a_critical_extension_that_can_not_be_checked() {
 
 #[test]
 fn unusable_certificate_files_are_refused_at_the_start() {
-    let (issuer, other) = (Issuer::new(), Issuer::new());
-    let good = issuer.node("good");
+    let (issuer, other) = (CertificateIssuer::new(), CertificateIssuer::new());
+    let good = issuer.issue_node("good");
     let hosts = ["localhost"];
     let server = |files: TlsFiles| {
         let opened = ServerTls::open(ListenerKind::Engines, files, false);
@@ -773,7 +795,7 @@ fn unusable_certificate_files_are_refused_at_the_start() {
     let garbage = issuer.path().join("garbage.pem");
     std::fs::write(&garbage, "garbage").unwrap();
     let later = SystemTime::now() + Duration::from_secs(3_600);
-    let future = Validity { from: later, until: later + Duration::from_secs(3_600) };
+    let future = ValidityPeriod { from: later, until: later + Duration::from_secs(3_600) };
     let other_ca = other.path().join("ca.pem");
     let written = |name: &str, text: String| {
         let file = issuer.path().join(name);
@@ -795,11 +817,14 @@ fn unusable_certificate_files_are_refused_at_the_start() {
         (TlsFiles { ca: garbage.clone(), ..good.clone() }, "garbage.pem holds no certificate"),
         (TlsFiles { certificate: garbage.clone(), ..good.clone() }, "garbage.pem holds no cert"),
         (TlsFiles { key: garbage, ..good.clone() }, "garbage.pem holds no private key"),
-        (TlsFiles { key: issuer.node("b").key, ..good.clone() }, "b-key.pem is not the key of"),
+        (
+            TlsFiles { key: issuer.issue_node("b").key, ..good.clone() },
+            "b-key.pem is not the key of",
+        ),
         (TlsFiles { ca: other_ca, ..good.clone() }, "was not issued by an authority in"),
-        (issuer.issue(Role::Peer, "old", &hosts, past()), "old.pem expired on"),
+        (issuer.issue(Role::Peer, "old", &hosts, expired_validity()), "old.pem expired on"),
         (issuer.issue(Role::Peer, "new", &hosts, future), "new.pem is valid from"),
-        (issuer.client(Role::Engine), "engine.pem may not be used as a server certificate"),
+        (issuer.issue_client(Role::Engine), "engine.pem may not be used as a server certificate"),
     ];
     for (files, expected) in cases {
         let error = server(files).unwrap_err();
@@ -817,8 +842,8 @@ fn unusable_certificate_files_are_refused_at_the_start() {
 async fn a_grpc_service_knows_the_identity_of_a_client_with_mutual_tls() {
     use tonic_health::pb::HealthCheckRequest;
     use tonic_health::pb::health_client::HealthClient;
-    let issuer = Issuer::new();
-    let tls = ServerTls::open(ListenerKind::Admin, issuer.node("east-1"), false).unwrap();
+    let issuer = CertificateIssuer::new();
+    let tls = ServerTls::open(ListenerKind::Admin, issuer.issue_node("east-1"), false).unwrap();
     let transport = Transport::Tls(tls);
     let listener = Listener::bind(ListenerKind::Admin, LOOPBACK, transport, limits()).unwrap();
     let address = listener.address();
@@ -837,7 +862,7 @@ async fn a_grpc_service_knows_the_identity_of_a_client_with_mutual_tls() {
     let endpoint =
         tonic::transport::Endpoint::from_shared(format!("http://localhost:{}", address.port()));
     let endpoint = endpoint.unwrap();
-    let connector = |role| Connector::tls("test", issuer.client(role)).unwrap();
+    let connector = |role| Connector::tls("test", issuer.issue_client(role)).unwrap();
     let channel = endpoint.connect_with_connector(connector(Role::Admin)).await.unwrap();
     let mut client = HealthClient::new(channel);
     client.check(HealthCheckRequest::default()).await.unwrap();
@@ -853,7 +878,11 @@ async fn a_grpc_service_knows_the_identity_of_a_client_with_mutual_tls() {
         Ok::<_, Box<dyn std::error::Error>>(())
     };
     let refused = refused.await.expect_err("an engine called the admin service");
-    assert_eq!(CertificateRefusal::of(&*refused), Some(CertificateRefusal::Role), "{refused:?}");
+    assert_eq!(
+        CertificateRejection::from_error(&*refused),
+        Some(CertificateRejection::WrongRole),
+        "{refused:?}"
+    );
 
     // The error of a later request says only that the connection is closed. The watched connection
     // has kept the reason.
@@ -864,7 +893,7 @@ async fn a_grpc_service_knows_the_identity_of_a_client_with_mutual_tls() {
         assert!(called_late.is_err());
     }
     let closed = io::Error::other("connection closed");
-    assert_eq!(last.of(&closed), Some(CertificateRefusal::Role));
+    assert_eq!(last.reason_for(&closed), Some(CertificateRejection::WrongRole));
     assert!(called.try_recv().is_err(), "the service got a request of the engine");
 
     stop.cancel();
@@ -889,8 +918,8 @@ async fn a_server_that_failed_starts_again_on_the_same_socket() {
 async fn an_old_connection_is_replaced_while_its_requests_continue() {
     use tonic_health::pb::HealthCheckRequest;
     use tonic_health::pb::health_client::HealthClient;
-    let visit = VisitLimits { age: Duration::from_millis(200), ..limits().visit };
-    let (kind, limits) = (ListenerKind::Engines, Limits { visit, ..limits() });
+    let visit = ConnectionTimeouts { max_age: Duration::from_millis(200), ..limits().timeouts };
+    let (kind, limits) = (ListenerKind::Engines, ListenerLimits { timeouts: visit, ..limits() });
     let listener = Listener::bind(kind, LOOPBACK, Transport::PlainText, limits).unwrap();
     let address = listener.address();
     let (reporter, health) = tonic_health::server::health_reporter();
@@ -928,11 +957,11 @@ async fn an_old_connection_is_replaced_while_its_requests_continue() {
 async fn a_client_without_a_free_connection_gets_the_reason_as_its_response() {
     use tonic_health::pb::HealthCheckRequest;
     use tonic_health::pb::health_client::HealthClient;
-    let issuer = Issuer::new();
+    let issuer = CertificateIssuer::new();
     let kind = ListenerKind::Engines;
-    let tls = ServerTls::open(kind, issuer.node("east-1"), false).unwrap();
+    let tls = ServerTls::open(kind, issuer.issue_node("east-1"), false).unwrap();
     // A client gets half of the places.
-    let limits = Limits { connections_max: 2, ..limits() };
+    let limits = ListenerLimits { connections_max: 2, ..limits() };
     let listener = Listener::bind(kind, LOOPBACK, Transport::Tls(tls), limits).unwrap();
     let url = format!("http://localhost:{}", listener.address().port());
     let endpoint = tonic::transport::Endpoint::from_shared(url).unwrap();
@@ -941,18 +970,18 @@ async fn a_client_without_a_free_connection_gets_the_reason_as_its_response() {
     let stop = CancellationToken::new();
     let served = tokio::spawn(serve_grpc(listener, routes, stop.clone()));
 
-    let connector = Connector::tls("test", issuer.client(Role::Engine)).unwrap();
+    let connector = Connector::tls("test", issuer.issue_client(Role::Engine)).unwrap();
     let client = || HealthClient::new(endpoint.connect_with_connector_lazy(connector.clone()));
     let (mut first, mut second) = (client(), client());
     first.check(HealthCheckRequest::default()).await.unwrap();
     for _ in 0..2 {
         let refused = second.check(HealthCheckRequest::default()).await.unwrap_err();
-        assert!(was_turned_away(&refused), "{refused:?}");
+        assert!(is_connection_limit_error(&refused), "{refused:?}");
     }
     drop(first);
     let last = async {
         while let Err(refused) = second.check(HealthCheckRequest::default()).await {
-            assert!(was_turned_away(&refused), "{refused:?}");
+            assert!(is_connection_limit_error(&refused), "{refused:?}");
         }
     };
     tokio::time::timeout(Duration::from_secs(20), last).await.expect("a free connection");
@@ -962,8 +991,8 @@ async fn a_client_without_a_free_connection_gets_the_reason_as_its_response() {
 
 #[tokio::test]
 async fn a_browser_without_a_free_connection_gets_a_page_with_the_reason() {
-    let limits = Limits { connections_max: 2, ..limits() };
-    let greeter = Greeter::start(ListenerKind::Http, Transport::PlainText, None, limits);
+    let limits = ListenerLimits { connections_max: 2, ..limits() };
+    let greeter = GreetingServer::start(ListenerKind::Http, Transport::PlainText, None, limits);
     let mut first = TcpStream::connect(greeter.address).await.unwrap();
     first.read_u8().await.expect("the greeting");
     let mut second = TcpStream::connect(greeter.address).await.unwrap();

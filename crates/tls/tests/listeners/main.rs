@@ -2,6 +2,6 @@
 
 #![expect(clippy::unwrap_used, reason = "a failed unwrap is how a test helper fails its test")]
 
-mod authorities;
+mod ca_formats;
 mod connections;
 mod support;

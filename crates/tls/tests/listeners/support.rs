@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
 use leasehold_tls::{
-    Connector, Limits, Listener, ListenerKind, ServerTls, Socket, TlsFiles, Transport,
+    Connector, Listener, ListenerKind, ListenerLimits, ServerTls, Socket, TlsFiles, Transport,
 };
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -17,14 +17,14 @@ pub(crate) static METRICS: LazyLock<PrometheusHandle> =
 
 /// A server that sends each client the identity in its certificate, or `nobody`. It keeps all
 /// connections open.
-pub(crate) struct Greeter {
+pub(crate) struct GreetingServer {
     pub(crate) address: SocketAddr,
     pub(crate) tls: Option<Arc<ServerTls>>,
     task: JoinHandle<()>,
 }
 
-impl Greeter {
-    pub(crate) fn tls(kind: ListenerKind, files: TlsFiles, limits: Limits) -> Self {
+impl GreetingServer {
+    pub(crate) fn tls(kind: ListenerKind, files: TlsFiles, limits: ListenerLimits) -> Self {
         let tls = ServerTls::open(kind, files, false).unwrap();
         Self::start(kind, Transport::Tls(Arc::clone(&tls)), Some(tls), limits)
     }
@@ -33,7 +33,7 @@ impl Greeter {
         kind: ListenerKind,
         transport: Transport,
         tls: Option<Arc<ServerTls>>,
-        limits: Limits,
+        limits: ListenerLimits,
     ) -> Self {
         LazyLock::force(&METRICS);
         let listener = Listener::bind(kind, LOOPBACK, transport, limits).unwrap();
@@ -54,7 +54,7 @@ impl Greeter {
     }
 }
 
-impl Drop for Greeter {
+impl Drop for GreetingServer {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -63,8 +63,8 @@ impl Drop for Greeter {
 pub(crate) const LOOPBACK: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
 
-pub(crate) fn limits() -> Limits {
-    Limits::of(ListenerKind::Engines)
+pub(crate) fn limits() -> ListenerLimits {
+    ListenerLimits::for_kind(ListenerKind::Engines)
 }
 
 pub(crate) async fn connect(
@@ -79,7 +79,7 @@ pub(crate) async fn connect(
 }
 
 /// What the greeter has sent, or the client's error.
-pub(crate) async fn greeting(socket: Result<Socket, String>) -> Result<String, String> {
+pub(crate) async fn read_greeting(socket: Result<Socket, String>) -> Result<String, String> {
     let mut line = String::new();
     let read = BufReader::new(socket?).read_line(&mut line).await;
     match read.map_err(|error| error.to_string())? {
@@ -88,6 +88,9 @@ pub(crate) async fn greeting(socket: Result<Socket, String>) -> Result<String, S
     }
 }
 
-pub(crate) async fn greeted(address: SocketAddr, files: &TlsFiles) -> Result<String, String> {
-    greeting(connect(address, Connector::tls("test", files.clone()).unwrap()).await).await
+pub(crate) async fn fetch_greeting(
+    address: SocketAddr,
+    files: &TlsFiles,
+) -> Result<String, String> {
+    read_greeting(connect(address, Connector::tls("test", files.clone()).unwrap()).await).await
 }

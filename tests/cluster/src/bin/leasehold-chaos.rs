@@ -16,9 +16,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Parser, ValueEnum};
-use leasehold_cluster_tests::chaos::{Fault, Outcome, Plan, Progress, run};
-use leasehold_cluster_tests::surroundings::again_in_own_namespaces;
-use leasehold_cluster_tests::{Wires, run as command};
+use leasehold_cluster_tests::chaos::{ChaosFault, ChaosOutcome, ChaosPlan, ChaosProgress, run};
+use leasehold_cluster_tests::surroundings::unshare_self_command;
+use leasehold_cluster_tests::{NetworkMode, run_command as command};
 use tokio::task::LocalSet;
 
 /// Make faults in a cluster under load, and check that no call is lost and no unit over-issued.
@@ -33,7 +33,7 @@ struct Arguments {
     seed: u64,
     /// Run only with this kind of network. By default, root runs with all, one after the other.
     #[arg(long)]
-    only: Option<Network>,
+    only: Option<ChaosNetwork>,
     /// Stop after this number of faults with each kind of network.
     #[arg(long)]
     faults: Option<usize>,
@@ -53,15 +53,16 @@ struct Arguments {
 
 impl Arguments {
     /// The faults that `--named` selects.
-    fn among(&self) -> Vec<Fault> {
-        let is_named = |fault: &Fault| self.named.iter().any(|it| fault.to_string().contains(it));
-        Fault::all().filter(is_named).collect()
+    fn selected_faults(&self) -> Vec<ChaosFault> {
+        let is_named =
+            |fault: &ChaosFault| self.named.iter().any(|it| fault.to_string().contains(it));
+        ChaosFault::all().filter(is_named).collect()
     }
 }
 
 /// How the nodes reach each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Network {
+enum ChaosNetwork {
     /// On the loopback interface, through proxies that delay and cut connections.
     Proxies,
     /// With a network namespace for each node, and a packet filter. This needs root.
@@ -72,13 +73,13 @@ enum Network {
 
 /// The sixths of the time for each kind of network, if root runs all. A failover during a breakdown
 /// takes three times as long as other faults, and each of them must occur in half an hour.
-const SIXTHS: [(Network, u32); 3] =
-    [(Network::Surroundings, 3), (Network::Proxies, 2), (Network::Namespaces, 1)];
+const TIME_SHARES_IN_SIXTHS: [(ChaosNetwork, u32); 3] =
+    [(ChaosNetwork::Surroundings, 3), (ChaosNetwork::Proxies, 2), (ChaosNetwork::Namespaces, 1)];
 
 #[tokio::main]
 async fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    match perform(&arguments).await {
+    match run_chaos(&arguments).await {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -88,12 +89,12 @@ async fn main() -> ExitCode {
     }
 }
 
-async fn perform(arguments: &Arguments) -> anyhow::Result<bool> {
-    let is_named = arguments.named.is_empty() || !arguments.among().is_empty();
+async fn run_chaos(arguments: &Arguments) -> anyhow::Result<bool> {
+    let is_named = arguments.named.is_empty() || !arguments.selected_faults().is_empty();
     anyhow::ensure!(is_named, "no fault has a name that contains one of {:?}", arguments.named);
     let is_root = rustix::process::geteuid().is_root();
     if is_root && !arguments.isolated {
-        return Err(isolate()).context("unshare can't be run");
+        return Err(exec_in_own_namespaces()).context("unshare can't be run");
     }
     if is_root {
         command("ip link set lo up").map_err(anyhow::Error::msg)?;
@@ -102,34 +103,34 @@ async fn perform(arguments: &Arguments) -> anyhow::Result<bool> {
             "not root: this run has no faults of disks or surroundings, and cuts networks only by proxies"
         );
     }
-    let mut outcome = Outcome::default();
-    for (network, time) in parts(arguments, is_root)? {
+    let mut outcome = ChaosOutcome::default();
+    for (network, time) in network_schedule(arguments, is_root)? {
         let (seed, engines) = (arguments.seed, arguments.engines);
         let faults = arguments.faults.unwrap_or(usize::MAX);
         let wires = match network {
-            Network::Proxies | Network::Surroundings => Wires::Mesh,
-            Network::Namespaces => Wires::Namespaces,
+            ChaosNetwork::Proxies | ChaosNetwork::Surroundings => NetworkMode::Mesh,
+            ChaosNetwork::Namespaces => NetworkMode::Namespaces,
         };
-        let has_surroundings = network == Network::Surroundings;
-        let plan = Plan {
+        let has_surroundings = network == ChaosNetwork::Surroundings;
+        let plan = ChaosPlan {
             seed,
-            time,
-            faults,
+            max_duration: time,
+            max_faults: faults,
             engines,
-            wires,
+            network_mode: wires,
             has_disks: is_root && !has_surroundings,
             has_backup_set: true,
-            has_surroundings,
-            among: arguments.among(),
+            has_dependencies: has_surroundings,
+            fault_kinds: arguments.selected_faults(),
         };
         println!("seed {seed}, {network:?}, {} s, {engines} engines", time.as_secs());
-        let progress = Rc::new(Progress::default());
+        let progress = Rc::new(ChaosProgress::default());
         let shared = Rc::clone(&progress);
         let local = LocalSet::new();
         // A violation is a panic. In a task of its own, the panic does not end this program.
         let running = local.spawn_local(async move { run(plan, &shared).await });
         match local.run_until(running).await {
-            Ok(shown) => outcome.add(shown),
+            Ok(shown) => outcome.merge(shown),
             Err(_) => {
                 print_failure(arguments, network, &progress);
                 remove_results(arguments.results.as_deref())?;
@@ -137,9 +138,9 @@ async fn perform(arguments: &Arguments) -> anyhow::Result<bool> {
             }
         }
     }
-    summarize(&outcome);
+    print_summary(&outcome);
     if let Some(path) = &arguments.results {
-        let again = again(arguments, arguments.only, arguments.faults);
+        let again = repeat_command(arguments, arguments.only, arguments.faults);
         let command = format!("{again} --results {}", path.display());
         outcome.results(&command, arguments.engines).write(path)?;
     }
@@ -147,32 +148,37 @@ async fn perform(arguments: &Arguments) -> anyhow::Result<bool> {
 }
 
 /// Replaces this process by the same program in its own namespaces. Returns only if that fails.
-fn isolate() -> std::io::Error {
-    match again_in_own_namespaces() {
+fn exec_in_own_namespaces() -> std::io::Error {
+    match unshare_self_command() {
         Ok(mut again) => again.args(std::env::args_os().skip(1)).arg("--isolated").exec(),
         Err(error) => error,
     }
 }
 
 /// The kinds of network for this run, each with its time.
-fn parts(arguments: &Arguments, is_root: bool) -> anyhow::Result<Vec<(Network, Duration)>> {
+fn network_schedule(
+    arguments: &Arguments,
+    is_root: bool,
+) -> anyhow::Result<Vec<(ChaosNetwork, Duration)>> {
     let time = Duration::from_secs(60 * arguments.minutes);
     Ok(match arguments.only {
-        Some(Network::Namespaces | Network::Surroundings) if !is_root => {
+        Some(ChaosNetwork::Namespaces | ChaosNetwork::Surroundings) if !is_root => {
             anyhow::bail!("this kind of network needs root: run as root, or use --only proxies")
         }
         Some(only) => vec![(only, time)],
-        None if is_root => SIXTHS.map(|(network, sixths)| (network, time * sixths / 6)).to_vec(),
-        None => vec![(Network::Proxies, time)],
+        None if is_root => {
+            TIME_SHARES_IN_SIXTHS.map(|(network, sixths)| (network, time * sixths / 6)).to_vec()
+        }
+        None => vec![(ChaosNetwork::Proxies, time)],
     })
 }
 
 /// Prints the command that repeats the failed run, and where its logs are.
-fn print_failure(arguments: &Arguments, network: Network, progress: &Progress) {
+fn print_failure(arguments: &Arguments, network: ChaosNetwork, progress: &ChaosProgress) {
     println!(
         "FAILED. To repeat the same faults, run: {}\nlogs: {}",
-        again(arguments, Some(network), Some(progress.faults.get())),
-        progress.logs.borrow().join("node-*/log.txt").display()
+        repeat_command(arguments, Some(network), Some(progress.faults_started.get())),
+        progress.log_dir.borrow().join("node-*/log.txt").display()
     );
 }
 
@@ -188,7 +194,11 @@ fn remove_results(path: Option<&Path>) -> anyhow::Result<()> {
 }
 
 /// The command that makes the same faults again, without `--results`.
-fn again(arguments: &Arguments, only: Option<Network>, faults: Option<usize>) -> String {
+fn repeat_command(
+    arguments: &Arguments,
+    only: Option<ChaosNetwork>,
+    faults: Option<usize>,
+) -> String {
     let Arguments { seed, engines, minutes, .. } = arguments;
     let mut command = format!(
         "cargo run -p leasehold-cluster-tests --bin leasehold-chaos -- --seed {seed} \
@@ -206,23 +216,23 @@ fn again(arguments: &Arguments, only: Option<Network>, faults: Option<usize>) ->
     command
 }
 
-fn summarize(outcome: &Outcome) {
+fn print_summary(outcome: &ChaosOutcome) {
     println!("\nFaults:");
-    for (name, times) in outcome.counted_faults() {
+    for (name, times) in outcome.fault_counts() {
         let note = if times == 0 { "  NOT TESTED" } else { "" };
         println!("  {times:>5}  {name}{note}");
     }
     println!("Transitions:");
-    for (name, times) in outcome.counted_transitions() {
+    for (name, times) in outcome.transition_counts() {
         println!("  {times:>5}  {name}");
     }
     println!(
         "{} faults in {} s; {} calls; slowest recovery {:.1} s\nno unit over-issued, no call lost \
          ({} without a majority for longer than a checkout lives)",
         outcome.faults.values().sum::<u64>(),
-        outcome.took.as_secs(),
+        outcome.duration.as_secs(),
         outcome.calls,
         outcome.slowest_recovery.as_secs_f64(),
-        outcome.lost_without_promise,
+        outcome.allowed_losses,
     );
 }

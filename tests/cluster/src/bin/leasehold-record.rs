@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use clap::Parser;
-use leasehold_cluster_tests::Release;
+use leasehold_cluster_tests::RecordedRelease;
 
 /// Records a release: its data, and what its programs accept and answer.
 #[derive(Debug, Parser)]
@@ -16,5 +16,5 @@ struct Arguments {
 
 #[tokio::main]
 async fn main() {
-    Release::at(Arguments::parse().folder).record().await;
+    RecordedRelease::new(Arguments::parse().folder).record().await;
 }

@@ -2,21 +2,21 @@
 
 use std::fmt;
 
-use super::Plan;
-use crate::shape::Wires;
-use crate::surroundings::Breakdown;
+use super::ChaosPlan;
+use crate::settings::NetworkMode;
+use crate::surroundings::DependencyFault;
 
 /// One kind of fault. The node, the duration and the strength are random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fault {
+pub enum ChaosFault {
     NodeKilled,
     LeaderKilled,
     AllNodesKilled,
     NodePaused,
     LeaderPaused,
     NodeCutOff,
-    NodeNotHeard,
-    NodeHearsNobody,
+    NodeOutboundCut,
+    NodeInboundCut,
     LeaderCutOff,
     EnginesCutOff,
     EnginesCutOffOneWay,
@@ -27,32 +27,32 @@ pub enum Fault {
     DiskSlow,
     DiskFailing,
     LogTruncated,
-    LogFlipped,
-    SnapshotFlipped,
+    LogBitFlipped,
+    SnapshotBitFlipped,
     DiskEmptied,
     RollingRestart,
     NodeAdded,
     NodeRemoved,
     LeaderRemoved,
     /// The leader is killed while something around all nodes is broken.
-    FailoverWhile(Breakdown),
+    FailoverWhile(DependencyFault),
 }
 
-impl Fault {
+impl ChaosFault {
     /// Every kind of fault.
     pub fn all() -> impl Iterator<Item = Self> {
-        Self::OF_NODES.into_iter().chain(Breakdown::ALL.map(Self::FailoverWhile))
+        Self::NODE_FAULTS.into_iter().chain(DependencyFault::ALL.map(Self::FailoverWhile))
     }
 
-    const OF_NODES: [Self; 25] = [
+    const NODE_FAULTS: [Self; 25] = [
         Self::NodeKilled,
         Self::LeaderKilled,
         Self::AllNodesKilled,
         Self::NodePaused,
         Self::LeaderPaused,
         Self::NodeCutOff,
-        Self::NodeNotHeard,
-        Self::NodeHearsNobody,
+        Self::NodeOutboundCut,
+        Self::NodeInboundCut,
         Self::LeaderCutOff,
         Self::EnginesCutOff,
         Self::EnginesCutOffOneWay,
@@ -63,8 +63,8 @@ impl Fault {
         Self::DiskSlow,
         Self::DiskFailing,
         Self::LogTruncated,
-        Self::LogFlipped,
-        Self::SnapshotFlipped,
+        Self::LogBitFlipped,
+        Self::SnapshotBitFlipped,
         Self::DiskEmptied,
         Self::RollingRestart,
         Self::NodeAdded,
@@ -74,33 +74,33 @@ impl Fault {
 
     /// Whether a run of `plan` can make this fault while the cluster has so many members.
     #[must_use]
-    pub fn is_possible(self, plan: &Plan, members: usize) -> bool {
+    pub fn is_possible(self, plan: &ChaosPlan, members: usize) -> bool {
         // Only the first three nodes have surroundings.
-        if plan.has_surroundings && self.may_need_a_new_node() {
+        if plan.has_dependencies && self.may_need_a_new_node() {
             return false;
         }
         match self {
-            Self::FailoverWhile(_) => plan.has_surroundings,
+            Self::FailoverWhile(_) => plan.has_dependencies,
             Self::NodeCutOff
-            | Self::NodeNotHeard
-            | Self::NodeHearsNobody
+            | Self::NodeOutboundCut
+            | Self::NodeInboundCut
             | Self::LeaderCutOff
             | Self::EnginesCutOff
-            | Self::EnginesCutOffOneWay => plan.wires != Wires::Direct,
-            Self::ConnectionsReset | Self::SlowNetwork => plan.wires == Wires::Mesh,
+            | Self::EnginesCutOffOneWay => plan.network_mode != NetworkMode::Direct,
+            Self::ConnectionsReset | Self::SlowNetwork => plan.network_mode == NetworkMode::Mesh,
             Self::DiskFull | Self::DiskStalled | Self::DiskSlow | Self::DiskFailing => {
                 plan.has_disks
             }
-            Self::NodeAdded => members < MEMBERS_MOST,
-            Self::NodeRemoved | Self::LeaderRemoved => members > MEMBERS_LEAST,
+            Self::NodeAdded => members < MAX_MEMBERS,
+            Self::NodeRemoved | Self::LeaderRemoved => members > MIN_MEMBERS,
             Self::NodeKilled
             | Self::LeaderKilled
             | Self::AllNodesKilled
             | Self::NodePaused
             | Self::LeaderPaused
             | Self::LogTruncated
-            | Self::LogFlipped
-            | Self::SnapshotFlipped
+            | Self::LogBitFlipped
+            | Self::SnapshotBitFlipped
             | Self::DiskEmptied
             | Self::RollingRestart => true,
         }
@@ -108,7 +108,7 @@ impl Fault {
 
     /// Whether the cluster may be without a majority for so long that the design loses calls.
     #[must_use]
-    pub(super) fn may_last_too_long(self) -> bool {
+    pub(super) fn may_lose_calls(self) -> bool {
         self == Self::AllNodesKilled
     }
 
@@ -121,8 +121,8 @@ impl Fault {
             | Self::DiskSlow
             | Self::DiskFailing
             | Self::LogTruncated
-            | Self::LogFlipped
-            | Self::SnapshotFlipped
+            | Self::LogBitFlipped
+            | Self::SnapshotBitFlipped
             | Self::DiskEmptied
             | Self::NodeAdded => true,
             Self::NodeKilled
@@ -131,8 +131,8 @@ impl Fault {
             | Self::NodePaused
             | Self::LeaderPaused
             | Self::NodeCutOff
-            | Self::NodeNotHeard
-            | Self::NodeHearsNobody
+            | Self::NodeOutboundCut
+            | Self::NodeInboundCut
             | Self::LeaderCutOff
             | Self::EnginesCutOff
             | Self::EnginesCutOffOneWay
@@ -147,11 +147,11 @@ impl Fault {
 }
 
 /// With three members, one may be down.
-const MEMBERS_LEAST: usize = 3;
+const MIN_MEMBERS: usize = 3;
 /// With five members, two may be down.
-const MEMBERS_MOST: usize = 5;
+const MAX_MEMBERS: usize = 5;
 
-impl fmt::Display for Fault {
+impl fmt::Display for ChaosFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NodeKilled => "node killed",
@@ -160,8 +160,8 @@ impl fmt::Display for Fault {
             Self::NodePaused => "node paused",
             Self::LeaderPaused => "leader paused",
             Self::NodeCutOff => "partition, both ways",
-            Self::NodeNotHeard => "partition, one way: a node is not heard",
-            Self::NodeHearsNobody => "partition, one way: a node hears nobody",
+            Self::NodeOutboundCut => "partition, one way: a node is not heard",
+            Self::NodeInboundCut => "partition, one way: a node hears nobody",
             Self::LeaderCutOff => "leader cut off",
             Self::EnginesCutOff => "engines cut off from a node",
             Self::EnginesCutOffOneWay => "engines cut off from a node, one way",
@@ -172,8 +172,8 @@ impl fmt::Display for Fault {
             Self::DiskSlow => "disk slow",
             Self::DiskFailing => "disk failing",
             Self::LogTruncated => "log truncated while the node was down",
-            Self::LogFlipped => "log damaged while the node was down",
-            Self::SnapshotFlipped => "snapshot damaged while the node was down",
+            Self::LogBitFlipped => "log damaged while the node was down",
+            Self::SnapshotBitFlipped => "snapshot damaged while the node was down",
             Self::DiskEmptied => "node back with an empty disk",
             Self::RollingRestart => "rolling restart",
             Self::NodeAdded => "node added",

@@ -3,37 +3,37 @@
 use std::sync::Arc;
 
 use leasehold_clock::Clock;
-use leasehold_rig::record::Record;
+use leasehold_rig::use_log::UseLog;
 
-use super::Chaos;
-use crate::engines::{Engines, Habits};
+use super::ChaosRun;
+use crate::engines::{CallPattern, EngineGroup};
 
 /// The engines of the run. When the members change, other engines replace them.
 #[derive(Debug, Default)]
-pub(super) struct Load {
-    engines: Engines,
+pub(super) struct ChaosLoad {
+    engines: EngineGroup,
 }
 
 /// The number of the first party of engines: above all node ids.
-const PARTIES: u64 = 1_000;
-const PLENTY: &[(&str, u64)] = &[("asr.tier1", 1), ("tts.chris", 1)];
-const SCARCE: &[(&str, u64)] = &[("asr.tier4", 1)];
-const WITH_BACKUP: &[(&str, u64)] = &[(super::backup::FEATURE, 1)];
+const FIRST_ENGINE_PARTY: u64 = 1_000;
+const PLENTIFUL_CALL: &[(&str, u64)] = &[("asr.tier1", 1), ("tts.chris", 1)];
+const SCARCE_CALL: &[(&str, u64)] = &[("asr.tier4", 1)];
+const BACKUP_FEATURE_CALL: &[(&str, u64)] = &[(super::backup::FEATURE, 1)];
 /// Of ten engines, one makes calls that last longer than any fault, two use the scarce feature, and
 /// one uses that of the backup set.
-const OF_TEN: usize = 10;
+const ENGINE_MIX_SIZE: usize = 10;
 
-impl Load {
-    pub(super) fn engines(&self) -> &Engines {
+impl ChaosLoad {
+    pub(super) fn engines(&self) -> &EngineGroup {
         &self.engines
     }
 
-    pub(super) fn record(&self) -> &Arc<Record> {
-        self.engines.record()
+    pub(super) fn use_log(&self) -> &Arc<UseLog> {
+        self.engines.use_log()
     }
 
-    pub(super) fn running(&self) -> usize {
-        self.record().running(Clock::Steady.now())
+    pub(super) fn calls_running(&self) -> usize {
+        self.use_log().calls_running(Clock::Steady.now())
     }
 
     pub(super) async fn stop(&mut self) {
@@ -42,34 +42,60 @@ impl Load {
 }
 
 /// The party of all engines at a site. The network can cut it off from nodes.
-pub(super) fn party_at(site: u64) -> u64 {
-    PARTIES + site
+pub(super) fn engine_party_at(site: u64) -> u64 {
+    FIRST_ENGINE_PARTY + site
 }
 
-impl Chaos {
+impl ChaosRun {
     /// Replaces all engines. The new ones know the present members and the next two node ids.
-    pub(super) async fn renew_load(&mut self) {
+    pub(super) async fn replace_engines(&mut self) {
         let sites: Vec<u64> = self.members.iter().copied().collect();
-        self.renew_load_at(&sites).await;
+        self.replace_engines_at(&sites).await;
     }
 
-    /// Like [`Chaos::renew_load`], with engines only at these sites.
-    pub(super) async fn renew_load_at(&mut self, sites: &[u64]) {
+    /// Like [`ChaosRun::replace_engines`], with engines only at these sites.
+    pub(super) async fn replace_engines_at(&mut self, sites: &[u64]) {
         let mut known: Vec<u64> = self.members.iter().copied().collect();
-        known.extend((self.next_id..self.next_id + 2).filter(|id| *id <= self.cluster.shape.ids));
-        let mut engines = self.load.engines.successors();
+        known.extend(
+            (self.next_id..self.next_id + 2).filter(|id| *id <= self.cluster.settings.max_node_id),
+        );
+        let mut engines = self.load.engines.successor_group();
         for number in 0..self.plan.engines {
             let site = sites[number % sites.len()];
             let name = format!("site-{site}");
-            let config = self.cluster.engine_config_of(party_at(site), &known, &name).await;
-            let habits = match number % OF_TEN {
-                0 => Habits { features: PLENTY, calls: 1, call_ms: (60_000, 600_000), wait_ms: 0 },
-                1 => Habits { features: SCARCE, calls: 1, call_ms: (200, 4_000), wait_ms: 0 },
-                2 => Habits { features: SCARCE, calls: 1, call_ms: (200, 4_000), wait_ms: 3_000 },
-                3 if self.plan.has_backup_set => {
-                    Habits { features: WITH_BACKUP, calls: 1, call_ms: (200, 4_000), wait_ms: 500 }
-                }
-                _ => Habits { features: PLENTY, calls: 1, call_ms: (500, 20_000), wait_ms: 500 },
+            let config =
+                self.cluster.engine_config_for_party(engine_party_at(site), &known, &name).await;
+            let habits = match number % ENGINE_MIX_SIZE {
+                0 => CallPattern {
+                    features: PLENTIFUL_CALL,
+                    concurrent_calls: 1,
+                    duration_range_ms: (60_000, 600_000),
+                    wait_ms: 0,
+                },
+                1 => CallPattern {
+                    features: SCARCE_CALL,
+                    concurrent_calls: 1,
+                    duration_range_ms: (200, 4_000),
+                    wait_ms: 0,
+                },
+                2 => CallPattern {
+                    features: SCARCE_CALL,
+                    concurrent_calls: 1,
+                    duration_range_ms: (200, 4_000),
+                    wait_ms: 3_000,
+                },
+                3 if self.plan.has_backup_set => CallPattern {
+                    features: BACKUP_FEATURE_CALL,
+                    concurrent_calls: 1,
+                    duration_range_ms: (200, 4_000),
+                    wait_ms: 500,
+                },
+                _ => CallPattern {
+                    features: PLENTIFUL_CALL,
+                    concurrent_calls: 1,
+                    duration_range_ms: (500, 20_000),
+                    wait_ms: 500,
+                },
             };
             engines.add(1, &config, habits);
         }

@@ -1,12 +1,12 @@
 //! Changes of members under load.
 
-use super::{Chaos, mount_disk};
+use super::{ChaosRun, mount_disk};
 
-impl Chaos {
+impl ChaosRun {
     /// A new node under the next id joins and is given a vote.
     pub(super) async fn add_node(&mut self) {
         let id = self.next_id;
-        assert!(id <= self.cluster.shape.ids, "no certificate is left for node {id}");
+        assert!(id <= self.cluster.settings.max_node_id, "no certificate is left for node {id}");
         self.next_id += 1;
         if self.plan.has_disks {
             let disk = mount_disk(&mut self.cluster, id);
@@ -17,7 +17,7 @@ impl Chaos {
         self.cluster.join(id, via).await;
         self.members.insert(id);
         self.cluster.wait_for_voters(self.members.len()).await;
-        self.renew_load().await;
+        self.replace_engines().await;
     }
 
     /// Removes node `id` while it serves. It may be the leader.
@@ -25,14 +25,14 @@ impl Chaos {
         let others: Vec<u64> = self.members.iter().copied().filter(|it| *it != id).collect();
         let via = self.pick(&others);
         self.cluster.remove(id, via).await;
-        self.forget(id).await;
-        self.cluster.wait_until_expelled(id).await;
+        self.drop_member(id).await;
+        self.cluster.wait_for_removal_exit(id).await;
         self.disks.remove(&id);
-        self.renew_load().await;
+        self.replace_engines().await;
     }
 
     /// Takes node `id` from the list of members, and waits until only the other members vote.
-    pub(super) async fn forget(&mut self, id: u64) {
+    pub(super) async fn drop_member(&mut self, id: u64) {
         self.members.remove(&id);
         self.cluster
             .wait_for_voters_at(*self.members.first().expect("two"), self.members.len())

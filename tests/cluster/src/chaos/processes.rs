@@ -2,73 +2,73 @@
 
 use std::time::{Duration, Instant};
 
-use super::network::Cut;
-use super::{Chaos, Fault};
+use super::network::CutDirection;
+use super::{ChaosFault, ChaosRun};
 
 /// The longest time until a service manager or an operator starts a killed node again.
-const AWAY_MS: u64 = 6_000;
+const MAX_DOWNTIME_MS: u64 = 6_000;
 
-impl Chaos {
+impl ChaosRun {
     /// Makes this fault. Returns whether the design promises that it loses no call.
-    pub(super) async fn inflict(&mut self, fault: Fault) -> bool {
+    pub(super) async fn inject(&mut self, fault: ChaosFault) -> bool {
         match fault {
-            Fault::NodeKilled => {
+            ChaosFault::NodeKilled => {
                 let id = self.pick_follower().await;
-                self.kill(id).await;
+                self.kill_and_restart(id).await;
             }
-            Fault::LeaderKilled => {
+            ChaosFault::LeaderKilled => {
                 let id = self.leader().await;
-                self.kill(id).await;
+                self.kill_and_restart(id).await;
             }
-            Fault::AllNodesKilled => return self.kill_all().await,
-            Fault::NodePaused => {
+            ChaosFault::AllNodesKilled => return self.kill_and_restart_all().await,
+            ChaosFault::NodePaused => {
                 let id = self.pick_follower().await;
-                self.pause(id).await;
+                self.pause_and_resume(id).await;
             }
-            Fault::LeaderPaused => {
+            ChaosFault::LeaderPaused => {
                 let id = self.leader().await;
-                self.pause(id).await;
+                self.pause_and_resume(id).await;
             }
-            Fault::NodeCutOff => {
+            ChaosFault::NodeCutOff => {
                 let id = self.pick_follower().await;
-                self.cut_off(id, Cut::Both).await;
+                self.cut_off(id, CutDirection::Both).await;
             }
-            Fault::LeaderCutOff => {
+            ChaosFault::LeaderCutOff => {
                 let id = self.leader().await;
-                self.cut_off(id, Cut::Both).await;
+                self.cut_off(id, CutDirection::Both).await;
             }
             // A cut in one direction may hit any member, also the leader.
-            Fault::NodeNotHeard => {
-                let id = self.pick_any();
-                self.cut_off(id, Cut::From).await;
+            ChaosFault::NodeOutboundCut => {
+                let id = self.pick_member();
+                self.cut_off(id, CutDirection::Outbound).await;
             }
-            Fault::NodeHearsNobody => {
-                let id = self.pick_any();
-                self.cut_off(id, Cut::To).await;
+            ChaosFault::NodeInboundCut => {
+                let id = self.pick_member();
+                self.cut_off(id, CutDirection::Inbound).await;
             }
-            Fault::EnginesCutOff => self.cut_off_engines(Cut::Both).await,
-            Fault::EnginesCutOffOneWay => self.cut_off_engines(Cut::From).await,
-            Fault::ConnectionsReset => self.reset_all().await,
-            Fault::SlowNetwork => self.slow_network_down().await,
-            Fault::DiskFull => self.fill_disk().await,
-            Fault::DiskStalled => self.stall_disk().await,
-            Fault::DiskSlow => self.slow_disk_down().await,
-            Fault::DiskFailing => self.break_disk().await,
-            Fault::LogTruncated => self.truncate_log().await,
-            Fault::LogFlipped => self.flip_bit("log", "log").await,
-            Fault::SnapshotFlipped => self.flip_bit("snapshots", "snapshot").await,
-            Fault::DiskEmptied => self.empty_disk().await,
-            Fault::RollingRestart => self.restart_all().await,
-            Fault::NodeAdded => self.add_node().await,
-            Fault::NodeRemoved => {
+            ChaosFault::EnginesCutOff => self.cut_off_engines(CutDirection::Both).await,
+            ChaosFault::EnginesCutOffOneWay => self.cut_off_engines(CutDirection::Outbound).await,
+            ChaosFault::ConnectionsReset => self.reset_all_connections().await,
+            ChaosFault::SlowNetwork => self.slow_network_down().await,
+            ChaosFault::DiskFull => self.fill_disk().await,
+            ChaosFault::DiskStalled => self.stall_disk().await,
+            ChaosFault::DiskSlow => self.slow_disk_down().await,
+            ChaosFault::DiskFailing => self.break_disk().await,
+            ChaosFault::LogTruncated => self.truncate_log().await,
+            ChaosFault::LogBitFlipped => self.flip_bit("log", "log").await,
+            ChaosFault::SnapshotBitFlipped => self.flip_bit("snapshots", "snapshot").await,
+            ChaosFault::DiskEmptied => self.empty_disk().await,
+            ChaosFault::RollingRestart => self.rolling_restart().await,
+            ChaosFault::NodeAdded => self.add_node().await,
+            ChaosFault::NodeRemoved => {
                 let id = self.pick_follower().await;
                 self.remove_node(id).await;
             }
-            Fault::LeaderRemoved => {
+            ChaosFault::LeaderRemoved => {
                 let id = self.leader().await;
                 self.remove_node(id).await;
             }
-            Fault::FailoverWhile(breakdown) => self.fail_over(breakdown).await,
+            ChaosFault::FailoverWhile(breakdown) => self.fail_over(breakdown).await,
         }
         true
     }
@@ -78,16 +78,16 @@ impl Chaos {
         self.pick(&followers)
     }
 
-    async fn kill(&mut self, id: u64) {
+    async fn kill_and_restart(&mut self, id: u64) {
         self.cluster.kill_9(id);
-        self.pass_some_time(0, AWAY_MS).await;
+        self.sleep_random(0, MAX_DOWNTIME_MS).await;
         self.cluster.start_node(id);
     }
 
     /// Kills all nodes, and starts them again. Returns whether they were back in time for all
     /// calls. Engines renew after a third of a checkout's lifetime, so calls bear the other two
     /// thirds.
-    async fn kill_all(&mut self) -> bool {
+    async fn kill_and_restart_all(&mut self) -> bool {
         let began = Instant::now();
         let members = self.members.clone();
         for id in &members {
@@ -99,20 +99,20 @@ impl Chaos {
         for id in &members {
             self.cluster.wait_until_ready(*id).await;
         }
-        let timings = self.cluster.shape.timings;
-        let kept = Duration::from_millis(timings.checkout_ttl_ms * 2 / 3) - RECLAIM;
+        let timings = self.cluster.settings.timings;
+        let kept = Duration::from_millis(timings.checkout_ttl_ms * 2 / 3) - RECLAIM_MARGIN;
         began.elapsed() <= kept
     }
 
     /// Pauses node `id` for longer than its lease.
-    async fn pause(&mut self, id: u64) {
-        let lease_ms = self.cluster.shape.timings.lease_ms;
+    async fn pause_and_resume(&mut self, id: u64) {
+        let lease_ms = self.cluster.settings.timings.lease_ms;
         self.cluster.process(id).pause();
-        self.pass_some_time(lease_ms * 3 / 2, lease_ms * 4).await;
+        self.sleep_random(lease_ms * 3 / 2, lease_ms * 4).await;
         self.cluster.process(id).resume();
     }
 
-    async fn restart_all(&mut self) {
+    async fn rolling_restart(&mut self) {
         for id in self.members.clone() {
             self.cluster.stop(id).await;
             self.cluster.start_node(id);
@@ -122,4 +122,4 @@ impl Chaos {
 }
 
 /// How long an engine may take to find a restarted node, and to reclaim its checkout there.
-const RECLAIM: Duration = Duration::from_secs(2);
+const RECLAIM_MARGIN: Duration = Duration::from_secs(2);

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leasehold_proto::v1;
-use leasehold_results::Results;
+use leasehold_results::LayerResults;
 
-use super::backup::entitled;
-use super::{Chaos, Fault, Outcome};
-use crate::http::{get, value_of};
+use super::backup::entitled_units;
+use super::{ChaosFault, ChaosOutcome, ChaosRun};
+use crate::http::{http_get, parse_metric};
 
 /// Metrics of nodes that count transitions, each with its name in the results.
 const COUNTERS: [(&str, &str); 5] = [
@@ -31,9 +31,9 @@ const EVENTS: [(&str, &str); 9] = [
     ("set.standing-by", "backup set back on standby"),
 ];
 
-impl Outcome {
+impl ChaosOutcome {
     /// Adds the result of another run.
-    pub fn add(&mut self, other: Self) {
+    pub fn merge(&mut self, other: Self) {
         for (fault, times) in other.faults {
             *self.faults.entry(fault).or_default() += times;
         }
@@ -41,65 +41,68 @@ impl Outcome {
             *self.transitions.entry(name).or_default() += times;
         }
         self.calls += other.calls;
-        self.lost_without_promise += other.lost_without_promise;
-        self.took += other.took;
+        self.allowed_losses += other.allowed_losses;
+        self.duration += other.duration;
         self.slowest_recovery = self.slowest_recovery.max(other.slowest_recovery);
-        self.longest_wait = self.longest_wait.max(other.longest_wait);
-        self.backup_used += other.backup_used;
+        self.max_checkout_wait = self.max_checkout_wait.max(other.max_checkout_wait);
+        self.backup_use_time += other.backup_use_time;
     }
 
     /// The results of a run with `engines` engines. `command` is the command that has made them.
     #[must_use]
-    pub fn results(&self, command: &str, engines: usize) -> Results {
+    pub fn results(&self, command: &str, engines: usize) -> LayerResults {
         let volume = BTreeMap::from([
             ("faults".to_owned(), self.faults.values().sum()),
             ("calls".to_owned(), self.calls as u64),
             ("engines".to_owned(), engines as u64),
-            ("units entitled".to_owned(), entitled(true).iter().map(|(_, units)| units).sum()),
-            ("ms with backup units in use".to_owned(), millis(self.backup_used)),
-            ("ms for the slowest new call in a breakdown".to_owned(), millis(self.longest_wait)),
-            ("ms for the slowest recovery".to_owned(), millis(self.slowest_recovery)),
             (
-                "calls lost that the design does not protect".to_owned(),
-                self.lost_without_promise as u64,
+                "units entitled".to_owned(),
+                entitled_units(true).iter().map(|(_, units)| units).sum(),
             ),
+            ("ms with backup units in use".to_owned(), millis(self.backup_use_time)),
+            (
+                "ms for the slowest new call in a breakdown".to_owned(),
+                millis(self.max_checkout_wait),
+            ),
+            ("ms for the slowest recovery".to_owned(), millis(self.slowest_recovery)),
+            ("calls lost that the design does not protect".to_owned(), self.allowed_losses as u64),
         ]);
-        Results {
+        LayerResults {
             volume,
-            faults: self.counted_faults(),
-            transitions: self.counted_transitions(),
+            faults: self.fault_counts(),
+            transitions: self.transition_counts(),
             checks: CHECKS.map(str::to_owned).to_vec(),
             not_covered: NOT_COVERED.map(str::to_owned).to_vec(),
-            ..Results::of("chaos", command, self.took)
+            ..LayerResults::new("chaos", command, self.duration)
         }
     }
 
     /// Every fault with its count, which may be 0.
     #[must_use]
-    pub fn counted_faults(&self) -> BTreeMap<String, u64> {
-        let count = |fault: Fault| self.faults.get(&fault).copied().unwrap_or(0);
-        Fault::all().map(|fault| (fault.to_string(), count(fault))).collect()
+    pub fn fault_counts(&self) -> BTreeMap<String, u64> {
+        let count = |fault: ChaosFault| self.faults.get(&fault).copied().unwrap_or(0);
+        ChaosFault::all().map(|fault| (fault.to_string(), count(fault))).collect()
     }
 
     /// Every transition with its count, which may be 0.
     #[must_use]
-    pub fn counted_transitions(&self) -> BTreeMap<String, u64> {
+    pub fn transition_counts(&self) -> BTreeMap<String, u64> {
         let names = COUNTERS.iter().chain(&EVENTS).map(|(_, name)| *name);
         let count = |name: &str| self.transitions.get(name).copied().unwrap_or(0);
         names.map(|name| (name.to_owned(), count(name))).collect()
     }
 }
 
-impl Chaos {
+impl ChaosRun {
     /// Adds the new counts of the members' metrics. A metric begins at 0 again when its node
     /// restarts.
     pub(super) async fn count_metrics(&mut self) {
         for id in self.members.clone() {
             let http = self.cluster.layout(id).ports.http;
-            let Some((200, page)) = get(http, "/metrics").await else { continue };
+            let Some((200, page)) = http_get(http, "/metrics").await else { continue };
             for (metric, name) in COUNTERS {
-                let value = value_of(&page, metric).unwrap_or(0);
-                let before = self.counters.insert((id, metric), value).unwrap_or(0);
+                let value = parse_metric(&page, metric).unwrap_or(0);
+                let before = self.last_counters.insert((id, metric), value).unwrap_or(0);
                 let more = if value >= before { value - before } else { value };
                 *self.outcome.transitions.entry(name.to_owned()).or_default() += more;
             }
@@ -109,12 +112,12 @@ impl Chaos {
     /// Counts the events since the last call, as far as the ledger still has them.
     pub(super) async fn count_events(&mut self) {
         let via = *self.members.first().expect("a cluster has members");
-        let request = v1::EventsRequest { since: self.events_until, follow: false };
-        let asked = self.cluster.admin(via).await.events(request).await;
+        let request = v1::EventsRequest { since: self.last_event_number, follow: false };
+        let asked = self.cluster.admin_client(via).await.events(request).await;
         let mut events = asked.expect("the event log").into_inner();
         while let Some(answer) = events.message().await.expect("one more event") {
             let Some(event) = answer.event else { continue };
-            self.events_until = self.events_until.max(event.number);
+            self.last_event_number = self.last_event_number.max(event.number);
             let known = EVENTS.iter().find(|(kind, _)| *kind == event.kind);
             if let Some((_, name)) = known {
                 *self.outcome.transitions.entry((*name).to_owned()).or_default() += 1;

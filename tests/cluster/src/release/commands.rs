@@ -6,40 +6,40 @@ use std::path::Path;
 use std::process::Command;
 
 /// The largest indent of an option's name in a help text. Descriptions have a larger one.
-const NAME_INDENT_MAX: usize = 6;
+const MAX_NAME_INDENT: usize = 6;
 /// Begins the line of an argument or option that a command requires. A later version must not
 /// require more.
-pub const REQUIRED: &str = "required: ";
+pub const REQUIRED_PREFIX: &str = "required: ";
 
 /// A line for each command of `program` and each thing that the command accepts.
 ///
 /// # Panics
 /// If the program can't be run.
 #[must_use]
-pub(super) fn commands(program: &Path) -> BTreeSet<String> {
+pub(super) fn list_commands(program: &Path) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let name = program.file_name().expect("a program").to_string_lossy();
-    list(program, &name, &[], &mut found);
+    collect_commands(program, &name, &[], &mut found);
     found
 }
 
-fn list(program: &Path, name: &str, words: &[&str], found: &mut BTreeSet<String>) {
+fn collect_commands(program: &Path, name: &str, words: &[&str], found: &mut BTreeSet<String>) {
     let output = Command::new(program).args(words).arg("--help").output().expect("it can be run");
     let help = String::from_utf8(output.stdout).expect("text");
     let command = [&[name], words].concat().join(" ");
-    found.extend(accepted(&help).into_iter().map(|what| format!("{command} {what}")));
+    found.extend(parse_accepted(&help).into_iter().map(|what| format!("{command} {what}")));
     found.insert(command);
-    for subcommand in subcommands(&help).filter(|it| *it != "help") {
-        list(program, name, &[words, &[subcommand]].concat(), found);
+    for subcommand in parse_subcommands(&help).filter(|it| *it != "help") {
+        collect_commands(program, name, &[words, &[subcommand]].concat(), found);
     }
 }
 
 /// What the command with this help text accepts: its arguments by their places, then each option
 /// with its values, default and variable. An option that takes a value ends with `=`. Each required
-/// part has a second line, which begins with [`REQUIRED`].
-fn accepted(help: &str) -> Vec<String> {
-    let mut accepted = required(help);
-    let blocks = options(help);
+/// part has a second line, which begins with [`REQUIRED_PREFIX`].
+fn parse_accepted(help: &str) -> Vec<String> {
+    let mut accepted = parse_required(help);
+    let blocks = parse_options(help);
     for (name, text) in &blocks {
         accepted.push(name.clone());
         let listed =
@@ -56,11 +56,11 @@ fn accepted(help: &str) -> Vec<String> {
 }
 
 /// Each option with its description, which may be broken anywhere between two words.
-fn options(help: &str) -> Vec<(String, String)> {
+fn parse_options(help: &str) -> Vec<(String, String)> {
     let mut blocks: Vec<(String, String)> = Vec::new();
     for line in help.lines() {
         let text = line.trim_start();
-        if text.starts_with('-') && line.len() - text.len() <= NAME_INDENT_MAX {
+        if text.starts_with('-') && line.len() - text.len() <= MAX_NAME_INDENT {
             let mut words = text.split_whitespace().skip_while(|word| !word.starts_with("--"));
             let mut name = words.next().unwrap_or_default().trim_end_matches("...").to_owned();
             if words.next().is_some_and(|word| word.starts_with('<')) {
@@ -82,19 +82,19 @@ fn between<'a>(text: &'a str, start: &str, end: &str) -> Option<&'a str> {
 
 /// Arguments and required options, from a line such as
 /// `Usage: leasehold set place [OPTIONS] --reason <TEXT> <SET>`.
-fn required(help: &str) -> Vec<String> {
+fn parse_required(help: &str) -> Vec<String> {
     let usage = help.lines().find(|line| line.starts_with("Usage: ")).unwrap_or_default();
     let mut words = usage.split_whitespace().skip_while(|word| !word.starts_with(['[', '<', '-']));
     let (mut found, mut place) = (Vec::new(), 0);
     while let Some(word) = words.next() {
         if word.starts_with("--") {
-            found.push(format!("{REQUIRED}{word}"));
+            found.push(format!("{REQUIRED_PREFIX}{word}"));
             words.next();
         } else if !["[OPTIONS]", "<COMMAND>", "[COMMAND]"].contains(&word) {
             place += 1;
             found.push(format!("argument {place}"));
             if word.starts_with('<') {
-                found.push(format!("{REQUIRED}argument {place}"));
+                found.push(format!("{REQUIRED_PREFIX}argument {place}"));
             }
         }
     }
@@ -102,17 +102,17 @@ fn required(help: &str) -> Vec<String> {
 }
 
 /// The names of the subcommands in a help text, and their other names.
-fn subcommands(help: &str) -> impl Iterator<Item = &str> {
+fn parse_subcommands(help: &str) -> impl Iterator<Item = &str> {
     let listed = help.split_once("\nCommands:\n").map_or("", |(_, rest)| rest);
     let listed = listed.split("\n\n").next().unwrap_or_default();
-    let names = listed.lines().filter_map(entry);
+    let names = listed.lines().filter_map(entry_name);
     // `[alias: a]` or `[aliases: a, b]`
     let others = listed.split("[alias").skip(1).filter_map(|it| between(it, ":", "]"));
     names.chain(others.flat_map(|it| it.split([',', ' ', '\n']).filter(|name| !name.is_empty())))
 }
 
 /// The name at the beginning of a line in a section. `None`: the line continues the one before.
-fn entry(line: &str) -> Option<&str> {
+fn entry_name(line: &str) -> Option<&str> {
     let name = line.strip_prefix("  ")?;
     if name.starts_with(' ') { None } else { name.split_whitespace().next() }
 }
@@ -139,11 +139,14 @@ mod tests {
             "--quietb",
             "--quiet $QUIET",
         ];
-        assert_eq!(accepted(help), found);
+        assert_eq!(parse_accepted(help), found);
     }
     #[test]
     fn other_names_of_commands_are_found() {
         let help = "X\n\nCommands:\n  enroll  Makes [aliases:\n          enrol, join]\n  sync    Now\n\nOptions:\n  -h\n";
-        assert_eq!(subcommands(help).collect::<Vec<_>>(), ["enroll", "sync", "enrol", "join"]);
+        assert_eq!(
+            parse_subcommands(help).collect::<Vec<_>>(),
+            ["enroll", "sync", "enrol", "join"]
+        );
     }
 }

@@ -7,19 +7,19 @@ use std::time::{Duration, UNIX_EPOCH};
 use leasehold_client::{Client, Usage};
 use leasehold_core::entitlement::LicenseSet;
 use leasehold_rig::license_node::LicenseNode;
-use leasehold_rig::vendor::{backup, production};
+use leasehold_rig::vendor::{backup_set, production_set};
 use serde_json::Value;
 
-use crate::cli::order;
-use crate::cluster::{Cluster, PATIENCE};
-use crate::http::metric;
-use crate::operator::vendor;
-use crate::process::program;
-use crate::shape::{Shape, Wires};
-use crate::wait::until;
+use crate::cli::run_admin;
+use crate::cluster::{Cluster, DEFAULT_TIMEOUT};
+use crate::http::fetch_metric;
+use crate::operator::vendor_key;
+use crate::process::leasehold_program;
+use crate::settings::{ClusterSettings, NetworkMode};
+use crate::wait::wait_until;
 
 /// Where the cluster's nodes find the vendor.
-pub(super) const LICENSE_NODE: SocketAddr =
+pub(super) const LICENSE_NODE_ADDRESS: SocketAddr =
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 9, 0, 100)), 11_500);
 /// So late that the contract never ends in a test.
 const CONTRACT_END: &str = "2099-12-31";
@@ -27,10 +27,14 @@ const CONTRACT_END: &str = "2099-12-31";
 const ENTRIES_PER_SNAPSHOT: u64 = 100;
 /// The units that the history shows as its peak.
 const PEAK_UNITS: u64 = 7;
-const QUARTER_S: u64 = 15 * 60;
+const QUARTER_HOUR_S: u64 = 15 * 60;
 
-pub(super) fn shape() -> Shape {
-    Shape { wires: Wires::Fixed, snapshot_every: Some(ENTRIES_PER_SNAPSHOT), ..Shape::standard() }
+pub(super) fn cluster_settings() -> ClusterSettings {
+    ClusterSettings {
+        network_mode: NetworkMode::Fixed,
+        snapshot_every: Some(ENTRIES_PER_SNAPSHOT),
+        ..ClusterSettings::standard()
+    }
 }
 
 /// Makes the cluster and the License Node. Returns the cluster and the number of its events. All
@@ -38,26 +42,26 @@ pub(super) fn shape() -> Shape {
 ///
 /// # Panics
 /// If anything is refused.
-pub(super) async fn fill(directory: &Path) -> (Cluster, usize) {
-    let leasehold = program();
-    let mut license_node =
-        LicenseNode::at(LICENSE_NODE, &leasehold, directory.to_owned()).expect("its program");
-    license_node.set_up(Some(&vendor())).expect("a new database");
-    license_node.order("PO-1", &sets()).expect("an order");
+pub(super) async fn fill_with_data(directory: &Path) -> (Cluster, usize) {
+    let leasehold = leasehold_program();
+    let mut license_node = LicenseNode::new(LICENSE_NODE_ADDRESS, &leasehold, directory.to_owned())
+        .expect("its program");
+    license_node.set_up(Some(&vendor_key())).expect("a new database");
+    license_node.order_sets("PO-1", &license_sets()).expect("an order");
     license_node.start(&[]).await.expect("it answers");
-    copy_a_cluster(&license_node).await;
+    fork_second_cluster(&license_node).await;
 
-    let mut cluster = Cluster::start(shape(), 3, &[("cpa", 5)]).await;
-    let code = license_node.code().expect("a code");
-    order(&mut cluster, 1, &["cloud", "enrol", "--url", &license_node.url(), &code]).await;
-    license_node.sell("PO-2", "main:asr.tier1=+10").expect("more units");
+    let mut cluster = Cluster::start(cluster_settings(), 3, &[("cpa", 5)]).await;
+    let code = license_node.new_activation_code().expect("a code");
+    run_admin(&mut cluster, 1, &["cloud", "enrol", "--url", &license_node.url(), &code]).await;
+    license_node.order_units("PO-2", "main:asr.tier1=+10").expect("more units");
     let renewal = ["order", "place", "1", "--reference", "PO-3", "--renew", "main"];
     let renewal = [&renewal[..], &["--contract-end", CONTRACT_END]].concat();
     license_node.run(&renewal).expect("a renewal");
-    order(&mut cluster, 1, &["cloud", "sync"]).await;
-    work(&mut cluster, &[1, 2, 3], "asr.tier1", 25).await;
-    work(&mut cluster, &[1], "cpa", 7).await;
-    order(&mut cluster, 1, &["doctor", "--all"]).await;
+    run_admin(&mut cluster, 1, &["cloud", "sync"]).await;
+    report_recognitions(&mut cluster, &[1, 2, 3], "asr.tier1", 25).await;
+    report_recognitions(&mut cluster, &[1], "cpa", 7).await;
+    run_admin(&mut cluster, 1, &["doctor", "--all"]).await;
     make_history(&mut cluster).await;
 
     for line in [
@@ -68,14 +72,14 @@ pub(super) async fn fill(directory: &Path) -> (Cluster, usize) {
         "node fence 3 --reason repair",
         "node unfence 3",
     ] {
-        order(&mut cluster, 1, &line.split(' ').collect::<Vec<_>>()).await;
+        run_admin(&mut cluster, 1, &line.split(' ').collect::<Vec<_>>()).await;
     }
-    order(&mut cluster, 1, &["cloud", "sync"]).await;
+    run_admin(&mut cluster, 1, &["cloud", "sync"]).await;
     for id in 1..=3 {
         let http = cluster.layout(id).ports.http;
-        until(&format!("node {id} saves a snapshot"), 4 * PATIENCE, async || {
+        wait_until(&format!("node {id} saves a snapshot"), 4 * DEFAULT_TIMEOUT, async || {
             let saved = "leasehold_snap_db_save_total_duration_seconds_count";
-            metric(http, saved).await.filter(|count| *count > 0)
+            fetch_metric(http, saved).await.filter(|count| *count > 0)
         })
         .await;
     }
@@ -84,9 +88,9 @@ pub(super) async fn fill(directory: &Path) -> (Cluster, usize) {
     cluster.join(4, 1).await;
     cluster.wait_for_voters(4).await;
     cluster.remove(4, 1).await;
-    cluster.wait_until_expelled(4).await;
-    work(&mut cluster, &[1], "tts.chris", 3).await;
-    let events = order(&mut cluster, 1, &["events"]).await.lines().count();
+    cluster.wait_for_removal_exit(4).await;
+    report_recognitions(&mut cluster, &[1], "tts.chris", 3).await;
+    let events = run_admin(&mut cluster, 1, &["events"]).await.lines().count();
     for id in 1..=3 {
         cluster.kill_9(id);
     }
@@ -94,11 +98,11 @@ pub(super) async fn fill(directory: &Path) -> (Cluster, usize) {
     (cluster, events)
 }
 
-fn sets() -> Vec<LicenseSet> {
+fn license_sets() -> Vec<LicenseSet> {
     let sets = [
-        production("main", None, [("asr.tier1", 50), ("tts.chris", 20)]),
-        production("local", Some("site-1"), [("cpa", 10)]),
-        backup("spare", &["site-2"], [("asr.tier1", 30)]),
+        production_set("main", None, [("asr.tier1", 50), ("tts.chris", 20)]),
+        production_set("local", Some("site-1"), [("cpa", 10)]),
+        backup_set("spare", &["site-2"], [("asr.tier1", 30)]),
     ];
     let day = CONTRACT_END.parse().expect("a date");
     let lasting = |set| LicenseSet { contract_end: day, maintenance_until: day, ..set };
@@ -107,7 +111,7 @@ fn sets() -> Vec<LicenseSet> {
 
 /// Runs the cluster of a second customer on two copies of one data directory, one after the other.
 /// The vendor flags it as `fork`.
-async fn copy_a_cluster(license_node: &LicenseNode) {
+async fn fork_second_cluster(license_node: &LicenseNode) {
     let order_file = license_node.directory().join("order.toml").display().to_string();
     for arguments in [
         &["customer", "keep", "Second", "--contact", "nobody"][..],
@@ -117,10 +121,10 @@ async fn copy_a_cluster(license_node: &LicenseNode) {
         license_node.run(arguments).expect("an order of the second customer");
     }
     let code = license_node.run(&["code", "2"]).expect("a code");
-    let mut cluster = Cluster::start(Shape::quick(), 1, &[("cpa", 5)]).await;
-    order(&mut cluster, 1, &["cloud", "enrol", "--url", &license_node.url(), &code]).await;
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 1, &[("cpa", 5)]).await;
+    run_admin(&mut cluster, 1, &["cloud", "enrol", "--url", &license_node.url(), &code]).await;
     cluster.stop(1).await;
-    let data = cluster.layout(1).data();
+    let data = cluster.layout(1).data_dir();
     let copy = cluster.path("copy");
     copy_directory(&data, &copy);
     for moved in [false, true] {
@@ -131,8 +135,8 @@ async fn copy_a_cluster(license_node: &LicenseNode) {
         }
         cluster.start_node_with(1, if moved { &["--moved"] } else { &[] });
         cluster.wait_until_ready(1).await;
-        work(&mut cluster, &[1], "cpa", if moved { 2 } else { 1 }).await;
-        order(&mut cluster, 1, &["cloud", "sync"]).await;
+        report_recognitions(&mut cluster, &[1], "cpa", if moved { 2 } else { 1 }).await;
+        run_admin(&mut cluster, 1, &["cloud", "sync"]).await;
     }
     let flagged = license_node.run(&["cluster", "list"]).expect("a list");
     assert!(flagged.contains("fork"), "{flagged}");
@@ -148,54 +152,65 @@ fn copy_directory(from: &Path, to: &Path) {
 async fn make_history(cluster: &mut Cluster) {
     let engine = Client::connect(&cluster.engine_config(&[1], "site-1")).expect("an engine");
     let license = engine.checkout(&[("asr.tier1", PEAK_UNITS)]).await.expect("a license");
-    let peak_s = until("the history has the peak", PATIENCE, async || {
+    let peak_s = wait_until("the history has the peak", DEFAULT_TIMEOUT, async || {
         let minutes = minutes_of_history(cluster).await;
         minutes.iter().find(|minute| minute["peak"] == PEAK_UNITS)?["from_unix_s"].as_u64()
     })
     .await;
     license.checkin().await.expect("a check-in");
     // A quarter is stored when the first minute after it is over.
-    let stored_s = (peak_s + 1).next_multiple_of(QUARTER_S) + 60;
-    until("the history has a quarter", Duration::from_secs(QUARTER_S + 120), async || {
-        if UNIX_EPOCH.elapsed().ok()?.as_secs() < stored_s {
-            return None;
-        }
-        let minutes = minutes_of_history(cluster).await;
-        let mut known = minutes.iter().filter(|minute| minute["known_s"] != 0);
-        known.any(|minute| minute["from_unix_s"].as_u64() >= Some(stored_s)).then_some(())
-    })
+    let stored_s = (peak_s + 1).next_multiple_of(QUARTER_HOUR_S) + 60;
+    wait_until(
+        "the history has a quarter",
+        Duration::from_secs(QUARTER_HOUR_S + 120),
+        async || {
+            if UNIX_EPOCH.elapsed().ok()?.as_secs() < stored_s {
+                return None;
+            }
+            let minutes = minutes_of_history(cluster).await;
+            let mut known = minutes.iter().filter(|minute| minute["known_s"] != 0);
+            known.any(|minute| minute["from_unix_s"].as_u64() >= Some(stored_s)).then_some(())
+        },
+    )
     .await;
 }
 
 async fn minutes_of_history(cluster: &mut Cluster) -> Vec<Value> {
     let arguments = ["history", "asr.tier1", "--by", "minute", "--output", "json"];
-    let history: Value = serde_json::from_str(&order(cluster, 1, &arguments).await).expect("JSON");
+    let history: Value =
+        serde_json::from_str(&run_admin(cluster, 1, &arguments).await).expect("JSON");
     history["rows"].as_array().cloned().unwrap_or_default()
 }
 
 /// At each of these nodes, an engine reports so many recognitions. When this returns, the totals
 /// contain them.
-async fn work(cluster: &mut Cluster, nodes: &[u64], feature: &str, recognitions: u64) {
+async fn report_recognitions(
+    cluster: &mut Cluster,
+    nodes: &[u64],
+    feature: &str,
+    recognitions: u64,
+) {
     for node in nodes {
-        let counted = recognized(cluster, *node, feature).await + recognitions;
+        let counted = total_recognitions(cluster, *node, feature).await + recognitions;
         let site = cluster.layout(*node).site;
         let engine = Client::connect(&cluster.engine_config(&[*node], &site)).expect("an engine");
         // The node may not have the newest entitlement yet.
-        let license =
-            until("a license", PATIENCE, async || engine.checkout(&[(feature, 1)]).await.ok())
-                .await;
+        let license = wait_until("a license", DEFAULT_TIMEOUT, async || {
+            engine.checkout(&[(feature, 1)]).await.ok()
+        })
+        .await;
         license.usage(feature, Usage { recognitions, ..Usage::default() });
         license.checkin().await.expect("a check-in");
-        until("the totals contain the new recognitions", PATIENCE, async || {
-            (recognized(cluster, *node, feature).await == counted).then_some(())
+        wait_until("the totals contain the new recognitions", DEFAULT_TIMEOUT, async || {
+            (total_recognitions(cluster, *node, feature).await == counted).then_some(())
         })
         .await;
     }
 }
 
 /// The recognitions with `feature` in the cluster's totals, as `node` shows them.
-async fn recognized(cluster: &mut Cluster, node: u64, feature: &str) -> u64 {
-    let totals = order(cluster, node, &["usage", "totals", "--output", "json"]).await;
+async fn total_recognitions(cluster: &mut Cluster, node: u64, feature: &str) -> u64 {
+    let totals = run_admin(cluster, node, &["usage", "totals", "--output", "json"]).await;
     let totals: Value = serde_json::from_str(&totals).expect("JSON");
     let rows = totals["rows"].as_array().expect("rows").iter();
     let its = rows.filter(|row| row["feature"] == feature && row["counter"] == "recognitions");

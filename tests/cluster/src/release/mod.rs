@@ -26,41 +26,41 @@ use leasehold_rig::license_node::LicenseNode;
 use serde_json::Value;
 
 use crate::cluster::Cluster;
-use crate::process::program;
-use crate::wait::until;
-pub use commands::REQUIRED;
+use crate::process::leasehold_program;
+use crate::wait::wait_until;
+pub use commands::REQUIRED_PREFIX;
 pub use transcript::differences;
 
 /// The recording of a release, in a folder of its own.
 #[derive(Clone, Debug)]
-pub struct Release {
+pub struct RecordedRelease {
     folder: PathBuf,
 }
 
 /// What the programs of some version accept and answer, with the data of a release.
 #[derive(Debug)]
-pub struct Answers {
+pub struct ObservedBehavior {
     /// An element for each command: see [`differences`].
-    pub said: Value,
+    pub outputs: Value,
     /// A line for each command, option, argument and variable.
     pub commands: BTreeSet<String>,
     /// A line for each metric and the labels that it has.
     pub metrics: BTreeSet<String>,
 }
 
-const NODES: u64 = 3;
+const NODE_COUNT: u64 = 3;
 /// How long to wait for all metrics. The slowest are about the loss of a site: nodes compute them
 /// every 10 s.
-const METRICS_PATIENCE: Duration = Duration::from_secs(25);
+const METRICS_TIMEOUT: Duration = Duration::from_secs(25);
 /// Nodes report with each heartbeat, but those of a cluster that has just started first elect a
 /// leader.
-const REPORT_PATIENCE: Duration = Duration::from_secs(30);
-const METRICS_EVERY: Duration = Duration::from_millis(200);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
+const METRICS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const LICENSE_NODE_FOLDER: &str = "license-node";
 
-impl Release {
+impl RecordedRelease {
     #[must_use]
-    pub fn at(folder: PathBuf) -> Self {
+    pub fn new(folder: PathBuf) -> Self {
         Self { folder }
     }
 
@@ -72,7 +72,7 @@ impl Release {
     pub fn all() -> Vec<Self> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("releases");
         let folders = std::fs::read_dir(&root).expect("releases").map(|it| it.expect("it").path());
-        folders.filter(|folder| folder.is_dir()).map(Self::at).collect()
+        folders.filter(|folder| folder.is_dir()).map(Self::new).collect()
     }
 
     #[must_use]
@@ -88,19 +88,20 @@ impl Release {
         std::fs::create_dir_all(&self.folder).expect("a folder");
         let home = tempfile::tempdir().expect("a temporary directory");
         let vendor = home.path().join(LICENSE_NODE_FOLDER);
-        let lock = alone();
-        let (cluster, events) = fill::fill(&vendor).await;
+        let lock = lock_fixed_addresses();
+        let (cluster, events) = fill::fill_with_data(&vendor).await;
         drop(lock);
         let mut tar = Command::new("tar");
         // Leaves out RocksDB's own logs, because they contain the machine's name.
         tar.args(["--exclude=LOG", "--exclude=LOG.old*", "--exclude=log.txt", "--owner=0"]);
         tar.args(["--group=0", "--numeric-owner", "-czf"]).arg(self.file("data.tar.gz"));
         tar.arg("-C").arg(cluster.path(""));
-        tar.args((1..=NODES).map(|id| format!("node-{id}/data")));
-        run(tar.arg("-C").arg(home.path()).arg(LICENSE_NODE_FOLDER));
+        tar.args((1..=NODE_COUNT).map(|id| format!("node-{id}/data")));
+        run_checked(tar.arg("-C").arg(home.path()).arg(LICENSE_NODE_FOLDER));
         drop(cluster);
 
-        let Answers { mut said, commands, metrics } = self.ask().await;
+        let ObservedBehavior { outputs: mut said, commands, metrics } =
+            self.current_behavior().await;
         let mut answers = said.as_array_mut().into_iter().flatten();
         let log = answers.find(|answer| answer["command"] == "leasehold events").expect("events");
         // Keeps only the events from before the restart. Later ones depend on which node is
@@ -108,8 +109,8 @@ impl Release {
         log["said"].as_array_mut().expect("events").truncate(events);
         let said = serde_json::to_string_pretty(&said).expect("JSON") + "\n";
         std::fs::write(self.file("said.json"), said).expect("a file");
-        std::fs::write(self.file("commands.txt"), text(&commands)).expect("a file");
-        std::fs::write(self.file("metrics.txt"), text(&metrics)).expect("a file");
+        std::fs::write(self.file("commands.txt"), join_lines(&commands)).expect("a file");
+        std::fs::write(self.file("metrics.txt"), join_lines(&metrics)).expect("a file");
     }
 
     /// The answers in the recording.
@@ -117,55 +118,61 @@ impl Release {
     /// # Panics
     /// If its files can't be read.
     #[must_use]
-    pub fn recorded(&self) -> Answers {
+    pub fn recorded_behavior(&self) -> ObservedBehavior {
         let read = |name| std::fs::read_to_string(self.file(name)).expect("a file of the release");
         let lines = |name| read(name).lines().map(str::to_owned).collect();
         let said = serde_json::from_str(&read("said.json")).expect("JSON");
-        Answers { said, commands: lines("commands.txt"), metrics: lines("metrics.txt") }
+        ObservedBehavior {
+            outputs: said,
+            commands: lines("commands.txt"),
+            metrics: lines("metrics.txt"),
+        }
     }
 
     /// Starts today's programs with the data of the release, and returns their answers.
     ///
     /// # Panics
     /// If they don't start with it.
-    pub async fn ask(&self) -> Answers {
-        let _lock = alone();
+    pub async fn current_behavior(&self) -> ObservedBehavior {
+        let _lock = lock_fixed_addresses();
         let (mut cluster, mut license_node) = self.unpack();
         // The vendor's data is read before the cluster sends another report.
-        let mut said = transcript::ask_vendor(license_node.directory()).await;
-        let page = SocketAddr::new(fill::LICENSE_NODE.ip(), fill::LICENSE_NODE.port() + 1);
+        let mut said = transcript::run_vendor_commands(license_node.directory()).await;
+        let page =
+            SocketAddr::new(fill::LICENSE_NODE_ADDRESS.ip(), fill::LICENSE_NODE_ADDRESS.port() + 1);
         license_node.start(&["--metrics", &page.to_string()]).await.expect("it answers");
-        for id in 1..=NODES {
+        for id in 1..=NODE_COUNT {
             cluster.start_node_with(id, &["--moved"]);
         }
-        for id in 1..=NODES {
+        for id in 1..=NODE_COUNT {
             cluster.wait_until_live(id).await;
         }
-        let mut admin = cluster.admin(1).await;
-        until("every node has reported its checkouts", REPORT_PATIENCE, async || {
+        let mut admin = cluster.admin_client(1).await;
+        wait_until("every node has reported its checkouts", REPORT_TIMEOUT, async || {
             let status = admin.status(v1::StatusRequest {}).await.ok()?.into_inner();
             let reported = status.nodes.iter().filter(|node| node.checkouts.is_some());
-            (reported.count() as u64 == NODES).then_some(())
+            (reported.count() as u64 == NODE_COUNT).then_some(())
         })
         .await;
-        said.extend(transcript::ask_cluster(&mut cluster).await);
-        let leasehold = program();
-        let mut commands = commands::commands(&leasehold);
-        commands.extend(commands::commands(&leasehold.with_file_name("license-node")));
-        let pages = (1..=NODES).map(|id| cluster.layout(id).ports.http).chain([page]).collect();
-        let metrics = self.metrics(pages).await;
-        Answers { said: Value::Array(said), commands, metrics }
+        said.extend(transcript::run_cluster_commands(&mut cluster).await);
+        let leasehold = leasehold_program();
+        let mut commands = commands::list_commands(&leasehold);
+        commands.extend(commands::list_commands(&leasehold.with_file_name("license-node")));
+        let pages =
+            (1..=NODE_COUNT).map(|id| cluster.layout(id).ports.http).chain([page]).collect();
+        let metrics = self.collect_metrics(pages).await;
+        ObservedBehavior { outputs: Value::Array(said), commands, metrics }
     }
 
     /// The metrics on these pages. Some appear only after seconds, so this waits until all metrics
     /// of the recording are there. Without a recording, it waits as long as it may.
-    async fn metrics(&self, pages: Vec<SocketAddr>) -> BTreeSet<String> {
+    async fn collect_metrics(&self, pages: Vec<SocketAddr>) -> BTreeSet<String> {
         let recorded = std::fs::read_to_string(self.file("metrics.txt"));
         let mut metrics = BTreeSet::new();
-        let end = Instant::now() + METRICS_PATIENCE;
+        let end = Instant::now() + METRICS_TIMEOUT;
         loop {
             for page in &pages {
-                metrics.extend(metrics::metrics(*page).await);
+                metrics.extend(metrics::list_labeled_metrics(*page).await);
             }
             let are_all_there = recorded
                 .as_ref()
@@ -173,35 +180,38 @@ impl Release {
             if are_all_there || Instant::now() > end {
                 return metrics;
             }
-            tokio::time::sleep(METRICS_EVERY).await;
+            tokio::time::sleep(METRICS_POLL_INTERVAL).await;
         }
     }
 
     /// Unpacks the release's cluster and License Node, and starts nothing.
     fn unpack(&self) -> (Cluster, LicenseNode) {
-        let cluster = Cluster::prepare(fill::shape());
+        let cluster = Cluster::prepare(fill::cluster_settings());
         let home = cluster.path("");
-        run(Command::new("tar").arg("-xzf").arg(self.file("data.tar.gz")).arg("-C").arg(home));
+        run_checked(
+            Command::new("tar").arg("-xzf").arg(self.file("data.tar.gz")).arg("-C").arg(home),
+        );
         let folder = cluster.path(LICENSE_NODE_FOLDER);
-        let license_node = LicenseNode::at(fill::LICENSE_NODE, &program(), folder);
+        let license_node =
+            LicenseNode::new(fill::LICENSE_NODE_ADDRESS, &leasehold_program(), folder);
         (cluster, license_node.expect("its program"))
     }
 }
 
 /// Waits until no other run uses the addresses of these tests, and reserves them. They are the same
 /// in every clone of the project.
-fn alone() -> File {
+fn lock_fixed_addresses() -> File {
     let path = std::env::temp_dir().join("leasehold-releases.lock");
     let file = File::create(&path).expect("a file in the temporary directory");
     file.lock().expect("a lock");
     file
 }
 
-fn text(lines: &BTreeSet<String>) -> String {
+fn join_lines(lines: &BTreeSet<String>) -> String {
     lines.iter().map(|line| format!("{line}\n")).collect()
 }
 
-fn run(command: &mut Command) {
+fn run_checked(command: &mut Command) {
     let status = command.status().expect("a program of the system");
     assert!(status.success(), "{command:?}: {status}");
 }

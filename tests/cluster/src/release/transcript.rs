@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 
 use crate::cluster::Cluster;
-use crate::process::program;
+use crate::process::leasehold_program;
 
 /// Commands for the cluster. The first ones read what is stored, and the others change it.
 /// `RECEIPT` stands for the receipt of the last checkout.
-const OPERATORS: &[&str] = &[
+const CLUSTER_COMMANDS: &[&str] = &[
     "status",
     "node list",
     "set list",
@@ -51,13 +51,13 @@ const OPERATORS: &[&str] = &[
     "cloud rekey --reason test",
 ];
 /// Commands that fail and never reach the cluster.
-const ALONE: &[&str] = &[
+const OFFLINE_COMMANDS: &[&str] = &[
     "status --plain-text --admin 127.9.0.99:11401",
     "status --no-such-option",
     "usage totals --csv",
 ];
 /// Commands for the License Node.
-const VENDORS: &[&str] = &[
+const VENDOR_COMMANDS: &[&str] = &[
     "customer list --json",
     "installation list --json",
     "order list 1 --json",
@@ -67,31 +67,31 @@ const VENDORS: &[&str] = &[
 ];
 
 /// The answers from the data of the License Node in `folder`: one element for each command.
-pub(super) async fn ask_vendor(folder: &Path) -> Vec<Value> {
+pub(super) async fn run_vendor_commands(folder: &Path) -> Vec<Value> {
     let mut said = Vec::new();
-    for line in VENDORS {
-        let mut command = Command::new(program().with_file_name("license-node"));
+    for line in VENDOR_COMMANDS {
+        let mut command = Command::new(leasehold_program().with_file_name("license-node"));
         command.arg("--dir").arg(folder).args(line.split(' '));
-        said.push(answer("license-node", line, command).await);
+        said.push(run_and_record("license-node", line, command).await);
     }
     said
 }
 
 /// The answers of node 1: one element for each command.
-pub(super) async fn ask_cluster(cluster: &mut Cluster) -> Vec<Value> {
-    let leasehold = program();
+pub(super) async fn run_cluster_commands(cluster: &mut Cluster) -> Vec<Value> {
+    let leasehold = leasehold_program();
     let mut said = Vec::new();
-    for line in ALONE {
+    for line in OFFLINE_COMMANDS {
         let mut command = Command::new(&leasehold);
         command.args(line.split(' ')).args(["--output", "json"]);
-        said.push(answer("leasehold", line, command).await);
+        said.push(run_and_record("leasehold", line, command).await);
     }
     let mut receipt = String::new();
-    for line in OPERATORS {
+    for line in CLUSTER_COMMANDS {
         let mut command = Command::new(&leasehold);
         command.args(line.replace("RECEIPT", &receipt).split(' ')).args(["--output", "json"]);
-        command.args(connection(cluster, line));
-        let answer = answer("leasehold", line, command).await;
+        command.args(connection_options(cluster, line));
+        let answer = run_and_record("leasehold", line, command).await;
         if let Some(granted) = answer["said"]["answer"]["granted"]["receipt"].as_str() {
             granted.clone_into(&mut receipt);
         }
@@ -101,7 +101,7 @@ pub(super) async fn ask_cluster(cluster: &mut Cluster) -> Vec<Value> {
 }
 
 /// The options that connect this command to node 1, as an engine or as an administrator.
-fn connection(cluster: &mut Cluster, line: &str) -> Vec<OsString> {
+fn connection_options(cluster: &mut Cluster, line: &str) -> Vec<OsString> {
     let ports = cluster.layout(1).ports;
     let certificates = cluster.certificate_options("admin");
     if ["checkout", "renew", "checkin", "health"].iter().any(|it| line.starts_with(it)) {
@@ -114,7 +114,7 @@ fn connection(cluster: &mut Cluster, line: &str) -> Vec<OsString> {
 
 /// Runs a command, and returns its exit code and output. `events` prints one object on each line;
 /// other commands print a single object.
-async fn answer(program: &str, line: &str, mut command: Command) -> Value {
+async fn run_and_record(program: &str, line: &str, mut command: Command) -> Value {
     let output = command.output().await.expect("it can be run");
     let stdout = String::from_utf8(output.stdout).expect("text");
     let said: Vec<Value> = serde_json::Deserializer::from_str(&stdout)
@@ -127,7 +127,7 @@ async fn answer(program: &str, line: &str, mut command: Command) -> Value {
 
 /// Places with texts for people, or with values that depend on the clock, on chance, on the machine
 /// or on the election. A later version may have other values there, but of the same type.
-const FREE: &[&str] = &[
+const VOLATILE_PATHS: &[&str] = &[
     // Texts for people.
     ".text",
     ".note",
@@ -181,7 +181,7 @@ pub fn differences(before: &Value, now: &Value) -> Vec<String> {
 }
 
 fn compare(before: &Value, now: &Value, place: &str, is_free: bool, found: &mut Vec<String>) {
-    let is_free = is_free || FREE.iter().any(|free| place.ends_with(free));
+    let is_free = is_free || VOLATILE_PATHS.iter().any(|free| place.ends_with(free));
     match (before, now) {
         (Value::Object(before), Value::Object(now)) => {
             for (name, value) in before {
@@ -193,7 +193,7 @@ fn compare(before: &Value, now: &Value, place: &str, is_free: bool, found: &mut 
             }
         }
         // Answers of commands.
-        (Value::Array(before), Value::Array(now)) if is_named(before) => {
+        (Value::Array(before), Value::Array(now)) if is_command_list(before) => {
             for answer in before {
                 let command = answer["command"].as_str().unwrap_or_default();
                 match now.iter().find(|it| it["command"] == command) {
@@ -210,19 +210,19 @@ fn compare(before: &Value, now: &Value, place: &str, is_free: bool, found: &mut 
                 compare(value, other, place, is_free, found);
             }
         }
-        _ if before == now || is_free && is_alike(before, now) => {}
+        _ if before == now || is_free && has_same_type(before, now) => {}
         _ => found.push(format!("{place} was {before} and is {now}")),
     }
 }
 
 /// Whether these are answers of commands, as `answer` returns them.
-fn is_named(answers: &[Value]) -> bool {
+fn is_command_list(answers: &[Value]) -> bool {
     answers.first().is_some_and(|answer| answer["command"].is_string())
 }
 
 /// Whether both values have the same type. `null` is like every type, because a value may be
 /// optional.
-fn is_alike(one: &Value, other: &Value) -> bool {
+fn has_same_type(one: &Value, other: &Value) -> bool {
     one.is_null() || other.is_null() || std::mem::discriminant(one) == std::mem::discriminant(other)
 }
 

@@ -13,7 +13,7 @@ use rustix::fs::{CWD, FileType, Mode, OFlags, mknodat};
 pub(super) struct HungFile(PathBuf);
 
 impl HungFile {
-    pub(super) fn at(path: PathBuf) -> Self {
+    pub(super) fn replace(path: PathBuf) -> Self {
         File::options().create(true).append(true).open(&path).expect("a file of our own");
         fs::hard_link(&path, path.with_extension("real")).expect("a second name");
         make_fifo(&path.with_extension("fifo"));

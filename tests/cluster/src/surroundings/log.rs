@@ -8,19 +8,19 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use super::breakdown::Blockage;
+use super::fault::WriteFault;
 use super::files::{make_fifo, open_fifo};
-use super::machine::SCRATCH;
-use crate::command::run;
+use super::sandbox::SCRATCH_DIR;
+use crate::command::run_command;
 use crate::disk::write_until_full;
 
 /// Enough for the log of some hours of chaos.
 const DISK_MB: u64 = 32;
 /// A pipe holds much more than a node logs in this time.
-const COPY_EVERY: Duration = Duration::from_millis(50);
+const COPY_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
-pub(super) struct StandardError {
+pub(super) struct StderrSink {
     disk: PathBuf,
     file: File,
     pipe: File,
@@ -28,11 +28,11 @@ pub(super) struct StandardError {
     reader: JoinSet<()>,
 }
 
-impl StandardError {
+impl StderrSink {
     pub(super) fn new(id: u64, copy: &Path) -> Self {
-        let disk = Path::new(SCRATCH).join(format!("log-{id}"));
+        let disk = Path::new(SCRATCH_DIR).join(format!("log-{id}"));
         fs::create_dir(&disk).expect("a folder in memory");
-        run(&format!("mount -t tmpfs -o size={DISK_MB}m leasehold-log {}", disk.display()))
+        run_command(&format!("mount -t tmpfs -o size={DISK_MB}m leasehold-log {}", disk.display()))
             .expect("a disk for the log");
         make_fifo(&disk.join("pipe"));
         let pipe = open_fifo(&disk.join("pipe"));
@@ -41,26 +41,26 @@ impl StandardError {
         };
         let (file, copy) = (open(&disk.join("file")), open(copy));
         let mut standard_error = Self { disk, file, pipe, copy, reader: JoinSet::new() };
-        standard_error.read();
+        standard_error.start_reader();
         standard_error
     }
 
     /// The file or the pipe to which a node must write for this blockage to hit it.
-    pub(super) fn path(&self, blockage: Blockage) -> PathBuf {
+    pub(super) fn path(&self, blockage: WriteFault) -> PathBuf {
         self.disk.join(match blockage {
-            Blockage::Full => "file",
-            Blockage::Hangs => "pipe",
+            WriteFault::Full => "file",
+            WriteFault::Hangs => "pipe",
         })
     }
 
     /// Empty lines fill the pipe, or the last block of the file, so that the very next line is hit.
-    pub(super) async fn break_down(&mut self, blockage: Blockage) {
+    pub(super) async fn inject(&mut self, blockage: WriteFault) {
         let mut output = match blockage {
-            Blockage::Full => {
+            WriteFault::Full => {
                 write_until_full(&self.disk.join("filler"));
                 File::options().append(true).open(self.path(blockage)).expect("our own file")
             }
-            Blockage::Hangs => {
+            WriteFault::Hangs => {
                 self.reader.shutdown().await;
                 open_fifo(&self.path(blockage))
             }
@@ -68,32 +68,32 @@ impl StandardError {
         while output.write(b"\n").is_ok() {}
     }
 
-    pub(super) fn repair(&mut self, blockage: Blockage) {
+    pub(super) fn repair(&mut self, blockage: WriteFault) {
         match blockage {
-            Blockage::Full => fs::remove_file(self.disk.join("filler")).expect("our own file"),
-            Blockage::Hangs => self.read(),
+            WriteFault::Full => fs::remove_file(self.disk.join("filler")).expect("our own file"),
+            WriteFault::Hangs => self.start_reader(),
         }
     }
 
-    fn read(&mut self) {
+    fn start_reader(&mut self) {
         let files = [&self.file, &self.pipe, &self.copy];
         let [file, pipe, copy] = files.map(|it| it.try_clone().expect("one more descriptor"));
         self.reader.spawn(async move {
             loop {
-                copy_news([&file, &pipe], &copy);
-                tokio::time::sleep(COPY_EVERY).await;
+                copy_new_output([&file, &pipe], &copy);
+                tokio::time::sleep(COPY_INTERVAL).await;
             }
         });
     }
 }
 
-impl Drop for StandardError {
+impl Drop for StderrSink {
     fn drop(&mut self) {
-        copy_news([&self.file, &self.pipe], &self.copy);
+        copy_new_output([&self.file, &self.pipe], &self.copy);
     }
 }
 
-fn copy_news(sources: [&File; 2], mut copy: &File) {
+fn copy_new_output(sources: [&File; 2], mut copy: &File) {
     let mut news = Vec::new();
     for mut source in sources {
         // An error means that the pipe is empty.

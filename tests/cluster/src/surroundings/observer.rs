@@ -17,49 +17,49 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 
 use crate::cluster::Cluster;
-use crate::http::value_of;
+use crate::http::parse_metric;
 
 /// Nodes renew their metrics each second.
-const READ_EVERY: Duration = Duration::from_millis(500);
+const SCRAPE_INTERVAL: Duration = Duration::from_millis(500);
 /// As long as service managers usually wait for a health check.
-const PAGE_DEADLINE: Duration = Duration::from_secs(5);
+const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(super) struct Observer {
+pub(super) struct NodeObserver {
     pub(super) id: u64,
     channel: Channel,
-    seen: Arc<Mutex<Seen>>,
+    last_scrape: Arc<Mutex<LastScrape>>,
     _reader: JoinSet<()>,
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct LastScrape {
     /// The newest page of metrics.
     metrics: String,
     /// Why the reading has ended.
     failure: Option<String>,
 }
 
-impl Observer {
+impl NodeObserver {
     /// Connects to node `id`, and keeps reading `/livez` and `/metrics`.
-    pub(super) async fn of(cluster: &mut Cluster, id: u64) -> Self {
+    pub(super) async fn connect(cluster: &mut Cluster, id: u64) -> Self {
         let channel = cluster.admin_channel(id).await;
         let http = TcpStream::connect(cluster.layout(id).ports.http).await;
         let mut http = BufReader::new(http.expect("a node that listens"));
-        let metrics = read(&mut http).await.unwrap_or_else(|error| panic!("node {id}: {error}"));
-        let seen = Arc::new(Mutex::new(Seen { metrics, failure: None }));
+        let metrics = scrape(&mut http).await.unwrap_or_else(|error| panic!("node {id}: {error}"));
+        let seen = Arc::new(Mutex::new(LastScrape { metrics, failure: None }));
         let (shared, mut reader) = (Arc::clone(&seen), JoinSet::new());
         reader.spawn(async move {
             let failure = loop {
-                tokio::time::sleep(READ_EVERY).await;
-                match read(&mut http).await {
+                tokio::time::sleep(SCRAPE_INTERVAL).await;
+                match scrape(&mut http).await {
                     Ok(metrics) => lock(&shared).metrics = metrics,
                     Err(failure) => break failure,
                 }
             };
             lock(&shared).failure = Some(failure);
         });
-        let observer = Self { id, channel, seen, _reader: reader };
+        let observer = Self { id, channel, last_scrape: seen, _reader: reader };
         observer.warnings().await.expect("a status");
         observer
     }
@@ -67,15 +67,15 @@ impl Observer {
     /// # Panics
     /// If `/livez` or `/metrics` has failed even once.
     pub(super) fn assert_live(&self) {
-        let failure = lock(&self.seen).failure.clone();
+        let failure = lock(&self.last_scrape).failure.clone();
         assert!(failure.is_none(), "node {}: {}", self.id, failure.unwrap_or_default());
     }
 
     pub(super) fn metric(&self, series: &str) -> Option<u64> {
-        value_of(&lock(&self.seen).metrics, series)
+        parse_metric(&lock(&self.last_scrape).metrics, series)
     }
 
-    pub(super) fn failing(&self, dependency: &str) -> Option<u64> {
+    pub(super) fn failing_gauge(&self, dependency: &str) -> Option<u64> {
         self.metric(&format!("leasehold_dependency_failing{{dependency=\"{dependency}\"}}"))
     }
 
@@ -86,14 +86,14 @@ impl Observer {
     }
 
     /// Gives an order that changes nothing, and is an entry of the audit trail.
-    pub(super) fn change(&self) -> impl Future<Output = ()> + use<> {
+    pub(super) fn send_audited_request(&self) -> impl Future<Output = ()> + use<> {
         let mut admin = AdminClient::new(self.channel.clone());
         let request = v1::UnfenceNodeRequest { node_id: self.id, reason: "a test".to_owned() };
         async move { drop(admin.unfence_node(request).await) }
     }
 
     /// Runs `doctor`. Returns whether the path to the vendor works, if the run has checked one.
-    pub(super) fn doctor(&self) -> impl Future<Output = Option<bool>> + use<> {
+    pub(super) fn run_doctor(&self) -> impl Future<Output = Option<bool>> + use<> {
         let mut diagnostics = DiagnosticsClient::new(self.channel.clone());
         async move {
             let ran = diagnostics.run_diagnostics(v1::RunDiagnosticsRequest { all: false }).await;
@@ -104,14 +104,14 @@ impl Observer {
     }
 
     /// Asks for the last hour of the history.
-    pub(super) fn history(&self) -> impl Future<Output = Result<(), tonic::Status>> + use<> {
+    pub(super) fn query_history(&self) -> impl Future<Output = Result<(), tonic::Status>> + use<> {
         let mut history = HistoryClient::new(self.channel.clone());
         let feature = "cpa".to_owned();
         let request = v1::ShowHistoryRequest { feature, last_s: 3_600, ..Default::default() };
         async move { history.show_history(request).await.map(drop) }
     }
 
-    pub(super) fn ask_vendor(&self) -> impl Future<Output = ()> + use<> {
+    pub(super) fn request_vendor_sync(&self) -> impl Future<Output = ()> + use<> {
         let mut cloud = CloudClient::new(self.channel.clone());
         async move { drop(cloud.ask_vendor(v1::AskVendorRequest::default()).await) }
     }
@@ -123,16 +123,16 @@ impl Observer {
     }
 }
 
-fn lock(seen: &Mutex<Seen>) -> MutexGuard<'_, Seen> {
+fn lock(seen: &Mutex<LastScrape>) -> MutexGuard<'_, LastScrape> {
     seen.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Checks `/livez`, and returns the page of metrics.
-async fn read(http: &mut BufReader<TcpStream>) -> Result<String, String> {
+async fn scrape(http: &mut BufReader<TcpStream>) -> Result<String, String> {
     let mut page = String::new();
     for path in ["/livez", "/metrics"] {
-        let answer = timeout(PAGE_DEADLINE, get(http, path)).await;
-        let answer = answer.map_err(|_| format!("{path} gave no answer in {PAGE_DEADLINE:?}"))?;
+        let answer = timeout(PAGE_TIMEOUT, get(http, path)).await;
+        let answer = answer.map_err(|_| format!("{path} gave no answer in {PAGE_TIMEOUT:?}"))?;
         page = answer.map_err(|error| format!("{path} has failed: {error}"))?;
     }
     Ok(page)

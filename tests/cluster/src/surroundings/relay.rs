@@ -8,10 +8,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, copy_bidirectional, sink};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use super::breakdown::ServerFault;
+use super::fault::ServerFault;
 
 const BAD_GATEWAY: &[u8] = b"HTTP/1.1 502 Bad Gateway\r\ncontent-length: 0\r\n\r\n";
-const NONSENSE: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 17\r\n\r\n<h1>Welcome!</h1>";
+const GARBAGE_RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 17\r\n\r\n<h1>Welcome!</h1>";
 
 #[derive(Debug)]
 pub(super) struct Relay {
@@ -21,15 +21,15 @@ pub(super) struct Relay {
 }
 
 impl Relay {
-    pub(super) async fn to(target: SocketAddr) -> Self {
+    pub(super) async fn start(target: SocketAddr) -> Self {
         let address = free_address().expect("a free port");
         let mut relay = Self { address, target, server: JoinSet::new() };
-        relay.set(None).await;
+        relay.set_fault(None).await;
         relay
     }
 
     /// Closes all connections, and goes on with this fault. `None` repairs the server.
-    pub(super) async fn set(&mut self, fault: Option<ServerFault>) {
+    pub(super) async fn set_fault(&mut self, fault: Option<ServerFault>) {
         self.server.shutdown().await;
         if fault == Some(ServerFault::Dead) {
             return;
@@ -53,7 +53,7 @@ async fn serve(
 ) -> std::io::Result<()> {
     let answer = match fault {
         Some(ServerFault::Dead | ServerFault::Slow) => &[],
-        Some(ServerFault::Nonsense) => NONSENSE,
+        Some(ServerFault::Garbage) => GARBAGE_RESPONSE,
         None => match TcpStream::connect(target).await {
             Ok(mut target) => return copy_bidirectional(&mut caller, &mut target).await.map(drop),
             Err(_) => BAD_GATEWAY,

@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::task::JoinSet;
 
-use super::breakdown::SocketFault;
+use super::fault::SocketFault;
 
 #[derive(Debug)]
-pub(super) struct Service {
+pub(super) struct DatagramService {
     path: PathBuf,
     socket: Arc<tokio::net::UnixDatagram>,
     /// Whether a node's message has arrived since the last repair.
@@ -19,17 +19,17 @@ pub(super) struct Service {
     reader: JoinSet<()>,
 }
 
-impl Service {
+impl DatagramService {
     pub(super) fn listen(path: &Path) -> Self {
         fs::create_dir_all(path.parent().expect("a folder")).expect("a folder in memory");
         let socket = Arc::new(tokio::net::UnixDatagram::bind(path).expect("a socket of our own"));
         let (has_received, reader) = (Arc::default(), JoinSet::new());
         let mut service = Self { path: path.to_owned(), socket, has_received, reader };
-        service.read();
+        service.start_reader();
         service
     }
 
-    pub(super) async fn break_down(&mut self, fault: SocketFault) {
+    pub(super) async fn inject(&mut self, fault: SocketFault) {
         self.reader.shutdown().await;
         match fault {
             SocketFault::Missing => fs::remove_file(&self.path).expect("a socket of our own"),
@@ -40,7 +40,7 @@ impl Service {
 
     pub(super) fn repair(&mut self) {
         if self.path.exists() {
-            self.read();
+            self.start_reader();
         } else {
             *self = Self::listen(&self.path);
         }
@@ -50,7 +50,7 @@ impl Service {
         self.has_received.load(Ordering::Relaxed)
     }
 
-    fn read(&mut self) {
+    fn start_reader(&mut self) {
         self.has_received = Arc::default();
         let (socket, has_received) = (Arc::clone(&self.socket), Arc::clone(&self.has_received));
         self.reader.spawn(async move {

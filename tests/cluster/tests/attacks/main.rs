@@ -1,82 +1,107 @@
 //! A client that misbehaves must not end running calls, and may delay new ones only a little.
 
+mod fixture;
 mod license_node;
-mod scene;
 
 use std::time::{Duration, Instant};
 
 use h2::SendStream;
-use leasehold_cluster_tests::{Cluster, Shape};
+use leasehold_cluster_tests::{Cluster, ClusterSettings};
 use tokio::net::TcpStream;
 use tonic::codegen::Bytes;
 use tonic::codegen::http::Request;
 
-use scene::{ALONE, Scene};
+use fixture::{AttackFixture, SERIAL_LOCK};
 
 /// The connections of `ask-on`: a quarter of a node's limit.
-const CONNECTIONS: f64 = 4_096.0;
+const FLOOD_CONNECTIONS: f64 = 4_096.0;
 /// The connections of the test's own engines.
-const OWN: f64 = 3.0;
+const ENGINE_CONNECTIONS: f64 = 3.0;
 /// The kinds of load that use the requests of engines.
-const CALLS: [&str; 5] =
+const REQUEST_ATTACKS: [&str; 5] =
     ["never-end", "ask-for-thousands", "take-and-give-back", "take-no-answers", "ask-on"];
 
 /// The node limits the memory for requests that are not complete. Without the limit, a thousand of
 /// them on one connection took 4.2 GB.
 #[tokio::test(flavor = "multi_thread")]
 async fn unfinished_requests_take_limited_memory() {
-    Scene::open().await.bear("calls that never end", 3.0 + OWN, 350, &["never-end"]).await;
+    AttackFixture::start_plain()
+        .await
+        .assert_withstands("calls that never end", 3.0 + ENGINE_CONNECTIONS, 350, &["never-end"])
+        .await;
 }
 
 /// Ten thousand waiting checkouts with different needs, and invalid receipts. Without limits, a
 /// megabyte of such requests per second ended running calls.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flood_of_requests_ends_no_running_call_and_delays_few_new_ones() {
-    Scene::open().await.bear("calls of a thousand items", 48.0, 200, &["ask-for-thousands"]).await;
+    AttackFixture::start_plain()
+        .await
+        .assert_withstands("calls of a thousand items", 48.0, 200, &["ask-for-thousands"])
+        .await;
 }
 
 /// A response that the client does not read stays in the node's memory, until the node closes the
 /// connection.
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_responses_take_limited_memory() {
-    Scene::open().await.bear("answers that nobody takes", 96.0, 500, &["take-no-answers"]).await;
+    AttackFixture::start_plain()
+        .await
+        .assert_withstands("answers that nobody takes", 96.0, 500, &["take-no-answers"])
+        .await;
 }
 
 /// Valid requests of one item each.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_sends_without_a_pause_delays_no_other() {
-    Scene::open().await.bear("calls without a pause", CONNECTIONS, 350, &["ask-on"]).await;
+    AttackFixture::start_plain()
+        .await
+        .assert_withstands("calls without a pause", FLOOD_CONNECTIONS, 350, &["ask-on"])
+        .await;
 }
 
 /// In a TLS handshake, the node has to compute before it knows the client.
 #[tokio::test(flavor = "multi_thread")]
 async fn failing_handshakes_delay_no_other_client() {
-    Scene::open().await.bear("handshakes", 10.0 + OWN, 100, &["shake-hands"]).await;
+    AttackFixture::start_plain()
+        .await
+        .assert_withstands("handshakes", 10.0 + ENGINE_CONNECTIONS, 100, &["shake-hands"])
+        .await;
 }
 
 /// The certificate belongs to another engine than those that the test measures. The client sends
 /// all kinds of requests that the certificate permits.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_with_a_stolen_certificate_delays_no_other() {
-    let mut scene = Scene::open_with_certificates().await;
-    let [certificate, key] = scene.steal();
+    let mut scene = AttackFixture::start_with_certificates().await;
+    let [certificate, key] = scene.issue_stolen_certificate();
     let means = ["--connections=500", "--certificate", &certificate, &key];
-    scene.bear("an engine's certificate", 500.0, 500, &[&CALLS[..], &means].concat()).await;
+    scene
+        .assert_withstands(
+            "an engine's certificate",
+            500.0,
+            500,
+            &[&REQUEST_ATTACKS[..], &means].concat(),
+        )
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes as long as LEASEHOLD_ATTACK_SECONDS says: make slow T=attacks"]
 async fn a_node_withstands_all_of_these_at_once() {
-    let attack = [&CALLS[..], &["shake-hands"]].concat();
-    Scene::open().await.bear("all of these at once", CONNECTIONS, 600, &attack).await;
+    let attack = [&REQUEST_ATTACKS[..], &["shake-hands"]].concat();
+    AttackFixture::start_plain()
+        .await
+        .assert_withstands("all of these at once", FLOOD_CONNECTIONS, 600, &attack)
+        .await;
 }
 
 /// A node that stops closes connections with unfinished requests. Without that, one such connection
 /// made every stop take twelve seconds.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stalled_client_does_not_delay_a_stop() {
-    let _alone = ALONE.lock().await;
-    let shape = Shape { has_plain_engines: true, ..Shape::quick() };
+    let _isolated = SERIAL_LOCK.lock().await;
+    let shape = ClusterSettings { has_plain_engines: true, ..ClusterSettings::quick() };
     let mut cluster = Cluster::start(shape, 1, &[("cpa", 1)]).await;
     let stream = TcpStream::connect(cluster.layout(1).ports.engines).await.unwrap();
     let (mut sender, connection) = h2::client::handshake(stream).await.unwrap();

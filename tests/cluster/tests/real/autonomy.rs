@@ -6,26 +6,30 @@ use std::time::{Duration, Instant};
 use leasehold_client::{CheckoutError, Reason};
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::{
-    Cluster, Engines, Habits, Shape, Wires, assert_clean, assert_none_lost, leasehold, pass_time,
-    until, until_running,
+    CallPattern, Cluster, ClusterSettings, EngineGroup, NetworkMode, assert_no_loss_or_over_issue,
+    assert_none_lost, run_cli, sleep_for, wait_for_running_calls, wait_until,
 };
 use leasehold_core::entitlement::LicenseSet;
 use leasehold_proto::v1;
-use leasehold_rig::vendor::production;
+use leasehold_rig::vendor::production_set;
 
 const FEATURE: &str = "asr.tier1";
 const CALL: &[(&str, u64)] = &[(FEATURE, 1)];
 /// Calls that run during the whole test.
-const LONG: Habits =
-    Habits { features: CALL, calls: 5, call_ms: (3_600_000, 3_600_000), wait_ms: 0 };
+const LONG_CALLS: CallPattern = CallPattern {
+    features: CALL,
+    concurrent_calls: 5,
+    duration_range_ms: (3_600_000, 3_600_000),
+    wait_ms: 0,
+};
 /// Calls that begin and end all the time.
-const SHORT: Habits = Habits { call_ms: (200, 2_000), ..LONG };
-const SOON: Duration = Duration::from_secs(15);
+const SHORT_CALLS: CallPattern = CallPattern { duration_range_ms: (200, 2_000), ..LONG_CALLS };
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_site_that_is_cut_off_lends_its_own_units_for_its_autonomy_and_no_longer() {
-    let shape = Shape { wires: Wires::Mesh, ..Shape::quick() };
-    let mut stage = Stage::new(shape, Duration::from_secs(30), 20).await;
+    let shape = ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::quick() };
+    let mut stage = AutonomyFixture::new(shape, Duration::from_secs(30), 20).await;
     stage.survive_partition(Duration::from_millis(2 * shape.timings.checkout_ttl_ms), 10).await;
     stage.outlast_autonomy(Duration::from_secs(8)).await;
 }
@@ -34,8 +38,8 @@ async fn a_site_that_is_cut_off_lends_its_own_units_for_its_autonomy_and_no_long
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 11 minutes: make slow T=endurance"]
 async fn a_site_of_100_calls_loses_none_while_it_is_cut_off_for_ten_minutes() {
-    let shape = Shape { wires: Wires::Mesh, ..Shape::standard() };
-    let mut stage = Stage::new(shape, Duration::from_secs(900), 200).await;
+    let shape = ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::standard() };
+    let mut stage = AutonomyFixture::new(shape, Duration::from_secs(900), 200).await;
     stage.survive_partition(Duration::from_secs(600), 100).await;
 }
 
@@ -43,44 +47,48 @@ async fn a_site_of_100_calls_loses_none_while_it_is_cut_off_for_ten_minutes() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 12 minutes: make slow T=endurance"]
 async fn a_site_of_10_000_calls_loses_none_while_it_is_cut_off_for_ten_minutes() {
-    let shape = Shape { wires: Wires::Mesh, has_plain_engines: true, ..Shape::standard() };
-    let mut stage = Stage::new(shape, Duration::from_secs(900), 10_200).await;
+    let shape = ClusterSettings {
+        network_mode: NetworkMode::Mesh,
+        has_plain_engines: true,
+        ..ClusterSettings::standard()
+    };
+    let mut stage = AutonomyFixture::new(shape, Duration::from_secs(900), 10_200).await;
     stage.survive_partition(Duration::from_secs(600), 10_000).await;
 }
 
 /// Three sites with a node each. The site of `home_node` is the home of a license set.
-struct Stage {
+struct AutonomyFixture {
     cluster: Cluster,
     home_node: u64,
     others: [u64; 2],
     units: u64,
 }
 
-impl Stage {
-    async fn new(shape: Shape, autonomy: Duration, units: u64) -> Self {
+impl AutonomyFixture {
+    async fn new(shape: ClusterSettings, autonomy: Duration, units: u64) -> Self {
         let mut cluster = Cluster::start(shape, 3, &[("cpa", 5)]).await;
         let leader = cluster.leader(1).await;
         let home_node = leader % 3 + 1;
-        let homed =
-            production("homed", Some(&format!("site-{home_node}")), [(FEATURE, units)]).unwrap();
+        let homed = production_set("homed", Some(&format!("site-{home_node}")), [(FEATURE, units)])
+            .unwrap();
         let homed = LicenseSet { autonomy_s: Some(autonomy.as_secs()), ..homed };
-        cluster.install_sets(vec![homed, production("all", None, [("cpa", 5)]).unwrap()]).await;
+        cluster.install_sets(vec![homed, production_set("all", None, [("cpa", 5)]).unwrap()]).await;
         let mut stage = Self { cluster, home_node, others: [leader, home_node % 3 + 1], units };
-        stage.until_at_home().await;
+        stage.wait_for_preallocation().await;
         stage
     }
 
     /// Waits until the site's node holds all units of the site's set. Nodes of other sites then
     /// need no units of the set, and the site can use them while it is cut off.
-    async fn until_at_home(&mut self) {
+    async fn wait_for_preallocation(&mut self) {
         let Self { cluster, home_node, others: [leader, _], units } = self;
-        until("the site's node holds all units of its set", SOON * 3, async || {
-            (cluster.units_lent(*leader, *home_node).await >= *units).then_some(())
+        wait_until("the site's node holds all units of its set", TIMEOUT * 3, async || {
+            (cluster.units_allocated(*leader, *home_node).await >= *units).then_some(())
         })
         .await;
     }
 
-    async fn node(&mut self) -> v1::NodeStatus {
+    async fn home_node_status(&mut self) -> v1::NodeStatus {
         let nodes = self.cluster.status(self.others[0]).await.nodes;
         nodes.into_iter().find(|node| node.node_id == self.home_node).expect("a member")
     }
@@ -88,39 +96,42 @@ impl Stage {
     /// Cuts the site off for less than its autonomy. Its node must deny nothing, lose no call, and
     /// keep its lease when the site is back.
     async fn survive_partition(&mut self, time: Duration, calls: usize) {
-        let mut engines = Engines::new();
-        let record = engines.record().clone();
+        let mut engines = EngineGroup::new();
+        let record = engines.use_log().clone();
         let site = format!("site-{}", self.home_node);
         let config = self.cluster.engine_config(&[self.home_node], &site);
-        let long = Habits { calls: LONG.calls.max(calls / 100), ..LONG };
-        engines.add(calls / long.calls, &config, long);
-        engines.add(1, &config, SHORT);
-        until_running(&record, calls + 1, SOON * 4).await;
-        let epoch = self.node().await.epoch;
+        let long = CallPattern {
+            concurrent_calls: LONG_CALLS.concurrent_calls.max(calls / 100),
+            ..LONG_CALLS
+        };
+        engines.add(calls / long.concurrent_calls, &config, long);
+        engines.add(1, &config, SHORT_CALLS);
+        wait_for_running_calls(&record, calls + 1, TIMEOUT * 4).await;
+        let epoch = self.home_node_status().await.epoch;
 
-        self.cut_off();
-        let (begun, refused) = (record.calls(), engines.denials().all().len());
-        until("the others see that the node is isolated", SOON, async || {
-            (self.node().await.lease() == v1::LeaseState::Alone).then_some(())
+        self.isolate_home_node();
+        let (begun, refused) = (record.calls_started(), engines.errors().all().len());
+        wait_until("the others see that the node is isolated", TIMEOUT, async || {
+            (self.home_node_status().await.lease() == v1::LeaseState::Alone).then_some(())
         })
         .await;
-        let output = leasehold(&mut self.cluster, self.home_node, "admin", &["status"]).await;
+        let output = run_cli(&mut self.cluster, self.home_node, "admin", &["status"]).await;
         assert!(output.stdout.contains("alone, for "), "{output:?}");
-        pass_time(time).await;
-        assert!(record.running(Clock::Steady.now()) >= calls, "running calls were lost");
-        assert!(record.calls() > begun + 10, "no new calls have begun");
-        let since = &engines.denials().all()[refused..];
+        sleep_for(time).await;
+        assert!(record.calls_running(Clock::Steady.now()) >= calls, "running calls were lost");
+        assert!(record.calls_started() > begun + 10, "no new calls have begun");
+        let since = &engines.errors().all()[refused..];
         assert!(since.is_empty(), "the isolated node has denied checkouts: {since:?}");
 
         self.cluster.heal();
-        until("the others receive the node's heartbeats again", SOON, async || {
-            (self.node().await.lease() == v1::LeaseState::Live).then_some(())
+        wait_until("the others receive the node's heartbeats again", TIMEOUT, async || {
+            (self.home_node_status().await.lease() == v1::LeaseState::Live).then_some(())
         })
         .await;
-        assert_eq!(self.node().await.epoch, epoch, "the node has lost its lease");
+        assert_eq!(self.home_node_status().await.epoch, epoch, "the node has lost its lease");
         engines.stop().await;
         assert_none_lost(&record);
-        assert_clean(&record, &[(FEATURE, self.units)]);
+        assert_no_loss_or_over_issue(&record, &[(FEATURE, self.units)]);
     }
 
     /// Sets a short autonomy, and cuts the site off for longer. Then its node must grant nothing,
@@ -128,17 +139,17 @@ impl Stage {
     async fn outlast_autonomy(&mut self, autonomy: Duration) {
         let for_s = format!("{}s", autonomy.as_secs());
         let place = ["set", "place", "homed", "--autonomy", &for_s, "--reason", "a test"];
-        let placed = leasehold(&mut self.cluster, self.others[0], "admin", &place).await;
+        let placed = run_cli(&mut self.cluster, self.others[0], "admin", &place).await;
         assert_eq!(placed.code, Some(0), "{placed:?}");
         assert!(placed.stderr.contains("units of set homed are unavailable for"), "{placed:?}");
         // After 2 s, all nodes know the new autonomy.
-        pass_time(Duration::from_secs(2)).await;
-        self.until_at_home().await;
-        let engines = Engines::new();
+        sleep_for(Duration::from_secs(2)).await;
+        self.wait_for_preallocation().await;
+        let engines = EngineGroup::new();
         let client = engines.client(&self.cluster.engine_config(&[self.home_node], ""));
-        self.cut_off();
+        self.isolate_home_node();
         let parted = Instant::now();
-        let refused = until("the isolated node grants nothing", autonomy, async || {
+        let refused = wait_until("the isolated node grants nothing", autonomy, async || {
             match client.checkout(CALL).await {
                 // Don't wait for the check-in: when the autonomy has ended, the node accepts none.
                 Ok(guard) => {
@@ -153,14 +164,14 @@ impl Stage {
         assert_eq!(refused, Reason::CutOff);
         assert!(parted.elapsed() + Duration::from_secs(2) > autonomy, "{:?}", parted.elapsed());
         let elsewhere = engines.client(&self.cluster.engine_config(&self.others, ""));
-        until("the other nodes grant the site's units", SOON * 2, async || {
+        wait_until("the other nodes grant the site's units", TIMEOUT * 2, async || {
             elsewhere.checkout(&[(FEATURE, self.units)]).await.ok().map(drop)
         })
         .await;
-        assert_clean(engines.record(), &[(FEATURE, self.units)]);
+        assert_no_loss_or_over_issue(engines.use_log(), &[(FEATURE, self.units)]);
     }
 
-    fn cut_off(&self) {
+    fn isolate_home_node(&self) {
         self.others.iter().for_each(|other| self.cluster.cut_both_ways(self.home_node, *other));
     }
 }

@@ -5,11 +5,14 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use leasehold_cluster_tests::{Cluster, Layout, Ports, Refusal, Shape, expect_refusal, program};
+use leasehold_cluster_tests::{
+    Cluster, ClusterSettings, NodeLayout, NodePorts, StartupFailure, expect_startup_failure,
+    leasehold_program,
+};
 
 /// A node that has founded a cluster and then stopped.
-async fn stopped() -> (Cluster, Layout) {
-    let mut cluster = Cluster::start(Shape::standard(), 1, &[("cpa", 5)]).await;
+async fn stopped_node() -> (Cluster, NodeLayout) {
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &[("cpa", 5)]).await;
     cluster.stop(1).await;
     let layout = cluster.layout(1);
     (cluster, layout)
@@ -17,7 +20,7 @@ async fn stopped() -> (Cluster, Layout) {
 
 /// # Panics
 /// Unless the node ended with an error that says all of `names`.
-fn assert_refused(refusal: &Refusal, names: &[&str]) {
+fn assert_refused(refusal: &StartupFailure, names: &[&str]) {
     assert_eq!(refusal.code, Some(1), "{refusal:?}");
     for name in names {
         assert!(refusal.stderr.contains(name), "no `{name}` in:\n{}", refusal.stderr);
@@ -25,7 +28,7 @@ fn assert_refused(refusal: &Refusal, names: &[&str]) {
 }
 
 /// The content of every file except the lock. A process that tries the lock may write its id there.
-fn contents(directory: &Path) -> BTreeMap<String, Vec<u8>> {
+fn file_contents(directory: &Path) -> BTreeMap<String, Vec<u8>> {
     let mut found = BTreeMap::new();
     let mut directories = vec![directory.to_owned()];
     while let Some(directory) = directories.pop() {
@@ -43,57 +46,64 @@ fn contents(directory: &Path) -> BTreeMap<String, Vec<u8>> {
 
 #[tokio::test]
 async fn a_directory_of_another_node_or_of_a_newer_version_is_refused_and_left_as_it_is() {
-    let (mut cluster, layout) = stopped().await;
+    let (mut cluster, layout) = stopped_node().await;
     // A correct configuration for node 2, but with the directory of node 1.
-    let other = Layout { id: 2, name: "node-2".to_owned(), ..layout.clone() };
-    let stamp = std::fs::read_to_string(layout.data().join("stamp")).unwrap();
-    let data = layout.data().display().to_string();
+    let other = NodeLayout { id: 2, name: "node-2".to_owned(), ..layout.clone() };
+    let stamp = std::fs::read_to_string(layout.data_dir().join("stamp")).unwrap();
+    let data = layout.data_dir().display().to_string();
 
-    let before = contents(&layout.data());
-    other.write().unwrap();
-    let refusal = expect_refusal(&layout.config()).await;
+    let before = file_contents(&layout.data_dir());
+    other.write_config().unwrap();
+    let refusal = expect_startup_failure(&layout.config_path()).await;
     assert_refused(&refusal, &[&data, "belongs to node 1, but this is node 2"]);
-    assert_eq!(contents(&layout.data()), before);
-    layout.write().unwrap();
+    assert_eq!(file_contents(&layout.data_dir()), before);
+    layout.write_config().unwrap();
 
-    std::fs::write(layout.data().join("stamp"), stamp.replace("format 9", "format 10")).unwrap();
-    let before = contents(&layout.data());
-    let refusal = expect_refusal(&layout.config()).await;
+    std::fs::write(layout.data_dir().join("stamp"), stamp.replace("format 9", "format 10"))
+        .unwrap();
+    let before = file_contents(&layout.data_dir());
+    let refusal = expect_startup_failure(&layout.config_path()).await;
     assert_refused(&refusal, &[&data, "has format 10", "install the version"]);
-    assert_eq!(contents(&layout.data()), before);
+    assert_eq!(file_contents(&layout.data_dir()), before);
 
-    std::fs::write(layout.data().join("stamp"), stamp).unwrap();
+    std::fs::write(layout.data_dir().join("stamp"), stamp).unwrap();
     cluster.start_node(1);
     cluster.wait_until_ready(1).await;
 }
 
 #[tokio::test]
 async fn the_error_for_a_directory_in_use_names_the_process() {
-    let mut cluster = Cluster::start(Shape::standard(), 1, &[("cpa", 5)]).await;
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &[("cpa", 5)]).await;
     let first = cluster.layout(1);
-    let second = Layout {
+    let second = NodeLayout {
         directory: cluster.path("second"),
-        ports: Ports::free().unwrap(),
+        ports: NodePorts::find_free().unwrap(),
         ..first.clone()
     };
-    second.write().unwrap();
-    let data = first.data().display().to_string();
-    let text = second.text().replace("\"data\"", &format!("\"{data}\""));
-    std::fs::write(second.config(), text).unwrap();
+    second.write_config().unwrap();
+    let data = first.data_dir().display().to_string();
+    let text = second.config_text().replace("\"data\"", &format!("\"{data}\""));
+    std::fs::write(second.config_path(), text).unwrap();
 
     let holder = format!("process {}", cluster.process(1).id());
-    assert_refused(&expect_refusal(&second.config()).await, &[&data, "is in use by", &holder]);
+    assert_refused(
+        &expect_startup_failure(&second.config_path()).await,
+        &[&data, "is in use by", &holder],
+    );
     assert!(cluster.process(1).is_running());
-    assert!(!second.data().exists());
+    assert!(!second.data_dir().exists());
 }
 
 #[tokio::test]
 async fn a_file_in_the_place_of_the_directory_is_refused() {
-    let mut cluster = Cluster::prepare(Shape::standard());
+    let mut cluster = Cluster::prepare(ClusterSettings::standard());
     let layout = cluster.layout(1);
-    std::fs::write(layout.data(), "mine").unwrap();
-    assert_refused(&expect_refusal(&layout.config()).await, &["data", "is not a directory"]);
-    assert_eq!(std::fs::read(layout.data()).unwrap(), b"mine");
+    std::fs::write(layout.data_dir(), "mine").unwrap();
+    assert_refused(
+        &expect_startup_failure(&layout.config_path()).await,
+        &["data", "is not a directory"],
+    );
+    assert_eq!(std::fs::read(layout.data_dir()).unwrap(), b"mine");
 }
 
 #[test]
@@ -102,7 +112,7 @@ fn a_read_only_directory_is_refused_as_not_writable() {
         Ok(served) => served,
         Err(skipped) => return println!("skipped: {skipped}"),
     };
-    let data = layout.data().display().to_string();
+    let data = layout.data_dir().display().to_string();
     assert_refused(&output, &[&data, "can't be written", "read-only"]);
 }
 
@@ -113,24 +123,24 @@ fn a_directory_on_a_full_disk_is_refused_as_full() {
         Ok(served) => served,
         Err(skipped) => return println!("skipped: {skipped}"),
     };
-    let data = layout.data().display().to_string();
+    let data = layout.data_dir().display().to_string();
     assert_refused(&output, &[&data, "full", "free some space"]);
 }
 
 /// Starts a node whose data directory is a small file system of its own, made unusable by the
 /// shell commands `spoil`. It exists only in the process's own mount namespace, so that nothing has
 /// to be cleaned up. An error says why this system can't mount it.
-fn serve_on_a_mount(spoil: &str) -> Result<(Refusal, Layout), String> {
-    let mut cluster = Cluster::prepare(Shape::standard());
+fn serve_on_a_mount(spoil: &str) -> Result<(StartupFailure, NodeLayout), String> {
+    let mut cluster = Cluster::prepare(ClusterSettings::standard());
     let layout = cluster.layout(1);
-    std::fs::create_dir(layout.data()).unwrap();
+    std::fs::create_dir(layout.data_dir()).unwrap();
     let script = format!(
         "mount -t tmpfs -o size=64k leasehold-test \"$1\" || exit 77\n{spoil}\n\
          exec timeout 20 \"$2\" serve --config \"$3\""
     );
     let output = Command::new("unshare")
         .args(["--map-root-user", "--mount", "sh", "-c", &script, "sh"])
-        .args([layout.data(), program(), layout.config()])
+        .args([layout.data_dir(), leasehold_program(), layout.config_path()])
         .stdin(Stdio::null())
         .output()
         .map_err(|error| format!("unshare can't be run: {error}"))?;
@@ -139,5 +149,5 @@ fn serve_on_a_mount(spoil: &str) -> Result<(Refusal, Layout), String> {
     if code == Some(77) || stderr.starts_with("unshare:") {
         return Err(format!("no file system can be mounted here: {stderr}"));
     }
-    Ok((Refusal { code, stderr }, layout))
+    Ok((StartupFailure { code, stderr }, layout))
 }

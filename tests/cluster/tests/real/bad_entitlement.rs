@@ -1,7 +1,7 @@
 //! A node refuses a wrong entitlement. Its error names what is wrong, and the old one stays in
 //! force.
 
-use leasehold_cluster_tests::{Cluster, Shape, vendor};
+use leasehold_cluster_tests::{Cluster, ClusterSettings, vendor_key};
 use leasehold_core::entitlement::{Entitlement, SigningKey};
 use leasehold_core::id::ClusterId;
 use leasehold_proto::v1;
@@ -12,11 +12,11 @@ const ENTITLED: [(&str, u64); 2] = [("asr.tier1", 10), ("tts.chris", 5)];
 
 #[tokio::test]
 async fn an_entitlement_that_is_wrong_in_any_way_is_refused_and_changes_nothing() {
-    let mut cluster = Cluster::start(Shape::standard(), 1, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
     let good = Entitlement { serial: 2, ..cluster.entitlement(&ENTITLED) };
-    let mut admin = cluster.admin(1).await;
-    let before = in_force(&mut admin).await;
-    for (case, envelope, names) in cases(&good) {
+    let mut admin = cluster.admin_client(1).await;
+    let before = entitlement_state(&mut admin).await;
+    for (case, envelope, names) in rejection_cases(&good) {
         let request =
             v1::InstallEntitlementRequest { entitlement: envelope.into(), ..Default::default() };
         let status = admin.install_entitlement(request).await.expect_err(case);
@@ -24,10 +24,10 @@ async fn an_entitlement_that_is_wrong_in_any_way_is_refused_and_changes_nothing(
         for name in names {
             assert!(status.message().contains(name), "{case}: no `{name}` in: {status}");
         }
-        assert_eq!(in_force(&mut admin).await, before, "{case}");
+        assert_eq!(entitlement_state(&mut admin).await, before, "{case}");
     }
     let request = v1::InstallEntitlementRequest {
-        entitlement: good.seal(&vendor()).into(),
+        entitlement: good.sign(&vendor_key()).into(),
         ..Default::default()
     };
     let installed = admin.install_entitlement(request).await.unwrap().into_inner();
@@ -35,19 +35,19 @@ async fn an_entitlement_that_is_wrong_in_any_way_is_refused_and_changes_nothing(
 }
 
 /// A name for messages, the entitlement as sent, and parts of the expected error.
-type Case = (&'static str, Vec<u8>, &'static [&'static str]);
+type RejectionCase = (&'static str, Vec<u8>, &'static [&'static str]);
 
-fn cases(good: &Entitlement) -> Vec<Case> {
-    let sealed = good.seal(&vendor());
+fn rejection_cases(good: &Entitlement) -> Vec<RejectionCase> {
+    let sealed = good.sign(&vendor_key());
     let changed = |change: &dyn Fn(&mut Entitlement)| {
         let mut entitlement = good.clone();
         change(&mut entitlement);
-        entitlement.seal(&vendor())
+        entitlement.sign(&vendor_key())
     };
     let more = changed(&|it| it.sets[0].features[0].units = 1_000);
     vec![
         ("wrong signature", with_payload_of(&sealed, &more), &["wrong signature"]),
-        ("unknown key", good.seal(&SigningKey::from_bytes(&[8; 32])), &["unknown key", "trusted"]),
+        ("unknown key", good.sign(&SigningKey::from_bytes(&[8; 32])), &["unknown key", "trusted"]),
         (
             "the serial in force with other content",
             changed(&|it| (it.serial, it.contact_days) = (1, 90)),
@@ -92,7 +92,7 @@ fn with_payload_of(signed: &[u8], other: &[u8]) -> Vec<u8> {
 }
 
 /// Everything that an entitlement decides, and the number of the newest event.
-async fn in_force(
+async fn entitlement_state(
     admin: &mut AdminClient<Channel>,
 ) -> (v1::ShowEntitlementResponse, Vec<(String, u64)>, u64) {
     let shown = admin.show_entitlement(v1::ShowEntitlementRequest {}).await.unwrap().into_inner();

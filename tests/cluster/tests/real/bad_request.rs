@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use leasehold_cluster_tests::{Cluster, Shape, until};
+use leasehold_cluster_tests::{Cluster, ClusterSettings, wait_until};
 use leasehold_proto::v1;
 use leasehold_proto::v1::Reason;
 use leasehold_proto::v1::licensing_client::LicensingClient;
@@ -14,23 +14,28 @@ const OVERSIZED_BYTES: usize = 5 << 20;
 
 #[tokio::test]
 async fn a_checkout_that_asks_for_the_impossible_is_denied_with_its_reason() {
-    let mut cluster = Cluster::start(Shape::standard(), 1, &ENTITLED).await;
-    let mut engine = cluster.licensing(1).await;
-    let granted = checkout(&mut engine, item(1, "asr.tier1", 2)).await.unwrap();
-    let again = checkout(&mut engine, item(1, "asr.tier1", 2)).await.unwrap();
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
+    let mut engine = cluster.licensing_client(1).await;
+    let granted = checkout(&mut engine, checkout_item(1, "asr.tier1", 2)).await.unwrap();
+    let again = checkout(&mut engine, checkout_item(1, "asr.tier1", 2)).await.unwrap();
     assert_eq!(again.receipt, granted.receipt, "a repeat gets the identical answer");
 
-    let no_lines = v1::CheckoutItem { lines: Vec::new(), ..item(3, "asr.tier1", 1) };
-    let no_name = v1::CheckoutItem { request_id: vec![1].into(), ..item(3, "asr.tier1", 1) };
+    let no_lines = v1::CheckoutItem { lines: Vec::new(), ..checkout_item(3, "asr.tier1", 1) };
+    let no_name =
+        v1::CheckoutItem { request_id: vec![1].into(), ..checkout_item(3, "asr.tier1", 1) };
     // A checkout may wait for 60 s.
-    let long_wait = v1::CheckoutItem { wait_ms: 60_001, ..item(3, "asr.tier1", 1) };
+    let long_wait = v1::CheckoutItem { wait_ms: 60_001, ..checkout_item(3, "asr.tier1", 1) };
     for (case, item, reason) in [
-        ("unknown feature", item(2, "asr.tier9", 1), Reason::NotEntitled),
-        ("a feature that is no name", item(2, "ASR tier", 1), Reason::BadRequest),
-        ("zero units", item(2, "asr.tier1", 0), Reason::BadRequest),
-        ("absurd units", item(2, "asr.tier1", u64::MAX), Reason::BadRequest),
-        ("more units than there are", item(2, "asr.tier1", 11), Reason::NotEntitled),
-        ("a request id with other content", item(1, "asr.tier1", 3), Reason::RequestReused),
+        ("unknown feature", checkout_item(2, "asr.tier9", 1), Reason::NotEntitled),
+        ("a feature that is no name", checkout_item(2, "ASR tier", 1), Reason::BadRequest),
+        ("zero units", checkout_item(2, "asr.tier1", 0), Reason::BadRequest),
+        ("absurd units", checkout_item(2, "asr.tier1", u64::MAX), Reason::BadRequest),
+        ("more units than there are", checkout_item(2, "asr.tier1", 11), Reason::NotEntitled),
+        (
+            "a request id with other content",
+            checkout_item(1, "asr.tier1", 3),
+            Reason::RequestReused,
+        ),
         ("no features", no_lines, Reason::BadRequest),
         ("a short request id", no_name, Reason::BadRequest),
         ("an absurd wait", long_wait, Reason::BadRequest),
@@ -44,12 +49,12 @@ async fn a_checkout_that_asks_for_the_impossible_is_denied_with_its_reason() {
 
 #[tokio::test]
 async fn a_receipt_that_is_forged_foreign_aged_or_garbage_is_denied() {
-    let mut cluster = Cluster::start(Shape::standard(), 1, &ENTITLED).await;
-    let mut other = Cluster::start(Shape::standard(), 1, &ENTITLED).await;
-    let mut engine = cluster.licensing(1).await;
-    let receipt = checkout(&mut engine, item(1, "asr.tier1", 2)).await.unwrap().receipt;
-    let mut elsewhere = other.licensing(1).await;
-    let foreign = checkout(&mut elsewhere, item(1, "asr.tier1", 2)).await.unwrap().receipt;
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
+    let mut other = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
+    let mut engine = cluster.licensing_client(1).await;
+    let receipt = checkout(&mut engine, checkout_item(1, "asr.tier1", 2)).await.unwrap().receipt;
+    let mut elsewhere = other.licensing_client(1).await;
+    let foreign = checkout(&mut elsewhere, checkout_item(1, "asr.tier1", 2)).await.unwrap().receipt;
 
     for position in 0..receipt.len() {
         let mut forged = receipt.to_vec();
@@ -57,7 +62,7 @@ async fn a_receipt_that_is_forged_foreign_aged_or_garbage_is_denied() {
         let reason = renew(&mut engine, forged, 0).await.unwrap_err().reason();
         assert_eq!(reason, Reason::ReceiptInvalid, "byte {position} changed");
     }
-    let ttl_ms = Shape::standard().timings.checkout_ttl_ms;
+    let ttl_ms = ClusterSettings::standard().timings.checkout_ttl_ms;
     for (case, shown, age_ms, reason) in [
         ("foreign", foreign.to_vec(), 0, Reason::ReceiptInvalid),
         ("garbage", b"garbage".to_vec(), 0, Reason::ReceiptInvalid),
@@ -77,30 +82,32 @@ async fn a_receipt_that_is_forged_foreign_aged_or_garbage_is_denied() {
 }
 
 #[tokio::test]
-async fn a_message_that_is_too_large_fails_alone_and_the_node_goes_on() {
-    let mut cluster = Cluster::start(Shape::standard(), 1, &ENTITLED).await;
-    let mut engine = cluster.licensing(1).await;
+async fn a_message_that_is_too_large_fails_isolated_and_the_node_goes_on() {
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
+    let mut engine = cluster.licensing_client(1).await;
     // A request may have 1,024 items.
-    let items = vec![item(1, "asr.tier1", 1); 1_025];
+    let items = vec![checkout_item(1, "asr.tier1", 1); 1_025];
     let many = v1::CheckoutRequest { items, ..v1::CheckoutRequest::default() };
     let status = engine.checkout(many).await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::InvalidArgument, "{status}");
     assert!(status.message().contains("1025"), "{status}");
 
     let feature = "x".repeat(OVERSIZED_BYTES);
-    let items = vec![item(1, &feature, 1)];
+    let items = vec![checkout_item(1, &feature, 1)];
     let large = v1::CheckoutRequest { items, ..v1::CheckoutRequest::default() };
     let status = engine.checkout(large).await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::InvalidArgument, "{status}");
     assert!(status.message().contains("split it"), "{status}");
 
-    checkout(&mut engine, item(1, "asr.tier1", 1)).await.expect("the connection still works");
+    checkout(&mut engine, checkout_item(1, "asr.tier1", 1))
+        .await
+        .expect("the connection still works");
     assert!(cluster.process(1).is_running());
 }
 
 /// Waits for the right number, because a node's figures are up to a second old.
 async fn assert_only_two_units_in_use(cluster: &mut Cluster) {
-    until("the node shows two units in use", Duration::from_secs(5), async || {
+    wait_until("the node shows two units in use", Duration::from_secs(5), async || {
         let pool = cluster.pool(1, "asr.tier1").await;
         assert!(pool.in_use <= 2, "{pool:?}");
         (pool.in_use == 2).then_some(())
@@ -108,7 +115,7 @@ async fn assert_only_two_units_in_use(cluster: &mut Cluster) {
     .await;
 }
 
-fn item(request: u8, feature: &str, units: u64) -> v1::CheckoutItem {
+fn checkout_item(request: u8, feature: &str, units: u64) -> v1::CheckoutItem {
     v1::CheckoutItem {
         request_id: vec![request; 16].into(),
         lines: vec![v1::CheckoutLine { feature: feature.to_owned(), units }],

@@ -2,46 +2,46 @@
 
 use crate::scripts::assert_succeeds;
 
-fn play(runner: &str) {
+fn run_scenarios(runner: &str) {
     assert_succeeds("tests/conformance/run", &["--prepared", runner]);
 }
 
 #[test]
 fn the_c_library_passes_its_own_tests() {
-    play("c-api");
+    run_scenarios("c-api");
 }
 
 #[test]
 fn the_rust_sdk_passes_all_scenarios() {
-    play("rust");
+    run_scenarios("rust");
 }
 
 #[test]
 fn the_c_sdk_passes_all_scenarios_with_a_callback_thread() {
-    play("c");
+    run_scenarios("c");
 }
 
 #[test]
 fn the_c_sdk_passes_all_scenarios_in_an_event_loop() {
-    play("c-event-loop");
+    run_scenarios("c-event-loop");
 }
 
 #[test]
 fn the_python_sdk_passes_all_scenarios_with_threads() {
-    play("python");
+    run_scenarios("python");
 }
 
 #[test]
 fn the_python_sdk_passes_all_scenarios_with_asyncio() {
-    play("python-asyncio");
+    run_scenarios("python-asyncio");
 }
 
 #[test]
 fn the_java_sdk_passes_all_scenarios() {
-    play("java");
+    run_scenarios("java");
 }
 
 #[test]
 fn the_nodejs_sdk_passes_all_scenarios() {
-    play("node");
+    run_scenarios("node");
 }

@@ -6,10 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use leasehold_cluster_tests::{Cluster, Shape, Wires, pass_time, pass_ttl};
+use leasehold_cluster_tests::{
+    Cluster, ClusterSettings, NetworkMode, sleep_checkout_ttl, sleep_for,
+};
 use serde_json::Value;
 
-use crate::overload::{SCARCE, overload};
+use crate::overload::{SCARCE_FEATURE, overload};
 use crate::usage::wait_until_billed_once;
 
 pub(crate) const ENTITLED: [(&str, u64); 2] = [("asr.tier1", 20), ("tts.emma", 20)];
@@ -18,20 +20,20 @@ pub(crate) const ENTITLED: [(&str, u64); 2] = [("asr.tier1", 20), ("tts.emma", 2
 const CALL_SECONDS: u64 = 12;
 /// The same in the long test, so that some calls outlive several faults.
 const LONG_CALL_SECONDS: u64 = 20;
-/// The party of the engines in the network of a [`Wires::Mesh`].
-const ENGINES: u64 = 1_000;
+/// The party of the engines in the network of a [`NetworkMode::Mesh`].
+const ENGINE_PARTY: u64 = 1_000;
 /// How long a node is frozen. Engines notice within two seconds that it does not answer.
-const FROZEN: Duration = Duration::from_secs(3);
+const PAUSE_DURATION: Duration = Duration::from_secs(3);
 
 /// An engine with ten calls, in the language of its folder below `examples`.
-pub(crate) struct Engine {
+pub(crate) struct ExampleEngine {
     process: Child,
-    printed: BufReader<ChildStdout>,
+    stdout: BufReader<ChildStdout>,
 }
 
 /// What an engine prints at its end.
 #[derive(Debug)]
-pub(crate) struct Ended {
+pub(crate) struct ExampleSummary {
     pub(crate) recognitions: u64,
     pub(crate) lapsed: u64,
     pub(crate) moved: u64,
@@ -39,7 +41,7 @@ pub(crate) struct Ended {
     was_refused: bool,
 }
 
-impl Engine {
+impl ExampleEngine {
     /// Starts an engine whose calls begin at the first of these nodes, and waits until they run. `None`: the
     /// tools for this language are not installed.
     pub(crate) async fn start(
@@ -52,9 +54,9 @@ impl Engine {
             println!("skipped: run `examples/{language}/run --prepare` first, as `make test` does");
             return None;
         }
-        let nodes = cluster.engine_config_of(ENGINES, &nodes, "").await.endpoints;
+        let nodes = cluster.engine_config_for_party(ENGINE_PARTY, &nodes, "").await.endpoints;
         let addresses: Vec<String> = nodes.into_iter().map(|node| node.address).collect();
-        let mut process = Command::new(folder(language).join("run"))
+        let mut process = Command::new(example_folder(language).join("run"))
             .arg(addresses.join(","))
             .args(cluster.certificate_options("engine"))
             .args(["--features", "asr.tier1,tts.emma", "--calls", "10"])
@@ -74,14 +76,14 @@ impl Engine {
             let errors = process.wait_with_output().unwrap().stderr;
             panic!("the calls have not begun: {line}{}", String::from_utf8_lossy(&errors));
         }
-        Some(Self { process, printed })
+        Some(Self { process, stdout: printed })
     }
 
     /// Ends the calls. Each must always have had a license.
-    pub(crate) fn end(mut self) -> Ended {
+    pub(crate) fn finish(mut self) -> ExampleSummary {
         drop(self.process.stdin.take());
         let mut printed = String::new();
-        self.printed.read_to_string(&mut printed).unwrap();
+        self.stdout.read_to_string(&mut printed).unwrap();
         let ended = self.process.wait_with_output().unwrap();
         let errors = String::from_utf8_lossy(&ended.stderr);
         assert!(ended.status.success(), "{printed}{errors}");
@@ -89,13 +91,13 @@ impl Engine {
         let [recognitions, lapsed, moved] =
             ["recognitions", "lapsed", "moved"].map(|name| printed[name].as_u64().unwrap());
         let was_refused = errors.contains("RESOURCE_EXHAUSTED");
-        let ended = Ended { recognitions, lapsed, moved, was_refused };
+        let ended = ExampleSummary { recognitions, lapsed, moved, was_refused };
         assert_eq!(ended.lapsed, 0, "{errors}");
         ended
     }
 }
 
-fn folder(language: &str) -> PathBuf {
+fn example_folder(language: &str) -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
     root.join("examples").join(language)
 }
@@ -111,7 +113,7 @@ fn is_prepared(language: &str) -> bool {
 
 /// What happens to a node while engines call.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Fault {
+enum ExampleFault {
     Killed,
     Frozen,
     /// Engines have connections to the node that carry nothing, and then break.
@@ -124,34 +126,34 @@ enum Fault {
 
 /// All faults. Their number and that of the nodes have no common divisor, so that in a long test each node
 /// has each fault.
-const FAULTS: [Fault; 5] = [
-    Fault::Killed,
-    Fault::Frozen,
-    Fault::CutOffFromEngines,
-    Fault::CutOffFromNodes,
-    Fault::Overloaded,
+const FAULTS: [ExampleFault; 5] = [
+    ExampleFault::Killed,
+    ExampleFault::Frozen,
+    ExampleFault::CutOffFromEngines,
+    ExampleFault::CutOffFromNodes,
+    ExampleFault::Overloaded,
 ];
 
-impl Fault {
+impl ExampleFault {
     /// Returns when the fault is over.
-    async fn strike(self, cluster: &mut Cluster, shape: &Shape, id: u64) {
+    async fn inject(self, cluster: &mut Cluster, shape: &ClusterSettings, id: u64) {
         // After the node's lease, its calls move to other nodes.
         let past_lease = Duration::from_millis(shape.timings.lease_ms + 2_000);
         match self {
             Self::Killed => {
                 cluster.kill_9(id);
-                pass_time(past_lease).await;
+                sleep_for(past_lease).await;
                 cluster.start_node(id);
             }
             Self::Frozen => {
                 cluster.process(id).pause();
-                pass_time(FROZEN).await;
+                sleep_for(PAUSE_DURATION).await;
                 cluster.process(id).resume();
             }
             Self::CutOffFromEngines => {
-                cluster.cut_both_ways(ENGINES, id);
-                pass_time(past_lease).await;
-                cluster.mesh().way(ENGINES, id).reset();
+                cluster.cut_both_ways(ENGINE_PARTY, id);
+                sleep_for(past_lease).await;
+                cluster.mesh().route(ENGINE_PARTY, id).reset();
                 cluster.heal();
             }
             Self::CutOffFromNodes => {
@@ -159,7 +161,7 @@ impl Fault {
                     .into_iter()
                     .filter(|it| *it != id)
                     .for_each(|it| cluster.cut_both_ways(id, it));
-                pass_time(past_lease).await;
+                sleep_for(past_lease).await;
                 cluster.heal();
             }
             Self::Overloaded => overload(cluster, id).await,
@@ -169,17 +171,17 @@ impl Fault {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_engine_in_python_keeps_its_calls_and_its_bill() {
-    keep_calls_and_bill_briefly("python").await;
+    assert_calls_and_billing_briefly("python").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_engine_in_javascript_keeps_its_calls_and_its_bill() {
-    keep_calls_and_bill_briefly("nodejs").await;
+    assert_calls_and_billing_briefly("nodejs").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_engine_in_java_keeps_its_calls_and_its_bill() {
-    keep_calls_and_bill_briefly("java").await;
+    assert_calls_and_billing_briefly("java").await;
 }
 
 /// All three engines at once, with long and with short calls.
@@ -188,32 +190,39 @@ async fn an_engine_in_java_keeps_its_calls_and_its_bill() {
 async fn engines_in_three_languages_keep_their_calls_and_their_bill_for_ten_minutes() {
     let minutes = std::env::var("LEASEHOLD_MINUTES").ok().and_then(|text| text.parse().ok());
     let lasts = Duration::from_secs(60 * minutes.unwrap_or(10));
-    let shape = Shape { wires: Wires::Mesh, ..Shape::quick() };
+    let shape = ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::quick() };
     let languages = ["python", "nodejs", "java"];
-    keep_calls_and_bill(shape, &languages, LONG_CALL_SECONDS, &FAULTS, lasts).await;
+    assert_calls_and_billing(shape, &languages, LONG_CALL_SECONDS, &FAULTS, lasts).await;
 }
 
-async fn keep_calls_and_bill_briefly(language: &str) {
-    let faults = [Fault::Killed, Fault::Frozen, Fault::Killed];
-    keep_calls_and_bill(Shape::quick(), &[language], CALL_SECONDS, &faults, Duration::ZERO).await;
+async fn assert_calls_and_billing_briefly(language: &str) {
+    let faults = [ExampleFault::Killed, ExampleFault::Frozen, ExampleFault::Killed];
+    assert_calls_and_billing(
+        ClusterSettings::quick(),
+        &[language],
+        CALL_SECONDS,
+        &faults,
+        Duration::ZERO,
+    )
+    .await;
 }
 
 /// Engines call for `lasts`, or until each fault has occurred. Each fault hits another node than the one
 /// before.
-async fn keep_calls_and_bill(
-    shape: Shape,
+async fn assert_calls_and_billing(
+    shape: ClusterSettings,
     languages: &[&str],
     call_seconds: u64,
-    faults: &[Fault],
+    faults: &[ExampleFault],
     lasts: Duration,
 ) {
     let [recognition, synthesis] =
         ENTITLED.map(|(feature, units)| (feature, units * languages.len() as u64));
-    let mut cluster = Cluster::start(shape, 3, &[recognition, synthesis, SCARCE]).await;
+    let mut cluster = Cluster::start(shape, 3, &[recognition, synthesis, SCARCE_FEATURE]).await;
     let mut engines = Vec::new();
     // The engines share the nodes, so that each fault hits some calls.
     for (language, nodes) in languages.iter().zip([[1, 2, 3], [2, 3, 1], [3, 1, 2]]) {
-        let engine = Engine::start(language, &mut cluster, nodes, call_seconds).await;
+        let engine = ExampleEngine::start(language, &mut cluster, nodes, call_seconds).await;
         let Some(engine) = engine else { return };
         engines.push(engine);
     }
@@ -224,14 +233,14 @@ async fn keep_calls_and_bill(
             break;
         }
         println!("{:.0?}: node {id}: {fault:?}", began.elapsed());
-        fault.strike(&mut cluster, &shape, id).await;
+        fault.inject(&mut cluster, &shape, id).await;
         cluster.wait_until_ready(id).await;
-        pass_ttl(&shape).await;
+        sleep_checkout_ttl(&shape).await;
     }
-    let ended: Vec<Ended> = engines.into_iter().map(Engine::end).collect();
+    let ended: Vec<ExampleSummary> = engines.into_iter().map(ExampleEngine::finish).collect();
     let done: u64 = ended.iter().map(|engine| engine.recognitions).sum();
     assert!(done > 0 && ended.iter().all(|engine| engine.moved > 0), "{ended:?}");
-    let is_overloaded = faults.contains(&Fault::Overloaded);
+    let is_overloaded = faults.contains(&ExampleFault::Overloaded);
     assert!(!is_overloaded || ended.iter().any(|engine| engine.was_refused), "{ended:?}");
     wait_until_billed_once(&mut cluster, done).await;
     println!("{done} recognitions, all counted: {ended:?}");

@@ -3,36 +3,40 @@
 use std::fs;
 use std::time::Duration;
 
-use leasehold_cluster_tests::{Cluster, Shape, get, run, until};
+use leasehold_cluster_tests::{Cluster, ClusterSettings, http_get, run_command, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// The checks fail after 3 s, and the process ends after 5 s.
-const CHECKS_FAIL_WITHIN: Duration = Duration::from_secs(5);
-const SOON: Duration = Duration::from_secs(20);
+const HEALTH_FAILURE_TIMEOUT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_whose_desk_listener_or_supervisor_hangs_fails_its_checks_and_ends() {
-    tokio::join!(hang("desk", "desk"), hang("engines", "engines"), hang("leasehold", "supervisor"));
+async fn a_node_whose_grantor_listener_or_supervisor_hangs_fails_its_checks_and_ends() {
+    tokio::join!(
+        assert_hang_detected("desk", "desk"),
+        assert_hang_detected("engines", "engines"),
+        assert_hang_detected("leasehold", "supervisor")
+    );
 }
 
-async fn hang(thread: &str, actor: &str) {
-    let mut cluster = Cluster::prepare(Shape::quick());
+async fn assert_hang_detected(thread: &str, actor: &str) {
+    let mut cluster = Cluster::prepare(ClusterSettings::quick());
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/real/hang_thread.c");
     let library = cluster.path("hang_thread.so").display().to_string();
-    run(&format!("cc -shared -fPIC -o {library} {source}")).unwrap();
+    run_command(&format!("cc -shared -fPIC -o {library} {source}")).unwrap();
     let preload = format!("LD_PRELOAD={library}");
     cluster.set_launcher(1, ["prlimit", "--core=0", "env", &preload].map(str::to_owned).to_vec());
     cluster.form(1, &[("cpa", 5)]).await;
     let http = cluster.layout(1).ports.http;
-    assert_eq!(get(http, "/livez").await, Some((200, "ok\n".to_owned())));
+    assert_eq!(http_get(http, "/livez").await, Some((200, "ok\n".to_owned())));
 
     // Linux gives a signal that is sent to a thread's id to that very thread.
     kill_process(thread_named(cluster.process(1).id(), thread), Signal::USR2).unwrap();
-    let failed = async || get(http, "/livez").await.filter(|(status, _)| *status == 503);
-    let (_, page) = until("/livez fails", CHECKS_FAIL_WITHIN, failed).await;
+    let failed = async || http_get(http, "/livez").await.filter(|(status, _)| *status == 503);
+    let (_, page) = wait_until("/livez fails", HEALTH_FAILURE_TIMEOUT, failed).await;
     assert_eq!(page, format!("{actor} hangs\n"));
-    assert_eq!(get(http, "/readyz").await.unwrap().0, 503);
-    assert!(!cluster.process(1).ended(SOON).await.expect("it ends").success());
+    assert_eq!(http_get(http, "/readyz").await.unwrap().0, 503);
+    assert!(!cluster.process(1).wait_for_exit(TIMEOUT).await.expect("it ends").success());
     assert!(cluster.log_since(1, 0).contains("a part of this node hangs"));
 }
 

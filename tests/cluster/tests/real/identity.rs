@@ -5,40 +5,41 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use leasehold_cluster_tests::{
-    Cluster, Engines, Layout, Ports, Shape, expect_refusal, get, pass_ttl, program_command, until,
+    Cluster, ClusterSettings, EngineGroup, NodeLayout, NodePorts, expect_startup_failure, http_get,
+    node_command, sleep_checkout_ttl, wait_until,
 };
 use leasehold_proto::v1;
 use tonic::Code;
 
 const ENTITLED: [(&str, u64); 1] = [("asr.tier1", 10)];
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A node may vote only after the leader has admitted it. Once, a node with an empty disk voted
 /// before that. The new leader lacked entries that the lost disk had acknowledged, and 40 of 20
 /// units were granted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_lost_its_disk_is_refused_and_gives_no_vote() {
-    let mut cluster = Cluster::start(Shape::quick(), 3, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &ENTITLED).await;
     let leader = cluster.leader(1).await;
     let [lost, other] = [1, 2, 3].into_iter().filter(|id| *id != leader).collect::<Vec<_>>()[..]
     else {
         panic!("three nodes without one are two")
     };
     cluster.kill_9(lost);
-    std::fs::remove_dir_all(cluster.layout(lost).data()).unwrap();
+    std::fs::remove_dir_all(cluster.layout(lost).data_dir()).unwrap();
     cluster.start_node(lost);
     let refused = cluster.try_join(lost, leader).await.expect_err("the node lost its votes");
     assert!(refused.message().contains("with another data directory"), "{refused}");
-    let stamp = std::fs::read_to_string(cluster.layout(lost).data().join("stamp")).unwrap();
+    let stamp = std::fs::read_to_string(cluster.layout(lost).data_dir().join("stamp")).unwrap();
     assert!(stamp.contains("standing fresh\n"), "a refused node is no member: {stamp}");
 
     cluster.kill_9(leader);
-    until("the other follower knows no leader", PATIENCE, async || {
+    wait_until("the other follower knows no leader", TIMEOUT, async || {
         cluster.status(other).await.leader.is_none().then_some(())
     })
     .await;
     let term = cluster.status(other).await.term;
-    let election_max = Duration::from_millis(Shape::quick().timings.election_max_ms);
+    let election_max = Duration::from_millis(ClusterSettings::quick().timings.election_max_ms);
     let waits_until = Instant::now() + 10 * election_max;
     while Instant::now() < waits_until {
         let status = cluster.status(other).await;
@@ -46,7 +47,7 @@ async fn a_node_that_lost_its_disk_is_refused_and_gives_no_vote() {
     }
     cluster.start_node(leader);
     cluster.leader(other).await;
-    let client = Engines::new().client(&cluster.engine_config(&[leader, other], ""));
+    let client = EngineGroup::new().client(&cluster.engine_config(&[leader, other], ""));
     let guard = client.checkout(&[("asr.tier1", 1)]).await.expect("two of three are a majority");
     guard.checkin().await.expect("an acknowledgement");
 }
@@ -54,25 +55,25 @@ async fn a_node_that_lost_its_disk_is_refused_and_gives_no_vote() {
 /// Regression: the node advised `cluster init`, which founded a second cluster at its address.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_an_empty_disk_says_so_and_founds_a_cluster_only_if_forced() {
-    let mut cluster = Cluster::start(Shape::quick(), 3, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &ENTITLED).await;
     let lost = cluster.leader(1).await % 3 + 1;
     cluster.kill_9(lost);
-    std::fs::remove_dir_all(cluster.layout(lost).data()).unwrap();
+    std::fs::remove_dir_all(cluster.layout(lost).data_dir()).unwrap();
     cluster.start_node(lost);
     let said = format!("cluster {} counts node {lost} as a member", cluster.id());
     let http = cluster.layout(lost).ports.http;
-    let page = until("the node says that it is a member", PATIENCE, async || {
-        get(http, "/readyz").await.map(|(_, page)| page).filter(|page| page.contains(&said))
+    let page = wait_until("the node says that it is a member", TIMEOUT, async || {
+        http_get(http, "/readyz").await.map(|(_, page)| page).filter(|page| page.contains(&said))
     })
     .await;
     assert!(!page.contains("cluster init"), "{page}");
     assert_eq!(cluster.status(lost).await.counted_by_cluster_id, cluster.id().0[..]);
 
-    let mut admin = cluster.admin(lost).await;
-    let refused = admin.init_cluster(founding()).await.expect_err("the node is a member");
+    let mut admin = cluster.admin_client(lost).await;
+    let refused = admin.init_cluster(bootstrap_request()).await.expect_err("the node is a member");
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
     assert!(refused.message().contains(&said), "{refused}");
-    let forced = v1::InitClusterRequest { force: true, ..founding() };
+    let forced = v1::InitClusterRequest { force: true, ..bootstrap_request() };
     admin.init_cluster(forced).await.expect("a second cluster");
     assert!(cluster.status(lost).await.counted_by_cluster_id.is_empty());
 }
@@ -81,10 +82,14 @@ async fn a_member_with_an_empty_disk_says_so_and_founds_a_cluster_only_if_forced
 /// both.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_has_joined_founds_no_second_cluster() {
-    let mut cluster = Cluster::start(Shape::quick(), 2, &ENTITLED).await;
-    let request = founding();
-    let refused =
-        cluster.admin(2).await.init_cluster(request).await.expect_err("the node is a member");
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 2, &ENTITLED).await;
+    let request = bootstrap_request();
+    let refused = cluster
+        .admin_client(2)
+        .await
+        .init_cluster(request)
+        .await
+        .expect_err("the node is a member");
     assert_eq!(refused.code(), Code::AlreadyExists, "{refused}");
     assert!(refused.message().contains("already belongs to cluster"), "{refused}");
 }
@@ -94,15 +99,15 @@ async fn a_node_that_has_joined_founds_no_second_cluster() {
 /// every start.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_returns_as_another_cluster_ends_no_other_node() {
-    let mut cluster = Cluster::start(Shape::quick(), 3, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &ENTITLED).await;
     let leader = cluster.leader(1).await;
     for id in [1, 2, 3] {
         cluster.kill_9(id);
     }
-    std::fs::remove_dir_all(cluster.layout(leader).data()).unwrap();
+    std::fs::remove_dir_all(cluster.layout(leader).data_dir()).unwrap();
     cluster.start_node(leader);
-    let request = founding();
-    let founded = cluster.admin(leader).await.init_cluster(request).await;
+    let request = bootstrap_request();
+    let founded = cluster.admin_client(leader).await.init_cluster(request).await;
     founded.expect("an empty node can found a cluster");
     let others: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
     for id in &others {
@@ -110,23 +115,23 @@ async fn a_leader_that_returns_as_another_cluster_ends_no_other_node() {
     }
     for id in &others {
         cluster.wait_until_ready(*id).await;
-        assert!(cluster.runs(*id), "node {id} has ended");
+        assert!(cluster.is_running(*id), "node {id} has ended");
     }
-    cluster.draw(others[0], "asr.tier1", 10).await;
+    cluster.draw_units(others[0], "asr.tier1", 10).await;
 }
 
 /// The leader tests the address before it admits the node. Once, a node with a wrong address stayed
 /// a learner for good.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_can_join_only_with_an_address_that_leads_to_it() {
-    let mut cluster = Cluster::start(Shape::quick(), 1, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 1, &ENTITLED).await;
     let right = cluster.layout(2);
-    let unused = Ports::free().unwrap().peers;
+    let unused = NodePorts::find_free().unwrap().peers;
     let taken = cluster.layout(1).ports.peers;
     for (wrong, expected) in
         [(taken, "the certificate is that of node 1"), (unused, "no connection to")]
     {
-        Layout { peer_address: Some(wrong), ..right.clone() }.write().unwrap();
+        NodeLayout { peer_address: Some(wrong), ..right.clone() }.write_config().unwrap();
         cluster.start_node(2);
         let refused = cluster.try_join(2, 1).await.expect_err("the leader can't reach the node");
         assert!(refused.message().contains("can't be reached from here"), "{refused}");
@@ -134,7 +139,7 @@ async fn a_node_can_join_only_with_an_address_that_leads_to_it() {
         assert_eq!(cluster.status(1).await.nodes.len(), 1, "the refused node is a member");
         cluster.stop(2).await;
     }
-    right.write().unwrap();
+    right.write_config().unwrap();
     cluster.start_node(2);
     cluster.join(2, 1).await;
     cluster.wait_for_voters(2).await;
@@ -143,17 +148,17 @@ async fn a_node_can_join_only_with_an_address_that_leads_to_it() {
 /// In Raft, the original and the copy would be one voter with two votes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copied_directory_is_refused_and_a_moved_one_needs_a_flag() {
-    let mut cluster = Cluster::start(Shape::quick(), 1, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 1, &ENTITLED).await;
     let original = cluster.layout(1);
-    let copy = Layout {
+    let copy = NodeLayout {
         directory: cluster.path("copy"),
-        ports: Ports::free().unwrap(),
+        ports: NodePorts::find_free().unwrap(),
         ..original.clone()
     };
-    copy.write().unwrap();
+    copy.write_config().unwrap();
     cluster.stop(1).await;
-    copy_directory(&original.data(), &copy.data());
-    let refusal = expect_refusal(&copy.config()).await;
+    copy_directory(&original.data_dir(), &copy.data_dir());
+    let refusal = expect_startup_failure(&copy.config_path()).await;
     assert_eq!(refusal.code, Some(1));
     for said in ["is a copy, or was restored", "serve --moved"] {
         assert!(refusal.stderr.contains(said), "no `{said}` in {}", refusal.stderr);
@@ -162,12 +167,12 @@ async fn a_copied_directory_is_refused_and_a_moved_one_needs_a_flag() {
     cluster.wait_until_ready(1).await;
 
     cluster.kill_9(1);
-    std::fs::remove_dir_all(original.data()).unwrap();
-    std::fs::rename(copy.data(), original.data()).unwrap();
-    let mut moved = program_command(&original.config());
+    std::fs::remove_dir_all(original.data_dir()).unwrap();
+    std::fs::rename(copy.data_dir(), original.data_dir()).unwrap();
+    let mut moved = node_command(&original.config_path());
     let mut moved = moved.arg("--moved").kill_on_drop(true).spawn().unwrap();
-    let mut admin = cluster.admin(1).await;
-    until("the moved node leads", PATIENCE, async || {
+    let mut admin = cluster.admin_client(1).await;
+    wait_until("the moved node leads", TIMEOUT, async || {
         admin.status(v1::StatusRequest {}).await.ok()?.into_inner().leader
     })
     .await;
@@ -181,49 +186,50 @@ async fn a_copied_directory_is_refused_and_a_moved_one_needs_a_flag() {
 /// with `--moved`, although the original runs.
 #[tokio::test(flavor = "multi_thread")]
 async fn of_two_processes_with_one_node_id_the_older_one_grants_and_one_event_reports_them() {
-    let mut cluster = Cluster::start(Shape::quick(), 3, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &ENTITLED).await;
     let leader = cluster.leader(1).await;
     let twofold = [1, 2, 3].into_iter().find(|id| *id != leader).expect("two do not lead");
     let original = cluster.layout(twofold);
-    let copy = Layout {
+    let copy = NodeLayout {
         directory: cluster.path("copy"),
-        ports: Ports::free().unwrap(),
+        ports: NodePorts::find_free().unwrap(),
         ..original.clone()
     };
-    copy.write().unwrap();
+    copy.write_config().unwrap();
     cluster.stop(twofold).await;
-    copy_directory(&original.data(), &copy.data());
+    copy_directory(&original.data_dir(), &copy.data_dir());
     cluster.start_node(twofold);
     cluster.wait_until_ready(twofold).await;
     let epoch = epoch_of(&mut cluster, leader, twofold).await;
 
-    let mut twin = program_command(&copy.config());
+    let mut twin = node_command(&copy.config_path());
     let _twin = twin.arg("--moved").kill_on_drop(true).spawn().unwrap();
     let contested = async |cluster: &mut Cluster| {
         let request = v1::EventsRequest { since: 0, follow: false };
-        let mut events = cluster.admin(leader).await.events(request).await.unwrap().into_inner();
+        let mut events =
+            cluster.admin_client(leader).await.events(request).await.unwrap().into_inner();
         let mut times = 0;
         while let Some(event) = events.message().await.unwrap() {
             times += usize::from(event.event.is_some_and(|event| event.kind == "node.contested"));
         }
         times
     };
-    until("an event reports the second process", PATIENCE, async || {
+    wait_until("an event reports the second process", TIMEOUT, async || {
         (contested(&mut cluster).await > 0).then_some(())
     })
     .await;
-    until("the second process says why it is not ready", PATIENCE, async || {
-        let (_, page) = get(copy.ports.http, "/readyz").await?;
+    wait_until("the second process says why it is not ready", TIMEOUT, async || {
+        let (_, page) = http_get(copy.ports.http, "/readyz").await?;
         page.contains("another process has this node's lease").then_some(())
     })
     .await;
-    pass_ttl(&Shape::quick()).await;
+    sleep_checkout_ttl(&ClusterSettings::quick()).await;
     assert_eq!(contested(&mut cluster).await, 1, "one event for each lease");
     assert_eq!(epoch_of(&mut cluster, leader, twofold).await, epoch, "the lease must stay");
     cluster.wait_until_ready(twofold).await;
 }
 
-fn founding() -> v1::InitClusterRequest {
+fn bootstrap_request() -> v1::InitClusterRequest {
     let trusted_keys = vec![vec![1; 32].into()];
     v1::InitClusterRequest { trusted_keys, ..v1::InitClusterRequest::default() }
 }
@@ -237,15 +243,16 @@ async fn epoch_of(cluster: &mut Cluster, at: u64, node: u64) -> u64 {
 /// whole cluster was out of service.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_the_leader_does_not_disturb_the_cluster() {
-    let mut cluster = Cluster::start(Shape::quick(), 3, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &ENTITLED).await;
     let mut copies = Vec::new();
     for id in [1, 2, 3] {
         cluster.stop(id).await;
         let original = cluster.layout(id);
         let directory = cluster.path(&format!("copy-{id}"));
-        let copy = Layout { directory, ports: Ports::free().unwrap(), ..original.clone() };
-        copy.write().unwrap();
-        copy_directory(&original.data(), &copy.data());
+        let copy =
+            NodeLayout { directory, ports: NodePorts::find_free().unwrap(), ..original.clone() };
+        copy.write_config().unwrap();
+        copy_directory(&original.data_dir(), &copy.data_dir());
         copies.push(copy);
     }
     for id in [1, 2, 3] {
@@ -259,16 +266,17 @@ async fn a_copy_of_the_leader_does_not_disturb_the_cluster() {
     let term = cluster.status(leader).await.term;
 
     let copy = &copies[usize::try_from(leader).unwrap() - 1];
-    let _twin = program_command(&copy.config()).arg("--moved").kill_on_drop(true).spawn().unwrap();
-    until("the copy runs", PATIENCE, async || get(copy.ports.http, "/livez").await).await;
-    pass_ttl(&Shape::quick()).await;
+    let _twin =
+        node_command(&copy.config_path()).arg("--moved").kill_on_drop(true).spawn().unwrap();
+    wait_until("the copy runs", TIMEOUT, async || http_get(copy.ports.http, "/livez").await).await;
+    sleep_checkout_ttl(&ClusterSettings::quick()).await;
     let status = cluster.status(leader).await;
     assert_eq!((status.term, status.leader), (term, Some(leader)), "there was an election");
     for id in [1, 2, 3] {
         cluster.wait_until_ready(id).await;
-        cluster.draw(id, "asr.tier1", 10).await;
+        cluster.draw_units(id, "asr.tier1", 10).await;
     }
-    assert_ne!(get(copy.ports.http, "/readyz").await.unwrap().0, 200, "the copy grants units");
+    assert_ne!(http_get(copy.ports.http, "/readyz").await.unwrap().0, 200, "the copy grants units");
 }
 
 fn copy_directory(from: &Path, to: &Path) {

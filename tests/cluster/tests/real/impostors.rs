@@ -4,26 +4,26 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use leasehold_cluster_tests::{Cluster, Layout, Shape, metric, until};
-use leasehold_consensus::testing::last_vote;
+use leasehold_cluster_tests::{Cluster, ClusterSettings, NodeLayout, fetch_metric, wait_until};
+use leasehold_consensus::testing::max_term_vote_request;
 use leasehold_core::id::{ClusterId, NodeId};
 use leasehold_proto::internal::v1 as internal;
 use leasehold_proto::internal::v1::membership_client::MembershipClient;
 use leasehold_proto::internal::v1::raft_client::RaftClient;
-use leasehold_rig::authority::{Authority, Subject, Validity};
+use leasehold_rig::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
 use leasehold_tls::Identity;
 use tonic::Code;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 
 const ENTITLED: [(&str, u64); 1] = [("asr.tier1", 10)];
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// No election can follow the highest term. Once, a vote in that term ended every node for good,
 /// and a certificate for another cluster was enough to join.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_vote_in_the_highest_term_and_a_certificate_of_another_cluster_are_refused() {
-    let mut cluster = Cluster::prepare(Shape::quick());
-    let authority = Authority::create("Own", Validity::days(1)).unwrap();
+    let mut cluster = Cluster::prepare(ClusterSettings::quick());
+    let authority = DevelopmentCa::create("Own", ValidityPeriod::days(1)).unwrap();
     let ca = cluster.path("certs").join("ca.pem");
     let trusted = std::fs::read_to_string(&ca).unwrap() + &authority.pem();
     std::fs::write(&ca, &trusted).unwrap();
@@ -31,19 +31,23 @@ async fn a_vote_in_the_highest_term_and_a_certificate_of_another_cluster_are_ref
     let leader = cluster.leader(1).await;
     let follower = if leader == 1 { 2 } else { 1 };
     let term = cluster.status(leader).await.term;
-    let header = header(&stamp(&cluster.layout(follower)), &stamp(&cluster.layout(leader)));
+    let header = peer_header(
+        &read_directory_metadata(&cluster.layout(follower)),
+        &read_directory_metadata(&cluster.layout(leader)),
+    );
     let peers = cluster.layout(leader).ports.peers;
 
-    let payload = last_vote().unwrap().into();
+    let payload = max_term_vote_request().unwrap().into();
     let request = internal::RaftRequest { header: Some(header.clone()), payload };
-    let own = cluster.tls(&format!("node-{follower}"));
+    let own = cluster.client_tls(&format!("node-{follower}"));
     let refused = RaftClient::new(channel(peers, own)).vote(request.clone()).await;
     let refused = refused.expect_err("a vote in the highest term");
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
 
     let other = ClusterId([9; 16]);
-    let identity = Identity { cluster: Some(other), ..Identity::of_node(NodeId(follower), "west") };
-    let subject = Subject { identity, hosts: vec![], validity: Validity::days(1) };
+    let identity =
+        Identity { cluster: Some(other), ..Identity::for_node(NodeId(follower), "west") };
+    let subject = CertificateSubject { identity, hosts: vec![], validity: ValidityPeriod::days(1) };
     let issued = authority.issue(&subject).unwrap();
     let identity = tonic::transport::Identity::from_pem(issued.certificate, issued.key);
     let foreign = channel(
@@ -64,12 +68,12 @@ async fn a_vote_in_the_highest_term_and_a_certificate_of_another_cluster_are_ref
     }
     let status = cluster.status(leader).await;
     assert_eq!((status.term, status.leader), (term, Some(leader)), "there was an election");
-    cluster.draw(leader, "asr.tier1", 10).await;
+    cluster.draw_units(leader, "asr.tier1", 10).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_can_act_only_as_itself_and_not_after_its_removal() {
-    let mut cluster = Cluster::start(Shape::quick(), 3, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &ENTITLED).await;
     let leader = cluster.leader(1).await;
     let [taker, leaver] = [1, 2, 3].into_iter().filter(|id| *id != leader).collect::<Vec<_>>()[..]
     else {
@@ -78,12 +82,15 @@ async fn a_node_can_act_only_as_itself_and_not_after_its_removal() {
     let term = cluster.status(leader).await.term;
     // The header that node `from` would send to node `to`, made from their data directories.
     let own = |from: u64, to: u64, cluster: &mut Cluster| {
-        let (from, to) = (stamp(&cluster.layout(from)), stamp(&cluster.layout(to)));
-        header(&from, &to)
+        let (from, to) = (
+            read_directory_metadata(&cluster.layout(from)),
+            read_directory_metadata(&cluster.layout(to)),
+        );
+        peer_header(&from, &to)
     };
 
     let as_another = own(taker, leader, &mut cluster);
-    let refused = vote(&mut cluster, leader, &format!("node-{leaver}"), as_another).await;
+    let refused = rejected_vote(&mut cluster, leader, &format!("node-{leaver}"), as_another).await;
     assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
     let said = format!("the certificate is that of node {leaver}, not of node {taker}");
     assert!(refused.message().contains(&said), "{refused}");
@@ -94,25 +101,27 @@ async fn a_node_can_act_only_as_itself_and_not_after_its_removal() {
     let request =
         internal::ProposeRequest { header: Some(itself.clone()), payload: payload.into() };
     let peers = cluster.layout(leader).ports.peers;
-    let mut members = MembershipClient::new(channel(peers, cluster.tls(&format!("node-{leaver}"))));
+    let mut members =
+        MembershipClient::new(channel(peers, cluster.client_tls(&format!("node-{leaver}"))));
     let refused = members.propose(request).await.expect_err("a node can't unfence another one");
     assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
     assert!(refused.message().contains("may not propose this for others"), "{refused}");
 
     let headers = [leader, taker].map(|to| (to, own(leaver, to, &mut cluster)));
     cluster.remove(leaver, leader).await;
-    cluster.wait_until_expelled(leaver).await;
+    cluster.wait_for_removal_exit(leaver).await;
     for (to, header) in headers {
         let removed = "was removed from the cluster";
-        until(&format!("node {to} refuses the removed node"), PATIENCE, async || {
-            let refused = vote(&mut cluster, to, &format!("node-{leaver}"), header.clone()).await;
+        wait_until(&format!("node {to} refuses the removed node"), TIMEOUT, async || {
+            let refused =
+                rejected_vote(&mut cluster, to, &format!("node-{leaver}"), header.clone()).await;
             refused.message().contains(removed).then_some(())
         })
         .await;
         let http = cluster.layout(to).ports.http;
         let counted = "leasehold_network_peer_refused_total{reason=\"removed\"}";
-        assert!(metric(http, counted).await >= Some(1));
-        let log = std::fs::read_to_string(cluster.layout(to).log()).unwrap();
+        assert!(fetch_metric(http, counted).await >= Some(1));
+        let log = std::fs::read_to_string(cluster.layout(to).log_path()).unwrap();
         let seen = log
             .lines()
             .filter(|line| line.contains("rejects the messages") && line.contains(removed));
@@ -124,34 +133,34 @@ async fn a_node_can_act_only_as_itself_and_not_after_its_removal() {
 
 /// Asks a node for its vote, and returns the refusal. The payload can't be read, so the node never
 /// grants the vote. Its error says whether it accepts the sender.
-async fn vote(
+async fn rejected_vote(
     cluster: &mut Cluster,
     at: u64,
     certificate: &str,
     header: internal::Header,
 ) -> tonic::Status {
     let peers = cluster.layout(at).ports.peers;
-    let mut raft = RaftClient::new(channel(peers, cluster.tls(certificate)));
+    let mut raft = RaftClient::new(channel(peers, cluster.client_tls(certificate)));
     let request = internal::RaftRequest { header: Some(header), payload: vec![1].into() };
     raft.vote(request).await.expect_err("the payload can't be read")
 }
 
 /// The content of the file `stamp` in a data directory.
-struct Stamp {
+struct MemberCredentials {
     node: u64,
     cluster: Vec<u8>,
     generation: Vec<u8>,
     incarnation: Vec<u8>,
 }
 
-fn stamp(layout: &Layout) -> Stamp {
-    let text = std::fs::read_to_string(layout.data().join("stamp")).unwrap();
+fn read_directory_metadata(layout: &NodeLayout) -> MemberCredentials {
+    let text = std::fs::read_to_string(layout.data_dir().join("stamp")).unwrap();
     let field = |name: &str| {
         let line = text.lines().find_map(|line| line.strip_prefix(name));
         line.unwrap_or_else(|| panic!("no {name}in {text}")).to_owned()
     };
     let bytes = |name: &str| u128::from_str_radix(&field(name), 16).unwrap().to_be_bytes().to_vec();
-    Stamp {
+    MemberCredentials {
         node: field("node ").parse().unwrap(),
         cluster: bytes("cluster "),
         generation: bytes("generation "),
@@ -160,7 +169,7 @@ fn stamp(layout: &Layout) -> Stamp {
 }
 
 /// The header of a message between these nodes.
-fn header(from: &Stamp, to: &Stamp) -> internal::Header {
+fn peer_header(from: &MemberCredentials, to: &MemberCredentials) -> internal::Header {
     internal::Header {
         cluster_id: from.cluster.clone().into(),
         from_node: from.node,

@@ -6,38 +6,40 @@ use std::net::TcpStream;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, Stdio};
 
-use leasehold_cluster_tests::program;
+use leasehold_cluster_tests::leasehold_program;
 use leasehold_core::exchange::ReportVerdict;
 use leasehold_rig::ports::free_address;
 use tempfile::TempDir;
 
-use crate::license_node::{Cluster, Vendor, post, units};
+use crate::license_node::{LedgerOnlyCluster, VendorFixture, entitled_units, post_report};
 
 /// What the cluster has recognized before each kill, and the units that it was sold.
-const DONE: u64 = 7;
-const SOLD: u64 = 20;
-const KILLER: &str = "kill_at.so";
+const RECOGNITIONS: u64 = 7;
+const UNITS_SOLD: u64 = 20;
+const KILL_LIBRARY: &str = "kill_at.so";
 
 /// A vendor with one cluster. Each kill begins with the same state, so each time, a step is the same.
-struct Scene {
-    vendor: Vendor,
-    cluster: Cluster,
+struct CrashFixture {
+    vendor: VendorFixture,
+    cluster: LedgerOnlyCluster,
     /// The folder of the library that kills a process at a step.
-    killer: TempDir,
+    library_dir: TempDir,
 }
 
-impl Scene {
-    fn open() -> Self {
-        let vendor = Vendor::open();
+impl CrashFixture {
+    fn new() -> Self {
+        let vendor = VendorFixture::new();
         let killer = tempfile::tempdir().unwrap();
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/real/kill_at.c");
         let mut compiler = Command::new("cc");
-        compiler.args(["-shared", "-fPIC", source, "-ldl", "-o"]).arg(killer.path().join(KILLER));
+        compiler
+            .args(["-shared", "-fPIC", source, "-ldl", "-o"])
+            .arg(killer.path().join(KILL_LIBRARY));
         assert!(compiler.status().unwrap().success());
-        let mut cluster = Cluster::enrolled(1, &vendor);
-        cluster.recognize(DONE);
+        let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
+        cluster.add_recognitions(RECOGNITIONS);
         cluster.exchange(&vendor);
-        let scene = Self { vendor, cluster, killer };
+        let scene = Self { vendor, cluster, library_dir: killer };
         scene.copy("license-node", "before");
         scene
     }
@@ -52,139 +54,145 @@ impl Scene {
     }
 
     /// Returns the cluster and the License Node to the state before all kills.
-    fn begin(&self) -> Cluster {
+    fn reset(&self) -> LedgerOnlyCluster {
         fs::remove_dir_all(self.file("license-node")).unwrap();
         self.copy("before", "license-node");
         self.cluster.clone()
     }
 
     /// Returns a command that is killed at `step`, unless it ends before. There is no step 0.
-    fn killed_at(&self, step: usize, arguments: &[&str]) -> Command {
-        let mut command = Command::new(program().with_file_name("license-node"));
+    fn command_killed_at(&self, step: usize, arguments: &[&str]) -> Command {
+        let mut command = Command::new(leasehold_program().with_file_name("license-node"));
         command.args(arguments).env("LICENSE_NODE_DIR", self.file("license-node"));
-        command.env("LD_PRELOAD", self.killer.path().join(KILLER)).env("KILL_AT", step.to_string());
+        command
+            .env("LD_PRELOAD", self.library_dir.path().join(KILL_LIBRARY))
+            .env("KILL_AT", step.to_string());
         command.stdout(Stdio::null()).stderr(Stdio::null());
         command
     }
 
     /// Returns whether the command was killed.
-    fn run(&self, step: usize, arguments: &[&str]) -> bool {
-        let status = self.killed_at(step, arguments).status().unwrap();
+    fn run_killed_at(&self, step: usize, arguments: &[&str]) -> bool {
+        let status = self.command_killed_at(step, arguments).status().unwrap();
         assert!(status.success() || status.signal() == Some(9), "{arguments:?}: {status}");
         !status.success()
     }
 
-    fn exchange_a_file(&self, step: usize) -> bool {
-        let mut cluster = self.begin();
-        cluster.recognize(1);
+    fn crash_file_exchange(&self, step: usize) -> bool {
+        let mut cluster = self.reset();
+        cluster.add_recognitions(1);
         let (report, reply) = (self.file("report"), self.file("reply"));
-        fs::write(&report, cluster.export()).unwrap();
-        let is_killed = self.run(step, &["exchange", "--in", &report, "--out", &reply]);
+        fs::write(&report, cluster.export_report()).unwrap();
+        let is_killed = self.run_killed_at(step, &["exchange", "--in", &report, "--out", &reply]);
         // A reply that is there is complete.
         let verdict = match fs::read(&reply) {
-            Ok(reply) => cluster.import(&reply),
+            Ok(reply) => cluster.import_reply(&reply),
             Err(_) => cluster.exchange(&self.vendor),
         };
         let _ = fs::remove_file(&reply);
         assert_eq!(verdict, ReportVerdict::Accepted, "step {step}");
-        assert_eq!(self.vendor.recognitions(), DONE + 1, "step {step}");
+        assert_eq!(self.vendor.recognitions(), RECOGNITIONS + 1, "step {step}");
         is_killed
     }
 
-    fn exchange_over_http(&self, step: usize) -> bool {
-        let mut cluster = self.begin();
+    fn crash_http_exchange(&self, step: usize) -> bool {
+        let mut cluster = self.reset();
         let (address, armed) = (free_address().unwrap(), self.file("armed"));
-        let mut serve = self.killed_at(step, &["serve", "--listen", &address.to_string()]);
+        let mut serve = self.command_killed_at(step, &["serve", "--listen", &address.to_string()]);
         let mut server = serve.env("KILL_FROM", &armed).spawn().unwrap();
         while TcpStream::connect(address).is_err() {
             assert!(server.try_wait().unwrap().is_none(), "the server has ended");
             std::thread::yield_now();
         }
         // After one exchange, the server has also written what it writes at its start.
-        let reply = post(&self.vendor, address, &cluster.export()).expect("a reply");
-        cluster.import(&reply);
-        cluster.recognize(1);
+        let reply = post_report(&self.vendor, address, &cluster.export_report()).expect("a reply");
+        cluster.import_reply(&reply);
+        cluster.add_recognitions(1);
         fs::write(&armed, "").unwrap();
-        let reply = post(&self.vendor, address, &cluster.export());
+        let reply = post_report(&self.vendor, address, &cluster.export_report());
         fs::remove_file(&armed).unwrap();
         server.kill().unwrap();
         server.wait().unwrap();
         let verdict = match &reply {
-            Some(reply) => cluster.import(reply),
+            Some(reply) => cluster.import_reply(reply),
             None => cluster.exchange(&self.vendor),
         };
         assert_eq!(verdict, ReportVerdict::Accepted, "step {step}");
-        assert_eq!(self.vendor.recognitions(), DONE + 1, "step {step}");
+        assert_eq!(self.vendor.recognitions(), RECOGNITIONS + 1, "step {step}");
         reply.is_none()
     }
 
-    fn order(&self, step: usize) -> bool {
-        let mut cluster = self.begin();
+    fn crash_order(&self, step: usize) -> bool {
+        let mut cluster = self.reset();
         let order = ["order", "place", "1", "--units", "all:cpa=+1", "--reference", "killed"];
-        let is_killed = self.run(step, &order);
+        let is_killed = self.run_killed_at(step, &order);
         if !self.vendor.run(&["order", "list", "1"]).contains("killed") {
             self.vendor.run(&order);
         }
         cluster.exchange(&self.vendor);
-        assert_eq!(units(&cluster), SOLD + 1, "step {step}");
+        assert_eq!(entitled_units(&cluster), UNITS_SOLD + 1, "step {step}");
         is_killed
     }
 
-    fn back_up(&self, step: usize) -> bool {
-        self.begin();
+    fn crash_backup(&self, step: usize) -> bool {
+        self.reset();
         let backup = self.file("backup");
-        let is_killed = self.run(step, &["backup", &backup]);
+        let is_killed = self.run_killed_at(step, &["backup", &backup]);
         // A backup that is there is complete.
         if !fs::exists(&backup).unwrap() {
             self.vendor.run(&["backup", &backup]);
         }
         self.vendor.run(&["restore", &backup]);
-        assert_eq!(self.vendor.recognitions(), DONE, "step {step}");
+        assert_eq!(self.vendor.recognitions(), RECOGNITIONS, "step {step}");
         fs::remove_file(&backup).unwrap();
         is_killed
     }
 
-    fn restore(&self, step: usize) -> bool {
-        let mut cluster = self.begin();
+    fn crash_restore(&self, step: usize) -> bool {
+        let mut cluster = self.reset();
         let backup = self.vendor.back_up();
-        cluster.recognize(1);
+        cluster.add_recognitions(1);
         cluster.exchange(&self.vendor);
-        let is_killed = self.run(step, &["restore", &backup]);
+        let is_killed = self.run_killed_at(step, &["restore", &backup]);
         let billed = self.vendor.recognitions();
-        assert!([DONE, DONE + 1].contains(&billed), "step {step}: {billed}");
+        assert!([RECOGNITIONS, RECOGNITIONS + 1].contains(&billed), "step {step}: {billed}");
         self.vendor.run(&["restore", &backup]);
-        assert_eq!(self.vendor.recognitions(), DONE, "step {step}");
+        assert_eq!(self.vendor.recognitions(), RECOGNITIONS, "step {step}");
         fs::remove_file(&backup).unwrap();
         // The second report has the totals that the License Node has forgotten.
         cluster.exchange(&self.vendor);
         cluster.exchange(&self.vendor);
-        assert_eq!((self.vendor.recognitions(), units(&cluster)), (DONE + 1, SOLD), "step {step}");
+        assert_eq!(
+            (self.vendor.recognitions(), entitled_units(&cluster)),
+            (RECOGNITIONS + 1, UNITS_SOLD),
+            "step {step}"
+        );
         is_killed
     }
 }
 
 /// Kills `license-node` at the first step and at each `stride`th one after it, until it ends before.
-fn kill_at_each(stride: usize) {
-    let scene = Scene::open();
-    let kill = |what: &str, run: fn(&Scene, usize) -> bool| {
+fn kill_at_every_nth_step(stride: usize) {
+    let scene = CrashFixture::new();
+    let kill = |what: &str, run: fn(&CrashFixture, usize) -> bool| {
         let kills = (1..).step_by(stride).take_while(|step| run(&scene, *step)).count();
         println!("{what}: killed at {kills} steps");
         assert!(kills > 1, "{what}");
     };
-    kill("exchange in a file", Scene::exchange_a_file);
-    kill("exchange over HTTP", Scene::exchange_over_http);
-    kill("order", Scene::order);
-    kill("backup", Scene::back_up);
-    kill("restore", Scene::restore);
+    kill("exchange in a file", CrashFixture::crash_file_exchange);
+    kill("exchange over HTTP", CrashFixture::crash_http_exchange);
+    kill("order", CrashFixture::crash_order);
+    kill("backup", CrashFixture::crash_backup);
+    kill("restore", CrashFixture::crash_restore);
 }
 
 #[test]
 fn wherever_the_license_node_is_killed_nothing_is_lost_or_done_twice() {
-    kill_at_each(7);
+    kill_at_every_nth_step(7);
 }
 
 #[test]
 #[ignore = "takes a minute: make slow T=killed-vendor"]
 fn the_license_node_is_killed_at_each_step() {
-    kill_at_each(1);
+    kill_at_every_nth_step(1);
 }

@@ -5,18 +5,20 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process;
 
-use leasehold_cluster_tests::{program, vendor as signer};
+use leasehold_cluster_tests::{leasehold_program, vendor_key as signer};
 use leasehold_core::entitlement::{Date, LicenseSet, SetKind};
 use leasehold_core::exchange::{CONTENT_TYPE, EXCHANGE_PATH, PARSER, ReportVerdict};
-use leasehold_core::id::{ClusterId, NodeId, ProcessId, Secret, Words};
+use leasehold_core::id::{ClusterId, NodeId, ProcessId, Secret, ShortText};
 use leasehold_core::ledger::cloud::command::CloudCommand;
-use leasehold_core::ledger::cloud::{DAY_MS, Drawn, ExchangeOutcome};
-use leasehold_core::ledger::command::{Announcement, Command, Founding, Outcome, Provenance};
-use leasehold_core::ledger::{Ledger, Levels};
+use leasehold_core::ledger::cloud::{DAY_MS, ExchangeOutcome, ReportSeed};
+use leasehold_core::ledger::command::{
+    Announcement, BootstrapConfig, Command, CommandOutcome, Provenance,
+};
+use leasehold_core::ledger::{Ledger, SupportedLevels};
 use leasehold_core::time::Timings;
-use leasehold_core::usage::{Counter, Counts, Segment, Series, Tally};
+use leasehold_core::usage::{CounterValues, Segment, Series, UsageCounter, UsageCounts};
 use leasehold_rig::license_node::LicenseNode;
-use leasehold_rig::vendor::production;
+use leasehold_rig::vendor::production_set;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -25,30 +27,31 @@ const FEATURE: &str = "cpa";
 
 /// A cluster of one node, without processes.
 #[derive(Clone)]
-pub(crate) struct Cluster {
+pub(crate) struct LedgerOnlyCluster {
     pub(crate) ledger: Ledger,
     /// The source of bytes that a real cluster draws at random.
     seed: u8,
 }
 
 /// A License Node with an order of 20 units.
-pub(crate) struct Vendor {
+pub(crate) struct VendorFixture {
     home: TempDir,
     license_node: LicenseNode,
 }
 
-impl Vendor {
+impl VendorFixture {
     pub(crate) fn home(&self) -> &Path {
         self.home.path()
     }
 
-    pub(crate) fn open() -> Self {
+    pub(crate) fn new() -> Self {
         // In memory, if that is possible: on a disk, most of the time would go into syncs.
         let home = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let directory = home.path().join("license-node");
-        let license_node = LicenseNode::prepare(&program(), directory, Some(&signer())).unwrap();
+        let license_node =
+            LicenseNode::prepare(&leasehold_program(), directory, Some(&signer())).unwrap();
         let vendor = Self { home, license_node };
-        vendor.license_node.order("first", &sets(20)).unwrap();
+        vendor.license_node.order_sets("first", &license_sets(20)).unwrap();
         vendor
     }
 
@@ -60,7 +63,7 @@ impl Vendor {
         self.license_node.recognitions().unwrap().values().sum()
     }
 
-    pub(crate) fn flags(&self, cluster: &Cluster) -> String {
+    pub(crate) fn flags(&self, cluster: &LedgerOnlyCluster) -> String {
         let listed = self.run(&["cluster", "list", "--json"]);
         let listed: serde_json::Value = serde_json::from_str(&listed).unwrap();
         let clusters = listed.as_array().unwrap().iter();
@@ -75,90 +78,90 @@ impl Vendor {
     }
 }
 
-impl Cluster {
-    pub(crate) fn found(number: u8) -> Self {
-        Self::found_with(number, DAY_MS)
+impl LedgerOnlyCluster {
+    pub(crate) fn bootstrap(number: u8) -> Self {
+        Self::bootstrap_with_day_length(number, DAY_MS)
     }
 
-    fn found_with(number: u8, contact_day_ms: u64) -> Self {
-        let founding = Founding {
+    fn bootstrap_with_day_length(number: u8, contact_day_ms: u64) -> Self {
+        let founding = BootstrapConfig {
             cluster: ClusterId([number; 16]),
             timings: Timings::default(),
             receipt_key: [1; 32],
             trusted_keys: vec![signer().verifying_key().to_bytes()],
-            level: Levels::OURS.highest,
+            level: SupportedLevels::THIS_BUILD.highest,
             contact_day_ms,
         };
         let mut cluster = Self { ledger: Ledger::default(), seed: number };
-        cluster.apply(Command::Found(founding));
+        cluster.apply(Command::Bootstrap(founding));
         let node = NodeId(1);
         cluster.apply(Command::Admit { node, site: "east".parse().unwrap(), name: node.into() });
         cluster
     }
 
     pub(crate) fn id(&self) -> ClusterId {
-        self.ledger.founding().unwrap().cluster
+        self.ledger.bootstrap_config().unwrap().cluster
     }
 
     pub(crate) fn apply(&mut self, command: Command) {
         let outcome = self.ledger.apply(&command);
-        assert_eq!(outcome, Outcome::Done, "{command:?}");
+        assert_eq!(outcome, CommandOutcome::Done, "{command:?}");
     }
 
-    fn random_bytes(&mut self) -> Drawn {
+    fn random_bytes(&mut self) -> ReportSeed {
         self.seed = self.seed.wrapping_add(17);
-        Drawn([self.seed; 32])
+        ReportSeed([self.seed; 32])
     }
 
     /// A cluster that has enrolled, and has its entitlement.
-    pub(crate) fn enrolled(number: u8, vendor: &Vendor) -> Self {
-        let mut cluster = Self::found(number);
-        cluster.enrol(vendor);
+    pub(crate) fn enrolled(number: u8, vendor: &VendorFixture) -> Self {
+        let mut cluster = Self::bootstrap(number);
+        cluster.enroll(vendor);
         assert_eq!(cluster.exchange(vendor), ReportVerdict::Accepted);
         cluster
     }
 
-    fn enrol(&mut self, vendor: &Vendor) {
-        self.enrol_for(vendor, "1");
+    fn enroll(&mut self, vendor: &VendorFixture) {
+        self.enroll_for(vendor, "1");
     }
 
-    pub(crate) fn enrol_for(&mut self, vendor: &Vendor, installation: &str) {
+    pub(crate) fn enroll_for(&mut self, vendor: &VendorFixture, installation: &str) {
         let code = vendor.run(&["code", installation]).parse().unwrap();
         let identity = Secret(self.random_bytes().0);
-        self.apply(Command::Cloud(CloudCommand::Enrol { urls: Vec::new(), code, identity }));
-        self.take_keys(vendor);
+        self.apply(Command::Cloud(CloudCommand::Enroll { urls: Vec::new(), code, identity }));
+        self.install_vendor_keys(vendor);
     }
 
     /// Installs the vendor's newest keys.
-    fn take_keys(&mut self, vendor: &Vendor) {
+    fn install_vendor_keys(&mut self, vendor: &VendorFixture) {
         let envelope = std::fs::read(vendor.license_node.directory().join("keys/key-set.json"));
         let envelope = envelope.unwrap();
-        if self.ledger.newer_keys(&envelope, PARSER).is_ok() {
+        if self.ledger.verify_newer_keys(&envelope, PARSER).is_ok() {
             let install = CloudCommand::InstallKeys { envelope, parser: PARSER };
             self.apply(Command::Cloud(install));
         }
     }
 
     /// Adds so many recognitions to the totals.
-    pub(crate) fn recognize(&mut self, count: u64) {
-        self.recognize_at(NodeId(1), "2026-12-24".parse().unwrap(), count);
+    pub(crate) fn add_recognitions(&mut self, count: u64) {
+        self.add_recognitions_at(NodeId(1), "2026-12-24".parse().unwrap(), count);
     }
 
-    pub(crate) fn recognize_at(&mut self, node: NodeId, day: Date, count: u64) {
-        let mut counted = Tally::default();
-        let counts = Counts::of(Counter::Recognitions, count);
+    pub(crate) fn add_recognitions_at(&mut self, node: NodeId, day: Date, count: u64) {
+        let mut counted = UsageCounts::default();
+        let counts = CounterValues::single(UsageCounter::Recognitions, count);
         counted.add(&FEATURE.parse().unwrap(), SetKind::Production, &counts);
         let usage = self.ledger.usage();
-        let (series, number) = (usage.totals.series, usage.last_number(node) + 1);
+        let (series, number) = (usage.totals.series, usage.last_segment_number(node) + 1);
         let segment = Segment { series, number, counted, day: Some(day) };
-        self.apply(Command::Fold { node, segment });
+        self.apply(Command::AggregateUsage { node, segment });
     }
 
     /// The report as a file. Repeats the report that has no reply yet, if there is one.
-    pub(crate) fn export(&mut self) -> Vec<u8> {
-        if self.ledger.cloud().flight().is_none() {
+    pub(crate) fn export_report(&mut self) -> Vec<u8> {
+        if self.ledger.cloud().pending_report().is_none() {
             let drawn = self.random_bytes();
-            let cut = self.ledger.next_cut(drawn);
+            let cut = self.ledger.next_report_command(drawn);
             self.apply(Command::Cloud(cut));
         }
         let drawn = self.random_bytes();
@@ -166,9 +169,9 @@ impl Cluster {
     }
 
     /// Applies a reply, and returns the vendor's verdict on the report.
-    pub(crate) fn import(&mut self, reply: &[u8]) -> ReportVerdict {
+    pub(crate) fn import_reply(&mut self, reply: &[u8]) -> ReportVerdict {
         let series = Series(u64::from(self.random_bytes().0[0]) << 32 | 7);
-        let settle = self.ledger.settlement(reply, series).unwrap();
+        let settle = self.ledger.apply_reply_command(reply, series).unwrap();
         self.apply(Command::Cloud(settle));
         let newest = self.ledger.cloud().exchanges().next_back().unwrap();
         let ExchangeOutcome::Answered(verdict) = &newest.outcome else { panic!("{newest:?}") };
@@ -176,21 +179,25 @@ impl Cluster {
     }
 
     /// Sends a report to the vendor, and applies the reply.
-    pub(crate) fn exchange(&mut self, vendor: &Vendor) -> ReportVerdict {
-        let report = self.export();
-        let reply = answer(vendor, &report).unwrap();
-        self.import(&reply)
+    pub(crate) fn exchange(&mut self, vendor: &VendorFixture) -> ReportVerdict {
+        let report = self.export_report();
+        let reply = vendor_reply(vendor, &report).unwrap();
+        self.import_reply(&reply)
     }
 }
 
 /// The License Node's reply to a report.
-pub(crate) fn answer(vendor: &Vendor, report: &[u8]) -> Result<Vec<u8>, String> {
-    answer_to("one", vendor, report)
+pub(crate) fn vendor_reply(vendor: &VendorFixture, report: &[u8]) -> Result<Vec<u8>, String> {
+    vendor_reply_for("one", vendor, report)
 }
 
-/// Like [`answer`], with files of its own for each `courier`.
-fn answer_to(courier: &str, vendor: &Vendor, report: &[u8]) -> Result<Vec<u8>, String> {
-    let file = |name: &str| vendor.home.path().join(format!("{courier}-{name}"));
+/// Like [`vendor_reply`], with files of its own for each `courier`.
+fn vendor_reply_for(
+    vendor_sync: &str,
+    vendor: &VendorFixture,
+    report: &[u8],
+) -> Result<Vec<u8>, String> {
+    let file = |name: &str| vendor.home.path().join(format!("{vendor_sync}-{name}"));
     let file = |name: &str| file(name).display().to_string();
     let (input, output) = (file("report"), file("reply"));
     std::fs::write(&input, report).unwrap();
@@ -200,7 +207,11 @@ fn answer_to(courier: &str, vendor: &Vendor, report: &[u8]) -> Result<Vec<u8>, S
 }
 
 /// Sends a report over HTTP. Returns the reply, or `None` if no complete one arrives.
-pub(crate) fn post(vendor: &Vendor, license_node: SocketAddr, report: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn post_report(
+    vendor: &VendorFixture,
+    license_node: SocketAddr,
+    report: &[u8],
+) -> Option<Vec<u8>> {
     let file = vendor.home.path().join("posted");
     std::fs::write(&file, report).unwrap();
     let mut curl = process::Command::new("curl");
@@ -210,52 +221,56 @@ pub(crate) fn post(vendor: &Vendor, license_node: SocketAddr, report: &[u8]) -> 
     output.status.success().then_some(output.stdout)
 }
 
-fn sets(units: u64) -> Vec<LicenseSet> {
-    vec![production("all", None, [(FEATURE, units)]).unwrap()]
+fn license_sets(units: u64) -> Vec<LicenseSet> {
+    vec![production_set("all", None, [(FEATURE, units)]).unwrap()]
 }
 
 #[test]
 fn a_report_that_arrives_from_two_leaders_counts_once() {
-    let vendor = Vendor::open();
-    let mut cluster = Cluster::enrolled(1, &vendor);
-    cluster.recognize(7);
-    let (first, second) = (cluster.export(), cluster.export());
+    let vendor = VendorFixture::new();
+    let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
+    cluster.add_recognitions(7);
+    let (first, second) = (cluster.export_report(), cluster.export_report());
     assert_ne!(first, second, "each export is encrypted again");
     // Two leaders send the same report at the same time.
     let vendor = &vendor;
     let replies = std::thread::scope(|scope| {
-        let threads = [("one", first), ("other", second)]
-            .map(|(courier, report)| scope.spawn(move || answer_to(courier, vendor, &report)));
+        let threads = [("one", first), ("other", second)].map(|(vendor_sync, report)| {
+            scope.spawn(move || vendor_reply_for(vendor_sync, vendor, &report))
+        });
         threads.map(|thread| thread.join().unwrap().unwrap())
     });
     assert_ne!(replies[0], replies[1]);
-    assert_eq!(cluster.import(&replies[1]), ReportVerdict::Accepted);
+    assert_eq!(cluster.import_reply(&replies[1]), ReportVerdict::Accepted);
     assert_eq!((vendor.recognitions(), cluster.ledger.entitlement_serial()), (7, Some(1)));
     let days = vendor.run(&["usage", "--by-day"]);
     assert!(days.lines().any(|row| row.contains("2026-12-24") && row.contains(" 7 ")), "{days}");
     let reports = vendor.run(&["cluster", "reports", &cluster.id().to_string()]);
     assert_eq!(reports.lines().count(), 2, "{reports}");
-    assert!(cluster.ledger.settlement(&replies[0], Series(1)).is_err(), "a second reply works");
+    assert!(
+        cluster.ledger.apply_reply_command(&replies[0], Series(1)).is_err(),
+        "a second reply works"
+    );
 }
 
 /// The cluster and its copy continue from the same state, and then count different usage.
 #[test]
 fn the_vendor_notices_a_copied_cluster_and_bills_the_later_usage_of_both() {
-    let vendor = Vendor::open();
-    let mut cluster = Cluster::enrolled(1, &vendor);
-    cluster.recognize(10);
+    let vendor = VendorFixture::new();
+    let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
+    cluster.add_recognitions(10);
     cluster.exchange(&vendor);
-    let mut copy = Cluster { ledger: cluster.ledger.clone(), seed: 99 };
-    cluster.recognize(5);
-    copy.recognize(3);
+    let mut copy = LedgerOnlyCluster { ledger: cluster.ledger.clone(), seed: 99 };
+    cluster.add_recognitions(5);
+    copy.add_recognitions(3);
     assert_eq!(cluster.exchange(&vendor), ReportVerdict::Accepted);
     assert_eq!(copy.exchange(&vendor), ReportVerdict::Fork);
     assert_eq!(vendor.flags(&cluster), "fork");
     // The vendor has closed the series for the original, too. The original begins a new one.
-    cluster.recognize(1);
+    cluster.add_recognitions(1);
     assert_eq!(cluster.exchange(&vendor), ReportVerdict::Fork);
     for one in [&mut cluster, &mut copy] {
-        one.recognize(100);
+        one.add_recognitions(100);
         assert_eq!(one.exchange(&vendor), ReportVerdict::Accepted);
     }
     assert_eq!(vendor.recognitions(), 16 + 200, "of the old series, the larger total counts");
@@ -274,47 +289,47 @@ fn the_vendor_notices_a_copied_cluster_and_bills_the_later_usage_of_both() {
 
 #[test]
 fn a_restored_cluster_begins_new_totals_and_pays_for_no_usage_twice() {
-    let vendor = Vendor::open();
-    let mut cluster = Cluster::enrolled(1, &vendor);
-    cluster.recognize(10);
+    let vendor = VendorFixture::new();
+    let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
+    cluster.add_recognitions(10);
     cluster.exchange(&vendor);
     let backup = cluster.ledger.clone();
-    cluster.recognize(5);
+    cluster.add_recognitions(5);
     cluster.exchange(&vendor);
     // The cluster's only node is restored from the backup, and announces that at its start.
     cluster.ledger = backup;
     let announcement = Announcement {
-        build: Words::of("0.1.0"),
-        level: Levels::OURS.highest,
+        build: ShortText::from_text_lossy("0.1.0"),
+        level: SupportedLevels::THIS_BUILD.highest,
         engine_address: None,
         admin_address: None,
-        lends: true,
+        grants_licenses: true,
         process: ProcessId([9; 16]),
         provenance: Provenance::Restored,
         host: None,
-        has_old_flag: false,
+        has_stale_start_flag: false,
     };
     cluster.apply(Command::Announce { node: NodeId(1), announcement });
-    cluster.recognize(4);
+    cluster.add_recognitions(4);
     assert_eq!(cluster.exchange(&vendor), ReportVerdict::Accepted);
     assert_eq!(vendor.recognitions(), 19);
 }
 
 #[test]
 fn a_restored_license_node_loses_no_usage_and_uses_no_serial_twice() {
-    let vendor = Vendor::open();
-    let mut cluster = Cluster::enrolled(1, &vendor);
-    cluster.recognize(10);
+    let vendor = VendorFixture::new();
+    let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
+    cluster.add_recognitions(10);
     cluster.exchange(&vendor);
     let backup = vendor.back_up();
-    vendor.license_node.sell("second", "all:cpa=+5").unwrap();
-    cluster.recognize(5);
+    vendor.license_node.order_units("second", "all:cpa=+5").unwrap();
+    cluster.add_recognitions(5);
     cluster.exchange(&vendor);
     assert_eq!(cluster.ledger.entitlement_serial(), Some(2));
 
     vendor.run(&["restore", &backup]);
     // The vendor places another order before the cluster has reported.
-    vendor.license_node.sell("unrelated", "all:cpa=+1").unwrap();
+    vendor.license_node.order_units("unrelated", "all:cpa=+1").unwrap();
     // The License Node learns again from the cluster what its database has lost.
     for _ in 0..2 {
         assert_eq!(cluster.exchange(&vendor), ReportVerdict::Accepted);
@@ -323,87 +338,88 @@ fn a_restored_license_node_loses_no_usage_and_uses_no_serial_twice() {
     assert_eq!(vendor.flags(&cluster), "set back");
     // The vendor enters the lost order again, here with other units. The new entitlement needs a
     // serial that no cluster has seen.
-    vendor.license_node.sell("second", "all:cpa=+6").unwrap();
+    vendor.license_node.order_units("second", "all:cpa=+6").unwrap();
     cluster.exchange(&vendor);
     assert_eq!(cluster.ledger.entitlement_serial(), Some(2), "nothing new before `reconcile`");
     vendor.run(&["cluster", "reconcile", &cluster.id().to_string()]);
     cluster.exchange(&vendor);
     assert!(cluster.ledger.entitlement_serial() > Some(2));
-    assert_eq!(units(&cluster), 20 + 1 + 6);
+    assert_eq!(entitled_units(&cluster), 20 + 1 + 6);
 }
 
 /// Returns the units in the cluster's entitlement.
-pub(crate) fn units(cluster: &Cluster) -> u64 {
-    let installed = &cluster.ledger.installed().unwrap().entitlement;
+pub(crate) fn entitled_units(cluster: &LedgerOnlyCluster) -> u64 {
+    let installed = &cluster.ledger.installed_entitlement().unwrap().entitlement;
     installed.sets.iter().flat_map(|set| &set.features).map(|line| line.units).sum()
 }
 
 /// Between the backup and the restore, the customer has replaced one cluster by another.
 #[test]
 fn a_restored_license_node_recognizes_used_codes_and_replaced_and_new_clusters() {
-    let vendor = Vendor::open();
-    let mut old = Cluster::enrolled(1, &vendor);
-    let mut new = Cluster::found(2);
+    let vendor = VendorFixture::new();
+    let mut old = LedgerOnlyCluster::enrolled(1, &vendor);
+    let mut new = LedgerOnlyCluster::bootstrap(2);
     let code = vendor.run(&["code", "1"]).parse().unwrap();
     let backup = vendor.back_up();
     let identity = Secret(new.random_bytes().0);
-    new.apply(Command::Cloud(CloudCommand::Enrol { urls: Vec::new(), code, identity }));
-    new.take_keys(&vendor);
+    new.apply(Command::Cloud(CloudCommand::Enroll { urls: Vec::new(), code, identity }));
+    new.install_vendor_keys(&vendor);
     assert_eq!(new.exchange(&vendor), ReportVerdict::Accepted);
     assert_eq!(old.exchange(&vendor), ReportVerdict::Retired);
 
     let said = vendor.run(&["restore", &backup]);
     assert!(said.contains("the activation code of installation 1 is void"), "{said}");
     assert_eq!(old.exchange(&vendor), ReportVerdict::Retired);
-    let mut thief = Cluster::found(3);
-    thief.apply(Command::Cloud(CloudCommand::Enrol { urls: Vec::new(), code, identity }));
-    thief.take_keys(&vendor);
+    let mut thief = LedgerOnlyCluster::bootstrap(3);
+    thief.apply(Command::Cloud(CloudCommand::Enroll { urls: Vec::new(), code, identity }));
+    thief.install_vendor_keys(&vendor);
     assert_eq!(thief.exchange(&vendor), ReportVerdict::ActivationRefused);
 
-    new.recognize(7);
-    let report = new.export();
-    answer(&vendor, &report).expect_err("nobody knows the new cluster");
+    new.add_recognitions(7);
+    let report = new.export_report();
+    vendor_reply(&vendor, &report).expect_err("nobody knows the new cluster");
     let id = new.id().to_string();
     let unknown = vendor.run(&["cluster", "unknown"]);
     assert!(unknown.lines().count() == 2 && unknown.contains(&id), "{unknown}");
     vendor.run(&["cluster", "adopt", &id, "--installation", "1"]);
     assert_eq!(new.exchange(&vendor), ReportVerdict::Accepted);
-    assert_eq!((vendor.recognitions(), units(&new)), (7, 20));
+    assert_eq!((vendor.recognitions(), entitled_units(&new)), (7, 20));
     assert_eq!(vendor.run(&["cluster", "unknown"]), "none");
 }
 
 #[test]
 fn an_activation_code_is_for_one_cluster_and_another_code_retires_the_old_cluster() {
-    let (vendor, mut old, mut new) = (Vendor::open(), Cluster::found(1), Cluster::found(2));
-    old.enrol(&vendor);
-    let code = old.ledger.cloud().flight().map(|flight| flight.report());
+    let (vendor, mut old, mut new) =
+        (VendorFixture::new(), LedgerOnlyCluster::bootstrap(1), LedgerOnlyCluster::bootstrap(2));
+    old.enroll(&vendor);
+    let code = old.ledger.cloud().pending_report().map(|flight| flight.parse());
     assert!(code.is_none());
-    let report = old.export();
-    let code = old.ledger.cloud().flight().unwrap().report().unwrap().code.unwrap();
-    assert_eq!(old.import(&answer(&vendor, &report).unwrap()), ReportVerdict::Accepted);
+    let report = old.export_report();
+    let code = old.ledger.cloud().pending_report().unwrap().parse().unwrap().code.unwrap();
+    assert_eq!(old.import_reply(&vendor_reply(&vendor, &report).unwrap()), ReportVerdict::Accepted);
 
     let identity = Secret([77; 32]);
-    new.apply(Command::Cloud(CloudCommand::Enrol { urls: Vec::new(), code, identity }));
-    new.take_keys(&vendor);
+    new.apply(Command::Cloud(CloudCommand::Enroll { urls: Vec::new(), code, identity }));
+    new.install_vendor_keys(&vendor);
     assert_eq!(new.exchange(&vendor), ReportVerdict::ActivationRefused);
-    assert!(new.ledger.cloud().enrolment().is_none());
+    assert!(new.ledger.cloud().enrollment().is_none());
 
-    new.enrol(&vendor);
+    new.enroll(&vendor);
     assert_eq!(new.exchange(&vendor), ReportVerdict::Accepted);
     assert_eq!(old.exchange(&vendor), ReportVerdict::Retired);
-    assert!(old.ledger.cloud().enrolment().unwrap().is_retired());
+    assert!(old.ledger.cloud().enrollment().unwrap().is_retired());
 }
 
 /// After that, the stolen key is useless.
 #[test]
 fn after_a_theft_of_its_key_a_cluster_enrolls_with_a_new_one() {
-    let vendor = Vendor::open();
-    let mut cluster = Cluster::enrolled(1, &vendor);
-    let mut thief = Cluster { ledger: cluster.ledger.clone(), seed: 99 };
-    cluster.enrol(&vendor);
+    let vendor = VendorFixture::new();
+    let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
+    let mut thief = LedgerOnlyCluster { ledger: cluster.ledger.clone(), seed: 99 };
+    cluster.enroll(&vendor);
     assert_eq!(cluster.exchange(&vendor), ReportVerdict::Accepted);
-    let report = thief.export();
-    let refusal = answer(&vendor, &report).unwrap_err();
+    let report = thief.export_report();
+    let refusal = vendor_reply(&vendor, &report).unwrap_err();
     assert!(refusal.contains("signed with unknown key"), "{refusal}");
     let rekey = CloudCommand::Rekey { identity: Secret([55; 32]) };
     cluster.apply(Command::Cloud(rekey));
@@ -414,8 +430,8 @@ fn after_a_theft_of_its_key_a_cluster_enrolls_with_a_new_one() {
 
 #[test]
 fn a_report_encrypted_to_a_deleted_key_is_encrypted_again_to_the_newest() {
-    let vendor = Vendor::open();
-    let mut cluster = Cluster::enrolled(1, &vendor);
+    let vendor = VendorFixture::new();
+    let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
     let root = vendor.license_node.directory().join("root.pem").display().to_string();
     vendor.run(&["rotate-keys", "--root", &root]);
     assert_eq!(cluster.exchange(&vendor), ReportVerdict::Accepted, "the older key is still there");
@@ -423,85 +439,85 @@ fn a_report_encrypted_to_a_deleted_key_is_encrypted_again_to_the_newest() {
     vendor.run(&["rotate-keys", "--root", &root]);
     let keys = vendor.license_node.directory().join("keys");
     std::fs::remove_file(keys.join("exchange-2.seed")).unwrap();
-    let report = cluster.export();
-    let refusal = answer(&vendor, &report).unwrap_err();
+    let report = cluster.export_report();
+    let refusal = vendor_reply(&vendor, &report).unwrap_err();
     assert!(
         refusal.contains("encrypted to a key that this License Node does not have"),
         "{refusal}"
     );
-    cluster.take_keys(&vendor);
+    cluster.install_vendor_keys(&vendor);
     assert_eq!(cluster.exchange(&vendor), ReportVerdict::Accepted);
 }
 
 #[test]
 fn after_a_rotation_stolen_signing_keys_of_the_vendor_are_useless() {
-    let vendor = Vendor::open();
-    let mut cluster = Cluster::enrolled(1, &vendor);
+    let vendor = VendorFixture::new();
+    let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
     let root = vendor.license_node.directory().join("root.pem").display().to_string();
     let keys = vendor.license_node.directory().join("keys");
     let stolen = std::fs::read(keys.join("issuer.private.pem")).unwrap();
     // The reply is lost. The cluster sends the report again after the rotation.
-    let report = cluster.export();
-    answer(&vendor, &report).unwrap();
+    let report = cluster.export_report();
+    vendor_reply(&vendor, &report).unwrap();
     vendor.run(&["rotate-keys", "--signing", "--root", &root]);
     assert_ne!(std::fs::read(keys.join("issuer.private.pem")).unwrap(), stolen);
     // The new reply is signed with a key that the cluster does not know. So it needs the newest
     // keys.
-    let reply = answer(&vendor, &report).unwrap();
-    assert!(cluster.ledger.settlement(&reply, Series(1)).is_err());
-    cluster.take_keys(&vendor);
-    assert_eq!(cluster.import(&reply), ReportVerdict::Accepted);
+    let reply = vendor_reply(&vendor, &report).unwrap();
+    assert!(cluster.ledger.apply_reply_command(&reply, Series(1)).is_err());
+    cluster.install_vendor_keys(&vendor);
+    assert_eq!(cluster.import_reply(&reply), ReportVerdict::Accepted);
     let signers = cluster.ledger.entitlement_signers();
-    vendor.license_node.sell("second", "all:cpa=+5").unwrap();
+    vendor.license_node.order_units("second", "all:cpa=+5").unwrap();
     assert_eq!(cluster.exchange(&vendor), ReportVerdict::Accepted);
     assert_eq!((cluster.ledger.entitlement_serial(), signers.len()), (Some(2), 1));
 }
 
 #[test]
 fn garbage_and_reports_of_unknown_or_test_clusters_are_refused() {
-    let vendor = Vendor::open();
-    let mut cluster = Cluster::enrolled(1, &vendor);
-    let report = cluster.export();
+    let vendor = VendorFixture::new();
+    let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
+    let report = cluster.export_report();
     let rows = [
         (Vec::new(), "not a sealed message"),
         (b"garbage".to_vec(), "not a sealed message"),
         (report[..report.len() - 1].to_vec(), "was altered"),
     ];
     for (report, expected) in rows {
-        let refusal = answer(&vendor, &report).unwrap_err();
+        let refusal = vendor_reply(&vendor, &report).unwrap_err();
         assert!(refusal.contains(expected), "{expected}: {refusal}");
     }
     // A cluster that has enrolled with another vendor.
-    let other = Vendor::open();
-    let mut elsewhere = Cluster::enrolled(2, &other);
-    let refusal = answer(&vendor, &elsewhere.export()).unwrap_err();
+    let other = VendorFixture::new();
+    let mut elsewhere = LedgerOnlyCluster::enrolled(2, &other);
+    let refusal = vendor_reply(&vendor, &elsewhere.export_report()).unwrap_err();
     assert!(
         refusal.contains("encrypted to a key that this License Node does not have"),
         "{refusal}"
     );
-    let mut quick = Cluster::found_with(3, 1_000);
-    quick.enrol(&vendor);
-    let refusal = answer(&vendor, &quick.export()).unwrap_err();
+    let mut quick = LedgerOnlyCluster::bootstrap_with_day_length(3, 1_000);
+    quick.enroll(&vendor);
+    let refusal = vendor_reply(&vendor, &quick.export_report()).unwrap_err();
     assert!(refusal.contains("--accept-test-clusters"), "{refusal}");
 }
 
 /// Behind a reverse proxy, all clusters have its address. Only useless requests are limited.
 #[tokio::test]
 async fn known_clusters_may_send_more_than_sixty_reports_a_minute_from_one_address() {
-    let mut vendor = Vendor::open();
+    let mut vendor = VendorFixture::new();
     vendor.license_node.start(&[]).await.unwrap();
-    let mut cluster = Cluster::enrolled(1, &vendor);
+    let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
     for report in 1..=70 {
-        let reply = post(&vendor, vendor.license_node.address(), &cluster.export());
+        let reply = post_report(&vendor, vendor.license_node.address(), &cluster.export_report());
         let reply = reply.unwrap_or_else(|| panic!("report {report} was refused"));
-        assert_eq!(cluster.import(&reply), ReportVerdict::Accepted);
+        assert_eq!(cluster.import_reply(&reply), ReportVerdict::Accepted);
     }
 }
 
 /// Different answers would tell unknown clients something about the server.
 #[tokio::test]
 async fn every_invalid_http_request_gets_the_same_answer() {
-    let mut vendor = Vendor::open();
+    let mut vendor = VendorFixture::new();
     vendor.license_node.start(&[]).await.unwrap();
     let ours = "Content-Type: application/vnd.leasehold.exchange";
     let requests = [
@@ -539,8 +555,8 @@ async fn every_invalid_http_request_gets_the_same_answer() {
 
 #[test]
 fn an_order_that_no_cluster_would_accept_is_refused() {
-    let vendor = Vendor::open();
-    let mut cluster = Cluster::enrolled(1, &vendor);
+    let vendor = VendorFixture::new();
+    let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
     let rows = [
         (["--contact-days", "9"], "contact_days"),
         (["--units", "all:cpa=-20"], "units = 0 is out of range"),
@@ -559,9 +575,9 @@ fn an_order_that_no_cluster_would_accept_is_refused() {
 /// An old log still contains the code, and the key with which the cluster used it.
 #[test]
 fn a_used_activation_code_is_refused() {
-    let (vendor, mut cluster) = (Vendor::open(), Cluster::found(1));
-    cluster.enrol(&vendor);
-    let mut thief = Cluster { ledger: cluster.ledger.clone(), seed: 50 };
+    let (vendor, mut cluster) = (VendorFixture::new(), LedgerOnlyCluster::bootstrap(1));
+    cluster.enroll(&vendor);
+    let mut thief = LedgerOnlyCluster { ledger: cluster.ledger.clone(), seed: 50 };
     assert_eq!(cluster.exchange(&vendor), ReportVerdict::Accepted);
     assert_eq!(thief.exchange(&vendor), ReportVerdict::ActivationRefused);
     assert_eq!(cluster.exchange(&vendor), ReportVerdict::Accepted);

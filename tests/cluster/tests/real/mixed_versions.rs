@@ -4,12 +4,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use leasehold_cluster_tests::{Cluster, Shape, metric, program, until};
+use leasehold_cluster_tests::{
+    Cluster, ClusterSettings, fetch_metric, leasehold_program, wait_until,
+};
 use leasehold_proto::v1::SetNodeAddressRequest;
 
 /// The smallest `snapshots.every_entries` that a node accepts.
 const ENTRIES_PER_SNAPSHOT: u64 = 100;
-const SOON: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `LEASEHOLD_RELEASED` names the folder with the release's programs.
 #[tokio::test(flavor = "multi_thread")]
@@ -17,35 +19,38 @@ async fn nodes_of_two_versions_lead_replicate_change_members_and_take_snapshots(
     let Some(released) = std::env::var_os("LEASEHOLD_RELEASED").map(PathBuf::from) else {
         return println!("skipped: run it by `make test`, in a clone with history");
     };
-    let (old, new) = (released.join("leasehold"), program());
-    let shape =
-        Shape { snapshot_every: Some(ENTRIES_PER_SNAPSHOT), keeps_log: false, ..Shape::quick() };
+    let (old, new) = (released.join("leasehold"), leasehold_program());
+    let shape = ClusterSettings {
+        snapshot_every: Some(ENTRIES_PER_SNAPSHOT),
+        keeps_log: false,
+        ..ClusterSettings::quick()
+    };
     let mut cluster = Cluster::prepare(shape);
-    cluster.install_program(&old);
+    cluster.set_program(&old);
     cluster.form(2, &[("cpa", 100)]).await;
     // Node 3, with today's version, takes a snapshot from a leader of the release. Then node 4, of
     // the release, takes one from node 3.
     for (id, version, leader) in [(3, &new, 1), (4, &old, 3)] {
         make_leader(&mut cluster, leader).await;
-        write_more_than_is_kept(&mut cluster, leader).await;
-        cluster.install_program(version);
+        force_log_compaction(&mut cluster, leader).await;
+        cluster.set_program(version);
         cluster.start_node(id);
         cluster.join(id, leader).await;
         cluster.wait_for_voters_at(leader, usize::try_from(id).unwrap()).await;
-        cluster.draw(id, "cpa", 5).await;
-        let snapshots = cluster.layout(id).data().join("snapshots");
+        cluster.draw_units(id, "cpa", 5).await;
+        let snapshots = cluster.layout(id).data_dir().join("snapshots");
         assert!(snapshots.read_dir().unwrap().next().is_some(), "node {id} got no snapshot");
     }
     for (removed, leader) in [(2, 3), (3, 1)] {
         make_leader(&mut cluster, leader).await;
         cluster.remove(removed, leader).await;
-        cluster.wait_until_expelled(removed).await;
+        cluster.wait_for_removal_exit(removed).await;
     }
-    for id in cluster.started() {
-        cluster.draw(id, "cpa", 5).await;
+    for id in cluster.started_nodes() {
+        cluster.draw_units(id, "cpa", 5).await;
         for member in 1..=4 {
             let series = format!("leasehold_replica_divergences_total{{member=\"{member}\"}}");
-            let differs = metric(cluster.layout(id).ports.http, &series).await;
+            let differs = fetch_metric(cluster.layout(id).ports.http, &series).await;
             assert_eq!(
                 differs.unwrap_or(0),
                 0,
@@ -63,13 +68,13 @@ async fn make_leader(cluster: &mut Cluster, wanted: u64) {
             return;
         }
         cluster.stop(leader).await;
-        until("another node leads", SOON, async || {
+        wait_until("another node leads", TIMEOUT, async || {
             cluster.status(wanted).await.leader.filter(|next| *next != leader)
         })
         .await;
         // The node keeps its version: only node 3 has today's.
-        let version = if leader == 3 { program() } else { released_program() };
-        cluster.install_program(&version);
+        let version = if leader == 3 { leasehold_program() } else { released_program() };
+        cluster.set_program(&version);
         cluster.start_node(leader);
         cluster.wait_until_ready(leader).await;
     }
@@ -80,10 +85,10 @@ fn released_program() -> PathBuf {
 }
 
 /// Fills the log, so that a new node needs a snapshot. Each order is a log entry.
-async fn write_more_than_is_kept(cluster: &mut Cluster, leader: u64) {
+async fn force_log_compaction(cluster: &mut Cluster, leader: u64) {
     let peer_address = cluster.layout(leader).ports.peers.to_string();
     let order = SetNodeAddressRequest { node_id: leader, peer_address, reason: String::new() };
-    let mut admin = cluster.admin(leader).await;
+    let mut admin = cluster.admin_client(leader).await;
     for _ in 0..2 * ENTRIES_PER_SNAPSHOT {
         admin.set_node_address(order.clone()).await.unwrap();
     }

@@ -2,28 +2,30 @@
 
 use std::path::Path;
 
-use leasehold_cluster_tests::{Cluster, Shape, pass_ttl};
-use leasehold_rig::authority::{Authority, Subject, Validity};
+use leasehold_cluster_tests::{Cluster, ClusterSettings, sleep_checkout_ttl};
+use leasehold_rig::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
 use leasehold_tls::{Identity, Role};
 
-use crate::examples::{ENTITLED, Engine};
+use crate::examples::{ENTITLED, ExampleEngine};
 use crate::renewed_certificates::write_certificate;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_of_engines_in_javascript_outlive_restarts_a_kill_and_all_certificates() {
-    let shape = Shape::quick();
+    let shape = ClusterSettings::quick();
     let mut cluster = Cluster::start(shape, 3, &ENTITLED).await;
-    let Some(engine) = Engine::start("nodejs", &mut cluster, [1, 2, 3], 0).await else { return };
+    let Some(engine) = ExampleEngine::start("nodejs", &mut cluster, [1, 2, 3], 0).await else {
+        return;
+    };
 
     cluster.kill_9(1);
-    pass_ttl(&shape).await;
+    sleep_checkout_ttl(&shape).await;
     cluster.start_node(1);
     cluster.wait_until_ready(1).await;
     // All nodes trust both authorities before any node uses a certificate of the new one.
-    let renewed = Authority::create("Renewed", Validity::days(30)).unwrap();
-    cluster.trust(&renewed);
+    let renewed = DevelopmentCa::create("Renewed", ValidityPeriod::days(30)).unwrap();
+    cluster.trust_ca(&renewed);
     for id in 1..=3 {
-        cluster.process(id).hang_up();
+        cluster.process(id).send_sighup();
     }
     for id in 1..=3 {
         write_certificate(&cluster, id, &renewed);
@@ -35,15 +37,16 @@ async fn calls_of_engines_in_javascript_outlive_restarts_a_kill_and_all_certific
         cluster.start_node(id);
         cluster.wait_until_ready(id).await;
     }
-    pass_ttl(&shape).await;
+    sleep_checkout_ttl(&shape).await;
 
-    let ended = engine.end();
+    let ended = engine.finish();
     assert_eq!(ended.moved, 10, "every call moved to another node");
 }
 
-fn write_engine_certificate(certs: &Path, authority: &Authority) {
+fn write_engine_certificate(certs: &Path, authority: &DevelopmentCa) {
     let identity = Identity::new(Role::Engine, "engine");
-    let subject = Subject { identity, hosts: vec![], validity: Validity::days(30) };
+    let subject =
+        CertificateSubject { identity, hosts: vec![], validity: ValidityPeriod::days(30) };
     let issued = authority.issue(&subject).unwrap();
     std::fs::write(certs.join("engine-key.pem"), issued.key).unwrap();
     std::fs::write(certs.join("engine.pem"), issued.certificate).unwrap();

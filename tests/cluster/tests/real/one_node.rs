@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::{
-    Cluster, Engines, Habits, Shape, assert_clean, pass_time, until, until_running,
+    CallPattern, Cluster, ClusterSettings, EngineGroup, assert_no_loss_or_over_issue, sleep_for,
+    wait_for_running_calls, wait_until,
 };
 
 const CALLS: usize = 100;
@@ -13,34 +14,40 @@ const CALLS: usize = 100;
 const ENTITLED: [(&str, u64); 2] = [("asr.tier1", 500), ("tts.chris", 500)];
 const CALL: &[(&str, u64)] = &[("asr.tier1", 1), ("tts.chris", 1)];
 /// How long an operator or a service manager takes to start the node again.
-const AWAY: Duration = Duration::from_secs(3);
+const DOWNTIME: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn engines_keep_every_running_call_through_kill_9_and_a_restart_of_their_node() {
-    let shape = Shape::quick();
+    let shape = ClusterSettings::quick();
     let mut cluster = Cluster::start(shape, 1, &ENTITLED).await;
     let config = cluster.engine_config(&[1], "");
-    let mut engines = Engines::new();
-    let long = Habits { features: CALL, calls: 4, call_ms: (600_000, 600_000), wait_ms: 0 };
-    engines.add(CALLS / long.calls, &config, long);
-    let short = Habits { calls: 2, call_ms: (100, 1_500), ..long };
+    let mut engines = EngineGroup::new();
+    let long = CallPattern {
+        features: CALL,
+        concurrent_calls: 4,
+        duration_range_ms: (600_000, 600_000),
+        wait_ms: 0,
+    };
+    engines.add(CALLS / long.concurrent_calls, &config, long);
+    let short = CallPattern { concurrent_calls: 2, duration_range_ms: (100, 1_500), ..long };
     engines.add(5, &config, short);
-    let record = engines.record().clone();
-    until_running(&record, CALLS, Duration::from_secs(10)).await;
+    let record = engines.use_log().clone();
+    wait_for_running_calls(&record, CALLS, Duration::from_secs(10)).await;
 
     cluster.kill_9(1);
-    pass_time(AWAY).await;
+    sleep_for(DOWNTIME).await;
     cluster.start_node(1);
     let back_ms = Clock::Steady.now();
 
-    until("new calls begin after the restart", Duration::from_secs(10), async || {
-        (record.verdict().began_between(back_ms, u64::MAX) > 0).then_some(())
+    wait_until("new calls begin after the restart", Duration::from_secs(10), async || {
+        (record.summary().count_started_between(back_ms, u64::MAX) > 0).then_some(())
     })
     .await;
     // After this, all receipts of the killed process have expired.
     let timings = shape.timings;
-    pass_time(Duration::from_millis(timings.end_lease_after_ms() + timings.thaw_after_ms())).await;
-    assert!(record.running(Clock::Steady.now()) >= CALLS);
+    sleep_for(Duration::from_millis(timings.end_lease_after_ms() + timings.unfreeze_after_ms()))
+        .await;
+    assert!(record.calls_running(Clock::Steady.now()) >= CALLS);
     engines.stop().await;
-    assert_clean(&record, &ENTITLED);
+    assert_no_loss_or_over_issue(&record, &ENTITLED);
 }

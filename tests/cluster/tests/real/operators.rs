@@ -5,22 +5,22 @@ use std::path::Path;
 use std::time::Duration;
 
 use leasehold_cluster_tests::{
-    Cluster, Engines, Habits, Shape, get, leasehold, leasehold_at_engines, order, until,
-    until_running,
+    CallPattern, Cluster, ClusterSettings, EngineGroup, http_get, run_admin, run_cli,
+    run_engine_cli_as, wait_for_running_calls, wait_until,
 };
 use serde_json::Value;
 
 const ENTITLED: [(&str, u64); 1] = [("asr.tier1", 8)];
-const SOON: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-async fn ask(cluster: &mut Cluster, node: u64, command: &[&str]) -> Value {
-    let answer = order(cluster, node, &[command, &["--output", "json"]].concat()).await;
+async fn run_admin_json(cluster: &mut Cluster, node: u64, command: &[&str]) -> Value {
+    let answer = run_admin(cluster, node, &[command, &["--output", "json"]].concat()).await;
     serde_json::from_str(&answer).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_role_has_its_rights_and_every_node_shows_who_tried_what() {
-    let mut cluster = Cluster::start(Shape::standard(), 2, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 2, &ENTITLED).await;
     let attempts = [
         ("viewer", "UnfenceNode", &["node", "unfence", "2"], Some("with the role operator")),
         ("operator", "UnfenceNode", &["node", "unfence", "2"], None),
@@ -28,11 +28,11 @@ async fn each_role_has_its_rights_and_every_node_shows_who_tried_what() {
         ("admin", "UnfenceNode", &["node", "unfence", "2"], None),
     ];
     for (holder, _, command, refusal) in attempts {
-        let output = leasehold(&mut cluster, 1, holder, command).await;
+        let output = run_cli(&mut cluster, 1, holder, command).await;
         assert_eq!(output.code, Some(i32::from(refusal.is_some())), "{holder}: {output:?}");
         assert!(output.stderr.contains(refusal.unwrap_or_default()), "{holder}: {output:?}");
     }
-    let trail = leasehold(&mut cluster, 2, "viewer", &["audit", "--output", "json"]).await;
+    let trail = run_cli(&mut cluster, 2, "viewer", &["audit", "--output", "json"]).await;
     let trail: Value = serde_json::from_str(&trail.stdout).unwrap();
     let entries = trail["entries"].as_array().unwrap();
     let field = |entry: &Value, name: &str| entry[name].as_str().unwrap().to_owned();
@@ -49,39 +49,39 @@ const CANARY: &str = "canary-engine";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_name_of_a_client_is_only_in_the_memory_of_its_node() {
-    let mut cluster = Cluster::start(Shape::quick(), 2, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 2, &ENTITLED).await;
     for (units, code) in [("asr.tier1=8", 0), ("asr.tier1=1", 1)] {
-        let asked = leasehold_at_engines(&mut cluster, 1, CANARY, &["checkout", units]).await;
+        let asked = run_engine_cli_as(&mut cluster, 1, CANARY, &["checkout", units]).await;
         assert_eq!(asked.code, Some(code), "{asked:?}");
     }
-    let at_wrong_port = leasehold(&mut cluster, 1, CANARY, &["status"]).await;
+    let at_wrong_port = run_cli(&mut cluster, 1, CANARY, &["status"]).await;
     assert!(at_wrong_port.stderr.contains("refuses your certificate"), "{at_wrong_port:?}");
     for question in ["who", "history"] {
-        let mistyped = leasehold(&mut cluster, 1, "viewer", &[question, "asr.teir1"]).await;
+        let mistyped = run_cli(&mut cluster, 1, "viewer", &[question, "asr.teir1"]).await;
         assert!(mistyped.stderr.contains("no license set has `asr.teir1`"), "{mistyped:?}");
     }
     for question in ["who", "denials"] {
-        let answer = order(&mut cluster, 2, &[question]).await;
+        let answer = run_admin(&mut cluster, 2, &[question]).await;
         assert!(answer.contains(CANARY), "{question}: {answer}");
     }
     let (usage, report) = (["usage", "totals"], ["cloud", "sample"]);
     for command in [&["status"][..], &["events"], &["history"], &["audit"], &usage, &report] {
-        let answer = order(&mut cluster, 1, command).await;
+        let answer = run_admin(&mut cluster, 1, command).await;
         assert!(!answer.contains(CANARY), "{command:?}: {answer}");
     }
     for node in [1, 2] {
         let http = cluster.layout(node).ports.http;
-        let (_, metrics) = get(http, "/metrics").await.unwrap();
+        let (_, metrics) = http_get(http, "/metrics").await.unwrap();
         assert!(!metrics.contains(CANARY));
         // A stop writes everything that is still in memory and has to be kept.
         cluster.stop(node).await;
     }
-    let (searched, found) = search(&cluster.path(""), &cluster.path("certs"));
+    let (searched, found) = search_for_canary(&cluster.path(""), &cluster.path("certs"));
     assert!(searched > 20 && found.is_empty(), "{searched} files, found in {found:?}");
 }
 
 /// How many files are in a folder, and which of them contain the canary. Leaves out a folder.
-fn search(folder: &Path, left_out: &Path) -> (usize, Vec<String>) {
+fn search_for_canary(folder: &Path, left_out: &Path) -> (usize, Vec<String>) {
     let (mut searched, mut found) = (0, Vec::new());
     let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {
@@ -102,19 +102,19 @@ fn search(folder: &Path, left_out: &Path) -> (usize, Vec<String>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn holders_history_and_usage_agree_with_the_engines_while_nodes_and_leaders_are_killed() {
-    let mut cluster = Cluster::start(Shape::quick(), 3, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &ENTITLED).await;
     let leader = cluster.leader(1).await;
     let (kept, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    let mut engines = Engines::new();
-    let habits = Habits {
+    let mut engines = EngineGroup::new();
+    let habits = CallPattern {
         features: &[("asr.tier1", 1)],
-        calls: 4,
-        call_ms: (600_000, 600_000),
+        concurrent_calls: 4,
+        duration_range_ms: (600_000, 600_000),
         wait_ms: 5_000,
     };
     engines.add(1, &cluster.engine_config(&[kept], ""), habits);
     engines.add(1, &cluster.engine_config(&[other, leader, kept], ""), habits);
-    until_running(engines.record(), 8, SOON).await;
+    wait_for_running_calls(engines.use_log(), 8, TIMEOUT).await;
     let late = engines.client(&cluster.engine_config(&[kept], ""));
     let mut went_without = 0;
     for killed in [other, leader] {
@@ -126,13 +126,13 @@ async fn holders_history_and_usage_agree_with_the_engines_while_nodes_and_leader
         cluster.start_node(killed);
         cluster.wait_until_ready(killed).await;
     }
-    until_running(engines.record(), 8, SOON).await;
-    until("all figures agree", SOON, async || {
-        let who = ask(&mut cluster, kept, &["who"]).await;
+    wait_for_running_calls(engines.use_log(), 8, TIMEOUT).await;
+    wait_until("all figures agree", TIMEOUT, async || {
+        let who = run_admin_json(&mut cluster, kept, &["who"]).await;
         let held = who["features"].as_array()?.iter().filter_map(|it| it["units"].as_u64());
-        let history = ask(&mut cluster, other, &["history", "asr.tier1"]).await;
+        let history = run_admin_json(&mut cluster, other, &["history", "asr.tier1"]).await;
         let [row] = &history["rows"].as_array()?[..] else { return None };
-        let usage = ask(&mut cluster, leader, &["usage", "totals"]).await;
+        let usage = run_admin_json(&mut cluster, leader, &["usage", "totals"]).await;
         let denied =
             usage["rows"].as_array()?.iter().find(|it| it["counter"] == "denied_exhausted");
         let seen = [
@@ -144,6 +144,6 @@ async fn holders_history_and_usage_agree_with_the_engines_while_nodes_and_leader
         (seen == [8, 8, went_without, went_without].map(Some)).then_some(())
     })
     .await;
-    assert_eq!(engines.record().verdict().most_in_use("asr.tier1"), 8);
+    assert_eq!(engines.use_log().summary().peak_in_use("asr.tier1"), 8);
     engines.stop().await;
 }

@@ -4,18 +4,18 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use leasehold_cluster_tests::{Cluster, Shape, program};
+use leasehold_cluster_tests::{Cluster, ClusterSettings, leasehold_program};
 use leasehold_rig::license_node::LicenseNode;
-use leasehold_rig::vendor::production;
+use leasehold_rig::vendor::production_set;
 
 const ENTITLED: [(&str, u64); 2] = [("asr.tier1", 10), ("tts.chris", 10)];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_engine_in_python_finds_every_promise_kept_over_tls() {
-    if !python_is_prepared() {
+    if !is_python_prepared() {
         return println!("skipped: run `tests/python/run --prepare` first, as `make test` does");
     }
-    let mut cluster = Cluster::start(Shape::standard(), 1, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
     let output = Command::new(python_runner())
         .arg(cluster.layout(1).ports.engines.to_string())
         .args(cluster.certificate_options("engine"))
@@ -29,20 +29,22 @@ async fn an_engine_in_python_finds_every_promise_kept_over_tls() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_in_python_reads_the_frozen_messages_and_enrols_with_the_vendor() {
-    if !python_is_prepared() {
+    if !is_python_prepared() {
         return println!("skipped: run `tests/python/run --prepare` first, as `make test` does");
     }
     let home = tempfile::tempdir().unwrap();
     let directory = home.path().join("license-node");
-    let mut license_node = LicenseNode::prepare(&program(), directory, None).unwrap();
-    license_node.order("first", &[production("all", None, [("cpa", 5)]).unwrap()]).unwrap();
+    let mut license_node = LicenseNode::prepare(&leasehold_program(), directory, None).unwrap();
+    license_node
+        .order_sets("first", &[production_set("all", None, [("cpa", 5)]).unwrap()])
+        .unwrap();
     license_node.start(&[]).await.unwrap();
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
     let output = Command::new(python_runner())
         .arg("--exchange")
         .arg(root.join("crates/terms/tests/vectors/exchange.json"))
-        .args([license_node.url(), license_node.code().unwrap()])
-        .arg(license_node.root())
+        .args([license_node.url(), license_node.new_activation_code().unwrap()])
+        .arg(license_node.root_key_path())
         .output()
         .unwrap();
     let said = [output.stdout, output.stderr].concat();
@@ -52,7 +54,7 @@ async fn a_cluster_in_python_reads_the_frozen_messages_and_enrols_with_the_vendo
 
 #[tokio::test(flavor = "multi_thread")]
 async fn promtool_accepts_the_metrics_that_curl_reads() {
-    let mut cluster = Cluster::start(Shape::standard(), 1, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
     let url = format!("http://{}/metrics", cluster.layout(1).ports.http);
     let curl = Command::new("curl").args(["--silent", "--fail", "--max-time", "5", &url]).output();
     let Ok(curl) = curl else {
@@ -84,7 +86,7 @@ fn python_runner() -> PathBuf {
 }
 
 /// Whether `tests/python/run --prepare` has installed what the engines need.
-fn python_is_prepared() -> bool {
+fn is_python_prepared() -> bool {
     let cache = std::env::var_os("XDG_CACHE_HOME")
         .map(PathBuf::from)
         .or_else(|| std::env::home_dir().map(|home| home.join(".cache")));

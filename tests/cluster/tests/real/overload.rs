@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use leasehold_cluster_tests::{Cluster, until};
-use leasehold_core::limits::{ITEMS_PER_CALL_MAX, ITEMS_UNDER_WAY_MAX};
+use leasehold_cluster_tests::{Cluster, wait_until};
+use leasehold_core::limits::{ITEMS_IN_FLIGHT_MAX, ITEMS_PER_CALL_MAX};
 use leasehold_proto::v1;
 use leasehold_proto::v1::licensing_client::LicensingClient;
 use tokio::task::JoinSet;
@@ -11,25 +11,25 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 /// The cluster must have one unit of this feature, for which the requests wait.
-pub(crate) const SCARCE: (&str, u64) = ("cpa", 1);
+pub(crate) const SCARCE_FEATURE: (&str, u64) = ("cpa", 1);
 /// How long the requests wait. They are all at the node after a part of this time.
-const WAIT: Duration = Duration::from_secs(5);
+const QUEUE_WAIT: Duration = Duration::from_secs(5);
 
 /// Sends so many requests to node `id` that it refuses everything else of this client. Returns when the
 /// node has answered them, after some seconds. All engines of the cluster are the same client, because
 /// they have the same certificate.
 pub(crate) async fn overload(cluster: &mut Cluster, id: u64) {
-    let client = cluster.licensing(id).await;
+    let client = cluster.licensing_client(id).await;
     // This request gets the unit, so the others wait.
-    send(client.clone(), 1, Duration::ZERO).await;
+    send_waiting_request(client.clone(), 1, Duration::ZERO).await;
     let mut waiting = JoinSet::new();
     let mut send_more = |items| {
-        waiting.spawn(send(client.clone(), items, WAIT));
+        waiting.spawn(send_waiting_request(client.clone(), items, QUEUE_WAIT));
     };
     // A client may have half of what other clients leave.
-    (0..ITEMS_UNDER_WAY_MAX / 2 / ITEMS_PER_CALL_MAX).for_each(|_| send_more(ITEMS_PER_CALL_MAX));
+    (0..ITEMS_IN_FLIGHT_MAX / 2 / ITEMS_PER_CALL_MAX).for_each(|_| send_more(ITEMS_PER_CALL_MAX));
     let mut items = ITEMS_PER_CALL_MAX;
-    until("the node refuses more requests of this client", WAIT, async || {
+    wait_until("the node refuses more requests of this client", QUEUE_WAIT, async || {
         items = (items / 2).max(1);
         send_more(items);
         let renewals = vec![v1::RenewItem::default()];
@@ -43,8 +43,8 @@ pub(crate) async fn overload(cluster: &mut Cluster, id: u64) {
 
 /// Sends a request with so many items. The first item waits for the scarce unit, and the node answers all
 /// items together. The others are empty, so that they cost the node little.
-async fn send(mut client: LicensingClient<Channel>, items: usize, wait: Duration) {
-    let (feature, units) = SCARCE;
+async fn send_waiting_request(mut client: LicensingClient<Channel>, items: usize, wait: Duration) {
+    let (feature, units) = SCARCE_FEATURE;
     let waiting = v1::CheckoutItem {
         request_id: leasehold_client::new_request_id().expect("random bytes").to_vec().into(),
         lines: vec![v1::CheckoutLine { feature: feature.to_owned(), units }],

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::{
-    Cluster, Engines, Habits, Shape, assert_not_over_issued, pass_time, until,
+    CallPattern, Cluster, ClusterSettings, EngineGroup, assert_not_over_issued, sleep_for,
+    wait_until,
 };
 
 const UNITS: u64 = 10;
@@ -13,35 +14,40 @@ const CALL: &[(&str, u64)] = &[("asr.tier1", 1)];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_wakes_from_a_long_pause_lends_nothing_that_others_lend_now() {
-    let shape = Shape::quick();
+    let shape = ClusterSettings::quick();
     let mut cluster = Cluster::start(shape, 3, &ENTITLED).await;
     let leader = cluster.leader(1).await;
     let paused = if leader == 3 { 2 } else { 3 };
     let awake: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != paused).collect();
-    let mut engines = Engines::new();
-    let record = engines.record().clone();
+    let mut engines = EngineGroup::new();
+    let record = engines.use_log().clone();
 
     // These engines know only the paused node, and want units as soon as it continues.
     let loyal = cluster.engine_config(&[paused], "");
-    let busy = Habits { features: CALL, calls: 2, call_ms: (300, 3_000), wait_ms: 0 };
+    let busy = CallPattern {
+        features: CALL,
+        concurrent_calls: 2,
+        duration_range_ms: (300, 3_000),
+        wait_ms: 0,
+    };
     engines.add(10, &loyal, busy);
-    until("the node has granted five units", Duration::from_secs(10), async || {
-        (record.verdict().most_in_use("asr.tier1") >= 5).then_some(())
+    wait_until("the node has granted five units", Duration::from_secs(10), async || {
+        (record.summary().peak_in_use("asr.tier1") >= 5).then_some(())
     })
     .await;
     cluster.process(paused).pause();
     let elsewhere = cluster.engine_config(&awake, "");
-    engines.add(10, &elsewhere, Habits { calls: 2, wait_ms: 1_000, ..busy });
+    engines.add(10, &elsewhere, CallPattern { concurrent_calls: 2, wait_ms: 1_000, ..busy });
     // By then, the lease of the paused node has ended, and its units are released.
-    until("the other nodes have granted all units", Duration::from_secs(25), async || {
-        let running = record.running(Clock::Steady.now());
+    wait_until("the other nodes have granted all units", Duration::from_secs(25), async || {
+        let running = record.calls_running(Clock::Steady.now());
         (u64::try_from(running).unwrap() == UNITS).then_some(())
     })
     .await;
 
     cluster.process(paused).resume();
     // The node runs for a whole lease, and must not grant units that others have granted.
-    pass_time(Duration::from_millis(shape.timings.end_lease_after_ms())).await;
+    sleep_for(Duration::from_millis(shape.timings.end_lease_after_ms())).await;
     assert!(cluster.process(paused).is_running());
     engines.stop().await;
     cluster.wait_until_ready(paused).await;

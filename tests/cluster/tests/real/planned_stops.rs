@@ -5,18 +5,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use leasehold_cluster_tests::{Cluster, Shape, until};
+use leasehold_cluster_tests::{Cluster, ClusterSettings, wait_until};
 use leasehold_proto::v1::SetNodeAddressRequest;
 use leasehold_proto::v1::admin_client::AdminClient;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
-const NODES: u64 = 5;
-const SOON: Duration = Duration::from_secs(20);
+const NODE_COUNT: u64 = 5;
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What happens to another voter just before the leader is stopped.
 #[derive(Clone, Copy, Debug)]
-enum Meanwhile {
+enum OtherVoterFault {
     Nothing,
     OneIsPaused,
     OneIsStopped,
@@ -26,31 +26,33 @@ enum Meanwhile {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_leader_hands_over_to_a_voter_that_answers_and_is_not_stopping() {
     let stops = std::env::var("LEASEHOLD_STOPS").map_or(3, |stops| stops.parse().unwrap());
-    let mut cluster = Cluster::start(Shape::standard(), NODES, &[("asr.tier1", 10)]).await;
+    let mut cluster =
+        Cluster::start(ClusterSettings::standard(), NODE_COUNT, &[("asr.tier1", 10)]).await;
     let (mut longest, mut missed) = (Vec::new(), Vec::new());
     for stop in 0..stops {
-        let kinds = [Meanwhile::OneIsPaused, Meanwhile::OneIsStopped, Meanwhile::Nothing];
+        let kinds =
+            [OtherVoterFault::OneIsPaused, OtherVoterFault::OneIsStopped, OtherVoterFault::Nothing];
         let meanwhile = kinds[stop % kinds.len()];
         let leader = cluster.leader(1).await;
         // A leader that compares only logs would choose this node: the last of equal voters.
-        let other = (1..=NODES).rfind(|id| *id != leader).unwrap();
-        let asked = (1..=NODES).find(|id| ![leader, other].contains(id)).unwrap();
-        let commits = Commits::begin(&mut cluster, asked).await;
+        let other = (1..=NODE_COUNT).rfind(|id| *id != leader).unwrap();
+        let asked = (1..=NODE_COUNT).find(|id| ![leader, other].contains(id)).unwrap();
+        let commits = CommitProbe::start(&mut cluster, asked).await;
         let said = cluster.log_length(leader);
         match meanwhile {
-            Meanwhile::Nothing => {}
-            Meanwhile::OneIsPaused => cluster.process(other).pause(),
-            Meanwhile::OneIsStopped => cluster.process(other).terminate(),
+            OtherVoterFault::Nothing => {}
+            OtherVoterFault::OneIsPaused => cluster.process(other).pause(),
+            OtherVoterFault::OneIsStopped => cluster.process(other).terminate(),
         }
         cluster.stop(leader).await;
-        let next = until("another node leads", SOON, async || {
+        let next = wait_until("another node leads", TIMEOUT, async || {
             let next = cluster.status(asked).await.leader?;
             (next != leader).then_some(next)
         })
         .await;
-        longest.push((commits.end().await, meanwhile));
+        longest.push((commits.finish().await, meanwhile));
         let log = cluster.log_since(leader, said);
-        let is_healthy = matches!(meanwhile, Meanwhile::Nothing) || next != other;
+        let is_healthy = matches!(meanwhile, OtherVoterFault::Nothing) || next != other;
         if !is_healthy || !log.contains(&format!("successor={next}")) {
             missed.push(format!("{meanwhile:?}: node {leader} made way for a wrong node, {next}"));
         }
@@ -58,14 +60,14 @@ async fn a_stopping_leader_hands_over_to_a_voter_that_answers_and_is_not_stoppin
         cluster.discard(leader);
         cluster.start_node(leader);
         match meanwhile {
-            Meanwhile::Nothing => {}
-            Meanwhile::OneIsPaused => cluster.process(other).resume(),
-            Meanwhile::OneIsStopped => {
+            OtherVoterFault::Nothing => {}
+            OtherVoterFault::OneIsPaused => cluster.process(other).resume(),
+            OtherVoterFault::OneIsStopped => {
                 cluster.stop(other).await;
                 cluster.start_node(other);
             }
         }
-        for id in 1..=NODES {
+        for id in 1..=NODE_COUNT {
             cluster.wait_until_ready(id).await;
         }
     }
@@ -81,29 +83,29 @@ async fn a_stopping_leader_hands_over_to_a_voter_that_answers_and_is_not_stoppin
 }
 
 /// Sends one order after another, each of which needs a commit.
-struct Commits {
+struct CommitProbe {
     stop: Arc<AtomicBool>,
-    longest: JoinHandle<Duration>,
+    max_gap: JoinHandle<Duration>,
 }
 
-impl Commits {
-    async fn begin(cluster: &mut Cluster, asked: u64) -> Self {
-        let admin = cluster.admin(asked).await;
+impl CommitProbe {
+    async fn start(cluster: &mut Cluster, asked: u64) -> Self {
+        let admin = cluster.admin_client(asked).await;
         let address = cluster.layout(asked).ports.peers.to_string();
         let stop = Arc::<AtomicBool>::default();
-        let longest = tokio::spawn(commit(admin, asked, address, Arc::clone(&stop)));
-        Self { stop, longest }
+        let longest = tokio::spawn(commit_until_stopped(admin, asked, address, Arc::clone(&stop)));
+        Self { stop, max_gap: longest }
     }
 
     /// The longest time between two commits.
-    async fn end(self) -> Duration {
+    async fn finish(self) -> Duration {
         self.stop.store(true, Ordering::Relaxed);
-        self.longest.await.expect("the task does not panic")
+        self.max_gap.await.expect("the task does not panic")
     }
 }
 
 /// Sends orders until `stop`. Returns the longest time between two commits.
-async fn commit(
+async fn commit_until_stopped(
     mut admin: AdminClient<Channel>,
     node_id: u64,
     peer_address: String,

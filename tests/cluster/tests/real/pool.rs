@@ -6,10 +6,11 @@ use std::time::Duration;
 use leasehold_client::{CheckoutOptions, Client, Reason};
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::{
-    Cluster, Engines, Habits, Shape, assert_clean, pass_time, until, until_running,
+    CallPattern, Cluster, ClusterSettings, EngineGroup, assert_no_loss_or_over_issue, sleep_for,
+    wait_for_running_calls, wait_until,
 };
-use leasehold_rig::record::Record;
-use leasehold_rig::verdict::Interval;
+use leasehold_rig::use_log::UseLog;
+use leasehold_rig::use_summary::UseInterval;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -17,60 +18,65 @@ const UNITS: u64 = 10;
 const ENTITLED: [(&str, u64); 1] = [("asr.tier4", UNITS)];
 const CALL: &[(&str, u64)] = &[("asr.tier4", 1)];
 /// The time between two uses of a unit: long enough for the unit to move to another node.
-const IDLE: Duration = Duration::from_millis(10);
+const IDLE_TIME: Duration = Duration::from_millis(10);
 /// How long the engines compete: long enough for hundreds of calls.
 const CONTENTION_MS: u64 = 8_000;
 /// How long engines may wait for a unit that another node holds. That node serves its own engines
 /// first, so the others may wait for 15 s. A busy machine needs more time.
-const GIVEN_WITHIN: Duration = Duration::from_secs(60);
+const GRANT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ten_units_for_fifty_engines_are_never_over_issued_and_never_idle_for_a_second() {
-    let mut cluster = Cluster::start(Shape::standard(), 1, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
     contend(&mut cluster, &[1], 1_000).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ten_units_for_fifty_engines_at_three_nodes_are_never_idle_for_two_seconds() {
-    let mut cluster = Cluster::start(Shape::standard(), 3, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 3, &ENTITLED).await;
     contend(&mut cluster, &[1, 2, 3], 2_000).await;
 }
 
 /// Units move by themselves to the site where calls begin. No operator has to place them there.
 #[tokio::test(flavor = "multi_thread")]
 async fn units_follow_the_calls_to_another_site_within_two_seconds() {
-    let mut cluster = Cluster::start(Shape::standard(), 3, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 3, &ENTITLED).await;
     let units = usize::try_from(UNITS).expect("a few");
-    let habits = Habits { features: CALL, calls: 1, call_ms: (3_600_000, 3_600_000), wait_ms: 0 };
+    let habits = CallPattern {
+        features: CALL,
+        concurrent_calls: 1,
+        duration_range_ms: (3_600_000, 3_600_000),
+        wait_ms: 0,
+    };
     for node in [1, 2, 3, 1] {
-        let mut engines = Engines::new();
+        let mut engines = EngineGroup::new();
         let began_ms = Clock::Steady.now();
         engines.add(units, &cluster.engine_config(&[node], &format!("site-{node}")), habits);
-        until_running(engines.record(), units, GIVEN_WITHIN).await;
+        wait_for_running_calls(engines.use_log(), units, GRANT_TIMEOUT).await;
         let shifted_ms = Clock::Steady.now() - began_ms;
         println!("node {node} had all {units} units in use after {shifted_ms} ms");
         assert!(shifted_ms <= 2_000, "node {node}: {shifted_ms} ms");
         engines.stop().await;
-        assert_clean(engines.record(), &ENTITLED);
+        assert_no_loss_or_over_issue(engines.use_log(), &ENTITLED);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_node_passes_the_last_unit_on_more_than_four_times_a_second() {
-    let mut cluster = Cluster::start(Shape::standard(), 3, &[("asr.tier4", 1)]).await;
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 3, &[("asr.tier4", 1)]).await;
     let began_ms = Clock::Steady.now();
     let stop = watch::Sender::new(false);
     // Each engine knows only one node, so its calls show where the unit is.
     let (mut records, mut at_work) = (Vec::new(), JoinSet::new());
     for node in [1, 2, 3] {
-        let engines = Engines::new();
+        let engines = EngineGroup::new();
         let client = engines.client(&cluster.engine_config(&[node], ""));
-        at_work.spawn(use_now_and_then(client, stop.subscribe()));
-        records.push(engines.record().clone());
+        at_work.spawn(make_short_calls(client, stop.subscribe()));
+        records.push(engines.use_log().clone());
     }
-    pass_time(Duration::from_millis(CONTENTION_MS)).await;
-    until("the unit has moved to another node", GIVEN_WITHIN, async || {
-        (passes(&uses(&records)).iter().sum::<u64>() > 0).then_some(())
+    sleep_for(Duration::from_millis(CONTENTION_MS)).await;
+    wait_until("the unit has moved to another node", GRANT_TIMEOUT, async || {
+        (transfers_by_node(&uses_by_start(&records)).iter().sum::<u64>() > 0).then_some(())
     })
     .await;
     stop.send_replace(true);
@@ -79,13 +85,13 @@ async fn no_node_passes_the_last_unit_on_more_than_four_times_a_second() {
     }
 
     let seconds = (Clock::Steady.now() - began_ms) / 1_000;
-    let uses = uses(&records);
+    let uses = uses_by_start(&records);
     assert!(uses.len() > 50, "only {} calls", uses.len());
     for pair in uses.windows(2) {
         let [(_, earlier), (_, later)] = pair else { continue };
         assert!(earlier.until_ms <= later.from_ms, "in use twice: {earlier:?}, {later:?}");
     }
-    let passes = passes(&uses);
+    let passes = transfers_by_node(&uses);
     println!("{} calls; passed on by each node {passes:?} times in {seconds} s", uses.len());
     for (node, passes) in passes.into_iter().enumerate() {
         assert!(passes <= 4 * seconds + 1, "node {}: {passes} times", node + 1);
@@ -93,20 +99,20 @@ async fn no_node_passes_the_last_unit_on_more_than_four_times_a_second() {
 }
 
 /// Makes short calls. Between them the unit is idle, so that it can move to another node.
-async fn use_now_and_then(client: Client, stop: watch::Receiver<bool>) {
+async fn make_short_calls(client: Client, stop: watch::Receiver<bool>) {
     while !*stop.borrow() {
         let options = CheckoutOptions { wait_ms: 300, build_date: None };
         if let Ok(guard) = client.checkout_with(CALL, options).await {
             // This waits for the acknowledgement, so that the unit is free.
             let _ = guard.checkin().await;
         }
-        tokio::time::sleep(IDLE).await;
+        tokio::time::sleep(IDLE_TIME).await;
     }
 }
 
 /// All uses, each with the number of its node, in the order of their beginnings.
-fn uses(records: &[Arc<Record>]) -> Vec<(usize, Interval)> {
-    let of = |(node, record): (usize, &Arc<Record>)| {
+fn uses_by_start(records: &[Arc<UseLog>]) -> Vec<(usize, UseInterval)> {
+    let of = |(node, record): (usize, &Arc<UseLog>)| {
         record.intervals().into_iter().map(move |interval| (node, interval))
     };
     let mut uses: Vec<_> = records.iter().enumerate().flat_map(of).collect();
@@ -115,7 +121,7 @@ fn uses(records: &[Arc<Record>]) -> Vec<(usize, Interval)> {
 }
 
 /// How often each node has passed the unit to another one.
-fn passes(uses: &[(usize, Interval)]) -> [u64; 3] {
+fn transfers_by_node(uses: &[(usize, UseInterval)]) -> [u64; 3] {
     let mut passes = [0; 3];
     for pair in uses.windows(2) {
         let [(from, _), (to, _)] = pair else { continue };
@@ -127,30 +133,39 @@ fn passes(uses: &[(usize, Interval)]) -> [u64; 3] {
 /// Lets fifty engines compete for the units. Half of them wait for a unit, and the others want an
 /// answer at once. No unit may be idle for longer than `idle_ms_most`.
 async fn contend(cluster: &mut Cluster, nodes: &[u64], idle_ms_most: u64) {
-    let mut engines = Engines::new();
+    let mut engines = EngineGroup::new();
     for number in 0..50 {
         let node = nodes[number % nodes.len()];
         let config = cluster.engine_config(nodes, &format!("site-{node}"));
         let wait_ms = if number % 2 == 0 { 0 } else { 2_000 };
-        engines.add(1, &config, Habits { features: CALL, calls: 1, call_ms: (200, 600), wait_ms });
+        engines.add(
+            1,
+            &config,
+            CallPattern {
+                features: CALL,
+                concurrent_calls: 1,
+                duration_range_ms: (200, 600),
+                wait_ms,
+            },
+        );
     }
-    let record = engines.record().clone();
-    let began_ms = until("all units are in use", Duration::from_secs(10), async || {
+    let record = engines.use_log().clone();
+    let began_ms = wait_until("all units are in use", Duration::from_secs(10), async || {
         let now = Clock::Steady.now();
-        (record.verdict().most_in_use("asr.tier4") == UNITS).then_some(now)
+        (record.summary().peak_in_use("asr.tier4") == UNITS).then_some(now)
     })
     .await;
     let end_ms = began_ms + CONTENTION_MS;
-    pass_time(Duration::from_millis(end_ms.saturating_sub(Clock::Steady.now()))).await;
+    sleep_for(Duration::from_millis(end_ms.saturating_sub(Clock::Steady.now()))).await;
     engines.stop().await;
 
-    let verdict = record.verdict();
-    assert_clean(&record, &ENTITLED);
-    let calls = verdict.began_between(began_ms, end_ms);
+    let verdict = record.summary();
+    assert_no_loss_or_over_issue(&record, &ENTITLED);
+    let calls = verdict.count_started_between(began_ms, end_ms);
     assert!(calls > 50, "only {calls} calls in {CONTENTION_MS} ms");
-    let idle_ms = verdict.longest_below("asr.tier4", UNITS, began_ms, end_ms);
+    let idle_ms = verdict.longest_time_below("asr.tier4", UNITS, began_ms, end_ms);
     assert!(idle_ms <= idle_ms_most, "a unit was idle for {idle_ms} ms");
-    let denied = engines.denials().denied();
+    let denied = engines.errors().denials();
     assert!(denied.len() > 50, "only {} denials", denied.len());
     for denial in denied {
         assert_eq!(denial.reason, Reason::Exhausted, "{denial}");

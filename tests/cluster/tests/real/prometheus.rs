@@ -11,33 +11,33 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use leasehold_cluster_tests::{Cluster, Shape, get, until};
+use leasehold_cluster_tests::{Cluster, ClusterSettings, http_get, wait_until};
 use leasehold_rig::ports::free_address;
 use serde_json::Value;
 
 const NODES: [u64; 3] = [1, 2, 3];
 /// The nodes' addresses in `deploy/prometheus/prometheus.yml`.
-const EXAMPLES: [&str; 3] =
+const EXAMPLE_ADDRESSES: [&str; 3] =
     ["east-1.example:7403", "west-1.example:7403", "central-1.example:7403"];
 const ENTITLED: [(&str, u64); 2] = [("asr.tier1", 100), ("tts.chris", 100)];
 /// The scrapes, one a second, during which all nodes are healthy. Alerts need fewer to fire.
 const HEALTHY_SCRAPES: u64 = 8;
 /// How long to wait for an alert. A dead node's lease ends after ten seconds, and then its alerts
 /// wait before they fire.
-const PATIENCE: Duration = Duration::from_secs(40);
+const TIMEOUT: Duration = Duration::from_secs(40);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn prometheus_alerts_while_a_node_is_down_and_not_before_or_after() {
-    let mut cluster = Cluster::prepare(Shape::standard());
+    let mut cluster = Cluster::prepare(ClusterSettings::standard());
     for id in NODES {
         serve_metrics_over_tls(&mut cluster, id);
         cluster.start_node(id);
     }
-    cluster.found().await;
+    cluster.bootstrap().await;
     for id in &NODES[1..] {
         cluster.join(*id, 1).await;
     }
-    cluster.install(&ENTITLED).await;
+    cluster.install_features(&ENTITLED).await;
     cluster.wait_for_voters(NODES.len()).await;
     let prometheus = Prometheus::start(&mut cluster).await;
 
@@ -45,12 +45,12 @@ async fn prometheus_alerts_while_a_node_is_down_and_not_before_or_after() {
         "sum(min_over_time(leasehold_ready[{HEALTHY_SCRAPES}s])) == 3 and \
          min(count_over_time(leasehold_ready[{HEALTHY_SCRAPES}s])) >= {HEALTHY_SCRAPES} - 1"
     );
-    until("three nodes are scraped and ready for a while", PATIENCE, async || {
+    wait_until("three nodes are scraped and ready for a while", TIMEOUT, async || {
         prometheus.value(&healthy).await
     })
     .await;
     assert_eq!(prometheus.rules_with_errors().await, Vec::<String>::new());
-    let ever = prometheus.firing("ALERTS{alertstate=\"firing\"}[10m]").await;
+    let ever = prometheus.firing_alerts("ALERTS{alertstate=\"firing\"}[10m]").await;
     assert_eq!(ever, BTreeSet::new(), "alerts of healthy nodes");
 
     let leader = cluster.leader(1).await;
@@ -58,23 +58,26 @@ async fn prometheus_alerts_while_a_node_is_down_and_not_before_or_after() {
     let instance = cluster.layout(dead).ports.http.to_string();
     cluster.kill_9(dead);
     let expected = BTreeSet::from([format!("LeaseholdNodeDown {instance}")]);
-    until("an alert for the dead node", PATIENCE, async || prometheus.fire(&expected).await).await;
+    wait_until("an alert for the dead node", TIMEOUT, async || {
+        prometheus.check_firing(&expected).await
+    })
+    .await;
 
     let survivor = NODES.into_iter().find(|id| *id != dead && *id != leader).unwrap();
     cluster.kill_9(leader);
     let instance = cluster.layout(survivor).ports.http.to_string();
-    let alone = ["LeaseholdNoLeader", "LeaseholdNodeNotReady", "LeaseholdLeaseLow"];
+    let isolated = ["LeaseholdNoLeader", "LeaseholdNodeNotReady", "LeaseholdLeaseLow"];
     let expected: BTreeSet<String> =
-        alone.iter().map(|alert| format!("{alert} {instance}")).collect();
-    until("alerts name the node without a majority", PATIENCE, async || {
-        prometheus.fire(&expected).await
+        isolated.iter().map(|alert| format!("{alert} {instance}")).collect();
+    wait_until("alerts name the node without a majority", TIMEOUT, async || {
+        prometheus.check_firing(&expected).await
     })
     .await;
 
     cluster.start_node(dead);
     cluster.start_node(leader);
-    until("every alert is resolved", PATIENCE, async || {
-        prometheus.firing("ALERTS{alertstate=\"firing\"}").await.is_empty().then_some(())
+    wait_until("every alert is resolved", TIMEOUT, async || {
+        prometheus.firing_alerts("ALERTS{alertstate=\"firing\"}").await.is_empty().then_some(())
     })
     .await;
 }
@@ -83,18 +86,18 @@ async fn prometheus_alerts_while_a_node_is_down_and_not_before_or_after() {
 /// node serves metrics to other machines only over TLS.
 fn serve_metrics_over_tls(cluster: &mut Cluster, id: u64) {
     let layout = cluster.layout(id);
-    let config = std::fs::read_to_string(layout.config()).unwrap();
+    let config = std::fs::read_to_string(layout.config_path()).unwrap();
     let listen = format!("[http]\nlisten = \"{}\"\n", layout.ports.http);
     let plain = format!("{listen}plain_text = \"on loopback only\"\n");
     assert!(config.contains(&plain), "{config}");
-    let file = |name: String| layout.certificates.join(name).display().to_string();
+    let file = |name: String| layout.certificates_dir.join(name).display().to_string();
     let tls = format!(
         "{listen}[http.tls]\nca = \"{}\"\ncertificate = \"{}\"\nkey = \"{}\"\n",
         file("ca.pem".to_owned()),
         file(format!("node-{id}.pem")),
         file(format!("node-{id}-key.pem"))
     );
-    std::fs::write(layout.config(), config.replace(&plain, &tls)).unwrap();
+    std::fs::write(layout.config_path(), config.replace(&plain, &tls)).unwrap();
 }
 
 /// A running Prometheus. Dropping this ends the process.
@@ -108,14 +111,15 @@ impl Prometheus {
         let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
         let deploy = deploy.join("deploy/prometheus");
         let read = |name: &str| std::fs::read_to_string(deploy.join(name)).unwrap();
-        let mut config = replaced(read("prometheus.yml"), "_interval: 10s", "_interval: 1s");
-        for (id, example) in NODES.into_iter().zip(EXAMPLES) {
-            config = replaced(config, example, &cluster.layout(id).ports.http.to_string());
+        let mut config = replace_checked(read("prometheus.yml"), "_interval: 10s", "_interval: 1s");
+        for (id, example) in NODES.into_iter().zip(EXAMPLE_ADDRESSES) {
+            config = replace_checked(config, example, &cluster.layout(id).ports.http.to_string());
         }
         // The configuration names the certificates relative to its own folder.
         let path = cluster.path("prometheus.yml");
         std::fs::write(&path, config).unwrap();
-        std::fs::write(cluster.path("rules.yml"), hurried(&read("rules.yml"))).unwrap();
+        std::fs::write(cluster.path("rules.yml"), shorten_alert_delays(&read("rules.yml")))
+            .unwrap();
 
         let address = free_address().unwrap();
         let log = std::fs::File::create(cluster.path("prometheus.log")).unwrap();
@@ -129,8 +133,8 @@ impl Prometheus {
             .spawn()
             .expect("there is no `prometheus` on the PATH: run this through `scripts/test-tools`");
         let prometheus = Self { child, address };
-        until("Prometheus is ready", PATIENCE, async || {
-            get(address, "/-/ready").await.filter(|(status, _)| *status == 200)
+        wait_until("Prometheus is ready", TIMEOUT, async || {
+            http_get(address, "/-/ready").await.filter(|(status, _)| *status == 200)
         })
         .await;
         prometheus
@@ -143,13 +147,13 @@ impl Prometheus {
     }
 
     /// Whether these alerts fire, each with its instance: `Alert instance`.
-    async fn fire(&self, expected: &BTreeSet<String>) -> Option<()> {
-        let firing = self.firing("ALERTS{alertstate=\"firing\"}").await;
+    async fn check_firing(&self, expected: &BTreeSet<String>) -> Option<()> {
+        let firing = self.firing_alerts("ALERTS{alertstate=\"firing\"}").await;
         expected.is_subset(&firing).then_some(())
     }
 
     /// The alerts in these series, each as `Alert instance`.
-    async fn firing(&self, alerts: &str) -> BTreeSet<String> {
+    async fn firing_alerts(&self, alerts: &str) -> BTreeSet<String> {
         let series = self.query(alerts).await.expect("Prometheus answers");
         let name = |series: &Value| {
             let label = |name: &str| series["metric"][name].as_str().unwrap_or("-").to_owned();
@@ -160,19 +164,19 @@ impl Prometheus {
 
     /// The rules that Prometheus can't evaluate, as its API describes them.
     async fn rules_with_errors(&self) -> Vec<String> {
-        let answer = self.ask("/api/v1/rules").await.expect("Prometheus answers");
+        let answer = self.get_json("/api/v1/rules").await.expect("Prometheus answers");
         let groups = answer["data"]["groups"].as_array().expect("groups").iter();
         let rules = groups.flat_map(|group| group["rules"].as_array().expect("rules"));
         rules.filter(|rule| rule["health"] != "ok").map(ToString::to_string).collect()
     }
 
     async fn query(&self, query: &str) -> Option<Vec<Value>> {
-        let answer = self.ask(&format!("/api/v1/query?query={}", escaped(query))).await?;
+        let answer = self.get_json(&format!("/api/v1/query?query={}", url_encode(query))).await?;
         answer["data"]["result"].as_array().cloned()
     }
 
-    async fn ask(&self, path: &str) -> Option<Value> {
-        let (status, body) = get(self.address, path).await?;
+    async fn get_json(&self, path: &str) -> Option<Value> {
+        let (status, body) = http_get(self.address, path).await?;
         assert_eq!(status, 200, "{path}: {body}");
         Some(serde_json::from_str(&body).expect("JSON"))
     }
@@ -187,7 +191,7 @@ impl Drop for Prometheus {
 }
 
 /// The rules with alerts that fire after 4 s instead of 30 s or a minute.
-fn hurried(rules: &str) -> String {
+fn shorten_alert_delays(rules: &str) -> String {
     let mut alert = "";
     let mut hurried = String::new();
     for line in rules.lines() {
@@ -204,12 +208,12 @@ fn hurried(rules: &str) -> String {
     hurried
 }
 
-fn replaced(text: String, old: &str, new: &str) -> String {
+fn replace_checked(text: String, old: &str, new: &str) -> String {
     assert!(text.contains(old), "`{old}` is not in the file any more:\n{text}");
     text.replace(old, new)
 }
 
 /// The query, encoded for a URL.
-fn escaped(query: &str) -> String {
+fn url_encode(query: &str) -> String {
     query.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }

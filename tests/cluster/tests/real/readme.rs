@@ -5,14 +5,15 @@
 use std::path::Path;
 use std::process::Stdio;
 
-use leasehold_cluster_tests::program;
-use leasehold_rig::ports::free_block;
+use leasehold_cluster_tests::leasehold_program;
+use leasehold_rig::ports::reserve_port_block;
 use tokio::process::Command;
 
 /// Blocks that begin with this are not run, for this reason.
-const LEFT_OUT: [(&str, &str); 1] = [("make ", "builds programs, and runs tests, even this one")];
+const SKIPPED_BLOCKS: [(&str, &str); 1] =
+    [("make ", "builds programs, and runs tests, even this one")];
 /// Pages that are not run, for this reason.
-const PAGES_LEFT_OUT: [(&str, &str); 2] = [
+const SKIPPED_PAGES: [(&str, &str); 2] = [
     (
         "troubleshooting.md",
         "its commands are for a broken cluster under systemd, on several machines",
@@ -20,17 +21,17 @@ const PAGES_LEFT_OUT: [(&str, &str); 2] = [
     ("writing.md", "has no commands"),
 ];
 /// Pages whose commands begin in an empty folder.
-const ALONE: [&str; 3] = ["configuration.md", "install.md", "license-node.md"];
+const STANDALONE_PAGES: [&str; 3] = ["configuration.md", "install.md", "license-node.md"];
 /// Pages whose commands continue with the three nodes of the README.
-const AFTER_THE_README: [&[&str]; 2] =
+const PAGES_AFTER_README: [&[&str]; 2] =
     [&["membership.md", "upgrade.md", "security.md"], &["sites.md"]];
 /// How the addresses on the pages begin. The test uses others, because this machine may use these
 /// ports for something else.
-const ADDRESSES: [&str; 2] = ["127.0.0.1:74", "127.0.0.1:75"];
+const ADDRESS_PREFIXES: [&str; 2] = ["127.0.0.1:74", "127.0.0.1:75"];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_of_the_readme_lead_to_licenses_and_three_nodes() {
-    let (said, addresses) = paste(&["../README.md"]).await;
+    let (said, addresses) = run_pages(&["../README.md"]).await;
     let in_use = |feature: &str| {
         let mut rows = said.lines().map(|row| row.split_whitespace().collect::<Vec<_>>());
         rows.find_map(|row| (row.len() > 5 && row[3] == feature).then(|| row[5].to_owned()))
@@ -46,48 +47,48 @@ async fn the_commands_of_the_readme_lead_to_licenses_and_three_nodes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_about_members_and_security_work_after_those_of_the_readme() {
-    let (said, _) = paste(&[&["../README.md"], AFTER_THE_README[0]].concat()).await;
+    let (said, _) = run_pages(&[&["../README.md"], PAGES_AFTER_README[0]].concat()).await;
     assert!(said.contains("node 4 removed\n"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_about_sites_work_after_those_of_the_readme() {
-    let (said, _) = paste(&[&["../README.md"], AFTER_THE_README[1]].concat()).await;
+    let (said, _) = run_pages(&[&["../README.md"], PAGES_AFTER_README[1]].concat()).await;
     assert!(said.contains("set spare is active\n"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_of_other_pages_work_in_an_empty_folder() {
-    for page in ALONE {
-        paste(&[page]).await;
+    for page in STANDALONE_PAGES {
+        run_pages(&[page]).await;
     }
 }
 
 #[test]
 fn every_page_with_commands_is_run_or_left_out_for_a_reason() {
-    for page in docs().read_dir().unwrap().map(|it| it.unwrap().path()) {
+    for page in docs_dir().read_dir().unwrap().map(|it| it.unwrap().path()) {
         let name = page.file_name().unwrap().to_str().unwrap();
-        if !page.is_file() || blocks(&std::fs::read_to_string(&page).unwrap()).is_empty() {
+        if !page.is_file() || command_blocks(&std::fs::read_to_string(&page).unwrap()).is_empty() {
             continue;
         }
-        let is_known = ALONE.contains(&name)
-            || AFTER_THE_README.iter().any(|pages| pages.contains(&name))
-            || PAGES_LEFT_OUT.iter().any(|(page, _)| *page == name);
+        let is_known = STANDALONE_PAGES.contains(&name)
+            || PAGES_AFTER_README.iter().any(|pages| pages.contains(&name))
+            || SKIPPED_PAGES.iter().any(|(page, _)| *page == name);
         assert!(is_known, "no test runs the commands of {name}");
     }
 }
 
 /// Runs the commands of these pages, one block after the other. Returns what they print, and how the
-/// addresses begin that they use in place of [`ADDRESSES`].
-async fn paste(pages: &[&str]) -> (String, [String; 2]) {
+/// addresses begin that they use in place of [`ADDRESS_PREFIXES`].
+async fn run_pages(pages: &[&str]) -> (String, [String; 2]) {
     let home = tempfile::tempdir().unwrap();
-    let programs = program().parent().unwrap().display().to_string();
+    let programs = leasehold_program().parent().unwrap().display().to_string();
     let path = std::env::var("PATH").unwrap();
-    let texts = pages.iter().map(|page| std::fs::read_to_string(docs().join(page)).unwrap());
-    let commands: String = texts.flat_map(|text| blocks(&text)).collect();
+    let texts = pages.iter().map(|page| std::fs::read_to_string(docs_dir().join(page)).unwrap());
+    let commands: String = texts.flat_map(|text| command_blocks(&text)).collect();
     let mut script = format!("trap 'jobs -p | xargs -r kill' EXIT\n{commands}");
-    let addresses = ADDRESSES.map(|address| {
-        let free = format!("127.0.0.1:{}", free_block().unwrap() / 100);
+    let addresses = ADDRESS_PREFIXES.map(|address| {
+        let free = format!("127.0.0.1:{}", reserve_port_block().unwrap() / 100);
         script = script.replace(address, &free);
         free
     });
@@ -104,12 +105,12 @@ async fn paste(pages: &[&str]) -> (String, [String; 2]) {
     (said, addresses)
 }
 
-fn docs() -> &'static Path {
+fn docs_dir() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs"))
 }
 
 /// The blocks of commands on a page, without the indentation that they have in lists.
-fn blocks(page: &str) -> Vec<String> {
+fn command_blocks(page: &str) -> Vec<String> {
     let (mut blocks, mut indentation) = (Vec::new(), None);
     for line in page.lines() {
         let (text, spaces) = (line.trim_start(), line.len() - line.trim_start().len());
@@ -127,6 +128,6 @@ fn blocks(page: &str) -> Vec<String> {
             }
         }
     }
-    blocks.retain(|block| !LEFT_OUT.iter().any(|(begin, _)| block.starts_with(begin)));
+    blocks.retain(|block| !SKIPPED_BLOCKS.iter().any(|(begin, _)| block.starts_with(begin)));
     blocks
 }

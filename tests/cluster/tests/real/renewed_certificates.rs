@@ -8,50 +8,54 @@ use std::time::{Duration, SystemTime};
 
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::{
-    Cluster, Engines, Habits, Shape, assert_clean, metric, pass_ttl, until, until_running,
+    CallPattern, Cluster, ClusterSettings, EngineGroup, assert_no_loss_or_over_issue, fetch_metric,
+    sleep_checkout_ttl, wait_for_running_calls, wait_until,
 };
 use leasehold_core::id::NodeId;
 use leasehold_proto::v1;
 use leasehold_proto::v1::licensing_client::LicensingClient;
-use leasehold_rig::authority::{Authority, Subject, Validity};
+use leasehold_rig::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
 use leasehold_tls::Identity;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 
 const CALLS: usize = 20;
 const ENTITLED: [(&str, u64); 1] = [("asr.tier1", 100)];
-const SOON: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn renewed_certificates_close_no_connection_and_invalid_ones_do_not_replace_the_old() {
-    let shape = Shape::quick();
+    let shape = ClusterSettings::quick();
     let mut cluster = Cluster::start(shape, 3, &ENTITLED).await;
-    let mut engines = Engines::new();
-    let habits = Habits {
+    let mut engines = EngineGroup::new();
+    let habits = CallPattern {
         features: &[("asr.tier1", 1)],
-        calls: 2,
-        call_ms: (600_000, 600_000),
+        concurrent_calls: 2,
+        duration_range_ms: (600_000, 600_000),
         wait_ms: 1_000,
     };
-    engines.add(CALLS / habits.calls, &cluster.engine_config(&[1], ""), habits);
-    let record = engines.record().clone();
-    until_running(&record, CALLS, SOON).await;
+    engines.add(CALLS / habits.concurrent_calls, &cluster.engine_config(&[1], ""), habits);
+    let record = engines.use_log().clone();
+    wait_for_running_calls(&record, CALLS, TIMEOUT).await;
 
-    let renewed = Authority::create("Renewed", Validity::days(30)).unwrap();
+    let renewed = DevelopmentCa::create("Renewed", ValidityPeriod::days(30)).unwrap();
     let trusts_renewed =
         ClientTlsConfig::new().ca_certificate(Certificate::from_pem(renewed.pem()));
     let engines_port = cluster.layout(1).ports.engines;
-    assert!(!greets(engines_port, &trusts_renewed).await, "the node has a new certificate already");
+    assert!(
+        !can_connect(engines_port, &trusts_renewed).await,
+        "the node has a new certificate already"
+    );
 
     // First all nodes trust both authorities, and then certificates change, as in production.
-    cluster.trust(&renewed);
+    cluster.trust_ca(&renewed);
     for id in 1..=3 {
         write_certificate(&cluster, id, &renewed);
-        cluster.process(id).hang_up();
+        cluster.process(id).send_sighup();
     }
     for id in 1..=3 {
         let port = cluster.layout(id).ports.engines;
-        until(&format!("node {id} shows its new certificate"), SOON, async || {
-            greets(port, &trusts_renewed).await.then_some(())
+        wait_until(&format!("node {id} shows its new certificate"), TIMEOUT, async || {
+            can_connect(port, &trusts_renewed).await.then_some(())
         })
         .await;
     }
@@ -64,41 +68,41 @@ async fn renewed_certificates_close_no_connection_and_invalid_ones_do_not_replac
     let uses = ["engines", "admin", "peers", "peer client"];
     let mut refusals = Vec::new();
     for use_ in uses {
-        refusals.push(refused(http, use_).await);
+        refusals.push(refused_reloads(http, use_).await);
     }
     std::fs::write(cluster.path("certs").join("node-1.pem"), "no certificate").unwrap();
-    cluster.process(1).hang_up();
+    cluster.process(1).send_sighup();
     for (use_, before) in uses.into_iter().zip(refusals) {
-        until(&format!("the node counts a refused file for `{use_}`"), SOON, async || {
-            (refused(http, use_).await > before).then_some(())
+        wait_until(&format!("the node counts a refused file for `{use_}`"), TIMEOUT, async || {
+            (refused_reloads(http, use_).await > before).then_some(())
         })
         .await;
     }
-    let log = std::fs::read_to_string(cluster.layout(1).log()).unwrap();
+    let log = std::fs::read_to_string(cluster.layout(1).log_path()).unwrap();
     let line = log.lines().find(|line| line.contains("the old certificates stay in use"));
     assert!(line.is_some_and(|line| line.contains("node-1.pem")), "no file name in {line:?}");
-    assert!(greets(engines_port, &trusts_renewed).await, "the valid certificate is in use");
+    assert!(can_connect(engines_port, &trusts_renewed).await, "the valid certificate is in use");
 
     // After this, every running call has been renewed, over its first connection.
-    pass_ttl(&shape).await;
-    assert_eq!(record.running(Clock::Steady.now()), CALLS);
+    sleep_checkout_ttl(&shape).await;
+    assert_eq!(record.calls_running(Clock::Steady.now()), CALLS);
     engines.stop().await;
-    assert_clean(&record, &ENTITLED);
+    assert_no_loss_or_over_issue(&record, &ENTITLED);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_warns_of_another_nodes_certificate_for_a_day_only_in_its_last_hours() {
     const HOUR: Duration = Duration::from_secs(3_600);
-    let mut cluster = Cluster::start(Shape::quick(), 2, &ENTITLED).await;
-    let authority = Authority::create("Renewed", Validity::days(30)).unwrap();
-    cluster.trust(&authority);
-    cluster.process(1).hang_up();
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 2, &ENTITLED).await;
+    let authority = DevelopmentCa::create("Renewed", ValidityPeriod::days(30)).unwrap();
+    cluster.trust_ca(&authority);
+    cluster.process(1).send_sighup();
     for (hours_left, expected) in [(5, 1), (23, 0)] {
         let until_then = SystemTime::now() + hours_left * HOUR;
-        let validity = Validity { from: until_then - 24 * HOUR, until: until_then };
-        write_valid_for(&cluster, 2, &authority, validity);
-        cluster.process(2).hang_up();
-        until(&format!("{expected} warnings with {hours_left} h left"), SOON, async || {
+        let validity = ValidityPeriod { from: until_then - 24 * HOUR, until: until_then };
+        write_certificate_valid_for(&cluster, 2, &authority, validity);
+        cluster.process(2).send_sighup();
+        wait_until(&format!("{expected} warnings with {hours_left} h left"), TIMEOUT, async || {
             let warnings = cluster.status(1).await.warnings;
             let of_node = warnings.iter().filter(|it| it.contains("a certificate of node 2"));
             (of_node.count() == expected).then_some(())
@@ -108,9 +112,9 @@ async fn a_node_warns_of_another_nodes_certificate_for_a_day_only_in_its_last_ho
 }
 
 /// Whether a client with this TLS configuration gets an answer from an engines' port.
-async fn greets(engines: SocketAddr, tls: &ClientTlsConfig) -> bool {
+async fn can_connect(engines: SocketAddr, tls: &ClientTlsConfig) -> bool {
     let endpoint = Endpoint::from_shared(format!("https://{engines}")).unwrap();
-    let endpoint = endpoint.timeout(SOON).tls_config(tls.clone()).unwrap();
+    let endpoint = endpoint.timeout(TIMEOUT).tls_config(tls.clone()).unwrap();
     let Ok(channel) = endpoint.connect().await else { return false };
     // A node refuses a request without items. That is an answer, too.
     let asked = LicensingClient::new(channel).checkout(v1::CheckoutRequest::default()).await;
@@ -118,20 +122,25 @@ async fn greets(engines: SocketAddr, tls: &ClientTlsConfig) -> bool {
 }
 
 /// How often changed files were refused, as the metrics say.
-async fn refused(http: SocketAddr, use_: &str) -> u64 {
+async fn refused_reloads(http: SocketAddr, use_: &str) -> u64 {
     let name = format!("leasehold_tls_reloads_total{{use=\"{use_}\",outcome=\"refused\"}}");
-    metric(http, &name).await.unwrap_or(0)
+    fetch_metric(http, &name).await.unwrap_or(0)
 }
 
 /// Replaces the certificate of node `id` by one of this authority.
-pub(crate) fn write_certificate(cluster: &Cluster, id: u64, authority: &Authority) {
-    write_valid_for(cluster, id, authority, Validity::days(30));
+pub(crate) fn write_certificate(cluster: &Cluster, id: u64, authority: &DevelopmentCa) {
+    write_certificate_valid_for(cluster, id, authority, ValidityPeriod::days(30));
 }
 
-fn write_valid_for(cluster: &Cluster, id: u64, authority: &Authority, validity: Validity) {
+fn write_certificate_valid_for(
+    cluster: &Cluster,
+    id: u64,
+    authority: &DevelopmentCa,
+    validity: ValidityPeriod,
+) {
     let name = format!("node-{id}");
-    let subject = Subject {
-        identity: Identity::of_node(NodeId(id), &name),
+    let subject = CertificateSubject {
+        identity: Identity::for_node(NodeId(id), &name),
         hosts: vec!["127.0.0.1".to_owned()],
         validity,
     };

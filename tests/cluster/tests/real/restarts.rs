@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use leasehold_cluster_tests::{Cluster, Shape, order, until};
-use leasehold_rig::vendor::{backup, production};
+use leasehold_cluster_tests::{Cluster, ClusterSettings, run_admin, wait_until};
+use leasehold_rig::vendor::{backup_set, production_set};
 use serde_json::Value;
 
 const FEATURE: &str = "asr.tier1";
@@ -13,10 +13,10 @@ const ACTIVATED_AFTER_MS: u64 = 7_000;
 /// Each site has one node, as in a small cluster, and the default timings.
 #[tokio::test(flavor = "multi_thread")]
 async fn restarting_one_site_after_the_other_activates_no_backup_set() {
-    let mut cluster = Cluster::start(Shape::standard(), 3, &[(FEATURE, 10)]).await;
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 3, &[(FEATURE, 10)]).await;
     let sets = vec![
-        production("production", None, [(FEATURE, 10)]).unwrap(),
-        backup("spare", &["any"], [(FEATURE, 5)]).unwrap(),
+        production_set("production", None, [(FEATURE, 10)]).unwrap(),
+        backup_set("spare", &["any"], [(FEATURE, 5)]).unwrap(),
     ];
     cluster.install_sets(sets).await;
     for id in 1..=3 {
@@ -24,8 +24,8 @@ async fn restarting_one_site_after_the_other_activates_no_backup_set() {
         cluster.start_node(id);
         cluster.wait_until_ready(id).await;
     }
-    let status = until("site-3 is healthy again", Duration::from_secs(20), async || {
-        let status = json_of(&mut cluster, &["failover", "status"]).await;
+    let status = wait_until("site-3 is healthy again", Duration::from_secs(20), async || {
+        let status = run_admin_json(&mut cluster, &["failover", "status"]).await;
         let sites = status["sites"].as_array().unwrap();
         let site = sites.iter().find(|site| site["name"] == "site-3").unwrap();
         assert!(site["outage"].is_u64(), "a restart begins an outage: {status}");
@@ -33,11 +33,11 @@ async fn restarting_one_site_after_the_other_activates_no_backup_set() {
     })
     .await;
     assert_eq!(status["episodes"], Value::Array(vec![]), "{status}");
-    let sample = json_of(&mut cluster, &["cloud", "sample"]).await;
+    let sample = run_admin_json(&mut cluster, &["cloud", "sample"]).await;
     assert!(!sample.to_string().contains("activations"), "{sample}");
 }
 
-async fn json_of(cluster: &mut Cluster, command: &[&str]) -> Value {
+async fn run_admin_json(cluster: &mut Cluster, command: &[&str]) -> Value {
     let command: Vec<&str> = command.iter().copied().chain(["--output", "json"]).collect();
-    serde_json::from_str(&order(cluster, 1, &command).await).unwrap()
+    serde_json::from_str(&run_admin(cluster, 1, &command).await).unwrap()
 }

@@ -4,16 +4,21 @@ use std::time::{Duration, Instant};
 
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::{
-    Cluster, Engines, Habits, Shape, assert_clean, metric, pass_time, until, until_running,
+    CallPattern, Cluster, ClusterSettings, EngineGroup, assert_no_loss_or_over_issue, fetch_metric,
+    sleep_for, wait_for_running_calls, wait_until,
 };
 
 const CALLS: usize = 100;
 const ENTITLED: [(&str, u64); 1] = [("asr.tier1", 200)];
 const CALL: &[(&str, u64)] = &[("asr.tier1", 1)];
-const HOUR_LONG: Habits =
-    Habits { features: CALL, calls: 5, call_ms: (3_600_000, 3_600_000), wait_ms: 0 };
+const HOUR_LONG_CALLS: CallPattern = CallPattern {
+    features: CALL,
+    concurrent_calls: 5,
+    duration_range_ms: (3_600_000, 3_600_000),
+    wait_ms: 0,
+};
 /// How many checkouts run at a node.
-const RUNNING: &str = "leasehold_checkouts_running";
+const RUNNING_METRIC: &str = "leasehold_checkouts_running";
 /// Engines that check out again when the site has returned.
 const CALLERS: usize = 20;
 
@@ -21,31 +26,31 @@ const CALLERS: usize = 20;
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes three minutes: make slow T=homecoming"]
 async fn calls_and_checkouts_are_at_home_a_minute_and_a_half_after_their_site_has_returned() {
-    let mut cluster = Cluster::start(Shape::standard(), 3, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 3, &ENTITLED).await;
     let leader = cluster.leader(1).await;
     let (home, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let config = cluster.engine_config(&[leader, home, other], &format!("site-{home}"));
-    let mut engines = Engines::new();
-    engines.add(CALLS / HOUR_LONG.calls, &config, HOUR_LONG);
-    let record = engines.record().clone();
-    until_running(&record, CALLS, Duration::from_secs(20)).await;
+    let mut engines = EngineGroup::new();
+    engines.add(CALLS / HOUR_LONG_CALLS.concurrent_calls, &config, HOUR_LONG_CALLS);
+    let record = engines.use_log().clone();
+    wait_for_running_calls(&record, CALLS, Duration::from_secs(20)).await;
     let callers: Vec<_> = (0..CALLERS).map(|_| engines.client(&config)).collect();
     for caller in &callers {
         caller.checkout(CALL).await.unwrap().checkin().await.unwrap();
     }
     let http = cluster.layout(home).ports.http;
-    until("all calls run at home", Duration::from_secs(5), async || {
-        (metric(http, RUNNING).await? == CALLS as u64).then_some(())
+    wait_until("all calls run at home", Duration::from_secs(5), async || {
+        (fetch_metric(http, RUNNING_METRIC).await? == CALLS as u64).then_some(())
     })
     .await;
 
     cluster.kill_9(home);
-    pass_time(Duration::from_secs(60)).await;
+    sleep_for(Duration::from_secs(60)).await;
     cluster.start_node(home);
     let began = Instant::now();
     let mut moved = Vec::new();
-    until("95 % of the calls are at home", Duration::from_secs(90), async || {
-        moved.push((began.elapsed(), metric(http, RUNNING).await.unwrap_or(0)));
+    wait_until("95 % of the calls are at home", Duration::from_secs(90), async || {
+        moved.push((began.elapsed(), fetch_metric(http, RUNNING_METRIC).await.unwrap_or(0)));
         (moved.last()?.1 >= CALLS as u64 * 95 / 100).then_some(())
     })
     .await;
@@ -61,16 +66,17 @@ async fn calls_and_checkouts_are_at_home_a_minute_and_a_half_after_their_site_ha
     );
     assert!(when(95) - when(5) >= Duration::from_secs(10), "{moved:?}");
 
-    let granted = async || metric(http, "leasehold_checkouts_granted_total").await.unwrap_or(0);
+    let granted =
+        async || fetch_metric(http, "leasehold_checkouts_granted_total").await.unwrap_or(0);
     let before = granted().await;
     for caller in &callers {
         caller.checkout(CALL).await.unwrap().checkin().await.unwrap();
     }
-    until("the home node has granted the new checkouts", Duration::from_secs(5), async || {
+    wait_until("the home node has granted the new checkouts", Duration::from_secs(5), async || {
         (granted().await >= before + CALLERS as u64 * 95 / 100).then_some(())
     })
     .await;
-    assert_eq!(record.running(Clock::Steady.now()), CALLS);
+    assert_eq!(record.calls_running(Clock::Steady.now()), CALLS);
     engines.stop().await;
-    assert_clean(&record, &ENTITLED);
+    assert_no_loss_or_over_issue(&record, &ENTITLED);
 }

@@ -6,26 +6,29 @@ use std::path::Path;
 use std::process::Command;
 
 use leasehold_client::Usage;
-use leasehold_cluster_tests::{Engines, Shape, enrolled, order, until};
+use leasehold_cluster_tests::{
+    ClusterSettings, EngineGroup, run_admin, start_enrolled, wait_until,
+};
 use leasehold_rig::ports::free_address;
-use leasehold_rig::vendor::production;
+use leasehold_rig::vendor::production_set;
 
-use crate::ways_to_the_vendor::{Proxy, SOON, is_there};
+use crate::ways_to_the_vendor::{ProxyProcess, TIMEOUT, is_on_path};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_that_a_reverse_proxy_refuses_as_too_long_get_shorter() {
-    if !is_there("nginx") {
+    if !is_on_path("nginx") {
         return println!("skipped: there is no nginx; `make test` brings it");
     }
-    let (mut cluster, license_node) = enrolled(Shape::quick(), 1, &[]).await;
+    let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 1, &[]).await;
     let features: Vec<String> = (0..60).map(|number| format!("voice.{number:02}")).collect();
     let lines = features.iter().map(|feature| (feature.as_str(), 1));
-    license_node.order("voices", &[production("all", None, lines).unwrap()]).unwrap();
-    order(&mut cluster, 1, &["cloud", "sync"]).await;
-    let client = Engines::new().client(&cluster.engine_config(&[1], ""));
+    license_node.order_sets("voices", &[production_set("all", None, lines).unwrap()]).unwrap();
+    run_admin(&mut cluster, 1, &["cloud", "sync"]).await;
+    let client = EngineGroup::new().client(&cluster.engine_config(&[1], ""));
     for features in features.chunks(6) {
         let call: Vec<(&str, u64)> = features.iter().map(|it| (it.as_str(), 1)).collect();
-        let guard = until("a call is licensed", SOON, async || client.checkout(&call).await.ok());
+        let guard =
+            wait_until("a call is licensed", TIMEOUT, async || client.checkout(&call).await.ok());
         let guard = guard.await;
         for feature in features {
             guard.usage(feature, Usage { syntheses: 1, ..Usage::default() });
@@ -34,10 +37,10 @@ async fn reports_that_a_reverse_proxy_refuses_as_too_long_get_shorter() {
     }
     client.flush().await;
     let home = cluster.path("nginx");
-    let nginx = nginx(&home, license_node.address(), "5k").await;
-    order(&mut cluster, 1, &["cloud", "endpoints", &format!("http://{}", nginx.address)]).await;
-    until("the vendor knows the usage of all features", SOON, async || {
-        order(&mut cluster, 1, &["cloud", "sync"]).await;
+    let nginx = start_nginx(&home, license_node.address(), "5k").await;
+    run_admin(&mut cluster, 1, &["cloud", "endpoints", &format!("http://{}", nginx.address)]).await;
+    wait_until("the vendor knows the usage of all features", TIMEOUT, async || {
+        run_admin(&mut cluster, 1, &["cloud", "sync"]).await;
         let usage = license_node.run(&["usage"]).unwrap();
         features.iter().all(|feature| usage.contains(feature.as_str())).then_some(())
     })
@@ -49,14 +52,14 @@ async fn reports_that_a_reverse_proxy_refuses_as_too_long_get_shorter() {
 /// The License Node allows sixty useless requests a minute from each address.
 #[tokio::test(flavor = "multi_thread")]
 async fn behind_a_reverse_proxy_each_sender_has_a_limit_of_its_own() {
-    if !is_there("nginx") {
+    if !is_on_path("nginx") {
         return println!("skipped: there is no nginx; `make test` brings it");
     }
-    let (mut cluster, license_node) = enrolled(Shape::quick(), 1, &[]).await;
+    let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 1, &[]).await;
     let address = free_address().unwrap();
     let behind = ["--behind-proxy", "127.0.0.1"];
-    let _license_node = license_node.instance(address, &behind).await.unwrap();
-    let nginx = nginx(&cluster.path("nginx"), address, "1m").await;
+    let _license_node = license_node.spawn_instance(address, &behind).await.unwrap();
+    let nginx = start_nginx(&cluster.path("nginx"), address, "1m").await;
     let answers = |sender: &str, count: usize| {
         let url = format!("http://{}/v1/exchange?[1-{count}]", nginx.address);
         let mut curl = Command::new("curl");
@@ -75,12 +78,12 @@ async fn behind_a_reverse_proxy_each_sender_has_a_limit_of_its_own() {
     let robot = answers("127.0.0.2", 61);
     assert!(robot.starts_with("400 ") && robot.ends_with("503 "), "{robot}");
     assert_eq!(answers("127.0.0.3", 1), "400 ");
-    order(&mut cluster, 1, &["cloud", "endpoints", &format!("http://{}", nginx.address)]).await;
-    order(&mut cluster, 1, &["cloud", "sync"]).await;
+    run_admin(&mut cluster, 1, &["cloud", "endpoints", &format!("http://{}", nginx.address)]).await;
+    run_admin(&mut cluster, 1, &["cloud", "sync"]).await;
 }
 
 /// Starts nginx in front of a License Node. It refuses requests that are longer than `body_max`.
-async fn nginx(home: &Path, license_node: SocketAddr, body_max: &str) -> Proxy {
+async fn start_nginx(home: &Path, license_node: SocketAddr, body_max: &str) -> ProxyProcess {
     let address = free_address().unwrap();
     fs::create_dir_all(home).unwrap();
     let config = format!(
@@ -94,5 +97,5 @@ async fn nginx(home: &Path, license_node: SocketAddr, body_max: &str) -> Proxy {
     fs::write(home.join("nginx.conf"), config).unwrap();
     let mut nginx = Command::new("nginx");
     nginx.arg("-p").arg(home).args(["-c", "nginx.conf", "-e", "error.log"]);
-    Proxy::start(&mut nginx, address, None).await
+    ProxyProcess::start(&mut nginx, address, None).await
 }

@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
-use leasehold_cluster_tests::{Cluster, Shape, program_command};
+use leasehold_cluster_tests::{Cluster, ClusterSettings, node_command};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::net::UnixDatagram;
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_service_manager_learns_that_the_node_serves_works_and_stops() {
-    let mut cluster = Cluster::prepare(Shape::quick());
+    let mut cluster = Cluster::prepare(ClusterSettings::quick());
     let path = cluster.path("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
     let heard = async || {
         let mut message = [0; 256];
-        let received = tokio::time::timeout(SOON, socket.recv(&mut message)).await;
+        let received = tokio::time::timeout(TIMEOUT, socket.recv(&mut message)).await;
         let length = received.expect("a message").unwrap();
         String::from_utf8_lossy(&message[..length]).trim().to_owned()
     };
-    let mut command = program_command(&cluster.layout(1).config());
+    let mut command = node_command(&cluster.layout(1).config_path());
     command.env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "2000000").kill_on_drop(true);
     let mut node = command.spawn().unwrap();
     assert_eq!(heard().await, "READY=1");

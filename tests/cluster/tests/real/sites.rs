@@ -4,130 +4,139 @@ use std::time::{Duration, Instant};
 
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::{
-    Cluster, Engines, Habits, Output, Shape, Wires, assert_clean, assert_none_lost, leasehold,
-    pass_time, until, until_running,
+    CallPattern, CliOutput, Cluster, ClusterSettings, EngineGroup, NetworkMode,
+    assert_no_loss_or_over_issue, assert_none_lost, run_cli, sleep_for, wait_for_running_calls,
+    wait_until,
 };
 use leasehold_core::entitlement::LicenseSet;
 use leasehold_core::time::Timings;
-use leasehold_rig::vendor::{backup, production};
+use leasehold_rig::vendor::{backup_set, production_set};
 
 const FEATURE: &str = "asr.tier1";
 const CALL: &[(&str, u64)] = &[(FEATURE, 1)];
-const FOREVER: Habits =
-    Habits { features: CALL, calls: 5, call_ms: (600_000, 600_000), wait_ms: 1_000 };
-const SOON: Duration = Duration::from_secs(10);
+const LONG_CALLS: CallPattern = CallPattern {
+    features: CALL,
+    concurrent_calls: 5,
+    duration_range_ms: (600_000, 600_000),
+    wait_ms: 1_000,
+};
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_set_is_active_from_the_death_of_a_site_until_the_site_is_healthy() {
-    kill_site(Shape::quick(), 20, Dying::Follower).await;
+    kill_site(ClusterSettings::quick(), 20, KilledRole::Follower).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_set_becomes_active_for_the_site_of_the_leader() {
-    kill_site(Shape::quick(), 20, Dying::Leader).await;
+    kill_site(ClusterSettings::quick(), 20, KilledRole::Leader).await;
 }
 
 /// Uses the default timings.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes five minutes: make slow T=endurance"]
 async fn a_backup_set_serves_200_new_calls_after_each_of_six_site_failures() {
-    for role in [Dying::Follower, Dying::Leader].repeat(3) {
-        kill_site(Shape::standard(), 200, role).await;
+    for role in [KilledRole::Follower, KilledRole::Leader].repeat(3) {
+        kill_site(ClusterSettings::standard(), 200, role).await;
     }
 }
 
 /// The role of the node at the site that dies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Dying {
+enum KilledRole {
     Follower,
     Leader,
 }
 
 /// Kills a site while all production units are in use, so that new calls need the backup set.
 /// Later, the site comes back. `calls` is the number of calls at each site.
-async fn kill_site(shape: Shape, calls: usize, role: Dying) {
+async fn kill_site(shape: ClusterSettings, calls: usize, role: KilledRole) {
     let units = calls as u64;
     let mut cluster = Cluster::start(shape, 3, &[(FEATURE, 3 * units)]).await;
     let leader = cluster.leader(1).await;
-    let dying = if role == Dying::Leader { leader } else { leader % 3 + 1 };
+    let dying = if role == KilledRole::Leader { leader } else { leader % 3 + 1 };
     let alive: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != dying).collect();
     let site = format!("site-{dying}");
     let sets = vec![
-        production("production", None, [(FEATURE, 3 * units)]).unwrap(),
-        backup("spare", &[&site], [(FEATURE, units)]).unwrap(),
+        production_set("production", None, [(FEATURE, 3 * units)]).unwrap(),
+        backup_set("spare", &[&site], [(FEATURE, units)]).unwrap(),
     ];
     cluster.install_sets(sets).await;
-    let mut engines = Engines::new();
-    let record = engines.record().clone();
+    let mut engines = EngineGroup::new();
+    let record = engines.use_log().clone();
     for id in [dying, alive[0], alive[1]] {
         let mut near_first = vec![id];
         near_first.extend((1..=3).filter(|it| *it != id));
         let config = cluster.engine_config(&near_first, &format!("site-{id}"));
-        engines.add(calls / FOREVER.calls, &config, FOREVER);
+        engines.add(calls / LONG_CALLS.concurrent_calls, &config, LONG_CALLS);
     }
-    until_running(&record, 3 * calls, SOON * 2).await;
+    wait_for_running_calls(&record, 3 * calls, TIMEOUT * 2).await;
 
     cluster.kill_9(dying);
     let killed = Instant::now();
     let elsewhere = cluster.engine_config(&alive, "");
-    engines.add(calls / FOREVER.calls, &elsewhere, FOREVER);
-    until_running(&record, 4 * calls, activation_deadline(&shape.timings, role)).await;
+    engines.add(calls / LONG_CALLS.concurrent_calls, &elsewhere, LONG_CALLS);
+    wait_for_running_calls(&record, 4 * calls, activation_timeout(&shape.timings, role)).await;
     println!("{role:?}: {calls} new calls run {:?} after site {site} died", killed.elapsed());
-    let status = failover(&mut cluster, alive[0]).await;
+    let status = failover_status(&mut cluster, alive[0]).await;
     assert!(status.contains(&format!("{site}  down")), "{status}");
     assert!(status.contains(&format!("active for {site}, outage")), "{status}");
 
     cluster.start_node(dying);
     cluster.wait_until_ready(dying).await;
     // The outage ends when the site has been healthy for a checkout's lifetime.
-    let outage_max = Duration::from_millis(2 * shape.timings.thaw_after_ms()) + SOON;
-    until("the backup set is draining", outage_max, async || {
-        failover(&mut cluster, alive[0]).await.contains("spare  draining").then_some(())
+    let outage_max = Duration::from_millis(2 * shape.timings.unfreeze_after_ms()) + TIMEOUT;
+    wait_until("the backup set is draining", outage_max, async || {
+        failover_status(&mut cluster, alive[0]).await.contains("spare  draining").then_some(())
     })
     .await;
-    assert_eq!(record.running(Clock::Steady.now()), 4 * calls, "calls on the backup set were lost");
+    assert_eq!(
+        record.calls_running(Clock::Steady.now()),
+        4 * calls,
+        "calls on the backup set were lost"
+    );
     engines.stop().await;
-    until("the backup set is on standby", outage_max, async || {
-        failover(&mut cluster, alive[0]).await.contains("spare  standby").then_some(())
+    wait_until("the backup set is on standby", outage_max, async || {
+        failover_status(&mut cluster, alive[0]).await.contains("spare  standby").then_some(())
     })
     .await;
-    assert_clean(&record, &[(FEATURE, 4 * units)]);
+    assert_no_loss_or_over_issue(&record, &[(FEATURE, 4 * units)]);
 }
 
 /// The others can't know whether the site still grants the units of its set. So for the autonomy of
 /// a quarter of an hour, they can't use these units.
 #[tokio::test(flavor = "multi_thread")]
 async fn running_calls_of_a_dead_site_with_autonomy_continue_on_backup_units() {
-    let shape = Shape::quick();
+    let shape = ClusterSettings::quick();
     let mut cluster = Cluster::start(shape, 3, &[(FEATURE, 20)]).await;
     let leader = cluster.leader(1).await;
     let (dying, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let site = format!("site-{dying}");
-    let homed = production("homed", Some(&site), [(FEATURE, 20)]).unwrap();
+    let homed = production_set("homed", Some(&site), [(FEATURE, 20)]).unwrap();
     let sets = vec![
         LicenseSet { autonomy_s: Some(900), ..homed },
-        backup("spare", &[&site], [(FEATURE, 20)]).unwrap(),
+        backup_set("spare", &[&site], [(FEATURE, 20)]).unwrap(),
     ];
     cluster.install_sets(sets).await;
-    let mut engines = Engines::new();
-    let record = engines.record().clone();
-    engines.add(4, &cluster.engine_config(&[dying, leader, other], &site), FOREVER);
-    until_running(&record, 20, SOON * 2).await;
+    let mut engines = EngineGroup::new();
+    let record = engines.use_log().clone();
+    engines.add(4, &cluster.engine_config(&[dying, leader, other], &site), LONG_CALLS);
+    wait_for_running_calls(&record, 20, TIMEOUT * 2).await;
 
     cluster.kill_9(dying);
-    pass_time(Duration::from_millis(2 * shape.timings.checkout_ttl_ms)).await;
-    assert_eq!(record.running(Clock::Steady.now()), 20);
-    let status = failover(&mut cluster, other).await;
+    sleep_for(Duration::from_millis(2 * shape.timings.checkout_ttl_ms)).await;
+    assert_eq!(record.calls_running(Clock::Steady.now()), 20);
+    let status = failover_status(&mut cluster, other).await;
     assert!(status.contains(&format!("active for {site}, outage")), "{status}");
     engines.stop().await;
     assert_none_lost(&record);
-    assert_clean(&record, &[(FEATURE, 40)]);
+    assert_no_loss_or_over_issue(&record, &[(FEATURE, 40)]);
 }
 
 /// Each time, the site is healthy for less than a checkout's lifetime, so its outage does not end.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_site_that_comes_and_goes_has_one_outage() {
-    let shape = Shape { wires: Wires::Mesh, ..Shape::quick() };
+    let shape = ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::quick() };
     flap_link(shape, Duration::from_secs(4), Duration::from_secs(6), 4).await;
 }
 
@@ -135,121 +144,124 @@ async fn a_site_that_comes_and_goes_has_one_outage() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 12 minutes: make slow T=endurance"]
 async fn a_site_that_comes_and_goes_for_ten_minutes_has_one_outage() {
-    let shape = Shape { wires: Wires::Mesh, ..Shape::standard() };
+    let shape = ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::standard() };
     flap_link(shape, Duration::from_secs(20), Duration::from_secs(15), 17).await;
 }
 
 /// Cuts a site off from the others for `down`, and connects it for `up`, again and again. Its
 /// engines always reach every node. In the middle, an operator lets the backup set stand down.
-async fn flap_link(shape: Shape, up: Duration, down: Duration, rounds: usize) {
+async fn flap_link(shape: ClusterSettings, up: Duration, down: Duration, rounds: usize) {
     let mut cluster = Cluster::start(shape, 3, &[(FEATURE, 60)]).await;
     let leader = cluster.leader(1).await;
     let (flapping, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let site = format!("site-{flapping}");
     let sets = vec![
-        production("production", None, [(FEATURE, 60)]).unwrap(),
-        backup("spare", &[&site], [(FEATURE, 20)]).unwrap(),
+        production_set("production", None, [(FEATURE, 60)]).unwrap(),
+        backup_set("spare", &[&site], [(FEATURE, 20)]).unwrap(),
     ];
     cluster.install_sets(sets).await;
-    let mut engines = Engines::new();
-    let record = engines.record().clone();
-    let long = Habits { call_ms: (3_600_000, 3_600_000), ..FOREVER };
+    let mut engines = EngineGroup::new();
+    let record = engines.use_log().clone();
+    let long = CallPattern { duration_range_ms: (3_600_000, 3_600_000), ..LONG_CALLS };
     engines.add(4, &cluster.engine_config(&[flapping, leader, other], &site), long);
-    until_running(&record, 20, SOON * 2).await;
+    wait_for_running_calls(&record, 20, TIMEOUT * 2).await;
 
     for round in 0..rounds {
         [leader, other].iter().for_each(|it| cluster.cut_both_ways(flapping, *it));
-        pass_time(down).await;
+        sleep_for(down).await;
         if round == 0 {
-            let status = failover(&mut cluster, other).await;
+            let status = failover_status(&mut cluster, other).await;
             assert!(status.contains(&format!("active for {site}, outage")), "{status}");
         }
         if round == rounds / 2 {
             let command = ["failover", "stand-down", "spare", "--reason", "the link flaps"];
-            assert_eq!(ask(&mut cluster, other, &command).await.code, Some(0));
+            assert_eq!(try_admin(&mut cluster, other, &command).await.code, Some(0));
         }
         cluster.heal();
-        pass_time(up).await;
-        assert_eq!(record.running(Clock::Steady.now()), 20, "in round {round}");
+        sleep_for(up).await;
+        assert_eq!(record.calls_running(Clock::Steady.now()), 20, "in round {round}");
     }
 
-    let outage_max = Duration::from_millis(2 * shape.timings.thaw_after_ms()) + SOON;
-    until("the site is healthy and the backup set on standby", outage_max, async || {
-        let status = failover(&mut cluster, other).await;
+    let outage_max = Duration::from_millis(2 * shape.timings.unfreeze_after_ms()) + TIMEOUT;
+    wait_until("the site is healthy and the backup set on standby", outage_max, async || {
+        let status = failover_status(&mut cluster, other).await;
         let is_over = status.contains("spare  standby") && !status.contains("recovering");
         (is_over && !status.contains("  down")).then_some(())
     })
     .await;
-    let events = ask(&mut cluster, other, &["events"]).await.stdout;
+    let events = try_admin(&mut cluster, other, &["events"]).await.stdout;
     let times = |what: &str| events.matches(what).count();
     assert_eq!(times("site.well"), 1, "one outage: {events}");
-    let episodes = failover(&mut cluster, other).await;
+    let episodes = failover_status(&mut cluster, other).await;
     let (_, episodes) = episodes.split_once("EPISODE").expect("one at least");
     assert_eq!(episodes.lines().count(), 2, "one episode and its heading: {episodes}");
     engines.stop().await;
     assert_none_lost(&record);
-    assert_clean(&record, &[(FEATURE, 80)]);
+    assert_no_loss_or_over_issue(&record, &[(FEATURE, 80)]);
 }
 
 /// How long the backup set may take until it grants units: until the lease ends, the wait after
 /// that, an election, and a second.
-fn activation_deadline(timings: &Timings, role: Dying) -> Duration {
-    let election_ms = if role == Dying::Leader { 2 * timings.election_max_ms } else { 0 };
+fn activation_timeout(timings: &Timings, role: KilledRole) -> Duration {
+    let election_ms = if role == KilledRole::Leader { 2 * timings.election_max_ms } else { 0 };
     let lease_ms = timings.end_lease_after_ms() + timings.heartbeat_ms;
-    Duration::from_millis(lease_ms + timings.activates_after_ms() + election_ms + 1_000)
+    Duration::from_millis(lease_ms + timings.activation_delay_ms() + election_ms + 1_000)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_site_is_drained_stopped_and_resumed_without_a_denial() {
-    let shape = Shape::quick();
+    let shape = ClusterSettings::quick();
     let mut cluster = Cluster::start(shape, 3, &[(FEATURE, 60)]).await;
-    let mut engines = Engines::new();
-    let record = engines.record().clone();
-    let short = Habits { call_ms: (200, 2_000), calls: 2, ..FOREVER };
+    let mut engines = EngineGroup::new();
+    let record = engines.use_log().clone();
+    let short = CallPattern { duration_range_ms: (200, 2_000), concurrent_calls: 2, ..LONG_CALLS };
     for id in 1..=3 {
         engines.add(5, &cluster.engine_config(&[1, 2, 3], &format!("site-{id}")), short);
     }
-    until_running(&record, 20, SOON).await;
-    let planned = ask(&mut cluster, 1, &["failover", "what-if", "site-3"]).await;
+    wait_for_running_calls(&record, 20, TIMEOUT).await;
+    let planned = try_admin(&mut cluster, 1, &["failover", "what-if", "site-3"]).await;
     assert!(planned.stdout.contains("units are in use at site-3"), "{planned:?}");
 
     let dry = ["site", "drain", "site-3", "--dry-run", "--reason", "new disks"];
-    let output = ask(&mut cluster, 1, &dry).await;
+    let output = try_admin(&mut cluster, 1, &dry).await;
     assert!(
         output.stdout.starts_with("site site-3 could no longer use units of set"),
         "{output:?}"
     );
-    assert!(!failover(&mut cluster, 1).await.contains("drained"), "a dry run has drained the site");
+    assert!(
+        !failover_status(&mut cluster, 1).await.contains("drained"),
+        "a dry run has drained the site"
+    );
 
     let drain = ["site", "drain", "site-3", "--wait", "--reason", "new disks"];
-    let drained = ask(&mut cluster, 1, &drain).await;
+    let drained = try_admin(&mut cluster, 1, &drain).await;
     assert_eq!(drained.stdout, "site site-3 grants nothing new\n", "{drained:?}");
-    let status = failover(&mut cluster, 1).await;
+    let status = failover_status(&mut cluster, 1).await;
     assert!(status.contains("site-3  drained") && status.contains("new disks"), "{status}");
     cluster.stop(3).await;
     cluster.start_node(3);
     cluster.wait_until_live(3).await;
-    let resumed = ask(&mut cluster, 1, &["site", "resume", "site-3"]).await;
+    let resumed = try_admin(&mut cluster, 1, &["site", "resume", "site-3"]).await;
     assert_eq!(resumed.stdout, "site site-3 grants units again\n", "{resumed:?}");
-    until("site-3 grants units again", SOON, async || {
-        (cluster.units_lent(1, 3).await > 0).then_some(())
+    wait_until("site-3 grants units again", TIMEOUT, async || {
+        (cluster.units_allocated(1, 3).await > 0).then_some(())
     })
     .await;
     engines.stop().await;
     assert_none_lost(&record);
-    assert_clean(&record, &[(FEATURE, 60)]);
-    let denied = engines.denials().denied();
+    assert_no_loss_or_over_issue(&record, &[(FEATURE, 60)]);
+    let denied = engines.errors().denials();
     assert!(denied.is_empty(), "denied although half of the units were free: {denied:?}");
 }
 
 /// Before that, the operator makes the usual mistakes. Each error says what is wrong.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operator_activates_a_backup_set_and_stands_it_down() {
-    let mut cluster = Cluster::start(Shape::quick(), 1, &[(FEATURE, 10)]).await;
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 1, &[(FEATURE, 10)]).await;
     let sets = vec![
-        production("production", None, [(FEATURE, 10)]).unwrap(),
-        backup("spare", &["site-1"], [(FEATURE, 5)]).unwrap(),
-        backup("spare-renewed", &["site-1"], [(FEATURE, 5)]).unwrap(),
+        production_set("production", None, [(FEATURE, 10)]).unwrap(),
+        backup_set("spare", &["site-1"], [(FEATURE, 5)]).unwrap(),
+        backup_set("spare-renewed", &["site-1"], [(FEATURE, 5)]).unwrap(),
     ];
     cluster.install_sets(sets).await;
     let reason = ["--reason", "an exercise"];
@@ -262,30 +274,31 @@ async fn an_operator_activates_a_backup_set_and_stands_it_down() {
     ];
     for (mut command, expected) in rows {
         command.extend(reason);
-        let refused = ask(&mut cluster, 1, &command).await;
+        let refused = try_admin(&mut cluster, 1, &command).await;
         assert_eq!(refused.code, Some(1), "{command:?}: {refused:?}");
         assert!(refused.stderr.contains(expected), "{command:?}: {refused:?}");
     }
     let idle = ["failover", "stand-down", "spare", "--reason", "an exercise"];
-    let unchanged = ask(&mut cluster, 1, &idle).await;
+    let unchanged = try_admin(&mut cluster, 1, &idle).await;
     assert_eq!(unchanged.code, Some(0), "{unchanged:?}");
     assert!(unchanged.stdout.contains("it is on standby already"), "{unchanged:?}");
     let activate = ["failover", "activate", "spare", "--for", "1h", "--reason", "an exercise"];
-    let active = ask(&mut cluster, 1, &activate).await;
+    let active = try_admin(&mut cluster, 1, &activate).await;
     assert_eq!(active.stdout, "set spare is active\n", "{active:?}");
-    let status = failover(&mut cluster, 1).await;
+    let status = failover_status(&mut cluster, 1).await;
     assert!(status.contains("active by an operator's order, for "), "{status}");
     assert!(status.contains("an exercise"), "{status}");
-    let down = ask(&mut cluster, 1, &["failover", "stand-down", "spare", "--reason", "done"]).await;
+    let down =
+        try_admin(&mut cluster, 1, &["failover", "stand-down", "spare", "--reason", "done"]).await;
     assert_eq!(down.stdout, "set spare grants nothing new\n", "{down:?}");
     let place = ["set", "place", "spare", "--activate", "manual", "--reason", "we decide"];
-    let placed = ask(&mut cluster, 1, &place).await;
+    let placed = try_admin(&mut cluster, 1, &place).await;
     assert_eq!(placed.code, Some(0), "{placed:?}");
     assert!(placed.stdout.contains("we decide"), "{placed:?}");
     let place = ["set", "place", "spare-renewed", "--like", "spare", "--reason", "renewal"];
-    let placed = ask(&mut cluster, 1, &place).await;
+    let placed = try_admin(&mut cluster, 1, &place).await;
     assert_eq!(placed.code, Some(0), "{placed:?}");
-    let status = failover(&mut cluster, 1).await;
+    let status = failover_status(&mut cluster, 1).await;
     for set in ["spare ", "spare-renewed "] {
         let row = status.lines().find(|row| row.starts_with(set)).unwrap_or_default();
         let is_manual = row.contains("standby") && row.contains("only operators activate it");
@@ -294,12 +307,12 @@ async fn an_operator_activates_a_backup_set_and_stands_it_down() {
 }
 
 /// What `failover status` prints at node `id`.
-async fn failover(cluster: &mut Cluster, id: u64) -> String {
-    let output = ask(cluster, id, &["failover", "status"]).await;
+async fn failover_status(cluster: &mut Cluster, id: u64) -> String {
+    let output = try_admin(cluster, id, &["failover", "status"]).await;
     assert_eq!(output.code, Some(0), "{output:?}");
     output.stdout
 }
 
-async fn ask(cluster: &mut Cluster, id: u64, command: &[&str]) -> Output {
-    leasehold(cluster, id, "admin", command).await
+async fn try_admin(cluster: &mut Cluster, id: u64, command: &[&str]) -> CliOutput {
+    run_cli(cluster, id, "admin", command).await
 }

@@ -4,13 +4,13 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
 
-use leasehold_cluster_tests::{Cluster, Engines, Shape, metric, until};
+use leasehold_cluster_tests::{Cluster, ClusterSettings, EngineGroup, fetch_metric, wait_until};
 use leasehold_proto::internal::v1 as internal;
 use leasehold_proto::internal::v1::membership_client::MembershipClient;
 use leasehold_proto::internal::v1::raft_client::RaftClient;
 use leasehold_proto::v1;
 use leasehold_proto::v1::admin_client::AdminClient;
-use leasehold_rig::authority::{Authority, Subject, Validity};
+use leasehold_rig::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
 use leasehold_tls::{Identity, Role};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -18,20 +18,20 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 
 const ENTITLED: [(&str, u64); 1] = [("asr.tier1", 10)];
 /// The number of slow handshakes, a third at each port.
-const DRIPS: usize = 300;
-const DRIP_EVERY: Duration = Duration::from_millis(200);
+const SLOW_HANDSHAKES: usize = 300;
+const BYTE_INTERVAL: Duration = Duration::from_millis(200);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_certificate_opens_only_the_ports_of_its_role() {
-    let mut cluster = Cluster::start(Shape::standard(), 1, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
     let ports = cluster.layout(1).ports;
     for name in ["engine", "node-2"] {
-        let channel = channel(ports.admin, cluster.tls(name));
+        let channel = channel(ports.admin, cluster.client_tls(name));
         let asked = AdminClient::new(channel).status(v1::StatusRequest {}).await;
         asked.expect_err("not an administrator");
     }
     for name in ["engine", "admin"] {
-        let channel = channel(ports.peers, cluster.tls(name));
+        let channel = channel(ports.peers, cluster.client_tls(name));
         let asked =
             MembershipClient::new(channel).describe(internal::DescribeRequest { node_id: 0 }).await;
         asked.expect_err("not a peer");
@@ -44,84 +44,88 @@ async fn a_certificate_opens_only_the_ports_of_its_role() {
     for (listener, reason, least) in
         [("admin", "wrong_role", 2), ("peers", "wrong_role", 2), ("admin", "no_certificate", 1)]
     {
-        assert_counted(ports.http, listener, reason, least).await;
+        assert_rejections_counted(ports.http, listener, reason, least).await;
     }
-    assert_goes_on(&mut cluster).await;
+    assert_still_grants(&mut cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_that_are_expired_or_of_another_authority_are_refused() {
-    let mut cluster = Cluster::prepare(Shape::standard());
-    let own = Authority::create("Own", Validity::days(1)).unwrap();
-    cluster.trust(&own);
+    let mut cluster = Cluster::prepare(ClusterSettings::standard());
+    let own = DevelopmentCa::create("Own", ValidityPeriod::days(1)).unwrap();
+    cluster.trust_ca(&own);
     cluster.form(1, &ENTITLED).await;
     let ports = cluster.layout(1).ports;
     // It has the name of the cluster's own authority, so only its key differs.
-    let stranger = Authority::create("Leasehold development authority", Validity::days(1)).unwrap();
+    let stranger =
+        DevelopmentCa::create("Leasehold development authority", ValidityPeriod::days(1)).unwrap();
     let day = Duration::from_secs(86_400);
-    let past = Validity { from: SystemTime::now() - 2 * day, until: SystemTime::now() - day };
+    let past = ValidityPeriod { from: SystemTime::now() - 2 * day, until: SystemTime::now() - day };
     let ca = std::fs::read(cluster.path("certs").join("ca.pem")).unwrap();
-    for (authority, validity) in [(&stranger, Validity::days(1)), (&own, past)] {
+    for (authority, validity) in [(&stranger, ValidityPeriod::days(1)), (&own, past)] {
         let identity = Identity::new(Role::Admin, "mallory");
-        let issued = authority.issue(&Subject { identity, hosts: vec![], validity }).unwrap();
+        let issued =
+            authority.issue(&CertificateSubject { identity, hosts: vec![], validity }).unwrap();
         let identity = tonic::transport::Identity::from_pem(issued.certificate, issued.key);
         let tls =
             ClientTlsConfig::new().ca_certificate(Certificate::from_pem(&ca)).identity(identity);
         let asked = AdminClient::new(channel(ports.admin, tls)).status(v1::StatusRequest {}).await;
         asked.expect_err("the certificate is invalid");
     }
-    assert_counted(ports.http, "admin", "wrong_authority", 1).await;
-    assert_counted(ports.http, "admin", "expired_certificate", 1).await;
-    assert_goes_on(&mut cluster).await;
+    assert_rejections_counted(ports.http, "admin", "wrong_authority", 1).await;
+    assert_rejections_counted(ports.http, "admin", "expired_certificate", 1).await;
+    assert_still_grants(&mut cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn plain_text_and_garbage_at_a_tls_port_are_refused_and_the_node_goes_on() {
-    let mut cluster = Cluster::start(Shape::standard(), 1, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
     let ports = cluster.layout(1).ports;
     let listeners = [("engines", ports.engines), ("admin", ports.admin), ("peers", ports.peers)];
     let garbage: Vec<u8> = (0..4_096_u32).map(|number| (number * 31 % 251) as u8).collect();
     for (listener, address) in listeners {
         for bytes in [b"GET / HTTP/1.1\r\nhost: node\r\n\r\n".as_slice(), &garbage, &[0x16, 3, 1]] {
-            assert_hung_up_on(address, bytes).await;
+            assert_disconnected(address, bytes).await;
         }
-        assert_counted(ports.http, listener, "not_tls", 2).await;
-        assert_counted(ports.http, listener, "handshake_timed_out", 1).await;
+        assert_rejections_counted(ports.http, listener, "not_tls", 2).await;
+        assert_rejections_counted(ports.http, listener, "handshake_timed_out", 1).await;
     }
     assert_logged_once(&mut cluster, "connection refused", &["engines", "admin", "peers"]);
-    assert_goes_on(&mut cluster).await;
+    assert_still_grants(&mut cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_handshakes_are_closed_and_delay_no_other_client() {
-    let mut cluster = Cluster::start(Shape::standard(), 1, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
     let ports = cluster.layout(1).ports;
     let drips: Vec<_> = [ports.engines, ports.admin, ports.peers]
         .into_iter()
         .cycle()
-        .take(DRIPS)
-        .map(|address| tokio::spawn(drip(address)))
+        .take(SLOW_HANDSHAKES)
+        .map(|address| tokio::spawn(slow_handshake(address)))
         .collect();
-    until("the slow clients are connected", Duration::from_secs(5), async || {
+    wait_until("the slow clients are connected", Duration::from_secs(5), async || {
         let name = "leasehold_connections_open{listener=\"peers\"}";
-        (metric(ports.http, name).await? >= DRIPS as u64 / 3).then_some(())
+        (fetch_metric(ports.http, name).await? >= SLOW_HANDSHAKES as u64 / 3).then_some(())
     })
     .await;
     let asked = Instant::now();
-    assert_goes_on(&mut cluster).await;
+    assert_still_grants(&mut cluster).await;
     assert!(asked.elapsed() < Duration::from_secs(3), "it took {:?}", asked.elapsed());
     for drip in drips {
         let lasted = drip.await.unwrap();
         assert!(lasted < Duration::from_secs(8), "a slow handshake lasted {lasted:?}");
     }
     for listener in ["engines", "admin", "peers"] {
-        until("the node has counted all slow clients", Duration::from_secs(5), async || {
+        wait_until("the node has counted all slow clients", Duration::from_secs(5), async || {
             // The listener with the lowest limit accepts only 64 handshakes from one address.
             let mut counted = 0;
             for reason in ["handshake_timed_out", "too_many_connections"] {
-                counted += metric(ports.http, &rejected(listener, reason)).await.unwrap_or(0);
+                counted += fetch_metric(ports.http, &rejection_metric(listener, reason))
+                    .await
+                    .unwrap_or(0);
             }
-            (counted >= DRIPS as u64 / 3).then_some(())
+            (counted >= SLOW_HANDSHAKES as u64 / 3).then_some(())
         })
         .await;
     }
@@ -132,11 +136,11 @@ async fn slow_handshakes_are_closed_and_delay_no_other_client() {
 /// disk and still uses its old id.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_of_another_cluster_and_one_with_a_used_id_change_nothing() {
-    let mut cluster = Cluster::start(Shape::quick(), 3, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &ENTITLED).await;
     let leader = cluster.leader(1).await;
     let term = cluster.status(leader).await.term;
     let peers = cluster.layout(leader).ports.peers;
-    let mut foreign = RaftClient::new(channel(peers, cluster.tls("node-4")));
+    let mut foreign = RaftClient::new(channel(peers, cluster.client_tls("node-4")));
     let header = internal::Header {
         cluster_id: vec![9; 16].into(),
         from_node: 4,
@@ -154,26 +158,26 @@ async fn a_node_of_another_cluster_and_one_with_a_used_id_change_nothing() {
     }
     let name = "leasehold_network_peer_refused_total{reason=\"other_cluster\"}";
     let http = cluster.layout(leader).ports.http;
-    assert_eq!(metric(http, name).await, Some(3));
-    let log = std::fs::read_to_string(cluster.layout(leader).log()).unwrap();
+    assert_eq!(fetch_metric(http, name).await, Some(3));
+    let log = std::fs::read_to_string(cluster.layout(leader).log_path()).unwrap();
     assert_eq!(log.matches("this node rejects the messages of another node").count(), 1, "{log}");
 
     // A voter that has lost its disk has forgotten its votes. It can't join again with its old id.
     let reborn = if leader == 3 { 2 } else { 3 };
     cluster.kill_9(reborn);
-    std::fs::remove_dir_all(cluster.layout(reborn).data()).unwrap();
+    std::fs::remove_dir_all(cluster.layout(reborn).data_dir()).unwrap();
     cluster.start_node(reborn);
     let refused = cluster.try_join(reborn, leader).await.expect_err("its id is used");
     assert!(refused.message().contains("is a member already"), "{refused}");
     let status = cluster.status(leader).await;
     assert_eq!((status.term, status.leader), (term, Some(leader)), "there was an election");
-    let client = Engines::new().client(&cluster.engine_config(&[leader], ""));
+    let client = EngineGroup::new().client(&cluster.engine_config(&[leader], ""));
     let guard = client.checkout(&[("asr.tier1", 1)]).await.expect("the cluster grants units");
     guard.checkin().await.expect("an acknowledgement");
 }
 
 /// Sends a TLS handshake one byte after another. Returns how long the node tolerated that.
-async fn drip(address: SocketAddr) -> Duration {
+async fn slow_handshake(address: SocketAddr) -> Duration {
     let began = Instant::now();
     let mut connection = TcpStream::connect(address).await.unwrap();
     // The beginning of a ClientHello in a record of 512 bytes. The rest never comes in time.
@@ -183,7 +187,7 @@ async fn drip(address: SocketAddr) -> Duration {
         if connection.write_all(&[byte]).await.is_err() {
             break;
         }
-        let ended = tokio::time::timeout(DRIP_EVERY, connection.read(&mut answer)).await;
+        let ended = tokio::time::timeout(BYTE_INTERVAL, connection.read(&mut answer)).await;
         if matches!(ended, Ok(Ok(0) | Err(_))) {
             break;
         }
@@ -198,7 +202,7 @@ fn channel(address: SocketAddr, tls: ClientTlsConfig) -> Channel {
 
 /// Sends these bytes. The node must close the connection, at the latest at its deadline for a
 /// handshake.
-async fn assert_hung_up_on(address: SocketAddr, bytes: &[u8]) {
+async fn assert_disconnected(address: SocketAddr, bytes: &[u8]) {
     let mut connection = TcpStream::connect(address).await.unwrap();
     connection.write_all(bytes).await.unwrap();
     let mut answer = Vec::new();
@@ -209,21 +213,21 @@ async fn assert_hung_up_on(address: SocketAddr, bytes: &[u8]) {
 }
 
 /// The metric that counts refused connections for this reason.
-fn rejected(listener: &str, reason: &str) -> String {
+fn rejection_metric(listener: &str, reason: &str) -> String {
     format!("leasehold_tls_rejected_total{{listener=\"{listener}\",reason=\"{reason}\"}}")
 }
 
-async fn assert_counted(http: SocketAddr, listener: &str, reason: &str, least: u64) {
-    let name = rejected(listener, reason);
-    until(&format!("{name} is {least} or more"), Duration::from_secs(5), async || {
-        (metric(http, &name).await? >= least).then_some(())
+async fn assert_rejections_counted(http: SocketAddr, listener: &str, reason: &str, least: u64) {
+    let name = rejection_metric(listener, reason);
+    wait_until(&format!("{name} is {least} or more"), Duration::from_secs(5), async || {
+        (fetch_metric(http, &name).await? >= least).then_some(())
     })
     .await;
 }
 
 /// Checks that each listener has logged one refusal: it logs one for each address and minute.
 fn assert_logged_once(cluster: &mut Cluster, what: &str, listeners: &[&str]) {
-    let log = std::fs::read_to_string(cluster.layout(1).log()).unwrap();
+    let log = std::fs::read_to_string(cluster.layout(1).log_path()).unwrap();
     for listener in listeners {
         let of = format!("listener=\"{listener}\"");
         let lines = log.lines().filter(|line| line.contains(what) && line.contains(&of)).count();
@@ -232,9 +236,9 @@ fn assert_logged_once(cluster: &mut Cluster, what: &str, listeners: &[&str]) {
 }
 
 /// Checks that node 1 still runs and grants units.
-async fn assert_goes_on(cluster: &mut Cluster) {
+async fn assert_still_grants(cluster: &mut Cluster) {
     assert!(cluster.process(1).is_running());
-    let client = Engines::new().client(&cluster.engine_config(&[1], ""));
+    let client = EngineGroup::new().client(&cluster.engine_config(&[1], ""));
     let guard = client.checkout(&[("asr.tier1", 1)]).await.expect("the node grants units");
     guard.checkin().await.expect("an acknowledgement");
     assert_eq!(cluster.pool(1, "asr.tier1").await.entitled, 10);

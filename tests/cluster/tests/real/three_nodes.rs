@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use leasehold_cluster_tests::{
-    Cluster, Engines, Habits, Shape, assert_clean, pass_ttl, until, until_begun,
+    CallPattern, Cluster, ClusterSettings, EngineGroup, assert_no_loss_or_over_issue,
+    sleep_checkout_ttl, wait_for_started_calls, wait_until,
 };
 
 const NODES: [u64; 3] = [1, 2, 3];
@@ -13,69 +14,71 @@ const CALL: &[(&str, u64)] = &[("asr.tier1", 1), ("tts.chris", 1)];
 /// leader.
 const DRAWN_UNITS: u64 = 500;
 /// How long the first draw after the death of a leader may take, as promised.
-const DRAW_WITHIN: Duration = Duration::from_secs(6);
+const MAX_DRAW_TIME: Duration = Duration::from_secs(6);
 /// How long that draw may take in nine of ten cases, as promised.
-const SOON: Duration = Duration::from_secs(3);
-const TWENTY: usize = 20;
+const MAX_P90_DRAW_TIME: Duration = Duration::from_secs(3);
+const LEADER_KILLS: usize = 20;
 /// How long a node may take to return idle units. It keeps them for some seconds, for new calls.
-const SETTLED_WITHIN: Duration = Duration::from_secs(20);
+const RETURN_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_call_is_lost_when_a_follower_and_then_each_leader_is_killed() {
-    let shape = Shape::standard();
+    let shape = ClusterSettings::standard();
     let mut cluster = Cluster::start(shape, 3, &ENTITLED).await;
-    let mut engines = under_load(&mut cluster);
-    until_busy(&engines).await;
+    let mut engines = start_load(&mut cluster);
+    wait_until_busy(&engines).await;
 
     let leader = cluster.leader(1).await;
-    let follower = other_than(leader);
+    let follower = node_other_than(leader);
     cluster.kill_9(follower);
-    cluster.draw(leader, "cpa", DRAWN_UNITS).await;
+    cluster.draw_units(leader, "cpa", DRAWN_UNITS).await;
     cluster.start_node(follower);
     cluster.wait_until_ready(follower).await;
 
     for _ in NODES {
         let resumed = kill_the_leader(&mut cluster).await;
-        assert!(resumed <= DRAW_WITHIN, "the first draw took {resumed:?}");
+        assert!(resumed <= MAX_DRAW_TIME, "the first draw took {resumed:?}");
     }
-    pass_ttl(&shape).await;
+    sleep_checkout_ttl(&shape).await;
     engines.stop().await;
-    assert_clean(engines.record(), &ENTITLED);
+    assert_no_loss_or_over_issue(engines.use_log(), &ENTITLED);
 }
 
 /// Uses the default timings.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes three minutes: make slow T=endurance"]
 async fn draws_resume_soon_after_each_of_twenty_deaths_of_a_leader() {
-    let shape = Shape::standard();
+    let shape = ClusterSettings::standard();
     let mut cluster = Cluster::start(shape, 3, &ENTITLED).await;
-    let mut engines = under_load(&mut cluster);
-    until_busy(&engines).await;
+    let mut engines = start_load(&mut cluster);
+    wait_until_busy(&engines).await;
     let mut resumed = Vec::new();
-    for _ in 0..TWENTY {
+    for _ in 0..LEADER_KILLS {
         resumed.push(kill_the_leader(&mut cluster).await);
     }
     resumed.sort_unstable();
     println!("first draws after the leader's death: {resumed:.2?}");
-    assert!(resumed[TWENTY * 9 / 10 - 1] <= SOON, "{resumed:?}");
-    assert!(resumed[TWENTY - 1] <= DRAW_WITHIN, "{resumed:?}");
-    pass_ttl(&shape).await;
+    assert!(resumed[LEADER_KILLS * 9 / 10 - 1] <= MAX_P90_DRAW_TIME, "{resumed:?}");
+    assert!(resumed[LEADER_KILLS - 1] <= MAX_DRAW_TIME, "{resumed:?}");
+    sleep_checkout_ttl(&shape).await;
     engines.stop().await;
-    assert_clean(engines.record(), &ENTITLED);
+    assert_no_loss_or_over_issue(engines.use_log(), &ENTITLED);
 }
 
 /// Kills the leader, and returns how long another node needed to draw units. Then starts the killed
 /// node again.
 async fn kill_the_leader(cluster: &mut Cluster) -> Duration {
     let leader = cluster.leader(1).await;
-    let survivor = other_than(leader);
-    until("the survivor has returned the units of its last draw", SETTLED_WITHIN, async || {
-        (cluster.units_lent(leader, survivor).await < DRAWN_UNITS).then_some(())
-    })
+    let survivor = node_other_than(leader);
+    wait_until(
+        "the survivor has returned the units of its last draw",
+        RETURN_TIMEOUT,
+        async || (cluster.units_allocated(leader, survivor).await < DRAWN_UNITS).then_some(()),
+    )
     .await;
     cluster.kill_9(leader);
     let killed = Instant::now();
-    cluster.draw(survivor, "cpa", DRAWN_UNITS).await;
+    cluster.draw_units(survivor, "cpa", DRAWN_UNITS).await;
     let resumed = killed.elapsed();
     println!("the first draw after the leader's death took {resumed:?}");
     cluster.start_node(leader);
@@ -85,28 +88,28 @@ async fn kill_the_leader(cluster: &mut Cluster) -> Duration {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_call_is_lost_in_a_rolling_restart_of_all_nodes() {
-    let mut cluster = Cluster::start(Shape::quick(), 3, &ENTITLED).await;
-    let mut engines = under_load(&mut cluster);
-    until_busy(&engines).await;
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &ENTITLED).await;
+    let mut engines = start_load(&mut cluster);
+    wait_until_busy(&engines).await;
     for id in NODES {
         cluster.stop(id).await;
         cluster.start_node(id);
         cluster.wait_until_ready(id).await;
     }
-    pass_ttl(&Shape::quick()).await;
+    sleep_checkout_ttl(&ClusterSettings::quick()).await;
     engines.stop().await;
-    assert_clean(engines.record(), &ENTITLED);
+    assert_no_loss_or_over_issue(engines.use_log(), &ENTITLED);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_call_is_lost_when_all_nodes_are_killed_at_once_and_come_back() {
     // Within a checkout's lifetime, three nodes must start and 45 engines connect to them again. A
     // busy machine needs longer for that than the usual 8 s.
-    let mut shape = Shape::quick();
+    let mut shape = ClusterSettings::quick();
     shape.timings.checkout_ttl_ms = 16_000;
     let mut cluster = Cluster::start(shape, 3, &ENTITLED).await;
-    let mut engines = under_load(&mut cluster);
-    until_busy(&engines).await;
+    let mut engines = start_load(&mut cluster);
+    wait_until_busy(&engines).await;
     for id in NODES {
         cluster.kill_9(id);
     }
@@ -115,30 +118,35 @@ async fn no_call_is_lost_when_all_nodes_are_killed_at_once_and_come_back() {
     }
     for id in NODES {
         cluster.wait_until_ready(id).await;
-        cluster.draw(id, "cpa", DRAWN_UNITS).await;
+        cluster.draw_units(id, "cpa", DRAWN_UNITS).await;
     }
-    pass_ttl(&shape).await;
+    sleep_checkout_ttl(&shape).await;
     engines.stop().await;
-    assert_clean(engines.record(), &ENTITLED);
+    assert_no_loss_or_over_issue(engines.use_log(), &ENTITLED);
 }
 
 /// 60 calls that run for the whole test and 30 engines with short ones, a third at each site.
-fn under_load(cluster: &mut Cluster) -> Engines {
-    let mut engines = Engines::new();
+fn start_load(cluster: &mut Cluster) -> EngineGroup {
+    let mut engines = EngineGroup::new();
     for id in NODES {
         let config = cluster.engine_config(&NODES, &format!("site-{id}"));
-        let long = Habits { features: CALL, calls: 4, call_ms: (600_000, 600_000), wait_ms: 0 };
+        let long = CallPattern {
+            features: CALL,
+            concurrent_calls: 4,
+            duration_range_ms: (600_000, 600_000),
+            wait_ms: 0,
+        };
         engines.add(5, &config, long);
-        let short = Habits { calls: 1, call_ms: (200, 2_000), ..long };
+        let short = CallPattern { concurrent_calls: 1, duration_range_ms: (200, 2_000), ..long };
         engines.add(10, &config, short);
     }
     engines
 }
 
-async fn until_busy(engines: &Engines) {
-    until_begun(engines.record(), 100, Duration::from_secs(10)).await;
+async fn wait_until_busy(engines: &EngineGroup) {
+    wait_for_started_calls(engines.use_log(), 100, Duration::from_secs(10)).await;
 }
 
-fn other_than(node: u64) -> u64 {
+fn node_other_than(node: u64) -> u64 {
     NODES.into_iter().find(|id| *id != node).expect("three nodes")
 }

@@ -3,41 +3,42 @@
 use std::time::Duration;
 
 use leasehold_cluster_tests::{
-    Cluster, Engines, Habits, Shape, leasehold, pass_time, until, until_running,
+    CallPattern, Cluster, ClusterSettings, EngineGroup, run_cli, sleep_for, wait_for_running_calls,
+    wait_until,
 };
 
 const ENTITLED: [(&str, u64); 1] = [("asr.tier1", 10)];
-const SOON: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operators_see_which_nodes_are_silent_or_fenced_and_that_there_is_no_leader() {
-    let mut cluster = Cluster::start(Shape::quick(), 3, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &ENTITLED).await;
     let leader = cluster.leader(1).await;
     let (asked, other) = if leader == 1 { (2, 3) } else { (1, 5 - leader) };
-    let healthy = leasehold(&mut cluster, asked, "admin", &["status"]).await;
+    let healthy = run_cli(&mut cluster, asked, "admin", &["status"]).await;
     assert_eq!(healthy.code, Some(0), "{healthy:?}");
     assert!(healthy.stdout.contains(&format!("leader       node {leader}")), "{healthy:?}");
 
-    let unfenced = leasehold(&mut cluster, asked, "admin", &["node", "unfence", "3"]).await;
-    assert_eq!((unfenced.code, &*unfenced.stdout), (Some(0), NOT_FENCED), "{unfenced:?}");
-    let votes = leasehold(&mut cluster, asked, "admin", &["node", "promote", "3"]).await;
-    assert_eq!((votes.code, &*votes.stdout), (Some(0), VOTES), "{votes:?}");
+    let unfenced = run_cli(&mut cluster, asked, "admin", &["node", "unfence", "3"]).await;
+    assert_eq!((unfenced.code, &*unfenced.stdout), (Some(0), NOT_FENCED_OUTPUT), "{unfenced:?}");
+    let votes = run_cli(&mut cluster, asked, "admin", &["node", "promote", "3"]).await;
+    assert_eq!((votes.code, &*votes.stdout), (Some(0), ALREADY_VOTER_OUTPUT), "{votes:?}");
 
-    leasehold(&mut cluster, asked, "admin", &["node", "fence", &other.to_string()]).await;
-    until("the node says that it is fenced", SOON, async || {
+    run_cli(&mut cluster, asked, "admin", &["node", "fence", &other.to_string()]).await;
+    wait_until("the node says that it is fenced", TIMEOUT, async || {
         let http = cluster.layout(other).ports.http;
-        let (_, page) = leasehold_cluster_tests::get(http, "/readyz").await?;
+        let (_, page) = leasehold_cluster_tests::http_get(http, "/readyz").await?;
         page.contains("an operator has fenced this node").then_some(())
     })
     .await;
     let let_in =
-        leasehold(&mut cluster, asked, "admin", &["node", "unfence", &other.to_string()]).await;
+        run_cli(&mut cluster, asked, "admin", &["node", "unfence", &other.to_string()]).await;
     assert_eq!(let_in.stdout, format!("node {other} let in again\n"));
     cluster.wait_until_ready(other).await;
 
     cluster.kill_9(other);
-    until("the node is silent", SOON, async || {
-        let status = leasehold(&mut cluster, asked, "admin", &["status"]).await;
+    wait_until("the node is silent", TIMEOUT, async || {
+        let status = run_cli(&mut cluster, asked, "admin", &["status"]).await;
         assert_eq!(status.code, Some(0), "the others still have a leader: {status:?}");
         let site = format!("site-{other}");
         let mut lines = status.stdout.lines();
@@ -45,26 +46,26 @@ async fn operators_see_which_nodes_are_silent_or_fenced_and_that_there_is_no_lea
     })
     .await;
     cluster.kill_9(leader);
-    until("`status` shows that there is no leader", SOON, async || {
-        let status = leasehold(&mut cluster, asked, "admin", &["status"]).await;
+    wait_until("`status` shows that there is no leader", TIMEOUT, async || {
+        let status = run_cli(&mut cluster, asked, "admin", &["status"]).await;
         (status.code == Some(3) && status.stdout.contains("leader       NONE")).then_some(())
     })
     .await;
-    let events = leasehold(&mut cluster, asked, "admin", &["events"]).await;
+    let events = run_cli(&mut cluster, asked, "admin", &["events"]).await;
     assert_eq!(events.code, Some(3), "{events:?}");
     assert!(events.stderr.contains("THERE IS NO LEADER"), "{events:?}");
     for kind in ["node.leads", "lease.opened", "node.fenced", "node.unfenced"] {
         assert!(events.stdout.contains(kind), "{kind}: {events:?}");
     }
-    let failover = leasehold(&mut cluster, asked, "admin", &["failover", "status"]).await;
+    let failover = run_cli(&mut cluster, asked, "admin", &["failover", "status"]).await;
     assert_eq!(failover.code, Some(3), "{failover:?}");
     assert!(failover.stderr.contains("THERE IS NO LEADER"), "{failover:?}");
     assert!(failover.stdout.contains("no node answers"), "{failover:?}");
 
-    pass_time(Duration::from_millis(Shape::quick().timings.lease_ms)).await;
+    sleep_for(Duration::from_millis(ClusterSettings::quick().timings.lease_ms)).await;
     cluster.start_node(leader);
-    until("the events tell of the time without a leader", SOON, async || {
-        let events = leasehold(&mut cluster, asked, "admin", &["events"]).await;
+    wait_until("the events tell of the time without a leader", TIMEOUT, async || {
+        let events = run_cli(&mut cluster, asked, "admin", &["events"]).await;
         events.stdout.contains("cluster.leaderless").then_some(())
     })
     .await;
@@ -72,20 +73,20 @@ async fn operators_see_which_nodes_are_silent_or_fenced_and_that_there_is_no_lea
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_order_that_takes_something_away_warns_and_is_carried_out() {
-    let mut cluster = Cluster::start(Shape::standard(), 3, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 3, &ENTITLED).await;
     let removed = if cluster.leader(1).await == 3 { "2" } else { "3" };
-    let mut engines = Engines::new();
-    let habits = Habits {
+    let mut engines = EngineGroup::new();
+    let habits = CallPattern {
         features: &[("asr.tier1", 1)],
-        calls: 10,
-        call_ms: (600_000, 600_000),
+        concurrent_calls: 10,
+        duration_range_ms: (600_000, 600_000),
         wait_ms: 1_000,
     };
     engines.add(1, &cluster.engine_config(&[1], "site-1"), habits);
-    until_running(engines.record(), 10, SOON).await;
-    until("the leader knows which units are in use", SOON, async || {
+    wait_for_running_calls(engines.use_log(), 10, TIMEOUT).await;
+    wait_until("the leader knows which units are in use", TIMEOUT, async || {
         let asked = ["failover", "what-if", "site-1"];
-        let planned = leasehold(&mut cluster, 1, "admin", &asked).await;
+        let planned = run_cli(&mut cluster, 1, "admin", &asked).await;
         planned.stdout.contains("10 NOT COVERED").then_some(())
     })
     .await;
@@ -95,7 +96,7 @@ async fn an_order_that_takes_something_away_warns_and_is_carried_out() {
         (&["node", "fence", "1"], "10 NOT COVERED"),
     ];
     for (order, warning) in orders {
-        let output = leasehold(&mut cluster, 1, "admin", order).await;
+        let output = run_cli(&mut cluster, 1, "admin", order).await;
         assert_eq!(output.code, Some(0), "{order:?}: {output:?}");
         assert!(output.stderr.contains(warning), "{order:?}: {output:?}");
     }
@@ -104,8 +105,8 @@ async fn an_order_that_takes_something_away_warns_and_is_carried_out() {
 /// The error must name the wrong role, so that operators don't look for a fault in the network.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_error_for_a_certificate_with_the_wrong_role_says_so() {
-    let mut cluster = Cluster::start(Shape::standard(), 1, &ENTITLED).await;
-    let refused = leasehold(&mut cluster, 1, "engine", &["status"]).await;
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
+    let refused = run_cli(&mut cluster, 1, "engine", &["status"]).await;
     assert_eq!(refused.code, Some(1), "{refused:?}");
     assert!(
         refused.stderr.contains("it does not have the role that this port requires"),
@@ -113,19 +114,19 @@ async fn the_error_for_a_certificate_with_the_wrong_role_says_so() {
     );
 }
 
-const NOT_FENCED: &str = "node 3 unchanged: it was not fenced\n";
-const VOTES: &str = "node 3 unchanged: it votes already\n";
+const NOT_FENCED_OUTPUT: &str = "node 3 unchanged: it was not fenced\n";
+const ALREADY_VOTER_OUTPUT: &str = "node 3 unchanged: it votes already\n";
 
 /// The node that gets the order waits for the next leader. The operator does not have to repeat it.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_order_during_an_election_is_carried_out_by_the_next_leader() {
-    let mut cluster = Cluster::start(Shape::quick(), 3, &ENTITLED).await;
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &ENTITLED).await;
     let leader = cluster.leader(1).await;
     let (asked, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let (node, site) = (other.to_string(), format!("site-{other}"));
     cluster.kill_9(leader);
     let drain = ["site", "drain", &site, "--reason", "a test"];
-    let drained = leasehold(&mut cluster, asked, "admin", &drain).await;
+    let drained = run_cli(&mut cluster, asked, "admin", &drain).await;
     assert_eq!(drained.code, Some(0), "{drained:?}");
     cluster.start_node(leader);
     cluster.wait_until_live(leader).await;
@@ -133,10 +134,10 @@ async fn an_order_during_an_election_is_carried_out_by_the_next_leader() {
     let leader = cluster.leader(asked).await;
     let asked = if leader == asked { other } else { asked };
     cluster.start_node(4);
-    cluster.admin(4).await;
+    cluster.admin_client(4).await;
     let via = cluster.layout(asked).ports.peers.to_string();
     cluster.kill_9(leader);
-    let joined = leasehold(&mut cluster, 4, "admin", &["cluster", "join", "--via", &via]).await;
+    let joined = run_cli(&mut cluster, 4, "admin", &["cluster", "join", "--via", &via]).await;
     assert_eq!(joined.code, Some(0), "{joined:?}");
     cluster.start_node(leader);
     cluster.wait_until_live(leader).await;
@@ -144,6 +145,6 @@ async fn an_order_during_an_election_is_carried_out_by_the_next_leader() {
     let leader = cluster.leader(asked).await;
     let asked = if leader == asked { 4 } else { asked };
     cluster.kill_9(leader);
-    let fenced = leasehold(&mut cluster, asked, "admin", &["node", "fence", &node]).await;
+    let fenced = run_cli(&mut cluster, asked, "admin", &["node", "fence", &node]).await;
     assert_eq!(fenced.code, Some(0), "{fenced:?}");
 }

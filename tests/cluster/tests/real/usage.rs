@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use leasehold_client::{Client, Usage};
 use leasehold_cluster_tests::{
-    Cluster, Engines, Output, Shape, leasehold, metric, pass_time, run, until,
+    CliOutput, Cluster, ClusterSettings, EngineGroup, fetch_metric, run_cli, run_command,
+    sleep_for, wait_until,
 };
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -15,13 +16,14 @@ use tokio::task::JoinSet;
 const FEATURE: &str = "asr.tier1";
 const CALL: &[(&str, u64)] = &[(FEATURE, 1)];
 /// The metric of the recognitions that a node has counted since its start.
-const COUNTED: &str = "leasehold_recognitions_total{feature=\"asr.tier1\",set_kind=\"production\"}";
-const SOON: Duration = Duration::from_secs(30);
+const RECOGNITIONS_METRIC: &str =
+    "leasehold_recognitions_total{feature=\"asr.tier1\",set_kind=\"production\"}";
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// The time between two recognitions of a call.
-const WORKS_EVERY: Duration = Duration::from_millis(5);
+const RECOGNITION_INTERVAL: Duration = Duration::from_millis(5);
 /// The lengths of calls. Most usage comes with the check-ins of short calls, and some with
 /// renewals.
-const CALL_TIMES: [Duration; 2] = [Duration::from_millis(150), Duration::from_secs(4)];
+const CALL_DURATIONS: [Duration; 2] = [Duration::from_millis(150), Duration::from_secs(4)];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_killed_repeatedly_loses_no_reported_work_and_counts_none_twice() {
@@ -36,20 +38,22 @@ async fn a_node_that_is_killed_every_second_loses_no_reported_work_and_counts_no
 
 /// Kills a node again and again while engines make calls, and compares the counts.
 async fn count_through_kills(kills: u64) {
-    let mut cluster = Cluster::start(Shape::quick(), 3, &[(FEATURE, 60)]).await;
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &[(FEATURE, 60)]).await;
     let killed = cluster.leader(1).await % 3 + 1;
-    let workers = Workers::begin(&cluster.engine_config(&[1, 2, 3], ""), 20);
+    let workers = UsageWorkers::start(&cluster.engine_config(&[1, 2, 3], ""), 20);
     let http = cluster.layout(killed).ports.http;
     for _ in 0..kills {
-        until("usage is counted", SOON, async || metric(http, COUNTED).await.filter(|it| *it > 0))
-            .await;
-        pass_time(Duration::from_secs(1)).await;
+        wait_until("usage is counted", TIMEOUT, async || {
+            fetch_metric(http, RECOGNITIONS_METRIC).await.filter(|it| *it > 0)
+        })
+        .await;
+        sleep_for(Duration::from_secs(1)).await;
         cluster.kill_9(killed);
         cluster.start_node(killed);
     }
-    let done = workers.end().await;
-    until("all work is counted", SOON, async || {
-        let counted = counted(&mut cluster, 1).await;
+    let done = workers.finish().await;
+    wait_until("all work is counted", TIMEOUT, async || {
+        let counted = counted_recognitions(&mut cluster, 1).await;
         assert!(counted <= done, "{counted} recognitions are counted, but there were {done}");
         (counted == done).then_some(())
     })
@@ -59,71 +63,72 @@ async fn count_through_kills(kills: u64) {
 /// The journal is replaced by an older copy, whose usage the totals have already.
 #[tokio::test(flavor = "multi_thread")]
 async fn usage_in_a_restored_journal_that_the_totals_have_does_not_count_again() {
-    let mut cluster = Cluster::start(Shape::quick(), 3, &[(FEATURE, 60)]).await;
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &[(FEATURE, 60)]).await;
     let node = cluster.leader(1).await % 3 + 1;
     let other = node % 3 + 1;
-    let journal = cluster.layout(node).data().join("usage");
+    let journal = cluster.layout(node).data_dir().join("usage");
     let copy = cluster.path("copied-usage");
     leave_seven_in_journal(&mut cluster, node).await;
     cluster.kill_9(node);
     copy_directory(&journal, &copy);
     cluster.start_node(node);
-    recognize(&mut cluster, node, 5).await;
+    report_recognitions(&mut cluster, node, 5).await;
     // A node that stops first sends all its usage to the totals.
     cluster.stop(node).await;
-    assert_eq!(folded(&mut cluster, other).await, 19);
+    assert_eq!(aggregated_recognitions(&mut cluster, other).await, 19);
 
     std::fs::remove_dir_all(&journal).unwrap();
     copy_directory(&copy, &journal);
     cluster.start_node(node);
-    let events = until("an event reports the repeated usage", SOON, async || {
-        let events = leasehold(&mut cluster, other, "admin", &["events"]).await.stdout;
+    let events = wait_until("an event reports the repeated usage", TIMEOUT, async || {
+        let events = run_cli(&mut cluster, other, "admin", &["events"]).await.stdout;
         events.contains("usage.dropped").then_some(events)
     })
     .await;
     assert!(events.contains("was set back or copied"), "{events}");
-    recognize(&mut cluster, node, 3).await;
-    until("new usage counts", SOON, async || {
-        (counted(&mut cluster, other).await == 22).then_some(())
+    report_recognitions(&mut cluster, node, 3).await;
+    wait_until("new usage counts", TIMEOUT, async || {
+        (counted_recognitions(&mut cluster, other).await == 22).then_some(())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn salvaged_usage_of_a_dead_node_counts_once_however_often_it_is_salvaged() {
-    let mut cluster = Cluster::start(Shape::quick(), 3, &[(FEATURE, 60)]).await;
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &[(FEATURE, 60)]).await;
     let dead = cluster.leader(1).await % 3 + 1;
     let other = dead % 3 + 1;
-    let path = cluster.layout(dead).data().display().to_string();
+    let path = cluster.layout(dead).data_dir().display().to_string();
     leave_seven_in_journal(&mut cluster, dead).await;
-    let in_use = leasehold(&mut cluster, other, "admin", &["usage", "salvage", &path]).await;
+    let in_use = run_cli(&mut cluster, other, "admin", &["usage", "salvage", &path]).await;
     assert!(in_use.stderr.contains("is in use by process"), "{in_use:?}");
     cluster.kill_9(dead);
-    let live = leasehold(&mut cluster, other, "admin", &["usage", "salvage", &path]).await;
+    let live = run_cli(&mut cluster, other, "admin", &["usage", "salvage", &path]).await;
     assert!(live.stderr.contains("has a live lease"), "{live:?}");
-    until("the usage is salvaged after the end of the lease", SOON, async || {
-        let output = leasehold(&mut cluster, other, "admin", &["usage", "salvage", &path]).await;
+    wait_until("the usage is salvaged after the end of the lease", TIMEOUT, async || {
+        let output = run_cli(&mut cluster, other, "admin", &["usage", "salvage", &path]).await;
         (output.code == Some(0)).then_some(())
     })
     .await;
     for is_read_only in [false, true] {
-        let _mounted = is_read_only.then(|| Mounted::read_only(&cluster.layout(dead).data()));
-        let salvaged = leasehold(&mut cluster, other, "admin", &["usage", "salvage", &path]).await;
+        let _mounted =
+            is_read_only.then(|| MountGuard::read_only(&cluster.layout(dead).data_dir()));
+        let salvaged = run_cli(&mut cluster, other, "admin", &["usage", "salvage", &path]).await;
         assert!(salvaged.stdout.contains("is in the totals"), "{salvaged:?}");
-        assert_eq!(folded(&mut cluster, other).await, 14);
+        assert_eq!(aggregated_recognitions(&mut cluster, other).await, 14);
     }
-    let mut foreign = Cluster::start(Shape::quick(), 1, &[(FEATURE, 60)]).await;
+    let mut foreign = Cluster::start(ClusterSettings::quick(), 1, &[(FEATURE, 60)]).await;
     leave_seven_in_journal(&mut foreign, 1).await;
     foreign.kill_9(1);
-    let path = foreign.layout(1).data().display().to_string();
-    let refused = leasehold(&mut cluster, other, "admin", &["usage", "salvage", &path]).await;
+    let path = foreign.layout(1).data_dir().display().to_string();
+    let refused = run_cli(&mut cluster, other, "admin", &["usage", "salvage", &path]).await;
     assert!(refused.stderr.contains("of another cluster"), "{refused:?}");
-    let none = leasehold(&mut cluster, other, "admin", &["usage", "salvage", "/proc"]).await;
+    let none = run_cli(&mut cluster, other, "admin", &["usage", "salvage", "/proc"]).await;
     assert!(none.code == Some(1) && none.stderr.contains("/proc"), "{none:?}");
     cluster.start_node(dead);
-    recognize(&mut cluster, dead, 1).await;
-    until("new usage of the node counts", SOON, async || {
-        (counted(&mut cluster, other).await == 15).then_some(())
+    report_recognitions(&mut cluster, dead, 1).await;
+    wait_until("new usage of the node counts", TIMEOUT, async || {
+        (counted_recognitions(&mut cluster, other).await == 15).then_some(())
     })
     .await;
 }
@@ -131,66 +136,72 @@ async fn salvaged_usage_of_a_dead_node_counts_once_however_often_it_is_salvaged(
 /// Only the disk with the journal is full. The log is on another disk.
 #[tokio::test(flavor = "multi_thread")]
 async fn with_a_full_disk_a_node_keeps_usage_in_memory_and_still_grants_units() {
-    let mut cluster = Cluster::start(Shape::quick(), 1, &[(FEATURE, 60)]).await;
-    let journal = cluster.layout(1).data().join("usage");
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 1, &[(FEATURE, 60)]).await;
+    let journal = cluster.layout(1).data_dir().join("usage");
     cluster.stop(1).await;
     std::fs::create_dir_all(&journal).unwrap();
-    let _mounted = Mounted::at(&journal);
-    run(&format!("dd if=/dev/zero of={}/filler bs=64k", journal.display())).unwrap_err();
+    let _mounted = MountGuard::small_tmpfs(&journal);
+    run_command(&format!("dd if=/dev/zero of={}/filler bs=64k", journal.display())).unwrap_err();
     cluster.start_node(1);
-    recognize(&mut cluster, 1, 7).await;
+    report_recognitions(&mut cluster, 1, 7).await;
     let http = cluster.layout(1).ports.http;
     let is_unsaved = async |is: u64| {
-        let unsaved = metric(http, "leasehold_usage_unsaved").await;
+        let unsaved = fetch_metric(http, "leasehold_usage_unsaved").await;
         (unsaved == Some(is)).then_some(())
     };
-    until("a metric reports unsaved usage", SOON, async || is_unsaved(1).await).await;
-    assert_eq!(counted(&mut cluster, 1).await, 7);
-    assert_eq!(folded(&mut cluster, 1).await, 0, "unsaved usage must not be in the totals");
+    wait_until("a metric reports unsaved usage", TIMEOUT, async || is_unsaved(1).await).await;
+    assert_eq!(counted_recognitions(&mut cluster, 1).await, 7);
+    assert_eq!(
+        aggregated_recognitions(&mut cluster, 1).await,
+        0,
+        "unsaved usage must not be in the totals"
+    );
 
     std::fs::remove_file(journal.join("filler")).unwrap();
-    until("all usage is in the totals", SOON, async || {
-        (folded(&mut cluster, 1).await == 7).then_some(())
+    wait_until("all usage is in the totals", TIMEOUT, async || {
+        (aggregated_recognitions(&mut cluster, 1).await == 7).then_some(())
     })
     .await;
-    until("no usage is unsaved", SOON, async || is_unsaved(0).await).await;
+    wait_until("no usage is unsaved", TIMEOUT, async || is_unsaved(0).await).await;
     cluster.stop(1).await;
 }
 
 /// A mounted file system. Dropping this unmounts it.
-struct Mounted(PathBuf);
+struct MountGuard(PathBuf);
 
-impl Mounted {
+impl MountGuard {
     /// Makes an existing directory read-only.
     fn read_only(path: &Path) -> Self {
         let path = path.display();
-        run(&format!("mount --bind {path} {path}")).unwrap();
+        run_command(&format!("mount --bind {path} {path}")).unwrap();
         let mounted = Self(PathBuf::from(path.to_string()));
-        run(&format!("mount -o remount,bind,ro {path}")).unwrap();
+        run_command(&format!("mount -o remount,bind,ro {path}")).unwrap();
         mounted
     }
 
     /// Mounts an empty disk of 1 MiB.
-    fn at(path: &Path) -> Self {
-        run(&format!("mount -t tmpfs -o size=1m leasehold-usage {}", path.display())).unwrap();
+    fn small_tmpfs(path: &Path) -> Self {
+        run_command(&format!("mount -t tmpfs -o size=1m leasehold-usage {}", path.display()))
+            .unwrap();
         Self(path.to_owned())
     }
 }
 
-impl Drop for Mounted {
+impl Drop for MountGuard {
     fn drop(&mut self) {
-        let _ = run(&format!("umount --lazy {}", self.0.display()));
+        let _ = run_command(&format!("umount --lazy {}", self.0.display()));
     }
 }
 
 fn copy_directory(from: &Path, to: &Path) {
-    run(&format!("cp -r {} {}", from.display(), to.display())).unwrap();
+    run_command(&format!("cp -r {} {}", from.display(), to.display())).unwrap();
 }
 
 /// Makes one call at a node, with so many recognitions.
-pub(crate) async fn recognize(cluster: &mut Cluster, node: u64, recognitions: u64) {
-    let client = Engines::new().client(&cluster.engine_config(&[node], ""));
-    let guard = until("a call is licensed", SOON, async || client.checkout(CALL).await.ok()).await;
+pub(crate) async fn report_recognitions(cluster: &mut Cluster, node: u64, recognitions: u64) {
+    let client = EngineGroup::new().client(&cluster.engine_config(&[node], ""));
+    let guard =
+        wait_until("a call is licensed", TIMEOUT, async || client.checkout(CALL).await.ok()).await;
     guard.usage(FEATURE, Usage { recognitions, ..Usage::default() });
     guard.checkin().await.expect("an acknowledgement");
     // A node whose disk is full does not acknowledge the report.
@@ -201,9 +212,9 @@ pub(crate) async fn recognize(cluster: &mut Cluster, node: u64, recognitions: u6
 /// the totals at once, and the next ones after ten seconds.
 async fn leave_seven_in_journal(cluster: &mut Cluster, node: u64) {
     for all in [7, 14] {
-        recognize(cluster, node, 7).await;
-        until("the node has counted the recognitions", SOON, async || {
-            (counted(cluster, node).await == all).then_some(())
+        report_recognitions(cluster, node, 7).await;
+        wait_until("the node has counted the recognitions", TIMEOUT, async || {
+            (counted_recognitions(cluster, node).await == all).then_some(())
         })
         .await;
     }
@@ -211,19 +222,19 @@ async fn leave_seven_in_journal(cluster: &mut Cluster, node: u64) {
 
 /// All counted recognitions, in the totals and in the nodes' journals. Waits until the node can
 /// reach all journals.
-async fn counted(cluster: &mut Cluster, node: u64) -> u64 {
-    column(cluster, node, 3, |output| output.stderr.is_empty()).await
+async fn counted_recognitions(cluster: &mut Cluster, node: u64) -> u64 {
+    sum_column(cluster, node, 3, |output| output.stderr.is_empty()).await
 }
 
 /// The recognitions in the totals.
-pub(crate) async fn folded(cluster: &mut Cluster, node: u64) -> u64 {
-    column(cluster, node, 4, |_| true).await
+pub(crate) async fn aggregated_recognitions(cluster: &mut Cluster, node: u64) -> u64 {
+    sum_column(cluster, node, 4, |_| true).await
 }
 
 /// Waits until the totals have so many recognitions. They must never have more.
 pub(crate) async fn wait_until_billed_once(cluster: &mut Cluster, done: u64) {
-    until("the totals have exactly the work of the engines", 2 * SOON, async || {
-        let folded = folded(cluster, 1).await;
+    wait_until("the totals have exactly the work of the engines", 2 * TIMEOUT, async || {
+        let folded = aggregated_recognitions(cluster, 1).await;
         assert!(folded <= done, "{folded} recognitions are counted, but there were {done}");
         (folded == done).then_some(())
     })
@@ -231,14 +242,14 @@ pub(crate) async fn wait_until_billed_once(cluster: &mut Cluster, done: u64) {
 }
 
 /// The sum of a column in the rows for recognitions of `usage totals --csv`.
-async fn column(
+async fn sum_column(
     cluster: &mut Cluster,
     node: u64,
     column: usize,
-    is_enough: impl Fn(&Output) -> bool,
+    is_enough: impl Fn(&CliOutput) -> bool,
 ) -> u64 {
-    let output = until("`usage totals` prints complete totals", SOON, async || {
-        let output = leasehold(cluster, node, "admin", &["usage", "totals", "--csv"]).await;
+    let output = wait_until("`usage totals` prints complete totals", TIMEOUT, async || {
+        let output = run_cli(cluster, node, "admin", &["usage", "totals", "--csv"]).await;
         (output.code == Some(0) && is_enough(&output)).then_some(output.stdout)
     })
     .await;
@@ -248,40 +259,45 @@ async fn column(
 }
 
 /// Engines that make calls, and count their recognitions.
-struct Workers {
-    done: Arc<AtomicU64>,
+struct UsageWorkers {
+    recognitions: Arc<AtomicU64>,
     stop: watch::Sender<bool>,
-    at_work: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
-impl Workers {
-    fn begin(config: &leasehold_client::ClientConfig, count: usize) -> Self {
+impl UsageWorkers {
+    fn start(config: &leasehold_client::ClientConfig, count: usize) -> Self {
         let (done, stop) = (Arc::new(AtomicU64::new(0)), watch::Sender::new(false));
         let mut at_work = JoinSet::new();
         for worker in 0..count {
             let client = Client::connect(config).expect("a good configuration");
-            let lasts = CALL_TIMES[worker % CALL_TIMES.len()];
-            at_work.spawn(work(client, lasts, Arc::clone(&done), stop.subscribe()));
+            let lasts = CALL_DURATIONS[worker % CALL_DURATIONS.len()];
+            at_work.spawn(run_worker(client, lasts, Arc::clone(&done), stop.subscribe()));
         }
-        Self { done, stop, at_work }
+        Self { recognitions: done, stop, tasks: at_work }
     }
 
     /// Stops the engines, and returns the number of recognitions.
-    async fn end(mut self) -> u64 {
+    async fn finish(mut self) -> u64 {
         self.stop.send_replace(true);
-        while let Some(ended) = self.at_work.join_next().await {
+        while let Some(ended) = self.tasks.join_next().await {
             ended.expect("an engine does not panic");
         }
-        self.done.load(Ordering::SeqCst)
+        self.recognitions.load(Ordering::SeqCst)
     }
 }
 
-async fn work(client: Client, lasts: Duration, done: Arc<AtomicU64>, stop: watch::Receiver<bool>) {
+async fn run_worker(
+    client: Client,
+    lasts: Duration,
+    done: Arc<AtomicU64>,
+    stop: watch::Receiver<bool>,
+) {
     while !*stop.borrow() {
         let Ok(guard) = client.checkout(CALL).await else { continue };
         let began = Instant::now();
         while began.elapsed() < lasts && !*stop.borrow() {
-            tokio::time::sleep(WORKS_EVERY).await;
+            tokio::time::sleep(RECOGNITION_INTERVAL).await;
             guard.usage(FEATURE, Usage { recognitions: 1, ..Usage::default() });
             done.fetch_add(1, Ordering::SeqCst);
         }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use leasehold_cluster_tests::until;
+use leasehold_cluster_tests::wait_until;
 use leasehold_rig::ports::free_address;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -12,48 +12,50 @@ use tokio::sync::watch;
 
 /// What the proxy does with a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum RequestHandling {
     /// The proxy passes the request and its reply on.
-    Passes,
+    Forward,
     /// The proxy closes the connection at once.
-    Refused,
+    Refuse,
     /// The proxy reads the request, and does not pass it on.
-    Lost,
+    DropRequest,
     /// The proxy passes the request on, but not its reply.
-    ReplyLost,
+    DropReply,
 }
 
 /// A running proxy.
 pub(crate) struct VendorProxy {
     pub(crate) address: SocketAddr,
-    fate: watch::Sender<Fate>,
-    seen: Arc<Mutex<Seen>>,
+    handling: watch::Sender<RequestHandling>,
+    traffic: Arc<Mutex<ProxiedTraffic>>,
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct ProxiedTraffic {
     /// All requests of clusters, with their headers.
     requests: Vec<Vec<u8>>,
     /// The number of replies of the License Node.
-    replies: usize,
+    reply_count: usize,
 }
 
 impl VendorProxy {
-    pub(crate) async fn to(license_node: SocketAddr) -> Self {
+    pub(crate) async fn start(license_node: SocketAddr) -> Self {
         let address = free_address().unwrap();
         let listener = TcpListener::bind(address).await.unwrap();
-        let (fate, seen) =
-            (watch::Sender::new(Fate::Passes), Arc::new(Mutex::new(Seen::default())));
+        let (fate, seen) = (
+            watch::Sender::new(RequestHandling::Forward),
+            Arc::new(Mutex::new(ProxiedTraffic::default())),
+        );
         let (fates, noted) = (fate.subscribe(), Arc::clone(&seen));
         tokio::spawn(async move {
             while let Ok((caller, _)) = listener.accept().await {
                 let fate = *fates.borrow();
-                if fate != Fate::Refused {
-                    tokio::spawn(carry(caller, license_node, fate, Arc::clone(&noted)));
+                if fate != RequestHandling::Refuse {
+                    tokio::spawn(handle_connection(caller, license_node, fate, Arc::clone(&noted)));
                 }
             }
         });
-        Self { address, fate, seen }
+        Self { address, handling: fate, traffic: seen }
     }
 
     pub(crate) fn url(&self) -> String {
@@ -61,22 +63,22 @@ impl VendorProxy {
     }
 
     /// Sets what happens to the requests on new connections.
-    pub(crate) fn set(&self, fate: Fate) {
-        self.fate.send_replace(fate);
+    pub(crate) fn set_handling(&self, fate: RequestHandling) {
+        self.handling.send_replace(fate);
     }
 
     pub(crate) fn requests(&self) -> Vec<Vec<u8>> {
-        self.seen.lock().unwrap().requests.clone()
+        self.traffic.lock().unwrap().requests.clone()
     }
 
-    pub(crate) fn replies(&self) -> usize {
-        self.seen.lock().unwrap().replies
+    pub(crate) fn reply_count(&self) -> usize {
+        self.traffic.lock().unwrap().reply_count
     }
 
     /// Waits until the proxy has read so many requests and replies.
     pub(crate) async fn wait_for(&self, requests: usize, replies: usize) {
-        let is_there = || self.requests().len() >= requests && self.replies() >= replies;
-        until("the proxy has read a request or reply", Duration::from_secs(60), async || {
+        let is_there = || self.requests().len() >= requests && self.reply_count() >= replies;
+        wait_until("the proxy has read a request or reply", Duration::from_secs(60), async || {
             is_there().then_some(())
         })
         .await;
@@ -84,17 +86,22 @@ impl VendorProxy {
 }
 
 /// Handles the requests on one connection.
-async fn carry(mut caller: TcpStream, to: SocketAddr, fate: Fate, seen: Arc<Mutex<Seen>>) {
-    while let Some(request) = message(&mut caller).await {
+async fn handle_connection(
+    mut caller: TcpStream,
+    to: SocketAddr,
+    fate: RequestHandling,
+    seen: Arc<Mutex<ProxiedTraffic>>,
+) {
+    while let Some(request) = read_http_message(&mut caller).await {
         seen.lock().unwrap().requests.push(request.clone());
-        if fate == Fate::Lost {
+        if fate == RequestHandling::DropRequest {
             return std::future::pending().await;
         }
         let Ok(mut license_node) = TcpStream::connect(to).await else { return };
         license_node.write_all(&request).await.unwrap();
-        let Some(reply) = message(&mut license_node).await else { return };
-        seen.lock().unwrap().replies += 1;
-        if fate == Fate::ReplyLost {
+        let Some(reply) = read_http_message(&mut license_node).await else { return };
+        seen.lock().unwrap().reply_count += 1;
+        if fate == RequestHandling::DropReply {
             return std::future::pending().await;
         }
         if caller.write_all(&reply).await.is_err() {
@@ -104,7 +111,7 @@ async fn carry(mut caller: TcpStream, to: SocketAddr, fate: Fate, seen: Arc<Mute
 }
 
 /// The next HTTP message. Its header says how long it is. `None`: the connection has ended.
-async fn message(from: &mut TcpStream) -> Option<Vec<u8>> {
+async fn read_http_message(from: &mut TcpStream) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     loop {
         if let Some(end) = bytes.windows(4).position(|four| four == b"\r\n\r\n") {

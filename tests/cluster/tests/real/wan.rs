@@ -8,60 +8,61 @@ use std::time::{Duration, Instant};
 
 use leasehold_client::Client;
 use leasehold_cluster_tests::{
-    Cluster, Engines, Habits, Shape, Wires, assert_clean, pass_time, until_begun,
+    CallPattern, Cluster, ClusterSettings, EngineGroup, NetworkMode, assert_no_loss_or_over_issue,
+    sleep_for, wait_for_started_calls,
 };
-use leasehold_rig::dice::Dice;
+use leasehold_rig::rng::SeededRng;
 use tokio::task::JoinSet;
 
 const NODES: [u64; 3] = [1, 2, 3];
 const ENTITLED: [(&str, u64); 2] = [("asr.tier1", 300), ("tts.chris", 300)];
 const CALL: &[(&str, u64)] = &[("asr.tier1", 1), ("tts.chris", 1)];
 /// How long checkouts are measured, by default.
-const FAR_SECONDS: u64 = 14;
-/// Features that no engine has used yet, so that no desk has units of them.
+const DEFAULT_MEASURE_SECONDS: u64 = 14;
+/// Features that no engine has used yet, so that no grantor has units of them.
 const COLD_NEAR: [&str; 3] = ["cold.near.1", "cold.near.2", "cold.near.3"];
 const COLD_FAR: [&str; 9] =
     ["cold.1", "cold.2", "cold.3", "cold.4", "cold.5", "cold.6", "cold.7", "cold.8", "cold.9"];
 const COLD_UNITS: u64 = 100;
-/// The pause between two draws. After a draw, a desk fills its headroom, and it has one operation
+/// The pause between two draws. After a draw, a grantor fills its headroom, and it has one operation
 /// at a time.
-const BETWEEN_DRAWS: Duration = Duration::from_secs(1);
+const DRAW_INTERVAL: Duration = Duration::from_secs(1);
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "shows nothing that 80 ms do not: make slow T=endurance"]
 async fn sites_20_ms_apart_need_no_election_and_grant_units_locally() {
-    grant_over(Duration::from_millis(20)).await;
+    measure_with_round_trip(Duration::from_millis(20)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sites_80_ms_apart_need_no_election_and_grant_units_locally() {
-    grant_over(Duration::from_millis(80)).await;
+    measure_with_round_trip(Duration::from_millis(80)).await;
 }
 
 /// Compares draws with and without this round trip between sites, and measures checkouts with it.
-async fn grant_over(round_trip: Duration) {
-    let shape = Shape { wires: Wires::Mesh, ..Shape::standard() };
+async fn measure_with_round_trip(round_trip: Duration) {
+    let shape = ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::standard() };
     let cold = COLD_NEAR.iter().chain(&COLD_FAR).map(|feature| (*feature, COLD_UNITS));
     let features: Vec<(&str, u64)> = ENTITLED.into_iter().chain(cold).collect();
     let mut cluster = Cluster::start(shape, 3, &features).await;
     let leader = cluster.leader(1).await;
     let follower = if leader == 1 { 2 } else { 1 };
-    let mut engines = Engines::new();
+    let mut engines = EngineGroup::new();
     let (measured, checkouts) = mpsc::channel();
     let mut short_calls = start_calls(&mut cluster, &mut engines, &measured);
-    until_begun(engines.record(), 100, Duration::from_secs(20)).await;
-    let drawn_near = draws(&mut cluster, follower, &COLD_NEAR).await;
+    wait_for_started_calls(engines.use_log(), 100, Duration::from_secs(20)).await;
+    let drawn_near = time_draws(&mut cluster, follower, &COLD_NEAR).await;
 
     for (one, other) in [(1, 2), (1, 3), (2, 3)] {
         cluster.mesh().set_round_trip(one, other, round_trip);
     }
     let term = cluster.status(follower).await.term;
-    let drawn_far = draws(&mut cluster, follower, &COLD_FAR).await;
+    let drawn_far = time_draws(&mut cluster, follower, &COLD_FAR).await;
     checkouts.try_iter().for_each(drop);
-    pass_time(Duration::from_secs(far_seconds())).await;
+    sleep_for(Duration::from_secs(measure_seconds())).await;
     let checkouts: Vec<MeasuredCheckout> = checkouts.try_iter().collect();
-    let took = percentile(checkouts.iter().map(|checkout| checkout.took), 50);
-    let beyond_local = percentile(checkouts.iter().map(|checkout| checkout.beyond_local), 99);
+    let took = percentile(checkouts.iter().map(|checkout| checkout.latency), 50);
+    let beyond_local = percentile(checkouts.iter().map(|checkout| checkout.extra_latency), 99);
     println!(
         "{round_trip:?} apart: draws {drawn_far:.1?} (near {drawn_near:.1?}), the median checkout \
          {took:.1?}, 99 of 100 within {beyond_local:.1?} of a local answer"
@@ -79,29 +80,34 @@ async fn grant_over(round_trip: Duration) {
     assert!(short_calls.try_join_next().is_none(), "an engine has failed");
     short_calls.shutdown().await;
     engines.stop().await;
-    assert_clean(engines.record(), &ENTITLED);
+    assert_no_loss_or_over_issue(engines.use_log(), &ENTITLED);
 }
 
 struct MeasuredCheckout {
-    took: Duration,
+    latency: Duration,
     /// How much longer it took than a request that the node answers by itself.
-    beyond_local: Duration,
+    extra_latency: Duration,
 }
 
 /// Starts long and short calls at all nodes. Returns the tasks that make the short ones.
 fn start_calls(
     cluster: &mut Cluster,
-    engines: &mut Engines,
+    engines: &mut EngineGroup,
     measured: &mpsc::Sender<MeasuredCheckout>,
 ) -> JoinSet<()> {
     let mut short_calls = JoinSet::new();
     for id in NODES {
         let config = cluster.engine_config(&NODES, &format!("site-{id}"));
-        let long = Habits { features: CALL, calls: 4, call_ms: (600_000, 900_000), wait_ms: 0 };
+        let long = CallPattern {
+            features: CALL,
+            concurrent_calls: 4,
+            duration_range_ms: (600_000, 900_000),
+            wait_ms: 0,
+        };
         engines.add(5, &config, long);
         for engine in 0..15 {
-            let dice = Dice::new(100 * id + engine);
-            short_calls.spawn(make_short_calls(engines.client(&config), dice, measured.clone()));
+            let rng = SeededRng::new(100 * id + engine);
+            short_calls.spawn(make_short_calls(engines.client(&config), rng, measured.clone()));
         }
     }
     short_calls
@@ -111,7 +117,7 @@ fn start_calls(
 /// own catalog. A busy machine delays both alike, so their difference shows only the distance.
 async fn make_short_calls(
     client: Client,
-    mut dice: Dice,
+    mut rng: SeededRng,
     measured: mpsc::Sender<MeasuredCheckout>,
 ) {
     loop {
@@ -123,18 +129,18 @@ async fn make_short_calls(
         assert!(unknown.is_err());
         if call.is_ok() {
             let beyond_local = took.saturating_sub(local);
-            measured.send(MeasuredCheckout { took, beyond_local }).unwrap();
+            measured.send(MeasuredCheckout { latency: took, extra_latency: beyond_local }).unwrap();
         }
-        tokio::time::sleep(Duration::from_millis(200 + dice.below(1_800))).await;
+        tokio::time::sleep(Duration::from_millis(200 + rng.below(1_800))).await;
     }
 }
 
 /// How long a draw takes, the shortest first.
-async fn draws(cluster: &mut Cluster, id: u64, features: &[&str]) -> Vec<Duration> {
+async fn time_draws(cluster: &mut Cluster, id: u64, features: &[&str]) -> Vec<Duration> {
     let mut took = Vec::new();
     for feature in features {
-        pass_time(BETWEEN_DRAWS).await;
-        took.push(cluster.draw(id, feature, COLD_UNITS).await);
+        sleep_for(DRAW_INTERVAL).await;
+        took.push(cluster.draw_units(id, feature, COLD_UNITS).await);
     }
     took.sort_unstable();
     took
@@ -152,7 +158,9 @@ fn percentile(durations: impl Iterator<Item = Duration>, percent: usize) -> Dura
 }
 
 /// How long to measure with a distance.
-fn far_seconds() -> u64 {
+fn measure_seconds() -> u64 {
     let wanted = std::env::var("LEASEHOLD_WAN_SECONDS").ok();
-    wanted.map_or(FAR_SECONDS, |wanted| wanted.parse().expect("LEASEHOLD_WAN_SECONDS in seconds"))
+    wanted.map_or(DEFAULT_MEASURE_SECONDS, |wanted| {
+        wanted.parse().expect("LEASEHOLD_WAN_SECONDS in seconds")
+    })
 }

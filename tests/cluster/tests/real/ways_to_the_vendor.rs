@@ -8,9 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use leasehold_cluster_tests::{Cluster, NodeProcess, Shape, enrolled, leasehold, order, until};
+use leasehold_cluster_tests::{
+    Cluster, ClusterSettings, NodeProcess, run_admin, run_cli, start_enrolled, wait_until,
+};
 use leasehold_core::id::NodeId;
-use leasehold_rig::authority::{DevelopmentCertificates, Validity, write_development_certificates};
+use leasehold_rig::ca::{DevelopmentCertificates, ValidityPeriod, write_development_certificates};
 use leasehold_rig::license_node::LicenseNode;
 use leasehold_rig::ports::free_address;
 use tempfile::TempDir;
@@ -18,40 +20,40 @@ use tokio::net::TcpStream;
 
 use crate::vendor_proxy::VendorProxy;
 
-pub(crate) const SOON: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 /// The password for the proxy that requires one.
 const PASSWORD: &str = "open sesame";
 /// An address that this proxy blocks.
-const BLOCKED: &str = "127.0.0.2";
+const BLOCKED_ADDRESS: &str = "127.0.0.2";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_report_arrives_by_http_and_https_and_by_name_and_both_kinds_of_addresses() {
-    let (mut cluster, license_node) = enrolled(Shape::quick(), 1, &[]).await;
-    let (certificate, key, ca) = certificates(&cluster.path("vendor"));
+    let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 1, &[]).await;
+    let (certificate, key, ca) = write_vendor_certificates(&cluster.path("vendor"));
     let tls = ["--tls-certificate", &certificate, "--tls-key", &key, "--tls-ca", &ca];
     let (four, port) = (license_node.address(), free_address().unwrap().port());
     let six = SocketAddr::from((Ipv6Addr::LOCALHOST, port));
     let secure = free_address().unwrap();
-    let _six = license_node.instance(six, &[]).await.unwrap();
-    let _secure = license_node.instance(secure, &tls).await.unwrap();
+    let _six = license_node.spawn_instance(six, &[]).await.unwrap();
+    let _secure = license_node.spawn_instance(secure, &tls).await.unwrap();
     let ways = [
         format!("http://{four}"),
         format!("http://localhost:{}/", four.port()),
         format!("http://{six}"),
     ];
     for way in ways {
-        order(&mut cluster, 1, &["cloud", "endpoints", &way]).await;
-        order(&mut cluster, 1, &["cloud", "sync"]).await;
+        run_admin(&mut cluster, 1, &["cloud", "endpoints", &way]).await;
+        run_admin(&mut cluster, 1, &["cloud", "sync"]).await;
     }
     let by_name = format!("https://localhost:{}", secure.port());
-    order(&mut cluster, 1, &["cloud", "endpoints", &by_name]).await;
-    let refused = leasehold(&mut cluster, 1, "admin", &["cloud", "sync"]).await;
+    run_admin(&mut cluster, 1, &["cloud", "endpoints", &by_name]).await;
+    let refused = run_cli(&mut cluster, 1, "admin", &["cloud", "sync"]).await;
     assert!(refused.stderr.contains("name its authority as [cloud] ca_file"), "{refused:?}");
     cluster.stop(1).await;
     cluster.configure_cloud(1, &format!("ca_file = \"{ca}\"\n"));
     cluster.start_node(1);
-    until("the node trusts the License Node and has sent a report", SOON, async || {
-        let output = leasehold(&mut cluster, 1, "admin", &["cloud", "sync"]).await;
+    wait_until("the node trusts the License Node and has sent a report", TIMEOUT, async || {
+        let output = run_cli(&mut cluster, 1, "admin", &["cloud", "sync"]).await;
         (output.code == Some(0)).then_some(())
     })
     .await;
@@ -62,28 +64,28 @@ async fn a_report_arrives_by_http_and_https_and_by_name_and_both_kinds_of_addres
 /// Container images often lack the certificates of authorities, and HTTP needs none.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_on_a_machine_without_authorities_reports_over_http() {
-    let (mut cluster, license_node) = enrolled(Shape::quick(), 1, &[]).await;
+    let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 1, &[]).await;
     cluster.stop(1).await;
     let launcher = ["env", "SSL_CERT_FILE=/dev/null", "SSL_CERT_DIR=/dev/null"];
     cluster.set_launcher(1, launcher.map(str::to_owned).to_vec());
     cluster.start_node(1);
     cluster.wait_until_ready(1).await;
-    order(&mut cluster, 1, &["cloud", "sync"]).await;
-    let (certificate, key, ca) = certificates(&cluster.path("vendor"));
+    run_admin(&mut cluster, 1, &["cloud", "sync"]).await;
+    let (certificate, key, ca) = write_vendor_certificates(&cluster.path("vendor"));
     let tls = ["--tls-certificate", &certificate, "--tls-key", &key, "--tls-ca", &ca];
     let secure = free_address().unwrap();
-    let _secure = license_node.instance(secure, &tls).await.unwrap();
+    let _secure = license_node.spawn_instance(secure, &tls).await.unwrap();
     let by_name = format!("https://localhost:{}", secure.port());
-    order(&mut cluster, 1, &["cloud", "endpoints", &by_name]).await;
-    let refused = leasehold(&mut cluster, 1, "admin", &["cloud", "sync"]).await;
+    run_admin(&mut cluster, 1, &["cloud", "endpoints", &by_name]).await;
+    let refused = run_cli(&mut cluster, 1, "admin", &["cloud", "sync"]).await;
     assert!(refused.stderr.contains("install ca-certificates"), "{refused:?}");
 }
 
 /// In this test, a day takes a second. Only one node of three has a way to the vendor.
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_moves_to_the_node_that_reaches_the_vendor() {
-    let shape = Shape { contact_day_ms: 1_000, ..Shape::quick() };
-    let (mut cluster, _license_node) = enrolled(shape, 3, &["--accept-test-clusters"]).await;
+    let shape = ClusterSettings { contact_day_ms: 1_000, ..ClusterSettings::quick() };
+    let (mut cluster, _license_node) = start_enrolled(shape, 3, &["--accept-test-clusters"]).await;
     for id in [1, 2] {
         cluster.stop(id).await;
         // Nothing listens at this address.
@@ -96,24 +98,25 @@ async fn leadership_moves_to_the_node_that_reaches_the_vendor() {
     let leader = cluster.leader(1).await;
     assert_ne!(leader, 3);
     cluster.start_node(3);
-    until("node 3 leads", 2 * SOON, async || (cluster.leader(1).await == 3).then_some(())).await;
-    order(&mut cluster, 3, &["cloud", "sync"]).await;
+    wait_until("node 3 leads", 2 * TIMEOUT, async || (cluster.leader(1).await == 3).then_some(()))
+        .await;
+    run_admin(&mut cluster, 3, &["cloud", "sync"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_over_plain_http_are_encrypted_and_have_no_bytes_in_common() {
-    let (mut cluster, license_node) = enrolled(Shape::quick(), 1, &[]).await;
-    let proxy = VendorProxy::to(license_node.address()).await;
-    order(&mut cluster, 1, &["cloud", "endpoints", &proxy.url()]).await;
+    let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 1, &[]).await;
+    let proxy = VendorProxy::start(license_node.address()).await;
+    run_admin(&mut cluster, 1, &["cloud", "endpoints", &proxy.url()]).await;
     for _ in 0..2 {
-        order(&mut cluster, 1, &["cloud", "sync"]).await;
+        run_admin(&mut cluster, 1, &["cloud", "sync"]).await;
     }
     let requests = proxy.requests();
-    let bodies: Vec<&[u8]> = requests.iter().map(|request| split(request).1).collect();
+    let bodies: Vec<&[u8]> = requests.iter().map(|request| split_http_request(request).1).collect();
     let id = cluster.id();
     let spelled = id.to_string();
     for request in &requests {
-        let (head, body) = split(request);
+        let (head, body) = split_http_request(request);
         let readable = [&b"cluster"[..], b"usage", b"asr", b"format", spelled.as_bytes()];
         let is_in = |part: &[u8]| request.windows(part.len()).any(|window| window == part);
         assert!(!readable.into_iter().any(is_in) && !is_in(&id.0), "{head}");
@@ -127,25 +130,25 @@ async fn reports_over_plain_http_are_encrypted_and_have_no_bytes_in_common() {
 }
 
 /// The header and the body of an HTTP request.
-fn split(request: &[u8]) -> (String, &[u8]) {
+fn split_http_request(request: &[u8]) -> (String, &[u8]) {
     let end = request.windows(4).position(|four| four == b"\r\n\r\n").unwrap();
     (String::from_utf8_lossy(&request[..end]).to_lowercase(), &request[end + 4..])
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_report_arrives_through_a_proxy_without_a_password() {
-    if !["tinyproxy", "squid"].iter().all(|program| is_there(program)) {
+    if !["tinyproxy", "squid"].iter().all(|program| is_on_path(program)) {
         return println!("skipped: there is no tinyproxy or no squid; `make test` brings them");
     }
-    let (mut cluster, license_node) = enrolled(Shape::quick(), 1, &[]).await;
-    let (_secure, urls, ca) = with_https(&cluster, &license_node).await;
+    let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 1, &[]).await;
+    let (_secure, urls, ca) = start_https_instance(&cluster, &license_node).await;
     let home = cluster.path("proxies");
-    let tinyproxy = Proxy::tinyproxy(&home).await;
-    let squid = Proxy::squid(&home).await;
+    let tinyproxy = ProxyProcess::tinyproxy(&home).await;
+    let squid = ProxyProcess::squid(&home).await;
     for (proxy, is_let_through) in [(&tinyproxy, true), (&squid, false)] {
         use_proxy(&mut cluster, proxy, &ca).await;
         for url in &urls {
-            let said = sync_by(&mut cluster, url).await;
+            let said = sync_via(&mut cluster, url).await;
             assert_eq!(said.is_empty(), is_let_through, "{url}: {said}");
             let wants_user = said.contains("the proxy wants a user and a password");
             assert_eq!(wants_user, !is_let_through, "{said}");
@@ -156,13 +159,13 @@ async fn a_report_arrives_through_a_proxy_without_a_password() {
 /// Many sites lock an account after some wrong passwords.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_proxy_gets_a_wrong_password_once_and_what_it_blocks_is_named() {
-    if !is_there("squid") {
+    if !is_on_path("squid") {
         return println!("skipped: there is no squid; `make test` brings it");
     }
-    let (mut cluster, license_node) = enrolled(Shape::quick(), 1, &[]).await;
-    let (_secure, urls, ca) = with_https(&cluster, &license_node).await;
+    let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 1, &[]).await;
+    let (_secure, urls, ca) = start_https_instance(&cluster, &license_node).await;
     let home = cluster.path("proxies");
-    let squid = Proxy::squid(&home).await;
+    let squid = ProxyProcess::squid(&home).await;
     let password = home.join("password");
     fs::write(&password, "open barley").unwrap();
     let user = format!(
@@ -175,47 +178,47 @@ async fn a_proxy_gets_a_wrong_password_once_and_what_it_blocks_is_named() {
     let never_again =
         urls.iter().map(|url| (url, "the proxy has refused the user and password in"));
     for (url, expected) in rows.into_iter().chain(never_again) {
-        let said = sync_by(&mut cluster, url).await;
+        let said = sync_via(&mut cluster, url).await;
         assert!(said.contains(expected), "{url}: {said}");
     }
     // The node reads the file again before each attempt.
     fs::write(&password, format!("{PASSWORD}\n")).unwrap();
     for url in [plain, secure] {
-        assert_eq!(sync_by(&mut cluster, url).await, "", "{url}");
+        assert_eq!(sync_via(&mut cluster, url).await, "", "{url}");
     }
-    let log = until("squid has noted the last request", SOON, async || {
-        let log = fs::read_to_string(squid.log()).unwrap();
+    let log = wait_until("squid has noted the last request", TIMEOUT, async || {
+        let log = fs::read_to_string(squid.log_path()).unwrap();
         log.contains("CONNECT").then_some(log)
     });
     let log = log.await;
     assert_eq!(log.matches("/407 ").count(), 1, "{log}");
 
     let blocked = [
-        (format!("http://{BLOCKED}:7500"), "403 Forbidden, says “squid"),
-        (format!("https://{BLOCKED}:7500"), "the proxy blocks this host and port"),
+        (format!("http://{BLOCKED_ADDRESS}:7500"), "403 Forbidden, says “squid"),
+        (format!("https://{BLOCKED_ADDRESS}:7500"), "the proxy blocks this host and port"),
     ];
     for (url, expected) in blocked {
-        let said = sync_by(&mut cluster, &url).await;
+        let said = sync_via(&mut cluster, &url).await;
         assert!(said.contains(expected), "{url}: {said}");
     }
 }
 
 /// Starts a License Node for HTTPS beside the one for HTTP. Returns its process, the URLs of both, and
 /// the setting that makes a node trust it.
-async fn with_https(
+async fn start_https_instance(
     cluster: &Cluster,
     license_node: &LicenseNode,
 ) -> (NodeProcess, [String; 2], String) {
-    let (certificate, key, ca) = certificates(&cluster.path("vendor"));
+    let (certificate, key, ca) = write_vendor_certificates(&cluster.path("vendor"));
     let tls = ["--tls-certificate", &certificate, "--tls-key", &key, "--tls-ca", &ca];
     let address = free_address().unwrap();
-    let process = license_node.instance(address, &tls).await.unwrap();
+    let process = license_node.spawn_instance(address, &tls).await.unwrap();
     let urls = [license_node.url(), format!("https://localhost:{}", address.port())];
     (process, urls, format!("ca_file = \"{ca}\"\n"))
 }
 
 /// Restarts the cluster's node with a proxy, and `more` settings for the connection.
-async fn use_proxy(cluster: &mut Cluster, proxy: &Proxy, more: &str) {
+async fn use_proxy(cluster: &mut Cluster, proxy: &ProxyProcess, more: &str) {
     cluster.stop(1).await;
     cluster.configure_cloud(1, &format!("proxy = \"http://{}\"\n{more}", proxy.address));
     cluster.start_node(1);
@@ -223,23 +226,23 @@ async fn use_proxy(cluster: &mut Cluster, proxy: &Proxy, more: &str) {
 }
 
 /// Sends a report to `url`. Returns why that was not possible, or an empty text.
-async fn sync_by(cluster: &mut Cluster, url: &str) -> String {
-    order(cluster, 1, &["cloud", "endpoints", url]).await;
-    let output = leasehold(cluster, 1, "admin", &["cloud", "sync"]).await;
+async fn sync_via(cluster: &mut Cluster, url: &str) -> String {
+    run_admin(cluster, 1, &["cloud", "endpoints", url]).await;
+    let output = run_cli(cluster, 1, "admin", &["cloud", "sync"]).await;
     if output.code == Some(0) { String::new() } else { output.stderr }
 }
 
-const LOG: &str = "access.log";
+const ACCESS_LOG: &str = "access.log";
 
 /// A running proxy. Dropping this ends its process.
-pub(crate) struct Proxy {
+pub(crate) struct ProxyProcess {
     process: Child,
     pub(crate) address: SocketAddr,
     /// Files that any user of this machine may read.
-    open: Option<TempDir>,
+    public_dir: Option<TempDir>,
 }
 
-impl Proxy {
+impl ProxyProcess {
     async fn tinyproxy(home: &Path) -> Self {
         fs::create_dir_all(home).unwrap();
         let address = free_address().unwrap();
@@ -249,7 +252,7 @@ impl Proxy {
         Self::start(Command::new("tinyproxy").arg("-d").arg("-c").arg(path), address, None).await
     }
 
-    /// A proxy that requires a user and a password, and does not connect to [`BLOCKED`].
+    /// A proxy that requires a user and a password, and does not connect to [`BLOCKED_ADDRESS`].
     async fn squid(home: &Path) -> Self {
         fs::create_dir_all(home).unwrap();
         let address = free_address().unwrap();
@@ -264,11 +267,11 @@ impl Proxy {
         let config = format!(
             "http_port 127.0.0.1:{}\npid_filename none\ncache_log /dev/null\naccess_log stdio:{}\ncache deny all\n\
              coredump_dir none\ncollapsed_forwarding off\nmemory_cache_shared off\nauth_param basic program /usr/lib/squid/basic_ncsa_auth {}\n\
-             auth_param basic children 1\nacl blocked dst {BLOCKED}\nhttp_access deny blocked\n\
+             auth_param basic children 1\nacl blocked dst {BLOCKED_ADDRESS}\nhttp_access deny blocked\n\
              acl known proxy_auth REQUIRED\nhttp_access allow known\nhttp_access deny all\n\
              shutdown_lifetime 0 seconds\ncache_effective_user proxy\n",
             address.port(),
-            open.path().join(LOG).display(),
+            open.path().join(ACCESS_LOG).display(),
             passwords.display()
         );
         let path = home.join("squid.conf");
@@ -282,37 +285,38 @@ impl Proxy {
         open: Option<TempDir>,
     ) -> Self {
         let quiet = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        let proxy = Self { process: quiet.spawn().unwrap(), address, open };
-        until("the proxy listens", SOON, async || TcpStream::connect(address).await.ok()).await;
+        let proxy = Self { process: quiet.spawn().unwrap(), address, public_dir: open };
+        wait_until("the proxy listens", TIMEOUT, async || TcpStream::connect(address).await.ok())
+            .await;
         proxy
     }
 
     /// The log of a squid.
-    fn log(&self) -> PathBuf {
-        self.open.as_ref().unwrap().path().join(LOG)
+    fn log_path(&self) -> PathBuf {
+        self.public_dir.as_ref().unwrap().path().join(ACCESS_LOG)
     }
 }
 
-impl Drop for Proxy {
+impl Drop for ProxyProcess {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-pub(crate) fn is_there(program: &str) -> bool {
+pub(crate) fn is_on_path(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
 }
 
 /// Makes a certificate for a License Node at localhost. Returns the paths of the certificate, its
 /// key and its authority.
-fn certificates(directory: &Path) -> (String, String, String) {
+fn write_vendor_certificates(directory: &Path) -> (String, String, String) {
     let what = DevelopmentCertificates {
         clients: Vec::new(),
         nodes: vec![(NodeId(1), "vendor".to_owned())],
         hosts: vec!["localhost".to_owned(), Ipv4Addr::LOCALHOST.to_string()],
-        validity: Validity::days(1),
+        validity: ValidityPeriod::days(1),
     };
     write_development_certificates(directory, &what).unwrap();
     let file = |name: &str| directory.join(name).display().to_string();

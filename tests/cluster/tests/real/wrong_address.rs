@@ -3,22 +3,23 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use leasehold_cluster_tests::{Cluster, Shape, program, until};
+use leasehold_cluster_tests::{Cluster, ClusterSettings, leasehold_program, wait_until};
 use leasehold_rig::ports::free_address;
 use tokio::process::Command;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_address_is_named_and_commands_go_to_the_next_one() {
-    let mut cluster = Cluster::prepare(Shape::quick());
+    let mut cluster = Cluster::prepare(ClusterSettings::quick());
     let layout = cluster.layout(1);
     let nowhere = free_address().unwrap();
     let engine_address = format!("[node]\nengine_address = \"{nowhere}\"\n");
-    std::fs::write(layout.config(), layout.text().replace("[node]\n", &engine_address)).unwrap();
+    std::fs::write(layout.config_path(), layout.config_text().replace("[node]\n", &engine_address))
+        .unwrap();
     cluster.start_node(1);
-    cluster.found().await;
+    cluster.bootstrap().await;
     let named =
         format!("engine_address {nowhere} can't be reached from this node: nothing listens there");
-    until("the status names the address", Duration::from_secs(20), async || {
+    wait_until("the status names the address", Duration::from_secs(20), async || {
         cluster.status(1).await.warnings.iter().find(|it| it.contains(&named)).cloned()
     })
     .await;
@@ -36,7 +37,7 @@ async fn a_wrong_address_is_named_and_commands_go_to_the_next_one() {
     std::fs::write(home.path().join("leasehold/profiles.toml"), profile).unwrap();
     let right = layout.ports.admin.to_string();
     for typed in [None, Some(&right)] {
-        let mut command = Command::new(program());
+        let mut command = Command::new(leasehold_program());
         command.args(["node", "unfence", "node-1", "--profile", "here"]).stdin(Stdio::null());
         command.args(typed.into_iter().flat_map(|right| ["--admin", right]));
         command.env("XDG_CONFIG_HOME", home.path()).env("LEASEHOLD_ADMIN", "127.0.0.1:1");

@@ -5,15 +5,15 @@
 use std::collections::BTreeMap;
 use std::process;
 
-use leasehold_cluster_tests::program;
+use leasehold_cluster_tests::leasehold_program;
 use leasehold_core::entitlement::Date;
 use leasehold_core::exchange::ReportVerdict;
-use leasehold_core::explain::obstacle;
+use leasehold_core::explain::denial_reason;
 use leasehold_core::id::{Epoch, NodeId, ProcessId};
 use leasehold_core::ledger::cloud::DAY_MS;
-use leasehold_core::ledger::command::{Command, Outcome};
+use leasehold_core::ledger::command::{Command, CommandOutcome};
 
-use crate::license_node::{Cluster, Vendor, answer};
+use crate::license_node::{LedgerOnlyCluster, VendorFixture, vendor_reply};
 
 /// An order: a file with license sets, or other options of `license-node order place`.
 enum Sale {
@@ -24,7 +24,7 @@ enum Sale {
 const FEATURES: [&str; 3] = ["cpa", "tts.old", "tts.new"];
 
 /// The units of each feature from a day on: those for both sites, and those for the site west alone.
-const SOLD: [(&str, [u64; 3], [u64; 3]); 7] = [
+const UNITS_BY_DATE: [(&str, [u64; 3], [u64; 3]); 7] = [
     ("2026-01-05", [200, 20, 0], [0, 0, 0]),
     ("2026-03-02", [250, 20, 0], [0, 0, 0]),
     ("2026-06-01", [250, 20, 20], [0, 0, 0]),
@@ -35,28 +35,28 @@ const SOLD: [(&str, [u64; 3], [u64; 3]); 7] = [
 ];
 const WEST_OPENS: &str = "2026-08-03";
 
-fn sale(day: &str) -> Option<Sale> {
+fn sale_on(day: &str) -> Option<Sale> {
     Some(match day {
-        "2026-01-05" => Sale::Sets(set("all", "2026", &[("cpa", 200), ("tts.old", 20)])),
+        "2026-01-05" => Sale::Sets(set_toml("all", "2026", &[("cpa", 200), ("tts.old", 20)])),
         "2026-03-02" => Sale::Changes(&["--units", "all:cpa=+50"]),
         "2026-06-01" => {
-            Sale::Sets(set("all", "2026", &[("cpa", 250), ("tts.old", 20), ("tts.new", 20)]))
+            Sale::Sets(set_toml("all", "2026", &[("cpa", 250), ("tts.old", 20), ("tts.new", 20)]))
         }
-        "2026-07-06" => Sale::Sets(set("all", "2026", &[("cpa", 250), ("tts.new", 20)])),
+        "2026-07-06" => Sale::Sets(set_toml("all", "2026", &[("cpa", 250), ("tts.new", 20)])),
         WEST_OPENS => {
-            let units = set("west", "2026", &[("cpa", 100), ("tts.new", 5)]);
+            let units = set_toml("west", "2026", &[("cpa", 100), ("tts.new", 5)]);
             Sale::Sets(format!("{units}home = \"west\"\n"))
         }
-        "2026-10-05" => Sale::Sets(set("christmas", "2027", &[("cpa", 1_000)])),
+        "2026-10-05" => Sale::Sets(set_toml("christmas", "2027", &[("cpa", 1_000)])),
         "2026-10-12" => Sale::Changes(&["--remove", "christmas"]),
-        "2026-11-16" => Sale::Sets(set("all", "2027", &[("cpa", 300), ("tts.new", 25)])),
+        "2026-11-16" => Sale::Sets(set_toml("all", "2027", &[("cpa", 300), ("tts.new", 25)])),
         "2027-01-18" => Sale::Changes(&["--renew", "west", "--contract-end", "2027-12-31"]),
         _ => return None,
     })
 }
 
 /// An order's file: a set that is valid for a year.
-fn set(name: &str, year: &str, features: &[(&str, u64)]) -> String {
+fn set_toml(name: &str, year: &str, features: &[(&str, u64)]) -> String {
     let line =
         |(feature, units): &(&str, u64)| format!("{{ feature = \"{feature}\", units = {units} }}");
     let lines = features.iter().map(line).collect::<Vec<_>>().join(", ");
@@ -71,15 +71,15 @@ fn date(text: &str) -> Date {
 }
 
 /// Runs `license-node` on a certain day.
-fn run_on(day: Date, vendor: &Vendor, arguments: &[&str]) {
-    let mut command = process::Command::new(program().with_file_name("license-node"));
+fn run_on(day: Date, vendor: &VendorFixture, arguments: &[&str]) {
+    let mut command = process::Command::new(leasehold_program().with_file_name("license-node"));
     command.args(arguments).env("LICENSE_NODE_DIR", vendor.home().join("license-node"));
     command.env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketime.so.1");
     let output = command.env("FAKETIME", format!("@{day} 09:00:00")).output().unwrap();
     assert!(output.status.success(), "{day}: {arguments:?}: {output:?}");
 }
 
-fn place(day: Date, vendor: &Vendor, sale: Sale) {
+fn place_order(day: Date, vendor: &VendorFixture, sale: Sale) {
     let path = vendor.home().join("sets.toml").display().to_string();
     let changes = match sale {
         Sale::Sets(sets) => {
@@ -97,38 +97,39 @@ fn place(day: Date, vendor: &Vendor, sale: Sale) {
 }
 
 /// Admits node 2, which is the first one at the site west.
-fn open_west(cluster: &mut Cluster) {
+fn open_west(cluster: &mut LedgerOnlyCluster) {
     let node = NodeId(2);
     cluster.apply(Command::Admit { node, site: "west".parse().unwrap(), name: node.into() });
     let (process, after) = (ProcessId([2; 16]), Epoch(0));
-    let open = Command::Open { node, process, after, gone: Vec::new(), contest: None };
-    assert!(matches!(cluster.ledger.apply(&open), Outcome::Opened { .. }));
+    let open =
+        Command::OpenLease { node, process, after, dead_processes: Vec::new(), takeover_seq: None };
+    assert!(matches!(cluster.ledger.apply(&open), CommandOutcome::Opened { .. }));
 }
 
 /// The units of a feature that engines at a site can get. The engines were built on the same day.
-fn units(cluster: &Cluster, site: &str, feature: &str, day: Date) -> u64 {
+fn available_units(cluster: &LedgerOnlyCluster, site: &str, feature: &str, day: Date) -> u64 {
     let (ledger, site, feature) =
         (&cluster.ledger, site.parse().unwrap(), feature.parse().unwrap());
-    if obstacle(ledger, &site, &feature, Some(day)).is_some() {
+    if denial_reason(ledger, &site, &feature, Some(day)).is_some() {
         return 0;
     }
-    let pools = ledger.pools().values().map(|pool| &pool.terms);
+    let pools = ledger.pools().values().map(|pool| &pool.spec);
     let open =
-        pools.filter(|it| it.feature == feature && ledger.sets().may_draw(it, &site).is_ok());
+        pools.filter(|it| it.feature == feature && ledger.sets().check_draw(it, &site).is_ok());
     open.map(|terms| terms.entitled.get()).sum()
 }
 
 /// In some weeks, a report is lost on its way, and in others the reply. The leader sends it again later.
-fn lose_a_message(cluster: &mut Cluster, vendor: &Vendor, week: u64) {
+fn lose_a_message(cluster: &mut LedgerOnlyCluster, vendor: &VendorFixture, week: u64) {
     match week % 3 {
         0 => {}
-        1 => drop(cluster.export()),
-        _ => drop(answer(vendor, &cluster.export()).unwrap()),
+        1 => drop(cluster.export_report()),
+        _ => drop(vendor_reply(vendor, &cluster.export_report()).unwrap()),
     }
 }
 
 /// What the vendor bills, by day.
-fn billed(vendor: &Vendor) -> BTreeMap<String, u64> {
+fn billed_by_day(vendor: &VendorFixture) -> BTreeMap<String, u64> {
     let rows: serde_json::Value =
         serde_json::from_str(&vendor.run(&["usage", "--by-day", "--json"])).unwrap();
     let billed = |row: &serde_json::Value| {
@@ -139,21 +140,21 @@ fn billed(vendor: &Vendor) -> BTreeMap<String, u64> {
 
 #[test]
 fn all_year_engines_at_both_sites_have_what_was_sold_and_each_recognition_is_billed_once() {
-    let vendor = Vendor::open();
-    let mut cluster = Cluster::found(1);
+    let vendor = VendorFixture::new();
+    let mut cluster = LedgerOnlyCluster::bootstrap(1);
     let mut done = BTreeMap::new();
     for number in 0..400 {
-        let start_ms = date(SOLD[0].0).start_ms() + number * DAY_MS;
-        let day = Date::of_unix_ms(start_ms.try_into().unwrap()).unwrap();
-        cluster.apply(Command::Day { day });
+        let start_ms = date(UNITS_BY_DATE[0].0).start_ms() + number * DAY_MS;
+        let day = Date::from_unix_ms(start_ms.try_into().unwrap()).unwrap();
+        cluster.apply(Command::SetDay { day });
         if day == date(WEST_OPENS) {
             open_west(&mut cluster);
         }
-        if let Some(sale) = sale(&day.to_string()) {
-            place(day, &vendor, sale);
+        if let Some(sale) = sale_on(&day.to_string()) {
+            place_order(day, &vendor, sale);
         }
         if number == 0 {
-            cluster.enrol_for(&vendor, "1");
+            cluster.enroll_for(&vendor, "1");
             cluster.exchange(&vendor);
         }
         if number % 7 == 0 {
@@ -161,20 +162,20 @@ fn all_year_engines_at_both_sites_have_what_was_sold_and_each_recognition_is_bil
         }
         for (node, count) in [(1, 1 + number), (2, 1_000 + number)] {
             if cluster.ledger.node(NodeId(node)).is_some() {
-                cluster.recognize_at(NodeId(node), day, count);
+                cluster.add_recognitions_at(NodeId(node), day, count);
                 *done.entry(day.to_string()).or_default() += count;
             }
         }
         if number % 7 == 0 {
             assert_eq!(cluster.exchange(&vendor), ReportVerdict::Accepted, "{day}");
         }
-        let (_, both, west) = SOLD.iter().rfind(|(from, ..)| date(from) <= day).unwrap();
+        let (_, both, west) = UNITS_BY_DATE.iter().rfind(|(from, ..)| date(from) <= day).unwrap();
         for (index, feature) in FEATURES.into_iter().enumerate() {
-            let has = ["east", "west"].map(|site| units(&cluster, site, feature, day));
+            let has = ["east", "west"].map(|site| available_units(&cluster, site, feature, day));
             assert_eq!(has, [both[index], both[index] + west[index]], "{day}: {feature}");
         }
     }
     cluster.exchange(&vendor);
-    assert_eq!(billed(&vendor), done);
+    assert_eq!(billed_by_day(&vendor), done);
     assert_eq!(vendor.recognitions(), done.values().sum::<u64>());
 }

@@ -10,17 +10,17 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use anyhow::{Context, bail};
-use leasehold_members_sim::{Bug, Faults, Report, SEARCHED, run};
-use leasehold_results::{Mutation, Results};
+use leasehold_members_sim::{FaultCounts, HistoryReport, InjectedBug, MAX_SEARCHED_SEEDS, run};
+use leasehold_results::{LayerResults, MutationResult};
 
 /// The results of many histories.
 #[derive(Default)]
-struct Sums {
+struct HistoryTotals {
     histories: u64,
     committed: u64,
     acknowledged: u64,
     granted: u64,
-    faults: Faults,
+    faults: FaultCounts,
 }
 
 const CHECKS: [&str; 7] = [
@@ -58,7 +58,7 @@ fn main() -> anyhow::Result<()> {
                 let seed: u64 = value()?.parse()?;
                 seeds = seed..seed + 1;
             }
-            "--bug" => bug = Some(value()?.parse::<Bug>()?),
+            "--bug" => bug = Some(value()?.parse::<InjectedBug>()?),
             "--trace" => is_printed = true,
             "--results" => results = Some(PathBuf::from(value()?)),
             "--bugs" => return find_bugs().map(drop),
@@ -70,35 +70,39 @@ fn main() -> anyhow::Result<()> {
     let began = Instant::now();
     let command = format!("make sim T=members SEEDS={}", seeds.end);
     let sums = run_all(seeds, bug, is_printed)?;
-    let Sums { histories, committed, acknowledged, granted, .. } = &sums;
+    let HistoryTotals { histories, committed, acknowledged, granted, .. } = &sums;
     println!(
         "{histories} histories: {committed} entries, {acknowledged} acknowledged writes, {granted} \
          checkouts, all kept"
     );
     let Some(path) = results else { return Ok(()) };
     let mutations = find_bugs()?;
-    let results = Results::of("members", &command, began.elapsed());
-    filled(results, sums, mutations).write(&path)
+    let results = LayerResults::new("members", &command, began.elapsed());
+    fill_results(results, sums, mutations).write(&path)
 }
 
 /// Runs the seeds on all cores. A thread stops at its first seed that fails.
-fn run_all(seeds: Range<u64>, bug: Option<Bug>, is_printed: bool) -> anyhow::Result<Sums> {
+fn run_all(
+    seeds: Range<u64>,
+    bug: Option<InjectedBug>,
+    is_printed: bool,
+) -> anyhow::Result<HistoryTotals> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let run_some = |seeds: Range<u64>| {
-        let mut sums = Sums::default();
+        let mut sums = HistoryTotals::default();
         for seed in seeds.step_by(threads) {
             sums.add(run(seed, bug, is_printed).map_err(|error| (seed, error))?);
         }
         Ok(sums)
     };
-    let ended: Vec<Result<Sums, (u64, anyhow::Error)>> = std::thread::scope(|scope| {
+    let ended: Vec<Result<HistoryTotals, (u64, anyhow::Error)>> = std::thread::scope(|scope| {
         let starts = seeds.clone().take(threads);
         let some = starts.map(|start| scope.spawn(move || run_some(start..seeds.end)));
         let some: Vec<_> = some.collect();
         some.into_iter().map(|thread| thread.join().expect("a history that panicked")).collect()
     });
     let first = ended.iter().filter_map(|it| it.as_ref().err()).map(|(seed, _)| *seed).min();
-    let mut sums = Sums::default();
+    let mut sums = HistoryTotals::default();
     for some in ended {
         match some {
             Ok(some) => sums.merge(some),
@@ -111,9 +115,9 @@ fn run_all(seeds: Range<u64>, bug: Option<Bug>, is_printed: bool) -> anyhow::Res
     Ok(sums)
 }
 
-impl Sums {
-    fn add(&mut self, report: Report) {
-        let Report { committed, acknowledged, granted, faults, .. } = report;
+impl HistoryTotals {
+    fn add(&mut self, report: HistoryReport) {
+        let HistoryReport { committed, acknowledged, granted, faults, .. } = report;
         let (committed, acknowledged) = (committed as u64, acknowledged as u64);
         self.merge(Self { histories: 1, committed, acknowledged, granted, faults });
     }
@@ -130,27 +134,37 @@ impl Sums {
 }
 
 /// For each bug, the first seed that shows it, and the rule that is broken.
-fn find_bugs() -> anyhow::Result<Vec<Mutation>> {
+fn find_bugs() -> anyhow::Result<Vec<MutationResult>> {
     let mut found = Vec::new();
-    for (name, bug, _) in Bug::ALL {
-        let seen = bug.first_seen(0..SEARCHED);
-        let (seed, how) = seen.with_context(|| format!("{name}: not seen in {SEARCHED} seeds"))?;
+    for (name, bug, _) in InjectedBug::ALL {
+        let seen = bug.first_failing_seed(0..MAX_SEARCHED_SEEDS);
+        let (seed, how) =
+            seen.with_context(|| format!("{name}: not seen in {MAX_SEARCHED_SEEDS} seeds"))?;
         println!("{name}: seed {seed}: {how}");
         let by = how.to_string();
-        found.push(Mutation { name: name.replace('-', " "), caught: true, seeds: seed + 1, by });
+        found.push(MutationResult {
+            name: name.replace('-', " "),
+            caught: true,
+            seeds: seed + 1,
+            by,
+        });
     }
     Ok(found)
 }
 
-fn filled(begun: Results, sums: Sums, mutations: Vec<Mutation>) -> Results {
-    let Sums { histories, committed, acknowledged, granted, faults } = sums;
+fn fill_results(
+    begun: LayerResults,
+    sums: HistoryTotals,
+    mutations: Vec<MutationResult>,
+) -> LayerResults {
+    let HistoryTotals { histories, committed, acknowledged, granted, faults } = sums;
     let volume = [
         ("histories", histories),
         ("entries", committed),
         ("acknowledged writes", acknowledged),
         ("checkouts", granted),
     ];
-    Results {
+    LayerResults {
         volume: volume.map(|(what, count)| (what.to_owned(), count)).into(),
         faults: faults.into_iter().map(|(what, times)| (what.to_owned(), times)).collect(),
         checks: CHECKS.map(str::to_owned).to_vec(),

@@ -5,7 +5,7 @@ use std::io::{Write, stderr, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use leasehold_model::{Bounds, Mutation, runner};
+use leasehold_model::{ModelBounds, ModelMutation, runner};
 
 const USAGE: &str = "usage: leasehold-model [--large] [--results FILE]";
 
@@ -25,19 +25,19 @@ fn main() -> anyhow::Result<ExitCode> {
     }
     let mut out = stdout().lock();
     let mut checked = Vec::new();
-    for bounds in Bounds::ALL {
+    for bounds in ModelBounds::ALL {
         let it = runner::check(if is_large { bounds.larger() } else { bounds }, None);
-        let (states, depth, seconds) = (it.unique_states, it.depth, it.took.as_secs_f64());
+        let (states, depth, seconds) = (it.unique_states, it.depth, it.elapsed.as_secs_f64());
         writeln!(out, "{}: {states} states, depth {depth}, {seconds:.1} s", it.bounds)?;
-        for (property, steps) in &it.broken {
+        for (property, steps) in &it.violations {
             writeln!(out, "  NOT {property}:\n    {}", steps.join("\n    "))?;
         }
         checked.push(it);
     }
     let mut refuted = Vec::new();
-    for mutation in Mutation::ALL {
+    for mutation in ModelMutation::ALL {
         let it = runner::refute(mutation);
-        writeln!(out, "a rule removed, {}: {}", mutation.title(), runner::why(&it))?;
+        writeln!(out, "a rule removed, {}: {}", mutation.title(), runner::shortest_violation(&it))?;
         refuted.push((mutation, it));
     }
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -46,7 +46,7 @@ fn main() -> anyhow::Result<ExitCode> {
     for (what, times) in results.faults.iter().chain(&results.transitions) {
         writeln!(out, "{times:>10}  {what}")?;
     }
-    let missing = runner::missing(&results);
+    let missing = runner::missing_transitions(&results);
     if !missing.is_empty() {
         writeln!(out, "never occurred: {}", missing.join("; "))?;
     }

@@ -9,11 +9,11 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use leasehold_results::Results;
-use leasehold_sim::crowd::{self, Crowd};
+use leasehold_results::LayerResults;
+use leasehold_sim::crowd::{self, CrowdSize};
 use leasehold_sim::{
-    Mutation, Report, SEEDS_MAX, Summary, digest, hunt, meter_many, missing, results, run_many,
-    run_traced, unknown, vendor,
+    MAX_SEEDS, Mutation, SeedReport, SeedsSummary, digest, find_detecting_seed, missing_kinds,
+    results, run_many, run_metering_many, run_traced, unknown_kinds, vendor,
 };
 
 const USAGE: &str = "usage:
@@ -26,29 +26,31 @@ const USAGE: &str = "usage:
   leasehold-sim --crowd [FEATURES CALLS]
 RULE is a number of the list that `leasehold-sim --mutations` prints.";
 
-const PROGRESS_EVERY: Duration = Duration::from_secs(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the command line asks for.
-enum Job {
-    One { seed: u64, is_traced: bool, without: Option<Mutation> },
-    Many { layer: &'static Layer, seeds: Range<u64>, results: Option<PathBuf> },
+enum SimJob {
+    Replay { seed: u64, is_traced: bool, without: Option<Mutation> },
+    SeedRange { layer: &'static SimLayer, seeds: Range<u64>, results: Option<PathBuf> },
     Mutations { results: Option<PathBuf> },
     Digest { seeds: Range<u64> },
-    Crowd(Crowd),
+    Crowd(CrowdSize),
 }
 
 fn main() -> Result<ExitCode> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    match Job::parse(&arguments) {
-        Some(Job::One { seed, is_traced, without }) => replay(seed, is_traced, without),
-        Some(Job::Many { layer, seeds, results }) => run_range(layer, &seeds, results.as_deref()),
-        Some(Job::Mutations { results }) => hunt_all(results.as_deref()),
-        Some(Job::Digest { seeds }) => {
+    match SimJob::parse(&arguments) {
+        Some(SimJob::Replay { seed, is_traced, without }) => replay(seed, is_traced, without),
+        Some(SimJob::SeedRange { layer, seeds, results }) => {
+            run_range(layer, &seeds, results.as_deref())
+        }
+        Some(SimJob::Mutations { results }) => search_all_mutations(results.as_deref()),
+        Some(SimJob::Digest { seeds }) => {
             writeln!(io::stdout(), "{:016x}  traces of seeds {seeds:?}", digest(seeds.clone()))?;
             Ok(ExitCode::SUCCESS)
         }
-        Some(Job::Crowd(size)) => run_crowd(size),
+        Some(SimJob::Crowd(size)) => run_crowd(size),
         None => {
             writeln!(io::stderr(), "{USAGE}")?;
             Ok(ExitCode::from(2))
@@ -56,7 +58,7 @@ fn main() -> Result<ExitCode> {
     }
 }
 
-impl Job {
+impl SimJob {
     fn parse(arguments: &[&str]) -> Option<Self> {
         match arguments {
             ["--seed", seed, rest @ ..] => {
@@ -68,26 +70,26 @@ impl Job {
                     }
                     _ => return None,
                 };
-                Some(Self::One { seed: seed.parse().ok()?, is_traced, without })
+                Some(Self::Replay { seed: seed.parse().ok()?, is_traced, without })
             }
             ["--mutations", rest @ ..] => Some(Self::Mutations { results: results_file(rest)? }),
             [option, range, rest @ ..] if LAYERS.iter().any(|it| it.option == *option) => {
                 let layer = LAYERS.iter().find(|it| it.option == *option)?;
                 let results = results_file(rest)?;
-                Some(Self::Many { layer, seeds: range_of(range)?, results })
+                Some(Self::SeedRange { layer, seeds: parse_range(range)?, results })
             }
-            ["--digest", range] => Some(Self::Digest { seeds: range_of(range)? }),
-            ["--crowd"] => Some(Self::Crowd(Crowd::LARGE)),
+            ["--digest", range] => Some(Self::Digest { seeds: parse_range(range)? }),
+            ["--crowd"] => Some(Self::Crowd(CrowdSize::LARGE)),
             ["--crowd", features, calls] => {
                 let (features, calls) = (features.parse().ok()?, calls.parse().ok()?);
-                Some(Self::Crowd(Crowd { features, calls }))
+                Some(Self::Crowd(CrowdSize { features, calls }))
             }
             _ => None,
         }
     }
 }
 
-fn range_of(text: &str) -> Option<Range<u64>> {
+fn parse_range(text: &str) -> Option<Range<u64>> {
     let (first, end) = text.split_once("..")?;
     Some(first.parse().ok()?..end.parse().ok()?)
 }
@@ -108,66 +110,66 @@ fn replay(seed: u64, is_traced: bool, without: Option<Mutation>) -> Result<ExitC
             writeln!(out, "{line}")?;
         }
     }
-    for loss in &report.losses {
+    for loss in &report.lost_calls {
         writeln!(out, "lost: {loss}")?;
     }
-    for (what, times) in report.tally.iter() {
+    for (what, times) in report.usage_counts.iter() {
         writeln!(out, "{times:>10}  {what}")?;
     }
     if report.violation.is_none() {
         return Ok(ExitCode::SUCCESS);
     }
-    writeln!(out, "{}", report.story())?;
+    writeln!(out, "{}", report.describe_failure())?;
     Ok(ExitCode::FAILURE)
 }
 
 /// Runs the simulation with many features and calls once.
-fn run_crowd(size: Crowd) -> Result<ExitCode> {
+fn run_crowd(size: CrowdSize) -> Result<ExitCode> {
     let shown = crowd::run(size);
     writeln!(io::stdout(), "{shown:#?}")?;
     Ok(if shown.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Called after each seed, with its report and the summary of all seeds so far.
-type OnSeed<'a> = &'a (dyn Fn(&Report, &Summary) + Sync);
+type SeedCallback<'a> = &'a (dyn Fn(&SeedReport, &SeedsSummary) + Sync);
 
 /// A simulation that can run many seeds.
-struct Layer {
+struct SimLayer {
     option: &'static str,
     name: &'static str,
-    run: fn(Range<u64>, OnSeed<'_>) -> Summary,
-    results: fn(Results, &Summary) -> Results,
+    run: fn(Range<u64>, SeedCallback<'_>) -> SeedsSummary,
+    results: fn(LayerResults, &SeedsSummary) -> LayerResults,
     /// Whether each kind of event must have occurred at the end of a long run.
-    is_complete: bool,
+    requires_all_kinds: bool,
 }
 
-static LAYERS: [Layer; 3] = [
-    Layer {
+static LAYERS: [SimLayer; 3] = [
+    SimLayer {
         option: "--seeds",
         name: "simulation",
         run: run_many,
         results: results::simulation,
-        is_complete: true,
+        requires_all_kinds: true,
     },
-    Layer {
+    SimLayer {
         option: "--metering",
         name: "metering",
-        run: meter_many,
+        run: run_metering_many,
         results: results::metering,
-        is_complete: false,
+        requires_all_kinds: false,
     },
-    Layer {
+    SimLayer {
         option: "--vendor",
         name: "vendor",
         run: vendor::run_many,
         results: results::vendor,
-        is_complete: false,
+        requires_all_kinds: false,
     },
 ];
 
-fn run_range(layer: &Layer, range: &Range<u64>, file: Option<&Path>) -> Result<ExitCode> {
-    let head = Head::now(layer.name, file);
-    let write = |summary: &Summary| {
+fn run_range(layer: &SimLayer, range: &Range<u64>, file: Option<&Path>) -> Result<ExitCode> {
+    let head = ResultsWriter::start(layer.name, file);
+    let write = |summary: &SeedsSummary| {
         let end = range.start + summary.seeds;
         head.write(&format!("{} {}..{end}", layer.option, range.start), |begun| {
             (layer.results)(begun, summary)
@@ -176,69 +178,73 @@ fn run_range(layer: &Layer, range: &Range<u64>, file: Option<&Path>) -> Result<E
     let printed_at = Mutex::new(Instant::now());
     let summary = (layer.run)(range.clone(), &|report, summary| {
         if report.violation.is_some() {
-            tell(&report.story());
+            log_progress(&report.describe_failure());
         }
         let mut printed_at = printed_at.lock().unwrap_or_else(PoisonError::into_inner);
-        if printed_at.elapsed() < PROGRESS_EVERY {
+        if printed_at.elapsed() < PROGRESS_INTERVAL {
             return;
         }
         *printed_at = Instant::now();
         let (done, count, failed) =
             (summary.seeds, range.end - range.start, summary.failures.len());
-        let left_s = head.began.elapsed().as_secs() * (count - done) / done;
-        tell(&format!("{done} of {count} seeds, {failed} of them failed, {left_s} s left"));
+        let left_s = head.started_at.elapsed().as_secs() * (count - done) / done;
+        log_progress(&format!("{done} of {count} seeds, {failed} of them failed, {left_s} s left"));
         // If a user stops a long run, the file has the results so far.
         if let Err(error) = write(summary) {
-            tell(&format!("{error:#}"));
+            log_progress(&format!("{error:#}"));
         }
     });
     write(&summary)?;
-    print(&summary, layer.is_complete)
+    print_summary(&summary, layer.requires_all_kinds)
 }
 
-fn tell(line: &str) {
+fn log_progress(line: &str) {
     // If stderr is closed, the run continues.
     let _ = writeln!(io::stderr(), "{line}");
 }
 
 /// The first part of a results file: the simulation, the version and the date of this run.
-struct Head<'a> {
-    began: Instant,
-    layer: Results,
+struct ResultsWriter<'a> {
+    started_at: Instant,
+    layer: LayerResults,
     file: Option<&'a Path>,
 }
 
-impl<'a> Head<'a> {
-    fn now(layer: &str, file: Option<&'a Path>) -> Self {
-        Self { began: Instant::now(), layer: Results::of(layer, "", Duration::ZERO), file }
+impl<'a> ResultsWriter<'a> {
+    fn start(layer: &str, file: Option<&'a Path>) -> Self {
+        Self {
+            started_at: Instant::now(),
+            layer: LayerResults::new(layer, "", Duration::ZERO),
+            file,
+        }
     }
 
     /// Writes the file, if one was requested. `arguments` are the command line of this run, and
     /// `fill` adds its results.
-    fn write(&self, arguments: &str, fill: impl Fn(Results) -> Results) -> Result<()> {
+    fn write(&self, arguments: &str, fill: impl Fn(LayerResults) -> LayerResults) -> Result<()> {
         let Some(file) = self.file else { return Ok(()) };
         let program = "cargo run --profile sim -p leasehold-sim --";
-        let begun = Results {
+        let begun = LayerResults {
             command: format!("{program} {arguments} --results {}", file.display()),
-            seconds: self.began.elapsed().as_secs(),
+            seconds: self.started_at.elapsed().as_secs(),
             ..self.layer.clone()
         };
         fill(begun).write(file)
     }
 }
 
-fn print(summary: &Summary, is_complete: bool) -> Result<ExitCode> {
+fn print_summary(summary: &SeedsSummary, is_complete: bool) -> Result<ExitCode> {
     let mut out = io::stdout().lock();
-    for (what, times) in summary.tally.iter() {
+    for (what, times) in summary.usage_counts.iter() {
         writeln!(out, "{times:>10}  {what}")?;
     }
     for report in &summary.failures {
-        writeln!(out, "{}", report.story())?;
+        writeln!(out, "{}", report.describe_failure())?;
     }
     let (seeds, failed) = (summary.seeds, summary.failures.len());
     writeln!(out, "{seeds} seeds, {failed} of them failed")?;
     let (missing, unknown) = match is_complete {
-        true => (missing(summary), unknown(summary)),
+        true => (missing_kinds(summary), unknown_kinds(summary)),
         false => (Vec::new(), Vec::new()),
     };
     for (kinds, flaw) in [(missing.join("; "), "never seen"), (unknown.join("; "), "not known")] {
@@ -250,19 +256,19 @@ fn print(summary: &Summary, is_complete: bool) -> Result<ExitCode> {
     Ok(if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn hunt_all(file: Option<&Path>) -> Result<ExitCode> {
-    let head = Head::now("mutations", file);
+fn search_all_mutations(file: Option<&Path>) -> Result<ExitCode> {
+    let head = ResultsWriter::start("mutations", file);
     let mut found = Vec::new();
     let mut out = io::stdout().lock();
     for (index, mutation) in Mutation::ALL.iter().enumerate() {
-        let report = hunt(*mutation);
+        let report = find_detecting_seed(*mutation);
         let (number, name) = (index + 1, mutation.name());
         match &report {
             Some(report) => {
                 let violation = report.violation.as_deref().unwrap_or_default();
                 writeln!(out, "{number:>2} {name}: seed {}: {violation}", report.seed)?;
             }
-            None => writeln!(out, "{number:>2} {name}: SURVIVED {SEEDS_MAX} seeds")?,
+            None => writeln!(out, "{number:>2} {name}: SURVIVED {MAX_SEEDS} seeds")?,
         }
         found.push((*mutation, report));
     }

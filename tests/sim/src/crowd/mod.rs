@@ -9,35 +9,35 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `world` | the loop, the log and its steward |
-//! | `nodes` | desks, and the messages between them |
+//! | `world` | the loop, the log and its allocator |
+//! | `nodes` | grantors, and the messages between them |
 //! | `engines` | the SDK's books, and the messages between engines and nodes |
 
 mod engines;
 mod nodes;
 mod world;
 
-use world::World;
+use world::CrowdWorld;
 
 /// How large a run is.
 #[derive(Clone, Copy, Debug)]
-pub struct Crowd {
+pub struct CrowdSize {
     pub features: usize,
     /// The number of calls that begin at each of the three nodes. Each call needs one unit of two
     /// features.
     pub calls: usize,
 }
 
-impl Crowd {
+impl CrowdSize {
     /// A size that is small enough for `make test`.
-    pub const SMALL: Crowd = Crowd { features: 300, calls: 2_000 };
+    pub const SMALL: CrowdSize = CrowdSize { features: 300, calls: 2_000 };
     /// The size of a busy data center.
-    pub const LARGE: Crowd = Crowd { features: 1_000, calls: 50_000 };
+    pub const LARGE: CrowdSize = CrowdSize { features: 1_000, calls: 50_000 };
 }
 
 /// The result of a run.
 #[derive(Clone, Debug, Default)]
-pub struct Shown {
+pub struct CrowdReport {
     /// Broken rules, such as a lost call, or a message that is too large for a node.
     pub violations: Vec<String>,
     /// Renewals that were granted.
@@ -46,23 +46,23 @@ pub struct Shown {
     pub hand_overs: u64,
     pub reclaims: u64,
     /// The highest number of hand-overs in one second.
-    pub most_hand_overs: u64,
+    pub max_hand_overs_per_second: u64,
     /// The renewals of the first node's engines from 90 s after that node returned: those that went
     /// to that node, and the others.
-    pub home: usize,
-    pub away: usize,
+    pub home_renewals: usize,
+    pub away_renewals: usize,
     pub commits: u64,
     pub log_bytes: usize,
     pub largest_entry_bytes: usize,
     pub largest_answer_bytes: usize,
-    /// Allotments and traces of moves in the ledger: the highest number, and the number at the end.
-    pub most_rows: usize,
-    pub rows: usize,
+    /// Allocations and traces of moves in the ledger: the highest number, and the number at the end.
+    pub max_rows: usize,
+    pub final_rows: usize,
 }
 
 /// Runs a cluster of three nodes. The first one dies and starts again. Then the second one is
 /// stopped and starts again.
 #[must_use]
-pub fn run(crowd: Crowd) -> Shown {
-    World::new(crowd).run()
+pub fn run(crowd: CrowdSize) -> CrowdReport {
+    CrowdWorld::new(crowd).run()
 }

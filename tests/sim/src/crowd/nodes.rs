@@ -1,223 +1,275 @@
-//! The desks of all nodes, and the messages between them.
+//! The grantors of all nodes, and the messages between them.
 
 use std::collections::BTreeMap;
 
-use leasehold_core::desk::message::{
-    Answer as DeskAnswer, Asked, Effect, Operation, Question, Recall, Reply, Ticket,
+use leasehold_core::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
+use leasehold_core::grantor::message::{
+    GrantorEffect, GrantorResponse as GrantorAnswer, LedgerOperation, PeerRequest, PeerRequestKey,
+    PeerResponse, Recall, ResponseTicket,
 };
-use leasehold_core::desk::{Desk, DeskConfig};
+use leasehold_core::grantor::{Grantor, GrantorConfig};
 use leasehold_core::id::{NodeId, PoolId, ProcessId};
-use leasehold_core::steward::message::{BeatRequest, OpenRequest};
 
 use super::engines::CallNumber;
-use super::world::{Event, MESSAGE_MS, World, node_id, parsed};
+use super::world::{CrowdEvent, CrowdWorld, MESSAGE_MS, node_id, parse};
 
 /// How long a node waits for the answer of another node whose machine is off.
-const PEER_CALL_MS: u64 = 700;
+const PEER_TIMEOUT_MS: u64 = 700;
 
 /// One process of a node. Messages for an earlier process of this node are lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct CrowdProcessId {
     pub(super) node: usize,
-    run: u8,
+    start_count: u8,
 }
 
-pub(super) struct Node {
+pub(super) struct CrowdNode {
     /// `None` while the node does not run.
-    pub(super) desk: Option<Desk>,
-    run: u8,
+    pub(super) grantor: Option<Grantor>,
+    start_count: u8,
     /// Whether the machine is off. Then requests get no answer at all, instead of a refused
     /// connection.
-    pub(super) is_off: bool,
-    pub(super) tickets: BTreeMap<Ticket, ReplyTo>,
+    pub(super) is_powered_off: bool,
+    pub(super) tickets: BTreeMap<ResponseTicket, CrowdReplyTo>,
     next_wake: u64,
 }
 
-/// The sender of a request to a desk, who gets the answer.
+/// The sender of a request to a grantor, who gets the answer.
 #[derive(Clone, Debug)]
-pub(super) enum ReplyTo {
+pub(super) enum CrowdReplyTo {
     Engine(CallNumber, usize),
-    Peer(Place, Asked),
+    Peer(CrowdProcessId, PeerRequestKey),
 }
 
-impl Node {
+impl CrowdNode {
     pub(super) fn new(_: usize) -> Self {
-        Self { desk: None, run: 0, is_off: false, tickets: BTreeMap::new(), next_wake: 0 }
+        Self {
+            grantor: None,
+            start_count: 0,
+            is_powered_off: false,
+            tickets: BTreeMap::new(),
+            next_wake: 0,
+        }
     }
 }
 
-impl World {
-    pub(super) fn place(&self, node: usize) -> Place {
-        Place { node, run: self.nodes[node].run }
+impl CrowdWorld {
+    pub(super) fn current_process(&self, node: usize) -> CrowdProcessId {
+        CrowdProcessId { node, start_count: self.nodes[node].start_count }
     }
 
-    fn is_there(&self, place: Place) -> bool {
-        self.place(place.node) == place && self.nodes[place.node].desk.is_some()
+    fn is_running(&self, place: CrowdProcessId) -> bool {
+        self.current_process(place.node) == place && self.nodes[place.node].grantor.is_some()
     }
 
     /// Switches off the machine of a node.
-    pub(super) fn die(&mut self, node: usize) {
-        self.nodes[node].desk = None;
-        self.nodes[node].is_off = true;
+    pub(super) fn power_off(&mut self, node: usize) {
+        self.nodes[node].grantor = None;
+        self.nodes[node].is_powered_off = true;
         self.nodes[node].tickets.clear();
     }
 
     /// Stops a node in order: it gives up its lease and ends. Requests of engines are refused from
     /// then on.
     pub(super) fn stop(&mut self, node: usize) {
-        let (now, place) = (self.now(), self.place(node));
-        let close = self.nodes[node].desk.as_mut().and_then(|desk| desk.retire(now));
-        self.settle(place);
-        self.nodes[node].desk = None;
+        let (now, place) = (self.now(), self.current_process(node));
+        let close = self.nodes[node].grantor.as_mut().and_then(|grantor| grantor.retire(now));
+        self.run_until_idle(place);
+        self.nodes[node].grantor = None;
         self.nodes[node].tickets.clear();
         if let Some(close) = close {
-            self.push(5, Event::Committed(u64::MAX, vec![close]));
+            self.schedule(5, CrowdEvent::Committed(u64::MAX, vec![close]));
         }
     }
 
     pub(super) fn start(&mut self, node: usize) {
         let now = self.now();
         let at = &mut self.nodes[node];
-        (at.run, at.is_off) = (at.run + 1, false);
-        let mut desk =
-            Desk::new(DeskConfig { node: node_id(node), site: parsed("east"), units_max: None });
-        desk.on_catalog(now, self.replica.ledger.catalog());
-        at.desk = Some(desk);
+        (at.start_count, at.is_powered_off) = (at.start_count + 1, false);
+        let mut grantor = Grantor::new(GrantorConfig {
+            node: node_id(node),
+            site: parse("east"),
+            max_units_per_client: None,
+        });
+        grantor.on_catalog(now, self.replica.ledger.catalog());
+        at.grantor = Some(grantor);
         at.next_wake = 0;
-        let place = self.place(node);
-        self.settle(place);
+        let place = self.current_process(node);
+        self.run_until_idle(place);
     }
 
-    pub(super) fn with_desk<R>(
+    pub(super) fn with_grantor<R>(
         &mut self,
-        place: Place,
-        work: impl FnOnce(&mut Desk) -> R,
+        place: CrowdProcessId,
+        work: impl FnOnce(&mut Grantor) -> R,
     ) -> Option<R> {
-        if !self.is_there(place) {
+        if !self.is_running(place) {
             return None;
         }
-        let result = self.nodes[place.node].desk.as_mut().map(work);
-        self.settle(place);
+        let result = self.nodes[place.node].grantor.as_mut().map(work);
+        self.run_until_idle(place);
         result
     }
 
-    pub(super) fn ticket(&mut self, node: usize, reply_to: ReplyTo) -> Ticket {
+    pub(super) fn new_ticket(&mut self, node: usize, reply_to: CrowdReplyTo) -> ResponseTicket {
         self.last_ticket += 1;
         self.nodes[node].tickets.insert(self.last_ticket, reply_to);
         self.last_ticket
     }
 
-    /// Performs what the desk wants done, and sets its next wake.
-    pub(super) fn settle(&mut self, place: Place) {
+    /// Performs what the grantor wants done, and sets its next wake.
+    pub(super) fn run_until_idle(&mut self, place: CrowdProcessId) {
         loop {
-            let Some(desk) = &mut self.nodes[place.node].desk else { return };
-            let effects = desk.take_effects();
+            let Some(grantor) = &mut self.nodes[place.node].grantor else { return };
+            let effects = grantor.take_effects();
             if effects.is_empty() {
                 break;
             }
             for effect in effects {
-                self.perform(place, effect);
+                self.perform_grantor_effect(place, effect);
             }
         }
         let now_ms = self.now_ms;
         let node = &mut self.nodes[place.node];
-        let Some(desk) = &node.desk else { return };
-        let broken = desk.check().err();
-        let wake = desk.next_wake().0.max(now_ms + 1);
+        let Some(grantor) = &node.grantor else { return };
+        let broken = grantor.check_invariants().err();
+        let wake = grantor.next_wake().0.max(now_ms + 1);
         if node.next_wake <= now_ms || wake < node.next_wake {
             node.next_wake = wake;
-            self.push(wake.saturating_sub(now_ms).min(1_000_000), Event::NodeWakes(place));
+            self.schedule(wake.saturating_sub(now_ms).min(1_000_000), CrowdEvent::NodeWakes(place));
         }
         if let Some(broken) = broken {
-            self.violate(format!("the books of node {}: {broken}", place.node));
+            self.record_violation(format!("the books of node {}: {broken}", place.node));
         }
     }
 
-    pub(super) fn on_node_wake(&mut self, place: Place) {
+    pub(super) fn on_node_wake(&mut self, place: CrowdProcessId) {
         let now = self.now();
-        self.with_desk(place, |desk| {
-            if desk.next_wake() <= now.steady {
-                desk.on_tick(now);
+        self.with_grantor(place, |grantor| {
+            if grantor.next_wake() <= now.steady {
+                grantor.on_tick(now);
             }
         });
     }
 
-    fn perform(&mut self, place: Place, effect: Effect) {
+    fn perform_grantor_effect(&mut self, place: CrowdProcessId, effect: GrantorEffect) {
         match effect {
-            Effect::Answer { ticket, answer } => self.on_desk_answer(place, ticket, answer),
-            Effect::Ask(question) => self.ask(place, question),
+            GrantorEffect::Answer { ticket, answer } => {
+                self.on_grantor_answer(place, ticket, answer)
+            }
+            GrantorEffect::SendRequest(question) => self.send_peer_request(place, question),
         }
     }
 
-    fn ask(&mut self, place: Place, question: Question) {
-        let asked = question.asked();
+    fn send_peer_request(&mut self, place: CrowdProcessId, question: PeerRequest) {
+        let asked = question.key();
         match question {
-            Question::Open { .. } | Question::Beat { .. } | Question::Operate(_) => {
-                self.push(MESSAGE_MS, Event::AtSteward(place, question));
+            PeerRequest::OpenLease { .. }
+            | PeerRequest::Heartbeat { .. }
+            | PeerRequest::Operate(_) => {
+                self.schedule(MESSAGE_MS, CrowdEvent::AtAllocator(place, question));
             }
-            Question::HandOver { from, receipt, .. } => {
+            PeerRequest::HandOver { from, receipt, .. } => {
                 self.count_hand_over();
-                let to = self.place(index_of(from));
+                let to = self.current_process(node_index(from));
                 match &self.nodes[to.node] {
-                    Node { desk: Some(_), .. } => {
-                        self.push(MESSAGE_MS, Event::AtPeer(place, asked, to, receipt));
+                    CrowdNode { grantor: Some(_), .. } => {
+                        self.schedule(
+                            MESSAGE_MS,
+                            CrowdEvent::HandOverRequest(place, asked, to, receipt),
+                        );
                     }
-                    Node { is_off: true, .. } => {
-                        self.push(PEER_CALL_MS, Event::Replied(place, asked, Reply::Unknown));
+                    CrowdNode { is_powered_off: true, .. } => {
+                        self.schedule(
+                            PEER_TIMEOUT_MS,
+                            CrowdEvent::PeerResponse(place, asked, PeerResponse::NoResponse),
+                        );
                     }
-                    Node { .. } => {
-                        self.push(MESSAGE_MS, Event::Replied(place, asked, Reply::Unknown));
+                    CrowdNode { .. } => {
+                        self.schedule(
+                            MESSAGE_MS,
+                            CrowdEvent::PeerResponse(place, asked, PeerResponse::NoResponse),
+                        );
                     }
                 }
             }
-            Question::PassCheckin { to, receipt, .. } => {
-                let (now, to) = (self.now(), self.place(index_of(to)));
-                if !self.is_there(to) {
-                    self.push(PEER_CALL_MS, Event::Replied(place, asked, Reply::Unknown));
+            PeerRequest::ForwardCheckin { to, receipt, .. } => {
+                let (now, to) = (self.now(), self.current_process(node_index(to)));
+                if !self.is_running(to) {
+                    self.schedule(
+                        PEER_TIMEOUT_MS,
+                        CrowdEvent::PeerResponse(place, asked, PeerResponse::NoResponse),
+                    );
                     return;
                 }
-                let ticket = self.ticket(to.node, ReplyTo::Peer(place, asked));
-                self.with_desk(to, |desk| desk.handle_passed_checkin(now, &receipt, ticket));
+                let ticket = self.new_ticket(to.node, CrowdReplyTo::Peer(place, asked));
+                self.with_grantor(to, |grantor| {
+                    grantor.handle_forwarded_checkin(now, &receipt, ticket)
+                });
             }
         }
     }
 
-    fn on_desk_answer(&mut self, place: Place, ticket: Ticket, answer: DeskAnswer) {
+    fn on_grantor_answer(
+        &mut self,
+        place: CrowdProcessId,
+        ticket: ResponseTicket,
+        answer: GrantorAnswer,
+    ) {
         match self.nodes[place.node].tickets.remove(&ticket) {
-            Some(ReplyTo::Engine(call, item)) => self.answer_engine(call, item, answer),
-            Some(ReplyTo::Peer(asker, asked)) => {
-                self.push(MESSAGE_MS, Event::Replied(asker, asked, Reply::of_desk(&answer)));
+            Some(CrowdReplyTo::Engine(call, item)) => self.answer_engine(call, item, answer),
+            Some(CrowdReplyTo::Peer(asker, asked)) => {
+                self.schedule(
+                    MESSAGE_MS,
+                    CrowdEvent::PeerResponse(
+                        asker,
+                        asked,
+                        PeerResponse::from_grantor_response(&answer),
+                    ),
+                );
             }
             None => {}
         }
     }
 
-    pub(super) fn ask_steward(&mut self, place: Place, question: Question) {
+    pub(super) fn deliver_to_allocator(&mut self, place: CrowdProcessId, question: PeerRequest) {
         let (now, node) = (self.now(), node_id(place.node));
         self.last_ticket += 1;
         let ticket = self.last_ticket;
-        self.waiting.insert(ticket, (place, question.asked()));
+        self.allocator_requests.insert(ticket, (place, question.key()));
         match question {
-            Question::Open { after } => {
+            PeerRequest::OpenLease { after } => {
                 let process =
                     |run: u8| ProcessId((u128::from(node.0) << 8 | u128::from(run)).to_be_bytes());
-                let gone = (1..place.run).map(process).collect();
-                let request = OpenRequest { node, process: process(place.run), after, gone };
-                self.steward.handle_open(now, &self.replica, request, ticket);
+                let gone = (1..place.start_count).map(process).collect();
+                let request = OpenLeaseRequest {
+                    node,
+                    process: process(place.start_count),
+                    after,
+                    ended_processes: gone,
+                };
+                self.allocator.handle_open(now, &self.replica, request, ticket);
             }
-            Question::Beat { epoch, seq, heard, since, report } => {
+            PeerRequest::Heartbeat { epoch, seq, last_answered_seq: heard, since, report } => {
                 let applied = Some(self.replica.ledger.checkpoint());
-                let request =
-                    BeatRequest { node, epoch, seq, heard, since, applied, report: *report };
-                self.steward.handle_beat(now, &self.replica, request, ticket);
+                let request = HeartbeatRequest {
+                    node,
+                    epoch,
+                    seq,
+                    last_answered_seq: heard,
+                    since,
+                    applied,
+                    report: *report,
+                };
+                self.allocator.handle_heartbeat(now, &self.replica, request, ticket);
             }
-            Question::Operate(operation) => {
+            PeerRequest::Operate(operation) => {
                 self.count_reclaims(&operation);
-                self.steward.handle_operate(&self.replica, node, operation, ticket);
+                self.allocator.handle_operate(&self.replica, node, operation, ticket);
             }
-            Question::HandOver { .. } | Question::PassCheckin { .. } => {}
+            PeerRequest::HandOver { .. } | PeerRequest::ForwardCheckin { .. } => {}
         }
-        self.perform_for_steward();
+        self.perform_allocator_effects();
     }
 
     fn count_hand_over(&mut self) {
@@ -225,19 +277,24 @@ impl World {
         let (last, count) = self.hand_overs;
         let count = if last == second { count + 1 } else { 1 };
         self.hand_overs = (second, count);
-        self.shown.hand_overs += 1;
-        self.shown.most_hand_overs = self.shown.most_hand_overs.max(count);
+        self.report.hand_overs += 1;
+        self.report.max_hand_overs_per_second = self.report.max_hand_overs_per_second.max(count);
     }
 
-    fn count_reclaims(&mut self, operation: &Operation) {
-        use leasehold_core::ledger::command::Action;
-        let is_reclaim = |it: &&Action| matches!(it, Action::Reclaim { .. });
-        self.shown.reclaims += operation.actions.iter().filter(is_reclaim).count() as u64;
+    fn count_reclaims(&mut self, operation: &LedgerOperation) {
+        use leasehold_core::ledger::command::AllocationAction;
+        let is_reclaim = |it: &&AllocationAction| matches!(it, AllocationAction::Reclaim { .. });
+        self.report.reclaims += operation.actions.iter().filter(is_reclaim).count() as u64;
     }
 
-    pub(super) fn on_reply(&mut self, place: Place, asked: Asked, reply: Reply) {
+    pub(super) fn on_peer_response(
+        &mut self,
+        place: CrowdProcessId,
+        asked: PeerRequestKey,
+        reply: PeerResponse,
+    ) {
         let now = self.now();
-        self.with_desk(place, |desk| desk.on_reply(now, asked, reply));
+        self.with_grantor(place, |grantor| grantor.on_peer_response(now, asked, reply));
     }
 
     pub(super) fn recall(
@@ -245,41 +302,45 @@ impl World {
         node: NodeId,
         recalls: &[Recall],
     ) -> Option<Vec<(PoolId, u64)>> {
-        let (now, place) = (self.now(), self.place(index_of(node)));
-        self.with_desk(place, |desk| desk.handle_recall(now, recalls))
+        let (now, place) = (self.now(), self.current_process(node_index(node)));
+        self.with_grantor(place, |grantor| grantor.handle_recall(now, recalls))
     }
 
-    pub(super) fn on_asked_by_peer(
+    pub(super) fn on_hand_over_request(
         &mut self,
-        asker: Place,
-        asked: Asked,
-        place: Place,
+        asker: CrowdProcessId,
+        asked: PeerRequestKey,
+        place: CrowdProcessId,
         receipt: &[u8],
     ) {
         let now = self.now();
-        if !self.is_there(place) {
-            self.push(MESSAGE_MS, Event::Replied(asker, asked, Reply::Unknown));
+        if !self.is_running(place) {
+            self.schedule(
+                MESSAGE_MS,
+                CrowdEvent::PeerResponse(asker, asked, PeerResponse::NoResponse),
+            );
             return;
         }
-        let ticket = self.ticket(place.node, ReplyTo::Peer(asker, asked));
-        self.with_desk(place, |desk| {
-            desk.handle_hand_over(now, receipt, node_id(asker.node), ticket);
+        let ticket = self.new_ticket(place.node, CrowdReplyTo::Peer(asker, asked));
+        self.with_grantor(place, |grantor| {
+            grantor.handle_hand_over(now, receipt, node_id(asker.node), ticket);
         });
     }
 
-    pub(super) fn look_at_ledger(&mut self, place: Place) {
+    pub(super) fn refresh_view(&mut self, place: CrowdProcessId) {
         let now = self.now();
-        if !self.is_there(place) {
+        if !self.is_running(place) {
             return;
         }
-        let Some(covered) = self.nodes[place.node].desk.as_ref().map(Desk::covered_version) else {
+        let Some(covered) = self.nodes[place.node].grantor.as_ref().map(Grantor::synced_version)
+        else {
             return;
         };
         let view = self.replica.ledger.view_since(node_id(place.node), covered);
-        self.with_desk(place, |desk| desk.on_view(now, &view));
+        self.with_grantor(place, |grantor| grantor.on_view(now, &view));
     }
 }
 
-fn index_of(node: NodeId) -> usize {
+fn node_index(node: NodeId) -> usize {
     usize::try_from(node.0).unwrap_or(1) - 1
 }

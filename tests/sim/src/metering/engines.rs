@@ -8,59 +8,60 @@
 use leasehold_core::id::{EngineId, NodeId};
 use leasehold_core::ledger::Level;
 use leasehold_core::ledger::command::Command;
-use leasehold_core::usage::{EngineReport, Series, Tally};
+use leasehold_core::usage::{EngineReport, Series, UsageCounts};
 
-use super::Metering;
+use super::MeteringWorld;
+use crate::event_counts::EventCounts as Happenings;
 use crate::mutation::Mutation;
-use crate::tally::Tally as Happenings;
 
 /// One run of an engine's program.
-pub(super) struct Engine {
+pub(super) struct MeteringEngine {
     id: EngineId,
     last_number: u64,
     /// Reports that no node has answered.
-    open: Vec<EngineReport>,
+    unacked_reports: Vec<EngineReport>,
 }
 
 /// A request that arrives late at the node with this index.
-pub(super) struct Delivery {
-    at: usize,
-    sent: Sent,
+pub(super) struct DelayedRequest {
+    node: usize,
+    work: ReportedWork,
 }
 
 /// The work in a request.
 #[derive(Clone)]
-enum Sent {
+enum ReportedWork {
     Numbered(EngineReport),
     /// In a renewal or a check-in.
-    Unnumbered(Tally),
+    Unnumbered(UsageCounts),
 }
 
-impl Engine {
+impl MeteringEngine {
     pub(super) fn new(number: u8) -> Self {
-        Self { id: EngineId([number; 16]), last_number: 0, open: Vec::new() }
+        Self { id: EngineId([number; 16]), last_number: 0, unacked_reports: Vec::new() }
     }
 }
 
-impl Metering {
+impl MeteringWorld {
     /// An engine does some work, or sends a report.
     pub(super) fn run_engine(&mut self, happenings: &mut Happenings) {
-        if !self.deliveries.is_empty() && self.dice.chance(100) {
+        if !self.delayed_requests.is_empty() && self.rng.chance(100) {
             happenings.count("fault metering report late");
-            let late = self.deliveries.swap_remove(self.dice.index(self.deliveries.len()));
-            self.receive(late.at, late.sent);
+            let late =
+                self.delayed_requests.swap_remove(self.rng.index(self.delayed_requests.len()));
+            self.receive(late.node, late.work);
             return;
         }
-        if self.ledger.level() < Level(2) || self.dice.chance(200) {
+        if self.ledger.level() < Level(2) || self.rng.chance(200) {
             return self.send_unnumbered(happenings);
         }
-        let by = self.dice.index(self.engines.len());
-        match self.dice.below(10) {
+        let by = self.rng.index(self.engines.len());
+        match self.rng.below(10) {
             0..=3 => {
-                let counted = self.next_piece();
+                let counted = self.next_work_item();
                 let engine = &mut self.engines[by];
                 engine.last_number += 1;
-                engine.open.push(EngineReport {
+                engine.unacked_reports.push(EngineReport {
                     engine: engine.id,
                     number: engine.last_number,
                     // The node that receives the report sets these.
@@ -75,70 +76,70 @@ impl Metering {
     }
 
     fn send_report(&mut self, by: usize, happenings: &mut Happenings) {
-        if self.engines[by].open.is_empty() {
+        if self.engines[by].unacked_reports.is_empty() {
             return;
         }
-        let which = self.dice.index(self.engines[by].open.len());
+        let which = self.rng.index(self.engines[by].unacked_reports.len());
         if self.mutation == Some(Mutation::ReportRenumbered) {
             let engine = &mut self.engines[by];
             engine.last_number += 1;
-            engine.open[which].number = engine.last_number;
+            engine.unacked_reports[which].number = engine.last_number;
         }
-        let report = Sent::Numbered(self.engines[by].open[which].clone());
-        let at = self.dice.index(self.nodes.len());
-        if self.dice.chance(300) {
-            self.deliveries.push(Delivery { at, sent: report.clone() });
+        let report = ReportedWork::Numbered(self.engines[by].unacked_reports[which].clone());
+        let at = self.rng.index(self.nodes.len());
+        if self.rng.chance(300) {
+            self.delayed_requests.push(DelayedRequest { node: at, work: report.clone() });
         }
-        if self.dice.chance(200) {
+        if self.rng.chance(200) {
             happenings.count("fault metering report lost");
             return;
         }
         let is_answered = self.receive(at, report);
-        if self.dice.chance(200) {
+        if self.rng.chance(200) {
             happenings.count("fault metering answer lost");
         } else if is_answered {
-            self.engines[by].open.remove(which);
+            self.engines[by].unacked_reports.remove(which);
         }
     }
 
     /// An engine sends its work with a renewal or a check-in.
     fn send_unnumbered(&mut self, happenings: &mut Happenings) {
-        let at = self.dice.index(self.nodes.len());
-        let mut work = std::mem::take(&mut self.denied);
-        work.add_all(&self.next_piece());
-        let sent = Sent::Unnumbered(work.clone());
-        let is_answered = match self.dice.below(10) {
+        let at = self.rng.index(self.nodes.len());
+        let mut work = std::mem::take(&mut self.denied_work);
+        work.add_all(&self.next_work_item());
+        let sent = ReportedWork::Unnumbered(work.clone());
+        let is_answered = match self.rng.below(10) {
             0 => {
                 // The node has counted nothing.
-                self.denied = work;
+                self.denied_work = work;
                 return;
             }
             1 => {
                 happenings.count("fault metering renewal lost");
-                self.note_lost(&work, &Tally::default());
+                self.record_lost(&work, &UsageCounts::default());
                 false
             }
             2 => {
-                self.deliveries.push(Delivery { at, sent });
+                self.delayed_requests.push(DelayedRequest { node: at, work: sent });
                 false
             }
-            _ => self.receive(at, sent) && !self.dice.chance(200),
+            _ => self.receive(at, sent) && !self.rng.chance(200),
         };
         if !is_answered && self.mutation == Some(Mutation::UnansweredWorkRepeated) {
-            self.denied = work;
+            self.denied_work = work;
         }
     }
 
     /// A node receives a request. Returns whether it answers.
-    fn receive(&mut self, at: usize, sent: Sent) -> bool {
+    fn receive(&mut self, at: usize, sent: ReportedWork) -> bool {
         if self.nodes[at].is_frozen {
             // The request waits until the process goes on.
-            self.deliveries.push(Delivery { at, sent });
+            self.delayed_requests.push(DelayedRequest { node: at, work: sent });
             return false;
         }
         match sent {
-            Sent::Numbered(report) => self.keep(at, report),
-            Sent::Unnumbered(work) => {
+            ReportedWork::Numbered(report) => self.store_report(at, report),
+            ReportedWork::Unnumbered(work) => {
                 self.nodes[at].counted.add_all(&work);
                 true
             }
@@ -146,9 +147,9 @@ impl Metering {
     }
 
     /// A node keeps a report, and answers once the report is on its disk. Returns whether it does.
-    fn keep(&mut self, at: usize, report: EngineReport) -> bool {
+    fn store_report(&mut self, at: usize, report: EngineReport) -> bool {
         let (series, received_ms) = (self.ledger.usage().totals.series, self.ledger.clock_ms());
-        self.note_series(&report.counted);
+        self.record_series(&report.counted);
         let report = EngineReport { received_ms, series, ..report };
         let has_room = self.nodes[at].journal.add_report(report).is_some();
         self.nodes[at].is_saved = false;
@@ -166,14 +167,14 @@ impl Metering {
         if reports.is_empty() {
             return;
         }
-        let sent = self.counting(node, reports.clone());
-        match self.dice.below(10) {
+        let sent = self.count_reports_command(node, reports.clone());
+        match self.rng.below(10) {
             0..=1 => {}
-            2 => self.late.push(sent),
+            2 => self.delayed_commands.push(sent),
             3..=4 => {
                 // The answer is lost, and a copy of the command arrives later.
                 self.apply(&sent);
-                self.late.push(sent);
+                self.delayed_commands.push(sent);
             }
             _ => {
                 self.apply(&sent);
@@ -184,10 +185,10 @@ impl Metering {
         }
     }
 
-    fn counting(&mut self, node: NodeId, mut reports: Vec<EngineReport>) -> Command {
+    fn count_reports_command(&mut self, node: NodeId, mut reports: Vec<EngineReport>) -> Command {
         if self.mutation == Some(Mutation::ReportNumbersIgnored) {
             // The ledger has never seen the numbers of a new engine.
-            let engine = EngineId(self.dice.bytes16());
+            let engine = EngineId(self.rng.bytes16());
             reports.iter_mut().for_each(|report| report.engine = engine);
         }
         Command::CountReports { node, reports }
@@ -195,16 +196,16 @@ impl Metering {
 
     /// After the last fault, all work that an engine still has reaches a node, and so do late requests.
     pub(super) fn deliver_all_reports(&mut self) {
-        for late in std::mem::take(&mut self.deliveries) {
-            self.receive(late.at, late.sent);
+        for late in std::mem::take(&mut self.delayed_requests) {
+            self.receive(late.node, late.work);
         }
-        let denied = std::mem::take(&mut self.denied);
-        self.receive(0, Sent::Unnumbered(denied));
+        let denied = std::mem::take(&mut self.denied_work);
+        self.receive(0, ReportedWork::Unnumbered(denied));
         for by in 0..self.engines.len() {
-            while let Some(report) = self.engines[by].open.first().cloned() {
-                let at = self.dice.index(self.nodes.len());
-                if self.keep(at, report) {
-                    self.engines[by].open.remove(0);
+            while let Some(report) = self.engines[by].unacked_reports.first().cloned() {
+                let at = self.rng.index(self.nodes.len());
+                if self.store_report(at, report) {
+                    self.engines[by].unacked_reports.remove(0);
                 }
             }
         }

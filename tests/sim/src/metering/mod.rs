@@ -4,7 +4,7 @@
 //! Each piece of work has a feature of its own. So a total above 1 shows that a piece was counted
 //! twice, even if others were lost. Nodes are killed, or freeze for a while. Disks fail, are set back
 //! to an earlier state, and are copied. Segments that are sent to the ledger are lost, delayed and
-//! repeated. Usage on the disks of dead nodes is salvaged. How desks count is not part of this
+//! repeated. Usage on the disks of dead nodes is salvaged. How grantors count is not part of this
 //! simulation.
 //!
 //! `engines` has engines of all versions. If they number their reports, everything that a node has
@@ -15,38 +15,40 @@ mod engines;
 use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_core::entitlement::{FeatureLine, SetKind, SigningKey};
-use leasehold_core::id::{FeatureId, NodeId, ProcessId, Words};
+use leasehold_core::id::{FeatureId, NodeId, ProcessId, ShortText};
 use leasehold_core::journal::Journal;
-use leasehold_core::ledger::command::{Announcement, Command, Outcome, Provenance, Refusal};
-use leasehold_core::ledger::{Ledger, Level, Levels, check_transition};
+use leasehold_core::ledger::command::{
+    Announcement, Command, CommandOutcome, CommandRefusal, Provenance,
+};
+use leasehold_core::ledger::{Ledger, Level, SupportedLevels, check_transition};
 use leasehold_core::time::Timings;
-use leasehold_core::usage::{Counter, Counts, Segment, Series, Tally};
+use leasehold_core::usage::{CounterValues, Segment, Series, UsageCounter, UsageCounts};
 
-use self::engines::{Delivery, Engine};
-use crate::dice::Dice;
-use crate::market::{founding, installation, name_of, parsed, production};
+use self::engines::{DelayedRequest, MeteringEngine};
+use crate::entitlements::{bootstrap_command, install_command, node_name, parse, production_set};
+use crate::event_counts::EventCounts as Happenings;
 use crate::mutation::Mutation;
-use crate::tally::Tally as Happenings;
+use crate::rng::SeededRng;
 
 /// The pieces of work in one run, which are as many as the features that a set may have.
-const PIECES: usize = 100;
+const WORK_ITEMS: usize = 100;
 const STEPS: usize = 600;
 const NODES: u64 = 3;
 const ENGINES: u8 = 3;
 
-struct Metering {
-    dice: Dice,
+struct MeteringWorld {
+    rng: SeededRng,
     mutation: Option<Mutation>,
     ledger: Ledger,
-    nodes: Vec<Node>,
-    engines: Vec<Engine>,
+    nodes: Vec<MeteringNode>,
+    engines: Vec<MeteringEngine>,
     /// Work without a number that a node has denied. It is sent again.
-    denied: Tally,
+    denied_work: UsageCounts,
     /// Requests that may still arrive at a node.
-    deliveries: Vec<Delivery>,
+    delayed_requests: Vec<DelayedRequest>,
     /// Segments of which a delayed copy may still arrive.
-    late: Vec<Command>,
-    begun: usize,
+    delayed_commands: Vec<Command>,
+    items_started: usize,
     /// Pieces that a killed process had not saved, or that were lost with a disk or a renewal.
     lost: BTreeSet<FeatureId>,
     /// The series in which nodes have counted each piece. It must be added to the totals of such a
@@ -54,16 +56,16 @@ struct Metering {
     series: BTreeMap<FeatureId, BTreeSet<Series>>,
     /// Whether disks are set back and copied in this run. Only then may a node drop usage that it
     /// has counted.
-    is_careless: bool,
+    has_disk_faults: bool,
     violation: Option<String>,
 }
 
 /// A process and its disk.
 #[derive(Clone)]
-struct Node {
+struct MeteringNode {
     id: NodeId,
-    /// Usage that the desk has counted and the journal does not have yet.
-    counted: Tally,
+    /// Usage that the grantor has counted and the journal does not have yet.
+    counted: UsageCounts,
     journal: Journal,
     is_saved: bool,
     disk: Journal,
@@ -77,7 +79,7 @@ pub(crate) fn run(
     mutation: Option<Mutation>,
     happenings: &mut Happenings,
 ) -> Option<String> {
-    let mut metering = Metering::new(seed, mutation);
+    let mut metering = MeteringWorld::new(seed, mutation);
     for _ in 0..STEPS {
         metering.step(happenings);
         if metering.violation.is_some() {
@@ -85,53 +87,53 @@ pub(crate) fn run(
         }
     }
     metering.drain();
-    metering.check_all_there();
+    metering.check_nothing_missing();
     metering.violation
 }
 
-impl Metering {
+impl MeteringWorld {
     fn new(seed: u64, mutation: Option<Mutation>) -> Self {
-        let mut dice = Dice::new(seed ^ 0x006d_6574_6572);
+        let mut rng = SeededRng::new(seed ^ 0x006d_6574_6572);
         let key = SigningKey::from_bytes(&[7; 32]);
         let line = |piece| FeatureLine { feature: feature(piece), units: 1 };
-        let set = production("pieces", (0..PIECES).map(line).collect());
+        let set = production_set("pieces", (0..WORK_ITEMS).map(line).collect());
         let mut ledger = Ledger::default();
-        let level = if dice.chance(300) { Level(1) } else { Levels::OURS.highest };
-        ledger.apply(&founding(&key, Timings::default(), level));
+        let level = if rng.chance(300) { Level(1) } else { SupportedLevels::THIS_BUILD.highest };
+        ledger.apply(&bootstrap_command(&key, Timings::default(), level));
         for node in (1..=NODES).map(NodeId) {
-            ledger.apply(&Command::Admit { node, site: parsed("east"), name: name_of(node) });
-            let process = ProcessId(dice.bytes16());
+            ledger.apply(&Command::Admit { node, site: parse("east"), name: node_name(node) });
+            let process = ProcessId(rng.bytes16());
             ledger.apply(&announcement(node, process, Provenance::InPlace));
         }
-        let installed = ledger.apply(&installation(&key, 1, vec![set]));
-        debug_assert_eq!(installed, Outcome::Installed { serial: 1 });
-        let nodes = (1..=NODES).map(|id| Node::new(NodeId(id))).collect();
-        let is_careless = dice.chance(500);
+        let installed = ledger.apply(&install_command(&key, 1, vec![set]));
+        debug_assert_eq!(installed, CommandOutcome::Installed { serial: 1 });
+        let nodes = (1..=NODES).map(|id| MeteringNode::new(NodeId(id))).collect();
+        let is_careless = rng.chance(500);
         Self {
-            dice,
+            rng,
             mutation,
             ledger,
             nodes,
-            engines: (0..ENGINES).map(Engine::new).collect(),
-            denied: Tally::default(),
-            deliveries: Vec::new(),
-            late: Vec::new(),
-            begun: 0,
+            engines: (0..ENGINES).map(MeteringEngine::new).collect(),
+            denied_work: UsageCounts::default(),
+            delayed_requests: Vec::new(),
+            delayed_commands: Vec::new(),
+            items_started: 0,
             lost: BTreeSet::new(),
             series: BTreeMap::new(),
-            is_careless,
+            has_disk_faults: is_careless,
             violation: None,
         }
     }
 
     fn step(&mut self, happenings: &mut Happenings) {
-        let at = self.dice.index(self.nodes.len());
-        match self.dice.below(1_000) {
+        let at = self.rng.index(self.nodes.len());
+        match self.rng.below(1_000) {
             0..=99 | 350..=799 if self.nodes[at].is_frozen => {}
-            0..=99 => self.work(at),
+            0..=99 => self.count_work_item(at),
             100..=349 => self.run_engine(happenings),
-            350..=549 => self.journalize(at),
-            550..=699 => self.fold(at),
+            350..=549 => self.write_journal(at),
+            550..=699 => self.aggregate(at),
             700..=799 => self.count_reports(at),
             800..=849 => self.apply_late_copy(),
             850..=899 => {
@@ -139,20 +141,21 @@ impl Metering {
                 self.restart(at, false);
             }
             900..=919 => self.nodes[at].backup = self.nodes[at].disk.clone(),
-            920..=939 if self.is_careless => {
+            920..=939 if self.has_disk_faults => {
                 happenings.count("fault metering disk set back");
                 self.restart(at, true);
             }
-            940..=944 if self.is_careless && self.nodes.len() < 5 => {
+            940..=944 if self.has_disk_faults && self.nodes.len() < 5 => {
                 happenings.count("fault metering node copied");
-                let copy = Node { counted: Tally::default(), ..self.nodes[at].clone() };
+                let copy =
+                    MeteringNode { counted: UsageCounts::default(), ..self.nodes[at].clone() };
                 self.nodes.push(copy);
                 self.restart(self.nodes.len() - 1, false);
             }
             945..=959 => self.salvage(at),
             960..=962 => self.begin_series(),
             963..=969 => {
-                let (from, to) = (self.ledger.level(), Levels::OURS.highest);
+                let (from, to) = (self.ledger.level(), SupportedLevels::THIS_BUILD.highest);
                 self.apply(&Command::RaiseLevel { from, to });
             }
             970..=974 => {
@@ -164,37 +167,37 @@ impl Metering {
         }
     }
 
-    /// The desk counts one piece of work.
-    fn work(&mut self, at: usize) {
-        let piece = self.next_piece();
+    /// The grantor counts one piece of work.
+    fn count_work_item(&mut self, at: usize) {
+        let piece = self.next_work_item();
         self.nodes[at].counted.add_all(&piece);
     }
 
     /// A new piece of work, unless all have been done.
-    fn next_piece(&mut self) -> Tally {
-        let mut piece = Tally::default();
-        if self.begun < PIECES {
-            let counts = Counts::of(Counter::Recognitions, 1);
-            piece.add(&feature(self.begun), SetKind::Production, &counts);
-            self.begun += 1;
+    fn next_work_item(&mut self) -> UsageCounts {
+        let mut piece = UsageCounts::default();
+        if self.items_started < WORK_ITEMS {
+            let counts = CounterValues::single(UsageCounter::Recognitions, 1);
+            piece.add(&feature(self.items_started), SetKind::Production, &counts);
+            self.items_started += 1;
         }
         piece
     }
 
-    fn journalize(&mut self, at: usize) {
+    fn write_journal(&mut self, at: usize) {
         let series = self.ledger.usage().totals.series;
         let node = &mut self.nodes[at];
         let counted = std::mem::take(&mut node.counted);
         if !counted.is_empty() {
-            node.journal.count(series, None, &counted);
+            node.journal.add_usage(series, None, &counted);
             node.is_saved = false;
-            self.note_series(&counted);
+            self.record_series(&counted);
         }
         self.save(at);
     }
 
     /// A node has counted these pieces in the current series.
-    fn note_series(&mut self, counted: &Tally) {
+    fn record_series(&mut self, counted: &UsageCounts) {
         let series = self.ledger.usage().totals.series;
         for (piece, ..) in counted.rows() {
             self.series.entry(piece.clone()).or_default().insert(series);
@@ -203,82 +206,85 @@ impl Metering {
 
     fn save(&mut self, at: usize) {
         // In some cases, the disk is full.
-        if !self.nodes[at].is_saved && !self.dice.chance(100) {
+        if !self.nodes[at].is_saved && !self.rng.chance(100) {
             self.nodes[at].disk = self.nodes[at].journal.clone();
             self.nodes[at].is_saved = true;
         }
     }
 
-    fn fold(&mut self, at: usize) {
+    fn aggregate(&mut self, at: usize) {
         if self.nodes[at].journal.seal() {
             self.nodes[at].is_saved = self.mutation == Some(Mutation::UsageSentUnsaved);
         }
         self.save(at);
         let node = &self.nodes[at];
-        let Some(segment) = node.journal.oldest().filter(|_| node.is_saved).cloned() else {
+        let Some(segment) = node.journal.oldest_sealed().filter(|_| node.is_saved).cloned() else {
             return;
         };
         let (id, number) = (node.id, segment.number);
-        let outcome = match self.dice.below(10) {
+        let outcome = match self.rng.below(10) {
             0..=1 => return,
             2 => {
-                self.late.push(self.folding(id, segment));
+                self.delayed_commands.push(self.aggregate_command(id, segment));
                 return;
             }
             3..=4 => {
                 // The answer is lost, and a copy of the command arrives later.
-                let fold = self.folding(id, segment);
+                let fold = self.aggregate_command(id, segment);
                 self.apply(&fold);
-                self.late.push(fold);
+                self.delayed_commands.push(fold);
                 return;
             }
             _ => {
-                let fold = self.folding(id, segment);
+                let fold = self.aggregate_command(id, segment);
                 self.apply(&fold)
             }
         };
-        self.on_folded(at, number, &outcome);
+        self.on_aggregated(at, number, &outcome);
     }
 
-    fn folding(&self, node: NodeId, segment: Segment) -> Command {
-        let next = self.ledger.usage().last_number(node) + 1;
+    fn aggregate_command(&self, node: NodeId, segment: Segment) -> Command {
+        let next = self.ledger.usage().last_segment_number(node) + 1;
         let is_forged = self.mutation == Some(Mutation::UsageWithoutCursor);
         let number = if is_forged { next } else { segment.number };
         let is_misplaced = self.mutation == Some(Mutation::UsageOfAnotherSeries);
         let now = self.ledger.usage().totals.series;
         let series = if is_misplaced { now } else { segment.series };
-        Command::Fold { node, segment: Segment { series, number, ..segment } }
+        Command::AggregateUsage { node, segment: Segment { series, number, ..segment } }
     }
 
-    fn on_folded(&mut self, at: usize, number: u64, outcome: &Outcome) {
+    fn on_aggregated(&mut self, at: usize, number: u64, outcome: &CommandOutcome) {
         let series = self.ledger.usage().totals.series;
         let journal = &mut self.nodes[at].journal;
-        if let Outcome::Refused(Refusal::FoldedBefore { number: last, digest }) = *outcome {
-            let before = journal.waiting();
+        if let CommandOutcome::Refused(CommandRefusal::AlreadyAggregated { number: last, digest }) =
+            *outcome
+        {
+            let before = journal.pending_usage();
             let dropped = journal.on_refused(last, digest);
             if dropped.is_some() && self.mutation == Some(Mutation::UsageRenumbered) {
-                journal.count(series, None, &before);
-            } else if dropped.is_some() && !self.is_careless {
+                journal.add_usage(series, None, &before);
+            } else if dropped.is_some() && !self.has_disk_faults {
                 self.violation = Some("metering: usage was dropped without a reason".to_owned());
             }
-            let waiting = journal.waiting();
-            self.note_lost(&before, &waiting);
+            let waiting = journal.pending_usage();
+            self.record_lost(&before, &waiting);
         } else {
-            debug_assert_eq!(*outcome, Outcome::Done, "there is no other answer");
-            journal.on_folded(number);
+            debug_assert_eq!(*outcome, CommandOutcome::Done, "there is no other answer");
+            journal.on_aggregated(number);
         }
         self.nodes[at].is_saved = false;
         self.save(at);
     }
 
-    fn note_lost(&mut self, before: &Tally, kept: &Tally) {
+    fn record_lost(&mut self, before: &UsageCounts, kept: &UsageCounts) {
         let pieces = before.rows().map(|(piece, ..)| piece);
-        self.lost.extend(pieces.filter(|piece| !kept.knows(piece)).cloned());
+        self.lost.extend(pieces.filter(|piece| !kept.has_feature(piece)).cloned());
     }
 
     fn apply_late_copy(&mut self) {
-        if !self.late.is_empty() {
-            let fold = self.late.swap_remove(self.dice.index(self.late.len()));
+        if !self.delayed_commands.is_empty() {
+            let fold =
+                self.delayed_commands.swap_remove(self.rng.index(self.delayed_commands.len()));
             self.apply(&fold);
         }
     }
@@ -290,18 +296,18 @@ impl Metering {
         let reports = if is_set_back { node.journal.reports().collect() } else { Vec::new() };
         let segments = node.journal.segments().map(|segment| &segment.counted);
         let counted = segments.chain(reports.into_iter().map(|report| &report.counted));
-        let mut memory = counted.fold(Tally::default(), |sum, counted| sum.and(counted));
+        let mut memory = counted.fold(UsageCounts::default(), |sum, counted| sum.plus(counted));
         memory.add_all(&std::mem::take(&mut node.counted));
         if is_set_back {
             node.disk = node.backup.clone();
         }
         let found = node.disk.clone();
-        let kept = found.waiting();
+        let kept = found.pending_usage();
         let goes_on = self.mutation == Some(Mutation::UsageContinued);
         node.journal = if goes_on { found } else { found.with_open_segment_sealed() };
         (node.is_saved, node.is_frozen) = (false, false);
         self.save(at);
-        self.note_lost(&memory, &kept);
+        self.record_lost(&memory, &kept);
     }
 
     /// An operator salvages the usage on a dead node's disk. Then the node comes back.
@@ -309,7 +315,7 @@ impl Metering {
         let (id, disk) = (self.nodes[at].id, self.nodes[at].disk.clone());
         let reports = disk.reports().cloned().collect();
         for segment in disk.with_open_segment_sealed().sealed().cloned() {
-            self.apply(&Command::Fold { node: id, segment });
+            self.apply(&Command::AggregateUsage { node: id, segment });
         }
         self.apply(&Command::CountReports { node: id, reports });
         self.restart(at, false);
@@ -319,8 +325,8 @@ impl Metering {
     /// opens a lease.
     fn begin_series(&mut self) {
         let mut process = ProcessId::default();
-        for _ in 0..=self.dice.below(3) {
-            process = ProcessId(self.dice.bytes16());
+        for _ in 0..=self.rng.below(3) {
+            process = ProcessId(self.rng.bytes16());
             self.apply(&announcement(NodeId(1), process, Provenance::Restored));
         }
         let node = NodeId(1);
@@ -328,28 +334,34 @@ impl Metering {
         let before = before.map(|(_, lease)| (lease.epoch, lease.process));
         let (after, gone) =
             before.map(|(epoch, process)| (epoch, vec![process])).unwrap_or_default();
-        let opened = self.apply(&Command::Open { node, process, after, gone, contest: None });
-        debug_assert!(matches!(opened, Outcome::Opened { .. }), "{opened:?}");
+        let opened = self.apply(&Command::OpenLease {
+            node,
+            process,
+            after,
+            dead_processes: gone,
+            takeover_seq: None,
+        });
+        debug_assert!(matches!(opened, CommandOutcome::Opened { .. }), "{opened:?}");
     }
 
-    fn apply(&mut self, command: &Command) -> Outcome {
+    fn apply(&mut self, command: &Command) -> CommandOutcome {
         let before = self.ledger.clone();
         let outcome = self.ledger.apply(command);
         if let Err(broken) = check_transition(&before, &self.ledger) {
             self.violation = Some(format!("metering: {broken}"));
         }
-        let counted = self.counted();
-        let twice = counted.rows().find(|(.., counts)| counts.get(Counter::Recognitions) > 1);
+        let counted = self.ledger_totals();
+        let twice = counted.rows().find(|(.., counts)| counts.get(UsageCounter::Recognitions) > 1);
         if let Some((piece, ..)) = twice {
             self.violation = Some(format!("metering: {piece} was counted twice"));
         }
-        if let Some(piece) = self.misplaced() {
+        if let Some(piece) = self.find_misplaced_item() {
             self.violation = Some(format!("metering: {piece} is in the totals of another series"));
         }
         outcome
     }
 
-    fn misplaced(&self) -> Option<FeatureId> {
+    fn find_misplaced_item(&self) -> Option<FeatureId> {
         let mut totals = self.ledger.usage().all_totals();
         totals.find_map(|totals| {
             let mut pieces = totals.counted.rows().map(|(piece, ..)| piece);
@@ -357,46 +369,47 @@ impl Metering {
         })
     }
 
-    fn counted(&self) -> Tally {
-        let mut counted = Tally::default();
+    fn ledger_totals(&self) -> UsageCounts {
+        let mut counted = UsageCounts::default();
         self.ledger.usage().all_totals().for_each(|totals| counted.add_all(&totals.counted));
         counted
     }
 
     /// After the last fault, all usage that is still there is added to the totals.
     fn drain(&mut self) {
-        while !self.late.is_empty() {
+        while !self.delayed_commands.is_empty() {
             self.apply_late_copy();
         }
         self.nodes.iter_mut().for_each(|node| node.is_frozen = false);
         self.deliver_all_reports();
         for at in 0..self.nodes.len() {
-            self.journalize(at);
+            self.write_journal(at);
             // Each attempt may be refused or lost.
             for _ in 0..200 {
-                self.fold(at);
+                self.aggregate(at);
                 self.count_reports(at);
             }
         }
     }
 
     /// Checks that all usage is in the totals, except what was lost with a process, a disk or a renewal.
-    fn check_all_there(&mut self) {
-        let counted = self.counted();
-        let missing = (0..self.begun).map(feature);
-        let missing = missing.filter(|piece| !counted.knows(piece) && !self.lost.contains(piece));
+    fn check_nothing_missing(&mut self) {
+        let counted = self.ledger_totals();
+        let missing = (0..self.items_started).map(feature);
+        let missing =
+            missing.filter(|piece| !counted.has_feature(piece) && !self.lost.contains(piece));
         if let Some(piece) = missing.into_iter().next().filter(|_| self.violation.is_none()) {
             self.violation = Some(format!("metering: {piece} is in no total, and was not lost"));
         }
     }
 }
 
-impl Node {
+impl MeteringNode {
     fn new(id: NodeId) -> Self {
         let journal = Journal::new(id, 0);
         Self {
             id,
-            counted: Tally::default(),
+            counted: UsageCounts::default(),
             disk: journal.clone(),
             backup: journal.clone(),
             journal,
@@ -408,19 +421,19 @@ impl Node {
 
 fn announcement(node: NodeId, process: ProcessId, provenance: Provenance) -> Command {
     let announcement = Announcement {
-        build: Words::of("0.1.0"),
-        level: Levels::OURS.highest,
+        build: ShortText::from_text_lossy("0.1.0"),
+        level: SupportedLevels::THIS_BUILD.highest,
         engine_address: None,
         admin_address: None,
-        lends: true,
+        grants_licenses: true,
         process,
         provenance,
         host: None,
-        has_old_flag: false,
+        has_stale_start_flag: false,
     };
     Command::Announce { node, announcement }
 }
 
 fn feature(piece: usize) -> FeatureId {
-    parsed(&format!("piece.{piece}"))
+    parse(&format!("piece.{piece}"))
 }

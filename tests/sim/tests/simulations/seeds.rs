@@ -2,25 +2,25 @@
 //!
 //! `LEASEHOLD_SIM_SEEDS` sets the number of seeds. The default is 300.
 
-use leasehold_sim::{Report, missing, run_many, run_traced, unknown};
+use leasehold_sim::{SeedReport, missing_kinds, run_many, run_traced, unknown_kinds};
 
 /// The number of seeds in a plain `cargo test`. They take some seconds, and every frequent kind of
 /// event occurs in them.
-const SEEDS_DEFAULT: u64 = 300;
+const DEFAULT_SEEDS: u64 = 300;
 
 #[test]
 fn no_unit_is_lent_twice_and_all_clusters_recover() {
     let seeds = std::env::var("LEASEHOLD_SIM_SEEDS").ok();
-    let seeds = seeds.and_then(|text| text.parse().ok()).unwrap_or(SEEDS_DEFAULT);
+    let seeds = seeds.and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_SEEDS);
     let summary = run_many(0..seeds, &|_, _| {});
-    for (what, times) in summary.tally.iter() {
+    for (what, times) in summary.usage_counts.iter() {
         println!("{times:>10}  {what}");
     }
-    let failures: Vec<String> = summary.failures.iter().map(Report::story).collect();
+    let failures: Vec<String> = summary.failures.iter().map(SeedReport::describe_failure).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     let none: [&str; 0] = [];
-    assert_eq!(missing(&summary), none, "kinds that never occurred in {seeds} seeds");
-    assert_eq!(unknown(&summary), none, "kinds that known.rs must list");
+    assert_eq!(missing_kinds(&summary), none, "kinds that never occurred in {seeds} seeds");
+    assert_eq!(unknown_kinds(&summary), none, "kinds that known.rs must list");
 }
 
 #[test]

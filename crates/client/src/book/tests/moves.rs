@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use super::*;
 
 /// An engine with calls, and two nodes. Node 0 is in the engine's site.
-struct Scene {
-    book: Book,
+struct MoveScenario {
+    machine: Book,
     now_ms: u64,
-    home: Home,
+    home: HomeNodeState,
     /// For each call, by receipt, the node where it runs, and since when.
-    runs_at: BTreeMap<Vec<u8>, (NodeIndex, u64)>,
+    call_locations: BTreeMap<Vec<u8>, (NodeIndex, u64)>,
 }
 
 /// The state of node 0. Node 1 always serves.
 #[derive(Clone, Copy, PartialEq)]
-enum Home {
+enum HomeNodeState {
     Up,
     Down,
     /// It renews checkouts, and grants none.
@@ -24,46 +24,46 @@ enum Home {
     Denies(Reason),
 }
 
-impl Scene {
+impl MoveScenario {
     fn with_calls(calls: usize) -> Self {
         let mut scene = Self {
-            book: book_with_nodes(2),
+            machine: machine_with_nodes(2),
             now_ms: 1_000,
-            home: Home::Up,
-            runs_at: BTreeMap::new(),
+            home: HomeNodeState::Up,
+            call_locations: BTreeMap::new(),
         };
         for _ in 0..calls {
-            scene.book.checkout(scene.now_ms, terms()).unwrap();
+            scene.machine.checkout(scene.now_ms, checkout_request()).unwrap();
         }
-        scene.pass(5_000);
-        assert_eq!(scene.calls_at(0).len(), calls);
+        scene.advance(5_000);
+        assert_eq!(scene.arrival_times_at(0).len(), calls);
         scene
     }
 
     /// Wakes the book as the client's task does, at least once a second. Nodes answer at once.
-    fn pass(&mut self, duration_ms: u64) {
+    fn advance(&mut self, duration_ms: u64) {
         let until_ms = self.now_ms + duration_ms;
         while self.now_ms < until_ms {
-            for call in self.book.take_calls() {
+            for call in self.machine.take_calls() {
                 let result = self.answer(&call);
-                self.book.on_call_ended(self.now_ms, call.id, result);
+                self.machine.on_call_ended(self.now_ms, call.id, result);
             }
             let lapsed = |notice: &Notice| matches!(notice, Notice::Lapsed { .. });
-            assert!(!self.book.take_notices().iter().any(lapsed), "a running call was lost");
-            let wake_ms = self.book.next_wake().unwrap_or(u64::MAX).min(self.now_ms + 1_000);
+            assert!(!self.machine.take_notices().iter().any(lapsed), "a running call was lost");
+            let wake_ms = self.machine.next_wake().unwrap_or(u64::MAX).min(self.now_ms + 1_000);
             self.now_ms = wake_ms.max(self.now_ms + 1);
-            self.book.tick(self.now_ms);
+            self.machine.tick(self.now_ms);
         }
     }
 
     fn answer(&mut self, call: &Call) -> Result<Answers, CallFailed> {
-        let home = if call.node == 0 { self.home } else { Home::Up };
+        let home = if call.node == 0 { self.home } else { HomeNodeState::Up };
         match &call.items {
-            _ if home == Home::Down => not_sent(),
-            Items::Health => Ok(Answers::Health { is_serving: home != Home::Drained }),
+            _ if home == HomeNodeState::Down => not_sent(),
+            Items::Health => Ok(Answers::Health { is_serving: home != HomeNodeState::Drained }),
             Items::Checkout(_) => {
-                let receipt = format!("call {}", self.runs_at.len());
-                self.runs_at.insert(receipt.clone().into(), (call.node, self.now_ms));
+                let receipt = format!("call {}", self.call_locations.len());
+                self.call_locations.insert(receipt.clone().into(), (call.node, self.now_ms));
                 Ok(granted(&receipt))
             }
             Items::Renew(items) => {
@@ -74,11 +74,11 @@ impl Scene {
         }
     }
 
-    fn renew(&mut self, node: NodeIndex, home: Home, item: &v1::RenewItem) -> RenewAnswer {
-        if let Home::Denies(reason) = home {
+    fn renew(&mut self, node: NodeIndex, home: HomeNodeState, item: &v1::RenewItem) -> RenewAnswer {
+        if let HomeNodeState::Denies(reason) = home {
             return RenewAnswer { answer: Some(renew_answer::Answer::Denied(denied(reason))) };
         }
-        let place = self.runs_at.get_mut(&item.receipt[..]).unwrap();
+        let place = self.call_locations.get_mut(&item.receipt[..]).unwrap();
         if place.0 != node {
             *place = (node, self.now_ms);
         }
@@ -86,9 +86,9 @@ impl Scene {
     }
 
     /// When each call that runs at this node came there.
-    fn calls_at(&self, node: NodeIndex) -> Vec<u64> {
+    fn arrival_times_at(&self, node: NodeIndex) -> Vec<u64> {
         let mut since: Vec<u64> =
-            self.runs_at.values().filter(|it| it.0 == node).map(|it| it.1).collect();
+            self.call_locations.values().filter(|it| it.0 == node).map(|it| it.1).collect();
         since.sort_unstable();
         since
     }
@@ -96,47 +96,47 @@ impl Scene {
 
 #[test]
 fn after_an_outage_calls_return_to_their_site_within_a_minute_and_not_all_at_once() {
-    let mut scene = Scene::with_calls(100);
-    scene.home = Home::Down;
-    scene.pass(60_000);
-    assert_eq!(scene.calls_at(1).len(), 100);
-    scene.home = Home::Up;
+    let mut scene = MoveScenario::with_calls(100);
+    scene.home = HomeNodeState::Down;
+    scene.advance(60_000);
+    assert_eq!(scene.arrival_times_at(1).len(), 100);
+    scene.home = HomeNodeState::Up;
     let back_ms = scene.now_ms;
-    scene.pass(60_000);
-    let returned = scene.calls_at(0);
+    scene.advance(60_000);
+    let returned = scene.arrival_times_at(0);
     assert_eq!(returned.len(), 100);
     assert!(returned[0] >= back_ms + 10_000, "the node has to serve for a while first");
     assert!(returned[89] - returned[10] > 15_000, "{returned:?}");
-    scene.pass(600_000);
-    assert_eq!(scene.calls_at(0), returned, "they stay there");
+    scene.advance(600_000);
+    assert_eq!(scene.arrival_times_at(0), returned, "they stay there");
 }
 
 #[test]
 fn calls_return_to_a_drained_site_only_after_the_drain_has_ended() {
-    let mut scene = Scene::with_calls(10);
-    scene.home = Home::Down;
-    scene.pass(20_000);
-    scene.home = Home::Drained;
-    scene.pass(600_000);
-    assert_eq!(scene.calls_at(1).len(), 10);
-    scene.home = Home::Up;
-    scene.pass(60_000);
-    assert_eq!(scene.calls_at(0).len(), 10);
+    let mut scene = MoveScenario::with_calls(10);
+    scene.home = HomeNodeState::Down;
+    scene.advance(20_000);
+    scene.home = HomeNodeState::Drained;
+    scene.advance(600_000);
+    assert_eq!(scene.arrival_times_at(1).len(), 10);
+    scene.home = HomeNodeState::Up;
+    scene.advance(60_000);
+    assert_eq!(scene.arrival_times_at(0).len(), 10);
 }
 
 /// Even a node that reports the checkout as ended can't end a call that runs at another node.
 #[test]
 fn a_call_that_its_own_site_does_not_take_keeps_running_elsewhere() {
     for reason in [Reason::NotReady, Reason::CutOff, Reason::ReceiptExpired] {
-        let mut scene = Scene::with_calls(10);
-        scene.home = Home::Down;
-        scene.pass(20_000);
-        scene.home = Home::Denies(reason);
-        scene.pass(600_000);
-        assert_eq!(scene.calls_at(1).len(), 10, "{reason:?}");
-        scene.home = Home::Up;
-        scene.pass(130_000);
-        assert_eq!(scene.calls_at(0).len(), 10, "{reason:?}");
+        let mut scene = MoveScenario::with_calls(10);
+        scene.home = HomeNodeState::Down;
+        scene.advance(20_000);
+        scene.home = HomeNodeState::Denies(reason);
+        scene.advance(600_000);
+        assert_eq!(scene.arrival_times_at(1).len(), 10, "{reason:?}");
+        scene.home = HomeNodeState::Up;
+        scene.advance(130_000);
+        assert_eq!(scene.arrival_times_at(0).len(), 10, "{reason:?}");
     }
 }
 
@@ -144,7 +144,7 @@ fn a_call_that_its_own_site_does_not_take_keeps_running_elsewhere() {
 /// is optional, so it must not cost any usage.
 #[test]
 fn a_renewal_that_moves_a_call_reports_no_usage() {
-    let (mut book, key) = book_with_license(2);
+    let (mut book, key) = machine_with_license(2);
     let (now_ms, call) = next_call(&mut book);
     book.on_call_ended(now_ms, call.id, not_sent());
     let elsewhere = only_call(&mut book);

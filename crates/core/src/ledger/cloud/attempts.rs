@@ -8,24 +8,24 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Exchange, ExchangeOutcome};
+use super::{ExchangeOutcome, ExchangeRecord};
 use crate::id::NodeId;
 use crate::ledger::{Ledger, Level};
 
 /// After so many rounds in a row without an answer of the vendor, another node leads. That is after
 /// one to two hours, because the pauses between the rounds grow. A report is due each day.
-const ROUNDS_IN_A_TURN: usize = 8;
+const MAX_FAILED_ROUNDS_PER_LEADER: usize = 8;
 
 /// The failed attempts since the vendor's last answer. Empty before format level 2.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Attempts {
+pub(super) struct FailedAttemptTimes {
     /// When the first of them failed, on the ledger's clock.
     since_ms: u64,
     /// When each node failed last.
     failed_ms: BTreeMap<NodeId, u64>,
 }
 
-impl Exchange {
+impl ExchangeRecord {
     /// The node that could not reach the vendor.
     fn failed_node(&self) -> Option<NodeId> {
         match &self.outcome {
@@ -38,32 +38,32 @@ impl Exchange {
 impl Ledger {
     /// Whether the leader `node` has failed so often in a row that another node should try.
     #[must_use]
-    pub fn has_had_its_turn(&self, node: NodeId) -> bool {
-        let newest = self.cloud.exchanges().rev().take(ROUNDS_IN_A_TURN);
-        newest.filter(|it| it.failed_node() == Some(node)).count() == ROUNDS_IN_A_TURN
+    pub fn has_exhausted_report_attempts(&self, node: NodeId) -> bool {
+        let newest = self.cloud.exchanges().rev().take(MAX_FAILED_ROUNDS_PER_LEADER);
+        newest.filter(|it| it.failed_node() == Some(node)).count() == MAX_FAILED_ROUNDS_PER_LEADER
     }
 
     /// When `node` last failed to reach the vendor, on the ledger's clock. `None`: it has not failed
     /// since the vendor's last answer.
     #[must_use]
-    pub fn failed_to_report_ms(&self, node: NodeId) -> Option<u64> {
+    pub fn last_report_failure_ms(&self, node: NodeId) -> Option<u64> {
         if self.level >= Level(2) {
             return self.cloud.attempts.failed_ms.get(&node).copied();
         }
         // Level 1 has no times. A node gets its next turn when its failures are forgotten.
-        let mut failed = self.cloud.exchanges().rev().map_while(Exchange::failed_node);
+        let mut failed = self.cloud.exchanges().rev().map_while(ExchangeRecord::failed_node);
         failed.any(|it| it == node).then_some(self.clock_ms)
     }
 
     /// Whether it is the turn of `node`, if the leader can't reach the vendor.
     #[must_use]
-    pub fn may_try_next(&self, node: NodeId) -> bool {
-        let Some(failed_ms) = self.failed_to_report_ms(node) else { return true };
+    pub fn is_report_backoff_over(&self, node: NodeId) -> bool {
+        let Some(failed_ms) = self.last_report_failure_ms(node) else { return true };
         let tried_for_ms = failed_ms.saturating_sub(self.cloud.attempts.since_ms);
         self.clock_ms >= failed_ms.saturating_add(tried_for_ms.max(self.day_ms()))
     }
 
-    pub(super) fn note_attempt(&mut self, node: NodeId) {
+    pub(super) fn record_failed_attempt(&mut self, node: NodeId) {
         if self.level < Level(2) || !self.nodes.contains_key(&node) {
             return;
         }

@@ -1,37 +1,43 @@
 //! Commands about the connection to the vendor, with their refusals and events. All of them are
 //! stored or sent: add variants and fields, never change existing ones.
 
-pub use leasehold_terms::exchange::Step;
+pub use leasehold_terms::exchange::ExchangeStep;
 use leasehold_terms::exchange::{ActivationCode, PublicKey, ReportVerdict};
 use serde::{Deserialize, Serialize};
 
-use crate::id::{NodeId, Secret, Url, Words};
+use crate::id::{NodeId, Secret, ShortText, Url};
 use crate::usage::Series;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CloudCommand {
     /// Enrols the cluster with an activation code. `identity` is a random key, which signs reports
     /// from now on. If the vendor refuses the code, the former enrolment is in force again.
-    Enrol { urls: Vec<Url>, code: ActivationCode, identity: Secret },
+    #[serde(rename = "Enrol")]
+    Enroll { urls: Vec<Url>, code: ActivationCode, identity: Secret },
     /// Sets where the vendor is reached. Without URLs, people carry reports and replies as files.
-    Reach { urls: Vec<Url> },
+    #[serde(rename = "Reach")]
+    SetUrls { urls: Vec<Url> },
     /// Changes the identity. The next report announces the new key, and those after it are signed
     /// with it.
     Rekey { identity: Secret },
     /// An operator wants an exchange with the vendor now.
-    Ask,
+    #[serde(rename = "Ask")]
+    RequestExchange,
     /// Installs a newer key set of the vendor. `parser` says how to read it.
     InstallKeys { envelope: Vec<u8>, parser: u32 },
     /// Fixes the content of the report with this number. The content is then the same, whichever
     /// node sends the report and however often. `reply_seed` is random, and makes the key with
     /// which the vendor encrypts the reply.
-    Cut { seq: u64, body: Vec<u8>, reply_seed: Secret },
+    #[serde(rename = "Cut")]
+    PrepareReport { seq: u64, body: Vec<u8>, reply_seed: Secret },
     /// Applies the vendor's signed reply to the report in progress. If the vendor finds that two
     /// clusters continue from the same state, new totals begin. `next_series` is the random number
     /// of their series.
-    Settle { reply: Vec<u8>, parser: u32, next_series: Series },
+    #[serde(rename = "Settle")]
+    ApplyReply { reply: Vec<u8>, parser: u32, next_series: Series },
     /// No License Node could be reached, or none gave a valid answer.
-    NoteFailures { failures: Vec<FailedAttempt> },
+    #[serde(rename = "NoteFailures")]
+    RecordFailures { failures: Vec<FailedAttempt> },
 }
 
 /// A failed attempt to exchange messages with a License Node.
@@ -40,9 +46,10 @@ pub struct FailedAttempt {
     /// The node that tried.
     pub node: NodeId,
     pub url: Url,
-    pub step: Step,
+    pub step: ExchangeStep,
     /// What went wrong.
-    pub words: Words,
+    #[serde(rename = "words")]
+    pub message: ShortText,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -56,11 +63,13 @@ pub enum CloudRefusal {
     #[error("{reason}")]
     Keys { reason: String },
     #[error("the next report is number {next}, and the one before it needs a reply first")]
-    OutOfTurn { next: u64 },
+    #[serde(rename = "OutOfTurn")]
+    OutOfSequence { next: u64 },
     #[error("the report can't be read, or is too large")]
     Malformed,
     #[error("no report is waiting for a reply: this one was answered before")]
-    NotUnderWay,
+    #[serde(rename = "NotUnderWay")]
+    NoPendingReport,
     #[error("{reason}")]
     Reply { reason: String },
     #[error("the cluster has got another activation code or key since this report was written")]
@@ -82,11 +91,12 @@ pub enum CloudEvent {
     /// The vendor has answered a report, and the answer was not "accepted".
     Answered { verdict: ReportVerdict },
     /// An operator has set the URLs of the License Nodes. Without URLs, reports travel as files.
-    Reached { urls: Vec<Url> },
+    #[serde(rename = "Reached")]
+    UrlsChanged { urls: Vec<Url> },
     /// The cluster uses a newer key set of the vendor.
     KeysInstalled { version: u64 },
     /// An entitlement or a key set in a valid reply can't be used.
-    Refused { reason: Words },
+    Refused { reason: ShortText },
     /// The cluster has a new identity: another key signs its reports.
     IdentityChanged { identity: PublicKey },
     /// The vendor has not answered for this many days. After `left_days` more, nodes grant nothing

@@ -8,7 +8,7 @@
 //!     └────────────────┴── a reply of the vendor ───────────┘
 //! ```
 //!
-//! When the contact lapses, running calls continue, and desks keep the units that they hold. So as
+//! When the contact lapses, running calls continue, and grantors keep the units that they hold. So as
 //! soon as a reply arrives, all nodes grant licenses as before.
 
 use serde::{Deserialize, Serialize};
@@ -22,12 +22,13 @@ use crate::limits::CONTACT_DAYS_MIN;
 const OVERDUE_DAYS: u64 = 7;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Contact {
+pub(super) struct VendorContact {
     /// When the vendor last answered, on the ledger's clock. Before the first answer, it is when
     /// the first entitlement was installed.
     since_ms: Option<u64>,
-    /// How many of the [`warnings`] have been given since then.
-    told: usize,
+    /// How many of the [`warning_days`] have been given since then.
+    #[serde(rename = "told")]
+    warnings_given: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +50,7 @@ pub struct ContactAge {
 
 /// The days without an answer after which operators are warned. After the last one, nodes stop
 /// granting. `limit_days` is at least [`CONTACT_DAYS_MIN`], so the subtractions can't fail.
-fn warnings(limit_days: u64) -> [u64; 6] {
+fn warning_days(limit_days: u64) -> [u64; 6] {
     [OVERDUE_DAYS, 30, limit_days - 10, limit_days - 3, limit_days - 1, limit_days]
 }
 
@@ -70,13 +71,13 @@ impl Ledger {
     /// [`clock_ms`](crate::ledger::Replica::clock_ms) of the replica, which includes time not yet
     /// reported to the ledger.
     #[must_use]
-    pub fn contact(&self, clock_ms: u64) -> ContactAge {
-        let limit_ms = self.contact_days().saturating_mul(self.day_ms());
-        let Contact { since_ms, told } = self.cloud.contact;
+    pub fn contact_age(&self, clock_ms: u64) -> ContactAge {
+        let limit_ms = self.contact_limit_days().saturating_mul(self.day_ms());
+        let VendorContact { since_ms, warnings_given: told } = self.cloud.contact;
         let state = match told {
             _ if since_ms.is_none() => ContactState::NotCounted,
             0 => ContactState::Current,
-            _ if self.has_lapsed() => ContactState::Lapsed,
+            _ if self.has_contact_lapsed() => ContactState::Lapsed,
             _ => ContactState::Overdue,
         };
         let age_ms = since_ms.map_or(0, |since_ms| clock_ms.saturating_sub(since_ms));
@@ -85,25 +86,27 @@ impl Ledger {
 
     /// Whether nodes grant nothing new until the vendor answers again.
     #[must_use]
-    pub fn has_lapsed(&self) -> bool {
-        self.cloud.contact.told >= warnings(self.contact_days()).len()
+    pub fn has_contact_lapsed(&self) -> bool {
+        self.cloud.contact.warnings_given >= warning_days(self.contact_limit_days()).len()
     }
 
     /// Whether the contact would lapse at once under an entitlement that allows so many days.
     #[must_use]
-    pub fn would_lapse_with(&self, contact_days: u32) -> bool {
+    pub fn would_contact_lapse_with(&self, contact_days: u32) -> bool {
         let limit_ms = u64::from(contact_days).saturating_mul(self.day_ms());
-        !self.has_lapsed() && self.contact(self.clock_ms).age_ms >= limit_ms
+        !self.has_contact_lapsed() && self.contact_age(self.clock_ms).age_ms >= limit_ms
     }
 
     /// How long a day lasts when the ledger counts the days without an answer. Less than a real day
     /// in test clusters.
     #[must_use]
     pub fn day_ms(&self) -> u64 {
-        self.founding.as_ref().map_or(DAY_MS, |founding| founding.contact_day_ms.clamp(1, DAY_MS))
+        self.bootstrap_config
+            .as_ref()
+            .map_or(DAY_MS, |founding| founding.contact_day_ms.clamp(1, DAY_MS))
     }
 
-    fn contact_days(&self) -> u64 {
+    fn contact_limit_days(&self) -> u64 {
         let installed = self.entitlement.as_ref().map(|it| it.entitlement.contact_days);
         installed.unwrap_or(0).max(CONTACT_DAYS_MIN).into()
     }
@@ -112,34 +115,34 @@ impl Ledger {
     pub(in super::super) fn update_contact(&mut self) {
         let Some(since_ms) = self.cloud.contact.since_ms else { return };
         let age_ms = self.clock_ms.saturating_sub(since_ms);
-        let (day_ms, limit_days) = (self.day_ms(), self.contact_days());
-        let due = warnings(limit_days).into_iter().skip(self.cloud.contact.told);
+        let (day_ms, limit_days) = (self.day_ms(), self.contact_limit_days());
+        let due = warning_days(limit_days).into_iter().skip(self.cloud.contact.warnings_given);
         for days in due.take_while(|days| age_ms >= days.saturating_mul(day_ms)) {
-            self.cloud.contact.told += 1;
-            if self.has_lapsed() {
+            self.cloud.contact.warnings_given += 1;
+            if self.has_contact_lapsed() {
                 self.catalog_version += 1;
-                self.record(EventKind::Cloud(CloudEvent::ContactLapsed));
+                self.record_event(EventKind::Cloud(CloudEvent::ContactLapsed));
             } else {
                 let left_days = limit_days - days;
-                self.record(EventKind::Cloud(CloudEvent::NoContact { days, left_days }));
+                self.record_event(EventKind::Cloud(CloudEvent::NoContact { days, left_days }));
             }
         }
     }
 
     /// When the next warning is due, on the ledger's clock.
-    pub(in super::super) fn contact_due_ms(&self) -> Option<u64> {
-        let Contact { since_ms, told } = self.cloud.contact;
-        let days = warnings(self.contact_days()).get(told).copied()?;
+    pub(in super::super) fn next_contact_warning_ms(&self) -> Option<u64> {
+        let VendorContact { since_ms, warnings_given: told } = self.cloud.contact;
+        let days = warning_days(self.contact_limit_days()).get(told).copied()?;
         Some(since_ms?.saturating_add(days.saturating_mul(self.day_ms())))
     }
 
     /// Counts the days without an answer from now on, because the vendor has answered.
-    pub(super) fn become_current(&mut self) {
-        let had_lapsed = self.has_lapsed();
-        self.cloud.contact = Contact { since_ms: Some(self.clock_ms), told: 0 };
+    pub(super) fn reset_contact(&mut self) {
+        let had_lapsed = self.has_contact_lapsed();
+        self.cloud.contact = VendorContact { since_ms: Some(self.clock_ms), warnings_given: 0 };
         if had_lapsed {
             self.catalog_version += 1;
-            self.record(EventKind::Cloud(CloudEvent::ContactRestored));
+            self.record_event(EventKind::Cloud(CloudEvent::ContactRestored));
         }
     }
 
@@ -148,15 +151,15 @@ impl Ledger {
         let since_ms = *self.cloud.contact.since_ms.get_or_insert(self.clock_ms);
         let age_ms = self.clock_ms.saturating_sub(since_ms);
         let is_over = |days: &u64| age_ms >= days.saturating_mul(self.day_ms());
-        self.cloud.contact.told =
-            warnings(self.contact_days()).iter().filter(|it| is_over(it)).count();
-        let kind = match (had_lapsed, self.has_lapsed()) {
+        self.cloud.contact.warnings_given =
+            warning_days(self.contact_limit_days()).iter().filter(|it| is_over(it)).count();
+        let kind = match (had_lapsed, self.has_contact_lapsed()) {
             (false, true) => CloudEvent::ContactLapsed,
             (true, false) => CloudEvent::ContactRestored,
             (false, false) | (true, true) => return,
         };
         // The caller raises the catalog's version.
-        self.record(EventKind::Cloud(kind));
+        self.record_event(EventKind::Cloud(kind));
     }
 }
 

@@ -33,32 +33,34 @@ use serde::{Deserialize, Serialize};
 use super::Ledger;
 use super::event::EventKind;
 use crate::entitlement::SigningKey;
-use crate::id::{Secret, Url, Words};
+use crate::id::{Secret, ShortText, Url};
 use crate::ledger::record::level::is_default;
-use crate::limits::{CLOUD_URLS_MAX, EXCHANGES_KEPT_MAX};
-use attempts::Attempts;
+use crate::limits::{CLOUD_URLS_MAX, STORED_EXCHANGES_MAX};
+use attempts::FailedAttemptTimes;
 use command::{CloudCommand, CloudEvent, CloudRefusal};
-use contact::Contact;
+use contact::VendorContact;
 pub use contact::{ContactAge, ContactState, DAY_MS};
-use reports::Reports;
-pub use reports::{Drawn, Exchange, ExchangeOutcome, Flight, Sealed};
+use reports::ReportingState;
+pub use reports::{ExchangeOutcome, ExchangeRecord, PendingReport, ReportSeed, SealedReport};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cloud {
-    enrolment: Option<Enrolment>,
+pub struct VendorState {
+    #[serde(rename = "enrolment")]
+    enrollment: Option<Enrollment>,
     /// The former enrolment, until the vendor has accepted the activation code of the newest one.
-    former: Option<Box<Enrolment>>,
+    #[serde(rename = "former")]
+    previous_enrollment: Option<Box<Enrollment>>,
     keys: Option<KeySet>,
-    reports: Reports,
-    contact: Contact,
+    reports: ReportingState,
+    contact: VendorContact,
     /// From format level 2 on.
     #[serde(default, skip_serializing_if = "is_default")]
-    attempts: Attempts,
+    attempts: FailedAttemptTimes,
 }
 
 /// How the vendor knows the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Enrolment {
+pub struct Enrollment {
     /// Where License Nodes are reached. Without URLs, people carry reports and replies as files.
     urls: Vec<Url>,
     /// The key that signs reports. `former_identity` signs them, too, because the vendor may not
@@ -73,7 +75,7 @@ pub struct Enrolment {
     is_retired: bool,
 }
 
-impl Enrolment {
+impl Enrollment {
     #[must_use]
     pub fn urls(&self) -> &[Url] {
         &self.urls
@@ -81,7 +83,7 @@ impl Enrolment {
 
     /// Whether the vendor has still to answer the enrolment's activation code.
     #[must_use]
-    pub fn is_new(&self) -> bool {
+    pub fn is_pending(&self) -> bool {
         self.code.is_some()
     }
 
@@ -93,26 +95,26 @@ impl Enrolment {
     /// The key by which the vendor knows the cluster.
     #[must_use]
     pub fn identity(&self) -> PublicKey {
-        public(self.identity)
+        public_key_of(self.identity)
     }
 
     /// The key that the next report announces. If the activation code is new, that is the current
     /// key, because the vendor trusts the key that signed the report.
-    fn announced(&self) -> PublicKey {
-        let next = self.next_identity.filter(|_| !self.is_new());
-        next.map_or(self.identity(), public)
+    fn identity_to_announce(&self) -> PublicKey {
+        let next = self.next_identity.filter(|_| !self.is_pending());
+        next.map_or(self.identity(), public_key_of)
     }
 
     /// The keys that sign a report.
-    fn signers(&self) -> Vec<SigningKey> {
+    fn signing_keys(&self) -> Vec<SigningKey> {
         let secrets = [Some(self.identity), self.former_identity];
         secrets.into_iter().flatten().map(|secret| SigningKey::from_bytes(&secret.0)).collect()
     }
 
     /// Takes the announced key into use, because the vendor has accepted the report. Returns
     /// whether the cluster has another key than before.
-    fn change_identity(&mut self, announced: PublicKey) -> bool {
-        let next = self.next_identity.take_if(|next| public(*next) == announced);
+    fn rotate_identity(&mut self, announced: PublicKey) -> bool {
+        let next = self.next_identity.take_if(|next| public_key_of(*next) == announced);
         if let Some(next) = next {
             self.former_identity = Some(std::mem::replace(&mut self.identity, next));
         }
@@ -120,14 +122,14 @@ impl Enrolment {
     }
 }
 
-fn public(secret: Secret) -> PublicKey {
+fn public_key_of(secret: Secret) -> PublicKey {
     PublicKey(SigningKey::from_bytes(&secret.0).verifying_key().to_bytes())
 }
 
-impl Cloud {
+impl VendorState {
     #[must_use]
-    pub fn enrolment(&self) -> Option<&Enrolment> {
-        self.enrolment.as_ref()
+    pub fn enrollment(&self) -> Option<&Enrollment> {
+        self.enrollment.as_ref()
     }
 
     /// The vendor's key set, if the cluster has received one since it was founded.
@@ -138,33 +140,33 @@ impl Cloud {
 
     /// The report whose reply is not yet known.
     #[must_use]
-    pub fn flight(&self) -> Option<&Flight> {
-        self.reports.flight.as_ref()
+    pub fn pending_report(&self) -> Option<&PendingReport> {
+        self.reports.pending_report.as_ref()
     }
 
     /// The latest exchanges with the vendor, the newest last.
-    pub fn exchanges(&self) -> impl DoubleEndedIterator<Item = &Exchange> {
+    pub fn exchanges(&self) -> impl DoubleEndedIterator<Item = &ExchangeRecord> {
         self.reports.exchanges.iter()
     }
 
     /// The ledger's version at which an operator asked for an exchange with the vendor. `None` if
     /// none was asked for, or the exchange has begun.
     #[must_use]
-    pub fn asked(&self) -> Option<u64> {
-        self.reports.asked
+    pub fn exchange_requested_at(&self) -> Option<u64> {
+        self.reports.exchange_requested_at
     }
 
     /// The number of the newest report.
     #[must_use]
     pub fn last_seq(&self) -> u64 {
-        self.reports.last
+        self.reports.last_seq
     }
 
     /// Whether `self` may be a later state than `before`: no number is lower, and a report with the
     /// same number has the same content.
-    pub(super) fn may_follow(&self, before: &Self) -> bool {
+    pub(super) fn is_valid_successor_of(&self, before: &Self) -> bool {
         let version = |cloud: &Self| cloud.keys.as_ref().map_or(0, |keys| keys.version);
-        let is_same = match (self.flight(), before.flight()) {
+        let is_same = match (self.pending_report(), before.pending_report()) {
             (Some(now), Some(was)) => now.seq > was.seq || now == was,
             (None, _) | (_, None) => true,
         };
@@ -173,14 +175,14 @@ impl Cloud {
 
     /// When the vendor last answered a report, on the ledger's clock.
     #[must_use]
-    pub fn answered_ms(&self) -> Option<u64> {
-        self.reports.answered_ms
+    pub fn last_reply_ms(&self) -> Option<u64> {
+        self.reports.last_reply_ms
     }
 }
 
 impl Ledger {
     #[must_use]
-    pub fn cloud(&self) -> &Cloud {
+    pub fn cloud(&self) -> &VendorState {
         &self.cloud
     }
 
@@ -189,69 +191,76 @@ impl Ledger {
     pub fn entitlement_signers(&self) -> Vec<[u8; 32]> {
         match &self.cloud.keys {
             Some(keys) => keys.signers(KeyUse::Entitlement),
-            None => self.founding.as_ref().map_or_else(Vec::new, |it| it.trusted_keys.clone()),
+            None => {
+                self.bootstrap_config.as_ref().map_or_else(Vec::new, |it| it.trusted_keys.clone())
+            }
         }
     }
 
     /// The vendor's keys that key sets may be signed with.
     #[must_use]
-    pub fn roots(&self) -> Vec<[u8; 32]> {
+    pub fn root_keys(&self) -> Vec<[u8; 32]> {
         let named = self.cloud.keys.as_ref().map(|keys| keys.roots.as_slice()).unwrap_or_default();
         if named.is_empty() {
-            return self.founding.as_ref().map_or_else(Vec::new, |it| it.trusted_keys.clone());
+            return self
+                .bootstrap_config
+                .as_ref()
+                .map_or_else(Vec::new, |it| it.trusted_keys.clone());
         }
         named.iter().map(|root| root.0).collect()
     }
 
     pub(super) fn apply_cloud(&mut self, command: &CloudCommand) -> Result<(), CloudRefusal> {
         match command {
-            CloudCommand::Enrol { urls, code, identity } => self.enrol(urls, *code, *identity),
-            CloudCommand::Reach { urls } => self.reach_cloud(urls),
+            CloudCommand::Enroll { urls, code, identity } => self.enroll(urls, *code, *identity),
+            CloudCommand::SetUrls { urls } => self.set_vendor_urls(urls),
             CloudCommand::Rekey { identity } => {
-                self.enrolment_mut()?.next_identity = Some(*identity);
+                self.enrollment_mut()?.next_identity = Some(*identity);
                 Ok(())
             }
-            CloudCommand::Ask => {
-                if self.enrolment_mut()?.urls.is_empty() {
+            CloudCommand::RequestExchange => {
+                if self.enrollment_mut()?.urls.is_empty() {
                     return Err(CloudRefusal::NoUrl);
                 }
-                self.cloud.reports.asked = Some(self.version());
+                self.cloud.reports.exchange_requested_at = Some(self.version());
                 Ok(())
             }
             CloudCommand::InstallKeys { envelope, parser } => self.install_keys(envelope, *parser),
-            CloudCommand::Cut { seq, body, reply_seed } => self.cut(*seq, body, *reply_seed),
-            CloudCommand::Settle { reply, parser, next_series } => {
-                self.settle_report(reply, *parser, *next_series)
+            CloudCommand::PrepareReport { seq, body, reply_seed } => {
+                self.prepare_report(*seq, body, *reply_seed)
             }
-            CloudCommand::NoteFailures { failures } => {
-                self.enrolment_mut()?;
+            CloudCommand::ApplyReply { reply, parser, next_series } => {
+                self.apply_reply(reply, *parser, *next_series)
+            }
+            CloudCommand::RecordFailures { failures } => {
+                self.enrollment_mut()?;
                 if let Some(failure) = failures.first() {
-                    self.note_attempt(failure.node);
+                    self.record_failed_attempt(failure.node);
                 }
                 let failures = failures.iter().take(CLOUD_URLS_MAX).cloned().collect();
-                self.note_exchange(ExchangeOutcome::Failed(failures));
+                self.record_exchange(ExchangeOutcome::Failed(failures));
                 Ok(())
             }
         }
     }
 
     /// Replaces the enrolment by a new one, which the vendor has still to accept.
-    fn enrol(
+    fn enroll(
         &mut self,
         urls: &[Url],
         code: ActivationCode,
         identity: Secret,
     ) -> Result<(), CloudRefusal> {
-        require_few(urls)?;
-        self.cloud.attempts = Attempts::default();
-        let same = self.cloud.enrolment.as_mut().filter(|it| it.code == Some(code));
+        check_url_count(urls)?;
+        self.cloud.attempts = FailedAttemptTimes::default();
+        let same = self.cloud.enrollment.as_mut().filter(|it| it.code == Some(code));
         if let Some(enrolment) = same {
             // With the same code, the operator only corrects a URL. The identity stays, because the
             // vendor may have received the first report, though its answer was lost.
             enrolment.urls = urls.to_vec();
             return Ok(());
         }
-        let enrolment = Enrolment {
+        let enrolment = Enrollment {
             urls: urls.to_vec(),
             identity,
             former_identity: None,
@@ -261,80 +270,82 @@ impl Ledger {
         };
         // If the vendor refuses the new code, the former enrolment is in force again. A former one
         // whose own code was never accepted, such as a mistyped one, is not kept for that.
-        let former = self.cloud.enrolment.replace(enrolment).filter(|it| !it.is_new());
+        let former = self.cloud.enrollment.replace(enrolment).filter(|it| !it.is_pending());
         if let Some(former) = former {
-            self.cloud.former = Some(Box::new(former));
+            self.cloud.previous_enrollment = Some(Box::new(former));
         }
         // The report in progress was signed with another identity, and may be for another vendor.
-        self.cloud.reports.flight = None;
-        self.record(EventKind::Cloud(CloudEvent::CodeEntered));
+        self.cloud.reports.pending_report = None;
+        self.record_event(EventKind::Cloud(CloudEvent::CodeEntered));
         Ok(())
     }
 
-    fn reach_cloud(&mut self, urls: &[Url]) -> Result<(), CloudRefusal> {
-        require_few(urls)?;
-        self.enrolment_mut()?.urls = urls.to_vec();
+    fn set_vendor_urls(&mut self, urls: &[Url]) -> Result<(), CloudRefusal> {
+        check_url_count(urls)?;
+        self.enrollment_mut()?.urls = urls.to_vec();
         // Nodes that did not reach the former URLs may reach these.
-        self.cloud.attempts = Attempts::default();
-        self.record(EventKind::Cloud(CloudEvent::Reached { urls: urls.to_vec() }));
+        self.cloud.attempts = FailedAttemptTimes::default();
+        self.record_event(EventKind::Cloud(CloudEvent::UrlsChanged { urls: urls.to_vec() }));
         Ok(())
     }
 
-    fn enrolment_mut(&mut self) -> Result<&mut Enrolment, CloudRefusal> {
-        self.cloud.enrolment.as_mut().ok_or(CloudRefusal::NotEnrolled)
+    fn enrollment_mut(&mut self) -> Result<&mut Enrollment, CloudRefusal> {
+        self.cloud.enrollment.as_mut().ok_or(CloudRefusal::NotEnrolled)
     }
 
     /// The key set in `envelope`, if it is valid and newer than the current one.
     ///
     /// # Errors
     /// Why not.
-    pub fn newer_keys(&self, envelope: &[u8], parser: u32) -> Result<KeySet, CloudRefusal> {
-        require_known(parser).map_err(|reason| CloudRefusal::Keys { reason })?;
+    pub fn verify_newer_keys(&self, envelope: &[u8], parser: u32) -> Result<KeySet, CloudRefusal> {
+        check_parser_supported(parser).map_err(|reason| CloudRefusal::Keys { reason })?;
         let current = self.cloud.keys.as_ref().map_or(0, |keys| keys.version);
-        KeySet::open(envelope, &self.roots(), current)
+        KeySet::open(envelope, &self.root_keys(), current)
             .map_err(|error| CloudRefusal::Keys { reason: error.to_string() })
     }
 
     fn install_keys(&mut self, envelope: &[u8], parser: u32) -> Result<(), CloudRefusal> {
-        let keys = self.newer_keys(envelope, parser)?;
+        let keys = self.verify_newer_keys(envelope, parser)?;
         let version = keys.version;
         self.cloud.keys = Some(keys);
-        self.record(EventKind::Cloud(CloudEvent::KeysInstalled { version }));
+        self.record_event(EventKind::Cloud(CloudEvent::KeysInstalled { version }));
         Ok(())
     }
 
     /// Adds an exchange to the history that people see.
-    fn note_exchange(&mut self, outcome: ExchangeOutcome) {
+    fn record_exchange(&mut self, outcome: ExchangeOutcome) {
         let (number, wall_ms) = (self.version(), self.events.wall_ms);
-        let seq = self.cloud.reports.last;
+        let seq = self.cloud.reports.last_seq;
         let exchanges = &mut self.cloud.reports.exchanges;
-        exchanges.push_back(Exchange { number, wall_ms, seq, outcome });
-        while exchanges.len() > EXCHANGES_KEPT_MAX {
+        exchanges.push_back(ExchangeRecord { number, wall_ms, seq, outcome });
+        while exchanges.len() > STORED_EXCHANGES_MAX {
             exchanges.pop_front();
         }
     }
 
     /// Records that a part of a valid reply can't be used.
-    fn note_refused(&mut self, reason: &str) {
-        self.record(EventKind::Cloud(CloudEvent::Refused { reason: Words::of(reason) }));
+    fn record_rejected_document(&mut self, reason: &str) {
+        self.record_event(EventKind::Cloud(CloudEvent::Refused {
+            reason: ShortText::from_text_lossy(reason),
+        }));
     }
 
-    fn note_verdict(&mut self, verdict: ReportVerdict) {
+    fn record_verdict(&mut self, verdict: ReportVerdict) {
         if verdict != ReportVerdict::Accepted {
-            self.record(EventKind::Cloud(CloudEvent::Answered { verdict }));
+            self.record_event(EventKind::Cloud(CloudEvent::Answered { verdict }));
         }
-        self.note_exchange(ExchangeOutcome::Answered(verdict));
+        self.record_exchange(ExchangeOutcome::Answered(verdict));
     }
 }
 
-fn require_few(urls: &[Url]) -> Result<(), CloudRefusal> {
+fn check_url_count(urls: &[Url]) -> Result<(), CloudRefusal> {
     if urls.len() <= CLOUD_URLS_MAX {
         return Ok(());
     }
     Err(CloudRefusal::TooManyUrls { most: CLOUD_URLS_MAX })
 }
 
-fn require_known(parser: u32) -> Result<(), String> {
+fn check_parser_supported(parser: u32) -> Result<(), String> {
     if PARSERS.contains(parser) {
         return Ok(());
     }

@@ -8,40 +8,42 @@
 
 use std::collections::VecDeque;
 
-use leasehold_terms::exchange::sealed::{Message, OpeningKey, seal};
+use leasehold_terms::exchange::sealed::{DecryptionKey, SealedMessageKind, seal};
 use leasehold_terms::exchange::{
-    BackupUse, KeySet, KeyUse, Machine, PublicKey, Reads, ReplyError, Report, ReportVerdict,
-    VendorReply,
+    BackupUse, KeySet, KeyUse, PublicKey, ReplyError, Report, ReportVerdict, ReportedNode,
+    SupportedFormats, VendorReply,
 };
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::attempts::Attempts;
+use super::attempts::FailedAttemptTimes;
 use super::command::{CloudCommand, CloudEvent, CloudRefusal, FailedAttempt};
-use super::rows::{SelectedRows, billed_rows, shorter};
-use super::{Enrolment, require_known};
+use super::rows::{SelectedRows, billed_rows, reduced_row_limit};
+use super::{Enrollment, check_parser_supported};
 use crate::entitlement::Date;
 use crate::id::{FeatureId, NodeId, Secret};
 use crate::ledger::event::EventKind;
 use crate::ledger::record::level::is_default;
-use crate::ledger::{Ledger, Level, Node};
-use crate::limits::{REPORT_BYTES_MAX, REPORT_ROWS_MAX, SETS_MAX, SHOWN_ENTITLEMENT_BYTES_MAX};
-use crate::usage::{Counts, Series};
+use crate::ledger::{Ledger, Level, NodeRecord};
+use crate::limits::{REPORT_BYTES_MAX, REPORT_ROWS_MAX, REPORTED_ENTITLEMENT_BYTES_MAX, SETS_MAX};
+use crate::usage::{CounterValues, Series};
 
 /// The most nodes in a report.
-const NODES_MAX: usize = 200;
+const MAX_NODES_PER_REPORT: usize = 200;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Reports {
+pub(super) struct ReportingState {
     /// The number of the newest report. No number is used again.
-    pub(super) last: u64,
-    pub(super) flight: Option<Flight>,
+    #[serde(rename = "last")]
+    pub(super) last_seq: u64,
+    #[serde(rename = "flight")]
+    pub(super) pending_report: Option<PendingReport>,
     /// If the last report had no room for all rows, the next one begins with this feature.
     pub(super) next_row: Option<FeatureId>,
     /// The last report had no room for all finished days, or for all usage of earlier series. From format
     /// level 2 on.
-    #[serde(default, skip_serializing_if = "is_default")]
-    has_rest: bool,
+    #[serde(rename = "has_rest", default, skip_serializing_if = "is_default")]
+    has_backlog: bool,
     /// The vendor has lost reports, and the next one shows it the entitlement in force. From format
     /// level 2 on.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -50,28 +52,31 @@ pub(super) struct Reports {
     /// has all usage. From format level 2 on.
     #[serde(default, skip_serializing_if = "is_default")]
     rows_max: Option<usize>,
-    pub(super) asked: Option<u64>,
-    pub(super) answered_ms: Option<u64>,
+    #[serde(rename = "asked")]
+    pub(super) exchange_requested_at: Option<u64>,
+    #[serde(rename = "answered_ms")]
+    pub(super) last_reply_ms: Option<u64>,
     /// The day of the last accepted report, by the leaders' calendar.
     accepted_on: Option<Date>,
-    pub(super) exchanges: VecDeque<Exchange>,
+    pub(super) exchanges: VecDeque<ExchangeRecord>,
 }
 
 /// A report whose reply is not yet known.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Flight {
+pub struct PendingReport {
     pub seq: u64,
     /// The content of the report. The signature is over exactly these bytes.
     pub body: Vec<u8>,
     /// Random bytes from which the key for the encrypted reply is made.
     pub(super) reply_seed: Secret,
     /// When the content was fixed, on the ledger's clock.
-    pub cut_ms: u64,
+    #[serde(rename = "cut_ms")]
+    pub prepared_ms: u64,
 }
 
 /// What came of a report, or of an attempt to send it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Exchange {
+pub struct ExchangeRecord {
     /// The ledger's version when this was recorded.
     pub number: u64,
     /// The leader's Unix time at the last heartbeat.
@@ -90,54 +95,62 @@ pub enum ExchangeOutcome {
 
 /// Random bytes that a node has made for a report.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Drawn(pub [u8; 32]);
+pub struct ReportSeed(pub [u8; 32]);
 
-impl Flight {
+impl PendingReport {
     #[must_use]
-    pub fn report(&self) -> Option<Report> {
-        Report::read(&self.body).ok()
+    pub fn parse(&self) -> Option<Report> {
+        Report::decode_payload(&self.body).ok()
     }
 }
 
-impl Reports {
+impl ReportingState {
     /// The next report is made when it is due, even if the last one had no room for all usage.
-    fn leave_rest(&mut self) {
-        (self.next_row, self.has_rest) = (None, false);
+    fn defer_backlog(&mut self) {
+        (self.next_row, self.has_backlog) = (None, false);
     }
 }
 
 impl Ledger {
     /// What the next report would say, whether the cluster is enrolled or not.
     #[must_use]
-    pub fn next_report(&self, drawn: Drawn) -> Report {
-        let Reports { next_row, rows_max, shows_entitlement, .. } = &self.cloud.reports;
+    pub fn next_report(&self, drawn: ReportSeed) -> Report {
+        let ReportingState { next_row, rows_max, shows_entitlement, .. } = &self.cloud.reports;
         let rows_max = rows_max.unwrap_or(REPORT_ROWS_MAX);
-        let entitlement = self.installed().filter(|_| *shows_entitlement);
+        let entitlement = self.installed_entitlement().filter(|_| *shows_entitlement);
         let entitlement = entitlement.and_then(|it| String::from_utf8(it.envelope.clone()).ok());
-        let entitlement = entitlement.filter(|it| it.len() <= SHOWN_ENTITLEMENT_BYTES_MAX);
-        Report { entitlement, ..self.report_of(drawn, next_row.as_ref(), rows_max) }
+        let entitlement = entitlement.filter(|it| it.len() <= REPORTED_ENTITLEMENT_BYTES_MAX);
+        Report { entitlement, ..self.build_report(drawn, next_row.as_ref(), rows_max) }
     }
 
     /// A report without an entitlement, and with at most `rows_max` rows of usage, from feature `first` on.
-    fn report_of(&self, Drawn(seed): Drawn, first: Option<&FeatureId>, rows_max: usize) -> Report {
-        let enrolment = self.cloud.enrolment.as_ref();
+    fn build_report(
+        &self,
+        ReportSeed(seed): ReportSeed,
+        first: Option<&FeatureId>,
+        rows_max: usize,
+    ) -> Report {
+        let enrolment = self.cloud.enrollment.as_ref();
         let SelectedRows { earlier, usage, days } = self.select_rows(first, rows_max);
         Report {
             format: Report::FORMAT,
-            cluster: self.founding().map(|founding| founding.cluster).unwrap_or_default(),
+            cluster: self.bootstrap_config().map(|founding| founding.cluster).unwrap_or_default(),
             series: self.usage().totals.series,
-            seq: self.cloud.reports.last + 1,
+            seq: self.cloud.reports.last_seq + 1,
             replaces: 0,
-            reply_key: OpeningKey::of(&seed).public(),
-            identity: enrolment.map_or(PublicKey([0; 32]), Enrolment::announced),
+            reply_key: DecryptionKey::from_seed(&seed).public(),
+            identity: enrolment.map_or(PublicKey([0; 32]), Enrollment::identity_to_announce),
             serial: self.entitlement_serial().unwrap_or(0),
             keys: self.cloud.keys.as_ref().map_or(0, |keys| keys.version),
-            reads: Reads { entitlement: self.entitlement_parser(), keys: self.exchange_parser() },
+            reads: SupportedFormats {
+                entitlement: self.entitlement_parser(),
+                keys: self.exchange_parser(),
+            },
             from: self.cloud.reports.accepted_on,
             to: self.today(),
             test: self.day_ms() != super::DAY_MS,
-            retired: enrolment.is_some_and(Enrolment::is_retired),
-            nodes: self.machines(&seed),
+            retired: enrolment.is_some_and(Enrollment::is_retired),
+            nodes: self.shuffled_machines(&seed),
             usage,
             backup: self.backup_uses().take(SETS_MAX).collect(),
             earlier,
@@ -149,23 +162,26 @@ impl Ledger {
 
     /// The machines of the nodes that may grant licenses. Their order is random, so that it reveals
     /// nothing.
-    fn machines(&self, seed: &[u8; 32]) -> Vec<Machine> {
-        let lends = |node: &Node| node.lease.as_ref().is_some_and(|lease| lease.live);
+    fn shuffled_machines(&self, seed: &[u8; 32]) -> Vec<ReportedNode> {
+        let lends = |node: &NodeRecord| node.lease.as_ref().is_some_and(|lease| lease.live);
         let nodes = self.nodes().filter(|(_, node)| lends(node));
-        let mut machines: Vec<([u8; 32], Machine)> = nodes
+        let mut machines: Vec<([u8; 32], ReportedNode)> = nodes
             .filter_map(|(NodeId(id), node)| {
                 let place = Sha256::new().chain_update(seed).chain_update(id.to_be_bytes());
                 let announced = node.announced.as_ref()?;
                 let version = String::from(announced.build.clone()).into();
-                Some((place.finalize().into(), Machine { version, host: announced.host.clone() }))
+                Some((
+                    place.finalize().into(),
+                    ReportedNode { version, host: announced.host.clone() },
+                ))
             })
             .collect();
         machines.sort_by_key(|(place, _)| *place);
-        machines.into_iter().take(NODES_MAX).map(|(_, machine)| machine).collect()
+        machines.into_iter().take(MAX_NODES_PER_REPORT).map(|(_, machine)| machine).collect()
     }
 
     fn backup_uses(&self) -> impl Iterator<Item = BackupUse> {
-        self.backup_counts().into_iter().map(|(set, count)| BackupUse {
+        self.activation_counts().into_iter().map(|(set, count)| BackupUse {
             set: set.clone(),
             activations: count.activations,
             drills: count.drills,
@@ -175,79 +191,82 @@ impl Ledger {
 
     /// Whether the last report had no room for all usage that the vendor has not acknowledged.
     #[must_use]
-    pub fn has_rows_left(&self) -> bool {
-        self.cloud.reports.next_row.is_some() || self.cloud.reports.has_rest
+    pub fn has_report_backlog(&self) -> bool {
+        self.cloud.reports.next_row.is_some() || self.cloud.reports.has_backlog
     }
 
     /// Makes `body` the content of report `seq`, which is in progress from now on. It may replace a
     /// longer report that is in progress. That one may have arrived all the same, so its number is not
     /// used again.
-    pub(super) fn cut(
+    pub(super) fn prepare_report(
         &mut self,
         seq: u64,
         body: &[u8],
         reply_seed: Secret,
     ) -> Result<(), CloudRefusal> {
-        let enrolment = self.enrolment_mut()?;
-        let announced = (enrolment.announced(), enrolment.code);
-        let next = self.cloud.reports.last + 1;
-        let replaced = self.cloud.flight();
-        let is_shorter = |flight: &Flight| self.level >= Level(2) && body.len() < flight.body.len();
+        let enrolment = self.enrollment_mut()?;
+        let announced = (enrolment.identity_to_announce(), enrolment.code);
+        let next = self.cloud.reports.last_seq + 1;
+        let replaced = self.cloud.pending_report();
+        let is_shorter =
+            |flight: &PendingReport| self.level >= Level(2) && body.len() < flight.body.len();
         if seq != next || !replaced.is_none_or(is_shorter) {
-            return Err(CloudRefusal::OutOfTurn { next });
+            return Err(CloudRefusal::OutOfSequence { next });
         }
-        let report = Report::read(body).ok().filter(|_| body.len() <= REPORT_BYTES_MAX);
+        let report = Report::decode_payload(body).ok().filter(|_| body.len() <= REPORT_BYTES_MAX);
         let report = report.filter(|it| it.seq == seq).ok_or(CloudRefusal::Malformed)?;
         if (report.identity, report.code) != announced {
             return Err(CloudRefusal::OutdatedIdentity);
         }
-        let replaced = replaced.and_then(Flight::report);
-        let rows_max = replaced.map(|it| shorter(it.row_count())).or(self.cloud.reports.rows_max);
-        let (next_row, has_rest) = self.rows_left(&report, rows_max);
+        let replaced = replaced.and_then(PendingReport::parse);
+        let rows_max =
+            replaced.map(|it| reduced_row_limit(it.row_count())).or(self.cloud.reports.rows_max);
+        let (next_row, has_rest) = self.backlog_after(&report, rows_max);
         let cut_ms = self.clock_ms;
         let reports = &mut self.cloud.reports;
-        (reports.next_row, reports.has_rest) = (next_row, has_rest);
-        (reports.last, reports.asked, reports.rows_max) = (seq, None, rows_max);
-        reports.flight = Some(Flight { seq, body: body.to_vec(), reply_seed, cut_ms });
+        (reports.next_row, reports.has_backlog) = (next_row, has_rest);
+        (reports.last_seq, reports.exchange_requested_at, reports.rows_max) = (seq, None, rows_max);
+        reports.pending_report =
+            Some(PendingReport { seq, body: body.to_vec(), reply_seed, prepared_ms: cut_ms });
         Ok(())
     }
 
     /// Verifies the vendor's reply to the report in progress, and does what the reply says.
-    pub(super) fn settle_report(
+    pub(super) fn apply_reply(
         &mut self,
         envelope: &[u8],
         parser: u32,
         next_series: Series,
     ) -> Result<(), CloudRefusal> {
-        let flight = self.cloud.flight().ok_or(CloudRefusal::NotUnderWay)?;
-        require_known(parser).map_err(|reason| CloudRefusal::Reply { reason })?;
+        let flight = self.cloud.pending_report().ok_or(CloudRefusal::NoPendingReport)?;
+        check_parser_supported(parser).map_err(|reason| CloudRefusal::Reply { reason })?;
         let reply = self
-            .verified_reply(flight, envelope)
+            .verify_reply(flight, envelope)
             .map_err(|error| CloudRefusal::Reply { reason: error.to_string() })?;
-        let report = flight.report().ok_or(CloudRefusal::Malformed)?;
-        self.cloud.reports.flight = None;
-        self.cloud.reports.answered_ms = Some(self.clock_ms);
-        self.cloud.attempts = Attempts::default();
-        self.note_verdict(reply.verdict);
+        let report = flight.parse().ok_or(CloudRefusal::Malformed)?;
+        self.cloud.reports.pending_report = None;
+        self.cloud.reports.last_reply_ms = Some(self.clock_ms);
+        self.cloud.attempts = FailedAttemptTimes::default();
+        self.record_verdict(reply.verdict);
         if self.level >= Level(2)
             && !matches!(reply.verdict, ReportVerdict::Accepted | ReportVerdict::Fork)
         {
             // The vendor does not want the rest, either.
-            self.cloud.reports.leave_rest();
+            self.cloud.reports.defer_backlog();
         }
         match reply.verdict {
-            ReportVerdict::Accepted => self.accept(&report, &reply, parser),
+            ReportVerdict::Accepted => self.apply_accepted_reply(&report, &reply, parser),
             ReportVerdict::Fork => {
-                self.accept(&report, &reply, parser);
-                self.usage.begin(next_series, self.level);
+                self.apply_accepted_reply(&report, &reply, parser);
+                self.usage.begin_series(next_series, self.level);
             }
             ReportVerdict::Retired => {
-                if let Some(enrolment) = &mut self.cloud.enrolment {
+                if let Some(enrolment) = &mut self.cloud.enrollment {
                     enrolment.is_retired = true;
                 }
             }
             ReportVerdict::ActivationRefused => {
-                self.cloud.enrolment = self.cloud.former.take().map(|former| *former);
+                self.cloud.enrollment = self.cloud.previous_enrollment.take().map(|former| *former);
             }
         }
         Ok(())
@@ -255,30 +274,30 @@ impl Ledger {
 
     /// Applies a reply by which the vendor has accepted the report. The log decides by which
     /// rules its documents are read, so that every version of the software gets the same ledger.
-    fn accept(&mut self, report: &Report, reply: &VendorReply, parser: u32) {
-        self.acknowledge(report);
+    fn apply_accepted_reply(&mut self, report: &Report, reply: &VendorReply, parser: u32) {
+        self.mark_acknowledged(report);
         let has_forgotten = reply.has_forgotten && (report.replaces == 0 || reply.knows_replaced);
         if has_forgotten {
-            self.usage.forget_acknowledged();
+            self.usage.reset_acknowledged();
         }
         self.cloud.reports.shows_entitlement = has_forgotten && self.level >= Level(2);
         self.cloud.reports.accepted_on = report.to;
-        if !self.has_rows_left() {
+        if !self.has_report_backlog() {
             self.cloud.reports.rows_max = None;
         }
-        if let Some(enrolment) = &mut self.cloud.enrolment {
+        if let Some(enrolment) = &mut self.cloud.enrollment {
             let was_new = enrolment.code.take().is_some();
-            let has_changed = enrolment.change_identity(report.identity);
+            let has_changed = enrolment.rotate_identity(report.identity);
             let identity = enrolment.identity();
             if was_new {
-                self.cloud.former = None;
-                self.record(EventKind::Cloud(CloudEvent::Enrolled));
+                self.cloud.previous_enrollment = None;
+                self.record_event(EventKind::Cloud(CloudEvent::Enrolled));
             }
             if has_changed {
-                self.record(EventKind::Cloud(CloudEvent::IdentityChanged { identity }));
+                self.record_event(EventKind::Cloud(CloudEvent::IdentityChanged { identity }));
             }
         }
-        self.become_current();
+        self.reset_contact();
         // The key set is installed first, because one of its new keys may have signed the
         // entitlement.
         let version = self.cloud.keys.as_ref().map_or(0, |keys| keys.version);
@@ -289,18 +308,18 @@ impl Ledger {
         if let Some(keys) = reply.keys.as_ref().filter(|keys| !is_known(keys))
             && let Err(error) = self.install_keys(keys.as_bytes(), parser)
         {
-            self.note_refused(&error.to_string());
+            self.record_rejected_document(&error.to_string());
         }
         if let Some(entitlement) = &reply.entitlement
             && let Err(refusal) =
                 self.install_entitlement(entitlement.as_bytes(), self.entitlement_parser())
         {
-            self.note_refused(&refusal.to_string());
+            self.record_rejected_document(&refusal.to_string());
         }
     }
 
     /// Notes the usage in the report as acknowledged.
-    fn acknowledge(&mut self, report: &Report) {
+    fn mark_acknowledged(&mut self, report: &Report) {
         if let Some(totals) = self.usage.totals_mut(report.series) {
             for reported in &report.days {
                 let day = totals.days.get_mut(reported.day);
@@ -315,7 +334,11 @@ impl Ledger {
             // A row contains totals. Only what exceeds the acknowledged counts is added.
             for row in rows {
                 let known = totals.acknowledged.get(&row.feature, row.kind);
-                totals.acknowledged.add(&row.feature, row.kind, &Counts::from(row).beyond(&known));
+                totals.acknowledged.add(
+                    &row.feature,
+                    row.kind,
+                    &CounterValues::from(row).saturating_sub(&known),
+                );
             }
         }
     }
@@ -323,7 +346,7 @@ impl Ledger {
 
 /// A signed and encrypted report.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sealed {
+pub struct SealedReport {
     pub seq: u64,
     pub bytes: Vec<u8>,
 }
@@ -331,23 +354,28 @@ pub struct Sealed {
 impl Ledger {
     /// The command that fixes what the next report says.
     #[must_use]
-    pub fn next_cut(&self, Drawn(seed): Drawn) -> CloudCommand {
-        let report = self.next_report(Drawn(seed));
-        CloudCommand::Cut { seq: report.seq, body: report.payload(), reply_seed: Secret(seed) }
+    pub fn next_report_command(&self, ReportSeed(seed): ReportSeed) -> CloudCommand {
+        let report = self.next_report(ReportSeed(seed));
+        CloudCommand::PrepareReport {
+            seq: report.seq,
+            body: report.payload(),
+            reply_seed: Secret(seed),
+        }
     }
 
     /// The command that replaces the report in progress by a shorter one, because a proxy has refused
     /// it as too long. `None` if it is as short as possible.
     #[must_use]
-    pub fn shorter_cut(&self, Drawn(seed): Drawn) -> Option<CloudCommand> {
-        let flight = self.cloud.flight().filter(|_| self.level >= Level(2))?;
-        let refused = flight.report()?;
+    pub fn shorter_report_command(&self, ReportSeed(seed): ReportSeed) -> Option<CloudCommand> {
+        let flight = self.cloud.pending_report().filter(|_| self.level >= Level(2))?;
+        let refused = flight.parse()?;
         let first = refused.usage.first().map(|row| &row.feature);
-        let report = self.report_of(Drawn(seed), first, shorter(refused.row_count()));
+        let report =
+            self.build_report(ReportSeed(seed), first, reduced_row_limit(refused.row_count()));
         let report = Report { replaces: refused.replaces + 1, ..report };
         let (seq, body) = (report.seq, report.payload());
         let is_shorter = body.len() < flight.body.len();
-        is_shorter.then_some(CloudCommand::Cut { seq, body, reply_seed: Secret(seed) })
+        is_shorter.then_some(CloudCommand::PrepareReport { seq, body, reply_seed: Secret(seed) })
     }
 
     /// The report in progress, signed, and encrypted for the vendor. The bytes differ each time,
@@ -355,9 +383,13 @@ impl Ledger {
     ///
     /// # Errors
     /// No report is under way, or the vendor's key is not known.
-    pub fn sealed_report(&self, Drawn(random): Drawn) -> Result<Sealed, CloudRefusal> {
-        let enrolment = self.cloud.enrolment().ok_or(CloudRefusal::NotEnrolled)?;
-        let Flight { seq, body, .. } = self.cloud.flight().ok_or(CloudRefusal::NotUnderWay)?;
+    pub fn sealed_report(
+        &self,
+        ReportSeed(random): ReportSeed,
+    ) -> Result<SealedReport, CloudRefusal> {
+        let enrolment = self.cloud.enrollment().ok_or(CloudRefusal::NotEnrolled)?;
+        let PendingReport { seq, body, .. } =
+            self.cloud.pending_report().ok_or(CloudRefusal::NoPendingReport)?;
         let to = self.cloud.keys().and_then(|keys| keys.exchange_key());
         let to = to.ok_or_else(|| CloudRefusal::Keys {
             reason:
@@ -365,37 +397,37 @@ impl Ledger {
                      or wait until a License Node is reached"
                     .to_owned(),
         })?;
-        let envelope = Report::sign(body, &enrolment.signers());
-        let sealed = seal(Message::Report, &envelope, &to, random);
+        let envelope = Report::sign(body, &enrolment.signing_keys());
+        let sealed = seal(SealedMessageKind::Report, &envelope, &to, random);
         let bytes = sealed.map_err(|error| CloudRefusal::Keys { reason: error.to_string() })?;
-        Ok(Sealed { seq: *seq, bytes })
+        Ok(SealedReport { seq: *seq, bytes })
     }
 
     /// The command that applies `sealed`, the vendor's encrypted reply to the report in progress.
     ///
     /// # Errors
     /// No report is under way, or this is no valid reply to it.
-    pub fn settlement(
+    pub fn apply_reply_command(
         &self,
         sealed: &[u8],
         next_series: Series,
     ) -> Result<CloudCommand, CloudRefusal> {
-        let flight = self.cloud.flight().ok_or(CloudRefusal::NotUnderWay)?;
+        let flight = self.cloud.pending_report().ok_or(CloudRefusal::NoPendingReport)?;
         let refused = |reason: String| CloudRefusal::Reply { reason };
-        let message = Message::Reply(Report::digest(&flight.body));
-        let reply = OpeningKey::of(&flight.reply_seed.0).open(message, sealed);
+        let message = SealedMessageKind::Reply(Report::digest(&flight.body));
+        let reply = DecryptionKey::from_seed(&flight.reply_seed.0).open(message, sealed);
         let reply = reply.map_err(|error| refused(error.to_string()))?;
-        self.verified_reply(flight, &reply).map_err(|error| refused(error.to_string()))?;
-        Ok(CloudCommand::Settle { reply, parser: self.exchange_parser(), next_series })
+        self.verify_reply(flight, &reply).map_err(|error| refused(error.to_string()))?;
+        Ok(CloudCommand::ApplyReply { reply, parser: self.exchange_parser(), next_series })
     }
 
-    pub(super) fn verified_reply(
+    pub(super) fn verify_reply(
         &self,
-        flight: &Flight,
+        flight: &PendingReport,
         envelope: &[u8],
     ) -> Result<VendorReply, ReplyError> {
         let signers = self.cloud.keys().map_or_else(Vec::new, |it| it.signers(KeyUse::Reply));
-        let cluster = self.founding().map(|founding| founding.cluster).unwrap_or_default();
+        let cluster = self.bootstrap_config().map(|founding| founding.cluster).unwrap_or_default();
         VendorReply::open(envelope, &signers, cluster, Report::digest(&flight.body))
     }
 }

@@ -9,16 +9,16 @@ use leasehold_terms::exchange::{EarlierSeries, Report, ReportedDay, ReportedUse}
 
 use crate::entitlement::{Date, SetKind};
 use crate::id::FeatureId;
-use crate::ledger::{Ledger, Level, Totals};
+use crate::ledger::{Ledger, Level, SeriesUsageTotals};
 use crate::limits::{EARLIER_SERIES_MAX, REPORT_ROWS_MAX};
-use crate::usage::{Counter, Counts, Tally};
+use crate::usage::{CounterValues, UsageCounter, UsageCounts};
 
 /// A report is never limited to fewer rows than this.
-const ROWS_MIN: usize = 10;
+const MIN_ROW_LIMIT: usize = 10;
 
 /// How many rows a report may have after a proxy has refused one with `rows`.
-pub(super) fn shorter(rows: usize) -> usize {
-    (rows / 2).max(ROWS_MIN)
+pub(super) fn reduced_row_limit(rows: usize) -> usize {
+    (rows / 2).max(MIN_ROW_LIMIT)
 }
 
 /// The usage in one report.
@@ -38,13 +38,13 @@ impl Ledger {
             finished_days(totals, today, rows_max).next().map_or(0, |it| it.usage.len());
         let mut room = rows_max - of_first_day;
         let earlier = self.usage().earlier.iter().map(|totals| {
-            let usage: Vec<ReportedUse> = unreported(totals).take(room).collect();
+            let usage: Vec<ReportedUse> = unreported_rows(totals).take(room).collect();
             room -= usage.len();
             EarlierSeries { series: totals.series, usage }
         });
-        let earlier = fitting(earlier.collect());
+        let earlier = truncate_earlier_series(earlier.collect());
         let is_next = |row: &ReportedUse| first.is_none_or(|first| row.feature >= *first);
-        let usage: Vec<ReportedUse> = unreported(totals).filter(is_next).take(room).collect();
+        let usage: Vec<ReportedUse> = unreported_rows(totals).filter(is_next).take(room).collect();
         room = room - usage.len() + of_first_day;
         let mut days: Vec<ReportedDay> = unreported_days(totals).collect();
         days.retain(|day| {
@@ -57,7 +57,7 @@ impl Ledger {
 
     /// What a report leaves for the next one: the first feature of the current series, and whether there is
     /// more.
-    pub(super) fn rows_left(
+    pub(super) fn backlog_after(
         &self,
         report: &Report,
         rows_max: Option<usize>,
@@ -69,41 +69,42 @@ impl Ledger {
         }
         // A limited report has at least so many rows. What a shorter one lacks was counted after it was
         // made, and can wait until the next one is due.
-        if report.row_count() < ROWS_MIN {
+        if report.row_count() < MIN_ROW_LIMIT {
             return (None, false);
         }
         let totals = &self.usage().totals;
         let is_left = |row: &ReportedUse| {
             last.is_none_or(|last| (&row.feature, row.kind) > (&last.feature, last.kind))
         };
-        let next_row = unreported(totals).find(is_left).map(|row| row.feature);
+        let next_row = unreported_rows(totals).find(is_left).map(|row| row.feature);
         let mut days = finished_days(totals, report.to, rows_max.unwrap_or(REPORT_ROWS_MAX));
         let has_days_left = days.any(|day| report.days.iter().all(|it| it.day != day.day));
         let mut earlier = self.usage().earlier.iter();
         let has_earlier_left = earlier.any(|totals| {
             let told = report.earlier.iter().find(|it| it.series == totals.series);
-            unreported(totals).count() > told.map_or(0, |it| it.usage.len())
+            unreported_rows(totals).count() > told.map_or(0, |it| it.usage.len())
         });
         (next_row, has_days_left || has_earlier_left)
     }
 }
 
 /// The counters that are reported: only those of work that engines have done.
-const REPORTED: [Counter; 3] = [Counter::Recognitions, Counter::Syntheses, Counter::CpaResults];
+const REPORTED_COUNTERS: [UsageCounter; 3] =
+    [UsageCounter::Recognitions, UsageCounter::Syntheses, UsageCounter::CpaResults];
 
-impl From<&ReportedUse> for Counts {
+impl From<&ReportedUse> for CounterValues {
     fn from(row: &ReportedUse) -> Self {
         let counts = [row.recognitions, row.syntheses, row.cpa_results];
-        REPORTED
+        REPORTED_COUNTERS
             .into_iter()
             .zip(counts)
-            .fold(Self::default(), |sum, (counter, count)| sum.and(&Self::of(counter, count)))
+            .fold(Self::default(), |sum, (counter, count)| sum.plus(&Self::single(counter, count)))
     }
 }
 
 /// The earlier series that a report has room for. The newest comes first, because the current
 /// series continues it, and then those with unreported usage.
-fn fitting(mut earlier: Vec<EarlierSeries>) -> Vec<EarlierSeries> {
+fn truncate_earlier_series(mut earlier: Vec<EarlierSeries>) -> Vec<EarlierSeries> {
     if earlier.len() > EARLIER_SERIES_MAX {
         let newest = earlier.last().map(|newest| newest.series);
         earlier.sort_by_key(|it| (Some(it.series) != newest, it.usage.is_empty()));
@@ -113,44 +114,46 @@ fn fitting(mut earlier: Vec<EarlierSeries>) -> Vec<EarlierSeries> {
 }
 
 /// The rows that have risen since the vendor acknowledged them, in the order of their features.
-fn unreported(totals: &Totals) -> impl Iterator<Item = ReportedUse> {
-    let has_risen = |(feature, kind, counts): &(&FeatureId, SetKind, &Counts)| {
+fn unreported_rows(totals: &SeriesUsageTotals) -> impl Iterator<Item = ReportedUse> {
+    let has_risen = |(feature, kind, counts): &(&FeatureId, SetKind, &CounterValues)| {
         let known = totals.acknowledged.get(feature, *kind);
-        REPORTED.iter().any(|counter| counts.get(*counter) > known.get(*counter))
+        REPORTED_COUNTERS.iter().any(|counter| counts.get(*counter) > known.get(*counter))
     };
     let rows = totals.counted.rows().filter(has_risen);
     rows.map(|(feature, kind, counts)| reported_use(feature, kind, counts))
 }
 
 /// The days that the vendor has not acknowledged, the oldest first.
-fn unreported_days(totals: &Totals) -> impl Iterator<Item = ReportedDay> {
-    let open = totals.days.all().filter(|(_, day)| !day.is_acknowledged);
+fn unreported_days(totals: &SeriesUsageTotals) -> impl Iterator<Item = ReportedDay> {
+    let open = totals.days.iter().filter(|(_, day)| !day.is_acknowledged);
     let days = open.map(|(day, of_day)| ReportedDay { day, usage: billed_rows(&of_day.counted) });
     days.filter(|day| !day.usage.is_empty())
 }
 
 /// The unreported days before `today` that fit into a report beside some totals.
 fn finished_days(
-    totals: &Totals,
+    totals: &SeriesUsageTotals,
     today: Option<Date>,
     rows_max: usize,
 ) -> impl Iterator<Item = ReportedDay> {
-    let room = rows_max.saturating_sub(ROWS_MIN);
+    let room = rows_max.saturating_sub(MIN_ROW_LIMIT);
     unreported_days(totals).filter(move |day| day.day < today && day.usage.len() <= room)
 }
 
 /// The work in a tally that the vendor bills.
-pub(super) fn billed_rows(counted: &Tally) -> Vec<ReportedUse> {
-    let rows = counted.rows().filter(|(.., counts)| REPORTED.iter().any(|it| counts.get(*it) > 0));
+pub(super) fn billed_rows(counted: &UsageCounts) -> Vec<ReportedUse> {
+    let rows = counted
+        .rows()
+        .filter(|(.., counts)| REPORTED_COUNTERS.iter().any(|it| counts.get(*it) > 0));
     rows.map(|(feature, kind, counts)| reported_use(feature, kind, counts)).collect()
 }
 
-fn reported_use(feature: &FeatureId, kind: SetKind, counts: &Counts) -> ReportedUse {
+fn reported_use(feature: &FeatureId, kind: SetKind, counts: &CounterValues) -> ReportedUse {
     ReportedUse {
         feature: feature.clone(),
         kind,
-        recognitions: counts.get(Counter::Recognitions),
-        syntheses: counts.get(Counter::Syntheses),
-        cpa_results: counts.get(Counter::CpaResults),
+        recognitions: counts.get(UsageCounter::Recognitions),
+        syntheses: counts.get(UsageCounter::Syntheses),
+        cpa_results: counts.get(UsageCounter::CpaResults),
     }
 }

@@ -4,4 +4,4 @@ pub(super) mod autonomy;
 pub(super) mod lease;
 pub(super) mod members;
 pub(super) mod receipt_keys;
-pub(super) mod retiming;
+pub(super) mod timings_change;

@@ -3,16 +3,17 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ledger::{Founding, Ledger};
+use crate::ledger::{BootstrapConfig, Ledger};
 use crate::limits::RECEIPT_KEYS_MAX;
 
 /// The keys with which receipts are verified, in the order in which the keys were made. The last
 /// one also authenticates new receipts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ReceiptKeys {
+pub(crate) struct StoredReceiptKeys {
     keys: Vec<NumberedKey>,
     /// A node was removed since the last key was made.
-    is_due: bool,
+    #[serde(rename = "is_due")]
+    is_rotation_due: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,13 +23,13 @@ struct NumberedKey {
     secret: [u8; 32],
 }
 
-impl ReceiptKeys {
-    pub(crate) fn of(founding: &Founding) -> Self {
+impl StoredReceiptKeys {
+    pub(crate) fn from_bootstrap(founding: &BootstrapConfig) -> Self {
         let founders = NumberedKey { number: 0, secret: founding.receipt_key };
-        Self { keys: vec![founders], is_due: false }
+        Self { keys: vec![founders], is_rotation_due: false }
     }
 
-    pub(crate) fn newest(&self) -> Option<u64> {
+    pub(crate) fn newest_number(&self) -> Option<u64> {
         self.keys.last().map(|key| key.number)
     }
 
@@ -37,8 +38,8 @@ impl ReceiptKeys {
     }
 
     /// Asks for a new key, because a removed node knows the newest one.
-    pub(crate) fn become_due(&mut self) {
-        self.is_due = true;
+    pub(crate) fn request_rotation(&mut self) {
+        self.is_rotation_due = true;
     }
 }
 
@@ -46,8 +47,8 @@ impl Ledger {
     /// Whether a new key is needed, because a removed node knows the newest one, and there is room
     /// for another.
     #[must_use]
-    pub fn wants_receipt_key(&self) -> bool {
-        self.receipt_keys.is_due && self.receipt_keys.keys.len() < RECEIPT_KEYS_MAX
+    pub fn needs_new_receipt_key(&self) -> bool {
+        self.receipt_keys.is_rotation_due && self.receipt_keys.keys.len() < RECEIPT_KEYS_MAX
     }
 
     pub(crate) fn has_old_receipt_keys(&self) -> bool {
@@ -55,19 +56,22 @@ impl Ledger {
     }
 
     /// Adds `secret` as the newest key, if a new key is needed.
-    pub(crate) fn draw_receipt_key(&mut self, secret: [u8; 32]) {
-        if self.wants_receipt_key() {
+    pub(crate) fn rotate_receipt_key(&mut self, secret: [u8; 32]) {
+        if self.needs_new_receipt_key() {
             let number = self.version();
-            debug_assert!(self.receipt_keys.newest() < Some(number), "key {number} already exists");
+            debug_assert!(
+                self.receipt_keys.newest_number() < Some(number),
+                "key {number} already exists"
+            );
             self.receipt_keys.keys.push(NumberedKey { number, secret });
-            self.receipt_keys.is_due = false;
+            self.receipt_keys.is_rotation_due = false;
             self.catalog_version += 1;
         }
     }
 
     /// Deletes the keys from before key number `before`, but never the newest.
     pub(crate) fn retire_keys(&mut self, before: u64) {
-        let (newest, keys) = (self.receipt_keys.newest(), &mut self.receipt_keys.keys);
+        let (newest, keys) = (self.receipt_keys.newest_number(), &mut self.receipt_keys.keys);
         let known = keys.len();
         keys.retain(|key| key.number >= before || Some(key.number) == newest);
         if keys.len() < known {

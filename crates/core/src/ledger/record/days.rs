@@ -6,29 +6,29 @@ use serde::{Deserialize, Serialize};
 
 use super::level::is_default;
 use crate::entitlement::Date;
-use crate::limits::{DAY_ROWS_MAX, DAYS_KEPT_MAX};
-use crate::usage::Tally;
+use crate::limits::{DAY_ROWS_MAX, STORED_DAYS_MAX};
+use crate::usage::UsageCounts;
 
 /// What was counted on each day, in the time zone of the nodes' configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Days {
-    days: BTreeMap<Date, Day>,
+pub struct UsageByDay {
+    days: BTreeMap<Date, DayUsageRecord>,
     /// Usage whose day is not known. For example, an engine could report it only days later.
     #[serde(default, skip_serializing_if = "is_default")]
-    unknown: Day,
+    unknown: DayUsageRecord,
 }
 
 /// The usage of one day.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Day {
-    pub counted: Tally,
+pub struct DayUsageRecord {
+    pub counted: UsageCounts,
     /// The vendor has acknowledged all of this.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_acknowledged: bool,
 }
 
-impl Days {
-    pub(crate) fn add(&mut self, day: Option<Date>, counted: &Tally) {
+impl UsageByDay {
+    pub(crate) fn add(&mut self, day: Option<Date>, counted: &UsageCounts) {
         if counted.is_empty() {
             return;
         }
@@ -38,15 +38,15 @@ impl Days {
         };
         of_day.counted.add_all(counted);
         of_day.is_acknowledged = false;
-        self.forget_old();
+        self.prune();
     }
 
     /// Forgets the oldest days if there are too many. The totals still contain their usage.
-    fn forget_old(&mut self) {
-        let rows = |days: &BTreeMap<Date, Day>| {
-            days.values().map(|day| day.counted.features()).sum::<usize>()
+    fn prune(&mut self) {
+        let rows = |days: &BTreeMap<Date, DayUsageRecord>| {
+            days.values().map(|day| day.counted.feature_count()).sum::<usize>()
         };
-        while self.days.len() > DAYS_KEPT_MAX
+        while self.days.len() > STORED_DAYS_MAX
             || (self.days.len() > 1 && rows(&self.days) > DAY_ROWS_MAX)
         {
             self.days.pop_first();
@@ -54,12 +54,12 @@ impl Days {
     }
 
     /// The usage of each day, the oldest first. `None`: the day is not known.
-    pub fn all(&self) -> impl Iterator<Item = (Option<Date>, &Day)> {
+    pub fn iter(&self) -> impl Iterator<Item = (Option<Date>, &DayUsageRecord)> {
         let unknown = (!self.unknown.counted.is_empty()).then_some((None, &self.unknown));
         unknown.into_iter().chain(self.days.iter().map(|(date, day)| (Some(*date), day)))
     }
 
-    pub(crate) fn get_mut(&mut self, day: Option<Date>) -> Option<&mut Day> {
+    pub(crate) fn get_mut(&mut self, day: Option<Date>) -> Option<&mut DayUsageRecord> {
         match day {
             Some(day) => self.days.get_mut(&day),
             None => Some(&mut self.unknown),
@@ -67,7 +67,7 @@ impl Days {
     }
 
     /// The vendor has lost what it had acknowledged, so all days are reported again.
-    pub(crate) fn forget_acknowledged(&mut self) {
+    pub(crate) fn reset_acknowledged(&mut self) {
         let days = self.days.values_mut().chain([&mut self.unknown]);
         days.for_each(|day| day.is_acknowledged = false);
     }
@@ -77,20 +77,20 @@ impl Days {
 mod tests {
     use super::*;
     use crate::entitlement::SetKind;
-    use crate::usage::{Counter, Counts};
+    use crate::usage::{CounterValues, UsageCounter};
 
     #[test]
     fn the_oldest_days_are_forgotten_first() {
-        let mut counted = Tally::default();
-        let counts = Counts::of(Counter::Recognitions, 1);
+        let mut counted = UsageCounts::default();
+        let counts = CounterValues::single(UsageCounter::Recognitions, 1);
         counted.add(&"cpa".parse().unwrap(), SetKind::Production, &counts);
-        let mut days = Days::default();
+        let mut days = UsageByDay::default();
         days.add(None, &counted);
-        let dates: Vec<Date> = (0..=DAYS_KEPT_MAX as i64)
-            .filter_map(|day| Date::of_unix_ms(day * 86_400_000))
+        let dates: Vec<Date> = (0..=STORED_DAYS_MAX as i64)
+            .filter_map(|day| Date::from_unix_ms(day * 86_400_000))
             .collect();
         dates.iter().for_each(|date| days.add(Some(*date), &counted));
-        let kept: Vec<Option<Date>> = days.all().map(|(date, _)| date).collect();
-        assert_eq!((kept.len(), kept[0], kept[1]), (DAYS_KEPT_MAX + 1, None, Some(dates[1])));
+        let kept: Vec<Option<Date>> = days.iter().map(|(date, _)| date).collect();
+        assert_eq!((kept.len(), kept[0], kept[1]), (STORED_DAYS_MAX + 1, None, Some(dates[1])));
     }
 }

@@ -14,7 +14,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::id::Digest;
 use crate::ledger::cloud::command::CloudRefusal;
-use crate::ledger::command::{Command, Outcome, Refusal};
+use crate::ledger::command::{Command, CommandOutcome, CommandRefusal};
 
 /// The digest of a replica after `version` commands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,19 +24,19 @@ pub struct Checkpoint {
 }
 
 /// The initial size of the buffer. A heartbeat entry of a few nodes fits.
-const USUAL_BYTES: usize = 1_024;
+const INITIAL_BUFFER_BYTES: usize = 1_024;
 
 /// The digest after `command`. In the first argument, `version` already counts `command`, but
 /// `digest` is the one from before it.
-pub(crate) fn next(
+pub(crate) fn next_digest(
     Checkpoint { version, digest: before }: Checkpoint,
     command: &Command,
-    outcome: &Outcome,
+    outcome: &CommandOutcome,
 ) -> Digest {
-    let mut bytes = Vec::with_capacity(USUAL_BYTES);
+    let mut bytes = Vec::with_capacity(INITIAL_BUFFER_BYTES);
     bytes.extend_from_slice(&before.0);
     bytes.extend_from_slice(&version.to_be_bytes());
-    let wordless = without_words(outcome);
+    let wordless = without_reason_text(outcome);
     let outcome = wordless.as_ref().unwrap_or(outcome);
     let written = serde_json::to_writer(&mut bytes, &(command, outcome));
     debug_assert!(written.is_ok(), "plain data without maps is always JSON");
@@ -48,17 +48,17 @@ pub(crate) fn next(
 }
 
 /// A refusal without its text for people; `None` for other outcomes.
-fn without_words(outcome: &Outcome) -> Option<Outcome> {
-    let Outcome::Refused(refusal) = outcome else { return None };
+fn without_reason_text(outcome: &CommandOutcome) -> Option<CommandOutcome> {
+    let CommandOutcome::Refused(refusal) = outcome else { return None };
     let mut refusal = refusal.clone();
-    if let Refusal::Entitlement { reason }
-    | Refusal::InvalidTimings { reason }
-    | Refusal::Cloud(CloudRefusal::Keys { reason } | CloudRefusal::Reply { reason }) =
+    if let CommandRefusal::Entitlement { reason }
+    | CommandRefusal::InvalidTimings { reason }
+    | CommandRefusal::Cloud(CloudRefusal::Keys { reason } | CloudRefusal::Reply { reason }) =
         &mut refusal
     {
         reason.clear();
     }
-    Some(Outcome::Refused(refusal))
+    Some(CommandOutcome::Refused(refusal))
 }
 
 #[cfg(test)]
@@ -70,41 +70,51 @@ mod tests {
     /// Nodes of different versions compare their digests, so these bytes must never change.
     #[test]
     fn the_digest_of_a_history_never_changes() {
-        let mut ledger = cluster(&[(1, "east")], vec![]);
-        let epoch = opened(&mut ledger, 1, 1);
-        ledger.apply(&beat(1, epoch, 1));
-        ledger.apply(&operate(1, epoch, 9, &[draw(FIRST, 1)]));
-        assert_eq!(ledger.checkpoint().digest.to_string(), GOLDEN);
+        let mut ledger = bootstrapped_ledger(&[(1, "east")], vec![]);
+        let epoch = open_next_lease(&mut ledger, 1, 1);
+        ledger.apply(&heartbeat(1, epoch, 1));
+        ledger.apply(&operate(1, epoch, 9, &[draw(FIRST_POOL, 1)]));
+        assert_eq!(ledger.checkpoint().digest.to_string(), GOLDEN_DIGEST);
     }
 
-    const GOLDEN: &str = "0ce2cbcef056e71c546e5f39c8bfa2c4";
+    const GOLDEN_DIGEST: &str = "0ce2cbcef056e71c546e5f39c8bfa2c4";
 
-    fn at(version: u64, digest: Digest) -> Checkpoint {
+    fn checkpoint_at(version: u64, digest: Digest) -> Checkpoint {
         Checkpoint { version, digest }
     }
 
     #[test]
     fn the_digest_depends_on_history_version_command_and_outcome() {
-        let (command, outcome) = (beat(1, crate::id::Epoch(1), 1), Outcome::Beaten(vec![true]));
-        let digest = next(at(7, Digest::default()), &command, &outcome);
-        let refused = Outcome::Refused(Refusal::NotFounded);
+        let (command, outcome) =
+            (heartbeat(1, crate::id::Epoch(1), 1), CommandOutcome::LeasesRenewed(vec![true]));
+        let digest = next_digest(checkpoint_at(7, Digest::default()), &command, &outcome);
+        let refused = CommandOutcome::Refused(CommandRefusal::NotBootstrapped);
         let others = [
-            next(at(7, digest), &command, &outcome),
-            next(at(8, Digest::default()), &command, &outcome),
-            next(at(7, Digest::default()), &beat(1, crate::id::Epoch(1), 2), &outcome),
-            next(at(7, Digest::default()), &command, &refused),
+            next_digest(checkpoint_at(7, digest), &command, &outcome),
+            next_digest(checkpoint_at(8, Digest::default()), &command, &outcome),
+            next_digest(
+                checkpoint_at(7, Digest::default()),
+                &heartbeat(1, crate::id::Epoch(1), 2),
+                &outcome,
+            ),
+            next_digest(checkpoint_at(7, Digest::default()), &command, &refused),
         ];
         for other in others {
             assert_ne!(other, digest);
         }
-        assert_eq!(next(at(7, Digest::default()), &command, &outcome), digest);
+        assert_eq!(next_digest(checkpoint_at(7, Digest::default()), &command, &outcome), digest);
     }
 
     #[test]
     fn the_text_of_a_refusal_does_not_change_the_digest() {
         let digest_with = |reason: &str| {
-            let outcome = Outcome::Refused(Refusal::Entitlement { reason: reason.to_owned() });
-            next(at(7, Digest::default()), &Command::install(Vec::new()), &outcome)
+            let outcome =
+                CommandOutcome::Refused(CommandRefusal::Entitlement { reason: reason.to_owned() });
+            next_digest(
+                checkpoint_at(7, Digest::default()),
+                &Command::install_entitlement(Vec::new()),
+                &outcome,
+            )
         };
         assert_eq!(digest_with("it is empty"), digest_with("expected a file"));
     }

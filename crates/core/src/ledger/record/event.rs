@@ -3,7 +3,7 @@
 //!
 //! The log has a fixed size. A node whose lease ends and opens repeatedly causes an event every few
 //! seconds, and so does its site. So a full log deletes the oldest event of the largest group: see
-//! `source_to_evict`. Then these events replace each other, but neither those of other nodes nor
+//! `group_to_evict`. Then these events replace each other, but neither those of other nodes nor
 //! the decisions of operators.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -11,16 +11,18 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use crate::entitlement::Date;
-use crate::id::{ClusterId, Epoch, NodeId, ProcessId, SetName, SiteName, Words};
+use crate::id::{ClusterId, Epoch, NodeId, ProcessId, SetName, ShortText, SiteName};
 use crate::ledger::cloud::command::CloudEvent;
-use crate::ledger::command::{MemberChange, Order, Provenance};
+use crate::ledger::command::{MemberChange, OperatorOrder, Provenance};
 use crate::ledger::record::level::is_default;
-use crate::ledger::{Cause, Level, NotServed, Overridden, SetState, Term};
-use crate::limits::{DECISIONS_MAX, EVENTS_MAX};
+use crate::ledger::{
+    ActivationCause, ExpiryKind, Level, NotServedReason, OverrideTarget, SetState,
+};
+use crate::limits::{EVENTS_MAX, OPERATOR_EVENTS_MAX};
 use crate::time::Timings;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Event {
+pub struct LedgerEvent {
     /// Rises by one from event to event, so that a reader notices which events it missed.
     pub number: u64,
     /// The ledger's version after the command that caused the event.
@@ -30,12 +32,13 @@ pub struct Event {
     pub wall_ms: i64,
     pub kind: EventKind,
     /// The operator who gave the order, and the reason, if an order caused the event.
-    pub order: Option<Order>,
+    pub order: Option<OperatorOrder>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EventKind {
-    Founded {
+    #[serde(rename = "Founded")]
+    Bootstrapped {
         cluster: ClusterId,
     },
     Admitted {
@@ -51,12 +54,13 @@ pub enum EventKind {
     /// A set may be granted from now on, or no longer.
     SetChanged {
         set: SetName,
-        lends: Result<(), NotServed>,
+        #[serde(rename = "lends")]
+        availability: Result<(), NotServedReason>,
     },
     /// The contract or the maintenance of a set ends soon.
     SetEnds {
         set: SetName,
-        term: Term,
+        term: ExpiryKind,
         on: Date,
     },
     /// A node has opened a lease, because it has started or had lost its lease. `frozen` counts the
@@ -75,13 +79,15 @@ pub enum EventKind {
     },
     /// A node is isolated: none of its heartbeats arrived for as long as a lease lasts. It may keep
     /// granting `units` of its site's sets.
-    LeftAlone {
+    #[serde(rename = "LeftAlone")]
+    NodeIsolated {
         node: NodeId,
         epoch: Epoch,
         units: u64,
     },
     /// The heartbeats of an isolated node arrive again, and its lease continues.
-    HeardAgain {
+    #[serde(rename = "HeardAgain")]
+    NodeReconnected {
         node: NodeId,
         epoch: Epoch,
     },
@@ -112,7 +118,7 @@ pub enum EventKind {
     /// A node runs another version of the software than before.
     BuildChanged {
         node: NodeId,
-        build: Words,
+        build: ShortText,
     },
     /// A member has changed.
     MemberChanged {
@@ -120,7 +126,8 @@ pub enum EventKind {
         change: MemberChange,
     },
     /// A node was started with `--moved` or `--restored`.
-    DirectoryTakenUp {
+    #[serde(rename = "DirectoryTakenUp")]
+    DirectoryMovedOrRestored {
         node: NodeId,
         provenance: Provenance,
     },
@@ -136,7 +143,8 @@ pub enum EventKind {
         to: Level,
     },
     /// Frozen units have returned to the reserve.
-    Thawed {
+    #[serde(rename = "Thawed")]
+    Unfrozen {
         node: NodeId,
         units: u64,
     },
@@ -155,7 +163,8 @@ pub enum EventKind {
         outage: u64,
     },
     /// The site has been healthy for long enough: the outage is over.
-    SiteWell {
+    #[serde(rename = "SiteWell")]
+    SiteRecovered {
         site: SiteName,
         outage: u64,
     },
@@ -179,15 +188,18 @@ pub enum EventKind {
     },
     /// A daily reminder of an operator's order that is still in force.
     StillOverridden {
-        of: Overridden,
-        word: Override,
+        #[serde(rename = "of")]
+        target: OverrideTarget,
+        #[serde(rename = "word")]
+        operator_override: OperatorOverride,
         days: u64,
     },
     /// The state of a backup set has changed, or it is active for another cause, too.
-    SetStands {
+    #[serde(rename = "SetStands")]
+    BackupStateChanged {
         set: SetName,
         state: SetState,
-        causes: Vec<Cause>,
+        causes: Vec<ActivationCause>,
     },
     /// An event of the connection to the vendor.
     Cloud(CloudEvent),
@@ -200,7 +212,7 @@ pub enum EventKind {
 
 /// The group that an event belongs to. A full log deletes events by group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Source {
+enum EventGroup {
     Operators,
     /// The event happened to this node or, without one, to the cluster. No operator decided it.
     Automatic(Option<NodeId>),
@@ -217,17 +229,17 @@ impl EventKind {
             | Self::Removed { node }
             | Self::LeaseOpened { node, .. }
             | Self::LeaseEnded { node, .. }
-            | Self::LeftAlone { node, .. }
-            | Self::HeardAgain { node, .. }
+            | Self::NodeIsolated { node, .. }
+            | Self::NodeReconnected { node, .. }
             | Self::LeaseClosed { node, .. }
             | Self::Fenced { node, .. }
             | Self::Unfenced { node }
             | Self::NodeIdContested { node, .. }
             | Self::BuildChanged { node, .. }
             | Self::MemberChanged { node, .. }
-            | Self::DirectoryTakenUp { node, .. }
-            | Self::Thawed { node, .. } => Some(*node),
-            Self::Founded { .. }
+            | Self::DirectoryMovedOrRestored { node, .. }
+            | Self::Unfrozen { node, .. } => Some(*node),
+            Self::Bootstrapped { .. }
             | Self::EntitlementInstalled { .. }
             | Self::SetChanged { .. }
             | Self::SetEnds { .. }
@@ -235,12 +247,12 @@ impl EventKind {
             | Self::TimingsChanged { .. }
             | Self::SiteDown { .. }
             | Self::SiteUp { .. }
-            | Self::SiteWell { .. }
+            | Self::SiteRecovered { .. }
             | Self::SiteDrained { .. }
             | Self::SiteResumed { .. }
             | Self::DrainsSuspended { .. }
             | Self::SetPlaced { .. }
-            | Self::SetStands { .. }
+            | Self::BackupStateChanged { .. }
             | Self::StillOverridden { .. }
             | Self::UsageFull
             | Self::Cloud(_)
@@ -249,13 +261,15 @@ impl EventKind {
         }
     }
 
-    fn source(&self) -> Source {
+    fn group(&self) -> EventGroup {
         match self {
-            Self::Cloud(CloudEvent::CodeEntered | CloudEvent::Reached { .. }) => Source::Operators,
-            Self::MemberChanged { change: MemberChange::Leads { .. }, .. }
+            Self::Cloud(CloudEvent::CodeEntered | CloudEvent::UrlsChanged { .. }) => {
+                EventGroup::Operators
+            }
+            Self::MemberChanged { change: MemberChange::BecameLeader { .. }, .. }
             | Self::UsageFull
             | Self::Leaderless { .. }
-            | Self::Cloud(_) => Source::Automatic(None),
+            | Self::Cloud(_) => EventGroup::Automatic(None),
             Self::MemberChanged {
                 change:
                     MemberChange::UsageDropped(_)
@@ -263,37 +277,37 @@ impl EventKind {
                     | MemberChange::ClockWrong { .. }
                     | MemberChange::ClockRight,
                 ..
-            } => Source::Automatic(self.node()),
-            Self::Founded { .. }
+            } => EventGroup::Automatic(self.node()),
+            Self::Bootstrapped { .. }
             | Self::Admitted { .. }
             | Self::Removed { .. }
             | Self::EntitlementInstalled { .. }
             | Self::Fenced { .. }
             | Self::Unfenced { .. }
             | Self::MemberChanged { .. }
-            | Self::DirectoryTakenUp { .. }
+            | Self::DirectoryMovedOrRestored { .. }
             | Self::LevelRaised { .. }
             | Self::TimingsChanged { .. }
             | Self::SiteDrained { .. }
             | Self::SiteResumed { .. }
             | Self::SetPlaced { .. }
-            | Self::EntrySkipped { .. } => Source::Operators,
+            | Self::EntrySkipped { .. } => EventGroup::Operators,
             Self::SetChanged { .. }
             | Self::SetEnds { .. }
             | Self::LeaseOpened { .. }
             | Self::LeaseEnded { .. }
-            | Self::LeftAlone { .. }
-            | Self::HeardAgain { .. }
+            | Self::NodeIsolated { .. }
+            | Self::NodeReconnected { .. }
             | Self::LeaseClosed { .. }
             | Self::NodeIdContested { .. }
             | Self::BuildChanged { .. }
-            | Self::Thawed { .. } => Source::Automatic(self.node()),
+            | Self::Unfrozen { .. } => EventGroup::Automatic(self.node()),
             Self::SiteDown { .. }
             | Self::SiteUp { .. }
-            | Self::SiteWell { .. }
+            | Self::SiteRecovered { .. }
             | Self::DrainsSuspended { .. }
             | Self::StillOverridden { .. }
-            | Self::SetStands { .. } => Source::Sites,
+            | Self::BackupStateChanged { .. } => EventGroup::Sites,
         }
     }
 }
@@ -302,7 +316,8 @@ impl EventKind {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EventLog {
     /// Oldest first.
-    pub(crate) kept: VecDeque<Event>,
+    #[serde(rename = "kept")]
+    pub(crate) entries: VecDeque<LedgerEvent>,
     /// The Unix time of the last heartbeat.
     pub(crate) wall_ms: i64,
     /// The Unix time of the last entry with heartbeats of nodes. A new leader writes entries without
@@ -311,27 +326,27 @@ pub(crate) struct EventLog {
     pub(crate) renewed_ms: i64,
     /// The operator's order that is being applied. Never set between two commands.
     #[serde(skip)]
-    order: Option<Order>,
+    order: Option<OperatorOrder>,
 }
 
 /// An operator's order that stays in force until it is revoked or its time is over.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Override {
+pub struct OperatorOverride {
     /// The ledger's version when the order was given.
     pub number: u64,
     /// The leader's Unix time when the order was given.
     pub wall_ms: i64,
-    pub order: Order,
+    pub order: OperatorOrder,
 }
 
 impl EventLog {
     /// The override that results from the order being applied. `number` is the ledger's version.
-    pub(crate) fn current_override(&self, number: u64) -> Override {
+    pub(crate) fn current_override(&self, number: u64) -> OperatorOverride {
         let order = self.order.clone().unwrap_or_default();
-        Override { number, wall_ms: self.wall_ms, order }
+        OperatorOverride { number, wall_ms: self.wall_ms, order }
     }
 
-    pub(crate) fn begin_order(&mut self, order: &Order) {
+    pub(crate) fn begin_order(&mut self, order: &OperatorOrder) {
         debug_assert!(self.order.is_none(), "an order must not contain another order");
         self.order = Some(order.clone());
     }
@@ -341,37 +356,37 @@ impl EventLog {
     }
 
     /// Appends an event under the next number. If the log is full, deletes the oldest event of the
-    /// group that `source_to_evict` selects.
+    /// group that `group_to_evict` selects.
     pub(crate) fn push(&mut self, version: u64, kind: EventKind) {
-        let number = self.kept.back().map_or(1, |newest| newest.number + 1);
-        while self.kept.len() >= EVENTS_MAX {
-            let source = source_to_evict(&self.kept);
-            let oldest = self.kept.iter().position(|event| Some(event.kind.source()) == source);
-            self.kept.remove(oldest.unwrap_or(0));
+        let number = self.entries.back().map_or(1, |newest| newest.number + 1);
+        while self.entries.len() >= EVENTS_MAX {
+            let source = group_to_evict(&self.entries);
+            let oldest = self.entries.iter().position(|event| Some(event.kind.group()) == source);
+            self.entries.remove(oldest.unwrap_or(0));
         }
         let (wall_ms, order) = (self.wall_ms, self.order.clone());
-        self.kept.push_back(Event { number, version, wall_ms, kind, order });
+        self.entries.push_back(LedgerEvent { number, version, wall_ms, kind, order });
     }
 
     /// Sets the time of day. The first call also sets the time of all events so far.
-    pub(crate) fn tell_time(&mut self, wall_ms: i64) {
+    pub(crate) fn set_wall_time(&mut self, wall_ms: i64) {
         if self.wall_ms == 0 {
-            self.kept.iter_mut().for_each(|event| event.wall_ms = wall_ms);
+            self.entries.iter_mut().for_each(|event| event.wall_ms = wall_ms);
         }
         self.wall_ms = wall_ms;
     }
 }
 
-/// The group from which a full log deletes an event. If there are more than [`DECISIONS_MAX`]
+/// The group from which a full log deletes an event. If there are more than [`OPERATOR_EVENTS_MAX`]
 /// decisions of operators, it is their group. Otherwise it is the largest of the other groups.
-fn source_to_evict(events: &VecDeque<Event>) -> Option<Source> {
-    let mut counts: BTreeMap<Source, usize> = BTreeMap::new();
+fn group_to_evict(events: &VecDeque<LedgerEvent>) -> Option<EventGroup> {
+    let mut counts: BTreeMap<EventGroup, usize> = BTreeMap::new();
     for event in events {
-        *counts.entry(event.kind.source()).or_default() += 1;
+        *counts.entry(event.kind.group()).or_default() += 1;
     }
-    let decisions = counts.remove(&Source::Operators).unwrap_or(0);
-    if decisions > DECISIONS_MAX {
-        return Some(Source::Operators);
+    let decisions = counts.remove(&EventGroup::Operators).unwrap_or(0);
+    if decisions > OPERATOR_EVENTS_MAX {
+        return Some(EventGroup::Operators);
     }
     counts.into_iter().max_by_key(|(_, count)| *count).map(|(source, _)| source)
 }

@@ -11,9 +11,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ledger::command::{Command, Refusal};
+use crate::ledger::command::{Command, CommandRefusal};
 use crate::ledger::event::EventKind;
-use crate::ledger::{Ledger, Node};
+use crate::ledger::{Ledger, NodeRecord};
 use crate::{entitlement, exchange};
 
 leasehold_terms::number! {
@@ -23,7 +23,7 @@ leasehold_terms::number! {
 
 /// The levels that a build can apply, from the lowest to the highest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Levels {
+pub struct SupportedLevels {
     pub lowest: Level,
     pub highest: Level,
 }
@@ -31,36 +31,36 @@ pub struct Levels {
 /// A ledger that a build can't apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the ledger is at format level {level}, and this version of leasehold can do {can}: install \
+    "the ledger is at format level {level}, and this version of leasehold can do {supported}: install \
      the newest that runs in the cluster, or a later one"
 )]
 pub struct UnsupportedLevel {
     pub level: Level,
-    pub can: Levels,
+    pub supported: SupportedLevels,
 }
 
-impl Levels {
+impl SupportedLevels {
     /// What this software can apply. `CONTRIBUTING.md` says when the highest one rises.
-    pub const OURS: Self = Self { lowest: Level(1), highest: Level(2) };
+    pub const THIS_BUILD: Self = Self { lowest: Level(1), highest: Level(2) };
 
     /// Whether a build with these levels can apply a ledger at `level`. Level 0 fits every build,
     /// because every build can found a cluster.
     ///
     /// # Errors
     /// The build can't apply it.
-    pub fn require(self, level: Level) -> Result<(), UnsupportedLevel> {
+    pub fn check_supported(self, level: Level) -> Result<(), UnsupportedLevel> {
         let is_fit = level == Level::default() || (self.lowest..=self.highest).contains(&level);
-        if is_fit { Ok(()) } else { Err(UnsupportedLevel { level, can: self }) }
+        if is_fit { Ok(()) } else { Err(UnsupportedLevel { level, supported: self }) }
     }
 }
 
-impl Default for Levels {
+impl Default for SupportedLevels {
     fn default() -> Self {
-        Self::OURS
+        Self::THIS_BUILD
     }
 }
 
-impl std::fmt::Display for Levels {
+impl std::fmt::Display for SupportedLevels {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { lowest, highest } = self;
         if lowest == highest { write!(f, "{lowest}") } else { write!(f, "{lowest} to {highest}") }
@@ -73,7 +73,7 @@ pub(crate) fn is_default<Value: Default + PartialEq>(value: &Value) -> bool {
     *value == Value::default()
 }
 
-impl Node {
+impl NodeRecord {
     /// The highest level that the node can apply, as it last announced. A node that never announced
     /// one has level 0, which keeps the ledger's level from rising.
     fn highest_level(&self) -> Level {
@@ -104,10 +104,10 @@ impl Ledger {
     ///
     /// # Errors
     /// Some members can't, so the command must not be proposed yet.
-    pub fn require_known(&self, command: &Command) -> Result<(), Refusal> {
+    pub fn check_command_level(&self, command: &Command) -> Result<(), CommandRefusal> {
         let (needs, level) = (command.rules().level, self.level);
-        if self.founding.is_some() && needs > level {
-            return Err(Refusal::NotYetKnown { needs, level });
+        if self.bootstrap_config.is_some() && needs > level {
+            return Err(CommandRefusal::LevelTooLow { needs, level });
         }
         Ok(())
     }
@@ -116,24 +116,24 @@ impl Ledger {
     #[must_use]
     pub fn next_level(&self) -> Option<Level> {
         let members = self.nodes.values().filter(|node| !node.removed);
-        members.map(Node::highest_level).min().filter(|all| *all > self.level)
+        members.map(NodeRecord::highest_level).min().filter(|all| *all > self.level)
     }
 
-    pub(crate) fn raise_level(&mut self, from: Level, to: Level) -> Result<(), Refusal> {
+    pub(crate) fn raise_level(&mut self, from: Level, to: Level) -> Result<(), CommandRefusal> {
         let level = self.level;
         if from != level || to <= from {
-            return Err(Refusal::LevelIs { level });
+            return Err(CommandRefusal::LevelMismatch { level });
         }
         let mut members = self.nodes.iter().filter(|(_, node)| !node.removed);
         if let Some((node, member)) = members.find(|(_, node)| node.highest_level() < to) {
-            return Err(Refusal::TooOld {
+            return Err(CommandRefusal::TooOld {
                 node: *node,
                 highest: member.highest_level(),
                 level: to,
             });
         }
         self.level = to;
-        self.record(EventKind::LevelRaised { from, to });
+        self.record_event(EventKind::LevelRaised { from, to });
         Ok(())
     }
 }
@@ -142,53 +142,56 @@ impl Ledger {
 mod tests {
     use super::*;
     use crate::id::NodeId;
-    use crate::ledger::command::Outcome;
+    use crate::ledger::command::CommandOutcome;
     use crate::ledger::tests::fixture::*;
 
     #[test]
     fn the_level_rises_once_every_remaining_member_supports_the_new_one() {
-        let mut ledger = cluster(&[(1, "east"), (2, "east"), (3, "west")], vec![]);
+        let mut ledger = bootstrapped_ledger(&[(1, "east"), (2, "east"), (3, "west")], vec![]);
         let raise = Command::RaiseLevel { from: Level(1), to: Level(2) };
         // The level can't rise, because this node supports no level above `highest`.
         let is_held_back_by = |ledger: &mut Ledger, node, highest| {
             let (node, highest) = (NodeId(node), Level(highest));
-            let refusal = Refusal::TooOld { node, highest, level: Level(2) };
+            let refusal = CommandRefusal::TooOld { node, highest, level: Level(2) };
             assert_eq!(ledger.next_level(), None);
-            assert_eq!(ledger.apply(&raise), Outcome::Refused(refusal));
+            assert_eq!(ledger.apply(&raise), CommandOutcome::Refused(refusal));
         };
-        done(&mut ledger, &announce(1, 3));
-        done(&mut ledger, &announce(2, 1));
+        apply_ok(&mut ledger, &announce(1, 3));
+        apply_ok(&mut ledger, &announce(2, 1));
         is_held_back_by(&mut ledger, 2, 1);
-        done(&mut ledger, &announce(2, 2));
+        apply_ok(&mut ledger, &announce(2, 2));
         is_held_back_by(&mut ledger, 3, 0);
-        done(&mut ledger, &remove(NodeId(3)));
+        apply_ok(&mut ledger, &remove(NodeId(3)));
         assert_eq!(ledger.next_level(), Some(Level(2)));
-        done(&mut ledger, &raise);
+        apply_ok(&mut ledger, &raise);
         assert_eq!(ledger.level(), Level(2));
         let raised = EventKind::LevelRaised { from: Level(1), to: Level(2) };
         assert!(ledger.events().any(|event| event.kind == raised));
-        assert_eq!(ledger.apply(&raise), Outcome::Refused(Refusal::LevelIs { level: Level(2) }));
+        assert_eq!(
+            ledger.apply(&raise),
+            CommandOutcome::Refused(CommandRefusal::LevelMismatch { level: Level(2) })
+        );
     }
 
     #[test]
     fn a_command_is_refused_below_its_format_level() {
-        let mut ledger = cluster(&[(1, "east")], vec![]);
+        let mut ledger = bootstrapped_ledger(&[(1, "east")], vec![]);
         let later = Command::InstallEntitlement { envelope: Vec::new(), parser: 2 };
-        let not_yet = Refusal::NotYetKnown { needs: Level(2), level: Level(1) };
-        assert_eq!(ledger.require_known(&later), Err(not_yet.clone()));
-        assert_eq!(ledger.apply(&later), Outcome::Refused(not_yet));
-        done(&mut ledger, &announce(1, 2));
-        done(&mut ledger, &Command::RaiseLevel { from: Level(1), to: Level(2) });
-        assert_eq!(ledger.require_known(&later), Ok(()));
+        let not_yet = CommandRefusal::LevelTooLow { needs: Level(2), level: Level(1) };
+        assert_eq!(ledger.check_command_level(&later), Err(not_yet.clone()));
+        assert_eq!(ledger.apply(&later), CommandOutcome::Refused(not_yet));
+        apply_ok(&mut ledger, &announce(1, 2));
+        apply_ok(&mut ledger, &Command::RaiseLevel { from: Level(1), to: Level(2) });
+        assert_eq!(ledger.check_command_level(&later), Ok(()));
     }
 
     #[test]
     fn a_build_accepts_only_ledgers_of_the_levels_that_it_supports() {
-        let two = Levels { lowest: Level(1), highest: Level(2) };
-        assert_eq!(two.require(Level(2)), Ok(()));
-        let unsupported = two.require(Level(3)).unwrap_err().to_string();
+        let two = SupportedLevels { lowest: Level(1), highest: Level(2) };
+        assert_eq!(two.check_supported(Level(2)), Ok(()));
+        let unsupported = two.check_supported(Level(3)).unwrap_err().to_string();
         assert!(unsupported.contains("is at format level 3, and"), "{unsupported}");
         assert!(unsupported.contains("can do 1 to 2: install"), "{unsupported}");
-        assert!(Levels { lowest: Level(3), ..two }.require(Level(2)).is_err());
+        assert!(SupportedLevels { lowest: Level(3), ..two }.check_supported(Level(2)).is_err());
     }
 }

@@ -7,46 +7,48 @@ use serde::{Deserialize, Serialize};
 
 use crate::entitlement::Date;
 use crate::id::{FeatureId, NodeId};
-use crate::journal::{Dropped, Journal};
-use crate::ledger::command::{MemberChange, Refusal};
+use crate::journal::{DroppedSegments, Journal};
+use crate::ledger::command::{CommandRefusal, MemberChange};
 use crate::ledger::event::EventKind;
 use crate::ledger::record::level::is_default;
-use crate::ledger::{Days, Ledger, Level, ReportNumbers};
+use crate::ledger::{Ledger, Level, ReportDeduplicator, UsageByDay};
 use crate::limits::{EARLIER_SERIES_MAX, SEGMENTS_SKIPPED_MAX};
-use crate::usage::{EngineReport, Segment, Series, Tally};
+use crate::usage::{EngineReport, Segment, Series, UsageCounts};
 
 /// The usage that nodes have reported to the ledger.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Folds {
-    pub totals: Totals,
+pub struct AggregatedUsage {
+    pub totals: SeriesUsageTotals,
     /// The totals of earlier series, oldest first. A series ends when the ledger is set back, or
     /// the vendor finds two copies of the cluster.
-    pub earlier: Vec<Totals>,
+    pub earlier: Vec<SeriesUsageTotals>,
     /// Features that the cluster no longer has. Nodes may still report usage of them.
-    gone: BTreeSet<FeatureId>,
+    #[serde(rename = "gone")]
+    removed_features: BTreeSet<FeatureId>,
     /// The last segment of every node. Removed nodes are included, because segments on their disks
     /// may arrive late.
-    last: BTreeMap<NodeId, LastSegment>,
+    #[serde(rename = "last")]
+    last_segments: BTreeMap<NodeId, LastSegment>,
     /// Which reports of engines the totals contain.
     #[serde(default, skip_serializing_if = "is_default")]
-    reports: ReportNumbers,
+    reports: ReportDeduplicator,
 }
 
 /// The usage of one series.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Totals {
+pub struct SeriesUsageTotals {
     pub series: Series,
-    pub counted: Tally,
+    pub counted: UsageCounts,
     /// The part of `counted` that the vendor has acknowledged.
     #[serde(default)]
-    pub acknowledged: Tally,
+    pub acknowledged: UsageCounts,
     /// How often the vendor has lost what it had acknowledged. Each time, `acknowledged` starts
     /// anew.
-    #[serde(default)]
-    pub forgotten: u64,
+    #[serde(rename = "forgotten", default)]
+    pub acknowledgment_resets: u64,
     /// The same usage by day. From format level 2 on.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub days: Days,
+    pub days: UsageByDay,
     /// A restored node has begun this series, and has not opened a lease since. So no journal has
     /// usage that belongs to it. Always false below format level 2.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -60,18 +62,21 @@ struct LastSegment {
     digest: u64,
 }
 
-impl Folds {
+impl AggregatedUsage {
     /// Begins new totals, and keeps the ones before as an earlier series. If there are more than
     /// [`EARLIER_SERIES_MAX`] of these, the newest unused one is deleted: a restored node that
     /// restarts repeatedly before it may grant licenses begins a new series each time. In a ledger
     /// below level 2, this is the newest one without usage, or else the oldest one.
-    pub(crate) fn begin(&mut self, series: Series, level: Level) {
-        let before = std::mem::replace(&mut self.totals, Totals { series, ..Totals::default() });
+    pub(crate) fn begin_series(&mut self, series: Series, level: Level) {
+        let before = std::mem::replace(
+            &mut self.totals,
+            SeriesUsageTotals { series, ..SeriesUsageTotals::default() },
+        );
         if before.series != Series::default() {
             self.earlier.push(before);
         }
         if self.earlier.len() > EARLIER_SERIES_MAX {
-            let is_surplus = |totals: &Totals| {
+            let is_surplus = |totals: &SeriesUsageTotals| {
                 totals.counted.is_empty() && (totals.is_unused || level < Level(2))
             };
             let last = self.earlier.iter().rposition(is_surplus);
@@ -80,24 +85,24 @@ impl Folds {
         }
     }
 
-    pub(crate) fn remember_gone(&mut self, feature: FeatureId) {
-        self.gone.insert(feature);
+    pub(crate) fn record_removed_feature(&mut self, feature: FeatureId) {
+        self.removed_features.insert(feature);
     }
 
     /// The number of a node's last segment; 0 for none.
     #[must_use]
-    pub fn last_number(&self, node: NodeId) -> u64 {
-        self.last.get(&node).map_or(0, |last| last.number)
+    pub fn last_segment_number(&self, node: NodeId) -> u64 {
+        self.last_segments.get(&node).map_or(0, |last| last.number)
     }
 
     /// The part of these journals that the totals lack, for one series. Correct even if the journals
     /// were read before the totals.
     #[must_use]
-    pub fn lacking(&self, series: Series, journals: &[Journal]) -> Tally {
-        let mut lacking = Tally::default();
+    pub fn unaggregated_usage(&self, series: Series, journals: &[Journal]) -> UsageCounts {
+        let mut lacking = UsageCounts::default();
         let mut reports = BTreeMap::new();
         for journal in journals {
-            let last = self.last_number(journal.node());
+            let last = self.last_segment_number(journal.node());
             let segments = journal.segments().filter(|it| it.number > last && it.series == series);
             segments.for_each(|segment| lacking.add_all(&segment.counted));
             // Several nodes may have the same report.
@@ -109,25 +114,25 @@ impl Folds {
         lacking
     }
 
-    pub fn all_totals(&self) -> impl Iterator<Item = &Totals> {
+    pub fn all_totals(&self) -> impl Iterator<Item = &SeriesUsageTotals> {
         std::iter::once(&self.totals).chain(&self.earlier)
     }
 
-    fn all_totals_mut(&mut self) -> impl Iterator<Item = &mut Totals> {
+    fn all_totals_mut(&mut self) -> impl Iterator<Item = &mut SeriesUsageTotals> {
         std::iter::once(&mut self.totals).chain(&mut self.earlier)
     }
 
     /// The vendor has lost what it had acknowledged, so all usage is reported again.
-    pub(crate) fn forget_acknowledged(&mut self) {
+    pub(crate) fn reset_acknowledged(&mut self) {
         for totals in self.all_totals_mut() {
-            totals.acknowledged = Tally::default();
-            totals.forgotten = totals.forgotten.saturating_add(1);
-            totals.days.forget_acknowledged();
+            totals.acknowledged = UsageCounts::default();
+            totals.acknowledgment_resets = totals.acknowledgment_resets.saturating_add(1);
+            totals.days.reset_acknowledged();
         }
     }
 
     /// The totals of a series, if the cluster has it.
-    pub(crate) fn totals_mut(&mut self, series: Series) -> Option<&mut Totals> {
+    pub(crate) fn totals_mut(&mut self, series: Series) -> Option<&mut SeriesUsageTotals> {
         self.all_totals_mut().find(|it| it.series == series)
     }
 
@@ -138,61 +143,69 @@ impl Folds {
     }
 
     /// The highest segment number of any node.
-    pub(crate) fn highest(&self) -> u64 {
-        self.last.values().map(|last| last.number).max().unwrap_or(0)
+    pub(crate) fn max_segment_number(&self) -> u64 {
+        self.last_segments.values().map(|last| last.number).max().unwrap_or(0)
     }
 
     /// Whether `self` may be a later state than `before`: no number of a segment and no total is
     /// lower.
-    pub(crate) fn may_follow(&self, before: &Self) -> bool {
+    pub(crate) fn is_valid_successor_of(&self, before: &Self) -> bool {
         let has_risen =
-            |(node, was): (&NodeId, &LastSegment)| self.last_number(*node) >= was.number;
+            |(node, was): (&NodeId, &LastSegment)| self.last_segment_number(*node) >= was.number;
         let (now, was) = (&self.totals, &before.totals);
         let is_as_much = || {
             now.series != was.series
-                || (now.counted.includes(&was.counted)
-                    && (now.forgotten > was.forgotten
-                        || now.acknowledged.includes(&was.acknowledged)))
+                || (now.counted.is_at_least(&was.counted)
+                    && (now.acknowledgment_resets > was.acknowledgment_resets
+                        || now.acknowledged.is_at_least(&was.acknowledged)))
         };
-        before.last.iter().all(has_risen) && is_as_much()
+        before.last_segments.iter().all(has_risen) && is_as_much()
     }
 }
 
 impl Ledger {
     #[must_use]
-    pub fn usage(&self) -> &Folds {
+    pub fn usage(&self) -> &AggregatedUsage {
         &self.usage
     }
 
     /// Adds a segment to the totals, once. The numbers between two segments may be missing, because
     /// the node has dropped those segments. They can't arrive later: a node sends a segment only
     /// after the one before was acknowledged.
-    pub(crate) fn fold(&mut self, node: NodeId, segment: &Segment) -> Result<(), Refusal> {
+    pub(crate) fn aggregate_segment(
+        &mut self,
+        node: NodeId,
+        segment: &Segment,
+    ) -> Result<(), CommandRefusal> {
         if !self.nodes.contains_key(&node) {
-            return Err(Refusal::UnknownNode { node });
+            return Err(CommandRefusal::UnknownNode { node });
         }
         let Segment { series, number, counted, day } = segment;
         let digest = segment.digest();
-        let last = self.usage.last.get(&node).copied().unwrap_or_default();
+        let last = self.usage.last_segments.get(&node).copied().unwrap_or_default();
         if (*number, digest) == (last.number, last.digest) {
             return Ok(());
         }
         if !(1..=SEGMENTS_SKIPPED_MAX).contains(&number.saturating_sub(last.number)) {
-            return Err(Refusal::FoldedBefore { number: last.number, digest: last.digest });
+            return Err(CommandRefusal::AlreadyAggregated {
+                number: last.number,
+                digest: last.digest,
+            });
         }
-        self.usage.last.insert(node, LastSegment { number: *number, digest });
+        self.usage.last_segments.insert(node, LastSegment { number: *number, digest });
         // Before format level 2, nobody knows on which day usage was counted.
         let has_day = day.is_some();
         if !self.add_to_totals(*series, counted, has_day, *day) {
-            let change = MemberChange::UsageDropped(Dropped { first: *number, last: *number });
-            self.record(EventKind::MemberChanged { node, change });
+            let change =
+                MemberChange::UsageDropped(DroppedSegments { first: *number, last: *number });
+            self.record_event(EventKind::MemberChanged { node, change });
         }
         Ok(())
     }
 
     /// Whether every node of the cluster knows numbered reports of engines.
     #[must_use]
-    pub fn takes_reports(&self) -> bool {
+    pub fn supports_engine_reports(&self) -> bool {
         self.level >= Level(2)
     }
 
@@ -203,12 +216,12 @@ impl Ledger {
         &mut self,
         node: NodeId,
         reports: &[EngineReport],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CommandRefusal> {
         if !self.nodes.contains_key(&node) {
-            return Err(Refusal::UnknownNode { node });
+            return Err(CommandRefusal::UnknownNode { node });
         }
         for report in reports {
-            if self.usage.reports.is_first(report, self.clock_ms)
+            if self.usage.reports.insert_if_new(report, self.clock_ms)
                 && !self.add_to_totals(report.series, &report.counted, true, report.day)
             {
                 self.add_to_totals(self.usage.totals.series, &report.counted, true, report.day);
@@ -222,32 +235,32 @@ impl Ledger {
     fn add_to_totals(
         &mut self,
         series: Series,
-        counted: &Tally,
+        counted: &UsageCounts,
         has_day: bool,
         day: Option<Date>,
     ) -> bool {
-        let mut known = Tally::default();
-        for (feature, kind, counts) in counted.rows().filter(|(it, ..)| self.has_ever_had(it)) {
+        let mut known = UsageCounts::default();
+        for (feature, kind, counts) in counted.rows().filter(|(it, ..)| self.is_known_feature(it)) {
             known.add(feature, kind, counts);
         }
         let Some(totals) = self.usage.totals_mut(series) else { return false };
-        let full_before = totals.counted.full_rows();
+        let full_before = totals.counted.saturated_row_count();
         totals.counted.add_all(&known);
         if has_day {
             totals.days.add(day, &known);
         }
-        if totals.counted.full_rows() > full_before {
-            self.record(EventKind::UsageFull);
+        if totals.counted.saturated_row_count() > full_before {
+            self.record_event(EventKind::UsageFull);
         }
         true
     }
 
     /// Whether the cluster has or had this feature. Usage of other features is not counted, because
     /// a node could fill the totals with invented names.
-    fn has_ever_had(&self, feature: &FeatureId) -> bool {
-        self.usage.totals.counted.knows(feature)
-            || self.usage.gone.contains(feature)
-            || self.pools.values().any(|pool| pool.terms.feature == *feature)
+    fn is_known_feature(&self, feature: &FeatureId) -> bool {
+        self.usage.totals.counted.has_feature(feature)
+            || self.usage.removed_features.contains(feature)
+            || self.pools.values().any(|pool| pool.spec.feature == *feature)
     }
 }
 
@@ -255,36 +268,42 @@ impl Ledger {
 mod tests {
     use super::*;
     use crate::entitlement::SetKind;
-    use crate::ledger::cloud::Drawn;
-    use crate::ledger::command::{Announcement, Command, Outcome, Provenance};
+    use crate::ledger::cloud::ReportSeed;
+    use crate::ledger::command::{Announcement, Command, CommandOutcome, Provenance};
     use crate::ledger::tests::fixture::*;
-    use crate::usage::{Counter, Counts};
+    use crate::usage::{CounterValues, UsageCounter};
 
     /// A segment of the current series, with so many recognitions for each feature.
     fn segment(ledger: &Ledger, number: u64, counts: &[(&str, u64)]) -> Segment {
-        let mut counted = Tally::default();
+        let mut counted = UsageCounts::default();
         for (feature, count) in counts {
-            let counts = Counts::of(Counter::Recognitions, *count);
+            let counts = CounterValues::single(UsageCounter::Recognitions, *count);
             counted.add(&feature.parse().unwrap(), SetKind::Production, &counts);
         }
         Segment { series: ledger.usage().totals.series, number, counted, day: None }
     }
 
-    fn fold(ledger: &mut Ledger, node: u64, segment: &Segment) -> Outcome {
-        ledger.apply(&Command::Fold { node: NodeId(node), segment: segment.clone() })
+    fn apply_segment(ledger: &mut Ledger, node: u64, segment: &Segment) -> CommandOutcome {
+        ledger.apply(&Command::AggregateUsage { node: NodeId(node), segment: segment.clone() })
     }
 
-    fn recognitions(totals: &Totals) -> u64 {
-        totals.counted.sum().get(Counter::Recognitions)
+    fn recognitions(totals: &SeriesUsageTotals) -> u64 {
+        totals.counted.sum().get(UsageCounter::Recognitions)
     }
 
     /// The refusal of a segment that can't follow `last`, the node's last one in the totals.
-    fn refused(last: &Segment) -> Outcome {
-        Outcome::Refused(Refusal::FoldedBefore { number: last.number, digest: last.digest() })
+    fn already_aggregated(last: &Segment) -> CommandOutcome {
+        CommandOutcome::Refused(CommandRefusal::AlreadyAggregated {
+            number: last.number,
+            digest: last.digest(),
+        })
     }
 
     fn ledger() -> Ledger {
-        cluster(&[(1, "east"), (2, "west")], vec![set("all", &[("cpa", 5), ("asr", 5)])])
+        bootstrapped_ledger(
+            &[(1, "east"), (2, "west")],
+            vec![production_set("all", &[("cpa", 5), ("asr", 5)])],
+        )
     }
 
     #[test]
@@ -293,16 +312,32 @@ mod tests {
         let [one, two, other] = [(1, 5), (2, 7), (2, 9)]
             .map(|(number, count)| segment(&ledger, number, &[("cpa", count)]));
         for _ in 0..2 {
-            assert_eq!(fold(&mut ledger, 1, &one), Outcome::Done);
+            assert_eq!(apply_segment(&mut ledger, 1, &one), CommandOutcome::Done);
         }
-        assert_eq!(fold(&mut ledger, 2, &one), Outcome::Done, "each node has its own numbers");
-        assert_eq!(fold(&mut ledger, 1, &two), Outcome::Done);
-        assert_eq!(fold(&mut ledger, 1, &one), refused(&two), "segment 1 was added before");
+        assert_eq!(
+            apply_segment(&mut ledger, 2, &one),
+            CommandOutcome::Done,
+            "each node has its own numbers"
+        );
+        assert_eq!(apply_segment(&mut ledger, 1, &two), CommandOutcome::Done);
+        assert_eq!(
+            apply_segment(&mut ledger, 1, &one),
+            already_aggregated(&two),
+            "segment 1 was added before"
+        );
         // A copied disk, or one that was set back, leads to another segment with the same number.
-        assert_eq!(fold(&mut ledger, 1, &other), refused(&two), "other content under number 2");
+        assert_eq!(
+            apply_segment(&mut ledger, 1, &other),
+            already_aggregated(&two),
+            "other content under number 2"
+        );
         let [later, last] = [9, u64::MAX].map(|number| segment(&ledger, number, &[("cpa", 1)]));
-        assert_eq!(fold(&mut ledger, 1, &later), Outcome::Done);
-        assert_eq!(fold(&mut ledger, 1, &last), refused(&later), "too many numbers are missing");
+        assert_eq!(apply_segment(&mut ledger, 1, &later), CommandOutcome::Done);
+        assert_eq!(
+            apply_segment(&mut ledger, 1, &last),
+            already_aggregated(&later),
+            "too many numbers are missing"
+        );
         assert_eq!(recognitions(&ledger.usage().totals), 5 + 5 + 7 + 1, "each segment once");
     }
 
@@ -310,20 +345,20 @@ mod tests {
     fn segments_of_a_removed_node_count_and_those_of_an_unknown_node_do_not() {
         let mut ledger = ledger();
         let one = segment(&ledger, 1, &[("cpa", 5)]);
-        done(&mut ledger, &remove(NodeId(2)));
-        assert_eq!(fold(&mut ledger, 2, &one), Outcome::Done);
-        let unknown = Outcome::Refused(Refusal::UnknownNode { node: NodeId(3) });
-        assert_eq!(fold(&mut ledger, 3, &one), unknown);
+        apply_ok(&mut ledger, &remove(NodeId(2)));
+        assert_eq!(apply_segment(&mut ledger, 2, &one), CommandOutcome::Done);
+        let unknown = CommandOutcome::Refused(CommandRefusal::UnknownNode { node: NodeId(3) });
+        assert_eq!(apply_segment(&mut ledger, 3, &one), unknown);
         assert_eq!(recognitions(&ledger.usage().totals), 5);
     }
 
     #[test]
     fn usage_counts_only_for_features_that_the_cluster_has_or_had() {
         let mut ledger = ledger();
-        ledger.apply(&install(2, vec![set("all", &[("asr", 5)])]));
+        ledger.apply(&install(2, vec![production_set("all", &[("asr", 5)])]));
         assert_eq!(ledger.pools().len(), 1);
         let both = segment(&ledger, 1, &[("cpa", 5), ("asr.invented", 3)]);
-        fold(&mut ledger, 1, &both);
+        apply_segment(&mut ledger, 1, &both);
         assert_eq!(recognitions(&ledger.usage().totals), 5);
     }
 
@@ -334,25 +369,25 @@ mod tests {
         let before = segment(&ledger, 2, &[("cpa", 5)]);
         let provenance = Provenance::Restored;
         let first = segment(&ledger, 1, &[("cpa", 3)]);
-        fold(&mut ledger, 1, &first);
+        apply_segment(&mut ledger, 1, &first);
         // One process announces twice, because the first answer was lost. Two more processes
         // announce before any of the three may grant.
         for number in [7, 7, 8, 9] {
             let process = process(number);
             let announcement = Announcement { provenance, process, ..announcement("0.1.0") };
-            done(&mut ledger, &Command::Announce { node: NodeId(1), announcement });
+            apply_ok(&mut ledger, &Command::Announce { node: NodeId(1), announcement });
         }
         let after = segment(&ledger, 3, &[("cpa", 7)]);
         assert_ne!(before.series, after.series);
-        fold(&mut ledger, 1, &before);
-        fold(&mut ledger, 1, &after);
+        apply_segment(&mut ledger, 1, &before);
+        apply_segment(&mut ledger, 1, &after);
         let usage = ledger.usage().clone();
         assert_eq!((recognitions(&usage.totals), recognitions(&usage.earlier[0])), (7, 3 + 5));
 
         let foreign = Segment { series: Series(1), number: 4, ..after };
-        assert_eq!(fold(&mut ledger, 1, &foreign), Outcome::Done);
+        assert_eq!(apply_segment(&mut ledger, 1, &foreign), CommandOutcome::Done);
         assert_eq!(ledger.usage().totals, usage.totals);
-        let change = MemberChange::UsageDropped(Dropped { first: 4, last: 4 });
+        let change = MemberChange::UsageDropped(DroppedSegments { first: 4, last: 4 });
         let told = EventKind::MemberChanged { node: NodeId(1), change };
         assert!(ledger.events().any(|event| event.kind == told));
     }
@@ -367,12 +402,18 @@ mod tests {
             let (provenance, level) = (Provenance::Restored, Level(2));
             let process = process(number);
             let announcement = Announcement { provenance, process, level, ..announcement("0.1.0") };
-            done(&mut ledger, &Command::Announce { node: NodeId(1), announcement });
+            apply_ok(&mut ledger, &Command::Announce { node: NodeId(1), announcement });
             if number <= 20 {
                 let before = ledger.lease(NodeId(1)).map(|lease| (lease.epoch, lease.process));
                 let (after, gone) = before.map_or_else(Default::default, |it| (it.0, vec![it.1]));
-                let open = Command::Open { node: NodeId(1), process, after, gone, contest: None };
-                assert!(matches!(ledger.apply(&open), Outcome::Opened { .. }));
+                let open = Command::OpenLease {
+                    node: NodeId(1),
+                    process,
+                    after,
+                    dead_processes: gone,
+                    takeover_seq: None,
+                };
+                assert!(matches!(ledger.apply(&open), CommandOutcome::Opened { .. }));
                 lent.push(ledger.usage().totals.series);
             }
         }
@@ -387,13 +428,15 @@ mod tests {
         let mut waiting = Vec::new();
         for number in 1..=5 {
             let one = segment(&ledger, number, &[("cpa", 1)]);
-            fold(&mut ledger, 1, &one);
+            apply_segment(&mut ledger, 1, &one);
             waiting.push(segment(&ledger, number, &[("asr", 1)]));
             for start in 0..9 {
-                ledger.usage.begin(Series(number << 8 | start), Level(1));
+                ledger.usage.begin_series(Series(number << 8 | start), Level(1));
             }
         }
-        waiting.iter().for_each(|late| assert_eq!(fold(&mut ledger, 2, late), Outcome::Done));
+        waiting
+            .iter()
+            .for_each(|late| assert_eq!(apply_segment(&mut ledger, 2, late), CommandOutcome::Done));
         assert_eq!(ledger.usage().all_totals().map(recognitions).sum::<u64>(), 10);
         assert_eq!(ledger.usage().earlier.len(), EARLIER_SERIES_MAX);
     }
@@ -406,11 +449,11 @@ mod tests {
         let starts = EARLIER_SERIES_MAX as u64 + 3;
         for number in 1..=starts {
             let one = segment(&ledger, number, &[("asr", 1)]);
-            fold(&mut ledger, 1, &one);
-            ledger.usage.begin(Series(number << 8), Level(2));
+            apply_segment(&mut ledger, 1, &one);
+            ledger.usage.begin_series(Series(number << 8), Level(2));
         }
         assert_eq!(ledger.usage().all_totals().map(recognitions).sum::<u64>(), starts);
-        let report = ledger.next_report(Drawn::default());
+        let report = ledger.next_report(ReportSeed::default());
         assert_eq!(report.earlier.len(), EARLIER_SERIES_MAX);
         let newest = ledger.usage().earlier.last().unwrap().series;
         assert!(report.earlier.iter().any(|it| it.series == newest), "the series before this one");
@@ -418,7 +461,7 @@ mod tests {
             let totals = ledger.usage.totals_mut(told.series).unwrap();
             totals.acknowledged = totals.counted.clone();
         }
-        let next = ledger.next_report(Drawn::default());
+        let next = ledger.next_report(ReportSeed::default());
         let told = next.earlier.iter().filter(|it| !it.usage.is_empty());
         assert_eq!(told.count() as u64, starts - EARLIER_SERIES_MAX as u64, "the other series");
     }
@@ -431,18 +474,18 @@ mod tests {
         let series = ledger.usage().totals.series;
         let mut journal = Journal::new(NodeId(1), 0);
         for count in [5, 7] {
-            journal.count(series, None, &segment(&ledger, 1, &[("cpa", count)]).counted);
+            journal.add_usage(series, None, &segment(&ledger, 1, &[("cpa", count)]).counted);
             journal = journal.with_open_segment_sealed();
         }
         let lacking = |ledger: &Ledger| {
             ledger
                 .usage()
-                .lacking(series, std::slice::from_ref(&journal))
+                .unaggregated_usage(series, std::slice::from_ref(&journal))
                 .sum()
-                .get(Counter::Recognitions)
+                .get(UsageCounter::Recognitions)
         };
         assert_eq!(lacking(&ledger), 12);
-        fold(&mut ledger, 1, journal.oldest().unwrap());
+        apply_segment(&mut ledger, 1, journal.oldest_sealed().unwrap());
         assert_eq!((recognitions(&ledger.usage().totals), lacking(&ledger)), (5, 7));
     }
 
@@ -453,7 +496,7 @@ mod tests {
             [(1, "cpa", 0), (2, "cpa", 1), (3, "cpa", 1), (4, "asr", 1), (5, "asr", 2)]
         {
             let segment = segment(&ledger, number, &[(feature, u64::MAX - 1)]);
-            fold(&mut ledger, 1, &segment);
+            apply_segment(&mut ledger, 1, &segment);
             let told = ledger.events().filter(|it| it.kind == EventKind::UsageFull);
             assert_eq!(told.count(), times, "segment {number}");
         }

@@ -10,36 +10,37 @@ use serde::{Deserialize, Serialize};
 
 use crate::entitlement::{self, Date, LicenseSet, SetKind};
 use crate::id::{PoolId, SetName, SiteName};
-use crate::ledger::command::Refusal;
-use crate::ledger::event::{EventKind, Override};
+use crate::ledger::command::CommandRefusal;
+use crate::ledger::event::{EventKind, OperatorOverride};
 use crate::ledger::{Ledger, SetRecord};
 use crate::limits::AUTONOMY_S_MAX;
 use crate::units::Units;
 
 /// The placement of each set, with the operator's order.
-pub(crate) type Placements = BTreeMap<SetName, (Override, Placement)>;
+pub(crate) type Placements = BTreeMap<SetName, (OperatorOverride, Placement)>;
 
 /// An operator's settings for one set. A field that is `None` follows the entitlement, or has its
 /// default. Most fields are explained at [`SetRecord`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
-    pub home: Option<Home>,
-    pub away: Option<Away>,
+    pub home: Option<HomeSetting>,
+    pub away: Option<AwayPolicy>,
     pub keep: Option<u64>,
     pub autonomy_ms: Option<u64>,
     pub covers: Option<Vec<SiteName>>,
     #[serde(rename = "serves")]
     pub serves_sites: Option<Vec<SiteName>>,
     /// Whether an outage activates the backup set, or only operators do.
-    pub activation: Option<Mode>,
+    pub activation: Option<FailoverMode>,
     /// Whether the activation ends by itself after an outage, or only by an order.
-    pub standing_down: Option<Mode>,
+    #[serde(rename = "standing_down")]
+    pub deactivation: Option<FailoverMode>,
     /// How long an outage must last before it activates the backup set.
     pub activate_after_ms: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Home {
+pub enum HomeSetting {
     /// The set has no home: any site may draw from it.
     Floating,
     At(SiteName),
@@ -47,7 +48,7 @@ pub enum Home {
 
 /// When other sites may draw from a set that has a home.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Away {
+pub enum AwayPolicy {
     Never,
     /// While the home is down or drained.
     #[default]
@@ -58,7 +59,7 @@ pub enum Away {
 
 /// Whether the ledger takes a step by itself, or only operators order it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Mode {
+pub enum FailoverMode {
     #[default]
     Auto,
     Manual,
@@ -66,9 +67,10 @@ pub enum Mode {
 
 /// What is wrong with a placement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Misplaced {
+pub enum PlacementError {
     #[error("{field} applies only to {kind} sets")]
-    OfOtherKind { field: String, kind: SetKind },
+    #[serde(rename = "OfOtherKind")]
+    WrongSetKind { field: String, kind: SetKind },
     #[error("covers names {site}, but can only name sites that the entitlement covers")]
     CoversMore { site: SiteName },
     #[error("covers names no site: use activate = manual if no outage is to activate the set")]
@@ -85,7 +87,8 @@ pub enum Misplaced {
     #[error("keep = {keep} is more than the {entitled} units that the set has of a feature")]
     KeepsMore { keep: u64, entitled: u64 },
     #[error("activate_after = {ms} ms is out of range: expected at most a day")]
-    TooLate { ms: u64 },
+    #[serde(rename = "TooLate")]
+    ActivationDelayTooLong { ms: u64 },
     #[error("autonomy applies only to sets with a home")]
     AutonomyWithoutHome,
     #[error(
@@ -95,17 +98,17 @@ pub enum Misplaced {
     AutonomyOutOfRange { ms: u64, lease_ms: u64 },
 }
 
-/// The most sites in one list of a placement: every desk receives these lists with each catalog.
-const SITES_MAX: usize = 256;
+/// The most sites in one list of a placement: every grantor receives these lists with each catalog.
+const MAX_SITES_PER_LIST: usize = 256;
 /// One day, the longest that any timing of a cluster may be.
-const ACTIVATE_AFTER_MS_MAX: u64 = 86_400_000;
-const AUTONOMY_MS_MAX: u64 = AUTONOMY_S_MAX * 1_000;
+const MAX_ACTIVATE_AFTER_MS: u64 = 86_400_000;
+const MAX_AUTONOMY_MS: u64 = AUTONOMY_S_MAX * 1_000;
 /// The default autonomy of a set that is granted only at its home. No other site waits for its
 /// units.
-const AUTONOMY_MS_HOME_ONLY: u64 = 900_000;
+const DEFAULT_HOME_ONLY_AUTONOMY_MS: u64 = 900_000;
 
 impl Placement {
-    fn validate(&self, set: &LicenseSet, lease_ms: u64) -> Result<(), Misplaced> {
+    fn validate(&self, set: &LicenseSet, lease_ms: u64) -> Result<(), PlacementError> {
         let for_production = [
             ("home", self.home.is_some()),
             ("away", self.away.is_some()),
@@ -115,7 +118,7 @@ impl Placement {
             ("covers", self.covers.is_some()),
             ("serve_at", self.serves_sites.is_some()),
             ("activate", self.activation.is_some()),
-            ("stand_down", self.standing_down.is_some()),
+            ("stand_down", self.deactivation.is_some()),
             ("activate_after", self.activate_after_ms.is_some()),
         ];
         let (wrong, kind) = match set.kind {
@@ -123,79 +126,84 @@ impl Placement {
             SetKind::Backup => (&for_production[..], SetKind::Production),
         };
         if let Some((field, _)) = wrong.iter().find(|(_, is_given)| *is_given) {
-            return Err(Misplaced::OfOtherKind { field: (*field).to_owned(), kind });
+            return Err(PlacementError::WrongSetKind { field: (*field).to_owned(), kind });
         }
         let covers = self.covers.as_deref();
         if covers.is_some_and(<[SiteName]>::is_empty) {
-            return Err(Misplaced::CoversNone);
+            return Err(PlacementError::CoversNone);
         }
         let named =
             [covers, self.serves_sites.as_deref()].into_iter().flatten().map(<[SiteName]>::len);
-        if let Some(sites) = named.max().filter(|sites| *sites > SITES_MAX) {
-            return Err(Misplaced::TooManySites { sites, most: SITES_MAX });
+        if let Some(sites) = named.max().filter(|sites| *sites > MAX_SITES_PER_LIST) {
+            return Err(PlacementError::TooManySites { sites, most: MAX_SITES_PER_LIST });
         }
         let covered = covers.unwrap_or(&set.covers);
-        if self.serves_sites.as_ref().is_some_and(|serves| serves_nobody(serves, covered)) {
-            return Err(Misplaced::ServesNobody);
+        if self
+            .serves_sites
+            .as_ref()
+            .is_some_and(|serves| serves_only_covered_sites(serves, covered))
+        {
+            return Err(PlacementError::ServesNobody);
         }
         let mut covers = covers.into_iter().flatten();
         if let Some(site) = covers.find(|site| !entitlement::covers(&set.covers, site)) {
-            return Err(Misplaced::CoversMore { site: site.clone() });
+            return Err(PlacementError::CoversMore { site: site.clone() });
         }
-        if let Some(ms) = self.activate_after_ms.filter(|ms| *ms > ACTIVATE_AFTER_MS_MAX) {
-            return Err(Misplaced::TooLate { ms });
+        if let Some(ms) = self.activate_after_ms.filter(|ms| *ms > MAX_ACTIVATE_AFTER_MS) {
+            return Err(PlacementError::ActivationDelayTooLong { ms });
         }
         self.validate_autonomy(set, lease_ms)?;
         let Some(keep) = self.keep else { return Ok(()) };
-        if self.away != Some(Away::Idle) {
-            return Err(Misplaced::KeepWithoutIdle);
+        if self.away != Some(AwayPolicy::Idle) {
+            return Err(PlacementError::KeepWithoutIdle);
         }
         let entitled = set.features.iter().map(|line| line.units).min().unwrap_or(0);
-        if keep > entitled { Err(Misplaced::KeepsMore { keep, entitled }) } else { Ok(()) }
+        if keep > entitled { Err(PlacementError::KeepsMore { keep, entitled }) } else { Ok(()) }
     }
 
-    fn validate_autonomy(&self, set: &LicenseSet, lease_ms: u64) -> Result<(), Misplaced> {
+    fn validate_autonomy(&self, set: &LicenseSet, lease_ms: u64) -> Result<(), PlacementError> {
         let Some(ms) = self.autonomy_ms else { return Ok(()) };
         let has_home = match &self.home {
-            Some(Home::At(_)) => true,
-            Some(Home::Floating) => false,
+            Some(HomeSetting::At(_)) => true,
+            Some(HomeSetting::Floating) => false,
             None => set.home.is_some(),
         };
         if !has_home && ms > 0 {
-            return Err(Misplaced::AutonomyWithoutHome);
+            return Err(PlacementError::AutonomyWithoutHome);
         }
-        let is_fit = ms == 0 || (lease_ms + 1..=AUTONOMY_MS_MAX).contains(&ms);
-        if is_fit { Ok(()) } else { Err(Misplaced::AutonomyOutOfRange { ms, lease_ms }) }
+        let is_fit = ms == 0 || (lease_ms + 1..=MAX_AUTONOMY_MS).contains(&ms);
+        if is_fit { Ok(()) } else { Err(PlacementError::AutonomyOutOfRange { ms, lease_ms }) }
     }
 }
 
 /// Whether a backup set could be granted only at sites that it covers by name. These are down when
 /// the set is active, so no engine could use it.
-fn serves_nobody(serves: &[SiteName], covers: &[SiteName]) -> bool {
+fn serves_only_covered_sites(serves: &[SiteName], covers: &[SiteName]) -> bool {
     serves.iter().all(|site| covers.contains(site))
 }
 
 /// A set's name without its digits, which often are a year.
-fn without_numbers(name: &SetName) -> String {
+fn strip_digits(name: &SetName) -> String {
     name.as_str().chars().filter(|letter| !letter.is_ascii_digit()).collect()
 }
 
 impl SetRecord {
     /// Applies an operator's placement to what the entitlement says.
-    pub(crate) fn place(&mut self, placement: &Placement, autonomy_s: Option<u64>) {
+    pub(crate) fn apply_placement(&mut self, placement: &Placement, autonomy_s: Option<u64>) {
         // The placement may be older than the entitlement. The set may be of the other kind now, or
         // cover fewer sites.
         match self.kind {
             SetKind::Production => {
                 match &placement.home {
-                    Some(Home::Floating) => self.home = None,
-                    Some(Home::At(site)) => self.home = Some(site.clone()),
+                    Some(HomeSetting::Floating) => self.home = None,
+                    Some(HomeSetting::At(site)) => self.home = Some(site.clone()),
                     None => {}
                 }
                 self.away = placement.away.unwrap_or_default();
                 self.keep = placement.keep.unwrap_or_default();
                 let entitled_ms = autonomy_s.map(|s| s.saturating_mul(1_000));
-                let usual_ms = if self.away == Away::Never { AUTONOMY_MS_HOME_ONLY } else { 0 };
+                let usual_ms =
+                    if self.away == AwayPolicy::Never { DEFAULT_HOME_ONLY_AUTONOMY_MS } else { 0 };
                 let autonomy_ms = placement.autonomy_ms.or(entitled_ms).unwrap_or(usual_ms);
                 self.autonomy_ms = if self.home.is_some() { autonomy_ms } else { 0 };
             }
@@ -213,7 +221,7 @@ impl SetRecord {
 impl Ledger {
     /// An operator's placement of a set, with the order that made it.
     #[must_use]
-    pub fn placement(&self, set: &SetName) -> Option<&(Override, Placement)> {
+    pub fn placement(&self, set: &SetName) -> Option<&(OperatorOverride, Placement)> {
         self.placements.get(set)
     }
 
@@ -232,7 +240,7 @@ impl Ledger {
         let pairs = new.filter_map(|new| {
             let replaces = |old: &&SetName| {
                 let known = sets.iter().find(|set| set.name == **old);
-                without_numbers(old) == without_numbers(&new.name)
+                strip_digits(old) == strip_digits(&new.name)
                     && known.is_none_or(|old| old.starts < new.starts)
             };
             // The names are in order, so the last one is the newest.
@@ -249,42 +257,43 @@ impl Ledger {
 
     /// Replaces the placement of a set by an operator's newer one. The default placement deletes
     /// the one before.
-    pub(crate) fn place(
+    pub(crate) fn set_placement(
         &mut self,
         set: &SetName,
         expected_number: u64,
         placement: &Placement,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CommandRefusal> {
         let sets = self.entitlement.iter().flat_map(|installed| &installed.entitlement.sets);
         let entitled = sets.clone().find(|entitled| entitled.name == *set);
-        let entitled = entitled.ok_or_else(|| Refusal::UnknownSet { set: set.clone() })?.clone();
+        let entitled =
+            entitled.ok_or_else(|| CommandRefusal::UnknownSet { set: set.clone() })?.clone();
         let number = self.placement_number(set);
         if number != expected_number {
-            return Err(Refusal::PlacementChanged { set: set.clone(), number });
+            return Err(CommandRefusal::PlacementChanged { set: set.clone(), number });
         }
         let lease_ms = self.timings().map_or(0, |timings| timings.lease_ms);
         placement
             .validate(&entitled, lease_ms)
-            .map_err(|flaw| Refusal::Misplaced { set: set.clone(), flaw })?;
+            .map_err(|flaw| CommandRefusal::InvalidPlacement { set: set.clone(), flaw })?;
         if *placement == Placement::default() {
             self.placements.remove(set);
         } else {
             let word = self.current_override();
             self.placements.insert(set.clone(), (word, placement.clone()));
         }
-        self.set_record(&entitled);
-        self.update_promises();
+        self.rebuild_set_record(&entitled);
+        self.update_autonomies();
         self.catalog_version += 1;
-        self.record(EventKind::SetPlaced { set: set.clone() });
+        self.record_event(EventKind::SetPlaced { set: set.clone() });
         self.update_sites();
         Ok(())
     }
 
     /// Units of the reserve that nodes of `site` may draw now, without those kept for another site.
     #[must_use]
-    pub fn reserve_at(&self, site: &SiteName, id: PoolId) -> Units {
+    pub fn reserve_available_to(&self, site: &SiteName, id: PoolId) -> Units {
         let reserve = self.reserve(id);
-        let set = self.pools.get(&id).and_then(|pool| self.sets.get(&pool.terms.set));
+        let set = self.pools.get(&id).and_then(|pool| self.sets.get(&pool.spec.set));
         let kept = set.filter(|set| set.keep > 0 && set.is_home_up);
         let Some((home, keep)) = kept.and_then(|set| Some((set.home.as_ref()?, set.keep))) else {
             return reserve;
@@ -294,15 +303,15 @@ impl Ledger {
         }
         // Units that the home has drawn already count as kept. Only the rest must stay in the
         // reserve.
-        let lacking = keep.saturating_sub(self.units_at(home, id));
+        let lacking = keep.saturating_sub(self.units_drawn_by_site(home, id));
         Units::new(reserve.get().saturating_sub(lacking)).unwrap_or_default()
     }
 
     /// Units of a pool that nodes of `site` have drawn. Takes time in proportion to the nodes.
-    pub(crate) fn units_at(&self, site: &SiteName, pool: PoolId) -> u64 {
+    pub(crate) fn units_drawn_by_site(&self, site: &SiteName, pool: PoolId) -> u64 {
         let there = self.nodes.iter().filter(|(_, node)| node.site == *site);
-        let held = there.flat_map(|(node, _)| self.allotments.open_of(*node, pool));
-        let held = held.filter_map(|id| self.allotments.get(id)).map(|it| it.units.get());
+        let held = there.flat_map(|(node, _)| self.allocations.unbound_of(*node, pool));
+        let held = held.filter_map(|id| self.allocations.get(id)).map(|it| it.units.get());
         held.fold(0, u64::saturating_add)
     }
 }
@@ -315,16 +324,19 @@ mod tests {
 
     #[test]
     fn a_renewed_set_without_the_placement_of_the_one_before_is_found() {
-        let old = || set("main-2026", &[("cpa", 10)]);
-        let new = || LicenseSet { starts: date("2027-01-01"), ..set("main-2027", &[("cpa", 10)]) };
-        let mut ledger = cluster(&[(1, "east")], vec![old()]);
-        let at_east = Some(Home::At("east".parse().unwrap()));
+        let old = || production_set("main-2026", &[("cpa", 10)]);
+        let new = || LicenseSet {
+            starts: date("2027-01-01"),
+            ..production_set("main-2027", &[("cpa", 10)])
+        };
+        let mut ledger = bootstrapped_ledger(&[(1, "east")], vec![old()]);
+        let at_east = Some(HomeSetting::At("east".parse().unwrap()));
         let placement = Placement { home: at_east, ..Placement::default() };
         let place = |set: &str, placement: &Placement| {
             let (set, placement) = (set.parse().unwrap(), placement.clone());
             Command::Place { set, after: 0, placement }
         };
-        done(&mut ledger, &place("main-2026", &placement));
+        apply_ok(&mut ledger, &place("main-2026", &placement));
         let found = |ledger: &Ledger, today: &str| {
             let pairs = ledger.unplaced_successors(date(today), 30);
             pairs.iter().map(|(old, new)| format!("{old} {new}")).collect::<Vec<_>>()
@@ -337,7 +349,7 @@ mod tests {
         assert!(found(&ledger, "2027-02-01").is_empty(), "operators have had a month");
         let (_, carried) = ledger.placement(&"main-2026".parse().unwrap()).unwrap().clone();
         assert_eq!(carried, placement, "it is kept although no set has the name");
-        done(&mut ledger, &place("main-2027", &carried));
+        apply_ok(&mut ledger, &place("main-2027", &carried));
         assert!(found(&ledger, "2026-12-01").is_empty());
     }
 }

@@ -18,18 +18,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{AllotmentId, SetName, SiteName};
-use crate::ledger::command::Refusal;
-use crate::ledger::event::{EventKind, Override};
+use crate::id::{AllocationId, SetName, SiteName};
+use crate::ledger::command::CommandRefusal;
+use crate::ledger::event::{EventKind, OperatorOverride};
 use crate::ledger::record::level::is_default;
-use crate::ledger::{Lease, Ledger, Level};
+use crate::ledger::{LeaseRecord, Ledger, Level};
 
 /// Sites that have a member and were up at least once.
-pub(crate) type Sites = BTreeMap<SiteName, Site>;
+pub(crate) type Sites = BTreeMap<SiteName, SiteHealthRecord>;
 
 /// The state of one site. Times are on the ledger's clock: [`Ledger::clock_ms`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Site {
+pub struct SiteHealthRecord {
     /// At least one node of the site has a live lease and is not isolated.
     #[serde(rename = "is_up")]
     pub has_live_node: bool,
@@ -44,9 +44,10 @@ pub struct Site {
     /// [`Ledger::steady_after_ms`].
     pub outage: Option<Outage>,
     /// An operator keeps the site from granting anything new.
-    pub drain: Option<Drain>,
-    /// Allotments from before the site last became healthy have this number or a lower one.
-    lent_before: AllotmentId,
+    pub drain: Option<DrainOrder>,
+    /// Allocations from before the site last became healthy have this number or a lower one.
+    #[serde(rename = "lent_before")]
+    last_allocation_before_recovery: AllocationId,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,8 +63,9 @@ pub struct Outage {
 
 /// An operator's order that a site grants nothing new.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Drain {
-    pub word: Override,
+pub struct DrainOrder {
+    #[serde(rename = "word")]
+    pub operator_override: OperatorOverride,
     /// When the drain ends by itself, on the ledger's clock. `None`: an operator ends it.
     pub until_ms: Option<u64>,
     /// The drain has no effect for the moment, because every site without a drain is down. It has
@@ -71,16 +73,16 @@ pub struct Drain {
     pub is_suspended: bool,
 }
 
-impl Site {
+impl SiteHealthRecord {
     fn new(clock_ms: u64) -> Self {
-        let (outage, drain, lent_before) = (None, None, AllotmentId::default());
+        let (outage, drain, lent_before) = (None, None, AllocationId::default());
         Self {
             has_live_node: true,
             is_healthy: true,
             since_ms: clock_ms,
             outage,
             drain,
-            lent_before,
+            last_allocation_before_recovery: lent_before,
         }
     }
 
@@ -92,14 +94,14 @@ impl Site {
 
     /// Whether the site's nodes may grant anything new.
     #[must_use]
-    pub fn may_grant(&self) -> bool {
+    pub fn can_grant(&self) -> bool {
         self.has_live_node && !self.is_drained()
     }
 
     /// When the site will have been healthy for `steady_after_ms`, on the ledger's clock. Its
     /// outage ends at that time. `None` while the site is not healthy.
     #[must_use]
-    pub fn healthy_for_long_at_ms(&self, steady_after_ms: u64) -> Option<u64> {
+    pub fn steady_at_ms(&self, steady_after_ms: u64) -> Option<u64> {
         self.is_healthy.then(|| self.since_ms.saturating_add(steady_after_ms))
     }
 }
@@ -112,7 +114,7 @@ impl Ledger {
         self.clock_ms
     }
 
-    pub fn sites(&self) -> impl Iterator<Item = (&SiteName, &Site)> {
+    pub fn sites(&self) -> impl Iterator<Item = (&SiteName, &SiteHealthRecord)> {
         self.sites.iter()
     }
 
@@ -120,7 +122,7 @@ impl Ledger {
     /// engines could not renew has ended.
     #[must_use]
     pub fn steady_after_ms(&self) -> u64 {
-        self.promised().map_or(0, |promised| promised.checkout_ttl_ms)
+        self.wait_timings().map_or(0, |promised| promised.checkout_ttl_ms)
     }
 
     /// When the outage of `site` will activate backup sets that wait for `after_ms`, on the ledger's
@@ -128,7 +130,7 @@ impl Ledger {
     ///
     /// Only the time counts for which the site was down. So two quick restarts activate nothing, and
     /// a site that keeps failing does.
-    pub(crate) fn activation_due_ms(&self, site: &Site, after_ms: u64) -> Option<u64> {
+    pub(crate) fn activation_due_ms(&self, site: &SiteHealthRecord, after_ms: u64) -> Option<u64> {
         let outage = site.outage?;
         // At format level 1, an outage also activates a set after the site has become healthy.
         if self.level < Level(2) {
@@ -143,28 +145,29 @@ impl Ledger {
         let (clock_ms, steady_after_ms) = (self.clock_ms, self.steady_after_ms());
         let mut events = Vec::new();
         for (name, site) in &mut self.sites {
-            let healthy_at_ms = site.healthy_for_long_at_ms(steady_after_ms);
+            let healthy_at_ms = site.steady_at_ms(steady_after_ms);
             let is_healthy_for_long = healthy_at_ms.is_some_and(|at_ms| at_ms <= clock_ms);
             if let Some(outage) = site.outage.take_if(|_| is_healthy_for_long) {
-                events.push(EventKind::SiteWell { site: name.clone(), outage: outage.number });
+                events.push(EventKind::SiteRecovered { site: name.clone(), outage: outage.number });
             }
-            let is_over = |drain: &mut Drain| drain.until_ms.is_some_and(|until| until <= clock_ms);
+            let is_over =
+                |drain: &mut DrainOrder| drain.until_ms.is_some_and(|until| until <= clock_ms);
             if site.drain.take_if(is_over).is_some() {
                 events.push(EventKind::SiteResumed { site: name.clone() });
             }
         }
         if !events.is_empty() {
-            events.into_iter().for_each(|event| self.record(event));
+            events.into_iter().for_each(|event| self.record_event(event));
             self.update_sites();
         }
     }
 
     /// Updates all sites from leases and drains. Takes time in proportion to nodes and frozen
-    /// allotments.
+    /// allocations.
     pub(crate) fn update_sites(&mut self) {
         let mut live_by_site: BTreeMap<SiteName, bool> = BTreeMap::new();
         for node in self.nodes.values().filter(|node| !node.removed) {
-            let is_live = node.lease.as_ref().is_some_and(Lease::is_live_and_connected);
+            let is_live = node.lease.as_ref().is_some_and(LeaseRecord::is_live_and_connected);
             match live_by_site.get_mut(&node.site) {
                 Some(has_live_node) => *has_live_node |= is_live,
                 None => drop(live_by_site.insert(node.site.clone(), is_live)),
@@ -188,9 +191,9 @@ impl Ledger {
             if !has_live_node {
                 return;
             }
-            self.sites.insert(name.clone(), Site::new(clock_ms));
+            self.sites.insert(name.clone(), SiteHealthRecord::new(clock_ms));
         }
-        let lent_before = AllotmentId(self.last_number);
+        let lent_before = AllocationId(self.last_number);
         let Some(site) = self.sites.get_mut(name) else { return };
         let is_healthy = has_live_node && site.drain.is_none() && !is_withholding;
         if std::mem::replace(&mut site.is_healthy, is_healthy) != is_healthy {
@@ -201,7 +204,7 @@ impl Ledger {
                 outage.down_ms += clock_ms.saturating_sub(since_ms);
             }
             if is_healthy {
-                site.lent_before = lent_before;
+                site.last_allocation_before_recovery = lent_before;
             }
         }
         let has_changed =
@@ -209,7 +212,7 @@ impl Ledger {
         let outage = site.outage.map_or(0, |outage| outage.number);
         if has_changed {
             let site = name.clone();
-            self.record(match has_live_node {
+            self.record_event(match has_live_node {
                 true => EventKind::SiteUp { site, outage },
                 false => EventKind::SiteDown { site, outage },
             });
@@ -220,8 +223,8 @@ impl Ledger {
     /// ended its lease. Other nodes can't have these units yet. After the end of a lease, only sets
     /// with a home count.
     fn withholding_sites(&self) -> BTreeSet<SiteName> {
-        let withheld = self.allotments.may_run().filter(|it| self.home_of(it.pool).is_some());
-        let isolated = self.leases().filter(|(_, lease)| lease.is_alone);
+        let withheld = self.allocations.maybe_live().filter(|it| self.home_of(it.pool).is_some());
+        let isolated = self.leases().filter(|(_, lease)| lease.is_isolated);
         let nodes = withheld.map(|it| it.node).chain(isolated.map(|(node, _)| node));
         nodes.filter_map(|node| self.site_of(node).cloned()).collect()
     }
@@ -244,14 +247,14 @@ impl Ledger {
             has_changed |= std::mem::replace(&mut drain.is_suspended, is_suspended) != is_suspended;
         }
         if has_changed {
-            self.record(EventKind::DrainsSuspended { is_suspended });
+            self.record_event(EventKind::DrainsSuspended { is_suspended });
         }
     }
 
     /// Whether a site has its own units back: those of the sets that have their home there. None of
     /// them may still be frozen from before the site became healthy, and no node of another site
     /// may have drawn any.
-    pub(crate) fn has_its_units_back(&self, name: &SiteName) -> bool {
+    pub(crate) fn has_recovered_home_units(&self, name: &SiteName) -> bool {
         let Some(site) = self.sites.get(name) else { return true };
         let own_sets = self.sets.iter().filter(|(_, set)| set.home.as_ref() == Some(name));
         let own_sets: BTreeSet<&SetName> = own_sets.map(|(set, _)| set).collect();
@@ -259,13 +262,15 @@ impl Ledger {
             return true;
         }
         let is_own =
-            |pool| self.pools.get(&pool).is_some_and(|pool| own_sets.contains(&pool.terms.set));
-        let before = self.allotments.frozen().take_while(|id| *id <= site.lent_before);
-        let mut frozen = before.filter_map(|id| self.allotments.get(id));
+            |pool| self.pools.get(&pool).is_some_and(|pool| own_sets.contains(&pool.spec.set));
+        let before =
+            self.allocations.frozen().take_while(|id| *id <= site.last_allocation_before_recovery);
+        let mut frozen = before.filter_map(|id| self.allocations.get(id));
         let mut elsewhere = self.nodes.iter().filter(|(_, node)| node.site != *name);
         !frozen.any(|it| is_own(it.pool))
             && !elsewhere.any(|(node, _)| {
-                let mut pools = self.allotments.open_pools_of(*node).filter(|pool| is_own(*pool));
+                let mut pools =
+                    self.allocations.unbound_pools_of(*node).filter(|pool| is_own(*pool));
                 pools.any(|pool| self.has_drawn(*node, pool))
             })
     }
@@ -275,51 +280,54 @@ impl Ledger {
         &mut self,
         name: &SiteName,
         for_ms: Option<u64>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CommandRefusal> {
         let (clock_ms, word) = (self.clock_ms, self.current_override());
         let mut others = self.sites.iter().filter(|(other, _)| *other != name);
         let has_other = others.any(|(_, site)| site.has_live_node && site.drain.is_none());
         let Some(site) = self.sites.get_mut(name) else {
-            return Err(Refusal::UnknownSite { site: name.clone() });
+            return Err(CommandRefusal::UnknownSite { site: name.clone() });
         };
         if site.drain.is_some() {
-            return Err(Refusal::SiteDrained { site: name.clone() });
+            return Err(CommandRefusal::SiteDrained { site: name.clone() });
         }
         if !has_other {
-            return Err(Refusal::LastSite { site: name.clone() });
+            return Err(CommandRefusal::LastSite { site: name.clone() });
         }
         let until_ms = for_ms.map(|for_ms| clock_ms.saturating_add(for_ms));
-        site.drain = Some(Drain { word, until_ms, is_suspended: false });
-        self.record(EventKind::SiteDrained { site: name.clone(), for_ms });
+        site.drain = Some(DrainOrder { operator_override: word, until_ms, is_suspended: false });
+        self.record_event(EventKind::SiteDrained { site: name.clone(), for_ms });
         // An operator may have stood a backup set down earlier. This drain is newer, so it may
         // activate the set again.
-        self.unsilence_outages(name);
+        self.stop_ignoring_outages(name);
         self.update_sites();
         Ok(())
     }
 
     /// Ends the drain with the number `drain` by an operator's order.
-    pub(crate) fn resume_site(&mut self, name: &SiteName, drain: u64) -> Result<(), Refusal> {
+    pub(crate) fn resume_site(
+        &mut self,
+        name: &SiteName,
+        drain: u64,
+    ) -> Result<(), CommandRefusal> {
         let Some(site) = self.sites.get_mut(name) else {
-            return Err(Refusal::UnknownSite { site: name.clone() });
+            return Err(CommandRefusal::UnknownSite { site: name.clone() });
         };
-        if site.drain.take_if(|known| known.word.number == drain).is_none() {
-            return Err(Refusal::SiteNotDrained { site: name.clone() });
+        if site.drain.take_if(|known| known.operator_override.number == drain).is_none() {
+            return Err(CommandRefusal::SiteNotDrained { site: name.clone() });
         }
-        self.record(EventKind::SiteResumed { site: name.clone() });
+        self.record_event(EventKind::SiteResumed { site: name.clone() });
         self.update_sites();
         Ok(())
     }
 
     /// The earliest time on the ledger's clock at which something changes only because time passes.
     #[must_use]
-    pub(crate) fn next_due_ms(&self) -> Option<u64> {
+    pub(crate) fn next_deadline_ms(&self) -> Option<u64> {
         let steady_after_ms = self.steady_after_ms();
         let sites = self.sites.values().flat_map(|site| {
-            let outage_ends_ms =
-                site.outage.and_then(|_| site.healthy_for_long_at_ms(steady_after_ms));
+            let outage_ends_ms = site.outage.and_then(|_| site.steady_at_ms(steady_after_ms));
             outage_ends_ms.into_iter().chain(site.drain.as_ref().and_then(|drain| drain.until_ms))
         });
-        sites.chain(self.backups_due_ms()).chain(self.contact_due_ms()).min()
+        sites.chain(self.backup_deadlines_ms()).chain(self.next_contact_warning_ms()).min()
     }
 }

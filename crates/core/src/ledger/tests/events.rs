@@ -2,45 +2,46 @@
 
 use super::fixture::*;
 use crate::entitlement::LicenseSet;
-use crate::id::{NodeId, Words};
+use crate::id::{NodeId, ShortText};
 use crate::ledger::command::{
-    Announcement, Beat, Command, MemberChange, Outcome, Provenance, Refusal,
+    Announcement, Command, CommandOutcome, CommandRefusal, Heartbeat, MemberChange, Provenance,
 };
-use crate::ledger::event::{Event, EventKind};
-use crate::ledger::{Ledger, Level, Term};
-use crate::limits::{DECISIONS_MAX, EVENTS_MAX};
+use crate::ledger::event::{EventKind, LedgerEvent};
+use crate::ledger::{ExpiryKind, Ledger, Level};
+use crate::limits::{EVENTS_MAX, OPERATOR_EVENTS_MAX};
 
 #[test]
 fn events_name_the_operator_and_the_reason() {
-    let mut ledger = pair();
+    let mut ledger = two_node_ledger();
     let fence =
         Command::Fence { node: NodeId(1), epoch: newest_epoch(&ledger, 1), powered_off: false };
-    done(&mut ledger, &ordered(fence));
-    done(&mut ledger, &Command::Unfence { node: NodeId(1) });
+    apply_ok(&mut ledger, &as_order(fence));
+    apply_ok(&mut ledger, &Command::Unfence { node: NodeId(1) });
     let mut newest = ledger.events().rev().map(|event| (&event.kind, &event.order));
     assert_eq!(newest.next(), Some((&EventKind::Unfenced { node: NodeId(1) }, &None)));
     let (kind, order) = newest.next().unwrap();
     assert!(matches!(kind, EventKind::Fenced { .. }), "{kind:?}");
-    assert_eq!(*order, Some(anna()));
+    assert_eq!(*order, Some(order_by_anna()));
 }
 
 #[test]
 fn events_of_the_founding_and_of_members_name_the_operator_too() {
     let mut ledger = Ledger::default();
-    done(&mut ledger, &ordered(Command::Found(founding())));
-    done(&mut ledger, &ordered(admit(1, "east")));
-    let (node, change) = (NodeId(1), MemberChange::Reached { at: "east-1:7400".parse().unwrap() });
-    done(&mut ledger, &ordered(Command::Note { node, change: change.clone() }));
+    apply_ok(&mut ledger, &as_order(Command::Bootstrap(test_bootstrap_config())));
+    apply_ok(&mut ledger, &as_order(admit(1, "east")));
+    let (node, change) =
+        (NodeId(1), MemberChange::AddressChanged { at: "east-1:7400".parse().unwrap() });
+    apply_ok(&mut ledger, &as_order(Command::RecordMemberChange { node, change: change.clone() }));
     assert_eq!(ledger.events().count(), 3);
-    assert!(ledger.events().all(|event| event.order == Some(anna())));
-    assert!(happened(&ledger, &EventKind::MemberChanged { node, change }));
+    assert!(ledger.events().all(|event| event.order == Some(order_by_anna())));
+    assert!(has_event(&ledger, &EventKind::MemberChanged { node, change }));
 }
 
 /// `--moved` switches a safeguard off. People who look into a fault later must see that the flag
 /// was used. A repeated announcement of the same process counts once.
 #[test]
 fn each_start_on_a_moved_or_restored_directory_is_one_event() {
-    let mut ledger = pair();
+    let mut ledger = two_node_ledger();
     let node = NodeId(1);
     let starts = [
         (1, Provenance::InPlace),
@@ -53,43 +54,46 @@ fn each_start_on_a_moved_or_restored_directory_is_one_event() {
     for (number, provenance) in starts {
         let process = process(number);
         let announcement = Announcement { process, provenance, ..announcement("0.1.0") };
-        done(&mut ledger, &Command::Announce { node, announcement });
+        apply_ok(&mut ledger, &Command::Announce { node, announcement });
     }
     for (provenance, times) in [(Provenance::Moved, 2), (Provenance::Restored, 1)] {
-        let told = EventKind::DirectoryTakenUp { node, provenance };
+        let told = EventKind::DirectoryMovedOrRestored { node, provenance };
         assert_eq!(ledger.events().filter(|it| it.kind == told).count(), times, "{provenance:?}");
     }
 }
 
 #[test]
 fn a_node_announces_itself_and_a_new_version_is_an_event() {
-    let mut ledger = pair();
+    let mut ledger = two_node_ledger();
     let node = NodeId(1);
     for build in ["0.1.0", "0.1.0", "0.2.0"] {
         let announcement = announcement(build);
-        done(&mut ledger, &Command::Announce { node, announcement: announcement.clone() });
+        apply_ok(&mut ledger, &Command::Announce { node, announcement: announcement.clone() });
         assert_eq!(ledger.node(node).unwrap().announced, Some(announcement));
     }
     for (build, times) in [("0.1.0", 1), ("0.2.0", 1)] {
-        let changed = EventKind::BuildChanged { node, build: Words::of(build) };
+        let changed = EventKind::BuildChanged { node, build: ShortText::from_text_lossy(build) };
         assert_eq!(ledger.events().filter(|it| it.kind == changed).count(), times, "{build}");
     }
 }
 
 #[test]
 fn a_skipped_command_leaves_an_event_and_changes_nothing_else() {
-    let mut ledger = pair();
+    let mut ledger = two_node_ledger();
     let before = ledger.clone();
     let outcome = ledger.skip(9, &remove(NodeId(1)));
-    assert_eq!(outcome, Outcome::Refused(Refusal::Skipped { index: 9 }));
-    assert!(happened(&ledger, &EventKind::EntrySkipped { index: 9 }));
-    assert_eq!((ledger.totals(), ledger.catalog()), (before.totals(), before.catalog()));
+    assert_eq!(outcome, CommandOutcome::Refused(CommandRefusal::Skipped { index: 9 }));
+    assert!(has_event(&ledger, &EventKind::EntrySkipped { index: 9 }));
+    assert_eq!(
+        (ledger.all_pool_totals(), ledger.catalog()),
+        (before.all_pool_totals(), before.catalog())
+    );
     assert_ne!(ledger.checkpoint(), before.checkpoint(), "the digest shows which nodes skipped it");
 }
 
 #[test]
 fn the_event_log_announces_the_end_of_a_contract_a_month_a_week_and_a_day_before() {
-    let mut ledger = pair();
+    let mut ledger = two_node_ledger();
     for (day, told) in [
         ("2027-11-30", 0),
         ("2027-12-01", 1),
@@ -99,9 +103,10 @@ fn the_event_log_announces_the_end_of_a_contract_a_month_a_week_and_a_day_before
         ("2027-12-30", 3),
         ("2028-01-01", 3),
     ] {
-        done(&mut ledger, &Command::Day { day: date(day) });
-        let is_told =
-            |event: &&Event| matches!(event.kind, EventKind::SetEnds { term: Term::Contract, .. });
+        apply_ok(&mut ledger, &Command::SetDay { day: date(day) });
+        let is_told = |event: &&LedgerEvent| {
+            matches!(event.kind, EventKind::SetEnds { term: ExpiryKind::Contract, .. })
+        };
         assert_eq!(ledger.events().filter(is_told).count(), told, "{day}");
     }
 }
@@ -110,38 +115,44 @@ fn the_event_log_announces_the_end_of_a_contract_a_month_a_week_and_a_day_before
 /// opened again and again pushed the event that says who removed a node out of the log.
 #[test]
 fn a_lease_that_opens_again_and_again_evicts_only_its_own_events() {
-    let mut ledger = cluster(&[(1, "east"), (2, "east")], vec![]);
-    let other =
-        EventKind::LeaseOpened { node: NodeId(2), epoch: opened(&mut ledger, 2, 1), frozen: 0 };
+    let mut ledger = bootstrapped_ledger(&[(1, "east"), (2, "east")], vec![]);
+    let other = EventKind::LeaseOpened {
+        node: NodeId(2),
+        epoch: open_next_lease(&mut ledger, 2, 1),
+        frozen: 0,
+    };
     let (node, change) = (NodeId(2), MemberChange::Promoted);
-    let promote = Command::Note { node, change: change.clone() };
-    done(&mut ledger, &promote);
+    let promote = Command::RecordMemberChange { node, change: change.clone() };
+    apply_ok(&mut ledger, &promote);
     let decided = EventKind::MemberChanged { node, change };
     for _ in 0..2 * EVENTS_MAX {
-        opened(&mut ledger, 1, 1);
+        open_next_lease(&mut ledger, 1, 1);
     }
     assert_eq!(ledger.events().count(), EVENTS_MAX);
-    assert!(happened(&ledger, &decided) && happened(&ledger, &other));
+    assert!(has_event(&ledger, &decided) && has_event(&ledger, &other));
     let numbers: Vec<u64> = ledger.events().map(|event| event.number).collect();
     assert!(numbers.is_sorted(), "gaps in the numbers show which events are missing: {numbers:?}");
 
     for _ in 0..2 * EVENTS_MAX {
-        done(&mut ledger, &promote);
+        apply_ok(&mut ledger, &promote);
     }
     assert_eq!(ledger.events().count(), EVENTS_MAX);
     let decisions = ledger.events().filter(|event| event.kind == decided).count();
-    assert!(decisions <= DECISIONS_MAX + 1, "operators' decisions leave room for other events");
-    assert!(happened(&ledger, &other));
+    assert!(
+        decisions <= OPERATOR_EVENTS_MAX + 1,
+        "operators' decisions leave room for other events"
+    );
+    assert!(has_event(&ledger, &other));
 }
 
 #[test]
 fn the_first_events_of_a_cluster_get_the_time_of_its_first_heartbeat() {
-    let mut ledger = cluster(&[(1, "east")], vec![]);
+    let mut ledger = bootstrapped_ledger(&[(1, "east")], vec![]);
     assert!(ledger.events().all(|event| event.wall_ms == 0), "the ledger has no time yet");
-    ledger.apply(&Command::Beat { beats: Vec::new(), wall_ms: 5_000, elapsed_ms: 0 });
+    ledger.apply(&Command::Heartbeat { heartbeats: Vec::new(), wall_ms: 5_000, elapsed_ms: 0 });
     assert!(ledger.events().all(|event| event.wall_ms == 5_000));
-    ledger.apply(&Command::Beat { beats: Vec::new(), wall_ms: 9_000, elapsed_ms: 0 });
-    opened(&mut ledger, 1, 1);
+    ledger.apply(&Command::Heartbeat { heartbeats: Vec::new(), wall_ms: 9_000, elapsed_ms: 0 });
+    open_next_lease(&mut ledger, 1, 1);
     let times: Vec<i64> = ledger.events().map(|event| event.wall_ms).collect();
     assert!(times[..times.len() - 1].iter().all(|at| *at == 5_000), "old events: {times:?}");
     assert_eq!(times.last(), Some(&9_000));
@@ -150,42 +161,46 @@ fn the_first_events_of_a_cluster_get_the_time_of_its_first_heartbeat() {
 /// A site of one node goes down and up with the lease of that node.
 #[test]
 fn a_site_that_keeps_going_down_and_up_evicts_no_contract_warnings() {
-    let sets = vec![set("all", &[("cpa", 4)]), backup("west", set("spare", &[("cpa", 3)]))];
-    let mut ledger = cluster(&[(1, "east"), (2, "west")], sets);
-    opened(&mut ledger, 1, 1);
-    done(&mut ledger, &Command::Day { day: date("2027-12-30") });
-    let is_warning = |event: &&Event| matches!(event.kind, EventKind::SetEnds { .. });
+    let sets = vec![
+        production_set("all", &[("cpa", 4)]),
+        backup_for("west", production_set("spare", &[("cpa", 3)])),
+    ];
+    let mut ledger = bootstrapped_ledger(&[(1, "east"), (2, "west")], sets);
+    open_next_lease(&mut ledger, 1, 1);
+    apply_ok(&mut ledger, &Command::SetDay { day: date("2027-12-30") });
+    let is_warning = |event: &&LedgerEvent| matches!(event.kind, EventKind::SetEnds { .. });
     let warnings = ledger.events().filter(is_warning).count();
     assert!(warnings > 0);
     for _ in 0..EVENTS_MAX {
-        opened(&mut ledger, 2, 1);
+        open_next_lease(&mut ledger, 2, 1);
         let epoch = newest_epoch(&ledger, 2);
-        done(&mut ledger, &Command::Freeze { node: NodeId(2), epoch, seq: 0, silent_ms: 0 });
+        apply_ok(&mut ledger, &Command::Freeze { node: NodeId(2), epoch, seq: 0, silent_ms: 0 });
     }
     assert_eq!(ledger.events().count(), EVENTS_MAX);
     assert_eq!(ledger.events().filter(is_warning).count(), warnings);
 }
 
 /// Applies a heartbeat of node 1 at this time of day. `elapsed_ms` have passed by the leader's clock.
-fn beat_at(ledger: &mut Ledger, seq: u64, wall_ms: i64, elapsed_ms: u64) {
+fn heartbeat_at(ledger: &mut Ledger, seq: u64, wall_ms: i64, elapsed_ms: u64) {
     let epoch = newest_epoch(ledger, 1);
-    let beats = vec![Beat { node: NodeId(1), epoch, seq, knows: 0, applied: None }];
-    ledger.apply(&Command::Beat { beats, wall_ms, elapsed_ms });
+    let heartbeats =
+        vec![Heartbeat { node: NodeId(1), epoch, seq, view_version: 0, applied: None }];
+    ledger.apply(&Command::Heartbeat { heartbeats, wall_ms, elapsed_ms });
 }
 
 /// A ledger of two nodes at format level 2.
-fn pair_at_level_2() -> Ledger {
-    let mut ledger = pair();
-    (1..=2).for_each(|node| done(&mut ledger, &announce(node, 2)));
-    done(&mut ledger, &Command::RaiseLevel { from: Level(1), to: Level(2) });
+fn two_nodes_at_level_2() -> Ledger {
+    let mut ledger = two_node_ledger();
+    (1..=2).for_each(|node| apply_ok(&mut ledger, &announce(node, 2)));
+    apply_ok(&mut ledger, &Command::RaiseLevel { from: Level(1), to: Level(2) });
     ledger
 }
 
 #[test]
 fn a_time_without_a_leader_is_an_event_with_the_time_at_which_it_began() {
-    let mut ledger = pair_at_level_2();
-    beat_at(&mut ledger, 1, 1_000_000, 1_000);
-    beat_at(&mut ledger, 2, 1_001_000, 1_000);
+    let mut ledger = two_nodes_at_level_2();
+    heartbeat_at(&mut ledger, 1, 1_000_000, 1_000);
+    heartbeat_at(&mut ledger, 2, 1_001_000, 1_000);
     let told = |ledger: &Ledger| {
         let outages = ledger.events().filter_map(|event| {
             let EventKind::Leaderless { for_ms } = event.kind else { return None };
@@ -194,32 +209,39 @@ fn a_time_without_a_leader_is_an_event_with_the_time_at_which_it_began() {
         outages.collect::<Vec<_>>()
     };
     // An election is too short to end leases, and a clock that is set forward is no outage.
-    beat_at(&mut ledger, 3, 1_004_000, 3_000);
-    beat_at(&mut ledger, 4, 9_000_000, 1_000);
+    heartbeat_at(&mut ledger, 3, 1_004_000, 3_000);
+    heartbeat_at(&mut ledger, 4, 9_000_000, 1_000);
     assert_eq!(told(&ledger), []);
-    beat_at(&mut ledger, 5, 9_600_000, 60_000);
+    heartbeat_at(&mut ledger, 5, 9_600_000, 60_000);
     assert_eq!(told(&ledger), [(9_000_000, 600_000)]);
     // After a power cut, no process can measure the time.
-    opened(&mut ledger, 1, 1);
-    beat_at(&mut ledger, 1, 9_700_000, 2_000);
+    open_next_lease(&mut ledger, 1, 1);
+    heartbeat_at(&mut ledger, 1, 9_700_000, 2_000);
     assert_eq!(told(&ledger)[1..], [(9_600_000, 100_000)]);
     // The new leader has restarted, but another node has sent heartbeats in vain. The leader's first
     // entry has no heartbeats.
-    ledger.apply(&Command::Beat { beats: Vec::new(), wall_ms: 9_719_000, elapsed_ms: 1_000 });
-    beat_at(&mut ledger, 21, 9_720_000, 2_000);
+    ledger.apply(&Command::Heartbeat {
+        heartbeats: Vec::new(),
+        wall_ms: 9_719_000,
+        elapsed_ms: 1_000,
+    });
+    heartbeat_at(&mut ledger, 21, 9_720_000, 2_000);
     assert_eq!(told(&ledger)[2..], [(9_700_000, 20_000)]);
 }
 
 #[test]
 fn the_end_of_a_contract_is_no_event_if_another_set_replaces_its_units() {
-    let old = || LicenseSet { contract_end: date("2026-12-31"), ..set("all", &[("cpa", 10)]) };
-    let new = || LicenseSet { starts: date("2027-01-01"), ..set("next", &[("cpa", 10)]) };
+    let old =
+        || LicenseSet { contract_end: date("2026-12-31"), ..production_set("all", &[("cpa", 10)]) };
+    let new =
+        || LicenseSet { starts: date("2027-01-01"), ..production_set("next", &[("cpa", 10)]) };
     for (sets, times) in [(vec![old()], 1), (vec![old(), new()], 0)] {
-        let mut ledger = pair_at_level_2();
+        let mut ledger = two_nodes_at_level_2();
         ledger.apply(&install(2, sets));
-        done(&mut ledger, &Command::Day { day: date("2026-12-01") });
-        let is_told =
-            |event: &&Event| matches!(event.kind, EventKind::SetEnds { term: Term::Contract, .. });
+        apply_ok(&mut ledger, &Command::SetDay { day: date("2026-12-01") });
+        let is_told = |event: &&LedgerEvent| {
+            matches!(event.kind, EventKind::SetEnds { term: ExpiryKind::Contract, .. })
+        };
         assert_eq!(ledger.events().filter(is_told).count(), times);
     }
 }

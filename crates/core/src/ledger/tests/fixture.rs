@@ -1,25 +1,26 @@
-//! Small clusters, and short functions for the commands to them. The desk's and the steward's tests
+//! Small clusters, and short functions for the commands to them. The grantor's and the allocator's tests
 //! use them, too.
 
 use crate::entitlement::{Date, Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey};
 use crate::id::{
-    AllotmentId, CheckoutId, ClusterId, Epoch, NodeId, NodeName, PoolId, ProcessId, Words,
+    AllocationId, CheckoutId, ClusterId, Epoch, NodeId, NodeName, PoolId, ProcessId, ShortText,
 };
 use crate::ledger::command::{
-    Action, Announcement, Beat, Command, Founding, LoanLine, Order, Outcome, Provenance,
+    AllocationAction, AllocationLine, Announcement, BootstrapConfig, Command, CommandOutcome,
+    Heartbeat, OperatorOrder, Provenance,
 };
 use crate::ledger::event::EventKind;
-use crate::ledger::{AllotmentState, Ledger, Level};
+use crate::ledger::{AllocationState, Ledger, Level};
 use crate::time::Timings;
 use crate::units::Units;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId([0x11; 16]);
 
 /// Pools get their numbers in the order in which an entitlement first names them.
-pub(crate) const FIRST: PoolId = PoolId(0);
-pub(crate) const SECOND: PoolId = PoolId(1);
+pub(crate) const FIRST_POOL: PoolId = PoolId(0);
+pub(crate) const SECOND_POOL: PoolId = PoolId(1);
 
-pub(crate) fn key() -> SigningKey {
+pub(crate) fn vendor_key() -> SigningKey {
     SigningKey::from_bytes(&[7; 32])
 }
 
@@ -32,22 +33,22 @@ pub(crate) fn process(number: u8) -> ProcessId {
 }
 
 pub(crate) fn checkout(counter: u64) -> CheckoutId {
-    CheckoutId::of(Epoch(1), counter)
+    CheckoutId::new(Epoch(1), counter)
 }
 
-pub(crate) fn founding() -> Founding {
-    Founding {
+pub(crate) fn test_bootstrap_config() -> BootstrapConfig {
+    BootstrapConfig {
         cluster: CLUSTER,
         timings: Timings::default(),
         receipt_key: [3; 32],
-        trusted_keys: vec![key().verifying_key().to_bytes()],
+        trusted_keys: vec![vendor_key().verifying_key().to_bytes()],
         level: Level(1),
         contact_day_ms: crate::ledger::cloud::DAY_MS,
     }
 }
 
 /// A production set without a home. Its contract runs from 2026-01-01 to 2027-12-31.
-pub(crate) fn set(name: &str, features: &[(&str, u64)]) -> LicenseSet {
+pub(crate) fn production_set(name: &str, features: &[(&str, u64)]) -> LicenseSet {
     let line = |(feature, units): &(&str, u64)| FeatureLine {
         feature: feature.parse().unwrap(),
         units: *units,
@@ -65,11 +66,11 @@ pub(crate) fn set(name: &str, features: &[(&str, u64)]) -> LicenseSet {
     }
 }
 
-pub(crate) fn homed(site: &str, set: LicenseSet) -> LicenseSet {
+pub(crate) fn with_home(site: &str, set: LicenseSet) -> LicenseSet {
     LicenseSet { home: Some(site.parse().unwrap()), ..set }
 }
 
-pub(crate) fn backup(covers: &str, set: LicenseSet) -> LicenseSet {
+pub(crate) fn backup_for(covers: &str, set: LicenseSet) -> LicenseSet {
     LicenseSet { kind: SetKind::Backup, covers: vec![covers.parse().unwrap()], ..set }
 }
 
@@ -86,7 +87,7 @@ pub(crate) fn entitlement(serial: u64, sets: Vec<LicenseSet>) -> Entitlement {
 }
 
 pub(crate) fn install(serial: u64, sets: Vec<LicenseSet>) -> Command {
-    Command::install(entitlement(serial, sets).seal(&key()))
+    Command::install_entitlement(entitlement(serial, sets).sign(&vendor_key()))
 }
 
 pub(crate) fn admit(node: u64, site: &str) -> Command {
@@ -99,7 +100,7 @@ fn node_name(node: u64) -> NodeName {
 }
 
 /// A valid number of units.
-pub(crate) fn some(units: u64) -> Units {
+pub(crate) fn unit_count(units: u64) -> Units {
     Units::new(units).unwrap()
 }
 
@@ -111,15 +112,15 @@ pub(crate) fn announce(node: u64, level: u32) -> Command {
 
 pub(crate) fn announcement(build: &str) -> Announcement {
     Announcement {
-        build: Words::of(build),
+        build: ShortText::from_text_lossy(build),
         level: Level(1),
         engine_address: "east-1.example:7400".parse().ok(),
         admin_address: None,
-        lends: true,
+        grants_licenses: true,
         process: process(1),
         provenance: Provenance::InPlace,
         host: None,
-        has_old_flag: false,
+        has_stale_start_flag: false,
     }
 }
 
@@ -127,102 +128,123 @@ pub(crate) fn remove(node: NodeId) -> Command {
     Command::Remove { node }
 }
 
-/// The command as an order of the operator [`anna`].
-pub(crate) fn ordered(command: Command) -> Command {
-    Command::Ordered { order: anna(), command: Box::new(command) }
+/// The command as an order of the operator [`order_by_anna`].
+pub(crate) fn as_order(command: Command) -> Command {
+    Command::Ordered { order: order_by_anna(), command: Box::new(command) }
 }
 
-pub(crate) fn anna() -> Order {
-    Order { by: Words::of("anna"), reason: Words::of("a new rack") }
+pub(crate) fn order_by_anna() -> OperatorOrder {
+    OperatorOrder {
+        by: ShortText::from_text_lossy("anna"),
+        reason: ShortText::from_text_lossy("a new rack"),
+    }
 }
 
 /// Process number `by` asks for a lease of the node. `after` is the newest epoch that it knows of.
 pub(crate) fn open(node: u64, by: u8, after: Epoch) -> Command {
-    Command::Open {
+    Command::OpenLease {
         node: NodeId(node),
         process: process(by),
         after,
-        gone: Vec::new(),
-        contest: None,
+        dead_processes: Vec::new(),
+        takeover_seq: None,
     }
 }
 
-pub(crate) fn beat(node: u64, epoch: Epoch, seq: u64) -> Command {
-    Command::Beat {
-        beats: vec![Beat { node: NodeId(node), epoch, seq, knows: 0, applied: None }],
+pub(crate) fn heartbeat(node: u64, epoch: Epoch, seq: u64) -> Command {
+    Command::Heartbeat {
+        heartbeats: vec![Heartbeat {
+            node: NodeId(node),
+            epoch,
+            seq,
+            view_version: 0,
+            applied: None,
+        }],
         wall_ms: 1_000,
         elapsed_ms: 0,
     }
 }
 
 /// Advances the ledger's clock by `ms`, in heartbeat entries of a second at most.
-pub(crate) fn pass(ledger: &mut Ledger, ms: u64) {
+pub(crate) fn advance_clock(ledger: &mut Ledger, ms: u64) {
     let mut left_ms = ms;
     while left_ms > 0 {
         let elapsed_ms = left_ms.min(1_000);
         left_ms -= elapsed_ms;
-        ledger.apply(&Command::Beat { beats: Vec::new(), wall_ms: 1_000, elapsed_ms });
+        ledger.apply(&Command::Heartbeat { heartbeats: Vec::new(), wall_ms: 1_000, elapsed_ms });
     }
 }
 
-pub(crate) fn operate(node: u64, epoch: Epoch, operation: u64, actions: &[Action]) -> Command {
+pub(crate) fn operate(
+    node: u64,
+    epoch: Epoch,
+    operation: u64,
+    actions: &[AllocationAction],
+) -> Command {
     Command::Operate { node: NodeId(node), epoch, operation, actions: actions.to_vec() }
 }
 
-pub(crate) fn draw(pool: PoolId, units: u64) -> Action {
-    Action::Draw { pool, units: some(units) }
+pub(crate) fn draw(pool: PoolId, units: u64) -> AllocationAction {
+    AllocationAction::Draw { pool, units: unit_count(units) }
 }
 
-pub(crate) fn give_back(allotment: AllotmentId, units: u64) -> Action {
-    Action::Return { allotment, units: some(units) }
+pub(crate) fn return_units(allocation: AllocationId, units: u64) -> AllocationAction {
+    AllocationAction::Return { allocation, units: unit_count(units) }
 }
 
-pub(crate) fn reclaim(counter: u64, lines: &[(AllotmentId, u64)]) -> Action {
-    Action::Reclaim { checkout: checkout(counter), lines: loan_lines(lines) }
+pub(crate) fn reclaim(counter: u64, lines: &[(AllocationId, u64)]) -> AllocationAction {
+    AllocationAction::Reclaim { checkout: checkout(counter), lines: allocation_lines(lines) }
 }
 
-pub(crate) fn hand_over(counter: u64, to: u64, lines: &[(AllotmentId, u64)]) -> Action {
-    Action::HandOver { checkout: checkout(counter), to: NodeId(to), lines: loan_lines(lines) }
+pub(crate) fn hand_over(counter: u64, to: u64, lines: &[(AllocationId, u64)]) -> AllocationAction {
+    AllocationAction::HandOver {
+        checkout: checkout(counter),
+        to: NodeId(to),
+        lines: allocation_lines(lines),
+    }
 }
 
-pub(crate) fn merge(counter: u64, allotments: &[AllotmentId]) -> Action {
-    Action::Merge { checkout: checkout(counter), allotments: allotments.to_vec() }
+pub(crate) fn merge(counter: u64, allocations: &[AllocationId]) -> AllocationAction {
+    AllocationAction::Merge { checkout: checkout(counter), allocations: allocations.to_vec() }
 }
 
-pub(crate) fn forget(counter: u64) -> Action {
-    Action::Forget { checkouts: vec![checkout(counter)] }
+pub(crate) fn forget(counter: u64) -> AllocationAction {
+    AllocationAction::Forget { checkouts: vec![checkout(counter)] }
 }
 
-fn loan_lines(lines: &[(AllotmentId, u64)]) -> Vec<LoanLine> {
+fn allocation_lines(lines: &[(AllocationId, u64)]) -> Vec<AllocationLine> {
     lines
         .iter()
-        .map(|(allotment, units)| LoanLine { allotment: *allotment, units: some(*units) })
+        .map(|(allocation, units)| AllocationLine {
+            allocation: *allocation,
+            units: unit_count(*units),
+        })
         .collect()
 }
 
 /// A founded cluster with these nodes, as (number, site), and these sets.
-pub(crate) fn cluster(nodes: &[(u64, &str)], sets: Vec<LicenseSet>) -> Ledger {
+pub(crate) fn bootstrapped_ledger(nodes: &[(u64, &str)], sets: Vec<LicenseSet>) -> Ledger {
     let mut ledger = Ledger::default();
-    done(&mut ledger, &Command::Found(founding()));
+    apply_ok(&mut ledger, &Command::Bootstrap(test_bootstrap_config()));
     for (node, site) in nodes {
-        done(&mut ledger, &admit(*node, site));
+        apply_ok(&mut ledger, &admit(*node, site));
     }
     if !sets.is_empty() {
-        assert_eq!(ledger.apply(&install(1, sets)), Outcome::Installed { serial: 1 });
+        assert_eq!(ledger.apply(&install(1, sets)), CommandOutcome::Installed { serial: 1 });
     }
-    done(&mut ledger, &Command::Day { day: date("2026-11-25") });
+    apply_ok(&mut ledger, &Command::SetDay { day: date("2026-11-25") });
     ledger
 }
 
-pub(crate) fn done(ledger: &mut Ledger, command: &Command) {
-    assert_eq!(ledger.apply(command), Outcome::Done, "{command:?}");
+pub(crate) fn apply_ok(ledger: &mut Ledger, command: &Command) {
+    assert_eq!(ledger.apply(command), CommandOutcome::Done, "{command:?}");
 }
 
 /// Opens the node's next epoch by process number `by`.
-pub(crate) fn opened(ledger: &mut Ledger, node: u64, by: u8) -> Epoch {
+pub(crate) fn open_next_lease(ledger: &mut Ledger, node: u64, by: u8) -> Epoch {
     let after = newest_epoch(ledger, node);
     let outcome = ledger.apply(&open(node, by, after));
-    let Outcome::Opened { epoch } = outcome else { panic!("node {node}: {outcome:?}") };
+    let CommandOutcome::Opened { epoch } = outcome else { panic!("node {node}: {outcome:?}") };
     epoch
 }
 
@@ -231,55 +253,64 @@ pub(crate) fn newest_epoch(ledger: &Ledger, node: u64) -> Epoch {
 }
 
 /// Applies the node's next operation.
-pub(crate) fn operated(ledger: &mut Ledger, node: u64, actions: &[Action]) -> Outcome {
+pub(crate) fn apply_next_operation(
+    ledger: &mut Ledger,
+    node: u64,
+    actions: &[AllocationAction],
+) -> CommandOutcome {
     let view = ledger.view(NodeId(node));
     ledger.apply(&operate(node, view.newest_epoch, view.operation + 1, actions))
 }
 
-/// Draws units for the node and returns its allotment of that pool.
-pub(crate) fn drawn(ledger: &mut Ledger, node: u64, pool: PoolId, units: u64) -> AllotmentId {
-    operated(ledger, node, &[draw(pool, units)]);
+/// Draws units for the node and returns its allocation of that pool.
+pub(crate) fn draw_allocation(
+    ledger: &mut Ledger,
+    node: u64,
+    pool: PoolId,
+    units: u64,
+) -> AllocationId {
+    apply_next_operation(ledger, node, &[draw(pool, units)]);
     let view = ledger.view(NodeId(node));
-    let held = view.held.iter().find(|held| held.pool == pool && held.bound.is_none());
-    held.expect("units were drawn").allotment
+    let held = view.allocations.iter().find(|held| held.pool == pool && held.bound.is_none());
+    held.expect("units were drawn").allocation
 }
 
 /// Ends the node's lease, as if the node had been silent for longer than any promise lasts.
 pub(crate) fn freeze(ledger: &mut Ledger, node: u64) {
-    silence(ledger, node, u64::MAX);
+    freeze_after_silence(ledger, node, u64::MAX);
 }
 
 /// Freezes what the node may no longer grant after it has been silent for `silent_ms`.
-pub(crate) fn silence(ledger: &mut Ledger, node: u64, silent_ms: u64) {
+pub(crate) fn freeze_after_silence(ledger: &mut Ledger, node: u64, silent_ms: u64) {
     let node = NodeId(node);
     let lease = ledger.node(node).unwrap().lease.clone().expect("a lease to end");
     let (epoch, seq) = (lease.epoch, lease.seq);
-    done(ledger, &Command::Freeze { node, epoch, seq, silent_ms });
+    apply_ok(ledger, &Command::Freeze { node, epoch, seq, silent_ms });
 }
 
 /// Returns all frozen units to the reserve, except for those whose lease may still run.
-pub(crate) fn thaw(ledger: &mut Ledger) {
-    let is_frozen = |state| state != AllotmentState::Live;
-    let frozen = ledger.allotments().filter(|(_, it)| is_frozen(it.state)).map(|(id, _)| *id);
-    let allotments = frozen.collect();
-    done(ledger, &Command::Thaw { allotments });
+pub(crate) fn unfreeze_all(ledger: &mut Ledger) {
+    let is_frozen = |state| state != AllocationState::Live;
+    let frozen = ledger.allocations().filter(|(_, it)| is_frozen(it.state)).map(|(id, _)| *id);
+    let allocations = frozen.collect();
+    apply_ok(ledger, &Command::Unfreeze { allocations });
 }
 
-/// The units of an allotment. `None` if there is no such allotment.
-pub(crate) fn units(ledger: &Ledger, allotment: AllotmentId) -> Option<u64> {
-    ledger.allotment(allotment).map(|allotment| allotment.units.get())
+/// The units of an allocation. `None` if there is no such allocation.
+pub(crate) fn allocation_units(ledger: &Ledger, allocation: AllocationId) -> Option<u64> {
+    ledger.allocation(allocation).map(|allocation| allocation.units.get())
 }
 
 /// Nodes 1 and 2 at site east with live leases, and 10 units each of two features.
-pub(crate) fn pair() -> Ledger {
-    let sets = vec![set("all", &[("cpa", 10), ("asr.tier1", 10)])];
-    let mut ledger = cluster(&[(1, "east"), (2, "east")], sets);
-    opened(&mut ledger, 1, 1);
-    opened(&mut ledger, 2, 2);
+pub(crate) fn two_node_ledger() -> Ledger {
+    let sets = vec![production_set("all", &[("cpa", 10), ("asr.tier1", 10)])];
+    let mut ledger = bootstrapped_ledger(&[(1, "east"), (2, "east")], sets);
+    open_next_lease(&mut ledger, 1, 1);
+    open_next_lease(&mut ledger, 2, 2);
     ledger
 }
 
 /// Whether the event log contains this event.
-pub(crate) fn happened(ledger: &Ledger, kind: &EventKind) -> bool {
+pub(crate) fn has_event(ledger: &Ledger, kind: &EventKind) -> bool {
     ledger.events().any(|event| event.kind == *kind)
 }

@@ -1,5 +1,5 @@
 //! Runs scenarios: the command language, the simulated world, and the text of the output.
 
+mod render;
 pub(crate) mod script;
-mod show;
 mod world;

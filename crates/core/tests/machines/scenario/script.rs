@@ -18,19 +18,19 @@
 //! checkout ENGINE NODE FEATURE=UNITS… [wait=5s] [id=7] [build=DAY]
 //!                                    `E1..E9` as ENGINE: nine engines
 //! renew ENGINE NODE [age=31s] [forged]      checkin ENGINE NODE
-//! pools      desk NAME      events   print the pools, a desk, and all new events
+//! pools      grantor NAME      events   print the pools, a grantor, and all new events
 //! ```
 
 use std::str::FromStr;
 
 use leasehold_core::ledger::command::Command;
-use leasehold_core::ledger::{Away, Home, Placement};
+use leasehold_core::ledger::{AwayPolicy, HomeSetting, Placement};
 
-use super::world::{Item, World};
+use super::world::{CheckoutSpec, ScenarioWorld};
 
 /// Runs a scenario. Returns its text with the real output in place of the expected one.
 pub(crate) fn play(name: &str, text: &str) -> String {
-    let mut world = World::new();
+    let mut world = ScenarioWorld::new();
     let mut played = String::new();
     for (index, line) in text.lines().enumerate() {
         if line.starts_with("=>") {
@@ -43,7 +43,8 @@ pub(crate) fn play(name: &str, text: &str) -> String {
         if words.is_empty() {
             continue;
         }
-        run(&mut world, &words).unwrap_or_else(|why| panic!("{name}:{}: {why}: {line}", index + 1));
+        run_command(&mut world, &words)
+            .unwrap_or_else(|why| panic!("{name}:{}: {why}: {line}", index + 1));
         for happened in world.take_output() {
             played.push_str("=> ");
             played.push_str(&happened);
@@ -53,7 +54,7 @@ pub(crate) fn play(name: &str, text: &str) -> String {
     played
 }
 
-fn run(world: &mut World, words: &[&str]) -> Result<(), String> {
+fn run_command(world: &mut ScenarioWorld, words: &[&str]) -> Result<(), String> {
     match *words {
         ["install", ref sets @ ..] => install(world, sets)?,
         ["node", name, site] => world.add_node(name, site),
@@ -61,54 +62,62 @@ fn run(world: &mut World, words: &[&str]) -> Result<(), String> {
         ["crash", name] => world.crash(name),
         ["start", name] => world.start(name, true),
         ["start", name, "unproven"] => world.start(name, false),
-        ["cut", name] => world.set_cut(name, true),
-        ["heal", name] => world.set_cut(name, false),
-        ["wall", name, by] => world.jump_wall(name, duration(by.trim_start_matches('+'))?),
+        ["cut", name] => world.set_partitioned(name, true),
+        ["heal", name] => world.set_partitioned(name, false),
+        ["wall", name, by] => {
+            world.step_wall_clock(name, parse_duration_ms(by.trim_start_matches('+'))?)
+        }
         ["drain", name] => world.drain(name),
         ["retire", name] => world.retire(name),
         ["fence", name] => world.fence(name, false),
         ["fence", name, "off"] => world.fence(name, true),
         ["unfence", name] => world.unfence(name),
         ["activate", set, ref rest @ ..] => {
-            let for_ms = option(rest, "for").map(duration).transpose()?;
-            world.order(Command::Activate { set: parsed(set)?, for_ms, is_drill: false });
+            let for_ms = find_option(rest, "for").map(parse_duration_ms).transpose()?;
+            world.apply_operator_command(Command::Activate {
+                set: parse(set)?,
+                for_ms,
+                is_drill: false,
+            });
         }
-        ["stand-down", set] => world.order(Command::StandDown { set: parsed(set)? }),
+        ["stand-down", set] => {
+            world.apply_operator_command(Command::StandDown { set: parse(set)? })
+        }
         ["drain-site", site, ref rest @ ..] => {
-            let for_ms = option(rest, "for").map(duration).transpose()?;
-            world.order(Command::DrainSite { site: parsed(site)?, for_ms });
+            let for_ms = find_option(rest, "for").map(parse_duration_ms).transpose()?;
+            world.apply_operator_command(Command::DrainSite { site: parse(site)?, for_ms });
         }
-        ["place", set, ref rest @ ..] => world.place(&parsed(set)?, placement(rest)?),
-        ["resume-site", site] => world.resume_site(&parsed(site)?),
+        ["place", set, ref rest @ ..] => world.place(&parse(set)?, parse_placement(rest)?),
+        ["resume-site", site] => world.resume_site(&parse(site)?),
         ["day", day] => world.set_day(day),
-        ["wait", time] => world.run_for(duration(time)?),
+        ["wait", time] => world.run_for(parse_duration_ms(time)?),
         ["checkout", engines, node, ref rest @ ..] => {
-            let item = item(rest)?;
-            for engine in expand(engines)? {
+            let item = parse_checkout(rest)?;
+            for engine in expand_engine_range(engines)? {
                 world.checkout(&engine, node, &item);
             }
         }
         ["renew", engines, node, ref rest @ ..] => {
-            let age_ms = option(rest, "age").map(duration).transpose()?;
-            for engine in expand(engines)? {
+            let age_ms = find_option(rest, "age").map(parse_duration_ms).transpose()?;
+            for engine in expand_engine_range(engines)? {
                 world.renew(&engine, node, age_ms, rest.contains(&"forged"));
             }
         }
         ["checkin", engines, node] => {
-            for engine in expand(engines)? {
+            for engine in expand_engine_range(engines)? {
                 world.checkin(&engine, node);
             }
         }
         ["pools"] => world.show_pools(),
-        ["desk", name] => world.show_desk(name),
+        ["desk", name] => world.show_grantor(name),
         ["events"] => world.show_events(),
         _ => return Err("not a command".into()),
     }
-    world.settle();
+    world.run_until_idle();
     Ok(())
 }
 
-fn install(world: &mut World, words: &[&str]) -> Result<(), String> {
+fn install(world: &mut ScenarioWorld, words: &[&str]) -> Result<(), String> {
     let mut sets = Vec::new();
     for set in words.split(|word| *word == "|") {
         let [name, rest @ ..] = set else { return Err("a set needs a name".into()) };
@@ -118,23 +127,23 @@ fn install(world: &mut World, words: &[&str]) -> Result<(), String> {
             .iter()
             .filter_map(|word| word.split_once('='))
             .filter(|(name, _)| !is_option(name))
-            .map(|(feature, units)| Ok((feature, number(units)?)))
+            .map(|(feature, units)| Ok((feature, parse_number(units)?)))
             .collect::<Result<Vec<_>, String>>()?;
         let mut made = super::world::license_set(name, &features);
-        if let Some(home) = option(rest, "home") {
-            made.home = Some(home.parse().map_err(|error| text_of(&error))?);
+        if let Some(home) = find_option(rest, "home") {
+            made.home = Some(home.parse().map_err(|error| error_text(&error))?);
         }
-        let autonomy_ms = option(rest, "autonomy").map(duration).transpose()?;
+        let autonomy_ms = find_option(rest, "autonomy").map(parse_duration_ms).transpose()?;
         made.autonomy_s = autonomy_ms.map(|ms| ms / 1_000);
-        if let Some(site) = option(rest, "covers") {
+        if let Some(site) = find_option(rest, "covers") {
             made.kind = leasehold_core::entitlement::SetKind::Backup;
-            made.covers = vec![site.parse().map_err(|error| text_of(&error))?];
+            made.covers = vec![site.parse().map_err(|error| error_text(&error))?];
         }
-        if let Some(day) = option(rest, "until") {
-            made.contract_end = day.parse().map_err(|error| text_of(&error))?;
+        if let Some(day) = find_option(rest, "until") {
+            made.contract_end = day.parse().map_err(|error| error_text(&error))?;
         }
-        if let Some(day) = option(rest, "maintained") {
-            made.maintenance_until = day.parse().map_err(|error| text_of(&error))?;
+        if let Some(day) = find_option(rest, "maintained") {
+            made.maintenance_until = day.parse().map_err(|error| error_text(&error))?;
         }
         sets.push(made);
     }
@@ -142,37 +151,37 @@ fn install(world: &mut World, words: &[&str]) -> Result<(), String> {
     Ok(())
 }
 
-fn placement(words: &[&str]) -> Result<Placement, String> {
-    let home = option(words, "home").map(parsed).transpose()?.map(Home::At);
-    let away = match option(words, "away") {
+fn parse_placement(words: &[&str]) -> Result<Placement, String> {
+    let home = find_option(words, "home").map(parse).transpose()?.map(HomeSetting::At);
+    let away = match find_option(words, "away") {
         None => None,
-        Some("never") => Some(Away::Never),
-        Some("idle") => Some(Away::Idle),
+        Some("never") => Some(AwayPolicy::Never),
+        Some("idle") => Some(AwayPolicy::Idle),
         Some(other) => return Err(format!("away={other}: expected never or idle")),
     };
-    let autonomy_ms = option(words, "autonomy").map(duration).transpose()?;
+    let autonomy_ms = find_option(words, "autonomy").map(parse_duration_ms).transpose()?;
     Ok(Placement { home, away, autonomy_ms, ..Placement::default() })
 }
 
-fn item(words: &[&str]) -> Result<Item, String> {
+fn parse_checkout(words: &[&str]) -> Result<CheckoutSpec, String> {
     let is_option = |name: &str| ["wait", "id", "build"].contains(&name);
     let lines = words
         .iter()
         .filter_map(|word| word.split_once('='))
         .filter(|(name, _)| !is_option(name))
-        .map(|(feature, units)| Ok((feature.to_owned(), number(units)?)))
+        .map(|(feature, units)| Ok((feature.to_owned(), parse_number(units)?)))
         .collect::<Result<Vec<_>, String>>()?;
-    Ok(Item {
+    Ok(CheckoutSpec {
         lines,
-        wait_ms: option(words, "wait").map(duration).transpose()?.unwrap_or(0),
-        request: option(words, "id").map(number).transpose()?,
-        build: option(words, "build")
-            .map(|day| day.parse().map_err(|error| text_of(&error)))
+        wait_ms: find_option(words, "wait").map(parse_duration_ms).transpose()?.unwrap_or(0),
+        request: find_option(words, "id").map(parse_number).transpose()?,
+        build: find_option(words, "build")
+            .map(|day| day.parse().map_err(|error| error_text(&error)))
             .transpose()?,
     })
 }
 
-fn option<'a>(words: &[&'a str], name: &str) -> Option<&'a str> {
+fn find_option<'a>(words: &[&'a str], name: &str) -> Option<&'a str> {
     words
         .iter()
         .filter_map(|word| word.split_once('='))
@@ -181,30 +190,32 @@ fn option<'a>(words: &[&'a str], name: &str) -> Option<&'a str> {
 }
 
 /// `E2..E4` stands for E2 E3 E4.
-fn expand(engines: &str) -> Result<Vec<String>, String> {
+fn expand_engine_range(engines: &str) -> Result<Vec<String>, String> {
     let Some((first, last)) = engines.split_once("..") else { return Ok(vec![engines.into()]) };
     let at = first.find(|it: char| it.is_ascii_digit()).ok_or("E1..E9 needs numbers")?;
     let (letters, from) = first.split_at(at);
     let to = last.strip_prefix(letters).ok_or("E1..E9 needs the same letters")?;
-    Ok((number(from)?..=number(to)?).map(|number| format!("{letters}{number}")).collect())
+    Ok((parse_number(from)?..=parse_number(to)?)
+        .map(|number| format!("{letters}{number}"))
+        .collect())
 }
 
-fn duration(text: &str) -> Result<u64, String> {
+fn parse_duration_ms(text: &str) -> Result<u64, String> {
     if let Some(ms) = text.strip_suffix("ms") {
-        return number(ms);
+        return parse_number(ms);
     }
     let seconds = text.strip_suffix('s').ok_or(format!("`{text}`: expected such as 12s, 300ms"))?;
-    Ok(number(seconds)? * 1_000)
+    Ok(parse_number(seconds)? * 1_000)
 }
 
-fn number(text: &str) -> Result<u64, String> {
+fn parse_number(text: &str) -> Result<u64, String> {
     text.parse().map_err(|_| format!("`{text}` is not a number"))
 }
 
-fn parsed<T: FromStr<Err: ToString>>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|error| text_of(&error))
+fn parse<T: FromStr<Err: ToString>>(text: &str) -> Result<T, String> {
+    text.parse().map_err(|error| error_text(&error))
 }
 
-fn text_of(error: &impl ToString) -> String {
+fn error_text(error: &impl ToString) -> String {
     error.to_string()
 }

@@ -1,4 +1,4 @@
-//! The world of a scenario: one ledger with its steward, desks and engines on one clock, and a
+//! The world of a scenario: one ledger with its allocator, grantors and engines on one clock, and a
 //! network between them.
 //!
 //! Messages take [`HOP_MS`], log entries [`COMMIT_MS`]. Two rules are checked after every event:
@@ -6,31 +6,32 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_core::desk::message::{
-    Answer, Asked, CheckoutItem, Effect, FeatureUnits, Question, Recall, Reply, Usage,
-};
-use leasehold_core::desk::{Desk, DeskConfig};
+use leasehold_core::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
+use leasehold_core::allocator::{Allocator, message::AllocatorEffect};
 use leasehold_core::entitlement::{
     Date, Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
 };
+use leasehold_core::grantor::message::{
+    CheckoutItem, EngineUsage, FeatureUnits, GrantorEffect, GrantorResponse, PeerRequest,
+    PeerRequestKey, PeerResponse, Recall,
+};
+use leasehold_core::grantor::{Grantor, GrantorConfig};
 use leasehold_core::id::{
     CheckoutId, ClientId, ClusterId, NodeId, PoolId, ProcessId, RequestId, SetName, SiteName,
 };
-use leasehold_core::ledger::command::{Command, Founding, Outcome};
-use leasehold_core::ledger::{Levels, Placement, Replica};
+use leasehold_core::ledger::command::{BootstrapConfig, Command, CommandOutcome};
+use leasehold_core::ledger::{Placement, Replica, SupportedLevels};
 use leasehold_core::receipt::{Receipt, ReceiptKey};
-use leasehold_core::steward::message::{BeatRequest, OpenRequest};
-use leasehold_core::steward::{Steward, message::Effect as StewardEffect};
 use leasehold_core::time::{Moment, Now, Timings};
 
-use super::show;
+use super::render;
 
 const HOP_MS: u64 = 5;
 const COMMIT_MS: u64 = 5;
 /// How long a node waits for the answer to a request. For a hand-over, the time is shorter, because
 /// an engine waits for its result.
-const CALL_MS: u64 = 1_000;
-const HAND_OVER_MS: u64 = 700;
+const REQUEST_TIMEOUT_MS: u64 = 1_000;
+const HAND_OVER_TIMEOUT_MS: u64 = 700;
 /// Noon of 2026-11-25, in Unix time.
 const WALL_MS: i64 = 1_795_608_000_000;
 const CLUSTER: ClusterId = ClusterId([0x11; 16]);
@@ -38,103 +39,103 @@ const RECEIPT_KEY: [u8; 32] = [3; 32];
 
 /// The content of an engine's checkout request.
 #[derive(Clone)]
-pub(crate) struct Item {
+pub(crate) struct CheckoutSpec {
     pub(crate) lines: Vec<(String, u64)>,
     pub(crate) wait_ms: u64,
     pub(crate) request: Option<u64>,
     pub(crate) build: Option<Date>,
 }
 
-pub(crate) struct World {
+pub(crate) struct ScenarioWorld {
     now_ms: u64,
     wall_ms: i64,
-    queue: BTreeMap<(u64, u64), Event>,
+    queue: BTreeMap<(u64, u64), ScenarioEvent>,
     last_number: u64,
     replica: Replica,
-    steward: Steward,
+    allocator: Allocator,
     serial: u64,
-    machines: BTreeMap<String, Machine>,
-    engines: BTreeMap<String, Engine>,
-    calls: BTreeMap<u64, Call>,
-    /// For each request to a desk: who gets the answer.
-    tickets: BTreeMap<u64, Asker>,
+    machines: BTreeMap<String, ScenarioMachine>,
+    engines: BTreeMap<String, ScenarioEngine>,
+    in_flight: BTreeMap<u64, InFlightPeerCall>,
+    /// For each request to a grantor: who gets the answer.
+    requesters: BTreeMap<u64, ScenarioRequester>,
     events_shown: u64,
     output: Vec<String>,
 }
 
 /// A node's program, running or not.
-struct Machine {
+struct ScenarioMachine {
     node: NodeId,
     site: String,
-    desk: Option<Desk>,
+    grantor: Option<Grantor>,
     process: ProcessId,
-    gone: Vec<ProcessId>,
+    ended_processes: Vec<ProcessId>,
     /// What the node has on disk of the checkouts that were given back.
     checked_in: Vec<CheckoutId>,
-    is_cut: bool,
+    is_partitioned: bool,
     wall_ahead_ms: i64,
 }
 
 #[derive(Default)]
-struct Engine {
+struct ScenarioEngine {
     receipt: Option<Vec<u8>>,
     /// When the engine sent the last request that was granted or renewed, and until when it may use
     /// the units.
     sent_ms: u64,
-    until_ms: u64,
+    valid_until_ms: u64,
 }
 
 /// A node's request that has no answer yet.
-struct Call {
+struct InFlightPeerCall {
     machine: String,
     process: ProcessId,
-    asked: Asked,
+    request: PeerRequestKey,
 }
 
-enum Asker {
+enum ScenarioRequester {
     Checkout { engine: String, sent_ms: u64 },
     Renew { engine: String, sent_ms: u64 },
     Checkin { engine: String },
     Peer { call: u64 },
 }
 
-enum Event {
-    ToSteward { call: u64, question: Question },
-    Replied { call: u64, reply: Reply },
-    GiveUp { call: u64 },
+enum ScenarioEvent {
+    ToAllocator { call: u64, request: PeerRequest },
+    Response { call: u64, response: PeerResponse },
+    Timeout { call: u64 },
     Apply { token: u64, commands: Vec<Command> },
     Catalog { machine: String },
     Recall { node: NodeId, recalls: Vec<Recall> },
     Recalled { node: NodeId, pools: Vec<PoolId>, returning: Option<Vec<(PoolId, u64)>> },
-    AskHandOver { call: u64, at: NodeId, by: NodeId, receipt: Vec<u8> },
-    PassedCheckin { call: u64, at: NodeId, receipt: Vec<u8> },
+    HandOverRequest { call: u64, at: NodeId, by: NodeId, receipt: Vec<u8> },
+    ForwardedCheckin { call: u64, at: NodeId, receipt: Vec<u8> },
 }
 
-impl World {
+impl ScenarioWorld {
     pub(crate) fn new() -> Self {
         let now = Now { steady: Moment(0), wall_ms: WALL_MS };
         let mut replica = Replica::default();
-        let founding = Founding {
+        let founding = BootstrapConfig {
             cluster: CLUSTER,
             timings: Timings::default(),
             receipt_key: RECEIPT_KEY,
             trusted_keys: vec![vendor_key().verifying_key().to_bytes()],
-            level: Levels::OURS.highest,
+            level: SupportedLevels::THIS_BUILD.highest,
             contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
         };
-        replica.apply(now.steady, &[Command::Found(founding)]);
+        replica.apply(now.steady, &[Command::Bootstrap(founding)]);
         Self {
             now_ms: 0,
             wall_ms: WALL_MS,
             queue: BTreeMap::new(),
             last_number: 0,
             replica,
-            steward: Steward::new(now),
+            allocator: Allocator::new(now),
             serial: 0,
             machines: BTreeMap::new(),
             engines: BTreeMap::new(),
-            calls: BTreeMap::new(),
-            tickets: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
+            requesters: BTreeMap::new(),
             events_shown: 0,
             output: Vec::new(),
         }
@@ -155,16 +156,16 @@ impl World {
             contact_days: 60,
             sets,
         };
-        let envelope = entitlement.seal(&vendor_key());
-        let outcome = self.apply(&[Command::install(envelope)]).remove(0);
-        assert_eq!(outcome, Outcome::Installed { serial: self.serial });
+        let envelope = entitlement.sign(&vendor_key());
+        let outcome = self.apply(&[Command::install_entitlement(envelope)]).remove(0);
+        assert_eq!(outcome, CommandOutcome::Installed { serial: self.serial });
     }
 
     pub(crate) fn add_node(&mut self, name: &str, site: &str) {
         let node = NodeId(self.machines.len() as u64 + 1);
         let admit =
             Command::Admit { node, site: site.parse().unwrap(), name: name.parse().unwrap() };
-        assert_eq!(self.apply(&[admit]), [Outcome::Done]);
+        assert_eq!(self.apply(&[admit]), [CommandOutcome::Done]);
         self.add_machine(name, node, site);
     }
 
@@ -174,14 +175,14 @@ impl World {
     }
 
     fn add_machine(&mut self, name: &str, node: NodeId, site: &str) {
-        let machine = Machine {
+        let machine = ScenarioMachine {
             node,
             site: site.into(),
-            desk: None,
+            grantor: None,
             process: ProcessId::default(),
             checked_in: Vec::new(),
-            gone: Vec::new(),
-            is_cut: false,
+            ended_processes: Vec::new(),
+            is_partitioned: false,
             wall_ahead_ms: 0,
         };
         self.machines.insert(name.into(), machine);
@@ -191,40 +192,44 @@ impl World {
     pub(crate) fn start(&mut self, name: &str, is_proven: bool) {
         let number = self.next_number();
         let machine = self.machine_mut(name);
-        let config =
-            DeskConfig { node: machine.node, site: machine.site.parse().unwrap(), units_max: None };
+        let config = GrantorConfig {
+            node: machine.node,
+            site: machine.site.parse().unwrap(),
+            max_units_per_client: None,
+        };
         // A real node records when it has opened a lease, and forgets the processes before that.
         // Here, a node remembers all of its processes.
         if is_proven {
-            machine.gone.push(machine.process);
+            machine.ended_processes.push(machine.process);
         } else {
-            machine.gone.clear();
+            machine.ended_processes.clear();
         }
         machine.process = ProcessId(u128::from(number).to_be_bytes());
         let checked_in = std::mem::take(&mut machine.checked_in);
-        machine.desk = Some(Desk::new(config));
+        machine.grantor = Some(Grantor::new(config));
         let now = self.now_at(name);
-        self.desk(name).remember_checked_in(now, checked_in.into_iter().collect());
-        self.later(HOP_MS, Event::Catalog { machine: name.into() });
+        self.grantor(name).restore_checked_in(now, checked_in.into_iter().collect());
+        self.schedule(HOP_MS, ScenarioEvent::Catalog { machine: name.into() });
     }
 
     pub(crate) fn crash(&mut self, name: &str) {
         let machine = self.machine_mut(name);
-        let desk = machine.desk.take();
-        machine.checked_in = desk.map(|mut desk| desk.take_checked_in()).unwrap_or_default();
+        let grantor = machine.grantor.take();
+        machine.checked_in =
+            grantor.map(|mut grantor| grantor.take_checked_in()).unwrap_or_default();
     }
 
-    pub(crate) fn set_cut(&mut self, name: &str, is_cut: bool) {
-        self.machine_mut(name).is_cut = is_cut;
+    pub(crate) fn set_partitioned(&mut self, name: &str, is_cut: bool) {
+        self.machine_mut(name).is_partitioned = is_cut;
     }
 
-    pub(crate) fn jump_wall(&mut self, name: &str, by_ms: u64) {
+    pub(crate) fn step_wall_clock(&mut self, name: &str, by_ms: u64) {
         self.machine_mut(name).wall_ahead_ms += i64::try_from(by_ms).unwrap();
     }
 
     pub(crate) fn set_day(&mut self, day: &str) {
         let day: Date = day.parse().unwrap();
-        // Only the leader's clock jumps. A desk whose wall clock jumped would think that its
+        // Only the leader's clock jumps. A grantor whose wall clock jumped would think that its
         // machine had been paused.
         let ahead_ms = i64::try_from(day.start_ms()).unwrap() - self.wall_ms;
         self.wall_ms += ahead_ms;
@@ -233,66 +238,71 @@ impl World {
 
     pub(crate) fn drain(&mut self, name: &str) {
         let now = self.now_at(name);
-        self.desk(name).drain(now);
+        self.grantor(name).drain(now);
     }
 
-    /// An ordered stop: the desk gives up its lease, and then the ledger closes the lease.
+    /// An ordered stop: the grantor gives up its lease, and then the ledger closes the lease.
     pub(crate) fn retire(&mut self, name: &str) {
         let now = self.now_at(name);
-        let close = self.desk(name).retire(now).expect("a lease to give up");
-        assert_eq!(self.apply(&[close]), [Outcome::Done]);
+        let close = self.grantor(name).retire(now).expect("a lease to give up");
+        assert_eq!(self.apply(&[close]), [CommandOutcome::Done]);
     }
 
     pub(crate) fn fence(&mut self, name: &str, powered_off: bool) {
         let node = self.machine(name).node;
         let epoch = self.replica.ledger.view(node).newest_epoch;
         let fence = Command::Fence { node, epoch, powered_off };
-        assert_eq!(self.apply(&[fence]), [Outcome::Done]);
+        assert_eq!(self.apply(&[fence]), [CommandOutcome::Done]);
     }
 
     pub(crate) fn unfence(&mut self, name: &str) {
         let node = self.machine(name).node;
-        assert_eq!(self.apply(&[Command::Unfence { node }]), [Outcome::Done]);
+        assert_eq!(self.apply(&[Command::Unfence { node }]), [CommandOutcome::Done]);
     }
 
-    pub(crate) fn order(&mut self, command: Command) {
-        if let Outcome::Refused(refusal) = self.apply(&[command]).remove(0) {
-            self.say(&format!("refused: {refusal}"));
+    pub(crate) fn apply_operator_command(&mut self, command: Command) {
+        if let CommandOutcome::Refused(refusal) = self.apply(&[command]).remove(0) {
+            self.log(&format!("refused: {refusal}"));
         }
     }
 
     pub(crate) fn place(&mut self, set: &SetName, placement: Placement) {
         let after = self.replica.ledger.placement_number(set);
-        self.order(Command::Place { set: set.clone(), after, placement });
+        self.apply_operator_command(Command::Place { set: set.clone(), after, placement });
     }
 
     pub(crate) fn resume_site(&mut self, site: &SiteName) {
         let known = self.replica.ledger.sites().find(|(name, _)| *name == site);
-        let drain =
-            known.and_then(|(_, it)| it.drain.as_ref()).map_or(0, |drain| drain.word.number);
-        self.order(Command::ResumeSite { site: site.clone(), drain });
+        let drain = known
+            .and_then(|(_, it)| it.drain.as_ref())
+            .map_or(0, |drain| drain.operator_override.number);
+        self.apply_operator_command(Command::ResumeSite { site: site.clone(), drain });
     }
 
-    pub(crate) fn checkout(&mut self, engine: &str, at: &str, item: &Item) {
-        let ticket = self.ask(Asker::Checkout { engine: engine.into(), sent_ms: self.now_ms });
+    pub(crate) fn checkout(&mut self, engine: &str, at: &str, item: &CheckoutSpec) {
+        let ticket = self.new_ticket(ScenarioRequester::Checkout {
+            engine: engine.into(),
+            sent_ms: self.now_ms,
+        });
         let line = |(feature, units): &(String, u64)| FeatureUnits {
             feature: feature.parse().unwrap(),
             units: *units,
         };
         let item = CheckoutItem {
             request: RequestId(u128::from(item.request.unwrap_or(1_000 + ticket)).to_be_bytes()),
-            client: ClientId::named(engine),
+            client: ClientId::from_name(engine),
             lines: item.lines.iter().map(line).collect(),
             wait_ms: item.wait_ms,
             engine_build: item.build,
         };
         let now = self.now_at(at);
-        self.desk(at).handle_checkout(now, item, ticket);
+        self.grantor(at).handle_checkout(now, item, ticket);
     }
 
     /// Renews the engine's checkout at a node. With `age_ms`, the engine reports a wrong age.
     pub(crate) fn renew(&mut self, name: &str, at: &str, age_ms: Option<u64>, is_forged: bool) {
-        let ticket = self.ask(Asker::Renew { engine: name.into(), sent_ms: self.now_ms });
+        let ticket =
+            self.new_ticket(ScenarioRequester::Renew { engine: name.into(), sent_ms: self.now_ms });
         let (mut receipt, age_ms) = {
             let engine = &self.engines[name];
             let receipt = engine.receipt.clone().expect("the engine holds a receipt");
@@ -302,329 +312,359 @@ impl World {
             *receipt.last_mut().unwrap() ^= 1;
         }
         let now = self.now_at(at);
-        self.desk(at).handle_renew(
+        self.grantor(at).handle_renew(
             now,
             ClientId::ANYONE,
             &receipt,
             age_ms,
-            &Usage::default(),
+            &EngineUsage::default(),
             ticket,
         );
     }
 
     pub(crate) fn checkin(&mut self, name: &str, at: &str) {
-        let ticket = self.ask(Asker::Checkin { engine: name.into() });
+        let ticket = self.new_ticket(ScenarioRequester::Checkin { engine: name.into() });
         let engine = self.engines.get_mut(name).expect("an engine that holds something");
-        engine.until_ms = 0;
+        engine.valid_until_ms = 0;
         let receipt = engine.receipt.clone().expect("the engine holds a receipt");
         let now = self.now_at(at);
-        let desk = self.desk(at);
-        desk.handle_checkin(now, ClientId::ANYONE, &receipt, &Usage::default(), ticket);
+        let grantor = self.grantor(at);
+        grantor.handle_checkin(now, ClientId::ANYONE, &receipt, &EngineUsage::default(), ticket);
         // Work that is due now must not wait for the next tick.
-        if desk.next_wake() <= now.steady {
-            desk.on_tick(now);
+        if grantor.next_wake() <= now.steady {
+            grantor.on_tick(now);
         }
     }
 
     pub(crate) fn show_pools(&mut self) {
-        self.output.extend(show::pools(&self.replica.ledger));
+        self.output.extend(render::pools(&self.replica.ledger));
     }
 
-    pub(crate) fn show_desk(&mut self, name: &str) {
+    pub(crate) fn show_grantor(&mut self, name: &str) {
         let now = self.now();
-        let status = self.machine(name).desk.as_ref().map(Desk::status);
-        self.output.push(show::desk(name, now.steady, status));
+        let status = self.machine(name).grantor.as_ref().map(Grantor::status);
+        self.output.push(render::grantor(name, now.steady, status));
     }
 
     pub(crate) fn show_events(&mut self) {
-        let (shown, events) = show::events(&self.replica.ledger, self.events_shown);
+        let (shown, events) = render::events(&self.replica.ledger, self.events_shown);
         self.events_shown = shown;
         self.output.extend(events);
     }
 
     pub(crate) fn run_for(&mut self, ms: u64) {
         let end_ms = self.now_ms + ms;
-        self.settle();
-        while let Some(at_ms) = self.next_ms().filter(|at_ms| *at_ms <= end_ms) {
+        self.run_until_idle();
+        while let Some(at_ms) = self.next_event_ms().filter(|at_ms| *at_ms <= end_ms) {
             self.now_ms = self.now_ms.max(at_ms);
-            self.wake();
-            self.settle();
-            while let Some(event) = self.due_event() {
+            self.tick_due_machines();
+            self.run_until_idle();
+            while let Some(event) = self.pop_due_event() {
                 self.on_event(event);
-                self.settle();
+                self.run_until_idle();
             }
         }
         self.now_ms = end_ms;
     }
 
     /// Performs the effects of all machines until there are none left.
-    pub(crate) fn settle(&mut self) {
+    pub(crate) fn run_until_idle(&mut self) {
         loop {
-            let steward: Vec<_> = self.steward.take_effects().into();
+            let allocator: Vec<_> = self.allocator.take_effects().into();
             let names: Vec<String> = self.machines.keys().cloned().collect();
-            let mut is_quiet = steward.is_empty();
-            steward.into_iter().for_each(|effect| self.do_for_steward(effect));
+            let mut is_quiet = allocator.is_empty();
+            allocator.into_iter().for_each(|effect| self.perform_allocator_effect(effect));
             for name in names {
-                let desk = self.machine_mut(&name).desk.as_mut();
-                let effects = desk.map(Desk::take_effects).unwrap_or_default();
+                let grantor = self.machine_mut(&name).grantor.as_mut();
+                let effects = grantor.map(Grantor::take_effects).unwrap_or_default();
                 is_quiet &= effects.is_empty();
-                effects.into_iter().for_each(|effect| self.do_for_desk(&name, effect));
+                effects.into_iter().for_each(|effect| self.perform_grantor_effect(&name, effect));
             }
             if is_quiet {
                 break;
             }
         }
-        self.check();
+        self.check_invariants();
     }
 
-    fn next_ms(&self) -> Option<u64> {
-        let desks = self.machines.values().filter_map(|machine| machine.desk.as_ref());
-        let wakes = desks.map(|desk| desk.next_wake().0).chain([self.steward.next_wake().0]);
+    fn next_event_ms(&self) -> Option<u64> {
+        let grantors = self.machines.values().filter_map(|machine| machine.grantor.as_ref());
+        let wakes =
+            grantors.map(|grantor| grantor.next_wake().0).chain([self.allocator.next_wake().0]);
         wakes.chain(self.queue.keys().next().map(|(at_ms, _)| *at_ms)).min()
     }
 
-    fn due_event(&mut self) -> Option<Event> {
+    fn pop_due_event(&mut self) -> Option<ScenarioEvent> {
         let entry = self.queue.first_entry()?;
         (entry.key().0 <= self.now_ms).then(|| entry.remove())
     }
 
-    fn wake(&mut self) {
+    fn tick_due_machines(&mut self) {
         let now = self.now();
-        if self.steward.next_wake() <= now.steady {
-            self.steward.on_tick(now, &self.replica);
-            assert!(self.steward.next_wake() > now.steady, "the steward is in a busy loop");
+        if self.allocator.next_wake() <= now.steady {
+            self.allocator.on_tick(now, &self.replica);
+            assert!(self.allocator.next_wake() > now.steady, "the steward is in a busy loop");
         }
         for (name, machine) in &mut self.machines {
             let now = Now { wall_ms: now.wall_ms + machine.wall_ahead_ms, ..now };
-            let Some(desk) = machine.desk.as_mut().filter(|desk| desk.next_wake() <= now.steady)
+            let Some(grantor) =
+                machine.grantor.as_mut().filter(|grantor| grantor.next_wake() <= now.steady)
             else {
                 continue;
             };
-            desk.on_tick(now);
-            assert!(desk.next_wake() > now.steady, "the desk of {name} is in a busy loop");
+            grantor.on_tick(now);
+            assert!(grantor.next_wake() > now.steady, "the desk of {name} is in a busy loop");
         }
     }
 
-    fn do_for_steward(&mut self, effect: StewardEffect) {
+    fn perform_allocator_effect(&mut self, effect: AllocatorEffect) {
         match effect {
-            StewardEffect::Reply { ticket, reply } => {
-                self.later(HOP_MS, Event::Replied { call: ticket, reply });
+            AllocatorEffect::Respond { ticket, response: reply } => {
+                self.schedule(HOP_MS, ScenarioEvent::Response { call: ticket, response: reply });
             }
-            StewardEffect::Propose { token, commands } => {
-                self.later(COMMIT_MS, Event::Apply { token, commands });
+            AllocatorEffect::Propose { token, commands } => {
+                self.schedule(COMMIT_MS, ScenarioEvent::Apply { token, commands });
             }
-            StewardEffect::Recall { node, recalls } => {
-                self.later(HOP_MS, Event::Recall { node, recalls });
+            AllocatorEffect::Recall { node, recalls } => {
+                self.schedule(HOP_MS, ScenarioEvent::Recall { node, recalls });
             }
         }
     }
 
-    fn do_for_desk(&mut self, name: &str, effect: Effect) {
+    fn perform_grantor_effect(&mut self, name: &str, effect: GrantorEffect) {
         match effect {
-            Effect::Answer { ticket, answer } => self.on_desk_answer(name, ticket, &answer),
-            Effect::Ask(question) => self.send(name, question),
+            GrantorEffect::Answer { ticket, answer } => {
+                self.on_grantor_answer(name, ticket, &answer)
+            }
+            GrantorEffect::SendRequest(question) => self.send(name, question),
         }
     }
 
-    fn send(&mut self, name: &str, question: Question) {
+    fn send(&mut self, name: &str, question: PeerRequest) {
         let call = self.next_number();
         let (by, is_cut, process) = {
             let machine = self.machine(name);
-            (machine.node, machine.is_cut, machine.process)
+            (machine.node, machine.is_partitioned, machine.process)
         };
-        let asked = question.asked();
-        let wait_ms = if matches!(asked, Asked::HandOver(_)) { HAND_OVER_MS } else { CALL_MS };
-        self.calls.insert(call, Call { machine: name.into(), process, asked });
-        self.later(wait_ms, Event::GiveUp { call });
+        let asked = question.key();
+        let wait_ms = if matches!(asked, PeerRequestKey::HandOver(_)) {
+            HAND_OVER_TIMEOUT_MS
+        } else {
+            REQUEST_TIMEOUT_MS
+        };
+        self.in_flight
+            .insert(call, InFlightPeerCall { machine: name.into(), process, request: asked });
+        self.schedule(wait_ms, ScenarioEvent::Timeout { call });
         if is_cut {
             return;
         }
         let event = match question {
-            Question::HandOver { from, receipt, .. } => {
-                Event::AskHandOver { call, at: from, by, receipt }
+            PeerRequest::HandOver { from, receipt, .. } => {
+                ScenarioEvent::HandOverRequest { call, at: from, by, receipt }
             }
-            Question::PassCheckin { to, receipt, .. } => {
-                Event::PassedCheckin { call, at: to, receipt }
+            PeerRequest::ForwardCheckin { to, receipt, .. } => {
+                ScenarioEvent::ForwardedCheckin { call, at: to, receipt }
             }
-            Question::Open { .. } | Question::Beat { .. } | Question::Operate(_) => {
-                Event::ToSteward { call, question }
-            }
+            PeerRequest::OpenLease { .. }
+            | PeerRequest::Heartbeat { .. }
+            | PeerRequest::Operate(_) => ScenarioEvent::ToAllocator { call, request: question },
         };
-        self.later(HOP_MS, event);
+        self.schedule(HOP_MS, event);
     }
 
-    fn on_desk_answer(&mut self, at: &str, ticket: u64, answer: &Answer) {
-        let Some(asker) = self.tickets.remove(&ticket) else { panic!("{ticket} answered twice") };
+    fn on_grantor_answer(&mut self, at: &str, ticket: u64, answer: &GrantorResponse) {
+        let Some(asker) = self.requesters.remove(&ticket) else {
+            panic!("{ticket} answered twice")
+        };
         let (name, sent_ms) = match asker {
-            Asker::Peer { call } => {
-                if !self.machine(at).is_cut {
-                    self.later(HOP_MS, Event::Replied { call, reply: Reply::of_desk(answer) });
+            ScenarioRequester::Peer { call } => {
+                if !self.machine(at).is_partitioned {
+                    self.schedule(
+                        HOP_MS,
+                        ScenarioEvent::Response {
+                            call,
+                            response: PeerResponse::from_grantor_response(answer),
+                        },
+                    );
                 }
                 return;
             }
-            Asker::Checkin { engine } => (engine, self.now_ms),
-            Asker::Checkout { engine, sent_ms } | Asker::Renew { engine, sent_ms } => {
-                (engine, sent_ms)
-            }
+            ScenarioRequester::Checkin { engine } => (engine, self.now_ms),
+            ScenarioRequester::Checkout { engine, sent_ms }
+            | ScenarioRequester::Renew { engine, sent_ms } => (engine, sent_ms),
         };
         let now_ms = self.now_ms;
         let engine = self.engines.entry(name.clone()).or_default();
-        let is_late = engine.until_ms <= now_ms;
+        let is_late = engine.valid_until_ms <= now_ms;
         let said = match answer {
-            Answer::Granted { receipt, life } => {
+            GrantorResponse::Granted { receipt, lifetime: life } => {
                 engine.receipt = Some(receipt.clone());
                 engine.sent_ms = sent_ms;
-                engine.until_ms = sent_ms + life.valid_for_ms(Moment(now_ms));
-                let lines = show::receipt(&self.replica.ledger, &open(receipt));
+                engine.valid_until_ms = sent_ms + life.valid_for_ms(Moment(now_ms));
+                let lines = render::receipt(&self.replica.ledger, &open_receipt(receipt));
                 format!("granted {lines}, valid {} ms", life.valid_for_ms(Moment(now_ms)))
             }
-            Answer::Renewed { .. } if is_late => "renewed too late".into(),
-            Answer::Renewed { receipt, life } => {
+            GrantorResponse::Renewed { .. } if is_late => "renewed too late".into(),
+            GrantorResponse::Renewed { receipt, lifetime: life } => {
                 engine.sent_ms = sent_ms;
-                engine.until_ms = sent_ms + life.valid_for_ms(Moment(now_ms));
+                engine.valid_until_ms = sent_ms + life.valid_for_ms(Moment(now_ms));
                 let left_ms = life.valid_for_ms(Moment(now_ms));
                 match receipt {
                     None => format!("renewed, valid {left_ms} ms"),
                     Some(receipt) => {
                         engine.receipt = Some(receipt.clone());
-                        let lines = show::receipt(&self.replica.ledger, &open(receipt));
+                        let lines = render::receipt(&self.replica.ledger, &open_receipt(receipt));
                         format!("renewed with a new receipt {lines}, valid {left_ms} ms")
                     }
                 }
             }
-            Answer::Accepted => "accepted".into(),
-            Answer::Denied(denial) => show::denial(denial),
-            Answer::HandOver(_) => panic!("a hand-over was answered to an engine"),
+            GrantorResponse::Accepted => "accepted".into(),
+            GrantorResponse::Denied(denial) => render::denial(denial),
+            GrantorResponse::HandOver(_) => panic!("a hand-over was answered to an engine"),
         };
-        self.say(&format!("{name} at {at}: {said}"));
+        self.log(&format!("{name} at {at}: {said}"));
     }
 
-    fn on_event(&mut self, event: Event) {
+    fn on_event(&mut self, event: ScenarioEvent) {
         match event {
-            Event::Apply { token, commands } => {
+            ScenarioEvent::Apply { token, commands } => {
                 let outcomes = self.apply(&commands);
                 let now = self.now();
-                self.steward.on_proposed(now, &self.replica, token, Some(&outcomes));
+                self.allocator.on_proposed(now, &self.replica, token, Some(&outcomes));
             }
-            Event::ToSteward { call, question } => self.ask_steward(call, question),
-            Event::Replied { call, reply } => {
-                let is_cut =
-                    self.calls.get(&call).is_none_or(|it| self.machine(&it.machine).is_cut);
-                if !is_cut && let Some(call) = self.calls.remove(&call) {
-                    self.reply(&call, reply);
+            ScenarioEvent::ToAllocator { call, request: question } => {
+                self.deliver_to_allocator(call, question)
+            }
+            ScenarioEvent::Response { call, response: reply } => {
+                let is_cut = self
+                    .in_flight
+                    .get(&call)
+                    .is_none_or(|it| self.machine(&it.machine).is_partitioned);
+                if !is_cut && let Some(call) = self.in_flight.remove(&call) {
+                    self.deliver_response(&call, reply);
                 }
             }
-            Event::GiveUp { call } => {
-                if let Some(call) = self.calls.remove(&call) {
-                    self.reply(&call, Reply::Unknown);
+            ScenarioEvent::Timeout { call } => {
+                if let Some(call) = self.in_flight.remove(&call) {
+                    self.deliver_response(&call, PeerResponse::NoResponse);
                 }
             }
-            Event::Catalog { machine } => self.give_catalog(&machine),
-            Event::Recall { node, recalls } => self.recall(node, &recalls),
-            Event::Recalled { node, pools, returning } => {
-                self.steward.on_recalled(node, &pools, returning.as_deref());
+            ScenarioEvent::Catalog { machine } => self.deliver_catalog(&machine),
+            ScenarioEvent::Recall { node, recalls } => self.recall(node, &recalls),
+            ScenarioEvent::Recalled { node, pools, returning } => {
+                self.allocator.on_recall_response(node, &pools, returning.as_deref());
             }
-            Event::AskHandOver { call, at, by, receipt } => {
-                let Some(name) = self.reachable(at) else { return };
-                let ticket = self.ask(Asker::Peer { call });
+            ScenarioEvent::HandOverRequest { call, at, by, receipt } => {
+                let Some(name) = self.reachable_machine(at) else { return };
+                let ticket = self.new_ticket(ScenarioRequester::Peer { call });
                 let now = self.now_at(&name);
-                self.desk(&name).handle_hand_over(now, &receipt, by, ticket);
+                self.grantor(&name).handle_hand_over(now, &receipt, by, ticket);
             }
-            Event::PassedCheckin { call, at, receipt } => {
-                let Some(name) = self.reachable(at) else { return };
-                let ticket = self.ask(Asker::Peer { call });
+            ScenarioEvent::ForwardedCheckin { call, at, receipt } => {
+                let Some(name) = self.reachable_machine(at) else { return };
+                let ticket = self.new_ticket(ScenarioRequester::Peer { call });
                 let now = self.now_at(&name);
-                self.desk(&name).handle_passed_checkin(now, &receipt, ticket);
+                self.grantor(&name).handle_forwarded_checkin(now, &receipt, ticket);
             }
         }
     }
 
-    fn ask_steward(&mut self, call: u64, question: Question) {
+    fn deliver_to_allocator(&mut self, call: u64, question: PeerRequest) {
         let now = self.now();
         let (node, process, gone) = {
-            let machine = self.machine(&self.calls[&call].machine);
-            (machine.node, machine.process, machine.gone.clone())
+            let machine = self.machine(&self.in_flight[&call].machine);
+            (machine.node, machine.process, machine.ended_processes.clone())
         };
         match question {
-            Question::Open { after } => {
-                let request = OpenRequest { node, process, after, gone };
-                self.steward.handle_open(now, &self.replica, request, call);
+            PeerRequest::OpenLease { after } => {
+                let request = OpenLeaseRequest { node, process, after, ended_processes: gone };
+                self.allocator.handle_open(now, &self.replica, request, call);
             }
-            Question::Beat { epoch, seq, heard, since, report } => {
+            PeerRequest::Heartbeat { epoch, seq, last_answered_seq: heard, since, report } => {
                 let applied = None;
-                let request =
-                    BeatRequest { node, epoch, seq, heard, since, applied, report: *report };
-                self.steward.handle_beat(now, &self.replica, request, call);
+                let request = HeartbeatRequest {
+                    node,
+                    epoch,
+                    seq,
+                    last_answered_seq: heard,
+                    since,
+                    applied,
+                    report: *report,
+                };
+                self.allocator.handle_heartbeat(now, &self.replica, request, call);
             }
-            Question::Operate(operation) => {
-                self.steward.handle_operate(&self.replica, node, operation, call);
+            PeerRequest::Operate(operation) => {
+                self.allocator.handle_operate(&self.replica, node, operation, call);
             }
-            Question::HandOver { .. } | Question::PassCheckin { .. } => {
+            PeerRequest::HandOver { .. } | PeerRequest::ForwardCheckin { .. } => {
                 panic!("not for the steward: {question:?}")
             }
         }
     }
 
-    fn reply(&mut self, call: &Call, reply: Reply) {
+    fn deliver_response(&mut self, call: &InFlightPeerCall, reply: PeerResponse) {
         let now = self.now_at(&call.machine);
         if self.machine(&call.machine).process != call.process {
             return;
         }
         if let Some(view) = reply.view() {
             let newest = view.catalog_version;
-            let desk = self.machine_mut(&call.machine).desk.as_ref();
-            if desk.is_some_and(|desk| desk.catalog_version() < newest) {
-                self.give_catalog(&call.machine);
+            let grantor = self.machine_mut(&call.machine).grantor.as_ref();
+            if grantor.is_some_and(|grantor| grantor.catalog_version() < newest) {
+                self.deliver_catalog(&call.machine);
             }
         }
-        if let Some(desk) = self.machine_mut(&call.machine).desk.as_mut() {
-            desk.on_reply(now, call.asked, reply);
+        if let Some(grantor) = self.machine_mut(&call.machine).grantor.as_mut() {
+            grantor.on_peer_response(now, call.request, reply);
         }
     }
 
     fn recall(&mut self, node: NodeId, recalls: &[Recall]) {
         let ids = recalls.iter().map(|recall| recall.pool).collect();
-        let Some(name) = self.reachable(node) else {
-            self.later(CALL_MS, Event::Recalled { node, pools: ids, returning: None });
+        let Some(name) = self.reachable_machine(node) else {
+            self.schedule(
+                REQUEST_TIMEOUT_MS,
+                ScenarioEvent::Recalled { node, pools: ids, returning: None },
+            );
             return;
         };
         let now = self.now_at(&name);
-        let returning = Some(self.desk(&name).handle_recall(now, recalls));
-        self.later(HOP_MS, Event::Recalled { node, pools: ids, returning });
+        let returning = Some(self.grantor(&name).handle_recall(now, recalls));
+        self.schedule(HOP_MS, ScenarioEvent::Recalled { node, pools: ids, returning });
     }
 
-    fn give_catalog(&mut self, name: &str) {
+    fn deliver_catalog(&mut self, name: &str) {
         let catalog = self.replica.ledger.catalog();
         let now = self.now_at(name);
         let machine = self.machine_mut(name);
-        if let Some(desk) = machine.desk.as_mut().filter(|_| !machine.is_cut) {
-            desk.on_catalog(now, catalog);
+        if let Some(grantor) = machine.grantor.as_mut().filter(|_| !machine.is_partitioned) {
+            grantor.on_catalog(now, catalog);
         }
     }
 
-    fn apply(&mut self, commands: &[Command]) -> Vec<Outcome> {
+    fn apply(&mut self, commands: &[Command]) -> Vec<CommandOutcome> {
         let version = self.replica.ledger.catalog().version;
         let outcomes = self.replica.apply(Moment(self.now_ms), commands);
         if self.replica.ledger.catalog().version > version {
             for machine in self.machines.keys().cloned().collect::<Vec<_>>() {
-                self.later(HOP_MS, Event::Catalog { machine });
+                self.schedule(HOP_MS, ScenarioEvent::Catalog { machine });
             }
         }
         outcomes
     }
 
-    fn check(&self) {
+    fn check_invariants(&self) {
         let ledger = &self.replica.ledger;
-        assert_eq!(ledger.check(), Ok(()), "at {} ms", self.now_ms);
+        assert_eq!(ledger.check_invariants(), Ok(()), "at {} ms", self.now_ms);
         let mut held: BTreeMap<PoolId, u64> = BTreeMap::new();
-        let valid = self.engines.values().filter(|engine| engine.until_ms > self.now_ms);
+        let valid = self.engines.values().filter(|engine| engine.valid_until_ms > self.now_ms);
         for line in valid
             .filter_map(|engine| engine.receipt.as_ref())
-            .flat_map(|it| open(it).lines.to_vec())
+            .flat_map(|it| open_receipt(it).lines.to_vec())
         {
             *held.entry(line.pool).or_default() += line.units.get();
         }
-        for (pool, total) in ledger.totals() {
+        for (pool, total) in ledger.all_pool_totals() {
             let held = held.get(&pool).copied().unwrap_or(0);
             // After a reduction, running checkouts keep their units, so more units may be in use
             // than are entitled.
@@ -637,18 +677,18 @@ impl World {
         }
     }
 
-    fn say(&mut self, what: &str) {
-        self.output.push(format!("{} {what}", show::time(self.now_ms)));
+    fn log(&mut self, what: &str) {
+        self.output.push(format!("{} {what}", render::time(self.now_ms)));
     }
 
-    fn later(&mut self, in_ms: u64, event: Event) {
+    fn schedule(&mut self, in_ms: u64, event: ScenarioEvent) {
         let number = self.next_number();
         self.queue.insert((self.now_ms + in_ms, number), event);
     }
 
-    fn ask(&mut self, asker: Asker) -> u64 {
+    fn new_ticket(&mut self, asker: ScenarioRequester) -> u64 {
         let ticket = self.next_number();
-        self.tickets.insert(ticket, asker);
+        self.requesters.insert(ticket, asker);
         ticket
     }
 
@@ -667,21 +707,23 @@ impl World {
         Now { wall_ms: now.wall_ms + self.machine(name).wall_ahead_ms, ..now }
     }
 
-    fn machine(&self, name: &str) -> &Machine {
+    fn machine(&self, name: &str) -> &ScenarioMachine {
         self.machines.get(name).unwrap_or_else(|| panic!("no node {name}"))
     }
 
-    fn machine_mut(&mut self, name: &str) -> &mut Machine {
+    fn machine_mut(&mut self, name: &str) -> &mut ScenarioMachine {
         self.machines.get_mut(name).unwrap_or_else(|| panic!("no node {name}"))
     }
 
-    fn desk(&mut self, name: &str) -> &mut Desk {
-        self.machine_mut(name).desk.as_mut().unwrap_or_else(|| panic!("{name} does not run"))
+    fn grantor(&mut self, name: &str) -> &mut Grantor {
+        self.machine_mut(name).grantor.as_mut().unwrap_or_else(|| panic!("{name} does not run"))
     }
 
-    fn reachable(&self, node: NodeId) -> Option<String> {
+    fn reachable_machine(&self, node: NodeId) -> Option<String> {
         let mut named = self.machines.iter().filter(|(_, machine)| machine.node == node);
-        named.find(|(_, it)| it.desk.is_some() && !it.is_cut).map(|(name, _)| name.clone())
+        named
+            .find(|(_, it)| it.grantor.is_some() && !it.is_partitioned)
+            .map(|(name, _)| name.clone())
     }
 }
 
@@ -704,7 +746,7 @@ pub(crate) fn license_set(name: &str, features: &[(&str, u64)]) -> LicenseSet {
     }
 }
 
-fn open(receipt: &[u8]) -> Receipt {
+fn open_receipt(receipt: &[u8]) -> Receipt {
     Receipt::open(receipt, &ReceiptKey::new(CLUSTER, &RECEIPT_KEY)).unwrap()
 }
 

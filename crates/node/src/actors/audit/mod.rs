@@ -3,10 +3,10 @@
 //! The actor keeps the last entries in memory, and queues each one for the data directory and for
 //! the configured outputs. It never waits for any of them, except for a moment when it stops.
 
-mod kept;
-mod line;
+mod dedup;
+mod json_line;
 mod outputs;
-mod repeats;
+mod store;
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,20 +20,20 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::config::AuditConfig;
 use crate::dependencies::{Dependencies, Dependency};
-use kept::{KEPT, KeptFile};
+use dedup::AuditDeduplicator;
 pub(crate) use outputs::unusable_outputs;
-use repeats::Repeats;
+use store::{AuditStoreFile, MAX_STORED_ENTRIES};
 
 /// Entries that wait for the actor, which only queues them.
 const MAILBOX_CAPACITY: usize = 1_024;
 /// An operator waits for the answer, which comes from memory.
-const DEADLINE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a stop waits for each output. One that works needs milliseconds.
-const FLUSH_DEADLINE: Duration = Duration::from_millis(500);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 enum AuditRequest {
-    Note(Box<v1::AuditEntry>),
+    Record(Box<v1::AuditEntry>),
     List(v1::ListAuditRequest, ReplyTo<Vec<v1::AuditEntry>>),
 }
 
@@ -42,9 +42,10 @@ pub struct AuditHandle(Mailbox<AuditRequest>);
 
 impl AuditHandle {
     /// Adds an entry to the trail.
-    pub(crate) fn note(&self, entry: v1::AuditEntry) {
-        let change = (entry.result() != v1::AuditResult::Refused).then(|| line::line(&entry));
-        let sent = self.0.try_send(AuditRequest::Note(Box::new(entry)));
+    pub(crate) fn record(&self, entry: v1::AuditEntry) {
+        let change =
+            (entry.result() != v1::AuditResult::Refused).then(|| json_line::format_entry(&entry));
+        let sent = self.0.try_send(AuditRequest::Record(Box::new(entry)));
         // Refusals that find no room are not logged, because any client could fill the log with them.
         if let (Err(error), Some(line)) = (sent, change) {
             tracing::error!(%error, "the audit trail can't take this entry: {line}");
@@ -53,7 +54,7 @@ impl AuditHandle {
 
     /// The newest entries, the oldest of them first. `None`: the actor does not answer.
     pub(crate) async fn list(&self, request: v1::ListAuditRequest) -> Option<Vec<v1::AuditEntry>> {
-        self.0.ask(DEADLINE, |reply| AuditRequest::List(request, reply)).await.ok()
+        self.0.ask(REQUEST_TIMEOUT, |reply| AuditRequest::List(request, reply)).await.ok()
     }
 }
 
@@ -72,9 +73,9 @@ pub(crate) struct AuditTask {
     outputs: Vec<(Dependency, LineWriter)>,
     /// Writes to the data directory.
     store: LineWriter,
-    repeats: Repeats,
+    deduplicator: AuditDeduplicator,
     /// The last entries, the oldest first.
-    kept: VecDeque<v1::AuditEntry>,
+    recent_entries: VecDeque<v1::AuditEntry>,
 }
 
 impl AuditTask {
@@ -89,13 +90,19 @@ impl AuditTask {
         dependencies: &Dependencies,
     ) -> io::Result<Self> {
         let path = data.join("audit.log");
-        let kept = kept::read(&path).unwrap_or_default();
-        let store = LineWriter::start(Dependency::AuditStore.name(), KeptFile(path))?;
-        let outputs = outputs::start(config)?;
-        let task = Self { inbox, outputs, store, repeats: Repeats::default(), kept };
+        let kept = store::read_last_entries(&path).unwrap_or_default();
+        let store = LineWriter::start(Dependency::AuditStore.name(), AuditStoreFile(path))?;
+        let outputs = outputs::start_writers(config)?;
+        let task = Self {
+            inbox,
+            outputs,
+            store,
+            deduplicator: AuditDeduplicator::default(),
+            recent_entries: kept,
+        };
         for (dependency, writer) in task.writers() {
             dependencies.add(dependency, writer.health());
-            count_dropped(dependency, writer);
+            publish_dropped_count(dependency, writer);
         }
         Ok(task)
     }
@@ -104,7 +111,7 @@ impl AuditTask {
     /// None. This runs until `stop`.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), BoxError> {
         loop {
-            let due = self.repeats.next_due();
+            let due = self.deduplicator.next_due();
             tokio::select! {
                 request = self.inbox.next() => match request {
                     Some(request) => self.handle(request),
@@ -112,18 +119,18 @@ impl AuditTask {
                 },
                 () = stop.cancelled() => break,
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                    self.write_repeated(Instant::now());
+                    self.write_due_repeats(Instant::now());
                 }
             }
         }
         while let Some(request) = self.inbox.try_next() {
             self.handle(request);
         }
-        for entry in self.repeats.take_all() {
+        for entry in self.deduplicator.take_all() {
             self.write(entry);
         }
         for (dependency, writer) in self.writers() {
-            if !writer.flush(FLUSH_DEADLINE) {
+            if !writer.flush(FLUSH_TIMEOUT) {
                 tracing::warn!(
                     output = dependency.name(),
                     "entries of the audit trail were not written"
@@ -135,25 +142,27 @@ impl AuditTask {
 
     fn handle(&mut self, request: AuditRequest) {
         match request {
-            AuditRequest::Note(entry) => {
+            AuditRequest::Record(entry) => {
                 // Refusals that became due go first, so that the trail stays in order.
-                self.write_repeated(Instant::now());
-                if let Some(entry) = self.repeats.admit(Instant::now(), *entry) {
+                self.write_due_repeats(Instant::now());
+                if let Some(entry) = self.deduplicator.admit(Instant::now(), *entry) {
                     self.write(entry);
                 }
             }
-            AuditRequest::List(request, reply) => reply.send(newest(&self.kept, request)),
+            AuditRequest::List(request, reply) => {
+                reply.send(newest_entries(&self.recent_entries, request))
+            }
         }
     }
 
-    fn write_repeated(&mut self, now: Instant) {
-        for entry in self.repeats.take_due(now) {
+    fn write_due_repeats(&mut self, now: Instant) {
+        for entry in self.deduplicator.take_due(now) {
             self.write(entry);
         }
     }
 
     fn write(&mut self, entry: v1::AuditEntry) {
-        let line = line::line(&entry);
+        let line = json_line::format_entry(&entry);
         // If no output works, or none is configured, the node's log stands in.
         if self.outputs.iter().all(|(_, writer)| writer.health().failure().is_some()) {
             if entry.result() == v1::AuditResult::Done {
@@ -164,12 +173,12 @@ impl AuditTask {
         }
         for (dependency, writer) in self.writers() {
             writer.write(line.as_bytes());
-            count_dropped(dependency, writer);
+            publish_dropped_count(dependency, writer);
         }
-        if self.kept.len() >= KEPT {
-            self.kept.pop_front();
+        if self.recent_entries.len() >= MAX_STORED_ENTRIES {
+            self.recent_entries.pop_front();
         }
-        self.kept.push_back(entry);
+        self.recent_entries.push_back(entry);
     }
 
     fn writers(&self) -> impl Iterator<Item = (Dependency, &LineWriter)> {
@@ -178,18 +187,18 @@ impl AuditTask {
     }
 }
 
-fn count_dropped(dependency: Dependency, writer: &LineWriter) {
+fn publish_dropped_count(dependency: Dependency, writer: &LineWriter) {
     metrics::counter!("leasehold_audit_entries_dropped_total", "dependency" => dependency.name())
         .absolute(writer.dropped());
 }
 
 /// The newest entries that a request asks for, the oldest of them first.
-pub(crate) fn newest<'a>(
+pub(crate) fn newest_entries<'a>(
     entries: impl IntoIterator<Item = &'a v1::AuditEntry, IntoIter: DoubleEndedIterator>,
     request: v1::ListAuditRequest,
 ) -> Vec<v1::AuditEntry> {
     let v1::ListAuditRequest { limit, without_done } = request;
-    let limit = if limit == 0 { SHOWN } else { limit as usize };
+    let limit = if limit == 0 { DEFAULT_LIST_LIMIT } else { limit as usize };
     let is_shown =
         |entry: &&v1::AuditEntry| !without_done || entry.result() != v1::AuditResult::Done;
     let mut shown: Vec<_> =
@@ -199,7 +208,7 @@ pub(crate) fn newest<'a>(
 }
 
 /// Entries that are returned if the request names no limit.
-const SHOWN: usize = 100;
+const DEFAULT_LIST_LIMIT: usize = 100;
 
 #[cfg(test)]
 mod tests {
@@ -228,11 +237,11 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(10 * DEADLINE, reported).await.unwrap();
+        tokio::time::timeout(10 * REQUEST_TIMEOUT, reported).await.unwrap();
         task.write(entry("FenceNode", v1::AuditResult::Done));
         std::fs::create_dir(directory.path().join("missing")).unwrap();
         task.write(entry("RemoveNode", v1::AuditResult::Done));
-        assert!(task.writers().all(|(_, writer)| writer.flush(10 * DEADLINE)));
+        assert!(task.writers().all(|(_, writer)| writer.flush(10 * REQUEST_TIMEOUT)));
         assert_eq!(std::fs::read_to_string(file).unwrap().lines().count(), 2);
         assert!(dependencies.failing().is_empty());
     }
@@ -252,17 +261,17 @@ mod tests {
             entries.iter().map(|it| (it.action.clone(), it.times)).collect::<Vec<_>>()
         };
         for _ in 0..1_000 {
-            audit.note(entry("RemoveNode", v1::AuditResult::Refused));
+            audit.record(entry("RemoveNode", v1::AuditResult::Refused));
         }
-        audit.note(entry("FenceNode", v1::AuditResult::Done));
-        audit.note(entry("FenceNode", v1::AuditResult::Done));
+        audit.record(entry("FenceNode", v1::AuditResult::Done));
+        audit.record(entry("FenceNode", v1::AuditResult::Done));
         let [refused, done] = [("RemoveNode".to_owned(), 1), ("FenceNode".to_owned(), 1)];
         let at_once = [refused.clone(), done.clone(), done];
         assert_eq!(times(&audit).await, at_once);
-        tokio::time::sleep(repeats::WINDOW + Duration::from_secs(1)).await;
+        tokio::time::sleep(dedup::DEDUP_WINDOW + Duration::from_secs(1)).await;
         let after = [&at_once[..], &[("RemoveNode".to_owned(), 999)]].concat();
         assert_eq!(times(&audit).await, after);
-        audit.note(entry("RemoveNode", v1::AuditResult::Refused));
+        audit.record(entry("RemoveNode", v1::AuditResult::Refused));
         assert_eq!(times(&audit).await, after, "still the same client, within a minute");
         stop.cancel();
         running.await.unwrap().unwrap();

@@ -14,22 +14,22 @@ use rustix::io::Errno;
 use crate::config::AuditConfig;
 use crate::dependencies::Dependency;
 
-const JOURNALD: &str = "/run/systemd/journal/socket";
-const SYSLOG: &str = "/dev/log";
+const JOURNALD_SOCKET: &str = "/run/systemd/journal/socket";
+const SYSLOG_SOCKET: &str = "/dev/log";
 /// The facility for security messages that only few may read (10), and the severity "notice" (5).
 const SYSLOG_PRIORITY: u8 = 10 * 8 + 5;
 /// A log service that takes no line for so long hangs.
-const SEND_DEADLINE: Duration = Duration::from_secs(1);
+const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
-struct Output {
-    kind: Kind,
+struct AuditSink {
+    kind: AuditSinkKind,
     path: PathBuf,
     /// Whether the current line has failed before, and is in the node's log.
-    is_logged: bool,
+    is_failure_logged: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum AuditSinkKind {
     File,
     Journald,
     Syslog,
@@ -39,40 +39,46 @@ enum Kind {
 ///
 /// # Errors
 /// The system gives no thread.
-pub(super) fn start(config: &AuditConfig) -> io::Result<Vec<(Dependency, LineWriter)>> {
-    let start = |(dependency, output): (Dependency, Output)| {
+pub(super) fn start_writers(config: &AuditConfig) -> io::Result<Vec<(Dependency, LineWriter)>> {
+    let start = |(dependency, output): (Dependency, AuditSink)| {
         Ok((dependency, LineWriter::start(dependency.name(), output)?))
     };
-    configured(config).map(start).collect()
+    configured_outputs(config).map(start).collect()
 }
 
 /// Says which of the configured outputs this user can't write to. Writes nothing.
 pub(crate) fn unusable_outputs(config: &AuditConfig) -> impl Iterator<Item = String> {
-    configured(config).filter_map(|(_, mut output)| {
+    configured_outputs(config).filter_map(|(_, mut output)| {
         let error = match output.kind {
-            Kind::File => output.explain(may_append(&output.path)).err(),
-            Kind::Journald | Kind::Syslog => output.check().err(),
+            AuditSinkKind::File => output.add_path_to_error(check_writable(&output.path)).err(),
+            AuditSinkKind::Journald | AuditSinkKind::Syslog => output.check().err(),
         };
         Some(format!("the audit trail can't be written to {}", error?))
     })
 }
 
-fn configured(config: &AuditConfig) -> impl Iterator<Item = (Dependency, Output)> + use<> {
+fn configured_outputs(
+    config: &AuditConfig,
+) -> impl Iterator<Item = (Dependency, AuditSink)> + use<> {
     let AuditConfig { file, journald, syslog } = config;
     let outputs = [
-        file.clone().map(|file| (Dependency::AuditFile, Kind::File, file)),
-        journald.then(|| (Dependency::Journald, Kind::Journald, JOURNALD.into())),
-        syslog.then(|| (Dependency::Syslog, Kind::Syslog, SYSLOG.into())),
+        file.clone().map(|file| (Dependency::AuditFile, AuditSinkKind::File, file)),
+        journald.then(|| (Dependency::Journald, AuditSinkKind::Journald, JOURNALD_SOCKET.into())),
+        syslog.then(|| (Dependency::Syslog, AuditSinkKind::Syslog, SYSLOG_SOCKET.into())),
     ];
     let outputs = outputs.into_iter().flatten();
-    outputs.map(|(dependency, kind, path)| (dependency, Output { kind, path, is_logged: false }))
+    outputs.map(|(dependency, kind, path)| {
+        (dependency, AuditSink { kind, path, is_failure_logged: false })
+    })
 }
 
-impl LineSink for Output {
+impl LineSink for AuditSink {
     fn check(&mut self) -> io::Result<()> {
-        self.explain(match self.kind {
-            Kind::File => create_for_group(&self.path).and_then(|()| open(&self.path)).map(drop),
-            Kind::Journald | Kind::Syslog => {
+        self.add_path_to_error(match self.kind {
+            AuditSinkKind::File => create_group_readable(&self.path)
+                .and_then(|()| open_for_append(&self.path))
+                .map(drop),
+            AuditSinkKind::Journald | AuditSinkKind::Syslog => {
                 UnixDatagram::unbound().and_then(|socket| socket.connect(&self.path))
             }
         })
@@ -81,45 +87,50 @@ impl LineSink for Output {
     fn write(&mut self, line: &[u8]) -> io::Result<()> {
         let text = String::from_utf8_lossy(line);
         let written = match self.kind {
-            Kind::File => create_for_group(&self.path).and_then(|()| append(&self.path, line)),
-            Kind::Journald => {
-                let fields = "SYSLOG_IDENTIFIER=leasehold\nPRIORITY=5";
-                send(&self.path, &format!("{fields}\nMESSAGE=audit: {text}\n"))
+            AuditSinkKind::File => {
+                create_group_readable(&self.path).and_then(|()| append_line(&self.path, line))
             }
-            Kind::Syslog => {
+            AuditSinkKind::Journald => {
+                let fields = "SYSLOG_IDENTIFIER=leasehold\nPRIORITY=5";
+                send_datagram(&self.path, &format!("{fields}\nMESSAGE=audit: {text}\n"))
+            }
+            AuditSinkKind::Syslog => {
                 let process = std::process::id();
-                send(&self.path, &format!("<{SYSLOG_PRIORITY}>leasehold[{process}]: audit: {text}"))
+                send_datagram(
+                    &self.path,
+                    &format!("<{SYSLOG_PRIORITY}>leasehold[{process}]: audit: {text}"),
+                )
             }
         };
-        if written.is_err() && !self.is_logged {
+        if written.is_err() && !self.is_failure_logged {
             tracing::warn!(failed = %self.path.display(), "audit: {text}");
         }
         // A line that is too long for a socket would fail for ever, and hold up all others.
         let is_too_long = |error: &io::Error| Errno::from_io_error(error) == Some(Errno::MSGSIZE);
         let written =
             written.or_else(|error| if is_too_long(&error) { Ok(()) } else { Err(error) });
-        self.is_logged = written.is_err();
-        self.explain(written)
+        self.is_failure_logged = written.is_err();
+        self.add_path_to_error(written)
     }
 }
 
-impl Output {
+impl AuditSink {
     /// Adds the path to an error.
-    fn explain(&self, result: io::Result<()>) -> io::Result<()> {
+    fn add_path_to_error(&self, result: io::Result<()>) -> io::Result<()> {
         result.map_err(|error| io::Error::other(format!("{}: {error}", self.path.display())))
     }
 }
 
 /// Appends a whole line or nothing. Opens the file for each line, so that other programs may rename
 /// it at any time.
-pub(super) fn append(path: &Path, line: &[u8]) -> io::Result<()> {
-    let mut file = open(path)?;
+pub(super) fn append_line(path: &Path, line: &[u8]) -> io::Result<()> {
+    let mut file = open_for_append(path)?;
     let before = file.metadata()?;
     // A pipe or a terminal can be neither synced nor truncated.
     if !before.is_file() {
         return file.write_all(&[line, b"\n"].concat());
     }
-    let separator: &[u8] = if ends_with_cut_line(path, before.len()) { b"\n" } else { b"" };
+    let separator: &[u8] = if ends_with_partial_line(path, before.len()) { b"\n" } else { b"" };
     let written =
         file.write_all(&[separator, line, b"\n"].concat()).and_then(|()| file.sync_data());
     if written.is_err() {
@@ -131,27 +142,27 @@ pub(super) fn append(path: &Path, line: &[u8]) -> io::Result<()> {
 
 /// Creates the operator's file if it is missing. Its group may read it, for example to collect logs,
 /// although the node's umask leaves the group out.
-fn create_for_group(path: &Path) -> io::Result<()> {
+fn create_group_readable(path: &Path) -> io::Result<()> {
     if !path.try_exists()? {
         // Some file systems have no permissions.
-        let _ = open(path)?.set_permissions(Permissions::from_mode(0o640));
+        let _ = open_for_append(path)?.set_permissions(Permissions::from_mode(0o640));
     }
     Ok(())
 }
 
-fn open(path: &Path) -> io::Result<File> {
+fn open_for_append(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).mode(0o600).open(path)
 }
 
 /// Whether the last line of a file has no end, as after a power cut.
-fn ends_with_cut_line(path: &Path, length: u64) -> bool {
+fn ends_with_partial_line(path: &Path, length: u64) -> bool {
     let Some(last) = length.checked_sub(1) else { return false };
     let mut byte = [0];
     File::open(path).and_then(|file| file.read_exact_at(&mut byte, last)).is_ok() && byte != [b'\n']
 }
 
 /// Checks that the file can be written, or else that its folder lets it be created.
-fn may_append(path: &Path) -> io::Result<()> {
+fn check_writable(path: &Path) -> io::Result<()> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     let existing = if path.exists() { path } else { folder.unwrap_or(Path::new(".")) };
     if path.is_dir() {
@@ -160,9 +171,9 @@ fn may_append(path: &Path) -> io::Result<()> {
     Ok(rustix::fs::access(existing, rustix::fs::Access::WRITE_OK)?)
 }
 
-fn send(socket: &Path, message: &str) -> io::Result<()> {
+fn send_datagram(socket: &Path, message: &str) -> io::Result<()> {
     let sender = UnixDatagram::unbound()?;
-    sender.set_write_timeout(Some(SEND_DEADLINE))?;
+    sender.set_write_timeout(Some(SEND_TIMEOUT))?;
     match sender.send_to(message.as_bytes(), socket) {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
             Err(io::Error::other("the log service reads no messages"))
@@ -175,22 +186,26 @@ fn send(socket: &Path, message: &str) -> io::Result<()> {
 mod tests {
     use leasehold_proto::v1;
 
-    use super::super::line::line;
+    use super::super::json_line::format_entry;
     use super::*;
 
     #[test]
     fn a_line_reaches_a_socket_as_one_datagram_and_a_missing_socket_is_reported() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
-        let line = line(&v1::AuditEntry {
+        let line = format_entry(&v1::AuditEntry {
             who: "alice\nMESSAGE=forged".to_owned(),
             result: v1::AuditResult::Done.into(),
             ..v1::AuditEntry::default()
         });
-        let mut output = Output { kind: Kind::Journald, path: path.clone(), is_logged: false };
+        let mut output = AuditSink {
+            kind: AuditSinkKind::Journald,
+            path: path.clone(),
+            is_failure_logged: false,
+        };
         assert!(output.check().is_err() && output.write(line.as_bytes()).is_err());
         let log = UnixDatagram::bind(&path).unwrap();
-        for kind in [Kind::Journald, Kind::Syslog] {
+        for kind in [AuditSinkKind::Journald, AuditSinkKind::Syslog] {
             output.kind = kind;
             output.check().unwrap();
             output.write(line.as_bytes()).unwrap();
@@ -198,7 +213,7 @@ mod tests {
             let length = log.recv(&mut received).unwrap();
             let text = std::str::from_utf8(&received[..length]).unwrap();
             assert!(text.contains("\"result\":\"done\""), "{text}");
-            let lines = if kind == Kind::Journald { 3 } else { 1 };
+            let lines = if kind == AuditSinkKind::Journald { 3 } else { 1 };
             assert_eq!(text.lines().count(), lines, "what people type adds no line: {text}");
         }
     }
@@ -208,7 +223,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "{\"time\":").unwrap();
         for line in ["{}", "[]"] {
-            append(file.path(), line.as_bytes()).unwrap();
+            append_line(file.path(), line.as_bytes()).unwrap();
         }
         assert_eq!(std::fs::read_to_string(file.path()).unwrap(), "{\"time\":\n{}\n[]\n");
     }

@@ -13,7 +13,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use leasehold_core::history::{Block, Minute, Places, UseRecord};
+use leasehold_core::history::{HistoryBlock, LocationFilter, MinuteRecord, UseRecord};
 use leasehold_core::id::FeatureId;
 use leasehold_storage::{HistoryStore, StorageError};
 
@@ -21,38 +21,38 @@ use crate::peers::{decode, encode};
 
 const MINUTE_S: u64 = 60;
 const MINUTES_PER_QUARTER: u64 = 15;
-const BEGUN: &[u8] = b"b";
-const GAP: &[u8] = b"g";
+const OPEN_MINUTE_KEY: &[u8] = b"b";
+const GAP_KEY: &[u8] = b"g";
 /// How long minutes and quarters are kept.
-const MINUTES_KEPT_S: u64 = 48 * 3_600;
-const QUARTERS_KEPT_S: u64 = 400 * 86_400;
+const MINUTE_RETENTION_S: u64 = 48 * 3_600;
+const QUARTER_RETENTION_S: u64 = 400 * 86_400;
 
 /// The length of the time of one record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Length {
+pub(crate) enum Resolution {
     Minute,
     Quarter,
 }
 
 /// A block, and the times of its slots.
 #[derive(Debug)]
-pub(crate) struct Timed {
+pub(crate) struct TimedBlock {
     /// When each slot began, in seconds since 1970. `None`: the slot was not asked for.
-    pub(crate) from_s: Vec<Option<u64>>,
-    pub(crate) block: Block,
+    pub(crate) slot_starts_s: Vec<Option<u64>>,
+    pub(crate) block: HistoryBlock,
 }
 
 /// A clone reads the same database, so that another thread can answer a question.
 #[derive(Clone)]
-pub(crate) struct Archive {
+pub(crate) struct HistoryArchive {
     store: Arc<HistoryStore>,
     /// The newest minute that is kept. 0: there is none.
-    newest: u64,
+    newest_minute: u64,
     /// After this minute, records are missing that other nodes may have.
     gap: Option<u64>,
 }
 
-impl Length {
+impl Resolution {
     pub(crate) fn seconds(self) -> u64 {
         match self {
             Self::Minute => MINUTE_S,
@@ -61,26 +61,26 @@ impl Length {
     }
 
     /// How many records a block has.
-    pub(crate) fn slots(self) -> u64 {
+    pub(crate) fn slots_per_block(self) -> u64 {
         match self {
             Self::Minute => 60,
             Self::Quarter => 96,
         }
     }
 
-    fn kept_s(self) -> u64 {
+    fn retention_s(self) -> u64 {
         match self {
-            Self::Minute => MINUTES_KEPT_S,
-            Self::Quarter => QUARTERS_KEPT_S,
+            Self::Minute => MINUTE_RETENTION_S,
+            Self::Quarter => QUARTER_RETENTION_S,
         }
     }
 
     /// How many blocks are kept, the newest one not counted.
-    pub(crate) fn blocks_kept(self) -> u64 {
-        self.kept_s() / self.seconds() / self.slots()
+    pub(crate) fn retained_blocks(self) -> u64 {
+        self.retention_s() / self.seconds() / self.slots_per_block()
     }
 
-    fn letter(self) -> u8 {
+    fn key_prefix(self) -> u8 {
         match self {
             Self::Minute => b'm',
             Self::Quarter => b'q',
@@ -90,33 +90,36 @@ impl Length {
     fn key(self, block: u64, feature: &str) -> Vec<u8> {
         // The number of hours since 1970 fits for half a million years.
         let block = u32::try_from(block).unwrap_or(u32::MAX).to_be_bytes();
-        [&[self.letter()], &block[..], feature.as_bytes()].concat()
+        [&[self.key_prefix()], &block[..], feature.as_bytes()].concat()
     }
 
     /// The number of the block in a key. `None`: the key is for something else.
-    fn number_in(self, key: &[u8]) -> Option<u64> {
-        let number = key.strip_prefix(&[self.letter()])?.first_chunk()?;
+    fn parse_block_number(self, key: &[u8]) -> Option<u64> {
+        let number = key.strip_prefix(&[self.key_prefix()])?.first_chunk()?;
         Some(u32::from_be_bytes(*number).into())
     }
 }
 
-impl Archive {
+impl HistoryArchive {
     pub(crate) fn open(store: HistoryStore) -> Result<Self, StorageError> {
-        let gap = store.get(GAP)?.and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
-        let mut archive = Self { store: Arc::new(store), newest: 0, gap };
-        if let Some(hour) = archive.numbers(Length::Minute)?.pop() {
-            let (block, slots) =
-                (archive.whole_block(Length::Minute, hour)?, Length::Minute.slots());
+        let gap =
+            store.get(GAP_KEY)?.and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
+        let mut archive = Self { store: Arc::new(store), newest_minute: 0, gap };
+        if let Some(hour) = archive.block_numbers(Resolution::Minute)?.pop() {
+            let (block, slots) = (
+                archive.read_whole_block(Resolution::Minute, hour)?,
+                Resolution::Minute.slots_per_block(),
+            );
             let known = (0..slots).rev().find(|slot| block.get(as_slot(*slot)).is_some());
-            archive.newest = hour * slots + known.unwrap_or(0);
+            archive.newest_minute = hour * slots + known.unwrap_or(0);
         }
         Ok(archive)
     }
 
     /// An archive that has read nothing yet, and so takes its store for empty.
     #[cfg(test)]
-    pub(crate) fn unread(store: HistoryStore) -> Self {
-        Self { store: Arc::new(store), newest: 0, gap: None }
+    pub(crate) fn without_loading(store: HistoryStore) -> Self {
+        Self { store: Arc::new(store), newest_minute: 0, gap: None }
     }
 
     /// The first error of any operation, also of a clone.
@@ -124,8 +127,8 @@ impl Archive {
         self.store.failure().cloned()
     }
 
-    pub(crate) fn newest(&self) -> u64 {
-        self.newest
+    pub(crate) fn newest_minute(&self) -> u64 {
+        self.newest_minute
     }
 
     pub(crate) fn gap(&self) -> Option<u64> {
@@ -136,99 +139,118 @@ impl Archive {
     pub(crate) fn set_gap(&mut self, gap: Option<u64>) -> Result<(), StorageError> {
         self.gap = gap;
         let bytes = gap.map(|minute| minute.to_be_bytes().to_vec()).unwrap_or_default();
-        self.store.put(&[(GAP.to_vec(), bytes)])
+        self.store.put_batch(&[(GAP_KEY.to_vec(), bytes)])
     }
 
     /// The minute with which a new leader goes on. It is empty if none was begun after the last one
     /// that is over.
-    pub(crate) fn begun(&self) -> Result<Minute, StorageError> {
-        let begun = self.store.get(BEGUN)?;
+    pub(crate) fn open_minute(&self) -> Result<MinuteRecord, StorageError> {
+        let begun = self.store.get(OPEN_MINUTE_KEY)?;
         Ok(begun.and_then(|bytes| decode(&bytes).ok()).unwrap_or_default())
     }
 
-    pub(crate) fn set_begun(&self, minute: &Minute) -> Result<(), StorageError> {
+    pub(crate) fn set_open_minute(&self, minute: &MinuteRecord) -> Result<(), StorageError> {
         let bytes = encode(minute).map(Vec::from).unwrap_or_default();
-        self.store.put(&[(BEGUN.to_vec(), bytes)])
+        self.store.put_batch(&[(OPEN_MINUTE_KEY.to_vec(), bytes)])
     }
 
     /// Keeps the record of a minute that is over. If two leaders have sent one, the longer one counts.
-    pub(crate) fn keep(&mut self, minute: &Minute) -> Result<(), StorageError> {
-        let Minute { number, ref record, ref counted } = *minute;
-        if self.newest + 1 < number && self.gap.is_none() {
-            self.set_gap(Some(self.newest))?;
+    pub(crate) fn store_minute(&mut self, minute: &MinuteRecord) -> Result<(), StorageError> {
+        let MinuteRecord { number, ref record, unlicensed_totals: ref counted } = *minute;
+        if self.newest_minute + 1 < number && self.gap.is_none() {
+            self.set_gap(Some(self.newest_minute))?;
         }
-        self.put(Length::Minute, number, record)?;
-        self.set_begun(&Minute { counted: counted.clone(), ..Minute::default() })?;
-        let before = std::mem::replace(&mut self.newest, number);
+        self.store_record(Resolution::Minute, number, record)?;
+        self.set_open_minute(&MinuteRecord {
+            unlicensed_totals: counted.clone(),
+            ..MinuteRecord::default()
+        })?;
+        let before = std::mem::replace(&mut self.newest_minute, number);
         if before > 0 && number / MINUTES_PER_QUARTER != before / MINUTES_PER_QUARTER {
-            self.sum_up(before / MINUTES_PER_QUARTER)?;
-            self.forget_old()?;
+            self.downsample(before / MINUTES_PER_QUARTER)?;
+            self.prune()?;
         }
         Ok(())
     }
 
     /// Makes the record of a quarter of an hour from its minutes.
-    fn sum_up(&self, quarter: u64) -> Result<(), StorageError> {
+    fn downsample(&self, quarter: u64) -> Result<(), StorageError> {
         let mut sum = UseRecord::default();
         let first = quarter * MINUTES_PER_QUARTER;
-        let block = self.whole_block(Length::Minute, first / Length::Minute.slots())?;
+        let block = self
+            .read_whole_block(Resolution::Minute, first / Resolution::Minute.slots_per_block())?;
         for minute in first..first + MINUTES_PER_QUARTER {
-            let record = block.get(as_slot(minute % Length::Minute.slots()));
+            let record = block.get(as_slot(minute % Resolution::Minute.slots_per_block()));
             record.iter().for_each(|record| sum.add(record));
         }
-        self.put(Length::Quarter, quarter, &sum)
+        self.store_record(Resolution::Quarter, quarter, &sum)
     }
 
     /// Stores a record, unless the one in its slot is known for a longer time.
-    fn put(&self, length: Length, number: u64, record: &UseRecord) -> Result<(), StorageError> {
-        let (number, slot) = (number / length.slots(), as_slot(number % length.slots()));
-        let mut block = self.whole_block(length, number)?;
-        if block.known_in(slot) > record.known_s.values().sum() {
+    fn store_record(
+        &self,
+        length: Resolution,
+        number: u64,
+        record: &UseRecord,
+    ) -> Result<(), StorageError> {
+        let (number, slot) =
+            (number / length.slots_per_block(), as_slot(number % length.slots_per_block()));
+        let mut block = self.read_whole_block(length, number)?;
+        if block.total_coverage_s(slot) > record.coverage_s.values().sum() {
             return Ok(());
         }
         block.set(slot, record);
-        self.put_block(length, number, &block)
+        self.store_block(length, number, &block)
     }
 
-    fn put_block(&self, length: Length, number: u64, block: &Block) -> Result<(), StorageError> {
+    fn store_block(
+        &self,
+        length: Resolution,
+        number: u64,
+        block: &HistoryBlock,
+    ) -> Result<(), StorageError> {
         let features = block.pack_features();
         let features = features.map(|(it, part)| (length.key(number, it.as_str()), part));
-        let known = (length.key(number, ""), block.pack_known());
-        self.store.put(&features.chain([known]).collect::<Vec<_>>())
+        let known = (length.key(number, ""), block.pack_coverage());
+        self.store.put_batch(&features.chain([known]).collect::<Vec<_>>())
     }
 
-    fn whole_block(&self, length: Length, number: u64) -> Result<Block, StorageError> {
-        self.block(length, number, &[], Places::All)
+    fn read_whole_block(
+        &self,
+        length: Resolution,
+        number: u64,
+    ) -> Result<HistoryBlock, StorageError> {
+        self.read_block(length, number, &[], LocationFilter::All)
     }
 
     /// Reads a block with these features, or with all if there are none.
-    fn block(
+    fn read_block(
         &self,
-        length: Length,
+        length: Resolution,
         number: u64,
         features: &[FeatureId],
-        places: Places,
-    ) -> Result<Block, StorageError> {
-        let (known, features) = self.parts(length, number, features)?;
+        places: LocationFilter,
+    ) -> Result<HistoryBlock, StorageError> {
+        let (known, features) = self.read_packed_parts(length, number, features)?;
         let parts = features.iter().map(|(feature, part)| (feature.clone(), &part[..]));
-        let slots = as_slot(length.slots());
-        Ok(Block::unpack(slots, places, &known, parts).unwrap_or_else(|error| {
+        let slots = as_slot(length.slots_per_block());
+        Ok(HistoryBlock::unpack(slots, places, &known, parts).unwrap_or_else(|error| {
             tracing::warn!(%error, number, "a part of the history of use is skipped");
-            Block::new(slots)
+            HistoryBlock::new(slots)
         }))
     }
 
     /// The stored parts of a block: the known times, and the use of features.
     #[allow(clippy::type_complexity, reason = "the parts as they are stored")]
-    pub(crate) fn parts(
+    pub(crate) fn read_packed_parts(
         &self,
-        length: Length,
+        length: Resolution,
         number: u64,
         features: &[FeatureId],
     ) -> Result<(Vec<u8>, Vec<(FeatureId, Vec<u8>)>), StorageError> {
         let prefix = length.key(number, "");
         if features.is_empty() {
-            let mut parts = self.store.under(&prefix)?.into_iter();
+            let mut parts = self.store.scan_prefix(&prefix)?.into_iter();
             let known = parts.next().filter(|(key, _)| *key == prefix);
             let feature = |key: &[u8]| std::str::from_utf8(&key[prefix.len()..]).ok()?.parse().ok();
             let features = parts.filter_map(|(key, part)| Some((feature(&key)?, part)));
@@ -244,28 +266,28 @@ impl Archive {
     }
 
     /// Adds the records of another node's block of which this node has less, or nothing.
-    pub(crate) fn fill(
+    pub(crate) fn backfill(
         &mut self,
-        length: Length,
+        length: Resolution,
         number: u64,
-        other: &Block,
+        other: &HistoryBlock,
     ) -> Result<(), StorageError> {
-        let mut block = self.whole_block(length, number)?;
+        let mut block = self.read_whole_block(length, number)?;
         let mut is_changed = false;
-        for slot in 0..length.slots() {
-            if other.known_in(as_slot(slot)) > block.known_in(as_slot(slot))
+        for slot in 0..length.slots_per_block() {
+            if other.total_coverage_s(as_slot(slot)) > block.total_coverage_s(as_slot(slot))
                 && let Some(record) = other.get(as_slot(slot))
             {
                 block.set(as_slot(slot), &record);
                 is_changed = true;
             }
         }
-        if is_changed { self.put_block(length, number, &block) } else { Ok(()) }
+        if is_changed { self.store_block(length, number, &block) } else { Ok(()) }
     }
 
     /// From when on minutes are kept. Before that, there are only quarters of an hour.
-    pub(crate) fn minutes_from_s(now_s: u64) -> u64 {
-        now_s.saturating_sub(MINUTES_KEPT_S).next_multiple_of(Length::Quarter.seconds())
+    pub(crate) fn minute_retention_start_s(now_s: u64) -> u64 {
+        now_s.saturating_sub(MINUTE_RETENTION_S).next_multiple_of(Resolution::Quarter.seconds())
     }
 
     /// The blocks of a time, the oldest first. Minutes are used as far back as they are kept.
@@ -274,18 +296,21 @@ impl Archive {
         asked: Range<u64>,
         now_s: u64,
         features: &'a [FeatureId],
-        places: Places,
-    ) -> Result<impl Iterator<Item = Result<Timed, StorageError>> + use<'a>, StorageError> {
+        places: LocationFilter,
+    ) -> Result<impl Iterator<Item = Result<TimedBlock, StorageError>> + use<'a>, StorageError>
+    {
         // The newest quarter is not summed up yet, however old it is.
-        let newest_quarter_s = self.newest / MINUTES_PER_QUARTER * Length::Quarter.seconds();
-        let minutes_from = Self::minutes_from_s(now_s).min(newest_quarter_s);
+        let newest_quarter_s =
+            self.newest_minute / MINUTES_PER_QUARTER * Resolution::Quarter.seconds();
+        let minutes_from = Self::minute_retention_start_s(now_s).min(newest_quarter_s);
         let mut blocks = Vec::new();
         for (length, time) in [
-            (Length::Quarter, asked.start..asked.end.min(minutes_from)),
-            (Length::Minute, asked.start.max(minutes_from)..asked.end),
+            (Resolution::Quarter, asked.start..asked.end.min(minutes_from)),
+            (Resolution::Minute, asked.start.max(minutes_from)..asked.end),
         ] {
-            for number in self.numbers(length)? {
-                let slots = number * length.slots()..(number + 1) * length.slots();
+            for number in self.block_numbers(length)? {
+                let slots =
+                    number * length.slots_per_block()..(number + 1) * length.slots_per_block();
                 let began = slots.map(|slot| Some(slot * length.seconds()));
                 let from_s: Vec<_> = began.map(|it| it.filter(|at| time.contains(at))).collect();
                 if from_s.iter().any(Option::is_some) {
@@ -294,17 +319,23 @@ impl Archive {
             }
         }
         Ok(blocks.into_iter().map(move |(length, number, from_s)| {
-            Ok(Timed { from_s, block: self.block(length, number, features, places)? })
+            Ok(TimedBlock {
+                slot_starts_s: from_s,
+                block: self.read_block(length, number, features, places)?,
+            })
         }))
     }
 
     /// The numbers of the blocks that are stored, the oldest first.
-    fn numbers(&self, length: Length) -> Result<Vec<u64>, StorageError> {
+    fn block_numbers(&self, length: Resolution) -> Result<Vec<u64>, StorageError> {
         let mut numbers: Vec<u64> = Vec::new();
         loop {
             let from = numbers.last().map_or(0, |last| last + 1);
             let key = self.store.next_key(&length.key(from, ""))?;
-            match key.and_then(|key| length.number_in(&key)).filter(|number| *number >= from) {
+            match key
+                .and_then(|key| length.parse_block_number(&key))
+                .filter(|number| *number >= from)
+            {
                 Some(number) => numbers.push(number),
                 None => return Ok(numbers),
             }
@@ -312,12 +343,12 @@ impl Archive {
     }
 
     /// Deletes the oldest blocks. They are counted, so that a wrong clock can't delete the history.
-    fn forget_old(&self) -> Result<(), StorageError> {
-        for length in [Length::Minute, Length::Quarter] {
-            let numbers = self.numbers(length)?;
-            let surplus = numbers.len().saturating_sub(as_slot(length.blocks_kept()) + 1);
+    fn prune(&self) -> Result<(), StorageError> {
+        for length in [Resolution::Minute, Resolution::Quarter] {
+            let numbers = self.block_numbers(length)?;
+            let surplus = numbers.len().saturating_sub(as_slot(length.retained_blocks()) + 1);
             if surplus > 0 {
-                self.store.delete(&length.key(0, ""), &length.key(numbers[surplus], ""))?;
+                self.store.delete_range(&length.key(0, ""), &length.key(numbers[surplus], ""))?;
             }
         }
         Ok(())
@@ -333,23 +364,23 @@ fn as_slot(number: u64) -> usize {
 pub(crate) mod tests {
     use std::collections::BTreeMap;
 
-    use leasehold_core::history::{Counted, UsedUnits};
+    use leasehold_core::history::{UnlicensedTotals, UsedUnits};
     use leasehold_core::id::{Incarnation, NodeId};
-    use leasehold_storage::{DataDirectory, Use};
+    use leasehold_storage::{DataDirectory, DirectoryOpenOptions};
     use tempfile::TempDir;
 
     use super::*;
 
     /// 2026-12-20, midnight.
     pub(crate) const DAY_S: u64 = 1_797_724_800;
-    pub(crate) const FIRST: u64 = DAY_S / MINUTE_S;
+    pub(crate) const FIRST_MINUTE: u64 = DAY_S / MINUTE_S;
 
-    pub(crate) fn open(home: &TempDir) -> Archive {
-        Archive::open(directory(home).open().unwrap()).unwrap()
+    pub(crate) fn open(home: &TempDir) -> HistoryArchive {
+        HistoryArchive::open(directory(home).open().unwrap()).unwrap()
     }
 
     pub(crate) fn directory(home: &TempDir) -> leasehold_storage::HistoryDirectory {
-        let by = Use {
+        let by = DirectoryOpenOptions {
             node: NodeId(1),
             incarnation: Incarnation([1; 16]),
             was_moved: false,
@@ -359,27 +390,27 @@ pub(crate) mod tests {
         DataDirectory::open(home.path(), by).unwrap().history()
     }
 
-    /// A minute of which `known_s` seconds are known. One caller went without a license.
-    pub(crate) fn minute(number: u64, known_s: u64, peak: u64) -> Minute {
-        let used = UsedUnits { unit_s: known_s * peak, peak, waiting: 0, without: 1 };
+    /// A minute of which `coverage_s` seconds are known. One caller went without a license.
+    pub(crate) fn minute(number: u64, known_s: u64, peak: u64) -> MinuteRecord {
+        let used = UsedUnits { unit_s: known_s * peak, peak, waiting: 0, unlicensed_callers: 1 };
         let record = UseRecord {
-            known_s: BTreeMap::from([(None, known_s)]),
+            coverage_s: BTreeMap::from([(None, known_s)]),
             used: BTreeMap::from([("cpa".parse().unwrap(), BTreeMap::from([(None, used)]))]),
         };
-        Minute { number, record, counted: Counted::default() }
+        MinuteRecord { number, record, unlicensed_totals: UnlicensedTotals::default() }
     }
 
     /// The records of the day: when each began, in minutes, for how long it is known, the peak, and how
     /// many callers went without.
-    fn read(archive: &Archive, now_s: u64) -> Vec<[u64; 4]> {
+    fn read(archive: &HistoryArchive, now_s: u64) -> Vec<[u64; 4]> {
         let mut seen = Vec::new();
-        for timed in archive.read(DAY_S..DAY_S + 86_400, now_s, &[], Places::All).unwrap() {
-            let Timed { from_s, block } = timed.unwrap();
+        for timed in archive.read(DAY_S..DAY_S + 86_400, now_s, &[], LocationFilter::All).unwrap() {
+            let TimedBlock { slot_starts_s: from_s, block } = timed.unwrap();
             for (slot, from_s) in from_s.into_iter().enumerate() {
                 let Some((from_s, record)) = from_s.zip(block.get(slot)) else { continue };
                 let used = record.used.values().find_map(|places| places.get(&None)).unwrap();
                 let began = (from_s - DAY_S) / MINUTE_S;
-                seen.push([began, record.known_s[&None], used.peak, used.without]);
+                seen.push([began, record.coverage_s[&None], used.peak, used.unlicensed_callers]);
             }
         }
         seen
@@ -391,12 +422,12 @@ pub(crate) mod tests {
         let mut archive = open(&home);
         // Nothing is known of the minutes 10 to 16.
         for number in (0..10).chain(17..31) {
-            archive.keep(&minute(FIRST + number, 60, number)).unwrap();
+            archive.store_minute(&minute(FIRST_MINUTE + number, 60, number)).unwrap();
         }
         drop(archive);
         let archive = open(&home);
         // The first minute came after a gap, so other nodes may have older records.
-        assert_eq!((archive.newest(), archive.gap()), (FIRST + 30, Some(0)));
+        assert_eq!((archive.newest_minute(), archive.gap()), (FIRST_MINUTE + 30, Some(0)));
         let minutes = read(&archive, DAY_S + 86_400);
         assert_eq!((minutes.len(), minutes[10]), (24, [17, 60, 17, 1]));
         let quarters = read(&archive, DAY_S + 4 * 86_400);
@@ -408,7 +439,7 @@ pub(crate) mod tests {
         let home = tempfile::tempdir().unwrap();
         let mut archive = open(&home);
         for known_s in [40, 60, 60, 20] {
-            archive.keep(&minute(FIRST, known_s, 5)).unwrap();
+            archive.store_minute(&minute(FIRST_MINUTE, known_s, 5)).unwrap();
         }
         assert_eq!(read(&archive, DAY_S + 60), [[0, 60, 5, 1]]);
     }
@@ -417,15 +448,16 @@ pub(crate) mod tests {
     fn old_blocks_are_deleted_by_their_count_and_not_by_a_clock_that_is_years_ahead() {
         let home = tempfile::tempdir().unwrap();
         let mut archive = open(&home);
-        let ahead = FIRST + 1_000 * 1_440;
-        for number in [FIRST, FIRST + 15, ahead, ahead + 15, ahead + 60] {
-            archive.keep(&minute(number, 60, 5)).unwrap();
+        let ahead = FIRST_MINUTE + 1_000 * 1_440;
+        for number in [FIRST_MINUTE, FIRST_MINUTE + 15, ahead, ahead + 15, ahead + 60] {
+            archive.store_minute(&minute(number, 60, 5)).unwrap();
         }
         assert_eq!(read(&archive, ahead * MINUTE_S).len(), 2);
         for day in 1..500 {
-            archive.keep(&minute(ahead + day * 1_440, 60, 5)).unwrap();
+            archive.store_minute(&minute(ahead + day * 1_440, 60, 5)).unwrap();
         }
-        let kept = [Length::Minute, Length::Quarter].map(|it| archive.numbers(it).unwrap().len());
+        let kept = [Resolution::Minute, Resolution::Quarter]
+            .map(|it| archive.block_numbers(it).unwrap().len());
         assert_eq!(kept, [49, 401]);
     }
 
@@ -436,13 +468,13 @@ pub(crate) mod tests {
         for (number, own_s, others_s) in [(0, 60, 30), (1, 30, 60), (2, 0, 60)] {
             for (archive, known_s) in [(&mut archive, own_s), (&mut other, others_s)] {
                 if known_s > 0 {
-                    archive.keep(&minute(FIRST + number, known_s, known_s)).unwrap();
+                    archive.store_minute(&minute(FIRST_MINUTE + number, known_s, known_s)).unwrap();
                 }
             }
         }
-        let block = FIRST / Length::Minute.slots();
-        let others = other.whole_block(Length::Minute, block).unwrap();
-        archive.fill(Length::Minute, block, &others).unwrap();
+        let block = FIRST_MINUTE / Resolution::Minute.slots_per_block();
+        let others = other.read_whole_block(Resolution::Minute, block).unwrap();
+        archive.backfill(Resolution::Minute, block, &others).unwrap();
         let known = read(&archive, DAY_S + 86_400);
         assert_eq!(known, [[0, 60, 60, 1], [1, 60, 60, 1], [2, 60, 60, 1]]);
     }

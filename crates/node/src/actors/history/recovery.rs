@@ -9,16 +9,16 @@ use leasehold_host::DependencyHealth;
 use leasehold_storage::{HistoryDirectory, StorageError};
 use tokio::time::Instant;
 
-use super::archive::Archive;
+use super::archive::HistoryArchive;
 
 /// The pause before the next attempt to open the history. A full disk seldom has room sooner.
-const REOPEN_AFTER: Duration = Duration::from_secs(5);
+const REOPEN_DELAY: Duration = Duration::from_secs(5);
 
 pub(super) struct RecoveringArchive {
     directory: HistoryDirectory,
     /// `None` before the first [`RecoveringArchive::recover`], and after a failure.
-    archive: Option<Archive>,
-    open_at: Instant,
+    archive: Option<HistoryArchive>,
+    next_open_at: Instant,
     /// What is damaged in the copy that has to be set aside.
     damage: Option<String>,
     pub(super) health: DependencyHealth,
@@ -26,33 +26,33 @@ pub(super) struct RecoveringArchive {
 
 impl RecoveringArchive {
     pub(super) fn new(directory: HistoryDirectory, health: DependencyHealth) -> Self {
-        Self { directory, archive: None, open_at: Instant::now(), damage: None, health }
+        Self { directory, archive: None, next_open_at: Instant::now(), damage: None, health }
     }
 
     /// `None`: the history is closed, or has failed and is about to be closed.
-    pub(super) fn get(&self) -> Option<&Archive> {
+    pub(super) fn get(&self) -> Option<&HistoryArchive> {
         self.archive.as_ref().filter(|archive| archive.failure().is_none())
     }
 
     /// Does `work` if the history is open. The store remembers a failure, and the next
     /// [`RecoveringArchive::recover`] handles it.
-    pub(super) fn with<T>(
+    pub(super) fn with_archive<T>(
         &mut self,
-        work: impl FnOnce(&mut Archive) -> Result<T, StorageError>,
+        work: impl FnOnce(&mut HistoryArchive) -> Result<T, StorageError>,
     ) -> Option<T> {
-        let _operation = self.health.begin();
+        let _operation = self.health.start_operation();
         work(self.archive.as_mut()?).ok()
     }
 
     /// Closes the history after a failure, and opens it when that is due. Call this only while no
     /// clone of the archive is in use. Returns whether the history was opened.
     pub(super) fn recover(&mut self) -> bool {
-        let _operation = self.health.begin();
-        if let Some(error) = self.archive.as_ref().and_then(Archive::failure) {
+        let _operation = self.health.start_operation();
+        if let Some(error) = self.archive.as_ref().and_then(HistoryArchive::failure) {
             self.archive = None;
             self.on_failure(&error);
         }
-        if self.archive.is_some() || Instant::now() < self.open_at {
+        if self.archive.is_some() || Instant::now() < self.next_open_at {
             return false;
         }
         match self.open() {
@@ -65,9 +65,9 @@ impl RecoveringArchive {
         self.archive.is_some()
     }
 
-    fn open(&mut self) -> Result<Archive, StorageError> {
+    fn open(&mut self) -> Result<HistoryArchive, StorageError> {
         if let Some(damage) = &self.damage {
-            let aside = self.directory.set_aside()?;
+            let aside = self.directory.quarantine()?;
             metrics::counter!("leasehold_disk_files_repaired_total").increment(1);
             tracing::error!(
                 damage, aside = %aside.display(),
@@ -75,7 +75,7 @@ impl RecoveringArchive {
             );
             self.damage = None;
         }
-        let mut archive = Archive::open(self.directory.open()?)?;
+        let mut archive = HistoryArchive::open(self.directory.open()?)?;
         // A disk that is still full shows only with a write.
         archive.set_gap(archive.gap())?;
         Ok(archive)
@@ -83,7 +83,7 @@ impl RecoveringArchive {
 
     /// The error's own text is not used, because it advises what to do about a node's log.
     fn on_failure(&mut self, error: &StorageError) {
-        self.open_at = Instant::now() + REOPEN_AFTER;
+        self.next_open_at = Instant::now() + REOPEN_DELAY;
         let cause = if let StorageError::Damaged { what, .. } = error {
             self.damage = Some(what.clone());
             format!("it is damaged, so a new one begins, and other nodes fill it: {what}")
@@ -99,51 +99,58 @@ mod tests {
     use std::fs;
     use std::path::{Path, PathBuf};
 
-    use super::super::archive::Length;
-    use super::super::archive::tests::{FIRST, directory, minute};
+    use super::super::archive::Resolution;
+    use super::super::archive::tests::{FIRST_MINUTE, directory, minute};
     use super::*;
 
-    fn file_in(folder: &Path, part_of_name: &str) -> PathBuf {
+    fn find_file(folder: &Path, part_of_name: &str) -> PathBuf {
         let files = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
         files.filter(|path| path.to_string_lossy().contains(part_of_name)).max().unwrap()
     }
 
-    fn change_bytes(folder: &Path) {
-        let table = file_in(folder, ".sst");
+    fn corrupt_table(folder: &Path) {
+        let table = find_file(folder, ".sst");
         let mut bytes = fs::read(&table).unwrap();
         bytes[10] ^= 0xff;
         fs::write(table, bytes).unwrap();
     }
 
     fn remove_manifest(folder: &Path) {
-        fs::remove_file(file_in(folder, "MANIFEST")).unwrap();
+        fs::remove_file(find_file(folder, "MANIFEST")).unwrap();
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_damaged_history_is_set_aside_and_the_new_one_asks_for_all_it_lacks() {
         for (damage, is_open) in
-            [(change_bytes as fn(&Path), false), (change_bytes, true), (remove_manifest, false)]
+            [(corrupt_table as fn(&Path), false), (corrupt_table, true), (remove_manifest, false)]
         {
             let home = tempfile::tempdir().unwrap();
             let (folder, directory) = (home.path().join("history"), directory(&home));
-            Archive::open(directory.open().unwrap()).unwrap().keep(&minute(FIRST, 60, 3)).unwrap();
+            HistoryArchive::open(directory.open().unwrap())
+                .unwrap()
+                .store_minute(&minute(FIRST_MINUTE, 60, 3))
+                .unwrap();
             // This start moves the records from the write-ahead log into a table.
             drop(directory.open().unwrap());
             let mut history =
                 RecoveringArchive::new(directory.clone(), DependencyHealth::default());
             if is_open {
                 // Without a read, no block of the table is in the cache.
-                history.archive = Some(Archive::unread(directory.open().unwrap()));
+                history.archive = Some(HistoryArchive::without_loading(directory.open().unwrap()));
             }
             damage(&folder);
-            history.with(|archive| archive.parts(Length::Minute, FIRST / 60, &[]));
+            history.with_archive(|archive| {
+                archive.read_packed_parts(Resolution::Minute, FIRST_MINUTE / 60, &[])
+            });
             assert!(!history.recover());
             assert!(history.health.failure().unwrap().starts_with("it is damaged"));
 
-            tokio::time::advance(REOPEN_AFTER).await;
+            tokio::time::advance(REOPEN_DELAY).await;
             assert!(history.recover() && history.health.failure().is_none());
-            assert!(file_in(&folder.join("damaged"), ".sst").exists());
-            history.with(|archive| archive.keep(&minute(FIRST + 1, 60, 3))).unwrap();
+            assert!(find_file(&folder.join("damaged"), ".sst").exists());
+            history
+                .with_archive(|archive| archive.store_minute(&minute(FIRST_MINUTE + 1, 60, 3)))
+                .unwrap();
             assert_eq!(history.get().unwrap().gap(), Some(0));
         }
     }

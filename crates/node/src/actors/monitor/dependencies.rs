@@ -5,7 +5,7 @@ use std::fs::File;
 use std::time::Duration;
 
 use leasehold_consensus::{Consensus, ExpectedPeer};
-use leasehold_host::{DependencyHealth, on_new_thread};
+use leasehold_host::{DependencyHealth, run_on_new_thread};
 use metrics::gauge;
 use tokio::time::Instant;
 use tower::Service;
@@ -14,26 +14,26 @@ use crate::dependencies::{Dependencies, Dependency};
 use crate::tls::{Connector, PeerConnector, RecentRejections};
 
 /// How often each name is looked up, at most.
-const LOOKUP_EVERY: Duration = Duration::from_secs(5);
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 /// In a large cluster, names are looked up less often, so that a node asks for two in a second.
-const LOOKUP_SPACING: Duration = Duration::from_millis(500);
+const MIN_LOOKUP_SPACING: Duration = Duration::from_millis(500);
 /// How often the node starts a thread, and tries addresses that have changed.
-const PROBE_EVERY: Duration = Duration::from_secs(5);
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// For the connection to a changed address. It ends before the next probe.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 pub(crate) struct DependencyMonitor {
     dependencies: Dependencies,
     connector: Connector,
-    names: DependencyHealth,
+    resolver_health: DependencyHealth,
     open_files: DependencyHealth,
     threads: DependencyHealth,
     /// The listeners whose clients may stall, and so use up their connections.
     listeners: Vec<(RecentRejections, DependencyHealth)>,
     probe_due: Instant,
     /// The dependencies whose failure was logged.
-    logged: BTreeSet<Dependency>,
+    logged_failures: BTreeSet<Dependency>,
 }
 
 impl DependencyMonitor {
@@ -45,14 +45,14 @@ impl DependencyMonitor {
     ) -> Self {
         let track = |(clients, rejections)| (rejections, dependencies.track(clients));
         Self {
-            names: dependencies.track(Dependency::Resolver),
+            resolver_health: dependencies.track(Dependency::Resolver),
             open_files: dependencies.track(Dependency::OpenFiles),
             threads: dependencies.track(Dependency::Threads),
             listeners: listeners.into_iter().map(track).collect(),
             dependencies,
-            connector: connector.within(CONNECT_DEADLINE).without_fallback(),
+            connector: connector.with_timeout(CONNECT_TIMEOUT).without_fallback(),
             probe_due: Instant::now(),
-            logged: BTreeSet::new(),
+            logged_failures: BTreeSet::new(),
         }
     }
 
@@ -61,7 +61,7 @@ impl DependencyMonitor {
         let members = status.voters.iter().chain(&status.learners);
         let others = members.filter(|(node, _)| **node != consensus.node());
         let addresses: Vec<&str> = others.clone().map(|(_, peer)| peer.address.as_str()).collect();
-        self.look_up(&addresses);
+        self.refresh_addresses(&addresses);
         for (rejections, health) in &self.listeners {
             let mut recent = rejections.list().into_iter();
             let crowded = recent.find(|rejected| rejected.reason == "too_many_connections");
@@ -71,32 +71,34 @@ impl DependencyMonitor {
         }
         self.open_files.record(&File::open("/dev/null"));
         if self.probe_due <= Instant::now() {
-            self.probe_due = Instant::now() + PROBE_EVERY;
+            self.probe_due = Instant::now() + PROBE_INTERVAL;
             for (node, peer) in others {
-                self.try_if_changed(&peer.address, consensus.expected(Some(*node)));
+                self.probe_if_changed(&peer.address, consensus.expected_peer(Some(*node)));
             }
-            self.threads.record(&on_new_thread("probe", || ()).await);
+            self.threads.record(&run_on_new_thread("probe", || ()).await);
         }
     }
 
     /// Keeps the addresses of the other nodes fresh, so that they are known when DNS fails.
-    fn look_up(&self, addresses: &[&str]) {
+    fn refresh_addresses(&self, addresses: &[&str]) {
         let resolver = self.connector.resolver();
         let count = u32::try_from(addresses.len()).unwrap_or(u32::MAX);
         for address in addresses {
-            resolver.refresh(address, LOOKUP_EVERY.max(LOOKUP_SPACING * count));
+            resolver.refresh(address, LOOKUP_INTERVAL.max(MIN_LOOKUP_SPACING * count));
         }
         let failure = addresses.iter().find_map(|address| resolver.failure(address));
-        self.names.set_failure(failure.map(|error| error.to_string()));
+        self.resolver_health.set_failure(failure.map(|error| error.to_string()));
     }
 
     /// Connects in the background if a name has got a new address. Open connections would not notice
     /// that it is wrong. The resolver remembers the result.
-    fn try_if_changed(&self, address: &str, expected: ExpectedPeer) {
+    fn probe_if_changed(&self, address: &str, expected: ExpectedPeer) {
         if self.connector.resolver().is_answer_unproven(address)
             && let Ok(uri) = format!("http://{address}").parse()
         {
-            tokio::spawn(PeerConnector::not_logging(self.connector.clone(), expected).call(uri));
+            tokio::spawn(
+                PeerConnector::without_logging(self.connector.clone(), expected).call(uri),
+            );
         }
     }
 
@@ -108,14 +110,14 @@ impl DependencyMonitor {
             gauge!("leasehold_dependency_failing", "dependency" => name)
                 .set(f64::from(u8::from(cause.is_some())));
             match cause {
-                Some(cause) if self.logged.insert(dependency) => {
+                Some(cause) if self.logged_failures.insert(dependency) => {
                     tracing::warn!(
                         dependency = name,
                         "this node {}: {cause}",
                         dependency.symptom()
                     );
                 }
-                None if self.logged.remove(&dependency) => {
+                None if self.logged_failures.remove(&dependency) => {
                     tracing::info!(dependency = name, "a dependency of this node works again");
                 }
                 Some(_) | None => {}

@@ -4,32 +4,32 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use leasehold_host::on_new_thread;
+use leasehold_host::run_on_new_thread;
 use metrics::{Gauge, gauge};
 use tokio::task::JoinHandle;
 
-use super::publish::approximate;
+use super::publish::to_gauge;
 
 /// How often the sizes are measured. That is often enough, because a log grows by only kilobytes a
 /// second, and each check costs a few system calls for every file.
-const EVERY: Duration = Duration::from_secs(15);
+const MEASURE_INTERVAL: Duration = Duration::from_secs(15);
 
-pub(super) struct Disk {
+pub(super) struct DiskMonitor {
     data_dir: PathBuf,
     due: Instant,
     /// These are separate, because only the size includes folders that may be other disks. If one
     /// of those hangs, the free space is still known.
-    size: Measurement,
-    available: Measurement,
+    size: DiskMeasurement,
+    available: DiskMeasurement,
 }
 
 /// The measurement in progress. It has a thread of its own, so a disk that hangs doesn't delay the
 /// other metrics. The next one begins only after this one has ended, so there is never a second
 /// thread.
 #[derive(Default)]
-struct Measurement(Option<JoinHandle<()>>);
+struct DiskMeasurement(Option<JoinHandle<()>>);
 
-impl Disk {
+impl DiskMonitor {
     pub(super) fn new(data_dir: PathBuf) -> Self {
         let (size, available) = Default::default();
         Self { data_dir, due: Instant::now(), size, available }
@@ -39,14 +39,15 @@ impl Disk {
         if Instant::now() < self.due {
             return;
         }
-        self.due = Instant::now() + EVERY;
-        self.size.start(&self.data_dir, size_of, || gauge!("leasehold_db_total_size_in_bytes"));
+        self.due = Instant::now() + MEASURE_INTERVAL;
+        self.size
+            .start(&self.data_dir, directory_size, || gauge!("leasehold_db_total_size_in_bytes"));
         self.available
-            .start(&self.data_dir, available, || gauge!("leasehold_disk_available_bytes"));
+            .start(&self.data_dir, available_bytes, || gauge!("leasehold_disk_available_bytes"));
     }
 }
 
-impl Measurement {
+impl DiskMeasurement {
     /// `gauge` is made only for a result, because a new gauge shows 0.
     fn start(&mut self, path: &Path, measure: fn(&Path) -> io::Result<u64>, gauge: fn() -> Gauge) {
         if self.0.as_ref().is_some_and(|task| !task.is_finished()) {
@@ -54,8 +55,8 @@ impl Measurement {
         }
         let path = path.to_owned();
         self.0 = Some(tokio::spawn(async move {
-            match on_new_thread("disk-size", move || measure(&path)).await.flatten() {
-                Ok(bytes) => gauge().set(approximate(bytes)),
+            match run_on_new_thread("disk-size", move || measure(&path)).await.flatten() {
+                Ok(bytes) => gauge().set(to_gauge(bytes)),
                 Err(error) => tracing::debug!(%error, "the data directory can't be measured"),
             }
         }));
@@ -63,18 +64,19 @@ impl Measurement {
 }
 
 /// The free space on the disk of a directory, in bytes.
-fn available(directory: &Path) -> io::Result<u64> {
+fn available_bytes(directory: &Path) -> io::Result<u64> {
     let disk = rustix::fs::statvfs(directory)?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-fn size_of(directory: &Path) -> io::Result<u64> {
+fn directory_size(directory: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
         // Logs and snapshots are cleaned up, so a file may disappear meanwhile.
         let Ok(about) = entry.metadata() else { continue };
-        bytes += if about.is_dir() { size_of(&entry.path()).unwrap_or(0) } else { about.len() };
+        bytes +=
+            if about.is_dir() { directory_size(&entry.path()).unwrap_or(0) } else { about.len() };
     }
     Ok(bytes)
 }
@@ -89,9 +91,9 @@ mod tests {
         std::fs::create_dir(home.path().join("log")).unwrap();
         std::fs::write(home.path().join("stamp"), [0; 10]).unwrap();
         std::fs::write(home.path().join("log").join("1"), [0; 90]).unwrap();
-        assert_eq!(size_of(home.path()).unwrap(), 100);
+        assert_eq!(directory_size(home.path()).unwrap(), 100);
         assert!(
-            available(home.path()).unwrap() > 0,
+            available_bytes(home.path()).unwrap() > 0,
             "this test has just written files to the disk"
         );
     }

@@ -6,8 +6,8 @@ mod cluster;
 mod dependencies;
 mod describe;
 mod disk;
-mod missing;
 mod publish;
+mod shortfalls;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_clock::Clock;
 use leasehold_consensus::Consensus;
-use leasehold_core::desk::DeskStatus;
+use leasehold_core::grantor::GrantorStatus;
 use leasehold_core::id::NodeId;
 use leasehold_core::ledger::Divergence;
 use leasehold_core::time::Moment;
@@ -24,25 +24,25 @@ use metrics::counter;
 use tokio::sync::watch;
 
 use super::now;
-use crate::actors::reach::Reach;
+use crate::actors::node_context::NodeContext;
 use crate::http::{Readiness, Telemetry};
 use crate::node::Certificates;
 use crate::peers::NodeReports;
 use crate::services::admin::clocks::wrong_clocks;
 use crate::tls::RecentRejections;
 use cluster::ClusterTotals;
-use missing::MissingUnits;
 use publish::PoolPeaks;
+use shortfalls::ShortfallCache;
 
-pub use checks::{CHECKS, LICENSING, follow_readiness, publish_not_serving};
+pub use checks::{LICENSING_SERVICE, READINESS_CHECKS, follow_readiness, publish_not_serving};
 pub(crate) use dependencies::DependencyMonitor;
 
-const EVERY: Duration = Duration::from_secs(1);
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub struct Monitor {
     pub clock: Clock,
-    pub reach: Reach,
+    pub context: NodeContext,
     pub readiness: Readiness,
     pub telemetry: Telemetry,
     pub(crate) dependencies: DependencyMonitor,
@@ -53,22 +53,22 @@ pub struct Monitor {
 
 /// The leader that this node knew last, to notice changes.
 #[derive(Default)]
-struct LastLeader {
+struct LeaderTracker {
     /// The leader at the last check. `None`: there was no leader.
-    known: Option<NodeId>,
+    current: Option<NodeId>,
     /// The last node that led. This stays set while there is no leader.
-    newest: Option<NodeId>,
+    last_seen: Option<NodeId>,
 }
 
-impl LastLeader {
-    fn note(&mut self, leader: Option<NodeId>, term: u64) {
-        match (leader, self.known) {
+impl LeaderTracker {
+    fn record(&mut self, leader: Option<NodeId>, term: u64) {
+        match (leader, self.current) {
             (Some(leader), known) if known != Some(leader) => {
                 tracing::info!(%leader, term, "the cluster has a leader");
-                if self.newest.is_some_and(|newest| newest != leader) {
+                if self.last_seen.is_some_and(|newest| newest != leader) {
                     counter!("leasehold_server_leader_changes_seen_total").increment(1);
                 }
-                self.newest = Some(leader);
+                self.last_seen = Some(leader);
             }
             (None, Some(last)) => tracing::warn!(
                 %last,
@@ -77,7 +77,7 @@ impl LastLeader {
             ),
             (Some(_) | None, _) => {}
         }
-        self.known = leader;
+        self.current = leader;
     }
 }
 
@@ -97,7 +97,7 @@ impl LedgerCheck {
         }
         let took = consensus.read(|replica| {
             let began = Instant::now();
-            self.has_failed = replica.ledger.check().is_err();
+            self.has_failed = replica.ledger.check_invariants().is_err();
             began.elapsed()
         });
         self.due = Instant::now() + 100 * took;
@@ -106,22 +106,26 @@ impl LedgerCheck {
 
 /// Notices new catalogs of the ledger. A catalog changes with the entitlement, and when operators
 /// drain a site. Readiness must follow at once.
-struct Catalogs {
+struct CatalogWatcher {
     consensus: Consensus,
     applied: watch::Receiver<u64>,
-    known: u64,
+    last_seen_version: u64,
 }
 
-impl Catalogs {
-    fn of(consensus: &Consensus) -> Self {
-        Self { consensus: consensus.clone(), applied: consensus.subscribe_applied(), known: 0 }
+impl CatalogWatcher {
+    fn new(consensus: &Consensus) -> Self {
+        Self {
+            consensus: consensus.clone(),
+            applied: consensus.subscribe_applied(),
+            last_seen_version: 0,
+        }
     }
 
     /// Completes when there is a new catalog. If it is dropped before, it misses none.
     async fn changed(&mut self) {
         loop {
             let newest = self.consensus.read(|replica| replica.ledger.catalog_version());
-            if std::mem::replace(&mut self.known, newest) != newest {
+            if std::mem::replace(&mut self.last_seen_version, newest) != newest {
                 return;
             }
             if self.applied.changed().await.is_err() {
@@ -137,13 +141,13 @@ impl Monitor {
     /// None. This runs until `stop`.
     pub async fn run(mut self, stop: CancellationToken) -> Result<(), BoxError> {
         describe::all();
-        let mut disk = disk::Disk::new(self.data_dir.clone());
-        let mut ticks = tokio::time::interval(EVERY);
-        let mut catalogs = Catalogs::of(&self.reach.consensus);
-        let mut last_leader = LastLeader::default();
-        let (mut differing, mut was_alone) = (BTreeMap::new(), false);
-        let (mut reports, mut peaks) = (KnownReports::default(), PoolPeaks::default());
-        let (mut totals, mut missing) = (None, MissingUnits::default());
+        let mut disk = disk::DiskMonitor::new(self.data_dir.clone());
+        let mut ticks = tokio::time::interval(TICK_INTERVAL);
+        let mut catalogs = CatalogWatcher::new(&self.context.consensus);
+        let mut last_leader = LeaderTracker::default();
+        let (mut differing, mut was_isolated) = (BTreeMap::new(), false);
+        let (mut reports, mut peaks) = (NodeReportsCache::default(), PoolPeaks::default());
+        let (mut totals, mut missing) = (None, ShortfallCache::default());
         let mut check = LedgerCheck { due: Instant::now(), has_failed: false };
         loop {
             tokio::select! {
@@ -152,30 +156,33 @@ impl Monitor {
                 _ = ticks.tick() => {}
                 () = catalogs.changed() => {}
             }
-            let leader = self.reach.leading_node().await;
-            let status = self.reach.consensus.status();
-            last_leader.note(leader, status.term);
-            let desk = self.reach.desk.observe().borrow().clone();
-            self.observe();
-            self.update_readiness(&desk, leader.is_some());
-            self.tell_if_alone(&desk, &mut was_alone);
-            self.tell_divergences(&mut differing);
-            self.dependencies.probe(&self.reach.consensus).await;
+            let leader = self.context.leader_id().await;
+            let status = self.context.consensus.status();
+            last_leader.record(leader, status.term);
+            let grantor = self.context.grantor.subscribe_status().borrow().clone();
+            self.update_observations();
+            self.update_readiness(&grantor, leader.is_some());
+            self.log_isolation_change(&grantor, &mut was_isolated);
+            self.log_divergences(&mut differing);
+            self.dependencies.probe(&self.context.consensus).await;
             self.dependencies.publish();
-            check.run_when_due(&self.reach.consensus);
-            let pools = self.reach.consensus.read(|replica| publish::Pools::of(&replica.ledger));
-            let is_leader = leader == Some(self.reach.node);
+            check.run_when_due(&self.context.consensus);
+            let pools = self
+                .context
+                .consensus
+                .read(|replica| publish::PoolsSnapshot::from_ledger(&replica.ledger));
+            let is_leader = leader == Some(self.context.node);
             let now_at = now(&self.clock);
-            reports.renew(&self.reach, is_leader, now_at.steady).await;
+            reports.refresh(&self.context, is_leader, now_at.steady).await;
             self.telemetry.publish_state(|| {
                 describe::all();
                 let now = now_at.steady;
-                publish::raft(&status, self.reach.node, leader);
-                publish::desk(&desk, now);
-                pools.publish(&desk.report, &mut peaks, now);
-                self.reach.consensus.read(|replica| {
+                publish::raft(&status, self.context.node, leader);
+                publish::grantor(&grantor, now);
+                pools.publish(&grantor.report, &mut peaks, now);
+                self.context.consensus.read(|replica| {
                     let ledger = &replica.ledger;
-                    publish::about(self.reach.node, ledger);
+                    publish::node_info(self.context.node, ledger);
                     publish::nodes(replica, now);
                     publish::ledger(ledger, check.has_failed, now_at.wall_ms);
                     missing.publish(ledger);
@@ -184,7 +191,7 @@ impl Monitor {
                         publish::certificates(ledger, reports);
                         publish::clocks(&wrong_clocks(replica, at, reports));
                     }
-                    publish::agreement(&replica.agreement);
+                    publish::divergences(&replica.divergence_detector);
                     totals = totals.take().filter(|_| is_leader);
                     if let Some((_, reports)) = reports.get(now).filter(|_| is_leader) {
                         let totals = totals.get_or_insert_with(ClusterTotals::default);
@@ -197,28 +204,28 @@ impl Monitor {
     }
 
     /// Notes what the node's next heartbeats tell the leader.
-    fn observe(&self) {
-        let observations = &self.reach.observations;
-        observations.set_certificates(self.certificates.first_expiries());
-        observations.set_disk_sync(self.reach.consensus.usual_sync());
+    fn update_observations(&self) {
+        let observations = &self.context.observations;
+        observations.set_certificates(self.certificates.earliest_expiries());
+        observations.set_disk_sync(self.context.consensus.sync_latency_p90());
         observations.set_rejected_engines(self.rejected_engines.list());
     }
 
     /// Logs when this node becomes isolated, and when that ends.
-    fn tell_if_alone(&self, desk: &DeskStatus, was_alone: &mut bool) {
+    fn log_isolation_change(&self, grantor: &GrantorStatus, was_isolated: &mut bool) {
         let now = Moment(self.clock.now());
-        let is_alone = desk.is_alone(now);
-        if std::mem::replace(was_alone, is_alone) == is_alone {
+        let is_isolated = grantor.is_isolated(now);
+        if std::mem::replace(was_isolated, is_isolated) == is_isolated {
             return;
         }
-        if is_alone {
-            let for_s = desk.lend_alone_until.map_or(0, |until| until.since(now) / 1_000);
+        if is_isolated {
+            let for_s = grantor.grant_isolated_until.map_or(0, |until| until.since(now) / 1_000);
             tracing::warn!(
-                free_units = desk.free_alone,
+                free_units = grantor.free_with_autonomy,
                 for_s,
                 "this node is isolated: it grants only units of its site's sets with an autonomy"
             );
-        } else if desk.lend_until.is_some_and(|until| now < until) {
+        } else if grantor.grant_until.is_some_and(|until| now < until) {
             tracing::info!("this node is no longer isolated, and grants units as before");
         } else {
             tracing::warn!(
@@ -229,10 +236,10 @@ impl Monitor {
 
     /// Logs when the ledger of a node begins to differ from this node's. `known` has the nodes for
     /// which that was logged.
-    fn tell_divergences(&self, known: &mut BTreeMap<NodeId, u64>) {
-        let (seen, odd) = self.reach.consensus.read(|replica| {
-            let seen: Vec<Divergence> = replica.agreement.divergences().collect();
-            (seen, replica.agreement.odd_nodes(self.reach.node))
+    fn log_divergences(&self, known: &mut BTreeMap<NodeId, u64>) {
+        let (seen, odd) = self.context.consensus.read(|replica| {
+            let seen: Vec<Divergence> = replica.divergence_detector.divergences().collect();
+            (seen, replica.divergence_detector.diverged_nodes(self.context.node))
         });
         known.retain(|node, _| seen.iter().any(|it| it.node == *node));
         for Divergence { node, version } in seen {
@@ -251,25 +258,25 @@ impl Monitor {
 }
 
 /// How often a follower asks the leader for the reports, which name all pools.
-const ASK_EVERY_MS: u64 = 10_000;
+const REPORTS_POLL_INTERVAL_MS: u64 = 10_000;
 /// Reports are used for this long if there is no newer answer. So no metric disappears, and no
 /// alert fires again, during an election.
-const KEEP_MS: u64 = 60_000;
+const MAX_REPORTS_AGE_MS: u64 = 60_000;
 
 /// The newest reports, and when this node received them.
 #[derive(Default)]
-struct KnownReports {
-    asked_at: Option<Moment>,
+struct NodeReportsCache {
+    polled_at: Option<Moment>,
     newest: Option<(Moment, NodeReports)>,
 }
 
-impl KnownReports {
+impl NodeReportsCache {
     /// Gets the newest reports: at the leader each time, at other nodes every few seconds.
-    async fn renew(&mut self, reach: &Reach, is_leader: bool, now: Moment) {
-        if !is_leader && self.asked_at.is_some_and(|at| now.since(at) < ASK_EVERY_MS) {
+    async fn refresh(&mut self, reach: &NodeContext, is_leader: bool, now: Moment) {
+        if !is_leader && self.polled_at.is_some_and(|at| now.since(at) < REPORTS_POLL_INTERVAL_MS) {
             return;
         }
-        self.asked_at = Some(now);
+        self.polled_at = Some(now);
         if let Some((reports, _)) = reach.node_reports().await {
             self.newest = Some((now, reports));
         }
@@ -277,6 +284,6 @@ impl KnownReports {
 
     fn get(&self, now: Moment) -> Option<(Moment, &NodeReports)> {
         let (at, reports) = self.newest.as_ref()?;
-        (now.since(*at) < KEEP_MS).then_some((*at, reports))
+        (now.since(*at) < MAX_REPORTS_AGE_MS).then_some((*at, reports))
     }
 }

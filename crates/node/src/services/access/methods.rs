@@ -3,7 +3,7 @@
 use crate::tls::Role::{self, Admin, Operator, Viewer};
 
 /// One row for each request at the operators' port.
-const METHODS: &[(&str, Role)] = &[
+const REQUIRED_ROLES: &[(&str, Role)] = &[
     ("/leasehold.v1.Admin/InitCluster", Admin),
     ("/leasehold.v1.Admin/Status", Viewer),
     ("/leasehold.v1.Admin/ShowLeader", Viewer),
@@ -59,12 +59,12 @@ const METHODS: &[(&str, Role)] = &[
 ];
 
 /// Requests that are not in the table need the highest role.
-pub(crate) fn least_role(path: &str) -> Role {
-    METHODS.iter().find(|(known, _)| *known == path).map_or(Admin, |(_, role)| *role)
+pub(crate) fn required_role(path: &str) -> Role {
+    REQUIRED_ROLES.iter().find(|(known, _)| *known == path).map_or(Admin, |(_, role)| *role)
 }
 
 /// The request's name, such as `RemoveNode`.
-pub(super) fn name_of(path: &str) -> &str {
+pub(super) fn method_name(path: &str) -> &str {
     path.rsplit_once('/').map_or(path, |(_, name)| name)
 }
 
@@ -84,7 +84,7 @@ mod tests {
             methods.into_iter().map(move |method| format!("/{name}/{}", method.name()))
         });
         let served: BTreeSet<String> = served.collect();
-        let known = METHODS.iter().map(|(path, _)| (*path).to_owned());
+        let known = REQUIRED_ROLES.iter().map(|(path, _)| (*path).to_owned());
         let known: BTreeSet<String> = known.filter(|path| path.contains("leasehold")).collect();
         assert_eq!(known, served);
     }

@@ -1,6 +1,6 @@
 //! Checks which operators may send which request, and notes changes in the audit trail.
 //!
-//! [`Access`] is a layer around all services at the operators' port. So no service can forget the
+//! [`AccessLayer`] is a layer around all services at the operators' port. So no service can forget the
 //! check. Requests that only read are checked, and not noted unless they are refused.
 
 mod methods;
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body_util::{BodyExt, Full};
 use leasehold_clock::Clock;
-use leasehold_core::id::{NodeId, Words};
+use leasehold_core::id::{NodeId, ShortText};
 use leasehold_proto::v1;
 use tonic::body::Body;
 use tonic::codegen::http::{Extensions, Request, Response};
@@ -23,44 +23,44 @@ use tonic::{Code, Status};
 use tower::{Layer, Service};
 
 use crate::actors::audit::AuditHandle;
-use crate::tls::{Framing, PeerInfo, Role};
-pub(crate) use methods::least_role;
-use methods::name_of;
-use parameters::parameters;
+use crate::tls::{GrpcFrameTracker, PeerInfo, Role};
+use methods::method_name;
+pub(crate) use methods::required_role;
+use parameters::request_parameters;
 
 /// The limit of tonic for a message.
-const MESSAGE_BYTES_MAX: usize = 4 << 20;
+const MAX_MESSAGE_BYTES: usize = 4 << 20;
 
 /// Puts the checks around services.
 #[derive(Clone)]
-pub(crate) struct Access {
+pub(crate) struct AccessLayer {
     pub(crate) node: NodeId,
     pub(crate) clock: Clock,
     pub(crate) audit: AuditHandle,
 }
 
 #[derive(Clone)]
-pub(crate) struct Checked<S> {
+pub(crate) struct AccessService<S> {
     services: S,
-    access: Access,
+    access: AccessLayer,
 }
 
 /// A noted request, until its result is known. If the client stops waiting before that, the entry
 /// says so.
-struct Attempt {
+struct AuditGuard {
     audit: AuditHandle,
     entry: v1::AuditEntry,
 }
 
-impl<S> Layer<S> for Access {
-    type Service = Checked<S>;
+impl<S> Layer<S> for AccessLayer {
+    type Service = AccessService<S>;
 
-    fn layer(&self, services: S) -> Checked<S> {
-        Checked { services, access: self.clone() }
+    fn layer(&self, services: S) -> AccessService<S> {
+        AccessService { services, access: self.clone() }
     }
 }
 
-impl<S> Service<Request<Body>> for Checked<S>
+impl<S> Service<Request<Body>> for AccessService<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
     S: Clone + Send + 'static,
@@ -78,85 +78,88 @@ where
         // The clone is not ready yet, so this call takes the service that is.
         let another = self.services.clone();
         let mut services = replace(&mut self.services, another);
-        let wanted = least_role(request.uri().path());
+        let wanted = required_role(request.uri().path());
         let peer = request.extensions().get::<PeerInfo>();
-        let role = Role::of_operator(peer.and_then(|peer| peer.identity.as_deref()));
+        let role = Role::highest_operator_role(peer.and_then(|peer| peer.identity.as_deref()));
         if wanted == Role::Viewer && role.is_some() {
             return Box::pin(services.call(request));
         }
         let access = self.access.clone();
         Box::pin(async move {
             let (head, body) = request.into_parts();
-            let message = match whole(body).await {
+            let message = match read_whole_body(body).await {
                 Ok(message) => message,
                 Err(status) => return Ok(status.into_http()),
             };
             let (path, extensions) = (head.uri.path(), &head.extensions);
-            let attempt = access.attempt(path, role, extensions, &message);
+            let attempt = access.begin_audit(path, role, extensions, &message);
             if role.is_none_or(|role| role < wanted) {
-                let status = refusal(path, role, wanted);
-                attempt.end(Some(&status));
+                let status = permission_denied(path, role, wanted);
+                attempt.finish(Some(&status));
                 return Ok(status.into_http());
             }
             let request = Request::from_parts(head, Body::new(Full::new(message)));
             let response = services.call(request).await?;
             // An error has its status in the headers, because it has no body.
-            attempt.end(Status::from_header_map(response.headers()).as_ref());
+            attempt.finish(Status::from_header_map(response.headers()).as_ref());
             Ok(response)
         })
     }
 }
 
-impl Access {
+impl AccessLayer {
     /// Notes a client that was rejected before it could send a request.
-    pub(crate) fn note_rejected(&self, address: SocketAddr, why: &str) {
-        self.note(v1::AuditEntry {
+    pub(crate) fn record_rejected(&self, address: SocketAddr, why: &str) {
+        self.record(v1::AuditEntry {
             address: address.to_string(),
             action: "connect".to_owned(),
             result: v1::AuditResult::Refused.into(),
-            detail: Words::of(why).into(),
+            detail: ShortText::from_text_lossy(why).into(),
             ..v1::AuditEntry::default()
         });
     }
 
     /// Notes something that is no request of the API, such as a sign-in.
-    pub(crate) fn note(&self, entry: v1::AuditEntry) {
-        let v1::AuditEntry { node_id, unix_ms, times, .. } = self.entry();
-        self.audit.note(v1::AuditEntry { node_id, unix_ms, times, ..entry });
+    pub(crate) fn record(&self, entry: v1::AuditEntry) {
+        let v1::AuditEntry { node_id, unix_ms, times, .. } = self.base_entry();
+        self.audit.record(v1::AuditEntry { node_id, unix_ms, times, ..entry });
     }
 
-    fn attempt(
+    fn begin_audit(
         &self,
         path: &str,
         role: Option<Role>,
         extensions: &Extensions,
         message: &[u8],
-    ) -> Attempt {
+    ) -> AuditGuard {
         let peer = extensions.get::<PeerInfo>();
         let identity = peer.and_then(|peer| peer.identity.as_deref());
-        let mut parameters = parameters(path, message);
+        let mut parameters = request_parameters(path, message);
         let entry = v1::AuditEntry {
-            who: Words::of(identity.and_then(|it| it.name.as_deref()).unwrap_or_default()).into(),
+            who: ShortText::from_text_lossy(
+                identity.and_then(|it| it.name.as_deref()).unwrap_or_default(),
+            )
+            .into(),
             role: identity.and(role).map_or("", Role::as_str).to_owned(),
             address: peer.map(|peer| peer.address.to_string()).unwrap_or_default(),
-            action: Words::of(name_of(path)).into(),
+            action: ShortText::from_text_lossy(method_name(path)).into(),
             reason: parameters.remove("reason").unwrap_or_default(),
             parameters: parameters.into_iter().collect(),
             result: v1::AuditResult::Unknown.into(),
-            ..self.entry()
+            ..self.base_entry()
         };
-        Attempt { audit: self.audit.clone(), entry }
+        AuditGuard { audit: self.audit.clone(), entry }
     }
 
-    fn entry(&self) -> v1::AuditEntry {
+    fn base_entry(&self) -> v1::AuditEntry {
         let (node_id, unix_ms) = (self.node.0, self.clock.wall_ms());
         v1::AuditEntry { node_id, unix_ms, times: 1, ..v1::AuditEntry::default() }
     }
 }
 
-impl Attempt {
+impl AuditGuard {
     /// Notes the result. `None`: the request was successful.
-    fn end(mut self, status: Option<&Status>) {
+    fn finish(mut self, status: Option<&Status>) {
         let code = status.map_or(Code::Ok, Status::code);
         let result = match code {
             Code::Ok => v1::AuditResult::Done,
@@ -178,18 +181,18 @@ impl Attempt {
             | Code::DataLoss => v1::AuditResult::Failed,
         };
         self.entry.result = result.into();
-        self.entry.detail = Words::of(status.map_or("", Status::message)).into();
+        self.entry.detail = ShortText::from_text_lossy(status.map_or("", Status::message)).into();
     }
 }
 
-impl Drop for Attempt {
+impl Drop for AuditGuard {
     fn drop(&mut self) {
-        self.audit.note(std::mem::take(&mut self.entry));
+        self.audit.record(std::mem::take(&mut self.entry));
     }
 }
 
-fn refusal(path: &str, role: Option<Role>, wanted: Role) -> Status {
-    let (name, wanted) = (name_of(path), wanted.as_str());
+fn permission_denied(path: &str, role: Option<Role>, wanted: Role) -> Status {
+    let (name, wanted) = (method_name(path), wanted.as_str());
     let role = role.map_or("no role for operators", Role::as_str);
     Status::permission_denied(format!(
         "{name} needs a certificate with the role {wanted}, and yours has {role}"
@@ -197,16 +200,16 @@ fn refusal(path: &str, role: Option<Role>, wanted: Role) -> Status {
 }
 
 /// Reads the whole request. One that announces too much is rejected before it has arrived.
-async fn whole(mut body: Body) -> Result<Bytes, Status> {
-    let (mut read, mut framing) = (Vec::new(), Framing::default());
+async fn read_whole_body(mut body: Body) -> Result<Bytes, Status> {
+    let (mut read, mut framing) = (Vec::new(), GrpcFrameTracker::default());
     while let Some(frame) = body.frame().await {
         let part = frame?.into_data().unwrap_or_default();
-        framing.read(&part);
+        framing.advance(&part);
         read.extend_from_slice(&part);
         let announced = read.len().saturating_add(framing.missing());
-        if announced > Framing::PREFIX_BYTES + MESSAGE_BYTES_MAX {
+        if announced > GrpcFrameTracker::PREFIX_BYTES + MAX_MESSAGE_BYTES {
             return Err(Status::invalid_argument(format!(
-                "the request is too large: it may have {MESSAGE_BYTES_MAX} bytes at most"
+                "the request is too large: it may have {MAX_MESSAGE_BYTES} bytes at most"
             )));
         }
     }
@@ -229,9 +232,9 @@ mod tests {
     fn the_highest_role_counts_and_other_roles_give_no_right() {
         let with = |roles: &[Role]| {
             let roles = roles.iter().copied().collect();
-            Role::of_operator(Some(&Identity { roles, ..Identity::default() }))
+            Role::highest_operator_role(Some(&Identity { roles, ..Identity::default() }))
         };
-        assert_eq!(Role::of_operator(None), Some(Role::Admin));
+        assert_eq!(Role::highest_operator_role(None), Some(Role::Admin));
         assert_eq!(with(&[Role::Viewer, Role::Operator, Role::Peer]), Some(Role::Operator));
         assert_eq!(with(&[Role::Engine, Role::Peer]), None);
     }
@@ -242,10 +245,10 @@ mod tests {
         let prefix = |length| [&[0][..], &u32::try_from(length).unwrap().to_be_bytes()].concat();
         let read = async |length: usize, rest: Vec<u8>| {
             let body = Body::new(Full::from([prefix(length), rest].concat()));
-            whole(body).await.map(|read| read.len()).map_err(|status| status.code())
+            read_whole_body(body).await.map(|read| read.len()).map_err(|status| status.code())
         };
-        let most = MESSAGE_BYTES_MAX;
-        assert_eq!(read(most, vec![0; most]).await, Ok(Framing::PREFIX_BYTES + most));
+        let most = MAX_MESSAGE_BYTES;
+        assert_eq!(read(most, vec![0; most]).await, Ok(GrpcFrameTracker::PREFIX_BYTES + most));
         assert_eq!(read(most + 1, Vec::new()).await, Err(Code::InvalidArgument));
         assert_eq!(read(0, vec![0; most + 1]).await, Err(Code::InvalidArgument));
         assert_eq!(read(0, prefix(most)).await, Err(Code::InvalidArgument), "a second message");
@@ -259,7 +262,7 @@ mod tests {
         let task = AuditTask::new(inbox, &AuditConfig::default(), home.path(), &Default::default())
             .unwrap();
         tokio::spawn(task.run(stop.clone()));
-        let access = Access { node: NodeId(7), clock: Clock::Steady, audit: audit.clone() };
+        let access = AccessLayer { node: NodeId(7), clock: Clock::Steady, audit: audit.clone() };
         let request = |path: &str| {
             let message = [&[0, 0, 0, 0, 2][..], b"\x08\x02"].concat();
             Request::builder().uri(path).body(Body::new(Full::from(message))).unwrap()

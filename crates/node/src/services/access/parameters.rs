@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use leasehold_core::id::Words;
+use leasehold_core::id::ShortText;
 use leasehold_proto::FILE_DESCRIPTOR_SET;
 use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Kind, Value};
 
@@ -11,33 +11,33 @@ pub(super) static DESCRIPTORS: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap_or_default());
 
 /// Fields that no log may show. Fields of type `bytes` are never shown, only their length.
-const SECRETS: [&str; 1] = ["activation_code"];
+const SECRET_FIELDS: [&str; 1] = ["activation_code"];
 
 /// gRPC puts this many bytes before a message: whether it is compressed, and its length.
 const HEADER_BYTES: usize = 5;
 
 /// The fields of a request that are set, by name. Empty if the request can't be read.
-pub(super) fn parameters(path: &str, request: &[u8]) -> BTreeMap<String, String> {
-    let message = message(path, request);
-    message.map(|message| fields(&message).collect()).unwrap_or_default()
+pub(super) fn request_parameters(path: &str, request: &[u8]) -> BTreeMap<String, String> {
+    let message = decode_request(path, request);
+    message.map(|message| format_fields(&message).collect()).unwrap_or_default()
 }
 
-fn message(path: &str, request: &[u8]) -> Option<DynamicMessage> {
+fn decode_request(path: &str, request: &[u8]) -> Option<DynamicMessage> {
     let (service, method) = path.strip_prefix('/')?.split_once('/')?;
     let service = DESCRIPTORS.get_service_by_name(service)?;
     let method = service.methods().find(|it| it.name() == method)?;
     DynamicMessage::decode(method.input(), request.get(HEADER_BYTES..)?).ok()
 }
 
-fn fields(message: &DynamicMessage) -> impl Iterator<Item = (String, String)> {
+fn format_fields(message: &DynamicMessage) -> impl Iterator<Item = (String, String)> {
     message.fields().map(|(field, value)| {
-        let is_secret = SECRETS.contains(&field.name());
-        let text = if is_secret { "(secret)".to_owned() } else { text(&field, value) };
-        (field.name().to_owned(), Words::of(&text).into())
+        let is_secret = SECRET_FIELDS.contains(&field.name());
+        let text = if is_secret { "(secret)".to_owned() } else { format_value(&field, value) };
+        (field.name().to_owned(), ShortText::from_text_lossy(&text).into())
     })
 }
 
-fn text(field: &FieldDescriptor, value: &Value) -> String {
+fn format_value(field: &FieldDescriptor, value: &Value) -> String {
     match value {
         Value::Bool(value) => value.to_string(),
         Value::I32(value) => value.to_string(),
@@ -53,11 +53,11 @@ fn text(field: &FieldDescriptor, value: &Value) -> String {
             known.get_value(*number).map_or(number.to_string(), |it| it.name().to_owned())
         }
         Value::Message(message) => {
-            let fields = fields(message).map(|(name, text)| format!("{name}={text}"));
+            let fields = format_fields(message).map(|(name, text)| format!("{name}={text}"));
             fields.collect::<Vec<_>>().join(" ")
         }
         Value::List(values) => {
-            let texts = values.iter().map(|value| text(field, value));
+            let texts = values.iter().map(|value| format_value(field, value));
             texts.collect::<Vec<_>>().join(", ")
         }
         Value::Map(values) => format!("({} values)", values.len()),
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     /// What the gRPC library of a client sends.
-    fn sent(message: &impl prost::Message) -> Vec<u8> {
+    fn grpc_frame(message: &impl prost::Message) -> Vec<u8> {
         [&[0; HEADER_BYTES][..], &message.encode_to_vec()].concat()
     }
 
@@ -83,7 +83,7 @@ mod tests {
             activation_code: "canary".to_owned(),
             reason: "new\ncluster".to_owned(),
         };
-        let shown = parameters("/leasehold.v1.Cloud/Enrol", &sent(&enrol));
+        let shown = request_parameters("/leasehold.v1.Cloud/Enrol", &grpc_frame(&enrol));
         assert_eq!(shown["urls"], "https://a.example, https://b.example");
         assert_eq!(shown["activation_code"], "(secret)");
         assert_eq!(shown["reason"], "new cluster");
@@ -92,13 +92,14 @@ mod tests {
             force: true,
             ..v1::InstallEntitlementRequest::default()
         };
-        let shown = parameters("/leasehold.v1.Admin/InstallEntitlement", &sent(&install));
+        let shown =
+            request_parameters("/leasehold.v1.Admin/InstallEntitlement", &grpc_frame(&install));
         assert_eq!((&*shown["entitlement"], &*shown["force"]), ("(6 bytes)", "true"));
         let timings = v1::Timings { lease_ms: 9_000, ..v1::Timings::default() };
         let set = v1::SetTimingsRequest { timings: Some(timings), ..Default::default() };
-        let shown = parameters("/leasehold.v1.Admin/SetTimings", &sent(&set));
+        let shown = request_parameters("/leasehold.v1.Admin/SetTimings", &grpc_frame(&set));
         assert_eq!(shown["timings"], "lease_ms=9000");
-        assert!(parameters("/leasehold.v1.Admin/SetTimings", b"").is_empty());
-        assert!(parameters("/nobody/Knows", &sent(&set)).is_empty());
+        assert!(request_parameters("/leasehold.v1.Admin/SetTimings", b"").is_empty());
+        assert!(request_parameters("/nobody/Knows", &grpc_frame(&set)).is_empty());
     }
 }

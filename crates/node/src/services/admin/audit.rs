@@ -4,12 +4,12 @@ use leasehold_proto::v1;
 use leasehold_proto::v1::audit_server::Audit;
 use tonic::{Request, Response, Status};
 
-use crate::actors::audit::newest;
-use crate::actors::reach::Reach;
+use crate::actors::audit::newest_entries;
+use crate::actors::node_context::NodeContext;
 
 #[derive(Clone)]
 pub struct AuditService {
-    pub reach: Reach,
+    pub context: NodeContext,
 }
 
 #[tonic::async_trait]
@@ -19,12 +19,12 @@ impl Audit for AuditService {
         request: Request<v1::ListAuditRequest>,
     ) -> Result<Response<v1::ListAuditResponse>, Status> {
         let request = request.into_inner();
-        let answers = self.reach.ask_members(|node| self.reach.audit_of(node, request)).await;
+        let answers = self.context.fan_out(|node| self.context.fetch_audit(node, request)).await;
         let silent = answers.iter().filter(|(_, entries)| entries.is_none());
         let silent_nodes = silent.map(|(node, _)| node.0).collect();
         let mut entries: Vec<_> = answers.into_values().flatten().flatten().collect();
         entries.sort_by_key(|entry| entry.unix_ms);
-        let entries = newest(&entries, request);
+        let entries = newest_entries(&entries, request);
         Ok(Response::new(v1::ListAuditResponse { entries, silent_nodes }))
     }
 }

@@ -1,6 +1,6 @@
 //! Finds nodes with a wrong clock, for operators' warnings and for an alert.
 
-use leasehold_core::clocks::{ClockReading, WrongClock, wrong};
+use leasehold_core::clocks::{ClockReading, WrongClock, find_wrong_clocks};
 use leasehold_core::ledger::Replica;
 use leasehold_core::time::Moment;
 
@@ -11,13 +11,17 @@ use crate::peers::NodeReports;
 pub(crate) fn wrong_clocks(replica: &Replica, now: Moment, all: &NodeReports) -> Vec<WrongClock> {
     let Some(time_ms) = time_of_day_ms(replica, now) else { return Vec::new() };
     let live = all.iter().filter(|(node, _)| replica.ledger.is_live_and_connected(**node));
-    wrong(time_ms, live.map(|(node, it)| ClockReading::said(*node, it.age_ms, it.report.clock)))
+    find_wrong_clocks(
+        time_ms,
+        live.map(|(node, it)| ClockReading::from_report(*node, it.age_ms, it.report.clock)),
+    )
 }
 
 /// The time of day that most nodes' clocks show, as Unix time. `None`: the cluster has none yet.
 pub(crate) fn time_of_day_ms(replica: &Replica, now: Moment) -> Option<i64> {
     // The ledger's time of day is as old as its last change, so the time since then is added.
-    let passed_ms = i64::try_from(now.since(replica.notes.clock_advanced_at())).unwrap_or(i64::MAX);
+    let passed_ms =
+        i64::try_from(now.since(replica.applied_times.clock_advanced_at())).unwrap_or(i64::MAX);
     Some(replica.ledger.wall_ms()).filter(|ms| *ms != 0).map(|ms| ms.saturating_add(passed_ms))
 }
 
@@ -28,7 +32,7 @@ pub(crate) fn warnings(
     all: &NodeReports,
 ) -> impl Iterator<Item = String> {
     wrong_clocks(replica, now, all).into_iter().map(|WrongClock { node, ahead_ms, is_certain }| {
-        let by = ahead_or_behind(ahead_ms / 1_000);
+        let by = describe_skew(ahead_ms / 1_000);
         if is_certain {
             format!("the clock of node {node} is {by} what most others show: set it right")
         } else {
@@ -41,7 +45,7 @@ pub(crate) fn warnings(
 }
 
 /// By how much a clock is off, in the largest unit that fits, such as `2 hours behind`.
-pub(crate) fn ahead_or_behind(ahead_s: i64) -> String {
+pub(crate) fn describe_skew(ahead_s: i64) -> String {
     const UNITS: [(u64, &str); 4] =
         [(86_400, "day"), (3_600, "hour"), (60, "minute"), (1, "second")];
     let off = ahead_s.unsigned_abs();
@@ -55,13 +59,13 @@ pub(crate) fn ahead_or_behind(ahead_s: i64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::ahead_or_behind;
+    use super::describe_skew;
 
     #[test]
     fn the_error_of_a_clock_is_shown_in_one_unit() {
-        assert_eq!(ahead_or_behind(31_536_000), "365 days ahead of");
-        assert_eq!(ahead_or_behind(-31_535_999), "365 days behind");
-        assert_eq!(ahead_or_behind(-80), "1 minute behind");
-        assert_eq!(ahead_or_behind(7_300), "2 hours ahead of");
+        assert_eq!(describe_skew(31_536_000), "365 days ahead of");
+        assert_eq!(describe_skew(-31_535_999), "365 days behind");
+        assert_eq!(describe_skew(-80), "1 minute behind");
+        assert_eq!(describe_skew(7_300), "2 hours ahead of");
     }
 }

@@ -1,10 +1,10 @@
 //! The connection to the vendor, for operators. Operators' decisions are committed to the log, and
-//! the courier at the leader acts on them.
+//! the vendor sync at the leader acts on them.
 
 use leasehold_core::exchange::ActivationCode;
 use leasehold_core::id::{Secret, Url};
 use leasehold_core::ledger::cloud::command::{CloudCommand, FailedAttempt};
-use leasehold_core::ledger::cloud::{ContactState, Drawn, Exchange, ExchangeOutcome};
+use leasehold_core::ledger::cloud::{ContactState, ExchangeOutcome, ExchangeRecord, ReportSeed};
 use leasehold_core::ledger::command::Command;
 use leasehold_core::ledger::{Ledger, Replica};
 use leasehold_core::limits::{CLOUD_URLS_MAX, KEY_SET_BYTES_MAX, SEALED_REPLY_BYTES_MAX};
@@ -14,16 +14,18 @@ use leasehold_proto::v1;
 use leasehold_proto::v1::cloud_server::Cloud;
 use tonic::{Request, Response, Status};
 
+use crate::actors::node_context::NodeContext;
 use crate::actors::now;
-use crate::actors::reach::Reach;
 use crate::random::random;
-use crate::services::admin::not_founded;
-use crate::services::admin::orders::{commit, decide, order, refusal_status, wait_until_applied};
+use crate::services::admin::not_bootstrapped;
+use crate::services::admin::orders::{
+    commit_order, commit_with_retry, parse_order, refusal_status, wait_until_applied,
+};
 
 #[derive(Clone)]
 pub struct CloudService {
     pub clock: leasehold_clock::Clock,
-    pub reach: Reach,
+    pub context: NodeContext,
 }
 
 #[tonic::async_trait]
@@ -38,10 +40,11 @@ impl Cloud for CloudService {
             .parse()
             .map_err(|error| Status::invalid_argument(format!("activation_code: {error}")))?;
         let identity = Secret(random_bytes()?.0);
-        let command = CloudCommand::Enrol { urls: parsed_urls(urls)?, code, identity };
-        decide(&self.reach, order(&request, reason)?, Command::Cloud(command)).await?;
-        let is_applied = |ledger: &Ledger| ledger.cloud().enrolment().is_some();
-        wait_until_applied(&self.reach.consensus, is_applied).await;
+        let command = CloudCommand::Enroll { urls: parse_urls(urls)?, code, identity };
+        commit_order(&self.context, parse_order(&request, reason)?, Command::Cloud(command))
+            .await?;
+        let is_applied = |ledger: &Ledger| ledger.cloud().enrollment().is_some();
+        wait_until_applied(&self.context.consensus, is_applied).await;
         Ok(Response::new(v1::EnrolResponse {}))
     }
 
@@ -50,10 +53,14 @@ impl Cloud for CloudService {
         _request: Request<v1::CloudStatusRequest>,
     ) -> Result<Response<v1::CloudStatusResponse>, Status> {
         let now = now(&self.clock).steady;
-        let status = self.reach.consensus.read(|replica| {
-            replica.ledger.founding().map(|_| status(replica, now)).ok_or_else(not_founded)
+        let status = self.context.consensus.read(|replica| {
+            replica
+                .ledger
+                .bootstrap_config()
+                .map(|_| build_status(replica, now))
+                .ok_or_else(not_bootstrapped)
         });
-        let is_rehearsal = self.reach.is_rehearsal;
+        let is_rehearsal = self.context.is_rehearsal;
         Ok(Response::new(v1::CloudStatusResponse { is_rehearsal, ..status? }))
     }
 
@@ -62,7 +69,8 @@ impl Cloud for CloudService {
         request: Request<v1::AskVendorRequest>,
     ) -> Result<Response<v1::AskVendorResponse>, Status> {
         self.refuse_in_rehearsal()?;
-        self.order(&request, &request.get_ref().reason, CloudCommand::Ask).await?;
+        self.commit_cloud_order(&request, &request.get_ref().reason, CloudCommand::RequestExchange)
+            .await?;
         Ok(Response::new(v1::AskVendorResponse {}))
     }
 
@@ -71,8 +79,8 @@ impl Cloud for CloudService {
         request: Request<v1::SetCloudUrlsRequest>,
     ) -> Result<Response<v1::SetCloudUrlsResponse>, Status> {
         let v1::SetCloudUrlsRequest { urls, reason } = request.get_ref();
-        let reach = CloudCommand::Reach { urls: parsed_urls(urls)? };
-        self.order(&request, reason, reach).await?;
+        let reach = CloudCommand::SetUrls { urls: parse_urls(urls)? };
+        self.commit_cloud_order(&request, reason, reach).await?;
         Ok(Response::new(v1::SetCloudUrlsResponse {}))
     }
 
@@ -81,7 +89,7 @@ impl Cloud for CloudService {
         request: Request<v1::RenewIdentityRequest>,
     ) -> Result<Response<v1::RenewIdentityResponse>, Status> {
         let rekey = CloudCommand::Rekey { identity: Secret(random_bytes()?.0) };
-        self.order(&request, &request.get_ref().reason, rekey).await?;
+        self.commit_cloud_order(&request, &request.get_ref().reason, rekey).await?;
         Ok(Response::new(v1::RenewIdentityResponse {}))
     }
 
@@ -90,13 +98,14 @@ impl Cloud for CloudService {
         request: Request<v1::InstallVendorKeysRequest>,
     ) -> Result<Response<v1::InstallVendorKeysResponse>, Status> {
         let v1::InstallVendorKeysRequest { keys, reason } = request.get_ref();
-        require_bytes("keys", keys.len(), KEY_SET_BYTES_MAX)?;
+        require_length("keys", keys.len(), KEY_SET_BYTES_MAX)?;
         let envelope = keys.to_vec();
-        let parser = self.reach.consensus.read(|it| it.ledger.exchange_parser());
-        let newer = self.reach.consensus.read(|it| it.ledger.newer_keys(&envelope, parser));
+        let parser = self.context.consensus.read(|it| it.ledger.exchange_parser());
+        let newer =
+            self.context.consensus.read(|it| it.ledger.verify_newer_keys(&envelope, parser));
         let version = newer.map_err(|error| Status::invalid_argument(error.to_string()))?.version;
         let install = CloudCommand::InstallKeys { envelope, parser };
-        self.order(&request, reason, install).await?;
+        self.commit_cloud_order(&request, reason, install).await?;
         Ok(Response::new(v1::InstallVendorKeysResponse { version }))
     }
 
@@ -104,11 +113,11 @@ impl Cloud for CloudService {
         &self,
         _request: Request<v1::SampleReportRequest>,
     ) -> Result<Response<v1::SampleReportResponse>, Status> {
-        let (report, is_under_way) = self.reach.consensus.read(|replica| {
+        let (report, is_under_way) = self.context.consensus.read(|replica| {
             let ledger = &replica.ledger;
-            match ledger.cloud().flight() {
+            match ledger.cloud().pending_report() {
                 Some(flight) => (flight.body.clone(), true),
-                None => (ledger.next_report(Drawn::default()).payload(), false),
+                None => (ledger.next_report(ReportSeed::default()).payload(), false),
             }
         });
         Ok(Response::new(v1::SampleReportResponse { report: report.into(), is_under_way }))
@@ -119,16 +128,16 @@ impl Cloud for CloudService {
         _request: Request<v1::ExportReportRequest>,
     ) -> Result<Response<v1::ExportReportResponse>, Status> {
         self.refuse_in_rehearsal()?;
-        let consensus = &self.reach.consensus;
+        let consensus = &self.context.consensus;
         let random = random_bytes()?;
         // If no report is under way, the content of the next one is committed first.
         let cut = consensus.read(|replica| {
             let cloud = replica.ledger.cloud();
-            cloud.flight().is_none().then(|| replica.ledger.next_cut(random))
+            cloud.pending_report().is_none().then(|| replica.ledger.next_report_command(random))
         });
         if let Some(cut) = cut {
             self.propose(cut).await?;
-            wait_until_applied(consensus, |ledger| ledger.cloud().flight().is_some()).await;
+            wait_until_applied(consensus, |ledger| ledger.cloud().pending_report().is_some()).await;
         }
         let random = random_bytes()?;
         let sealed = consensus.read(|replica| replica.ledger.sealed_report(random));
@@ -142,10 +151,10 @@ impl Cloud for CloudService {
         request: Request<v1::ImportReplyRequest>,
     ) -> Result<Response<v1::ImportReplyResponse>, Status> {
         let sealed = &request.get_ref().sealed;
-        require_bytes("sealed", sealed.len(), SEALED_REPLY_BYTES_MAX)?;
-        let next_series = Series::of(random().map_err(no_random)?);
-        let consensus = &self.reach.consensus;
-        let settle = consensus.read(|it| it.ledger.settlement(sealed, next_series));
+        require_length("sealed", sealed.len(), SEALED_REPLY_BYTES_MAX)?;
+        let next_series = Series::from_random_bytes(random().map_err(rng_error_status)?);
+        let consensus = &self.context.consensus;
+        let settle = consensus.read(|it| it.ledger.apply_reply_command(sealed, next_series));
         let settle = settle.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let before = consensus.read(|it| newest_exchange(&it.ledger));
         self.propose(settle).await?;
@@ -161,7 +170,7 @@ impl Cloud for CloudService {
 impl CloudService {
     /// Refuses requests that would make a report for the vendor, if this cluster is a rehearsal.
     fn refuse_in_rehearsal(&self) -> Result<(), Status> {
-        if !self.reach.is_rehearsal {
+        if !self.context.is_rehearsal {
             return Ok(());
         }
         Err(Status::failed_precondition(
@@ -169,27 +178,27 @@ impl CloudService {
         ))
     }
 
-    async fn order<T>(
+    async fn commit_cloud_order<T>(
         &self,
         request: &Request<T>,
         reason: &str,
         command: CloudCommand,
     ) -> Result<(), Status> {
-        let order = order(request, reason)?;
-        decide(&self.reach, order, Command::Cloud(command)).await.map(drop)
+        let order = parse_order(request, reason)?;
+        commit_order(&self.context, order, Command::Cloud(command)).await.map(drop)
     }
 
     /// Commits a command that is not an operator's decision.
     async fn propose(&self, command: CloudCommand) -> Result<(), Status> {
-        let outcome = commit(&self.reach, Command::Cloud(command)).await?;
+        let outcome = commit_with_retry(&self.context, Command::Cloud(command)).await?;
         outcome.map(drop).map_err(|refusal| refusal_status(&refusal))
     }
 }
 
-fn status(replica: &Replica, now: Moment) -> v1::CloudStatusResponse {
+fn build_status(replica: &Replica, now: Moment) -> v1::CloudStatusResponse {
     let ledger = &replica.ledger;
-    let (cloud, contact) = (ledger.cloud(), ledger.contact(replica.clock_ms(now)));
-    let enrolment = cloud.enrolment();
+    let (cloud, contact) = (ledger.cloud(), ledger.contact_age(replica.clock_ms(now)));
+    let enrolment = cloud.enrollment();
     let state = match contact.state {
         ContactState::NotCounted => v1::ContactState::NotCounted,
         ContactState::Current => v1::ContactState::Current,
@@ -199,7 +208,7 @@ fn status(replica: &Replica, now: Moment) -> v1::CloudStatusResponse {
     let urls = enrolment.map(|enrolment| enrolment.urls()).unwrap_or_default();
     v1::CloudStatusResponse {
         is_enrolled: enrolment.is_some(),
-        is_new: enrolment.is_some_and(|enrolment| enrolment.is_new()),
+        is_new: enrolment.is_some_and(|enrolment| enrolment.is_pending()),
         is_retired: enrolment.is_some_and(|enrolment| enrolment.is_retired()),
         urls: urls.iter().map(ToString::to_string).collect(),
         identity: enrolment.map(|it| it.identity().0.to_vec().into()).unwrap_or_default(),
@@ -208,8 +217,8 @@ fn status(replica: &Replica, now: Moment) -> v1::CloudStatusResponse {
         contact_age_ms: contact.age_ms,
         contact_limit_ms: contact.limit_ms,
         day_ms: ledger.day_ms(),
-        report_under_way: cloud.flight().map_or(0, |flight| flight.seq),
-        is_asked: cloud.asked().is_some(),
+        report_under_way: cloud.pending_report().map_or(0, |flight| flight.seq),
+        is_asked: cloud.exchange_requested_at().is_some(),
         exchanges: cloud.exchanges().map(wire_exchange).collect(),
         is_rehearsal: false,
     }
@@ -220,7 +229,7 @@ fn newest_exchange(ledger: &Ledger) -> u64 {
     ledger.cloud().exchanges().next_back().map_or(0, |exchange| exchange.number)
 }
 
-fn wire_exchange(exchange: &Exchange) -> v1::VendorExchange {
+fn wire_exchange(exchange: &ExchangeRecord) -> v1::VendorExchange {
     let (verdict, failures) = match &exchange.outcome {
         ExchangeOutcome::Answered(verdict) => (verdict.as_str(), Vec::new()),
         ExchangeOutcome::Failed(failures) => ("", failures.iter().map(wire_failure).collect()),
@@ -235,12 +244,12 @@ fn wire_exchange(exchange: &Exchange) -> v1::VendorExchange {
 }
 
 fn wire_failure(failure: &FailedAttempt) -> v1::CloudFailure {
-    let FailedAttempt { node, url, step, words } = failure;
+    let FailedAttempt { node, url, step, message: words } = failure;
     let (url, text) = (url.to_string(), words.to_string());
     v1::CloudFailure { node_id: node.0, url, step: step.as_str().to_owned(), text }
 }
 
-fn parsed_urls(urls: &[String]) -> Result<Vec<Url>, Status> {
+fn parse_urls(urls: &[String]) -> Result<Vec<Url>, Status> {
     if urls.len() > CLOUD_URLS_MAX {
         let count = urls.len();
         return Err(Status::invalid_argument(format!("urls: {count}, at most {CLOUD_URLS_MAX}")));
@@ -249,17 +258,17 @@ fn parsed_urls(urls: &[String]) -> Result<Vec<Url>, Status> {
     parsed.collect::<Result<_, _>>().map_err(Status::invalid_argument)
 }
 
-fn require_bytes(field: &str, length: usize, most: usize) -> Result<(), Status> {
+fn require_length(field: &str, length: usize, most: usize) -> Result<(), Status> {
     if (1..=most).contains(&length) {
         return Ok(());
     }
     Err(Status::invalid_argument(format!("{field}: {length} bytes, expected 1 to {most}")))
 }
 
-fn random_bytes() -> Result<Drawn, Status> {
-    random().map(Drawn).map_err(no_random)
+fn random_bytes() -> Result<ReportSeed, Status> {
+    random().map(ReportSeed).map_err(rng_error_status)
 }
 
-fn no_random(error: getrandom::Error) -> Status {
+fn rng_error_status(error: getrandom::Error) -> Status {
     Status::internal(format!("the operating system gave no random bytes: {error}"))
 }

@@ -2,12 +2,12 @@
 
 use std::net::SocketAddr;
 
-use leasehold_dashboard::{LINK_LIFETIME, Sessions};
+use leasehold_dashboard::{LINK_LIFETIME, SessionStore};
 use leasehold_proto::v1;
 use leasehold_proto::v1::dashboard_server::Dashboard;
 use tonic::{Request, Response, Status};
 
-use super::orders::order;
+use super::orders::parse_order;
 use crate::node::Certificates;
 use crate::tls::PeerInfo;
 
@@ -15,7 +15,7 @@ use crate::tls::PeerInfo;
 pub(crate) struct DashboardService {
     /// Where the dashboard listens, and whether with TLS. `None`: this node has no dashboard.
     pub(crate) listener: Option<(SocketAddr, bool)>,
-    pub(crate) sessions: Sessions,
+    pub(crate) sessions: SessionStore,
     pub(crate) settings: Vec<String>,
     pub(crate) certificates: Certificates,
 }
@@ -67,7 +67,7 @@ impl Dashboard for DashboardService {
         request: Request<v1::EndSessionRequest>,
     ) -> Result<Response<v1::EndSessionResponse>, Status> {
         let v1::EndSessionRequest { number, reason } = request.get_ref();
-        order(&request, reason)?;
+        parse_order(&request, reason)?;
         if !self.sessions.end(*number) {
             return Err(Status::not_found(format!("this node has no session {number}")));
         }

@@ -5,28 +5,32 @@ use leasehold_proto::v1;
 use leasehold_proto::v1::engines_server::Engines;
 use tonic::{Request, Response, Status};
 
-use crate::actors::reach::Reach;
-use crate::peers::parsed;
-use crate::services::admin::status::{Sources, pools_of};
-use crate::survey::{denials, holders, outlook};
+use crate::actors::node_context::NodeContext;
+use crate::peers::parse_field;
+use crate::services::admin::status::{StatusSources, cluster_pool_statuses};
+use crate::survey::{denials, dry_run, holders};
 
 #[derive(Clone)]
 pub struct EnginesService {
-    pub reach: Reach,
+    pub context: NodeContext,
 }
 
 /// Refuses a mistyped name, because an empty answer would say that nothing is in use.
-pub(super) fn require_known(reach: &Reach, feature: &str, site: &str) -> Result<(), Status> {
+pub(super) fn require_known_names(
+    reach: &NodeContext,
+    feature: &str,
+    site: &str,
+) -> Result<(), Status> {
     reach.consensus.read(|replica| {
-        let mut features = replica.ledger.pools().values().map(|it| it.terms.feature.as_str());
+        let mut features = replica.ledger.pools().values().map(|it| it.spec.feature.as_str());
         if !feature.is_empty() && !features.any(|known| known == feature) {
-            let feature: FeatureId = parsed("feature", feature)?;
+            let feature: FeatureId = parse_field("feature", feature)?;
             let text = format!("no license set has `{feature}`: see `leasehold set list`");
             return Err(Status::not_found(text));
         }
         let mut sites = replica.ledger.nodes().map(|(_, node)| node.site.as_str());
         if !site.is_empty() && !sites.any(|known| known == site) {
-            let site: SiteName = parsed("site", site)?;
+            let site: SiteName = parse_field("site", site)?;
             return Err(Status::not_found(format!("no node is at the site `{site}`")));
         }
         Ok(())
@@ -40,15 +44,15 @@ impl Engines for EnginesService {
         request: Request<v1::ListHoldersRequest>,
     ) -> Result<Response<v1::ListHoldersResponse>, Status> {
         let request = request.into_inner();
-        if request.skip > holders::SKIP_MAX {
-            let most = holders::SKIP_MAX;
+        if request.skip > holders::MAX_SKIP {
+            let most = holders::MAX_SKIP;
             let text =
                 format!("at most {most} rows can be skipped: name a feature, client or site");
             return Err(Status::invalid_argument(text));
         }
-        require_known(&self.reach, &request.feature, &request.site)?;
-        let answers = self.reach.ask_members(|node| self.reach.holders_of(node, &request)).await;
-        Ok(Response::new(holders::joined(answers, &request)))
+        require_known_names(&self.context, &request.feature, &request.site)?;
+        let answers = self.context.fan_out(|node| self.context.fetch_holders(node, &request)).await;
+        Ok(Response::new(holders::merge_responses(answers, &request)))
     }
 
     async fn list_denials(
@@ -56,8 +60,8 @@ impl Engines for EnginesService {
         request: Request<v1::ListDenialsRequest>,
     ) -> Result<Response<v1::ListDenialsResponse>, Status> {
         let request = request.into_inner();
-        let answers = self.reach.ask_members(|node| self.reach.denials_of(node, &request)).await;
-        Ok(Response::new(denials::joined(answers, &request)))
+        let answers = self.context.fan_out(|node| self.context.fetch_denials(node, &request)).await;
+        Ok(Response::new(denials::merge_responses(answers, &request)))
     }
 
     async fn explain(
@@ -65,11 +69,11 @@ impl Engines for EnginesService {
         request: Request<v1::ExplainRequest>,
     ) -> Result<Response<v1::ExplainResponse>, Status> {
         let request = request.into_inner();
-        let answers = self.reach.ask_members(|node| self.reach.outlook_of(node, &request)).await;
-        let sources = Sources::gather(&self.reach, &self.reach.clock).await;
-        let joined = self.reach.consensus.read(|replica| {
-            let pools = pools_of(&replica.ledger, &sources);
-            outlook::joined(answers, &request, &replica.ledger, &pools)
+        let answers = self.context.fan_out(|node| self.context.dry_run_at(node, &request)).await;
+        let sources = StatusSources::gather(&self.context, &self.context.clock).await;
+        let joined = self.context.consensus.read(|replica| {
+            let pools = cluster_pool_statuses(&replica.ledger, &sources);
+            dry_run::merge_responses(answers, &request, &replica.ledger, &pools)
         });
         joined.map(Response::new)
     }

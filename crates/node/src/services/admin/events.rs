@@ -3,21 +3,23 @@
 use leasehold_core::entitlement::Date;
 use leasehold_core::exchange::ReportVerdict;
 use leasehold_core::id::{Epoch, NodeId, SetName, SiteName, Url};
-use leasehold_core::journal::Dropped;
+use leasehold_core::journal::DroppedSegments;
 use leasehold_core::ledger::cloud::command::CloudEvent;
 use leasehold_core::ledger::command::{MemberChange, Provenance};
-use leasehold_core::ledger::event::{Event, EventKind, Override};
-use leasehold_core::ledger::{Cause, NotServed, Overridden, SetState, Term};
+use leasehold_core::ledger::event::{EventKind, LedgerEvent, OperatorOverride};
+use leasehold_core::ledger::{
+    ActivationCause, ExpiryKind, NotServedReason, OverrideTarget, SetState,
+};
 use leasehold_core::time::Timings;
 use leasehold_proto::v1;
 
-use crate::services::admin::clocks::ahead_or_behind;
-use crate::services::admin::warnings::overridden;
+use crate::services::admin::clocks::describe_skew;
+use crate::services::admin::warnings::describe_override;
 
 /// The kind of an event, such as `node.admitted`, and its text.
 type KindAndText = (&'static str, String);
 
-pub(crate) fn wire_event(event: &Event) -> v1::Event {
+pub(crate) fn wire_event(event: &LedgerEvent) -> v1::Event {
     let (kind, text) = kind_and_text(&event.kind);
     let order = event.order.clone().unwrap_or_default();
     let mut wire = v1::Event {
@@ -39,7 +41,7 @@ fn site_of(kind: &EventKind) -> Option<&SiteName> {
     let (EventKind::Admitted { site, .. }
     | EventKind::SiteDown { site, .. }
     | EventKind::SiteUp { site, .. }
-    | EventKind::SiteWell { site, .. }
+    | EventKind::SiteRecovered { site, .. }
     | EventKind::SiteDrained { site, .. }
     | EventKind::SiteResumed { site }) = kind
     else {
@@ -52,7 +54,7 @@ fn set_of(kind: &EventKind) -> Option<&SetName> {
     let (EventKind::SetChanged { set, .. }
     | EventKind::SetEnds { set, .. }
     | EventKind::SetPlaced { set }
-    | EventKind::SetStands { set, .. }) = kind
+    | EventKind::BackupStateChanged { set, .. }) = kind
     else {
         return None;
     };
@@ -61,7 +63,7 @@ fn set_of(kind: &EventKind) -> Option<&SetName> {
 
 fn kind_and_text(kind: &EventKind) -> KindAndText {
     match kind {
-        EventKind::Founded { cluster } => {
+        EventKind::Bootstrapped { cluster } => {
             ("cluster.founded", format!("cluster {cluster} was founded"))
         }
         EventKind::Admitted { node, site } => {
@@ -74,12 +76,12 @@ fn kind_and_text(kind: &EventKind) -> KindAndText {
             "entitlement.installed",
             format!("the entitlement with serial {serial} was put in force"),
         ),
-        EventKind::SetChanged { set, lends } => set_changed(set, *lends),
+        EventKind::SetChanged { set, availability: lends } => set_changed(set, *lends),
         EventKind::SetEnds { set, term, on } => set_ends(set, *term, *on),
         EventKind::LeaseOpened { node, epoch, frozen } => lease_opened(*node, *epoch, *frozen),
         EventKind::LeaseEnded { node, epoch, units } => lease_ended(*node, *epoch, *units),
-        EventKind::LeftAlone { node, epoch, units } => left_alone(*node, *epoch, *units),
-        EventKind::HeardAgain { node, epoch } => {
+        EventKind::NodeIsolated { node, epoch, units } => node_isolated(*node, *epoch, *units),
+        EventKind::NodeReconnected { node, epoch } => {
             ("node.heard", format!("node {node} is no longer isolated: its epoch {epoch} goes on"))
         }
         EventKind::LeaseClosed { node, epoch, units } => lease_closed(*node, *epoch, *units),
@@ -90,12 +92,16 @@ fn kind_and_text(kind: &EventKind) -> KindAndText {
             "node.unfenced",
             format!("an operator unfenced node {node}: it may grant licenses again"),
         ),
-        EventKind::NodeIdContested { node, process } => contested(*node, &process.to_string()),
+        EventKind::NodeIdContested { node, process } => {
+            node_id_contested(*node, &process.to_string())
+        }
         EventKind::BuildChanged { node, build } => {
             ("node.build", format!("node {node} runs version {build}"))
         }
         EventKind::MemberChanged { node, change } => member_changed(*node, change),
-        EventKind::DirectoryTakenUp { node, provenance } => taken_up(*node, *provenance),
+        EventKind::DirectoryMovedOrRestored { node, provenance } => {
+            directory_started(*node, *provenance)
+        }
         EventKind::Cloud(event) => cloud_event(event),
         EventKind::Leaderless { for_ms } => leaderless(*for_ms),
         EventKind::UsageFull => ("usage.full", "a usage total has reached its limit".to_owned()),
@@ -107,14 +113,14 @@ fn kind_and_text(kind: &EventKind) -> KindAndText {
             format!("every node supports format level {to}: the cluster uses it from now on"),
         ),
         EventKind::TimingsChanged { timings } => timings_changed(timings),
-        EventKind::Thawed { node, units } => {
+        EventKind::Unfrozen { node, units } => {
             ("units.thawed", format!("{units} units of node {node} are free again"))
         }
         EventKind::SiteDown { site, outage } => {
             ("site.down", format!("no node of site {site} may grant licenses: outage {outage}"))
         }
         EventKind::SiteUp { site, outage } => site_up(site, *outage),
-        EventKind::SiteWell { site, outage } => {
+        EventKind::SiteRecovered { site, outage } => {
             ("site.well", format!("site {site} is healthy: outage {outage} is over"))
         }
         EventKind::SiteDrained { site, for_ms } => site_drained(site, *for_ms),
@@ -122,9 +128,13 @@ fn kind_and_text(kind: &EventKind) -> KindAndText {
             ("site.resumed", format!("site {site} is no longer drained"))
         }
         EventKind::DrainsSuspended { is_suspended } => drains_suspended(*is_suspended),
-        EventKind::StillOverridden { of, word, days } => still_overridden(of, word, *days),
+        EventKind::StillOverridden { target: of, operator_override: word, days } => {
+            still_overridden(of, word, *days)
+        }
         EventKind::SetPlaced { set } => set_placed(set),
-        EventKind::SetStands { set, state, causes } => set_stands(set, *state, causes),
+        EventKind::BackupStateChanged { set, state, causes } => {
+            set_state_changed(set, *state, causes)
+        }
     }
 }
 
@@ -154,10 +164,10 @@ fn cloud_event(event: &CloudEvent) -> KindAndText {
         }
         CloudEvent::Enrolled => ("cloud.enrolled", "the vendor enrolled the cluster".to_owned()),
         CloudEvent::Answered { verdict } => return verdict_text(*verdict),
-        CloudEvent::Reached { urls } if urls.is_empty() => {
+        CloudEvent::UrlsChanged { urls } if urls.is_empty() => {
             ("cloud.urls", "operators send the vendor's reports as files from now on".to_owned())
         }
-        CloudEvent::Reached { urls } => {
+        CloudEvent::UrlsChanged { urls } => {
             let urls: Vec<&str> = urls.iter().map(Url::as_str).collect();
             ("cloud.urls", format!("the vendor is reached at {} from now on", urls.join(", ")))
         }
@@ -209,9 +219,9 @@ fn verdict_text(verdict: ReportVerdict) -> KindAndText {
     }
 }
 
-fn still_overridden(of: &Overridden, word: &Override, days: u64) -> KindAndText {
+fn still_overridden(of: &OverrideTarget, word: &OperatorOverride, days: u64) -> KindAndText {
     let days = if days == 1 { "a day".to_owned() } else { format!("{days} days") };
-    ("override.lasts", format!("for {days} now {}", overridden(of, word)))
+    ("override.lasts", format!("for {days} now {}", describe_override(of, word)))
 }
 
 fn lease_opened(node: NodeId, epoch: Epoch, frozen: u64) -> KindAndText {
@@ -229,7 +239,7 @@ fn lease_ended(node: NodeId, epoch: Epoch, units: u64) -> KindAndText {
     ("lease.ended", text)
 }
 
-fn left_alone(node: NodeId, epoch: Epoch, units: u64) -> KindAndText {
+fn node_isolated(node: NodeId, epoch: Epoch, units: u64) -> KindAndText {
     let text = format!(
         "node {node} sends no heartbeats: while the autonomy of its own site's sets lasts, it may keep granting {units} \
          units of them, in epoch {epoch}"
@@ -265,17 +275,17 @@ fn drains_suspended(is_suspended: bool) -> KindAndText {
     (kind, text.to_owned())
 }
 
-fn set_changed(set: &SetName, lends: Result<(), NotServed>) -> KindAndText {
+fn set_changed(set: &SetName, lends: Result<(), NotServedReason>) -> KindAndText {
     match lends {
         Ok(()) => ("set.opened", format!("set {set} grants licenses")),
         Err(reason) => ("set.closed", format!("set {set} grants nothing: {reason}")),
     }
 }
 
-fn set_stands(set: &SetName, state: SetState, causes: &[Cause]) -> KindAndText {
+fn set_state_changed(set: &SetName, state: SetState, causes: &[ActivationCause]) -> KindAndText {
     let causes = causes.iter().map(|cause| match cause {
-        Cause::Outage { site, number } => format!("outage {number} of site {site}"),
-        Cause::Operator { .. } => "an operator's order".to_owned(),
+        ActivationCause::Outage { site, number } => format!("outage {number} of site {site}"),
+        ActivationCause::Operator { .. } => "an operator's order".to_owned(),
     });
     match state {
         SetState::Active => {
@@ -293,12 +303,12 @@ fn set_stands(set: &SetName, state: SetState, causes: &[Cause]) -> KindAndText {
     }
 }
 
-fn set_ends(set: &SetName, term: Term, on: Date) -> KindAndText {
+fn set_ends(set: &SetName, term: ExpiryKind, on: Date) -> KindAndText {
     let text = match term {
-        Term::Contract => {
+        ExpiryKind::Contract => {
             format!("the contract of set {set} ends after {on}: then it grants nothing")
         }
-        Term::Maintenance => {
+        ExpiryKind::Maintenance => {
             format!(
                 "maintenance of set {set} ends after {on}: engines that were built later can't use it"
             )
@@ -307,7 +317,7 @@ fn set_ends(set: &SetName, term: Term, on: Date) -> KindAndText {
     ("set.ends", text)
 }
 
-fn contested(node: NodeId, process: &str) -> KindAndText {
+fn node_id_contested(node: NodeId, process: &str) -> KindAndText {
     let text = format!(
         "ALARM: process {process} runs under the id of node {node} while another process has the \
          lease, and grants nothing: check for a second copy of the node, and stop one"
@@ -326,10 +336,10 @@ fn timings_changed(timings: &Timings) -> KindAndText {
 fn member_changed(node: NodeId, change: &MemberChange) -> KindAndText {
     match change {
         MemberChange::Promoted => ("node.promoted", format!("node {node} got its vote")),
-        MemberChange::Leads { term } => {
+        MemberChange::BecameLeader { term } => {
             ("node.leads", format!("node {node} became the leader, term {term}"))
         }
-        MemberChange::UsageDropped(Dropped { first, last }) => {
+        MemberChange::UsageDropped(DroppedSegments { first, last }) => {
             let text = format!(
                 "segments {first} to {last} of the usage of node {node} were dropped, because the totals already have \
                  later or other ones: its directory, or the whole cluster, was set back or copied"
@@ -346,7 +356,7 @@ fn member_changed(node: NodeId, change: &MemberChange) -> KindAndText {
         MemberChange::ClockWrong { ahead_s } => {
             let text = format!(
                 "the clock of node {node} is {} what most others show: set it right. The cluster does not rely on it",
-                ahead_or_behind(*ahead_s)
+                describe_skew(*ahead_s)
             );
             ("node.clock-wrong", text)
         }
@@ -354,13 +364,13 @@ fn member_changed(node: NodeId, change: &MemberChange) -> KindAndText {
             "node.clock-right",
             format!("the clock of node {node} shows what most others do again"),
         ),
-        MemberChange::Reached { at } => {
+        MemberChange::AddressChanged { at } => {
             ("node.address", format!("an operator changed the address of node {node} to {at}"))
         }
     }
 }
 
-fn taken_up(node: NodeId, provenance: Provenance) -> KindAndText {
+fn directory_started(node: NodeId, provenance: Provenance) -> KindAndText {
     let (kind, word) = match provenance {
         Provenance::InPlace => ("node.started", "is where it was"),
         Provenance::Moved => ("node.moved", "was moved there for good"),

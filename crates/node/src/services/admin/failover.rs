@@ -5,34 +5,35 @@ use std::time::Duration;
 use leasehold_clock::Clock;
 use leasehold_core::entitlement::SetKind;
 use leasehold_core::id::{NodeId, SetName, SiteName};
-use leasehold_core::ledger::command::{Command, Refusal};
+use leasehold_core::ledger::command::{Command, CommandRefusal};
 use leasehold_core::ledger::{
-    Cause, Episode, Ledger, Mode, Placement, Replica, SetRecord, SetState, Site,
+    ActivationCause, ActivationEpisode, FailoverMode, Ledger, Placement, Replica, SetRecord,
+    SetState, SiteHealthRecord,
 };
-use leasehold_core::loss::Lost;
+use leasehold_core::loss::FailureDomain;
 use leasehold_core::preview::{self, DrawChange};
 use leasehold_core::time::Moment;
 use leasehold_proto::v1;
 use leasehold_proto::v1::failover_server::Failover;
 use tonic::{Request, Response, Status};
 
-use crate::actors::reach::Reach;
-use crate::peers::parsed;
-use crate::services::admin::advice;
+use crate::actors::node_context::NodeContext;
+use crate::peers::parse_field;
 use crate::services::admin::orders::{
-    decide, decide_once, order, refusal_status, wait_until_applied,
+    commit_order, commit_order_idempotent, parse_order, refusal_status, wait_until_applied,
 };
-use crate::services::admin::placement::{placement_of, warnings, wire_override};
-use crate::services::admin::status::wire_state;
+use crate::services::admin::placement::{placement_from_wire, placement_warnings, wire_override};
+use crate::services::admin::status::wire_set_state;
+use crate::services::admin::what_if;
 
 /// The longest time limit that an operator may set for a drained site or an active backup set. Even
 /// a day is long for an exercise, and more than a year would be no limit.
-const FOR_MAX: Duration = Duration::from_secs(365 * 86_400);
+const MAX_ORDER_DURATION: Duration = Duration::from_secs(365 * 86_400);
 
 #[derive(Clone)]
 pub struct FailoverService {
     pub clock: Clock,
-    pub reach: Reach,
+    pub context: NodeContext,
 }
 
 #[tonic::async_trait]
@@ -42,7 +43,7 @@ impl Failover for FailoverService {
         _request: Request<v1::ShowFailoverRequest>,
     ) -> Result<Response<v1::ShowFailoverResponse>, Status> {
         let now = Moment(self.clock.now());
-        Ok(Response::new(self.reach.consensus.read(|replica| shown(replica, now))))
+        Ok(Response::new(self.context.consensus.read(|replica| build_response(replica, now))))
     }
 
     async fn what_if(
@@ -51,17 +52,18 @@ impl Failover for FailoverService {
     ) -> Result<Response<v1::WhatIfResponse>, Status> {
         let wanted = request.get_ref();
         let lost = match wanted.node_id {
-            0 => Lost::Site(parsed("site", &wanted.site)?),
-            node => Lost::Node(NodeId(node)),
+            0 => FailureDomain::Site(parse_field("site", &wanted.site)?),
+            node => FailureDomain::Node(NodeId(node)),
         };
-        let (reports, votes) = tokio::join!(self.reach.node_reports(), self.reach.votes());
+        let (reports, votes) =
+            tokio::join!(self.context.node_reports(), self.context.poll_voters());
         let (reports, _) = reports.ok_or_else(|| {
             Status::unavailable("the leader, which knows what nodes use, gave no answer")
         })?;
-        self.reach.consensus.read(|replica| {
+        self.context.consensus.read(|replica| {
             require_known(&replica.ledger, &lost)?;
             let departure = wanted.departure();
-            advice::what_if(&replica.ledger, &lost, departure, &votes, &reports).map(Response::new)
+            what_if::what_if(&replica.ledger, &lost, departure, &votes, &reports).map(Response::new)
         })
     }
 
@@ -71,26 +73,27 @@ impl Failover for FailoverService {
     ) -> Result<Response<v1::PlaceSetResponse>, Status> {
         let v1::PlaceSetRequest { set, placement, after, reason, dry_run, like } =
             request.get_ref();
-        let (set, order): (SetName, _) = (parsed("set", set)?, order(&request, reason)?);
+        let (set, order): (SetName, _) = (parse_field("set", set)?, parse_order(&request, reason)?);
         let placement = match like.as_str() {
-            "" => placement_of(&placement.clone().unwrap_or_default())?,
-            other => self.placement_like(&parsed("like", other)?)?,
+            "" => placement_from_wire(&placement.clone().unwrap_or_default())?,
+            other => self.copy_placement(&parse_field("like", other)?)?,
         };
         let command =
             Command::Place { set: set.clone(), after: *after, placement: placement.clone() };
         if *dry_run {
             let (then, changes) = self.preview(&command)?;
             return Ok(Response::new(v1::PlaceSetResponse {
-                warnings: warnings(&then, &set),
+                warnings: placement_warnings(&then, &set),
                 changes,
             }));
         }
-        decide(&self.reach, order, command).await?;
+        commit_order(&self.context, order, command).await?;
         let is_applied = |ledger: &Ledger| {
             ledger.placement(&set).map(|(_, it)| it).unwrap_or(&Placement::default()) == &placement
         };
-        wait_until_applied(&self.reach.consensus, is_applied).await;
-        let warnings = self.reach.consensus.read(|replica| warnings(&replica.ledger, &set));
+        wait_until_applied(&self.context.consensus, is_applied).await;
+        let warnings =
+            self.context.consensus.read(|replica| placement_warnings(&replica.ledger, &set));
         Ok(Response::new(v1::PlaceSetResponse { warnings, changes: Vec::new() }))
     }
 
@@ -99,10 +102,10 @@ impl Failover for FailoverService {
         request: Request<v1::ActivateSetRequest>,
     ) -> Result<Response<v1::ActivateSetResponse>, Status> {
         let v1::ActivateSetRequest { set, for_ms, reason, drill } = request.get_ref();
-        let (set, order): (SetName, _) = (parsed("set", set)?, order(&request, reason)?);
-        let for_ms = time_limit(*for_ms)?;
+        let (set, order): (SetName, _) = (parse_field("set", set)?, parse_order(&request, reason)?);
+        let for_ms = parse_time_limit(*for_ms)?;
         let command = Command::Activate { set: set.clone(), for_ms, is_drill: *drill };
-        decide(&self.reach, order, command).await?;
+        commit_order(&self.context, order, command).await?;
         self.wait_for_state(&set, |state| state == SetState::Active).await;
         Ok(Response::new(v1::ActivateSetResponse {}))
     }
@@ -112,10 +115,11 @@ impl Failover for FailoverService {
         request: Request<v1::StandDownSetRequest>,
     ) -> Result<Response<v1::StandDownSetResponse>, Status> {
         let v1::StandDownSetRequest { set, reason } = request.get_ref();
-        let (set, order): (SetName, _) = (parsed("set", set)?, order(&request, reason)?);
+        let (set, order): (SetName, _) = (parse_field("set", set)?, parse_order(&request, reason)?);
         let command = Command::StandDown { set: set.clone() };
-        let is_repeated = |refusal: &Refusal| matches!(refusal, Refusal::StandsBy { .. });
-        let was_so = decide_once(&self.reach, order, command, is_repeated).await?;
+        let is_repeated =
+            |refusal: &CommandRefusal| matches!(refusal, CommandRefusal::AlreadyOnStandby { .. });
+        let was_so = commit_order_idempotent(&self.context, order, command, is_repeated).await?;
         self.wait_for_state(&set, |state| state != SetState::Active).await;
         Ok(Response::new(v1::StandDownSetResponse { was_so }))
     }
@@ -125,20 +129,21 @@ impl Failover for FailoverService {
         request: Request<v1::DrainSiteRequest>,
     ) -> Result<Response<v1::DrainSiteResponse>, Status> {
         let v1::DrainSiteRequest { site, for_ms, reason, dry_run } = request.get_ref();
-        let (site, order): (SiteName, _) = (parsed("site", site)?, order(&request, reason)?);
-        let for_ms = time_limit(*for_ms)?;
+        let (site, order): (SiteName, _) =
+            (parse_field("site", site)?, parse_order(&request, reason)?);
+        let for_ms = parse_time_limit(*for_ms)?;
         let command = Command::DrainSite { site: site.clone(), for_ms };
         if *dry_run {
             let (_, changes) = self.preview(&command)?;
             return Ok(Response::new(v1::DrainSiteResponse { changes, was_so: false }));
         }
-        let is_repeated = |refusal: &Refusal| {
+        let is_repeated = |refusal: &CommandRefusal| {
             let is_drained = |ledger: &Ledger| is_drained_for(ledger, &site, for_ms);
-            matches!(refusal, Refusal::SiteDrained { .. })
-                && self.reach.consensus.read(|replica| is_drained(&replica.ledger))
+            matches!(refusal, CommandRefusal::SiteDrained { .. })
+                && self.context.consensus.read(|replica| is_drained(&replica.ledger))
         };
-        let was_so = decide_once(&self.reach, order, command, is_repeated).await?;
-        wait_until_applied(&self.reach.consensus, |ledger| drain_number(ledger, &site).is_some())
+        let was_so = commit_order_idempotent(&self.context, order, command, is_repeated).await?;
+        wait_until_applied(&self.context.consensus, |ledger| drain_number(ledger, &site).is_some())
             .await;
         Ok(Response::new(v1::DrainSiteResponse { changes: Vec::new(), was_so }))
     }
@@ -148,22 +153,24 @@ impl Failover for FailoverService {
         request: Request<v1::ResumeSiteRequest>,
     ) -> Result<Response<v1::ResumeSiteResponse>, Status> {
         let v1::ResumeSiteRequest { site, reason } = request.get_ref();
-        let (site, order): (SiteName, _) = (parsed("site", site)?, order(&request, reason)?);
-        let drain = self.reach.consensus.read(|replica| {
+        let (site, order): (SiteName, _) =
+            (parse_field("site", site)?, parse_order(&request, reason)?);
+        let drain = self.context.consensus.read(|replica| {
             require_site(&replica.ledger, &site)?;
             Ok::<_, Status>(drain_number(&replica.ledger, &site).unwrap_or(0))
         })?;
-        let consensus = &self.reach.consensus;
+        let consensus = &self.context.consensus;
         let command = Command::ResumeSite { site: site.clone(), drain };
-        let is_repeated =
-            |refusal: &Refusal| drain == 0 && matches!(refusal, Refusal::SiteNotDrained { .. });
-        let was_so = decide_once(&self.reach, order, command, is_repeated).await?;
+        let is_repeated = |refusal: &CommandRefusal| {
+            drain == 0 && matches!(refusal, CommandRefusal::SiteNotDrained { .. })
+        };
+        let was_so = commit_order_idempotent(&self.context, order, command, is_repeated).await?;
         if was_so {
             // This node may not have applied the newest orders yet, and one of them may have
             // drained the site.
             wait_until_applied(consensus, |ledger| drain_number(ledger, &site).is_some()).await;
             if consensus.read(|replica| drain_number(&replica.ledger, &site).is_some()) {
-                return Err(refusal_status(&Refusal::SiteNotDrained { site }));
+                return Err(refusal_status(&CommandRefusal::SiteNotDrained { site }));
             }
         } else {
             wait_until_applied(consensus, |ledger| drain_number(ledger, &site).is_none()).await;
@@ -176,8 +183,8 @@ impl FailoverService {
     /// Returns the ledger as `command` would leave it, and the sites that would gain or lose the
     /// right to draw from a set.
     fn preview(&self, command: &Command) -> Result<(Ledger, Vec<v1::DrawChange>), Status> {
-        let ledger = self.reach.consensus.read(|replica| replica.ledger.clone());
-        let (then, changes) = preview::of(&ledger, command)
+        let ledger = self.context.consensus.read(|replica| replica.ledger.clone());
+        let (then, changes) = preview::dry_run(&ledger, command)
             .map_err(|refusal| Status::failed_precondition(refusal.to_string()))?;
         let changes = changes.into_iter().map(|DrawChange { site, set, may_draw }| {
             v1::DrawChange { site: site.to_string(), set: set.to_string(), may_draw }
@@ -186,9 +193,9 @@ impl FailoverService {
     }
 
     /// The placement that operators have made for a set, even if the entitlement in force lacks it.
-    fn placement_like(&self, set: &SetName) -> Result<Placement, Status> {
+    fn copy_placement(&self, set: &SetName) -> Result<Placement, Status> {
         let known = |ledger: &Ledger| ledger.placement(set).map(|(_, placement)| placement.clone());
-        self.reach.consensus.read(|replica| known(&replica.ledger)).ok_or_else(|| {
+        self.context.consensus.read(|replica| known(&replica.ledger)).ok_or_else(|| {
             Status::failed_precondition(format!(
                 "operators have changed nothing for a set called {set}, so there is nothing to copy"
             ))
@@ -198,13 +205,13 @@ impl FailoverService {
     async fn wait_for_state(&self, set: &SetName, is_expected: impl Fn(SetState) -> bool) {
         let is_applied =
             |ledger: &Ledger| ledger.sets().get(set).is_none_or(|set| is_expected(set.state));
-        wait_until_applied(&self.reach.consensus, is_applied).await;
+        wait_until_applied(&self.context.consensus, is_applied).await;
     }
 }
 
 /// A repeated order with a time limit counts as the same order if its end differs by this much at
 /// most. An operator repeats an order if its answer was lost.
-const REPEATED_WITHIN_MS: u64 = 60_000;
+const RETRY_TOLERANCE_MS: u64 = 60_000;
 
 /// Whether operators have drained the site, and for as long as `for_ms` asks for.
 fn is_drained_for(ledger: &Ledger, name: &SiteName, for_ms: Option<u64>) -> bool {
@@ -213,15 +220,15 @@ fn is_drained_for(ledger: &Ledger, name: &SiteName, for_ms: Option<u64>) -> bool
     drain.is_some_and(|drain| match (drain.until_ms, for_ms) {
         (None, None) => true,
         (Some(until_ms), Some(for_ms)) => {
-            until_ms.abs_diff(ledger.clock_ms().saturating_add(for_ms)) <= REPEATED_WITHIN_MS
+            until_ms.abs_diff(ledger.clock_ms().saturating_add(for_ms)) <= RETRY_TOLERANCE_MS
         }
         (Some(_), None) | (None, Some(_)) => false,
     })
 }
 
 /// Reads how long an order is in force. `None`: until an operator takes it back.
-fn time_limit(for_ms: u64) -> Result<Option<u64>, Status> {
-    if u128::from(for_ms) > FOR_MAX.as_millis() {
+fn parse_time_limit(for_ms: u64) -> Result<Option<u64>, Status> {
+    if u128::from(for_ms) > MAX_ORDER_DURATION.as_millis() {
         return Err(Status::invalid_argument("for_ms: expected at most a year, or 0 for no end"));
     }
     Ok((for_ms > 0).then_some(for_ms))
@@ -231,24 +238,26 @@ fn require_site(ledger: &Ledger, name: &SiteName) -> Result<(), Status> {
     if ledger.sites().any(|(known, _)| known == name) {
         return Ok(());
     }
-    Err(refusal_status(&Refusal::UnknownSite { site: name.clone() }))
+    Err(refusal_status(&CommandRefusal::UnknownSite { site: name.clone() }))
 }
 
-fn require_known(ledger: &Ledger, lost: &Lost) -> Result<(), Status> {
+fn require_known(ledger: &Ledger, lost: &FailureDomain) -> Result<(), Status> {
     match lost {
-        Lost::Site(site) => require_site(ledger, site),
-        Lost::Node(node) if ledger.node(*node).is_some_and(|it| !it.removed) => Ok(()),
-        Lost::Node(node) => Err(refusal_status(&Refusal::UnknownNode { node: *node })),
+        FailureDomain::Site(site) => require_site(ledger, site),
+        FailureDomain::Node(node) if ledger.node(*node).is_some_and(|it| !it.removed) => Ok(()),
+        FailureDomain::Node(node) => {
+            Err(refusal_status(&CommandRefusal::UnknownNode { node: *node }))
+        }
     }
 }
 
 /// The number of the order that drains a site. `None`: the site is not drained.
 fn drain_number(ledger: &Ledger, name: &SiteName) -> Option<u64> {
     let (_, site) = ledger.sites().find(|(known, _)| *known == name)?;
-    Some(site.drain.as_ref()?.word.number)
+    Some(site.drain.as_ref()?.operator_override.number)
 }
 
-fn shown(replica: &Replica, now: Moment) -> v1::ShowFailoverResponse {
+fn build_response(replica: &Replica, now: Moment) -> v1::ShowFailoverResponse {
     let (ledger, clock_ms) = (&replica.ledger, replica.clock_ms(now));
     let steady_ms = ledger.steady_after_ms();
     let sites = ledger.sites().map(|(name, site)| wire_site(name, site, clock_ms, steady_ms));
@@ -260,7 +269,12 @@ fn shown(replica: &Replica, now: Moment) -> v1::ShowFailoverResponse {
     }
 }
 
-fn wire_site(name: &SiteName, site: &Site, clock_ms: u64, steady_ms: u64) -> v1::SiteRecord {
+fn wire_site(
+    name: &SiteName,
+    site: &SiteHealthRecord,
+    clock_ms: u64,
+    steady_ms: u64,
+) -> v1::SiteRecord {
     let left_ms = |until_ms: u64| until_ms.saturating_sub(clock_ms);
     v1::SiteRecord {
         name: name.to_string(),
@@ -270,10 +284,10 @@ fn wire_site(name: &SiteName, site: &Site, clock_ms: u64, steady_ms: u64) -> v1:
         outage: site.outage.map(|outage| v1::Outage {
             number: outage.number,
             for_ms: clock_ms.saturating_sub(outage.began_ms),
-            ends_in_ms: site.healthy_for_long_at_ms(steady_ms).map(left_ms),
+            ends_in_ms: site.steady_at_ms(steady_ms).map(left_ms),
         }),
         drain: site.drain.as_ref().map(|drain| v1::SiteDrain {
-            word: Some(wire_override(&drain.word)),
+            word: Some(wire_override(&drain.operator_override)),
             ends_in_ms: drain.until_ms.map(left_ms),
             suspended: drain.is_suspended,
         }),
@@ -281,43 +295,43 @@ fn wire_site(name: &SiteName, site: &Site, clock_ms: u64, steady_ms: u64) -> v1:
 }
 
 fn wire_backup(ledger: &Ledger, name: &SetName, set: &SetRecord, clock_ms: u64) -> v1::BackupSet {
-    let backup = ledger.backup(name);
+    let backup = ledger.backup_state(name);
     let next = ledger.next_activation(name).filter(|_| set.state == SetState::Standby);
     let causes = backup.iter().flat_map(|backup| &backup.causes);
     let placement = ledger.placement(name).map(|(_, placement)| placement);
     v1::BackupSet {
         name: name.to_string(),
-        state: wire_state(Some(set)).into(),
+        state: wire_set_state(Some(set)).into(),
         covers: set.covers.iter().map(ToString::to_string).collect(),
         causes: causes.map(|cause| wire_cause(cause, clock_ms)).collect(),
         next: next.map(|(site, due_ms)| v1::Activation {
             site: site.to_string(),
             in_ms: due_ms.saturating_sub(clock_ms),
         }),
-        manual: placement.and_then(|it| it.activation) == Some(Mode::Manual),
-        too_late_for_running: !ledger.saves_running_calls(name),
+        manual: placement.and_then(|it| it.activation) == Some(FailoverMode::Manual),
+        too_late_for_running: !ledger.can_save_running_calls(name),
         silenced: backup
             .iter()
-            .flat_map(|it| it.silenced.keys())
+            .flat_map(|it| it.ignored_outages.keys())
             .map(ToString::to_string)
             .collect(),
-        word: backup.and_then(|backup| backup.word.as_ref()).map(wire_override),
+        word: backup.and_then(|backup| backup.operator_override.as_ref()).map(wire_override),
     }
 }
 
-fn wire_cause(cause: &Cause, clock_ms: u64) -> v1::Cause {
+fn wire_cause(cause: &ActivationCause, clock_ms: u64) -> v1::Cause {
     match cause {
-        Cause::Outage { site, number } => {
+        ActivationCause::Outage { site, number } => {
             v1::Cause { site: site.to_string(), outage: *number, ends_in_ms: None }
         }
-        Cause::Operator { until_ms } => v1::Cause {
+        ActivationCause::Operator { until_ms } => v1::Cause {
             ends_in_ms: until_ms.map(|until_ms| until_ms.saturating_sub(clock_ms)),
             ..v1::Cause::default()
         },
     }
 }
 
-fn wire_episode(episode: &Episode, clock_ms: u64) -> v1::Episode {
+fn wire_episode(episode: &ActivationEpisode, clock_ms: u64) -> v1::Episode {
     let peak = episode.peak.iter();
     v1::Episode {
         number: episode.number,

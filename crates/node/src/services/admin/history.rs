@@ -4,12 +4,12 @@ use leasehold_proto::v1;
 use leasehold_proto::v1::history_server::History;
 use tonic::{Request, Response, Status};
 
-use super::engines::require_known;
-use crate::actors::reach::Reach;
+use super::engines::require_known_names;
+use crate::actors::node_context::NodeContext;
 
 #[derive(Clone)]
 pub struct HistoryService {
-    pub reach: Reach,
+    pub context: NodeContext,
 }
 
 #[tonic::async_trait]
@@ -18,12 +18,12 @@ impl History for HistoryService {
         &self,
         request: Request<v1::ShowHistoryRequest>,
     ) -> Result<Response<v1::ShowHistoryResponse>, Status> {
-        let current = self.reach.current_history().await;
+        let current = self.context.current_history().await;
         let feature = request.get_ref().feature.clone();
-        let answer = self.reach.history.show(request.into_inner(), current).await?;
+        let answer = self.context.history.query(request.into_inner(), current).await?;
         // The history also has features that the entitlement has dropped.
         if answer.rows.iter().all(|row| row.used.unwrap_or_default() == v1::HistoryUse::default()) {
-            require_known(&self.reach, &feature, "")?;
+            require_known_names(&self.context, &feature, "")?;
         }
         Ok(Response::new(answer))
     }

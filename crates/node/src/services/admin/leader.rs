@@ -5,39 +5,44 @@ use std::time::Duration;
 
 use leasehold_clock::Clock;
 use leasehold_core::ledger::Replica;
-use leasehold_core::loss::Votes;
+use leasehold_core::loss::VoterHealth;
 use leasehold_core::time::Moment;
 use leasehold_proto::v1;
 use tokio::time::Instant;
 
-use crate::actors::reach::Reach;
+use crate::actors::node_context::NodeContext;
 
 /// How long to wait for an election if a majority answers. With the default timings, an election is
 /// over within two seconds.
-const ELECTION: Duration = Duration::from_secs(3);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const ELECTION_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(crate) async fn shown(reach: &Reach, clock: &Clock) -> v1::ShowLeaderResponse {
+pub(crate) async fn build_response(reach: &NodeContext, clock: &Clock) -> v1::ShowLeaderResponse {
     let began = Instant::now();
     loop {
-        if let Some(leader) = reach.leading_node().await {
+        if let Some(leader) = reach.leader_id().await {
             return v1::ShowLeaderResponse { leader: Some(leader.0), leaderless: None };
         }
-        if reach.consensus.read(|replica| replica.ledger.founding().is_none()) {
+        if reach.consensus.read(|replica| replica.ledger.bootstrap_config().is_none()) {
             return v1::ShowLeaderResponse::default();
         }
-        let votes = reach.votes().await;
-        if !votes.has_majority() || began.elapsed() > ELECTION {
+        let votes = reach.poll_voters().await;
+        if !votes.has_quorum() || began.elapsed() > ELECTION_WAIT_TIMEOUT {
             let (now, wall_ms) = (Moment(clock.now()), clock.wall_ms());
             let leaderless =
-                reach.consensus.read(|replica| leaderless(replica, now, wall_ms, &votes));
+                reach.consensus.read(|replica| wire_leaderless(replica, now, wall_ms, &votes));
             return v1::ShowLeaderResponse { leader: None, leaderless: Some(leaderless) };
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn leaderless(replica: &Replica, now: Moment, wall_ms: i64, votes: &Votes) -> v1::Leaderless {
+fn wire_leaderless(
+    replica: &Replica,
+    now: Moment,
+    wall_ms: i64,
+    votes: &VoterHealth,
+) -> v1::Leaderless {
     let voters = votes.0.iter().map(|(node, answers)| v1::Voter {
         node_id: node.0,
         site: replica.ledger.site_of(*node).map(ToString::to_string).unwrap_or_default(),
@@ -47,8 +52,8 @@ fn leaderless(replica: &Replica, now: Moment, wall_ms: i64, votes: &Votes) -> v1
     let by_wall_clock = wall_ms.saturating_sub(replica.ledger.wall_ms());
     let by_wall_clock = u64::try_from(by_wall_clock).unwrap_or(0);
     v1::Leaderless {
-        picture_age_ms: now.since(replica.notes.clock_advanced_at()).max(by_wall_clock),
+        picture_age_ms: now.since(replica.applied_times.clock_advanced_at()).max(by_wall_clock),
         voters: voters.collect(),
-        needed: u32::try_from(votes.needed()).unwrap_or(u32::MAX),
+        needed: u32::try_from(votes.quorum_size()).unwrap_or(u32::MAX),
     }
 }

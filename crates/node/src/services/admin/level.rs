@@ -1,16 +1,20 @@
 //! The cluster's format level, as an operator sees and raises it.
 
+use leasehold_core::allocator::RAISE_LEVEL_AFTER_MS;
 use leasehold_core::ledger::Replica;
 use leasehold_core::ledger::command::Command;
-use leasehold_core::steward::RAISE_LEVEL_AFTER_MS;
 use leasehold_core::time::Moment;
 use leasehold_proto::v1;
 
 /// The level in force, and the highest level that each member can apply. `None` before the cluster
 /// is founded. The leader raises the level by its own clock, so only a node that leads also says
 /// when.
-pub(crate) fn shown(replica: &Replica, now: Moment, leads: bool) -> Option<v1::ShowLevelResponse> {
-    replica.ledger.founding()?;
+pub(crate) fn build_response(
+    replica: &Replica,
+    now: Moment,
+    leads: bool,
+) -> Option<v1::ShowLevelResponse> {
+    replica.ledger.bootstrap_config()?;
     let members = replica.ledger.nodes().filter(|(_, node)| !node.removed).map(|(id, node)| {
         let announced = node.announced.as_ref();
         v1::MemberLevel {
@@ -19,7 +23,7 @@ pub(crate) fn shown(replica: &Replica, now: Moment, leads: bool) -> Option<v1::S
             highest: announced.map_or(0, |it| it.level.0),
         }
     });
-    let next = replica.notes.next_level().filter(|_| leads);
+    let next = replica.applied_times.next_level().filter(|_| leads);
     let rises_in_ms = next.map(|(_, since)| (since + RAISE_LEVEL_AFTER_MS).since(now));
     Some(v1::ShowLevelResponse {
         level: replica.ledger.level().0,
@@ -31,17 +35,19 @@ pub(crate) fn shown(replica: &Replica, now: Moment, leads: bool) -> Option<v1::S
 /// Returns the command that raises the level to the highest one that every member can apply. If
 /// some member can apply no higher level, this function still returns the command, because the
 /// ledger's refusal names that member. `None`: this node itself can apply no higher level.
-pub(crate) fn raise(replica: &Replica) -> Option<Command> {
-    let (from, can) = (replica.ledger.level(), replica.levels.highest);
+pub(crate) fn raise_command(replica: &Replica) -> Option<Command> {
+    let (from, can) = (replica.ledger.level(), replica.supported_levels.highest);
     let to = replica.ledger.next_level().map_or(can, |next| next.min(can));
     (to > from).then_some(Command::RaiseLevel { from, to })
 }
 
 #[cfg(test)]
 mod tests {
-    use leasehold_core::id::{ClusterId, NodeId, ProcessId, Words};
-    use leasehold_core::ledger::command::{Announcement, Founding, Outcome, Provenance};
-    use leasehold_core::ledger::{Level, Levels};
+    use leasehold_core::id::{ClusterId, NodeId, ProcessId, ShortText};
+    use leasehold_core::ledger::command::{
+        Announcement, BootstrapConfig, CommandOutcome, Provenance,
+    };
+    use leasehold_core::ledger::{Level, SupportedLevels};
     use leasehold_core::time::Timings;
 
     use super::*;
@@ -49,15 +55,15 @@ mod tests {
     /// A node's announcement that it can apply levels up to `highest`.
     fn announce(node: u64, highest: u32) -> Command {
         let announcement = Announcement {
-            build: Words::of("0.2.0"),
+            build: ShortText::from_text_lossy("0.2.0"),
             level: Level(highest),
             engine_address: None,
             admin_address: None,
-            lends: true,
+            grants_licenses: true,
             process: ProcessId([1; 16]),
             provenance: Provenance::InPlace,
             host: None,
-            has_old_flag: false,
+            has_stale_start_flag: false,
         };
         Command::Announce { node: NodeId(node), announcement }
     }
@@ -65,12 +71,12 @@ mod tests {
     #[test]
     fn an_operator_raises_the_level_as_far_as_every_member_can() {
         let mut replica = Replica {
-            levels: Levels { lowest: Level(1), highest: Level(3) },
+            supported_levels: SupportedLevels { lowest: Level(1), highest: Level(3) },
             ..Replica::default()
         };
         let mut apply =
             |command: &Command| replica.apply(Moment(0), std::slice::from_ref(command)).remove(0);
-        apply(&Command::Found(Founding {
+        apply(&Command::Bootstrap(BootstrapConfig {
             cluster: ClusterId([1; 16]),
             timings: Timings::default(),
             receipt_key: [1; 32],
@@ -84,12 +90,12 @@ mod tests {
         }
         apply(&announce(1, 3));
         // Node 2 has announced no level yet.
-        let refused = raise(&replica).unwrap();
-        assert!(matches!(replica.apply(Moment(0), &[refused])[..], [Outcome::Refused(_)]));
+        let refused = raise_command(&replica).unwrap();
+        assert!(matches!(replica.apply(Moment(0), &[refused])[..], [CommandOutcome::Refused(_)]));
         replica.apply(Moment(0), &[announce(2, 2)]);
-        let raised = raise(&replica).unwrap();
-        assert_eq!(replica.apply(Moment(0), &[raised]), [Outcome::Done]);
+        let raised = raise_command(&replica).unwrap();
+        assert_eq!(replica.apply(Moment(0), &[raised]), [CommandOutcome::Done]);
         assert_eq!(replica.ledger.level(), Level(2));
-        assert_eq!(shown(&replica, Moment(0), true).unwrap().level, 2);
+        assert_eq!(build_response(&replica, Moment(0), true).unwrap().level, 2);
     }
 }

@@ -1,12 +1,12 @@
 //! The operator's API. Responses show the ledger as this node has applied it. Changes are committed
 //! to the log.
 
-mod advice;
 pub mod audit;
 pub(crate) mod clocks;
 pub mod cloud;
 pub(crate) mod dashboard;
 pub mod engines;
+mod entitlement_preview;
 mod events;
 pub mod failover;
 #[cfg(test)]
@@ -16,11 +16,11 @@ mod leader;
 mod level;
 mod orders;
 mod placement;
-mod renewal;
 pub(crate) mod status;
 mod timings;
 pub mod usage;
 pub(crate) mod warnings;
+mod what_if;
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ use leasehold_core::entitlement::{Entitlement, EntitlementError, key_id};
 use leasehold_core::id::NodeId;
 use leasehold_core::ledger::Ledger;
 use leasehold_core::ledger::cloud::DAY_MS;
-use leasehold_core::ledger::command::{Command, Outcome};
+use leasehold_core::ledger::command::{Command, CommandOutcome};
 use leasehold_core::limits::{ENTITLEMENT_BYTES_MAX, TRUSTED_KEYS_MAX};
 use leasehold_core::preview;
 use leasehold_core::time::Moment;
@@ -41,26 +41,26 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use crate::actors::reach::Reach;
-use crate::founding::{FoundError, Founder};
-use crate::membership::{Change, Membership};
+use crate::actors::node_context::NodeContext;
+use crate::bootstrap::{BootstrapError, Bootstrapper};
+use crate::membership::{Membership, MembershipChange};
 use crate::node::Certificates;
-use crate::peers::parsed;
-use crate::retry::{JOIN_DEADLINE, is_undone, outlast_elections};
+use crate::peers::parse_field;
+use crate::retry::{JOIN_TIMEOUT, retry_during_election, was_not_executed};
 use events::wire_event;
-use orders::{commit, decide, order, refusal_status, wait_until_applied};
-use status::Sources;
+use orders::{commit_order, commit_with_retry, parse_order, refusal_status, wait_until_applied};
+use status::StatusSources;
 
 /// The most events that are buffered for one reader. If the reader is slow, the stream waits.
-const EVENTS_BUFFER: usize = 64;
+const EVENTS_BUFFER_CAPACITY: usize = 64;
 /// A reader that follows the events gets new ones at the latest after this time.
-const FOLLOW_EVERY: Duration = Duration::from_secs(1);
+const FOLLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub struct AdminService {
     pub clock: Clock,
-    pub reach: Reach,
-    pub founder: Founder,
+    pub context: NodeContext,
+    pub bootstrapper: Bootstrapper,
     pub membership: Membership,
     pub certificates: Certificates,
     /// Ends the streams of readers that follow the events.
@@ -75,17 +75,18 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::InitClusterResponse>, Status> {
         let v1::InitClusterRequest { timings, trusted_keys: keys, reason, contact_day_ms, force } =
             request.get_ref();
-        if let Some(lost) = self.reach.consensus.lost_membership().filter(|_| !force) {
+        if let Some(lost) = self.context.consensus.lost_membership().filter(|_| !force) {
             return Err(Status::failed_precondition(format!(
                 "{lost}. To found a second, separate cluster at this address, add --force"
             )));
         }
-        let timings = timings.map(|wire| timings::timings_of(wire, self.founder.timings));
-        let order = order(&request, reason)?;
+        let timings =
+            timings.map(|wire| timings::timings_from_wire(wire, self.bootstrapper.default_timings));
+        let order = parse_order(&request, reason)?;
         let contact_day_ms = if *contact_day_ms == 0 { DAY_MS } else { *contact_day_ms };
-        let founder = Founder { contact_day_ms, ..self.founder.clone() };
-        let founded = founder.found(timings, trusted_keys(keys)?, &order).await;
-        let cluster = founded.map_err(|error| found_status(&error))?;
+        let founder = Bootstrapper { contact_day_ms, ..self.bootstrapper.clone() };
+        let founded = founder.bootstrap(timings, parse_trusted_keys(keys)?, &order).await;
+        let cluster = founded.map_err(|error| bootstrap_error_to_status(&error))?;
         tracing::info!(%cluster, "this node has founded the cluster");
         Ok(Response::new(v1::InitClusterResponse { cluster_id: cluster.0.to_vec().into() }))
     }
@@ -94,8 +95,8 @@ impl Admin for AdminService {
         &self,
         _request: Request<v1::StatusRequest>,
     ) -> Result<Response<v1::StatusResponse>, Status> {
-        let sources = Sources::gather(&self.reach, &self.clock).await;
-        let status = status::status(&self.reach.consensus, &sources, &self.certificates);
+        let sources = StatusSources::gather(&self.context, &self.clock).await;
+        let status = status::build_status(&self.context.consensus, &sources, &self.certificates);
         Ok(Response::new(status))
     }
 
@@ -103,14 +104,14 @@ impl Admin for AdminService {
         &self,
         _request: Request<v1::ShowLeaderRequest>,
     ) -> Result<Response<v1::ShowLeaderResponse>, Status> {
-        Ok(Response::new(leader::shown(&self.reach, &self.clock).await))
+        Ok(Response::new(leader::build_response(&self.context, &self.clock).await))
     }
 
     async fn list_sets(
         &self,
         _request: Request<v1::ListSetsRequest>,
     ) -> Result<Response<v1::ListSetsResponse>, Status> {
-        let sets = self.reach.consensus.read(|replica| status::sets(&replica.ledger));
+        let sets = self.context.consensus.read(|replica| status::wire_sets(&replica.ledger));
         Ok(Response::new(v1::ListSetsResponse { sets }))
     }
 
@@ -119,14 +120,14 @@ impl Admin for AdminService {
         request: Request<v1::InstallEntitlementRequest>,
     ) -> Result<Response<v1::InstallEntitlementResponse>, Status> {
         let v1::InstallEntitlementRequest { entitlement, reason, force } = request.get_ref();
-        let (envelope, order) = (envelope_of(entitlement)?, order(&request, reason)?);
+        let (envelope, order) = (parse_envelope(entitlement)?, parse_order(&request, reason)?);
         // The ledger checks the entitlement, too. It is checked here first, so that an invalid one
         // takes no place in the log.
         let is_new = self.check_entitlement(&envelope, *force)?;
-        let parser = self.reach.consensus.read(|replica| replica.ledger.entitlement_parser());
+        let parser = self.context.consensus.read(|replica| replica.ledger.entitlement_parser());
         let install = Command::InstallEntitlement { envelope, parser };
-        let outcome = decide(&self.reach, order, install).await?;
-        let Outcome::Installed { serial } = outcome else {
+        let outcome = commit_order(&self.context, order, install).await?;
+        let CommandOutcome::Installed { serial } = outcome else {
             return Err(Status::internal("the ledger gave another answer"));
         };
         if is_new {
@@ -139,32 +140,32 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::PreviewEntitlementRequest>,
     ) -> Result<Response<v1::PreviewEntitlementResponse>, Status> {
-        let envelope = envelope_of(&request.get_ref().entitlement)?;
+        let envelope = parse_envelope(&request.get_ref().entitlement)?;
         self.check_entitlement(&envelope, true)?;
-        let before = self.reach.consensus.read(|replica| replica.ledger.clone());
+        let before = self.context.consensus.read(|replica| replica.ledger.clone());
         let install = Command::InstallEntitlement { envelope, parser: before.entitlement_parser() };
         let (after, _) =
-            preview::of(&before, &install).map_err(|refusal| refusal_status(&refusal))?;
-        Ok(Response::new(renewal::changes(&before, &after)))
+            preview::dry_run(&before, &install).map_err(|refusal| refusal_status(&refusal))?;
+        Ok(Response::new(entitlement_preview::build_preview(&before, &after)))
     }
 
     async fn show_entitlement(
         &self,
         _request: Request<v1::ShowEntitlementRequest>,
     ) -> Result<Response<v1::ShowEntitlementResponse>, Status> {
-        let shown = self.reach.consensus.read(|replica| {
+        let shown = self.context.consensus.read(|replica| {
             let ledger = &replica.ledger;
-            let installed = ledger.installed()?;
+            let installed = ledger.installed_entitlement()?;
             let entitlement = &installed.entitlement;
             Some(v1::ShowEntitlementResponse {
                 serial: entitlement.serial,
                 cluster_id: entitlement.cluster.0.to_vec().into(),
                 entitlement: installed.envelope.clone().into(),
-                signed_by: self.signer(&installed.envelope, replica),
+                signed_by: self.find_signer(&installed.envelope, replica),
                 issued: entitlement.issued.to_string(),
                 customer: entitlement.customer.clone(),
                 contact_days: entitlement.contact_days,
-                sets: status::sets(ledger),
+                sets: status::wire_sets(ledger),
             })
         });
         shown.map(Response::new).ok_or_else(|| {
@@ -177,11 +178,11 @@ impl Admin for AdminService {
         request: Request<v1::JoinClusterRequest>,
     ) -> Result<Response<v1::JoinClusterResponse>, Status> {
         let v1::JoinClusterRequest { via, reason } = request.get_ref();
-        let order = order(&request, reason)?;
+        let order = parse_order(&request, reason)?;
         let ask = async || Ok(self.membership.join(via, &order).await?);
-        let cluster = outlast_elections(JOIN_DEADLINE, is_undone, ask).await?;
+        let cluster = retry_during_election(JOIN_TIMEOUT, was_not_executed, ask).await?;
         tracing::info!(%cluster, "this node has joined the cluster");
-        let warnings = self.warnings_about_new(self.reach.node).await;
+        let warnings = self.new_node_warnings(self.context.node).await;
         Ok(Response::new(v1::JoinClusterResponse {
             cluster_id: cluster.0.to_vec().into(),
             warnings,
@@ -193,10 +194,10 @@ impl Admin for AdminService {
         request: Request<v1::AddNodeRequest>,
     ) -> Result<Response<v1::AddNodeResponse>, Status> {
         let v1::AddNodeRequest { peer_address, reason } = request.get_ref();
-        let order = order(&request, reason)?;
+        let order = parse_order(&request, reason)?;
         let ask = async || Ok(self.membership.invite(peer_address, &order).await?);
-        let node = outlast_elections(JOIN_DEADLINE, is_undone, ask).await?;
-        let warnings = self.warnings_about_new(node).await;
+        let node = retry_during_election(JOIN_TIMEOUT, was_not_executed, ask).await?;
+        let warnings = self.new_node_warnings(node).await;
         Ok(Response::new(v1::AddNodeResponse { node_id: node.0, warnings }))
     }
 
@@ -205,8 +206,9 @@ impl Admin for AdminService {
         request: Request<v1::PromoteNodeRequest>,
     ) -> Result<Response<v1::PromoteNodeResponse>, Status> {
         let v1::PromoteNodeRequest { node_id, reason } = request.get_ref();
-        let order = order(&request, reason)?;
-        let is_new = self.membership.change(NodeId(*node_id), Change::Promote, order).await?;
+        let order = parse_order(&request, reason)?;
+        let is_new =
+            self.membership.change(NodeId(*node_id), MembershipChange::Promote, order).await?;
         Ok(Response::new(v1::PromoteNodeResponse { was_so: !is_new }))
     }
 
@@ -215,7 +217,9 @@ impl Admin for AdminService {
         request: Request<v1::RemoveNodeRequest>,
     ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
         let v1::RemoveNodeRequest { node_id, reason } = request.get_ref();
-        self.membership.change(NodeId(*node_id), Change::Remove, order(&request, reason)?).await?;
+        self.membership
+            .change(NodeId(*node_id), MembershipChange::Remove, parse_order(&request, reason)?)
+            .await?;
         Ok(Response::new(v1::RemoveNodeResponse {}))
     }
 
@@ -224,8 +228,8 @@ impl Admin for AdminService {
         request: Request<v1::FenceNodeRequest>,
     ) -> Result<Response<v1::FenceNodeResponse>, Status> {
         let v1::FenceNodeRequest { node_id, powered_off, reason } = request.get_ref();
-        let order = order(&request, reason)?;
-        let change = Change::Fence { powered_off: *powered_off };
+        let order = parse_order(&request, reason)?;
+        let change = MembershipChange::Fence { powered_off: *powered_off };
         self.membership.change(NodeId(*node_id), change, order).await?;
         Ok(Response::new(v1::FenceNodeResponse {}))
     }
@@ -235,8 +239,9 @@ impl Admin for AdminService {
         request: Request<v1::UnfenceNodeRequest>,
     ) -> Result<Response<v1::UnfenceNodeResponse>, Status> {
         let v1::UnfenceNodeRequest { node_id, reason } = request.get_ref();
-        let order = order(&request, reason)?;
-        let is_new = self.membership.change(NodeId(*node_id), Change::Unfence, order).await?;
+        let order = parse_order(&request, reason)?;
+        let is_new =
+            self.membership.change(NodeId(*node_id), MembershipChange::Unfence, order).await?;
         Ok(Response::new(v1::UnfenceNodeResponse { was_so: !is_new }))
     }
 
@@ -245,8 +250,9 @@ impl Admin for AdminService {
         request: Request<v1::StepDownRequest>,
     ) -> Result<Response<v1::StepDownResponse>, Status> {
         let v1::StepDownRequest { node_id, reason } = request.get_ref();
-        let order = order(&request, reason)?;
-        let is_new = self.membership.change(NodeId(*node_id), Change::StepDown, order).await?;
+        let order = parse_order(&request, reason)?;
+        let is_new =
+            self.membership.change(NodeId(*node_id), MembershipChange::StepDown, order).await?;
         Ok(Response::new(v1::StepDownResponse { was_so: !is_new }))
     }
 
@@ -255,8 +261,10 @@ impl Admin for AdminService {
         request: Request<v1::SetNodeAddressRequest>,
     ) -> Result<Response<v1::SetNodeAddressResponse>, Status> {
         let v1::SetNodeAddressRequest { node_id, peer_address, reason } = request.get_ref();
-        let change = Change::SetAddress { peer_address: parsed("peer_address", peer_address)? };
-        self.membership.change(NodeId(*node_id), change, order(&request, reason)?).await?;
+        let change = MembershipChange::SetAddress {
+            peer_address: parse_field("peer_address", peer_address)?,
+        };
+        self.membership.change(NodeId(*node_id), change, parse_order(&request, reason)?).await?;
         Ok(Response::new(v1::SetNodeAddressResponse {}))
     }
 
@@ -264,8 +272,8 @@ impl Admin for AdminService {
         &self,
         _request: Request<v1::ShowTimingsRequest>,
     ) -> Result<Response<v1::ShowTimingsResponse>, Status> {
-        let shown = self.reach.consensus.read(|replica| timings::shown(&replica.ledger));
-        shown.map(Response::new).ok_or_else(not_founded)
+        let shown = self.context.consensus.read(|replica| timings::build_response(&replica.ledger));
+        shown.map(Response::new).ok_or_else(not_bootstrapped)
     }
 
     async fn set_timings(
@@ -273,14 +281,14 @@ impl Admin for AdminService {
         request: Request<v1::SetTimingsRequest>,
     ) -> Result<Response<v1::SetTimingsResponse>, Status> {
         let v1::SetTimingsRequest { timings, after, reason } = request.get_ref();
-        let order = order(&request, reason)?;
-        let wanted = |ledger: &Ledger| timings::wanted(ledger, *timings, *after);
-        let timings = self.reach.consensus.read(|replica| wanted(&replica.ledger))?;
-        decide(&self.reach, order, Command::SetTimings { after: *after, timings }).await?;
+        let order = parse_order(&request, reason)?;
+        let wanted = |ledger: &Ledger| timings::parse_requested(ledger, *timings, *after);
+        let timings = self.context.consensus.read(|replica| wanted(&replica.ledger))?;
+        commit_order(&self.context, order, Command::SetTimings { after: *after, timings }).await?;
         let is_applied = |ledger: &Ledger| ledger.timings() == Some(timings);
-        wait_until_applied(&self.reach.consensus, is_applied).await;
+        wait_until_applied(&self.context.consensus, is_applied).await;
         let members = self
-            .reach
+            .context
             .consensus
             .read(|replica| replica.ledger.nodes().filter(|(_, node)| !node.removed).count());
         let warnings = timings::restore_warning(timings, members).into_iter().collect();
@@ -291,25 +299,28 @@ impl Admin for AdminService {
         &self,
         _request: Request<v1::ShowLevelRequest>,
     ) -> Result<Response<v1::ShowLevelResponse>, Status> {
-        let leads = self.reach.leading_node().await == Some(self.reach.node);
+        let leads = self.context.leader_id().await == Some(self.context.node);
         let now = Moment(self.clock.now());
-        let shown = self.reach.consensus.read(|replica| level::shown(replica, now, leads));
-        shown.map(Response::new).ok_or_else(not_founded)
+        let shown =
+            self.context.consensus.read(|replica| level::build_response(replica, now, leads));
+        shown.map(Response::new).ok_or_else(not_bootstrapped)
     }
 
     async fn raise_level(
         &self,
         _request: Request<v1::RaiseLevelRequest>,
     ) -> Result<Response<v1::RaiseLevelResponse>, Status> {
-        let consensus = &self.reach.consensus;
-        if consensus.read(|replica| replica.ledger.founding().is_none()) {
-            return Err(not_founded());
+        let consensus = &self.context.consensus;
+        if consensus.read(|replica| replica.ledger.bootstrap_config().is_none()) {
+            return Err(not_bootstrapped());
         }
-        let raise = consensus.read(level::raise);
+        let raise = consensus.read(level::raise_command);
         let was_so = raise.is_none();
         if let Some(raise) = raise {
             let before = consensus.read(|replica| replica.ledger.level());
-            commit(&self.reach, raise).await?.map_err(|refusal| refusal_status(&refusal))?;
+            commit_with_retry(&self.context, raise)
+                .await?
+                .map_err(|refusal| refusal_status(&refusal))?;
             wait_until_applied(consensus, |ledger| ledger.level() > before).await;
         }
         Ok(Response::new(v1::RaiseLevelResponse { was_so }))
@@ -322,8 +333,8 @@ impl Admin for AdminService {
         request: Request<v1::EventsRequest>,
     ) -> Result<Response<Self::EventsStream>, Status> {
         let v1::EventsRequest { since, follow } = request.into_inner();
-        let (sender, events) = mpsc::channel(EVENTS_BUFFER);
-        let (consensus, stop) = (self.reach.consensus.clone(), self.stop.clone());
+        let (sender, events) = mpsc::channel(EVENTS_BUFFER_CAPACITY);
+        let (consensus, stop) = (self.context.consensus.clone(), self.stop.clone());
         tokio::spawn(async move {
             tokio::select! {
                 biased;
@@ -361,7 +372,7 @@ async fn send_events(
         }
         tokio::select! {
             () = sender.closed() => return,
-            changed = tokio::time::timeout(FOLLOW_EVERY, applied.changed()) => {
+            changed = tokio::time::timeout(FOLLOW_POLL_INTERVAL, applied.changed()) => {
                 if matches!(changed, Ok(Err(_))) {
                     return;
                 }
@@ -372,33 +383,34 @@ async fn send_events(
 
 impl AdminService {
     /// What an operator should know about the cluster with this new node.
-    async fn warnings_about_new(&self, node: NodeId) -> Vec<String> {
-        let consensus = &self.reach.consensus;
+    async fn new_node_warnings(&self, node: NodeId) -> Vec<String> {
+        let consensus = &self.context.consensus;
         // A node that has just joined gets the ledger, and announces its addresses, within moments.
         // After that, engines can learn of it.
         let is_known = |ledger: &Ledger| ledger.node(node).is_some_and(|it| it.announced.is_some());
         wait_until_applied(consensus, is_known).await;
-        let warning = consensus.read(|replica| advice::half_of_votes(&replica.ledger, node));
+        let warning =
+            consensus.read(|replica| what_if::half_of_votes_warning(&replica.ledger, node));
         warning.into_iter().collect()
     }
 
     /// Checks an entitlement. Returns `false` if it is in force already. Without `force`, an
     /// entitlement is rejected if the contact with the vendor would lapse at once.
     fn check_entitlement(&self, envelope: &[u8], force: bool) -> Result<bool, Status> {
-        self.reach.consensus.read(|replica| {
+        self.context.consensus.read(|replica| {
             let ledger = &replica.ledger;
-            let founding = ledger.founding().ok_or_else(not_founded)?;
-            if ledger.installed().is_some_and(|installed| installed.envelope == envelope) {
+            let founding = ledger.bootstrap_config().ok_or_else(not_bootstrapped)?;
+            if ledger.installed_entitlement().is_some_and(|installed| installed.envelope == envelope) {
                 return Ok(false);
             }
             let newer_than = ledger.entitlement_serial();
             let signers = ledger.entitlement_signers();
             let parser = ledger.entitlement_parser();
-            let opened = Entitlement::open_by(parser, envelope, &signers, founding.cluster, newer_than);
+            let opened = Entitlement::open_with_parser(parser, envelope, &signers, founding.cluster, newer_than);
             let entitlement = opened
                 .map_err(|error: EntitlementError| Status::invalid_argument(error.to_string()))?;
             let days = entitlement.contact_days;
-            if !force && ledger.would_lapse_with(days) {
+            if !force && ledger.would_contact_lapse_with(days) {
                 return Err(Status::failed_precondition(format!(
                     "the vendor could not be reached for longer than the {days} days that this entitlement allows: nodes \
                      would grant no new licenses from now on. If you want that, add --force"
@@ -410,20 +422,24 @@ impl AdminService {
 
     /// Returns the trusted key with which the entitlement in `envelope` was signed, as the envelope
     /// says. Empty if the envelope names no trusted key.
-    fn signer(&self, envelope: &[u8], replica: &leasehold_core::ledger::Replica) -> bytes::Bytes {
+    fn find_signer(
+        &self,
+        envelope: &[u8],
+        replica: &leasehold_core::ledger::Replica,
+    ) -> bytes::Bytes {
         let Ok(unverified) = Entitlement::decode_unverified(envelope) else {
             return bytes::Bytes::new();
         };
         // Before the vendor's first key set, the root keys signed entitlements.
         let mut keys = replica.ledger.entitlement_signers();
-        keys.extend(replica.ledger.roots());
+        keys.extend(replica.ledger.root_keys());
         let signer = keys.iter().find(|key| unverified.key_ids.contains(&key_id(key)));
         signer.map(|key| bytes::Bytes::copy_from_slice(key)).unwrap_or_default()
     }
 }
 
 /// The vendor's signed document, if it can be one by its size.
-fn envelope_of(entitlement: &[u8]) -> Result<Vec<u8>, Status> {
+fn parse_envelope(entitlement: &[u8]) -> Result<Vec<u8>, Status> {
     if entitlement.is_empty() || entitlement.len() > ENTITLEMENT_BYTES_MAX {
         return Err(Status::invalid_argument(format!(
             "entitlement: {} bytes, expected 1 to {ENTITLEMENT_BYTES_MAX}; send the vendor's file as \
@@ -434,7 +450,7 @@ fn envelope_of(entitlement: &[u8]) -> Result<Vec<u8>, Status> {
     Ok(entitlement.to_vec())
 }
 
-fn trusted_keys(keys: &[bytes::Bytes]) -> Result<Vec<[u8; 32]>, Status> {
+fn parse_trusted_keys(keys: &[bytes::Bytes]) -> Result<Vec<[u8; 32]>, Status> {
     if keys.is_empty() || keys.len() > TRUSTED_KEYS_MAX {
         return Err(Status::invalid_argument(format!(
             "trusted_keys: {} keys, expected 1 to {TRUSTED_KEYS_MAX} of the vendor's public keys",
@@ -450,16 +466,16 @@ fn trusted_keys(keys: &[bytes::Bytes]) -> Result<Vec<[u8; 32]>, Status> {
     parsed.collect()
 }
 
-pub(crate) fn not_founded() -> Status {
+pub(crate) fn not_bootstrapped() -> Status {
     Status::failed_precondition(
         "this node belongs to no cluster yet: `leasehold status` says whether to run `leasehold cluster init`",
     )
 }
 
-fn found_status(error: &FoundError) -> Status {
+fn bootstrap_error_to_status(error: &BootstrapError) -> Status {
     match error {
-        FoundError::AlreadyFounded { .. } => Status::already_exists(error.to_string()),
-        FoundError::Refused { .. } => Status::invalid_argument(error.to_string()),
-        FoundError::Failed { .. } => Status::unavailable(error.to_string()),
+        BootstrapError::AlreadyBootstrapped { .. } => Status::already_exists(error.to_string()),
+        BootstrapError::Refused { .. } => Status::invalid_argument(error.to_string()),
+        BootstrapError::Failed { .. } => Status::unavailable(error.to_string()),
     }
 }

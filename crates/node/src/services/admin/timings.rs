@@ -1,12 +1,12 @@
 //! The cluster's timings, as an operator sees and sets them.
 
 use leasehold_core::ledger::Ledger;
-use leasehold_core::ledger::command::Refusal;
+use leasehold_core::ledger::command::CommandRefusal;
 use leasehold_core::time::{LOST_CHECKOUT_TTL_MS, Timings};
 use leasehold_proto::v1;
 use tonic::Status;
 
-use crate::services::admin::not_founded;
+use crate::services::admin::not_bootstrapped;
 
 pub(crate) fn wire_timings(timings: Timings) -> v1::Timings {
     v1::Timings {
@@ -20,7 +20,7 @@ pub(crate) fn wire_timings(timings: Timings) -> v1::Timings {
 }
 
 /// Reads timings from the wire format. Fields that are 0 get their value from `defaults`.
-pub(crate) fn timings_of(wire: v1::Timings, defaults: Timings) -> Timings {
+pub(crate) fn timings_from_wire(wire: v1::Timings, defaults: Timings) -> Timings {
     let or = |value: u64, other: u64| if value == 0 { other } else { value };
     Timings {
         lease_ms: or(wire.lease_ms, defaults.lease_ms),
@@ -34,31 +34,33 @@ pub(crate) fn timings_of(wire: v1::Timings, defaults: Timings) -> Timings {
 
 /// The timings in force. After a change, also the longer timings that nodes may still rely on.
 /// `None` before the cluster is founded.
-pub(crate) fn shown(ledger: &Ledger) -> Option<v1::ShowTimingsResponse> {
+pub(crate) fn build_response(ledger: &Ledger) -> Option<v1::ShowTimingsResponse> {
     Some(v1::ShowTimingsResponse {
         timings: Some(wire_timings(ledger.timings()?)),
-        change: ledger.timings_change(),
-        promised: ledger.unsettled().map(|(_, promised)| wire_timings(promised)),
+        change: ledger.timings_change_number(),
+        promised: ledger.pending_timings_change().map(|(_, promised)| wire_timings(promised)),
     })
 }
 
 /// Returns the timings that an operator asks for. `known_change` is the newest change that the
 /// operator knows. If there was another one since, or the timings are invalid, the ledger would
 /// refuse them. They are refused here already, so that they take no place in the log.
-pub(crate) fn wanted(
+pub(crate) fn parse_requested(
     ledger: &Ledger,
     wanted: Option<v1::Timings>,
     known_change: u64,
 ) -> Result<Timings, Status> {
-    let before = ledger.timings().ok_or_else(not_founded)?;
+    let before = ledger.timings().ok_or_else(not_bootstrapped)?;
     let wanted = wanted.ok_or_else(|| {
         Status::invalid_argument("timings: missing; give those that are to change")
     })?;
-    let number = ledger.timings_change();
+    let number = ledger.timings_change_number();
     if number != known_change {
-        return Err(Status::failed_precondition(Refusal::TimingsChanged { number }.to_string()));
+        return Err(Status::failed_precondition(
+            CommandRefusal::TimingsChanged { number }.to_string(),
+        ));
     }
-    let timings = timings_of(wanted, before);
+    let timings = timings_from_wire(wanted, before);
     timings
         .validate()
         .map_err(|invalid| Status::invalid_argument(format!("timings: {invalid}")))?;
@@ -69,8 +71,8 @@ pub(crate) fn wanted(
 /// Only a cluster of one member can be restored. The advised time includes the drift and the
 /// margin, because the backup may have smaller ones.
 pub(crate) fn restore_warning(timings: Timings, members: usize) -> Option<String> {
-    let needed_ms = timings.thaw_after_ms();
-    let default_ms = Timings::default().restored_after_ms(LOST_CHECKOUT_TTL_MS);
+    let needed_ms = timings.unfreeze_after_ms();
+    let default_ms = Timings::default().wait_after_restore_ms(LOST_CHECKOUT_TTL_MS);
     (members == 1 && needed_ms > default_ms).then(|| {
         format!(
             "earlier backups don't contain these timings, so make a new backup. To restore an \

@@ -6,22 +6,22 @@ use leasehold_core::entitlement::{Date, SetKind};
 use leasehold_core::exchange::{Report, ReportedUse};
 use leasehold_core::id::FeatureId;
 use leasehold_core::journal::Journal;
-use leasehold_core::ledger::Totals;
-use leasehold_core::ledger::command::{Command, Outcome, Refusal};
+use leasehold_core::ledger::SeriesUsageTotals;
+use leasehold_core::ledger::command::{Command, CommandOutcome, CommandRefusal};
 use leasehold_core::limits::REPORTS_PER_COMMAND_MAX;
-use leasehold_core::usage::{Counter, Counts, EngineReport, Tally};
+use leasehold_core::usage::{CounterValues, EngineReport, UsageCounter, UsageCounts};
 use leasehold_proto::v1;
 use leasehold_proto::v1::usage_server::Usage;
 use tonic::{Request, Response, Status};
 
-use crate::actors::reach::Reach;
-use crate::peers::parsed;
-use crate::services::admin::orders::{commit, refusal_status};
-use crate::services::admin::status::wire_kind;
+use crate::actors::node_context::NodeContext;
+use crate::peers::parse_field;
+use crate::services::admin::orders::{commit_with_retry, refusal_status};
+use crate::services::admin::status::wire_set_kind;
 
 #[derive(Clone)]
 pub struct UsageService {
-    pub reach: Reach,
+    pub context: NodeContext,
 }
 
 #[tonic::async_trait]
@@ -30,15 +30,16 @@ impl Usage for UsageService {
         &self,
         _request: Request<v1::UsageTotalsRequest>,
     ) -> Result<Response<v1::UsageTotalsResponse>, Status> {
-        let (journals, silent_nodes) = self.journals().await;
+        let (journals, silent_nodes) = self.fetch_journals().await;
         // The totals are read after the journals. If a segment was folded in between, it is in
         // both, and `lacking` leaves it out.
-        let (series, rows) = self.reach.consensus.read(|replica| {
+        let (series, rows) = self.context.consensus.read(|replica| {
             let usage = replica.ledger.usage();
-            let under_way = replica.ledger.cloud().flight().and_then(|flight| flight.report());
+            let under_way =
+                replica.ledger.cloud().pending_report().and_then(|flight| flight.parse());
             let rows = usage.all_totals().flat_map(|totals| {
-                let lacking = usage.lacking(totals.series, &journals);
-                let mut rows = rows(totals, &lacking);
+                let lacking = usage.unaggregated_usage(totals.series, &journals);
+                let mut rows = usage_rows(totals, &lacking);
                 add_reported(&mut rows, totals, under_way.as_ref());
                 rows
             });
@@ -53,7 +54,7 @@ impl Usage for UsageService {
     ) -> Result<Response<v1::UsageByDayResponse>, Status> {
         let v1::UsageByDayRequest { from, to } = request.get_ref();
         let limit = |field: &str, day: &str| -> Result<Option<Date>, Status> {
-            let day = (!day.is_empty()).then(|| parsed(field, day));
+            let day = (!day.is_empty()).then(|| parse_field(field, day));
             day.transpose()
         };
         let (from, to) = (limit("from", from)?, limit("to", to)?);
@@ -61,13 +62,13 @@ impl Usage for UsageService {
             Some(day) => from.is_none_or(|from| from <= day) && to.is_none_or(|to| day <= to),
             None => from.is_none() && to.is_none(),
         };
-        let days = self.reach.consensus.read(|replica| {
-            let days = replica.ledger.usage().totals.days.all().filter(|(day, _)| is_shown(*day));
+        let days = self.context.consensus.read(|replica| {
+            let days = replica.ledger.usage().totals.days.iter().filter(|(day, _)| is_shown(*day));
             let rows = days.flat_map(|(day, of_day)| {
                 of_day.counted.rows().map(move |(feature, kind, counts)| v1::UsageOfDay {
                     day: day.map(|day| day.to_string()).unwrap_or_default(),
                     feature: feature.to_string(),
-                    set_kind: wire_kind(kind).into(),
+                    set_kind: wire_set_kind(kind).into(),
                     counted: by_counter_name(counts),
                 })
             });
@@ -82,11 +83,11 @@ impl Usage for UsageService {
         request: Request<v1::SalvageUsageRequest>,
     ) -> Result<Response<v1::SalvageUsageResponse>, Status> {
         // `with_open_segment_sealed` seals the journal's open segment, so that it can be added, too.
-        let mut journal = Journal::of_bytes(&request.get_ref().journal)
+        let mut journal = Journal::from_bytes(&request.get_ref().journal)
             .ok_or_else(|| Status::invalid_argument("journal: these are not bytes of a journal"))?
             .with_open_segment_sealed();
         let node = journal.node();
-        let (is_ours, has_live_lease) = self.reach.consensus.read(|replica| {
+        let (is_ours, has_live_lease) = self.context.consensus.read(|replica| {
             (
                 replica.ledger.usage().knows_series_of(&journal),
                 replica.ledger.is_live_and_connected(node),
@@ -105,11 +106,13 @@ impl Usage for UsageService {
             )));
         }
         let (found, mut refused) = (journal.sealed().count(), 0);
-        while let Some(segment) = journal.oldest().cloned() {
+        while let Some(segment) = journal.oldest_sealed().cloned() {
             let number = segment.number;
-            match commit(&self.reach, Command::Fold { node, segment }).await? {
-                Ok(Outcome::Done) => _ = journal.on_folded(number),
-                Err(Refusal::FoldedBefore { number, digest }) => {
+            match commit_with_retry(&self.context, Command::AggregateUsage { node, segment })
+                .await?
+            {
+                Ok(CommandOutcome::Done) => _ = journal.on_aggregated(number),
+                Err(CommandRefusal::AlreadyAggregated { number, digest }) => {
                     // If the totals have this very segment, it counts as added. If they have
                     // another one with its number, `on_refused` drops all segments that are left,
                     // and these count as refused.
@@ -123,7 +126,9 @@ impl Usage for UsageService {
         let reports: Vec<EngineReport> = journal.reports().cloned().collect();
         for reports in reports.chunks(REPORTS_PER_COMMAND_MAX) {
             let count = Command::CountReports { node, reports: reports.to_vec() };
-            commit(&self.reach, count).await?.map_err(|refusal| refusal_status(&refusal))?;
+            commit_with_retry(&self.context, count)
+                .await?
+                .map_err(|refusal| refusal_status(&refusal))?;
         }
         Ok(Response::new(v1::SalvageUsageResponse {
             node_id: node.0,
@@ -135,8 +140,8 @@ impl Usage for UsageService {
 
 impl UsageService {
     /// The journals of all members, and the ids of the members that did not answer.
-    async fn journals(&self) -> (Vec<Journal>, Vec<u64>) {
-        let answers = self.reach.ask_members(|node| self.reach.journal_of(node)).await;
+    async fn fetch_journals(&self) -> (Vec<Journal>, Vec<u64>) {
+        let answers = self.context.fan_out(|node| self.context.fetch_journal(node)).await;
         let silent = answers.iter().filter(|(_, journal)| journal.is_none());
         let silent = silent.map(|(node, _)| node.0).collect();
         (answers.into_values().flatten().collect(), silent)
@@ -144,16 +149,16 @@ impl UsageService {
 }
 
 /// The rows of one series: what its totals have, and what they are still lacking.
-fn rows(totals: &Totals, lacking: &Tally) -> Vec<v1::UsageRow> {
+fn usage_rows(totals: &SeriesUsageTotals, lacking: &UsageCounts) -> Vec<v1::UsageRow> {
     let mut rows: BTreeMap<(FeatureId, SetKind), v1::UsageRow> = BTreeMap::new();
-    let mut row = |feature: &FeatureId, kind, counts: &Counts, is_folded| {
+    let mut row = |feature: &FeatureId, kind, counts: &CounterValues, is_folded| {
         let row = rows.entry((feature.clone(), kind)).or_default();
         *(if is_folded { &mut row.folded } else { &mut row.waiting }) = by_counter_name(counts);
     };
     totals.counted.rows().for_each(|(feature, kind, counts)| row(feature, kind, counts, true));
     lacking.rows().for_each(|(feature, kind, counts)| row(feature, kind, counts, false));
     let rows = rows.into_iter().map(|((feature, kind), row)| {
-        let (series, set_kind) = (totals.series.0, wire_kind(kind).into());
+        let (series, set_kind) = (totals.series.0, wire_set_kind(kind).into());
         v1::UsageRow { series, feature: feature.into(), set_kind, ..row }
     });
     rows.collect()
@@ -162,7 +167,7 @@ fn rows(totals: &Totals, lacking: &Tally) -> Vec<v1::UsageRow> {
 /// Adds the counts that were reported to the vendor, and those that the vendor has acknowledged.
 /// `under_way` is the report that has no reply yet. Without one, everything that was reported is
 /// acknowledged.
-fn add_reported(rows: &mut [v1::UsageRow], totals: &Totals, under_way: Option<&Report>) {
+fn add_reported(rows: &mut [v1::UsageRow], totals: &SeriesUsageTotals, under_way: Option<&Report>) {
     let all_series = under_way.into_iter().flat_map(Report::usage_by_series);
     let of_these_totals = all_series.filter(|(series, _)| *series == totals.series);
     let reported: Vec<&ReportedUse> = of_these_totals.flat_map(|(_, rows)| rows).collect();
@@ -175,13 +180,16 @@ fn add_reported(rows: &mut [v1::UsageRow], totals: &Totals, under_way: Option<&R
         };
         row.acknowledged = by_counter_name(&totals.acknowledged.get(&feature, kind));
         let reported = reported.iter().find(|it| (&it.feature, it.kind) == (&feature, kind));
-        row.reported = reported
-            .map_or_else(|| row.acknowledged.clone(), |it| by_counter_name(&Counts::from(*it)));
+        row.reported = reported.map_or_else(
+            || row.acknowledged.clone(),
+            |it| by_counter_name(&CounterValues::from(*it)),
+        );
     }
 }
 
 /// Counters that are 0 are left out.
-fn by_counter_name(counts: &Counts) -> HashMap<String, u64> {
-    let counted = Counter::ALL.into_iter().map(|counter| (counter.as_str(), counts.get(counter)));
+fn by_counter_name(counts: &CounterValues) -> HashMap<String, u64> {
+    let counted =
+        UsageCounter::ALL.into_iter().map(|counter| (counter.as_str(), counts.get(counter)));
     counted.filter(|(_, count)| *count > 0).map(|(name, count)| (name.to_owned(), count)).collect()
 }

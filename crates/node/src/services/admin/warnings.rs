@@ -3,43 +3,43 @@
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use leasehold_core::desk::message::DeskReport;
 use leasehold_core::entitlement::{Date, LicenseSet, SetKind};
+use leasehold_core::grantor::message::GrantorReport;
 use leasehold_core::id::{Address, NodeId, SetName};
 use leasehold_core::ledger::cloud::{ContactState, ExchangeOutcome};
-use leasehold_core::ledger::command::Order;
-use leasehold_core::ledger::event::Override;
-use leasehold_core::ledger::{Ledger, Overridden, SetState, Term};
+use leasehold_core::ledger::command::OperatorOrder;
+use leasehold_core::ledger::event::OperatorOverride;
+use leasehold_core::ledger::{ExpiryKind, Ledger, OverrideTarget, SetState};
 use leasehold_core::served_elsewhere;
 use leasehold_core::shortfall::{Shortfall, shortfalls};
 use leasehold_terms::certificate::CertificateExpiry;
 
+use crate::address_check::address_advice;
 use crate::dependencies;
 use crate::node::Certificates;
-use crate::own_addresses::advice;
 use crate::peers::NodeReports;
 
 /// Warnings begin this many days before a set's contract or maintenance ends. People need so long to
 /// renew a contract.
-pub(crate) const SET_DAYS: u64 = 30;
+pub(crate) const EXPIRY_WARNING_DAYS: u64 = 30;
 
-pub(crate) const REHEARSAL: &str = "this cluster is a rehearsal of a restore: it never reports to the \
+pub(crate) const REHEARSAL_WARNING: &str = "this cluster is a rehearsal of a restore: it never reports to the \
      vendor, and real engines must not use it";
 
 /// All warnings, except those about [clocks](super::clocks).
-pub(crate) fn of(ledger: &Ledger, certificates: &Certificates) -> Vec<String> {
+pub(crate) fn collect(ledger: &Ledger, certificates: &Certificates) -> Vec<String> {
     let mut warnings = Vec::new();
-    if let (Some(today), Some(installed)) = (ledger.today(), ledger.installed()) {
+    if let (Some(today), Some(installed)) = (ledger.today(), ledger.installed_entitlement()) {
         warnings.extend(missing_units(&installed.entitlement.sets, today));
         warnings.extend(unplaced_successors(ledger, today));
     }
     warnings.extend(isolated_nodes(ledger));
-    warnings.extend(old_flags(ledger));
-    warnings.extend(shared_addresses(ledger));
-    warnings.extend(contact(ledger));
-    warnings.extend(overrides(ledger));
+    warnings.extend(stale_start_flags(ledger));
+    warnings.extend(duplicate_addresses(ledger));
+    warnings.extend(contact_warning(ledger));
+    warnings.extend(override_warnings(ledger));
     for (file, chain) in certificates.expiries() {
-        if let Some(expires) = expires_soon(chain, now_s()) {
+        if let Some(expires) = describe_upcoming_expiry(chain, now_s()) {
             let file = file.display();
             warnings.push(format!("{file}, or what issued it, {expires}: renew it"));
         }
@@ -59,7 +59,7 @@ pub(crate) fn certificates_of_others(
         is_member && **node != answering
     });
     let ending = others.filter_map(|(node, known)| {
-        let expires = expires_soon(known.report.certificate_to_renew(), now_s())?;
+        let expires = describe_upcoming_expiry(known.report.certificate_to_renew(), now_s())?;
         Some(format!("a certificate of node {node}, or what issued it, {expires}: renew it there"))
     });
     ending.collect()
@@ -67,11 +67,16 @@ pub(crate) fn certificates_of_others(
 
 /// Says when the most urgent of these certificates expires, such as `expires on 2026-12-31`, if that is
 /// soon. Within a day of the expiry, it also says the time.
-fn expires_soon(all: impl IntoIterator<Item = CertificateExpiry>, now_s: u64) -> Option<String> {
+fn describe_upcoming_expiry(
+    all: impl IntoIterator<Item = CertificateExpiry>,
+    now_s: u64,
+) -> Option<String> {
     const DAY_S: u64 = 86_400;
-    let ends_s = CertificateExpiry::most_urgent(all, now_s).filter(|it| it.is_due(now_s))?.ends_s;
+    let ends_s =
+        CertificateExpiry::most_urgent(all, now_s).filter(|it| it.is_warning_due(now_s))?.ends_s;
     let ends_ms = i64::try_from(ends_s.saturating_mul(1_000)).ok();
-    let on = ends_ms.and_then(Date::of_unix_ms).map(|day| format!(" on {day}")).unwrap_or_default();
+    let on =
+        ends_ms.and_then(Date::from_unix_ms).map(|day| format!(" on {day}")).unwrap_or_default();
     let (hour, minute) = (ends_s % DAY_S / 3_600, ends_s % 3_600 / 60);
     let at = (ends_s.abs_diff(now_s) < DAY_S).then(|| format!(" at {hour:02}:{minute:02} UTC"));
     let expires = if ends_s < now_s { "has expired" } else { "expires" };
@@ -85,7 +90,7 @@ fn now_s() -> u64 {
 /// Warnings about the things that fail around other nodes than `answering`, by their last reports.
 pub(crate) fn dependencies_of_others(
     answering: NodeId,
-    reports: &BTreeMap<NodeId, &DeskReport>,
+    reports: &BTreeMap<NodeId, &GrantorReport>,
 ) -> Vec<String> {
     let others = reports.iter().filter(|(node, _)| **node != answering);
     others
@@ -94,17 +99,17 @@ pub(crate) fn dependencies_of_others(
 }
 
 /// Warnings about addresses that nodes announce, but can't reach themselves.
-pub(crate) fn wrong_addresses(reports: &BTreeMap<NodeId, &DeskReport>) -> Vec<String> {
+pub(crate) fn wrong_addresses(reports: &BTreeMap<NodeId, &GrantorReport>) -> Vec<String> {
     let wrong = reports.iter().flat_map(|(node, report)| {
         let wrong = report.wrong_addresses.iter();
-        wrong.map(move |it| format!("node {node}: {it}. {}", advice(it.as_str())))
+        wrong.map(move |it| format!("node {node}: {it}. {}", address_advice(it.as_str())))
     });
     wrong.collect()
 }
 
 /// Warnings about addresses that several nodes announce, such as after a configuration was copied.
 /// Engines and operators then find only one of these nodes.
-fn shared_addresses(ledger: &Ledger) -> Vec<String> {
+fn duplicate_addresses(ledger: &Ledger) -> Vec<String> {
     let mut nodes: BTreeMap<(&str, &Address), Vec<String>> = BTreeMap::new();
     for (id, node) in ledger.nodes().filter(|(_, node)| !node.removed) {
         let Some(announced) = &node.announced else { continue };
@@ -129,7 +134,7 @@ fn shared_addresses(ledger: &Ledger) -> Vec<String> {
 /// Warnings about sites whose own nodes are up, although only other sites serve their engines.
 pub(crate) fn sites_served_elsewhere(
     ledger: &Ledger,
-    reports: &BTreeMap<NodeId, &DeskReport>,
+    reports: &BTreeMap<NodeId, &GrantorReport>,
 ) -> Vec<String> {
     let sites = served_elsewhere::sites_served_elsewhere(ledger, reports).into_iter();
     let warning = |site| {
@@ -144,11 +149,11 @@ pub(crate) fn sites_served_elsewhere(
 /// Warnings about units that are missing because a contract or maintenance has ended, or ends soon.
 /// There is none if another set replaces the units.
 pub(crate) fn missing_units(sets: &[LicenseSet], today: Date) -> Vec<String> {
-    let shortfalls = shortfalls(sets, today, SET_DAYS).into_iter();
-    shortfalls.map(|shortfall| missing_text(&shortfall, today)).collect()
+    let shortfalls = shortfalls(sets, today, EXPIRY_WARNING_DAYS).into_iter();
+    shortfalls.map(|shortfall| describe_shortfall(&shortfall, today)).collect()
 }
 
-fn missing_text(shortfall: &Shortfall, today: Date) -> String {
+fn describe_shortfall(shortfall: &Shortfall, today: Date) -> String {
     let Shortfall { term, last_day, sets, missing } = shortfall;
     let sets: Vec<&str> = sets.iter().map(SetName::as_str).collect();
     let (sets, term_name) = (sets.join(", "), term.as_str());
@@ -159,8 +164,8 @@ fn missing_text(shortfall: &Shortfall, today: Date) -> String {
     });
     let units = units.collect::<Vec<_>>().join(", ");
     let effect = match term {
-        Term::Contract => format!("{units} are missing"),
-        Term::Maintenance => format!("engines that were built later can't use {units}"),
+        ExpiryKind::Contract => format!("{units} are missing"),
+        ExpiryKind::Maintenance => format!("engines that were built later can't use {units}"),
     };
     match last_day.days_since_epoch().checked_sub(today.days_since_epoch()) {
         None => format!(
@@ -177,7 +182,7 @@ fn missing_text(shortfall: &Shortfall, today: Date) -> String {
 
 /// Warnings that what operators decided for a set does not apply to the set that replaces it.
 pub(crate) fn unplaced_successors(ledger: &Ledger, today: Date) -> Vec<String> {
-    let pairs = ledger.unplaced_successors(today, SET_DAYS).into_iter();
+    let pairs = ledger.unplaced_successors(today, EXPIRY_WARNING_DAYS).into_iter();
     let pairs = pairs.map(|(old, new)| {
         format!(
             "set {new} is used as its entitlement says, but operators have placed set {old} before it: to do the same, \
@@ -188,8 +193,8 @@ pub(crate) fn unplaced_successors(ledger: &Ledger, today: Date) -> Vec<String> {
 }
 
 /// The warning that the vendor has not answered the last report, or none for long.
-fn contact(ledger: &Ledger) -> Option<String> {
-    let contact = ledger.contact(ledger.clock_ms());
+fn contact_warning(ledger: &Ledger) -> Option<String> {
+    let contact = ledger.contact_age(ledger.clock_ms());
     let days = |ms: u64| ms / ledger.day_ms();
     match contact.state {
         ContactState::NotCounted | ContactState::Current => {
@@ -211,9 +216,10 @@ fn contact(ledger: &Ledger) -> Option<String> {
 
 /// Warnings about start flags that were not removed. With such a flag, a node would accept the next
 /// copy of its data directory, or not notice the next restore.
-fn old_flags(ledger: &Ledger) -> impl Iterator<Item = String> {
+fn stale_start_flags(ledger: &Ledger) -> impl Iterator<Item = String> {
     let members = ledger.nodes().filter(|(_, node)| !node.removed);
-    let old = members.filter(|(_, node)| node.announced.as_ref().is_some_and(|it| it.has_old_flag));
+    let old = members
+        .filter(|(_, node)| node.announced.as_ref().is_some_and(|it| it.has_stale_start_flag));
     old.map(|(node, _)| {
         format!(
             "node {node} is started with `--moved` or `--restored`, which was meant for one start: remove it from \
@@ -224,7 +230,7 @@ fn old_flags(ledger: &Ledger) -> impl Iterator<Item = String> {
 
 /// Warnings about isolated nodes: no other node can grant the units that they hold.
 fn isolated_nodes(ledger: &Ledger) -> impl Iterator<Item = String> {
-    let isolated = ledger.leases().filter(|(_, lease)| lease.is_alone);
+    let isolated = ledger.leases().filter(|(_, lease)| lease.is_isolated);
     isolated.map(|(node, _)| {
         let site = ledger.site_of(node).map(ToString::to_string).unwrap_or_default();
         format!(
@@ -236,41 +242,42 @@ fn isolated_nodes(ledger: &Ledger) -> impl Iterator<Item = String> {
 
 /// Warnings about overrides in force, which operators may forget, and about backup sets that are
 /// active without an operator's order.
-fn overrides(ledger: &Ledger) -> Vec<String> {
+fn override_warnings(ledger: &Ledger) -> Vec<String> {
     let overrides = ledger.overrides();
-    let is_ordered =
-        |name: &SetName| overrides.iter().any(|(of, _)| *of == Overridden::Activated(name.clone()));
+    let is_ordered = |name: &SetName| {
+        overrides.iter().any(|(of, _)| *of == OverrideTarget::Activated(name.clone()))
+    };
     let active = ledger.sets().iter().filter(|(name, set)| {
         set.kind == SetKind::Backup && set.state == SetState::Active && !is_ordered(name)
     });
     let active = active
         .map(|(name, _)| format!("backup set {name} is active: see `leasehold failover status`"));
     let placed = ledger.placed_sets();
-    let ordered = overrides.iter().chain(&placed).map(|(of, word)| overridden(of, word));
+    let ordered = overrides.iter().chain(&placed).map(|(of, word)| describe_override(of, word));
     ordered.chain(active).collect()
 }
 
 /// Describes an override, such as `site east is drained, by anna since 2026-12-19: new disks`.
-pub(crate) fn overridden(of: &Overridden, word: &Override) -> String {
+pub(crate) fn describe_override(of: &OverrideTarget, word: &OperatorOverride) -> String {
     let what = match of {
-        Overridden::Drained(site) => format!("site {site} is drained"),
-        Overridden::Activated(set) => {
+        OverrideTarget::Drained(site) => format!("site {site} is drained"),
+        OverrideTarget::Activated(set) => {
             format!("backup set {set} is active: see `leasehold failover status`")
         }
-        Overridden::StoodDown(set) => format!("backup set {set} was stood down"),
-        Overridden::Manual(set) => format!("backup set {set} is activated only by operators"),
-        Overridden::Fenced(node) => format!("node {node} is fenced"),
-        Overridden::Placed(set) => {
+        OverrideTarget::StoodDown(set) => format!("backup set {set} was stood down"),
+        OverrideTarget::Manual(set) => format!("backup set {set} is activated only by operators"),
+        OverrideTarget::Fenced(node) => format!("node {node} is fenced"),
+        OverrideTarget::Placed(set) => {
             format!("set {set} is used as operators have placed it: see `leasehold set show {set}`")
         }
     };
-    what + &ordered_by(word)
+    what + &describe_order(word)
 }
 
 /// Says who ordered an override, such as `, by anna since 2026-12-19: a new switch`.
-fn ordered_by(word: &Override) -> String {
-    let Override { order: Order { by, reason }, wall_ms, .. } = word;
-    let day = Date::of_unix_ms(*wall_ms).filter(|_| *wall_ms > 0);
+fn describe_order(word: &OperatorOverride) -> String {
+    let OperatorOverride { order: OperatorOrder { by, reason }, wall_ms, .. } = word;
+    let day = Date::from_unix_ms(*wall_ms).filter(|_| *wall_ms > 0);
     let since = day.map(|day| format!(" since {day}")).unwrap_or_default();
     let reason = if reason.as_str().is_empty() { "" } else { ": " }.to_owned() + reason.as_str();
     format!(", by {by}{since}{reason}")
@@ -284,17 +291,18 @@ mod tests {
     fn a_certificate_for_a_day_is_warned_of_late_unless_its_node_reports_no_lifetime() {
         const HOUR_S: u64 = 3_600;
         let (begins_s, ends_s) = (2_400 * HOUR_S + 300, 2_424 * HOUR_S + 300);
-        let older = DeskReport { certificate_ends_s: ends_s, ..DeskReport::default() };
-        let urgent_certificate = Some(CertificateExpiry::of(begins_s, ends_s));
-        let newer = DeskReport { urgent_certificate, ..older.clone() };
+        let older = GrantorReport { certificate_ends_s: ends_s, ..GrantorReport::default() };
+        let urgent_certificate = Some(CertificateExpiry::from_validity(begins_s, ends_s));
+        let newer = GrantorReport { urgent_certificate, ..older.clone() };
         for (report, hours, expected) in [
             (&newer, 17, None),
             (&newer, 18, Some("expires on 1970-04-12 at 00:05 UTC")),
             (&newer, 50, Some("has expired on 1970-04-12")),
             (&older, 0, Some("expires on 1970-04-12")),
-            (&DeskReport::default(), 0, None),
+            (&GrantorReport::default(), 0, None),
         ] {
-            let warning = expires_soon(report.certificate_to_renew(), begins_s + hours * HOUR_S);
+            let warning =
+                describe_upcoming_expiry(report.certificate_to_renew(), begins_s + hours * HOUR_S);
             assert_eq!(warning.as_deref(), expected, "after {hours} h");
         }
     }

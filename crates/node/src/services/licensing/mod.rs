@@ -1,4 +1,4 @@
-//! The engines' API: checks the form of a request, asks the desk, and writes the response. The
+//! The engines' API: checks the form of a request, asks the grantor, and writes the response. The
 //! remaining lifetime of each checkout is computed last, when the response is written.
 
 mod parse;
@@ -19,21 +19,21 @@ use leasehold_proto::v1::licensing_server::Licensing;
 use metrics::Histogram;
 use tonic::{Request, Response, Status};
 
-use crate::actors::desk::DeskHandle;
+use crate::actors::grantor::GrantorHandle;
 use crate::actors::journal::JournalHandle;
-use crate::actors::reach::Reach;
+use crate::actors::node_context::NodeContext;
 use crate::calendar::Calendar;
 use crate::observations::Observations;
 pub(crate) use parse::wire_reason;
 use parse::{
-    bearer_of, checkin, checkin_answer, checkout_answer, checkout_item, client_of, named_client_of,
-    renew_answer, renewal, require_valid,
+    bearer_of, client_of, named_client_of, parse_checkin, parse_checkout_item, parse_renewal,
+    require_valid, wire_checkin_answer, wire_checkout_answer, wire_renew_answer,
 };
-use reports::{Misreported, Reported};
+use reports::{ReportedItem, UncountedWorkLog};
 
 #[derive(Clone)]
 pub struct LicensingService {
-    desk: DeskHandle,
+    grantor: GrantorHandle,
     journal: JournalHandle,
     consensus: Consensus,
     clock: Clock,
@@ -41,7 +41,7 @@ pub struct LicensingService {
     calendar: Calendar,
     /// Whether the cluster is known to take numbered reports. It never stops taking them.
     takes_reports: Arc<AtomicBool>,
-    misreported: Arc<Misreported>,
+    uncounted_log: Arc<UncountedWorkLog>,
     checkout_duration: Histogram,
     renew_duration: Histogram,
     checkin_duration: Histogram,
@@ -49,19 +49,19 @@ pub struct LicensingService {
 
 impl LicensingService {
     #[must_use]
-    pub(crate) fn new(reach: Reach, clock: Clock) -> Self {
-        let Reach { desk, journal, consensus, observations, calendar, .. } = reach;
+    pub(crate) fn new(reach: NodeContext, clock: Clock) -> Self {
+        let NodeContext { grantor, journal, consensus, observations, calendar, .. } = reach;
         let duration =
             |call| metrics::histogram!("leasehold_call_duration_seconds", "call" => call);
         Self {
-            desk,
+            grantor,
             journal,
             consensus,
             clock,
             observations,
             calendar,
             takes_reports: Arc::default(),
-            misreported: Arc::default(),
+            uncounted_log: Arc::default(),
             checkout_duration: duration("checkout"),
             renew_duration: duration("renew"),
             checkin_duration: duration("checkin"),
@@ -74,17 +74,18 @@ impl LicensingService {
 
     fn takes_reports(&self) -> bool {
         self.takes_reports.load(Ordering::Relaxed) || {
-            let takes_reports = self.consensus.read(|replica| replica.ledger.takes_reports());
+            let takes_reports =
+                self.consensus.read(|replica| replica.ledger.supports_engine_reports());
             self.takes_reports.store(takes_reports, Ordering::Relaxed);
             takes_reports
         }
     }
 
-    fn note_engine(&self, site: &str) {
+    fn record_engine_site(&self, site: &str) {
         let is_known = |site: &str| {
             self.consensus.read(|replica| replica.ledger.sites().any(|(it, _)| it.as_str() == site))
         };
-        self.observations.note_engine(self.now(), site, is_known);
+        self.observations.record_engine_site(self.now(), site, is_known);
     }
 }
 
@@ -98,12 +99,14 @@ impl Licensing for LicensingService {
         let client = named_client_of(request.extensions());
         let request = request.into_inner();
         require_valid(request.items.len(), &request.engine_instance, &request.sdk_version)?;
-        self.note_engine(&request.site);
-        let items = request.items.into_iter().map(|item| checkout_item(item, client.id)).collect();
-        let answers = self.desk.checkout(client, items).await.map_err(status_of)?;
+        self.record_engine_site(&request.site);
+        let items =
+            request.items.into_iter().map(|item| parse_checkout_item(item, client.id)).collect();
+        let answers = self.grantor.checkout(client, items).await.map_err(ask_error_to_status)?;
         let (now, takes_reports) = (self.now(), self.takes_reports());
         let answers = answers.into_iter();
-        let answers = answers.map(|answer| checkout_answer(answer, now, takes_reports)).collect();
+        let answers =
+            answers.map(|answer| wire_checkout_answer(answer, now, takes_reports)).collect();
         self.checkout_duration.record(began.elapsed());
         Ok(Response::new(v1::CheckoutResponse { answers }))
     }
@@ -117,15 +120,15 @@ impl Licensing for LicensingService {
         let (client, bearer) = (named_client_of(extensions), bearer_of(extensions));
         let request = request.into_inner();
         require_valid(request.items.len(), &request.engine_instance, &request.sdk_version)?;
-        self.note_engine(&request.site);
+        self.record_engine_site(&request.site);
         let reports = request.items.iter().map(|item| (&item.receipt, &item.usage[..]));
-        let reports = Reported::all(reports, bearer);
-        let items = request.items.into_iter().map(|item| renewal(item, bearer)).collect();
+        let reports = ReportedItem::parse_all(reports, bearer);
+        let items = request.items.into_iter().map(|item| parse_renewal(item, bearer)).collect();
         let id = client.id;
-        let answers = self.desk.renew(client, items).await.map_err(status_of)?;
-        let uncounted = self.uncounted(id, reports).await;
+        let answers = self.grantor.renew(client, items).await.map_err(ask_error_to_status)?;
+        let uncounted = self.find_uncounted(id, reports).await;
         let now = self.now();
-        let answers = answers.into_iter().map(|answer| renew_answer(answer, now)).collect();
+        let answers = answers.into_iter().map(|answer| wire_renew_answer(answer, now)).collect();
         self.renew_duration.record(began.elapsed());
         Ok(Response::new(v1::RenewResponse { answers, uncounted }))
     }
@@ -139,11 +142,11 @@ impl Licensing for LicensingService {
         let request = request.into_inner();
         require_valid(request.items.len(), &request.engine_instance, &request.sdk_version)?;
         let reports = request.items.iter().map(|item| (&item.receipt, &item.usage[..]));
-        let reports = Reported::all(reports, bearer);
-        let items = request.items.into_iter().map(|item| checkin(item, bearer)).collect();
-        let answers = self.desk.checkin(client, items).await.map_err(status_of)?;
-        let uncounted = self.uncounted(client, reports).await;
-        let answers = answers.into_iter().map(checkin_answer).collect();
+        let reports = ReportedItem::parse_all(reports, bearer);
+        let items = request.items.into_iter().map(|item| parse_checkin(item, bearer)).collect();
+        let answers = self.grantor.checkin(client, items).await.map_err(ask_error_to_status)?;
+        let uncounted = self.find_uncounted(client, reports).await;
+        let answers = answers.into_iter().map(wire_checkin_answer).collect();
         self.checkin_duration.record(began.elapsed());
         Ok(Response::new(v1::CheckinResponse { answers, uncounted }))
     }
@@ -153,7 +156,7 @@ impl Licensing for LicensingService {
         request: Request<v1::ReportRequest>,
     ) -> Result<Response<v1::ReportResponse>, Status> {
         let (client, bearer) = (client_of(request.extensions()), bearer_of(request.extensions()));
-        self.keep_report(client, bearer, request.into_inner()).await.map(Response::new)
+        self.store_report(client, bearer, request.into_inner()).await.map(Response::new)
     }
 
     async fn list_nodes(
@@ -174,7 +177,7 @@ impl Licensing for LicensingService {
 
 /// The status of a request that failed as a whole. The file `licensing.proto` tells engines after
 /// which status to send the request again, and to which node.
-fn status_of(error: AskError) -> Status {
+fn ask_error_to_status(error: AskError) -> Status {
     match error {
         AskError::Overloaded { .. } => Status::resource_exhausted(error.to_string()),
         AskError::Stopped { .. } => Status::unavailable(error.to_string()),

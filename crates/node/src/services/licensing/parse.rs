@@ -1,9 +1,10 @@
 //! Converts the engines' wire format to the core's types, and back.
 
-use leasehold_core::desk::message::{
-    Answer, CheckoutItem, Denial, Fault, FeatureUnits, FeatureWork, Reason, Usage,
-};
 use leasehold_core::entitlement::Date;
+use leasehold_core::grantor::message::{
+    CheckoutItem, Denial, DenialKind, EngineUsage, FeatureUnits, FeatureWork, GrantorResponse,
+    InvalidRequestField,
+};
 use leasehold_core::id::{ClientId, FeatureId, RequestId};
 use leasehold_core::limits::{
     COUNT_PER_REPORT_MAX, ITEMS_PER_CALL_MAX, SDK_VERSION_BYTES_MAX, WORK_PER_REPORT_MAX,
@@ -12,7 +13,7 @@ use leasehold_core::time::Moment;
 use leasehold_proto::v1;
 use tonic::{Extensions, Status};
 
-use crate::actors::desk::{Checkin, ClientName, NamedClient, Renewal};
+use crate::actors::grantor::{Checkin, ClientName, NamedClient, Renewal};
 use crate::tls::{PeerInfo, Role};
 
 /// The client that sent a request: the name in its certificate, or else its address.
@@ -22,14 +23,14 @@ pub(crate) fn client_of(extensions: &Extensions) -> ClientId {
 
 /// The client with its name, which only operators see.
 pub(crate) fn named_client_of(extensions: &Extensions) -> NamedClient {
-    let name = extensions.get::<PeerInfo>().map(ClientName::of);
+    let name = extensions.get::<PeerInfo>().map(ClientName::from_peer);
     NamedClient { id: client_of(extensions), name }
 }
 
 /// The client that presents a receipt. An administrator may present any client's receipt.
 pub(crate) fn bearer_of(extensions: &Extensions) -> ClientId {
     let identity = extensions.get::<PeerInfo>().and_then(|peer| peer.identity.as_ref());
-    let is_admin = identity.is_some_and(|identity| identity.has_any(&[Role::Admin]));
+    let is_admin = identity.is_some_and(|identity| identity.has_any_role(&[Role::Admin]));
     if is_admin { ClientId::ANYONE } else { client_of(extensions) }
 }
 
@@ -60,23 +61,26 @@ pub(crate) fn require_valid(
 }
 
 /// Reads one item. If it is malformed, returns the denial that says why.
-pub(crate) fn checkout_item(
+pub(crate) fn parse_checkout_item(
     item: v1::CheckoutItem,
     client: ClientId,
 ) -> Result<CheckoutItem, Denial> {
     let request = <[u8; 16]>::try_from(&item.request_id[..]);
-    let request = request.map_err(|_| Fault::of("request_id", "16 random bytes"))?;
+    let request = request.map_err(|_| InvalidRequestField::new("request_id", "16 random bytes"))?;
     let engine_build = match item.engine_build_date.as_str() {
         "" => None,
         text => {
             let day = text.parse::<Date>();
-            Some(day.map_err(|_| Fault::of("engine_build_date", "a day such as 2026-11-25"))?)
+            Some(day.map_err(|_| {
+                InvalidRequestField::new("engine_build_date", "a day such as 2026-11-25")
+            })?)
         }
     };
     let lines = item.lines.into_iter().enumerate().map(|(index, line)| {
         let feature = line.feature.parse::<FeatureId>();
         let expected = "a name such as asr.tier1, of a-z 0-9 - _ and dots, at most 64 bytes";
-        let feature = feature.map_err(|_| Fault::of("feature", expected).in_line(index))?;
+        let feature =
+            feature.map_err(|_| InvalidRequestField::new("feature", expected).in_line(index))?;
         Ok(FeatureUnits { feature, units: line.units })
     });
     Ok(CheckoutItem {
@@ -88,27 +92,34 @@ pub(crate) fn checkout_item(
     })
 }
 
-pub(crate) fn renewal(item: v1::RenewItem, by: ClientId) -> Result<Renewal, Denial> {
+pub(crate) fn parse_renewal(item: v1::RenewItem, by: ClientId) -> Result<Renewal, Denial> {
     let v1::RenewItem { receipt, age_ms, overrun_ms, usage } = item;
-    Ok(Renewal { by, receipt, age_ms, usage: Usage { work: work(usage)?, overrun_ms } })
+    Ok(Renewal {
+        bearer: by,
+        receipt,
+        age_ms,
+        usage: EngineUsage { work: parse_work(usage)?, overrun_ms },
+    })
 }
 
-pub(crate) fn checkin(item: v1::CheckinItem, by: ClientId) -> Result<Checkin, Denial> {
+pub(crate) fn parse_checkin(item: v1::CheckinItem, by: ClientId) -> Result<Checkin, Denial> {
     let v1::CheckinItem { receipt, usage, overrun_ms } = item;
-    Ok(Checkin { by, receipt, usage: Usage { work: work(usage)?, overrun_ms } })
+    Ok(Checkin { bearer: by, receipt, usage: EngineUsage { work: parse_work(usage)?, overrun_ms } })
 }
 
-pub(crate) fn work(reported: Vec<v1::FeatureUsage>) -> Result<Vec<FeatureWork>, Denial> {
+pub(crate) fn parse_work(reported: Vec<v1::FeatureUsage>) -> Result<Vec<FeatureWork>, Denial> {
     if reported.len() > WORK_PER_REPORT_MAX {
-        return Err(
-            Fault::of("usage", "at most one entry for each of the checkout's features").into()
-        );
+        return Err(InvalidRequestField::new(
+            "usage",
+            "at most one entry for each of the checkout's features",
+        )
+        .into());
     }
     let work = reported.into_iter().map(|done| {
         let v1::FeatureUsage { feature, recognitions, syntheses, cpa_results } = done;
         if [recognitions, syntheses, cpa_results].iter().any(|count| *count > COUNT_PER_REPORT_MAX)
         {
-            return Err(Fault::of("usage", "counts up to 1000000").into());
+            return Err(InvalidRequestField::new("usage", "counts up to 1000000").into());
         }
         // No receipt contains a malformed feature name, so this work would not be counted anyway.
         let feature = feature.parse().ok();
@@ -117,65 +128,65 @@ pub(crate) fn work(reported: Vec<v1::FeatureUsage>) -> Result<Vec<FeatureWork>, 
     work.filter_map(Result::transpose).collect()
 }
 
-pub(crate) fn checkout_answer(
-    answer: Answer,
+pub(crate) fn wire_checkout_answer(
+    answer: GrantorResponse,
     now: Moment,
     takes_reports: bool,
 ) -> v1::CheckoutAnswer {
     use v1::checkout_answer::Answer as Wire;
     let wire = match answer {
-        Answer::Granted { receipt, life } => Wire::Granted(v1::Granted {
+        GrantorResponse::Granted { receipt, lifetime: life } => Wire::Granted(v1::Granted {
             receipt: receipt.into(),
             valid_for_ms: life.valid_for_ms(now),
             takes_reports,
         }),
-        other @ (Answer::Renewed { .. }
-        | Answer::Accepted
-        | Answer::Denied(_)
-        | Answer::HandOver(_)) => Wire::Denied(denied(denial_of(other))),
+        other @ (GrantorResponse::Renewed { .. }
+        | GrantorResponse::Accepted
+        | GrantorResponse::Denied(_)
+        | GrantorResponse::HandOver(_)) => Wire::Denied(wire_denial(into_denial(other))),
     };
     v1::CheckoutAnswer { answer: Some(wire) }
 }
 
-pub(crate) fn renew_answer(answer: Answer, now: Moment) -> v1::RenewAnswer {
+pub(crate) fn wire_renew_answer(answer: GrantorResponse, now: Moment) -> v1::RenewAnswer {
     use v1::renew_answer::Answer as Wire;
     let wire = match answer {
-        Answer::Renewed { receipt, life } => Wire::Renewed(v1::Renewed {
+        GrantorResponse::Renewed { receipt, lifetime: life } => Wire::Renewed(v1::Renewed {
             receipt: receipt.unwrap_or_default().into(),
             valid_for_ms: life.valid_for_ms(now),
         }),
-        other @ (Answer::Granted { .. }
-        | Answer::Accepted
-        | Answer::Denied(_)
-        | Answer::HandOver(_)) => Wire::Denied(denied(denial_of(other))),
+        other @ (GrantorResponse::Granted { .. }
+        | GrantorResponse::Accepted
+        | GrantorResponse::Denied(_)
+        | GrantorResponse::HandOver(_)) => Wire::Denied(wire_denial(into_denial(other))),
     };
     v1::RenewAnswer { answer: Some(wire) }
 }
 
-pub(crate) fn checkin_answer(answer: Answer) -> v1::CheckinAnswer {
+pub(crate) fn wire_checkin_answer(answer: GrantorResponse) -> v1::CheckinAnswer {
     use v1::checkin_answer::Answer as Wire;
     let wire = match answer {
-        Answer::Accepted => Wire::Accepted(v1::Accepted {}),
-        other @ (Answer::Granted { .. }
-        | Answer::Renewed { .. }
-        | Answer::Denied(_)
-        | Answer::HandOver(_)) => Wire::Denied(denied(denial_of(other))),
+        GrantorResponse::Accepted => Wire::Accepted(v1::Accepted {}),
+        other @ (GrantorResponse::Granted { .. }
+        | GrantorResponse::Renewed { .. }
+        | GrantorResponse::Denied(_)
+        | GrantorResponse::HandOver(_)) => Wire::Denied(wire_denial(into_denial(other))),
     };
     v1::CheckinAnswer { answer: Some(wire) }
 }
 
-fn denial_of(answer: Answer) -> Denial {
+fn into_denial(answer: GrantorResponse) -> Denial {
     match answer {
-        Answer::Denied(denial) => denial,
-        // Any other answer would be a bug in the desk. `NotReady` makes the engine ask again.
-        Answer::Granted { .. }
-        | Answer::Renewed { .. }
-        | Answer::Accepted
-        | Answer::HandOver(_) => Reason::NotReady.into(),
+        GrantorResponse::Denied(denial) => denial,
+        // Any other answer would be a bug in the grantor. `NotReady` makes the engine ask again.
+        GrantorResponse::Granted { .. }
+        | GrantorResponse::Renewed { .. }
+        | GrantorResponse::Accepted
+        | GrantorResponse::HandOver(_) => DenialKind::NotReady.into(),
     }
 }
 
-fn denied(denial: Denial) -> v1::Denied {
+fn wire_denial(denial: Denial) -> v1::Denied {
     v1::Denied {
         reason: wire_reason(denial.reason).into(),
         retry_after_ms: denial.retry_after_ms,
@@ -183,27 +194,27 @@ fn denied(denial: Denial) -> v1::Denied {
         units_in_use: denial.units_in_use,
         units_entitled: denial.units_entitled,
         units_frozen: denial.units_frozen,
-        field: denial.fault.map(|fault| fault.path()).unwrap_or_default(),
-        expected: denial.fault.map(|fault| fault.expected.to_owned()).unwrap_or_default(),
+        field: denial.invalid_field.map(|fault| fault.path()).unwrap_or_default(),
+        expected: denial.invalid_field.map(|fault| fault.expected.to_owned()).unwrap_or_default(),
     }
 }
 
-pub(crate) fn wire_reason(reason: Reason) -> v1::Reason {
+pub(crate) fn wire_reason(reason: DenialKind) -> v1::Reason {
     match reason {
-        Reason::Exhausted => v1::Reason::Exhausted,
-        Reason::Quota => v1::Reason::Quota,
-        Reason::NoEntitlement => v1::Reason::NoEntitlement,
-        Reason::NotEntitled => v1::Reason::NotEntitled,
-        Reason::ContractEnded => v1::Reason::ContractEnded,
-        Reason::MaintenanceEnded => v1::Reason::MaintenanceEnded,
-        Reason::ContactLapsed => v1::Reason::ContactLapsed,
-        Reason::CutOff => v1::Reason::CutOff,
-        Reason::Draining => v1::Reason::Draining,
-        Reason::Quarantined => v1::Reason::Quarantined,
-        Reason::NotReady => v1::Reason::NotReady,
-        Reason::ReceiptInvalid => v1::Reason::ReceiptInvalid,
-        Reason::ReceiptExpired => v1::Reason::ReceiptExpired,
-        Reason::RequestReused => v1::Reason::RequestReused,
-        Reason::BadRequest => v1::Reason::BadRequest,
+        DenialKind::Exhausted => v1::Reason::Exhausted,
+        DenialKind::Quota => v1::Reason::Quota,
+        DenialKind::NoEntitlement => v1::Reason::NoEntitlement,
+        DenialKind::NotEntitled => v1::Reason::NotEntitled,
+        DenialKind::ContractEnded => v1::Reason::ContractEnded,
+        DenialKind::MaintenanceEnded => v1::Reason::MaintenanceEnded,
+        DenialKind::ContactLapsed => v1::Reason::ContactLapsed,
+        DenialKind::CutOff => v1::Reason::CutOff,
+        DenialKind::Draining => v1::Reason::Draining,
+        DenialKind::Quarantined => v1::Reason::Quarantined,
+        DenialKind::NotReady => v1::Reason::NotReady,
+        DenialKind::ReceiptInvalid => v1::Reason::ReceiptInvalid,
+        DenialKind::ReceiptExpired => v1::Reason::ReceiptExpired,
+        DenialKind::RequestReused => v1::Reason::RequestReused,
+        DenialKind::BadRequest => v1::Reason::BadRequest,
     }
 }

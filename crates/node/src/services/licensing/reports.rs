@@ -4,47 +4,47 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
-use leasehold_core::desk::message::Usage;
+use leasehold_core::grantor::message::EngineUsage;
 use leasehold_core::id::{ClientId, EngineId, FeatureId};
-use leasehold_core::limits::{COUNT_MAX, REPORTS_WAITING_MAX};
-use leasehold_core::usage::{EngineReport, Tally};
+use leasehold_core::limits::{REPORTS_WAITING_MAX, SEQUENCE_NUMBER_MAX};
+use leasehold_core::usage::{EngineReport, UsageCounts};
 use leasehold_proto::v1;
 use tonic::Status;
 
-use super::parse::{require_valid, work};
-use super::{LicensingService, status_of};
-use crate::actors::desk::Checkin;
+use super::parse::{parse_work, require_valid};
+use super::{LicensingService, ask_error_to_status};
+use crate::actors::grantor::Checkin;
 
 /// How long an engine waits from one report to the next. A report takes a part of a log entry.
-const NEXT_AFTER_MS: u64 = 10_000;
+const REPORT_INTERVAL_MS: u64 = 10_000;
 /// The same while this node can't pass reports on to the ledger, and a tenth of its room is taken. Then
 /// the rest of the room lasts for a day.
-const NEXT_AFTER_MS_MAX: u64 = 600_000;
+const BACKLOG_REPORT_INTERVAL_MS: u64 = 600_000;
 
 /// The work that one item of a request reports.
-pub(super) struct Reported {
+pub(super) struct ReportedItem {
     /// The index of the item.
-    item: u32,
+    index: u32,
     /// Names that no feature can have.
-    misspelt: Vec<String>,
+    invalid_features: Vec<String>,
     work: Checkin,
 }
 
-impl Reported {
+impl ReportedItem {
     /// The reports in renewals or check-ins, which are given by their receipts and usage. Items whose
     /// usage is outside its limits are denied, so they are left out here.
-    pub(super) fn all<'a>(
+    pub(super) fn parse_all<'a>(
         items: impl Iterator<Item = (&'a Bytes, &'a [v1::FeatureUsage])>,
         by: ClientId,
     ) -> Vec<Self> {
         let reporting = (0..).zip(items).filter(|(_, (_, usage))| !usage.is_empty());
         let reports = reporting.filter_map(|(item, (receipt, usage))| {
-            Self::of(item, receipt.clone(), usage.to_vec(), 0, by).ok()
+            Self::parse(item, receipt.clone(), usage.to_vec(), 0, by).ok()
         });
         reports.collect()
     }
 
-    fn of(
+    fn parse(
         item: u32,
         receipt: Bytes,
         usage: Vec<v1::FeatureUsage>,
@@ -53,18 +53,22 @@ impl Reported {
     ) -> Result<Self, Status> {
         let names = usage.iter().map(|done| done.feature.clone());
         let misspelt = names.filter(|name| name.parse::<FeatureId>().is_err()).collect();
-        let work = work(usage).map_err(|denial| {
-            let fault = denial.fault.map(|it| (it.path(), it.expected)).unwrap_or_default();
+        let work = parse_work(usage).map_err(|denial| {
+            let fault = denial.invalid_field.map(|it| (it.path(), it.expected)).unwrap_or_default();
             Status::invalid_argument(format!("items[{item}].{}: expected {}", fault.0, fault.1))
         })?;
-        let usage = Usage { work, overrun_ms };
-        Ok(Self { item, misspelt, work: Checkin { by, receipt, usage } })
+        let usage = EngineUsage { work, overrun_ms };
+        Ok(Self {
+            index: item,
+            invalid_features: misspelt,
+            work: Checkin { bearer: by, receipt, usage },
+        })
     }
 }
 
 impl LicensingService {
     /// Keeps a numbered report on this node's disk, from where it goes to the ledger.
-    pub(super) async fn keep_report(
+    pub(super) async fn store_report(
         &self,
         client: ClientId,
         bearer: ClientId,
@@ -75,22 +79,23 @@ impl LicensingService {
         let engine = <[u8; 16]>::try_from(&engine_instance[..]).map(EngineId);
         let engine = engine
             .map_err(|_| Status::invalid_argument("engine_instance: expected 16 random bytes"))?;
-        if !(1..=COUNT_MAX).contains(&number) {
+        if !(1..=SEQUENCE_NUMBER_MAX).contains(&number) {
             return Err(Status::invalid_argument(
                 "number: expected 1 for the first report of the process, and one more for each new one",
             ));
         }
         let reports = (0..).zip(items).map(|(index, item)| {
             let v1::ReportItem { receipt, usage, overrun_ms } = item;
-            Reported::of(index, receipt, usage, overrun_ms, bearer)
+            ReportedItem::parse(index, receipt, usage, overrun_ms, bearer)
         });
-        let (counted, uncounted) = self.assign(client, reports.collect::<Result<_, _>>()?).await?;
+        let (counted, uncounted) =
+            self.assign_work(client, reports.collect::<Result<_, _>>()?).await?;
         let (received_ms, series) = self
             .consensus
             .read(|replica| (replica.ledger.clock_ms(), replica.ledger.usage().totals.series));
         let day = self.calendar.day_of_work(age_ms);
         let report = EngineReport { engine, number, received_ms, series, counted, day };
-        let waiting = self.journal.report(report).await.map_err(status_of)?;
+        let waiting = self.journal.store_report(report).await.map_err(ask_error_to_status)?;
         let waiting = waiting.ok_or_else(|| {
             Status::resource_exhausted(format!(
                 "{REPORTS_WAITING_MAX} reports wait for a leader at this node: keep this one, and send \
@@ -98,40 +103,43 @@ impl LicensingService {
             ))
         })?;
         let is_backed_up = waiting > REPORTS_WAITING_MAX / 10;
-        let next_after_ms = if is_backed_up { NEXT_AFTER_MS_MAX } else { NEXT_AFTER_MS };
+        let next_after_ms =
+            if is_backed_up { BACKLOG_REPORT_INTERVAL_MS } else { REPORT_INTERVAL_MS };
         Ok(v1::ReportResponse { uncounted, next_after_ms })
     }
 
-    /// The work in renewals or check-ins that was not counted. The desk has counted the rest.
-    pub(super) async fn uncounted(
+    /// The work in renewals or check-ins that was not counted. The grantor has counted the rest.
+    pub(super) async fn find_uncounted(
         &self,
         client: ClientId,
-        reports: Vec<Reported>,
+        reports: Vec<ReportedItem>,
     ) -> Vec<v1::UncountedWork> {
         if reports.is_empty() {
             return Vec::new();
         }
-        // The request itself was answered, so an overloaded desk must not make it fail.
-        self.assign(client, reports).await.map(|(_, uncounted)| uncounted).unwrap_or_default()
+        // The request itself was answered, so an overloaded grantor must not make it fail.
+        self.assign_work(client, reports).await.map(|(_, uncounted)| uncounted).unwrap_or_default()
     }
 
     /// What these reports count for, and the work that counts for nothing.
-    async fn assign(
+    async fn assign_work(
         &self,
         client: ClientId,
-        reports: Vec<Reported>,
-    ) -> Result<(Tally, Vec<v1::UncountedWork>), Status> {
+        reports: Vec<ReportedItem>,
+    ) -> Result<(UsageCounts, Vec<v1::UncountedWork>), Status> {
         let work = reports.iter().map(|report| report.work.clone()).collect();
-        let assigned = self.desk.assign_work(client, work).await.map_err(status_of)?;
-        let (mut counted, mut uncounted) = (Tally::default(), Vec::new());
-        for (Reported { item, misspelt, .. }, assigned) in reports.into_iter().zip(assigned) {
+        let assigned = self.grantor.assign_work(client, work).await.map_err(ask_error_to_status)?;
+        let (mut counted, mut uncounted) = (UsageCounts::default(), Vec::new());
+        for (ReportedItem { index: item, invalid_features: misspelt, .. }, assigned) in
+            reports.into_iter().zip(assigned)
+        {
             let unknown = match assigned {
                 Ok(assigned) => {
                     counted.add_all(&assigned.counted);
-                    let unknown = assigned.unknown.into_iter().map(String::from);
+                    let unknown = assigned.unknown_features.into_iter().map(String::from);
                     misspelt.into_iter().chain(unknown).collect()
                 }
-                Err(reason) if reason.concerns_one_node() => {
+                Err(reason) if reason.is_node_specific() => {
                     return Err(Status::unavailable(
                         "this node can't verify a receipt, because its ledger may be behind: use another node",
                     ));
@@ -147,24 +155,24 @@ impl LicensingService {
                 v1::UncountedWork { item, feature, reason }
             }));
         }
-        self.misreported.note(&uncounted);
+        self.uncounted_log.record(&uncounted);
         Ok((counted, uncounted))
     }
 }
 
 /// Tells operators of work that can't be counted, each kind of it once.
 #[derive(Debug, Default)]
-pub(super) struct Misreported(Mutex<BTreeSet<String>>);
+pub(super) struct UncountedWorkLog(Mutex<BTreeSet<String>>);
 
 /// How many different features are logged. An engine could invent more.
-const LOGGED_MAX: usize = 100;
+const MAX_LOGGED_FEATURES: usize = 100;
 
-impl Misreported {
-    pub(super) fn note(&self, uncounted: &[v1::UncountedWork]) {
+impl UncountedWorkLog {
+    pub(super) fn record(&self, uncounted: &[v1::UncountedWork]) {
         metrics::counter!("leasehold_uncounted_work_total").increment(uncounted.len() as u64);
         let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         for v1::UncountedWork { feature, reason, .. } in uncounted {
-            if logged.len() < LOGGED_MAX && logged.insert(feature.clone()) {
+            if logged.len() < MAX_LOGGED_FEATURES && logged.insert(feature.clone()) {
                 tracing::warn!(?feature, reason, "an engine reports work that can't be counted");
             }
         }

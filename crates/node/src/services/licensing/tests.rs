@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leasehold_clock::Clock;
-use leasehold_core::ledger::{Level, Levels};
+use leasehold_core::ledger::{Level, SupportedLevels};
 use leasehold_proto::v1;
 use leasehold_proto::v1::licensing_server::Licensing;
 use metrics_exporter_prometheus::PrometheusBuilder;
@@ -14,14 +14,14 @@ use tokio::time::sleep;
 use tonic::Request;
 
 use super::LicensingService;
-use super::reports::Misreported;
-use crate::actors::tests::{found_with, lone_member_of};
+use super::reports::UncountedWorkLog;
+use crate::actors::tests::{bootstrap_with_feature, single_member_with};
 
 /// The service of a node that runs alone, and supports these format levels.
-async fn service(levels: Levels) -> LicensingService {
-    let member = lone_member_of(Clock::Steady, levels).await;
-    found_with(&member, "cpa").await;
-    LicensingService::new(member.reach, Clock::Steady)
+async fn start_service(levels: SupportedLevels) -> LicensingService {
+    let member = single_member_with(Clock::Steady, levels).await;
+    bootstrap_with_feature(&member, "cpa").await;
+    LicensingService::new(member.context, Clock::Steady)
 }
 
 /// Asks until the node grants a unit. It needs a lease first.
@@ -44,7 +44,9 @@ async fn checkout(service: &LicensingService) -> v1::Granted {
 #[tokio::test]
 async fn a_cluster_takes_numbered_reports_from_format_level_2_on() {
     for (level, takes_reports) in [(1, false), (2, true)] {
-        let service = service(Levels { highest: Level(level), ..Levels::OURS }).await;
+        let service =
+            start_service(SupportedLevels { highest: Level(level), ..SupportedLevels::THIS_BUILD })
+                .await;
         assert_eq!(checkout(&service).await.takes_reports, takes_reports, "level {level}");
     }
 }
@@ -52,7 +54,7 @@ async fn a_cluster_takes_numbered_reports_from_format_level_2_on() {
 /// Engines of earlier versions report their work with renewals and check-ins.
 #[tokio::test]
 async fn renewals_and_check_ins_succeed_and_name_the_work_that_was_not_counted() {
-    let service = service(Levels::OURS).await;
+    let service = start_service(SupportedLevels::THIS_BUILD).await;
     let receipt = checkout(&service).await.receipt;
     let done = |feature: &str| v1::FeatureUsage {
         feature: feature.to_owned(),
@@ -90,10 +92,10 @@ fn work_that_is_not_counted_is_in_a_metric_and_each_feature_once_in_the_log() {
     let recorder = PrometheusBuilder::new().build_recorder();
     metrics::with_local_recorder(&recorder, || {
         tracing::subscriber::with_default(subscriber, || {
-            let misreported = Misreported::default();
+            let misreported = UncountedWorkLog::default();
             for feature in ["cap", "CPA", "cap"] {
                 let (feature, reason) = (feature.to_owned(), "is it misspelt?".to_owned());
-                misreported.note(&[v1::UncountedWork { item: 0, feature, reason }]);
+                misreported.record(&[v1::UncountedWork { item: 0, feature, reason }]);
             }
         });
     });

@@ -17,12 +17,12 @@ use tonic::transport::{Channel, Endpoint};
 #[derive(Clone)]
 pub(crate) struct Attacker {
     pub(crate) node: SocketAddr,
-    pub(crate) means: Means,
+    pub(crate) identity: AttackerIdentity,
 }
 
 /// How the node recognizes the client.
 #[derive(Clone)]
-pub(crate) enum Means {
+pub(crate) enum AttackerIdentity {
     /// By its address. The client has no certificate.
     Address(Ipv4Addr),
     /// By its certificate.
@@ -32,36 +32,36 @@ pub(crate) enum Means {
 impl Attacker {
     /// An HTTP/2 connection for requests that no proper client sends. `window` is how many bytes of
     /// a response the node may send before this client takes them.
-    pub(crate) async fn connect(&self, window: u32) -> io::Result<SendRequest<Bytes>> {
-        match &self.means {
-            Means::Address(address) => {
-                shake_hands(self.connect_from(*address).await?, window).await
+    pub(crate) async fn connect_http2(&self, window: u32) -> io::Result<SendRequest<Bytes>> {
+        match &self.identity {
+            AttackerIdentity::Address(address) => {
+                http2_handshake(self.connect_from(*address).await?, window).await
             }
-            Means::Certificate(connector) => {
+            AttackerIdentity::Certificate(connector) => {
                 let connected = connector.clone().call(self.uri()).await;
-                shake_hands(connected.map_err(io::Error::other)?.into_inner(), window).await
+                http2_handshake(connected.map_err(io::Error::other)?.into_inner(), window).await
             }
         }
     }
 
     /// A gRPC client for well-formed requests. It connects when it is first used.
-    pub(crate) fn client(&self) -> LicensingClient<Channel> {
+    pub(crate) fn grpc_client(&self) -> LicensingClient<Channel> {
         let endpoint = Endpoint::from(self.uri());
-        LicensingClient::new(match &self.means {
-            Means::Address(address) => {
+        LicensingClient::new(match &self.identity {
+            AttackerIdentity::Address(address) => {
                 endpoint.local_address(Some(IpAddr::V4(*address))).connect_lazy()
             }
-            Means::Certificate(connector) => {
+            AttackerIdentity::Certificate(connector) => {
                 endpoint.connect_with_connector_lazy(connector.clone())
             }
         })
     }
 
     /// A plain TCP connection to a port without TLS.
-    pub(crate) async fn stream(&self) -> io::Result<TcpStream> {
-        match self.means {
-            Means::Address(address) => self.connect_from(address).await,
-            Means::Certificate(_) => TcpStream::connect(self.node).await,
+    pub(crate) async fn connect_tcp(&self) -> io::Result<TcpStream> {
+        match self.identity {
+            AttackerIdentity::Address(address) => self.connect_from(address).await,
+            AttackerIdentity::Certificate(_) => TcpStream::connect(self.node).await,
         }
     }
 
@@ -76,7 +76,7 @@ impl Attacker {
     }
 }
 
-async fn shake_hands(
+async fn http2_handshake(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     window: u32,
 ) -> io::Result<SendRequest<Bytes>> {
@@ -88,7 +88,7 @@ async fn shake_hands(
 }
 
 /// Begins the request `call`. The caller has to send its body.
-pub(crate) async fn begin(
+pub(crate) async fn start_request(
     sender: &SendRequest<Bytes>,
     call: &str,
 ) -> Result<(ResponseFuture, SendStream<Bytes>), h2::Error> {
@@ -99,13 +99,16 @@ pub(crate) async fn begin(
 }
 
 /// The five bytes of gRPC before a message: it is not compressed, and has this length.
-pub(crate) fn announced(bytes: usize) -> Bytes {
+pub(crate) fn grpc_length_prefix(bytes: usize) -> Bytes {
     let length = u32::try_from(bytes).expect("a short message").to_be_bytes();
     Bytes::from([&[0], &length[..]].concat())
 }
 
 /// Sends these bytes, and waits whenever the node takes no more.
-pub(crate) async fn send(stream: &mut SendStream<Bytes>, bytes: Bytes) -> Result<(), h2::Error> {
+pub(crate) async fn send_all(
+    stream: &mut SendStream<Bytes>,
+    bytes: Bytes,
+) -> Result<(), h2::Error> {
     let mut left = bytes;
     while !left.is_empty() {
         stream.reserve_capacity(left.len());

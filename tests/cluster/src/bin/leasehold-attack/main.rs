@@ -15,14 +15,14 @@ use anyhow::{Context, bail};
 use clap::{Parser, ValueEnum};
 use leasehold_tls::{Connector, TlsFiles, raise_open_files_limit};
 
-use attacker::{Attacker, Means};
+use attacker::{Attacker, AttackerIdentity};
 
 #[derive(Debug, Parser)]
 #[command(name = "leasehold-attack")]
 struct Arguments {
     /// What to do. All of these run at the same time, from each address.
     #[arg(required = true, value_enum)]
-    attacks: Vec<Attack>,
+    attacks: Vec<AttackKind>,
     /// The engines' port of a node, or the address of a License Node, on this machine.
     #[arg(long)]
     node: SocketAddr,
@@ -50,7 +50,7 @@ struct Arguments {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Attack {
+enum AttackKind {
     /// Requests that lack their last byte.
     NeverEnd,
     /// Checkouts that can't be granted, and invalid receipts, a thousand in each request.
@@ -82,19 +82,19 @@ async fn main() -> anyhow::Result<()> {
         let connections = arguments.connections.div_ceil(attackers.len());
         for attack in &arguments.attacks {
             match attack {
-                Attack::NeverEnd => floods::never_end(attacker),
-                Attack::AskForThousands => floods::ask_for_thousands(attacker),
-                Attack::TakeAndGiveBack => floods::take_and_give_back(attacker),
-                Attack::TakeNoAnswers => floods::take_no_answers(attacker),
-                Attack::AskOn => floods::ask_on(attacker, connections),
-                Attack::ShakeHands => {
+                AttackKind::NeverEnd => floods::send_unfinished_requests(attacker),
+                AttackKind::AskForThousands => floods::send_large_batches(attacker),
+                AttackKind::TakeAndGiveBack => floods::churn_checkouts(attacker),
+                AttackKind::TakeNoAnswers => floods::leave_responses_unread(attacker),
+                AttackKind::AskOn => floods::send_small_requests(attacker, connections),
+                AttackKind::ShakeHands => {
                     let ca = arguments.ca.clone().context("--ca is missing")?;
-                    floods::shake_hands(&arguments.guarded, ca)?;
+                    floods::repeat_tls_handshakes(&arguments.guarded, ca)?;
                 }
-                Attack::Stall => reports::stall(attacker, connections),
-                Attack::SendAgain => {
+                AttackKind::Stall => reports::stall_requests(attacker, connections),
+                AttackKind::SendAgain => {
                     let report = arguments.report.as_ref().context("--report is missing")?;
-                    reports::send_again(attacker, std::fs::read(report)?);
+                    reports::replay_report(attacker, std::fs::read(report)?);
                 }
             }
         }
@@ -109,10 +109,10 @@ impl Arguments {
             (Some(ca), [certificate, key]) => {
                 let (ca, certificate, key) = (ca.clone(), certificate.clone(), key.clone());
                 let files = TlsFiles { ca, certificate, key, revoked: None };
-                vec![Means::Certificate(Connector::tls("attack", files)?)]
+                vec![AttackerIdentity::Certificate(Connector::tls("attack", files)?)]
             }
-            _ => self.from.iter().copied().map(Means::Address).collect(),
+            _ => self.from.iter().copied().map(AttackerIdentity::Address).collect(),
         };
-        Ok(all.into_iter().map(|means| Attacker { node: self.node, means }).collect())
+        Ok(all.into_iter().map(|means| Attacker { node: self.node, identity: means }).collect())
     }
 }

@@ -5,17 +5,17 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::attacker::Attacker;
 
-const BODY: usize = 1 << 20;
+const BODY_BYTES: usize = 1 << 20;
 
 /// Sends the same report again and again. Of all requests, a valid report costs the License Node
 /// the most work.
-pub(crate) fn send_again(attacker: &Attacker, report: Vec<u8>) {
+pub(crate) fn replay_report(attacker: &Attacker, report: Vec<u8>) {
     let attacker = attacker.clone();
     tokio::spawn(async move {
         loop {
-            let Ok(mut stream) = attacker.stream().await else { continue };
+            let Ok(mut stream) = attacker.connect_tcp().await else { continue };
             let sent = async {
-                stream.write_all(&head(report.len())).await?;
+                stream.write_all(&request_head(report.len())).await?;
                 stream.write_all(&report).await?;
                 stream.read(&mut [0; 1_024]).await
             };
@@ -27,17 +27,17 @@ pub(crate) fn send_again(attacker: &Attacker, report: Vec<u8>) {
 
 /// On half of the connections, sends a megabyte without its last byte; on the others, the first
 /// bytes of a header. Connects again when the License Node closes a connection.
-pub(crate) fn stall(attacker: &Attacker, connections: usize) {
+pub(crate) fn stall_requests(attacker: &Attacker, connections: usize) {
     for number in 0..connections {
         let attacker = attacker.clone();
         tokio::spawn(async move {
             loop {
-                let Ok(mut stream) = attacker.stream().await else { continue };
-                let head = head(BODY);
+                let Ok(mut stream) = attacker.connect_tcp().await else { continue };
+                let head = request_head(BODY_BYTES);
                 let sent = async {
                     if number % 2 == 0 {
                         stream.write_all(&head).await?;
-                        stream.write_all(&vec![0; BODY - 1]).await?;
+                        stream.write_all(&vec![0; BODY_BYTES - 1]).await?;
                     } else {
                         stream.write_all(&head[..10]).await?;
                     }
@@ -49,7 +49,7 @@ pub(crate) fn stall(attacker: &Attacker, connections: usize) {
     }
 }
 
-fn head(body: usize) -> Vec<u8> {
+fn request_head(body: usize) -> Vec<u8> {
     let lines = [
         format!("POST {EXCHANGE_PATH} HTTP/1.1"),
         "Host: vendor".to_owned(),

@@ -3,20 +3,26 @@
 use std::time::Duration;
 
 use leasehold_cluster_tests::{
-    Cluster, Engines, Habits, Shape, Wires, get, order, pass_ttl, until, until_running,
+    CallPattern, Cluster, ClusterSettings, EngineGroup, NetworkMode, http_get, run_admin,
+    sleep_checkout_ttl, wait_for_running_calls, wait_until,
 };
 use leasehold_core::entitlement::LicenseSet;
-use leasehold_rig::vendor::{backup, production};
+use leasehold_rig::vendor::{backup_set, production_set};
 
 use super::licenses::checkout;
-use super::{Watched, shape};
+use super::{MonitoredCluster, cluster_settings};
 
 const FEATURE: &str = "asr.tier1";
 const CALL: &[(&str, u64)] = &[(FEATURE, 1)];
-const LONG: Habits = Habits { features: CALL, calls: 5, call_ms: (600_000, 600_000), wait_ms: 0 };
-const SOON: Duration = Duration::from_secs(30);
+const LONG_CALLS: CallPattern = CallPattern {
+    features: CALL,
+    concurrent_calls: 5,
+    duration_range_ms: (600_000, 600_000),
+    wait_ms: 0,
+};
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// What operators get if the only node of a site dies, and a backup set covers the site.
-const SITE_DIED: [&str; 4] = [
+const SITE_DOWN_ALERTS: [&str; 4] = [
     "LeaseholdBackupSetActive",
     "LeaseholdNodeDown",
     "LeaseholdPeerUnreachable",
@@ -26,51 +32,53 @@ const SITE_DIED: [&str; 4] = [
 /// A drain silences what it announces, until its end.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_site_that_is_off_sends_alerts_unless_operators_have_drained_it() {
-    let mut cluster = Cluster::start(shape(), 3, &[(FEATURE, 30)]).await;
+    let mut cluster = Cluster::start(cluster_settings(), 3, &[(FEATURE, 30)]).await;
     let off = cluster.leader(1).await % 3 + 1;
     let (other, site) = (off % 3 + 1, format!("site-{off}"));
     let sets = vec![
-        production("production", None, [(FEATURE, 30)]).unwrap(),
-        backup("spare", &[&site], [(FEATURE, 10)]).unwrap(),
+        production_set("production", None, [(FEATURE, 30)]).unwrap(),
+        backup_set("spare", &[&site], [(FEATURE, 10)]).unwrap(),
     ];
     cluster.install_sets(sets).await;
-    let mut watched = Watched::new(cluster, 3);
-    watched.expect("all is well", &[]).await;
+    let mut watched = MonitoredCluster::new(cluster, 3);
+    watched.expect_alerts("all is well", &[]).await;
 
     let drain = ["site", "drain", &site, "--for", "2h", "--reason", "new disks"];
-    order(&mut watched.cluster, other, &drain).await;
+    run_admin(&mut watched.cluster, other, &drain).await;
     let http = watched.cluster.layout(off).ports.http;
-    until("the node says who has drained its site, and until when", SOON, async || {
-        let (status, page) = get(http, "/readyz").await?;
+    wait_until("the node says who has drained its site, and until when", TIMEOUT, async || {
+        let (status, page) = http_get(http, "/readyz").await?;
         let told = page.contains(&format!("has drained site {site} until 20"));
         (status == 503 && told && page.contains(" UTC: new disks")).then_some(())
     })
     .await;
     watched.cluster.stop(off).await;
-    watched.expect("its node is off, as was announced", &[]).await;
-    let (directory, rules) = (watched.cluster.path(""), super::tape::rules());
-    watched.tape.ever_fired_by(&directory, &rules, &[]).unwrap();
+    watched.expect_alerts("its node is off, as was announced", &[]).await;
+    let (directory, rules) = (watched.cluster.path(""), super::recording::rules_path());
+    watched.recording.check_ever_fired(&directory, &rules, &[]).unwrap();
 
-    order(&mut watched.cluster, other, &["site", "resume", &site]).await;
-    watched.expect("the maintenance has ended, and its node is still off", &SITE_DIED).await;
+    run_admin(&mut watched.cluster, other, &["site", "resume", &site]).await;
+    watched
+        .expect_alerts("the maintenance has ended, and its node is still off", &SITE_DOWN_ALERTS)
+        .await;
     watched.cluster.start_node(off);
-    watched.expect("its node is back", &[]).await;
+    watched.expect_alerts("its node is back", &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes a minute: make slow T=alerts"]
 async fn alerts_on_a_lost_majority_fire_and_resolve() {
-    let cluster = Cluster::start(shape(), 3, &[(FEATURE, 30)]).await;
-    let mut watched = Watched::new(cluster, 3);
-    watched.expect("all is well", &[]).await;
+    let cluster = Cluster::start(cluster_settings(), 3, &[(FEATURE, 30)]).await;
+    let mut watched = MonitoredCluster::new(cluster, 3);
+    watched.expect_alerts("all is well", &[]).await;
     let leader = watched.cluster.leader(1).await;
     let followers = [leader % 3 + 1, (leader + 1) % 3 + 1];
-    let mut engines = Engines::new();
+    let mut engines = EngineGroup::new();
     let config = watched.cluster.engine_config(&[leader], "");
-    engines.add(2, &config, Habits { call_ms: (100, 400), ..LONG });
-    until_running(engines.record(), 2, SOON).await;
+    engines.add(2, &config, CallPattern { duration_range_ms: (100, 400), ..LONG_CALLS });
+    wait_for_running_calls(engines.use_log(), 2, TIMEOUT).await;
     followers.into_iter().for_each(|id| watched.cluster.kill_9(id));
-    let alone = [
+    let isolated = [
         "LeaseholdDenied",
         "LeaseholdLeaseLow",
         "LeaseholdNoLeader",
@@ -79,43 +87,43 @@ async fn alerts_on_a_lost_majority_fire_and_resolve() {
         "LeaseholdProposalsFail",
         "LeaseholdUsageWaits",
     ];
-    watched.expect("the former leader is alone", &alone).await;
+    watched.expect_alerts("the former leader is alone", &isolated).await;
     followers.into_iter().for_each(|id| watched.cluster.start_node(id));
     engines.stop().await;
-    watched.expect("there is a majority again", &[]).await;
+    watched.expect_alerts("there is a majority again", &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes a minute: make slow T=alerts"]
 async fn alerts_on_units_that_a_site_would_take_along_fire_and_resolve() {
-    let mut cluster = Cluster::start(shape(), 3, &[(FEATURE, 10)]).await;
+    let mut cluster = Cluster::start(cluster_settings(), 3, &[(FEATURE, 10)]).await;
     let off = cluster.leader(1).await % 3 + 1;
     let site = format!("site-{off}");
-    let homed = production("homed", Some(&site), [(FEATURE, 10)]).unwrap();
+    let homed = production_set("homed", Some(&site), [(FEATURE, 10)]).unwrap();
     let sets = |autonomy_s| {
         let homed = LicenseSet { autonomy_s, ..homed.clone() };
-        vec![homed, backup("spare", &[&site], [(FEATURE, 2)]).unwrap()]
+        vec![homed, backup_set("spare", &[&site], [(FEATURE, 2)]).unwrap()]
     };
     cluster.install_sets(sets(None)).await;
-    let mut watched = Watched::new(cluster, 3);
-    let mut engines = Engines::new();
-    engines.add(2, &watched.cluster.engine_config(&[off], &site), LONG);
-    until_running(engines.record(), 10, SOON).await;
+    let mut watched = MonitoredCluster::new(cluster, 3);
+    let mut engines = EngineGroup::new();
+    engines.add(2, &watched.cluster.engine_config(&[off], &site), LONG_CALLS);
+    wait_for_running_calls(engines.use_log(), 10, TIMEOUT).await;
     let uncovered = ["LeaseholdSiteLossUncovered"];
-    watched.expect("ten calls run there, and two backup units cover them", &uncovered).await;
+    watched.expect_alerts("ten calls run there, and two backup units cover them", &uncovered).await;
     engines.stop().await;
-    watched.expect("the calls have ended", &[]).await;
+    watched.expect_alerts("the calls have ended", &[]).await;
 
     watched.cluster.install_sets(sets(Some(600))).await;
-    until("its units lie at home", SOON, async || {
-        (watched.cluster.units_lent(off, off).await >= 10).then_some(())
+    wait_until("its units lie at home", TIMEOUT, async || {
+        (watched.cluster.units_allocated(off, off).await >= 10).then_some(())
     })
     .await;
     watched.cluster.kill_9(off);
-    let withheld = [&SITE_DIED[..], &["LeaseholdUnitsWithheld"]].concat();
-    watched.expect("it may still grant them, as far as the others know", &withheld).await;
+    let withheld = [&SITE_DOWN_ALERTS[..], &["LeaseholdUnitsWithheld"]].concat();
+    watched.expect_alerts("it may still grant them, as far as the others know", &withheld).await;
     watched.cluster.start_node(off);
-    watched.expect("it is back", &[]).await;
+    watched.expect_alerts("it is back", &[]).await;
 }
 
 /// Units are frozen until no engine can use them any longer. Here, the page is held at that time,
@@ -123,48 +131,52 @@ async fn alerts_on_units_that_a_site_would_take_along_fire_and_resolve() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes a minute: make slow T=alerts"]
 async fn an_alert_on_frozen_units_fires_and_resolves() {
-    let shape = Shape { certificate_years: 1, ..Shape::standard() };
+    let shape = ClusterSettings { certificate_years: 1, ..ClusterSettings::standard() };
     let cluster = Cluster::start(shape, 1, &[(FEATURE, 10)]).await;
-    let mut watched = Watched::new(cluster, 1);
+    let mut watched = MonitoredCluster::new(cluster, 1);
     checkout(&mut watched.cluster, 5).await;
     watched.cluster.kill_9(1);
     watched.cluster.start_node(1);
     watched
-        .expect("a restarted node holds units of its former life", &["LeaseholdUnitsFrozen"])
+        .expect_alerts("a restarted node holds units of its former life", &["LeaseholdUnitsFrozen"])
         .await;
-    watched.expect("they are released", &[]).await;
+    watched.expect_alerts("they are released", &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes a minute: make slow T=alerts"]
 async fn alerts_on_slow_peers_and_changing_leaders_fire_and_resolve() {
-    let shape = Shape { wires: Wires::Mesh, certificate_years: 1, ..Shape::standard() };
+    let shape = ClusterSettings {
+        network_mode: NetworkMode::Mesh,
+        certificate_years: 1,
+        ..ClusterSettings::standard()
+    };
     let cluster = Cluster::start(shape, 3, &[(FEATURE, 10)]).await;
-    let mut watched = Watched::new(cluster, 3);
-    watched.expect("all is well", &[]).await;
+    let mut watched = MonitoredCluster::new(cluster, 3);
+    watched.expect_alerts("all is well", &[]).await;
     let leader = watched.cluster.leader(1).await;
     let far = leader % 3 + 1;
     // Within the deadline of a heartbeat, and beyond it.
     for round_trip_ms in [170, 300] {
         let round_trip = Duration::from_millis(round_trip_ms);
         watched.cluster.mesh().set_round_trip(leader, far, round_trip);
-        watched.expect("a node answers late", &["LeaseholdPeerSlow"]).await;
+        watched.expect_alerts("a node answers late", &["LeaseholdPeerSlow"]).await;
         watched.cluster.mesh().set_round_trip(leader, far, Duration::ZERO);
-        watched.expect("it answers in time", &[]).await;
+        watched.expect_alerts("it answers in time", &[]).await;
     }
     for _ in 0..5 {
         let leader = watched.cluster.leader(1).await;
         watched.cluster.process(leader).pause();
         let other = leader % 3 + 1;
-        until("another node leads", SOON, async || {
+        wait_until("another node leads", TIMEOUT, async || {
             (watched.cluster.status(other).await.leader.filter(|it| *it != leader)).map(drop)
         })
         .await;
         watched.cluster.process(leader).resume();
         watched.cluster.wait_until_ready(leader).await;
     }
-    watched.expect("leaders have changed", &["LeaseholdManyLeaderChanges"]).await;
-    watched.expect("one leads for long", &[]).await;
+    watched.expect_alerts("leaders have changed", &["LeaseholdManyLeaderChanges"]).await;
+    watched.expect_alerts("one leads for long", &[]).await;
 }
 
 /// The engines of a site know only a node of another site, as if a firewall kept them from their
@@ -172,22 +184,22 @@ async fn alerts_on_slow_peers_and_changing_leaders_fire_and_resolve() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes a minute: make slow T=alerts"]
 async fn an_alert_on_engines_that_can_not_reach_their_own_site_fires_and_resolves() {
-    let shape = shape();
+    let shape = cluster_settings();
     let cluster = Cluster::start(shape, 2, &[(FEATURE, 10)]).await;
-    let mut watched = Watched::new(cluster, 2);
-    let mut engines = Engines::new();
-    engines.add(1, &watched.cluster.engine_config(&[2], "site-1"), LONG);
-    watched.expect("the engines may still return", &[]).await;
+    let mut watched = MonitoredCluster::new(cluster, 2);
+    let mut engines = EngineGroup::new();
+    engines.add(1, &watched.cluster.engine_config(&[2], "site-1"), LONG_CALLS);
+    watched.expect_alerts("the engines may still return", &[]).await;
     // A site counts as left after four lifetimes of a checkout.
     for _ in 0..4 {
-        pass_ttl(&shape).await;
+        sleep_checkout_ttl(&shape).await;
     }
-    watched.expect("only another site serves them", &["LeaseholdEnginesElsewhere"]).await;
-    let status = order(&mut watched.cluster, 2, &["status"]).await;
+    watched.expect_alerts("only another site serves them", &["LeaseholdEnginesElsewhere"]).await;
+    let status = run_admin(&mut watched.cluster, 2, &["status"]).await;
     assert!(status.contains("engines of site site-1 are served by other sites"), "{status}");
-    let mut returned = engines.successors();
-    returned.add(1, &watched.cluster.engine_config(&[1], "site-1"), LONG);
-    watched.expect("their own site serves them", &[]).await;
+    let mut returned = engines.successor_group();
+    returned.add(1, &watched.cluster.engine_config(&[1], "site-1"), LONG_CALLS);
+    watched.expect_alerts("their own site serves them", &[]).await;
     returned.stop().await;
     engines.stop().await;
 }

@@ -7,41 +7,43 @@ mod to_the_vendor;
 
 use std::path::PathBuf;
 
-use leasehold_cluster_tests::{Cluster, SOLD, Shape, enrolled, leasehold, order, program};
+use leasehold_cluster_tests::{
+    Cluster, ClusterSettings, SOLD_UNITS, leasehold_program, run_admin, run_cli, start_enrolled,
+};
 use serde_json::{Value, json};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_healthy_cluster_passes_and_its_runs_are_compared_across_a_restart_without_a_leader() {
-    let (mut cluster, license_node) = enrolled(Shape::quick(), 3, &[]).await;
-    network::until_all_know(&mut cluster, &license_node.url()).await;
-    let none = leasehold(&mut cluster, 1, "viewer", &["doctor", "--show"]).await;
+    let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 3, &[]).await;
+    network::wait_for_vendor_url(&mut cluster, &license_node.url()).await;
+    let none = run_cli(&mut cluster, 1, "viewer", &["doctor", "--show"]).await;
     assert!(none.stderr.contains("node 1 has kept no run"), "{none:?}");
-    let refused = leasehold(&mut cluster, 1, "viewer", &["doctor"]).await;
+    let refused = run_cli(&mut cluster, 1, "viewer", &["doctor"]).await;
     assert!(refused.stderr.contains("needs a certificate with the role operator"), "{refused:?}");
 
-    let healthy = Run::at(&mut cluster, 1, &["--all"]).await;
+    let healthy = DoctorOutput::run(&mut cluster, 1, &["--all"]).await;
     assert_eq!((healthy.code, &healthy.json["passed"]), (Some(0), &json!(9)), "{}", healthy.json);
     let (all, no) = ("passed", "skipped");
-    assert_eq!(healthy.results(3, "2"), [all, all, no, all, all, all, all]);
-    assert_eq!(healthy.results(3, &license_node.url()), [all, all, no, no, all, all, all]);
+    assert_eq!(healthy.step_results(3, "2"), [all, all, no, all, all, all, all]);
+    assert_eq!(healthy.step_results(3, &license_node.url()), [all, all, no, no, all, all, all]);
     assert!(healthy.path(2, "1")["round_trip_us"].as_u64().unwrap() > 0);
-    let steps = order(&mut cluster, 1, &["doctor", "--show", "--steps"]).await;
+    let steps = run_admin(&mut cluster, 1, &["doctor", "--show", "--steps"]).await;
     assert_eq!(steps.matches("256 KiB arrived in both directions").count(), 6, "{steps}");
 
     for id in [3, 2, 1] {
         cluster.kill_9(id);
     }
     cluster.start_node(1);
-    let listed = network::until_it_answers(&mut cluster, 1).await;
+    let listed = network::wait_for_doctor_list(&mut cluster, 1).await;
     assert!(listed.lines().nth(1).unwrap().contains("operator  all "), "{listed}");
-    let alone = leasehold(&mut cluster, 1, "operator", &["doctor", "--all"]).await;
-    assert_eq!((alone.code, &*alone.stderr), (Some(1), "leasehold: 2 of 3 paths failed\n"));
+    let isolated = run_cli(&mut cluster, 1, "operator", &["doctor", "--all"]).await;
+    assert_eq!((isolated.code, &*isolated.stderr), (Some(1), "leasehold: 2 of 3 paths failed\n"));
     let peers = cluster.layout(2).ports.peers;
     let change = format!("node 1 to node 2 ({peers}) fails at “connection”, and passed before");
     for expected in ["run 2 of node 1", "not checked from nodes 2, 3", "with run 1:", &change] {
-        assert!(alone.stdout.contains(expected), "{expected}: {}", alone.stdout);
+        assert!(isolated.stdout.contains(expected), "{expected}: {}", isolated.stdout);
     }
-    let back = Run::at(&mut cluster, 1, &["--show", "1", "--compare", "2"]).await;
+    let back = DoctorOutput::run(&mut cluster, 1, &["--show", "1", "--compare", "2"]).await;
     assert_eq!((back.code, &back.json["paths"]), (Some(0), &healthy.json["paths"]));
     assert_eq!(back.json["changes"][0]["before"], "failed");
 }
@@ -52,38 +54,38 @@ async fn nodes_of_the_newest_release_and_of_this_version_check_each_other() {
     let Some(released) = std::env::var_os("LEASEHOLD_RELEASED").map(PathBuf::from) else {
         return println!("skipped: run it by `make test`, in a clone with history");
     };
-    let mut cluster = Cluster::prepare(Shape::quick());
-    cluster.install_program(&released.join("leasehold"));
-    cluster.form(1, &[SOLD]).await;
-    cluster.install_program(&program());
+    let mut cluster = Cluster::prepare(ClusterSettings::quick());
+    cluster.set_program(&released.join("leasehold"));
+    cluster.form(1, &[SOLD_UNITS]).await;
+    cluster.set_program(&leasehold_program());
     cluster.start_node(2);
     cluster.join(2, 1).await;
     cluster.wait_until_ready(2).await;
-    let run = Run::at(&mut cluster, 2, &["--all"]).await;
+    let run = DoctorOutput::run(&mut cluster, 2, &["--all"]).await;
     assert_eq!((run.code, &run.json["older_nodes"]), (Some(0), &json!([])), "{}", run.json);
     for (from, to) in [(2, "1"), (1, "2")] {
-        assert_eq!(run.results(from, to)[3..], ["passed"; 4], "{}", run.json);
+        assert_eq!(run.step_results(from, to)[3..], ["passed"; 4], "{}", run.json);
     }
 }
 
 /// What `leasehold doctor` has printed for scripts.
-struct Run {
+struct DoctorOutput {
     code: Option<i32>,
     json: Value,
 }
 
-impl Run {
-    async fn at(cluster: &mut Cluster, id: u64, options: &[&str]) -> Self {
+impl DoctorOutput {
+    async fn run(cluster: &mut Cluster, id: u64, options: &[&str]) -> Self {
         let arguments = [&["doctor", "--output", "json"], options].concat();
-        let output = leasehold(cluster, id, "operator", &arguments).await;
+        let output = run_cli(cluster, id, "operator", &arguments).await;
         let json = serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
         Self { code: output.code, json }
     }
 
-    /// Like [`Run::at`]. It also prints what people see, which a failed test shows.
-    async fn shown(cluster: &mut Cluster, id: u64, options: &[&str]) -> Self {
-        let run = Self::at(cluster, id, options).await;
-        println!("{}", order(cluster, id, &["doctor", "--show"]).await);
+    /// Like [`DoctorOutput::run`]. It also prints what people see, which a failed test shows.
+    async fn run_and_print(cluster: &mut Cluster, id: u64, options: &[&str]) -> Self {
+        let run = Self::run(cluster, id, options).await;
+        println!("{}", run_admin(cluster, id, &["doctor", "--show"]).await);
         run
     }
 
@@ -97,7 +99,7 @@ impl Run {
         found.unwrap_or_else(|| panic!("no path from node {from} to {to}: {}", self.json))
     }
 
-    fn results(&self, from: u64, to: &str) -> Vec<&str> {
+    fn step_results(&self, from: u64, to: &str) -> Vec<&str> {
         let steps = self.path(from, to)["steps"].as_array().unwrap();
         steps.iter().map(|step| step["result"].as_str().unwrap()).collect()
     }

@@ -16,19 +16,19 @@ use tokio::runtime::Builder;
 use tokio::task::{JoinHandle, JoinSet};
 
 #[derive(Default)]
-struct Engine {
+struct RunnerEngine {
     client: Option<Client>,
-    started: HashMap<String, JoinHandle<Result<Guard, CheckoutError>>>,
+    pending_checkouts: HashMap<String, JoinHandle<Result<Guard, CheckoutError>>>,
     guards: HashMap<String, Guard>,
     /// These stay after the check-in.
     probes: HashMap<String, (u64, Arc<GuardProbe>)>,
-    changes: Arc<Changes>,
+    changes: Arc<ValidityChanges>,
 }
 
 #[derive(Default)]
-struct Changes(Mutex<HashMap<u64, Vec<&'static str>>>);
+struct ValidityChanges(Mutex<HashMap<u64, Vec<&'static str>>>);
 
-impl Observer for Changes {
+impl Observer for ValidityChanges {
     fn on_use(&self, event: &Use) {
         let (guard, change) = match *event {
             Use::Began { guard, .. } => (guard, "valid"),
@@ -41,20 +41,20 @@ impl Observer for Changes {
 
 fn main() {
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let mut engine = Engine::default();
+    let mut engine = RunnerEngine::default();
     for line in std::io::stdin().lines().map(Result::unwrap) {
         let words: Vec<&str> = line.split(' ').collect();
-        println!("{}", runtime.block_on(engine.step(&words)).unwrap_or_else(|| "ok".to_owned()));
+        println!("{}", runtime.block_on(engine.execute(&words)).unwrap_or_else(|| "ok".to_owned()));
     }
     runtime.block_on(engine.close());
 }
 
-impl Engine {
+impl RunnerEngine {
     /// `None` stands for `ok`.
-    async fn step(&mut self, words: &[&str]) -> Option<String> {
+    async fn execute(&mut self, words: &[&str]) -> Option<String> {
         match *words {
             ["open", nodes, site, call_ms, checkout_ms, ref files @ ..] => {
-                let config = config(nodes, site, [call_ms, checkout_ms], files);
+                let config = client_config(nodes, site, [call_ms, checkout_ms], files);
                 match Client::connect_with(&config, Clock::Steady, Some(self.changes.clone())) {
                     Ok(client) => self.client = Some(client),
                     Err(error) => return Some(format!("invalid {error}")),
@@ -64,12 +64,12 @@ impl Engine {
                 return Some("closed".to_owned());
             }
             ["checkout", name, lines] => {
-                self.start(name, lines);
-                return Some(self.answer(name).await);
+                self.start_checkout(name, lines);
+                return Some(self.await_checkout(name).await);
             }
-            ["start", name, lines] => self.start(name, lines),
-            ["answer", name] => return Some(self.answer(name).await),
-            ["cancel", name] => self.started[name].abort(),
+            ["start", name, lines] => self.start_checkout(name, lines),
+            ["answer", name] => return Some(self.await_checkout(name).await),
+            ["cancel", name] => self.pending_checkouts[name].abort(),
             ["valid", name] => {
                 return Some(if self.probes[name].1.is_valid() { "yes" } else { "no" }.to_owned());
             }
@@ -79,7 +79,7 @@ impl Engine {
             }
             ["report", name, feature, recognitions, syntheses, cpa_results] => {
                 let [recognitions, syntheses, cpa_results] =
-                    [recognitions, syntheses, cpa_results].map(number);
+                    [recognitions, syntheses, cpa_results].map(parse_number);
                 let Some(guard) = self.guards.get(name) else {
                     return Some("invalid checked in".to_owned());
                 };
@@ -96,20 +96,21 @@ impl Engine {
             ["flush"] => assert!(self.client().try_flush().await),
             ["close"] => self.close().await,
             ["crowd", calls] => {
-                let calls: JoinSet<()> = (0..number(calls)).map(|_| call(self.client())).collect();
+                let calls: JoinSet<()> =
+                    (0..parse_number(calls)).map(|_| make_call(self.client())).collect();
                 calls.join_all().await;
             }
             ["fork", _] => assert!(std::process::Command::new("true").status().unwrap().success()),
             ["time-calls", times] => {
                 let began = Instant::now();
-                for _ in 0..number(times) {
-                    call(self.client()).await;
+                for _ in 0..parse_number(times) {
+                    make_call(self.client()).await;
                 }
                 return Some(began.elapsed().as_nanos().to_string());
             }
             ["time-valid", name, times] => {
                 let (guard, began) = (&self.guards[name], Instant::now());
-                assert!((0..number(times)).all(|_| black_box(guard).is_valid()));
+                assert!((0..parse_number(times)).all(|_| black_box(guard).is_valid()));
                 return Some(began.elapsed().as_nanos().to_string());
             }
             _ => return Some("unknown command".to_owned()),
@@ -121,18 +122,19 @@ impl Engine {
         self.client.clone().unwrap()
     }
 
-    fn start(&mut self, name: &str, lines: &str) {
+    fn start_checkout(&mut self, name: &str, lines: &str) {
         let (client, lines) = (self.client(), lines.to_owned());
         let started = tokio::spawn(async move {
             let lines = lines.split(',').map(|line| line.split_once('=').unwrap());
-            let lines: Vec<_> = lines.map(|(feature, units)| (feature, number(units))).collect();
+            let lines: Vec<_> =
+                lines.map(|(feature, units)| (feature, parse_number(units))).collect();
             client.checkout_with(&lines, CheckoutOptions::default()).await
         });
-        self.started.insert(name.to_owned(), started);
+        self.pending_checkouts.insert(name.to_owned(), started);
     }
 
-    async fn answer(&mut self, name: &str) -> String {
-        match self.started.remove(name).unwrap().await {
+    async fn await_checkout(&mut self, name: &str) -> String {
+        match self.pending_checkouts.remove(name).unwrap().await {
             Ok(Ok(guard)) => {
                 self.probes.insert(name.to_owned(), (guard.number(), guard.probe()));
                 self.guards.insert(name.to_owned(), guard);
@@ -160,13 +162,13 @@ impl Engine {
     }
 }
 
-async fn call(client: Client) {
+async fn make_call(client: Client) {
     let guard = client.checkout(&[("asr.tier1", 1)]).await.unwrap();
     guard.usage("asr.tier1", Usage { recognitions: 1, ..Usage::default() });
     guard.checkin().await.unwrap();
 }
 
-fn config(nodes: &str, site: &str, deadlines: [&str; 2], files: &[&str]) -> ClientConfig {
+fn client_config(nodes: &str, site: &str, deadlines: [&str; 2], files: &[&str]) -> ClientConfig {
     let nodes = nodes.split(',').map(|node| node.split_once('@').unwrap());
     let nodes =
         nodes.map(|(address, site)| Endpoint { address: address.into(), site: site.into() });
@@ -177,7 +179,7 @@ fn config(nodes: &str, site: &str, deadlines: [&str; 2], files: &[&str]) -> Clie
         }
         _ => Security::Plain,
     };
-    let [call_ms, checkout_ms] = deadlines.map(number);
+    let [call_ms, checkout_ms] = deadlines.map(parse_number);
     let deadlines = Deadlines { call_ms, checkout_ms, ..Deadlines::default() };
     ClientConfig {
         endpoints: nodes.collect(),
@@ -188,6 +190,6 @@ fn config(nodes: &str, site: &str, deadlines: [&str; 2], files: &[&str]) -> Clie
     }
 }
 
-fn number(text: &str) -> u64 {
+fn parse_number(text: &str) -> u64 {
     text.parse().unwrap()
 }

@@ -1,0 +1,381 @@
+//! A grantor that gets any messages from the leader, other nodes and engines.
+
+use std::collections::BTreeSet;
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::Index;
+
+use super::arbitrary::{
+    allocation, checkout, epoch, feature, hand_over, node, number, operation_response, pool,
+    recall, sets, timings, units, view,
+};
+use super::proptest_config;
+use crate::entitlement::LicenseSet;
+use crate::grantor::message::{
+    CheckoutItem, EngineUsage, FIRST_INQUIRY_NUMBER, FeatureUnits, FeatureWork, GrantorEffect,
+    GrantorResponse, HandOverOutcome, HeartbeatAck, LedgerOperation, OpenLeaseOutcome,
+    OpenLeaseResponse, OperationResponse, PeerRequest, PeerRequestKey, PeerResponse, Recall,
+};
+use crate::grantor::{Grantor, GrantorConfig};
+use crate::id::{CheckoutId, ClientId, Epoch, NodeId, RequestId};
+use crate::ledger::NodeView;
+use crate::ledger::tests::fixture::{CLUSTER, bootstrapped_ledger};
+use crate::receipt::{Receipt, ReceiptKey, ReceiptLine, ReceiptLines};
+use crate::time::{Moment, Now, Timings};
+
+/// What the test does to the grantor. Where an answer is an `Option`, `None` means that it was lost.
+#[derive(Clone, Debug)]
+enum GrantorStep {
+    Catalog(Vec<LicenseSet>, Timings),
+    View(NodeView),
+    /// The answer to a request for a lease. With `None`, the view in it is empty.
+    Opened(Option<NodeView>),
+    /// The answer to the last heartbeat: whether the lease is live, and the view.
+    HeartbeatAnswered(Option<(bool, NodeView)>),
+    OperationAnswered(Option<OperationResponse>),
+    HandedOver(CheckoutId, Option<HandOverOutcome>),
+    Checkout(CheckoutItem),
+    /// The number is the receipt's age in milliseconds.
+    Renew(FuzzedReceipt, u64, EngineUsage),
+    /// With usage, the check-in comes from an engine. Without, another node has passed it on.
+    Checkin(FuzzedReceipt, Option<EngineUsage>),
+    /// The node is the one that asks for the checkout.
+    HandOver(FuzzedReceipt, NodeId),
+    Recall(Vec<Recall>),
+    AdvanceTime {
+        ms: u64,
+        wall_ms: i64,
+    },
+    Drain,
+    Retire,
+    /// Whether the node's ledger does not match those of a majority.
+    LedgerCompared(bool),
+}
+
+/// A receipt that an engine or a node shows.
+#[derive(Clone, Debug)]
+enum FuzzedReceipt {
+    Garbage(Vec<u8>),
+    /// A receipt with any content, made with the cluster's key.
+    Synthetic(Receipt),
+    /// A receipt that this grantor has issued.
+    Issued(Index),
+}
+
+fn fuzzed_receipt() -> impl Strategy<Value = FuzzedReceipt> {
+    let line = (pool(), allocation(), units().prop_filter("some units", |it| !it.is_zero()))
+        .prop_map(|(pool, allocation, units)| ReceiptLine { pool, allocation, units });
+    let header = (checkout(), node(), epoch(), number(), number().prop_map(ClientId));
+    let made = (header, vec(line, 1..=8)).prop_map(
+        |((checkout, node, epoch, issued_ms, client), lines)| {
+            let lines = ReceiptLines::new(lines).unwrap();
+            FuzzedReceipt::Synthetic(Receipt { checkout, node, epoch, issued_ms, client, lines })
+        },
+    );
+    prop_oneof![
+        1 => vec(any::<u8>(), 0..260).prop_map(FuzzedReceipt::Garbage),
+        3 => made,
+        4 => any::<Index>().prop_map(FuzzedReceipt::Issued),
+    ]
+}
+
+fn checkout_item() -> impl Strategy<Value = CheckoutItem> {
+    let line = (feature(), prop_oneof![4 => 1..3_u64, 1 => number()])
+        .prop_map(|(feature, units)| FeatureUnits { feature, units });
+    let wait_ms = prop_oneof![2 => Just(0), 1 => 0..60_000_u64, 1 => number()];
+    (0..40_u8, vec(line, 0..4), wait_ms).prop_map(|(request, lines, wait_ms)| CheckoutItem {
+        request: RequestId([request; 16]),
+        client: ClientId(u64::from(request % 3)),
+        lines,
+        wait_ms,
+        engine_build: None,
+    })
+}
+
+fn usage() -> impl Strategy<Value = EngineUsage> {
+    let work = (feature(), number(), number()).prop_map(|(feature, recognitions, cpa_results)| {
+        FeatureWork { feature, recognitions, syntheses: 1, cpa_results }
+    });
+    (vec(work, 0..3), number()).prop_map(|(work, overrun_ms)| EngineUsage { work, overrun_ms })
+}
+
+fn step() -> impl Strategy<Value = GrantorStep> {
+    let ms = prop_oneof![12 => 0..2_000_u64, 4 => 0..40_000_u64, 1 => number()];
+    let wall_ms = prop_oneof![8 => Just(0), 1 => any::<i64>()];
+    let checkouts = (checkout(), prop::option::of(hand_over()));
+    prop_oneof![
+        1 => (sets(), timings()).prop_map(|(sets, timings)| GrantorStep::Catalog(sets, timings)),
+        4 => view().prop_map(GrantorStep::View),
+        4 => prop::option::of(view()).prop_map(GrantorStep::Opened),
+        6 => prop::option::of((prop::bool::weighted(0.9), view())).prop_map(GrantorStep::HeartbeatAnswered),
+        8 => prop::option::weighted(0.9, operation_response()).prop_map(GrantorStep::OperationAnswered),
+        2 => checkouts.prop_map(|(checkout, answer)| GrantorStep::HandedOver(checkout, answer)),
+        8 => checkout_item().prop_map(GrantorStep::Checkout),
+        6 => (fuzzed_receipt(), prop_oneof![4 => 0..20_000_u64, 1 => number()], usage())
+            .prop_map(|(shown, age_ms, usage)| GrantorStep::Renew(shown, age_ms, usage)),
+        2 => (fuzzed_receipt(), prop::option::of(usage())).prop_map(|(shown, it)| GrantorStep::Checkin(shown, it)),
+        2 => (fuzzed_receipt(), node()).prop_map(|(shown, to)| GrantorStep::HandOver(shown, to)),
+        1 => vec(recall(), 0..3).prop_map(GrantorStep::Recall),
+        6 => (ms, wall_ms).prop_map(|(ms, wall_ms)| GrantorStep::AdvanceTime { ms, wall_ms }),
+        1 => prop::sample::select(vec![GrantorStep::Drain, GrantorStep::Drain, GrantorStep::Retire, GrantorStep::LedgerCompared(true)]),
+    ]
+}
+
+proptest! {
+    #![proptest_config(proptest_config(800))]
+
+    #[test]
+    fn no_messages_break_a_grantor(
+        steps in vec((step(), prop::bool::weighted(0.8)), 1..100),
+    ) {
+        let mut run = GrantorFuzzer::new();
+        for (step, is_steered) in steps {
+            run.apply_step(step, is_steered);
+            run.check_effects();
+        }
+    }
+}
+
+struct GrantorFuzzer {
+    grantor: Grantor,
+    now: Now,
+    key: ReceiptKey,
+    catalog_version: u64,
+    version: u64,
+    last_epoch: u64,
+    applied_operation: u64,
+    /// The last operation that the grantor has sent.
+    last_operation: Option<LedgerOperation>,
+    /// The epoch and the number of the grantor's last heartbeat.
+    last_heartbeat: Option<(Epoch, u64)>,
+    /// The receipts that the grantor has issued.
+    issued_receipts: Vec<Vec<u8>>,
+    last_ticket: u64,
+    /// The tickets of the requests that the grantor has not answered yet.
+    unanswered_tickets: BTreeSet<u64>,
+}
+
+impl GrantorFuzzer {
+    fn new() -> Self {
+        let config = GrantorConfig {
+            node: NodeId(1),
+            site: "east".parse().unwrap(),
+            max_units_per_client: None,
+        };
+        let mut grantor = Grantor::new(config);
+        let now = Now { steady: Moment(1_000), wall_ms: 1_795_608_000_000 };
+        let catalog = super::ledger::ledger_with_leases().catalog();
+        let (key, catalog_version) =
+            (ReceiptKey::new(CLUSTER, &catalog.receipt_keys[0]), catalog.version);
+        grantor.on_catalog(now, catalog);
+        Self {
+            grantor,
+            now,
+            key,
+            catalog_version,
+            version: 1,
+            last_epoch: 0,
+            applied_operation: 0,
+            last_operation: None,
+            last_heartbeat: None,
+            issued_receipts: Vec::new(),
+            last_ticket: 0,
+            unanswered_tickets: BTreeSet::new(),
+        }
+    }
+
+    /// If `is_steered`, changes the view so that the grantor takes it for the newest one of its lease.
+    fn steer_view(&mut self, view: NodeView, is_steered: bool) -> NodeView {
+        let Some(epoch) = self.grantor.status().epoch.filter(|_| is_steered) else { return view };
+        self.version += 1;
+        let (version, operation) = (self.version, self.applied_operation);
+        NodeView { version, newest_epoch: epoch, live: true, operation, ..view }
+    }
+
+    fn receipt_bytes(&self, shown: &FuzzedReceipt) -> Vec<u8> {
+        match shown {
+            FuzzedReceipt::Garbage(bytes) => bytes.clone(),
+            FuzzedReceipt::Synthetic(receipt) => receipt.seal(&self.key),
+            FuzzedReceipt::Issued(_) if self.issued_receipts.is_empty() => Vec::new(),
+            FuzzedReceipt::Issued(index) => {
+                self.issued_receipts[index.index(self.issued_receipts.len())].clone()
+            }
+        }
+    }
+
+    fn next_ticket(&mut self) -> u64 {
+        self.last_ticket += 1;
+        self.unanswered_tickets.insert(self.last_ticket);
+        self.last_ticket
+    }
+
+    fn apply_step(&mut self, step: GrantorStep, is_steered: bool) {
+        let now = self.now;
+        match step {
+            GrantorStep::Catalog(sets, timings) => {
+                self.catalog_version += 1;
+                let mut catalog = bootstrapped_ledger(&[(1, "east")], sets).catalog();
+                (catalog.version, catalog.timings) = (self.catalog_version, timings);
+                self.grantor.on_catalog(now, catalog);
+            }
+            GrantorStep::View(view) => {
+                let view = self.steer_view(view, is_steered);
+                self.grantor.on_view(now, &view);
+            }
+            GrantorStep::Opened(view) => {
+                self.last_epoch += 1;
+                let mut view = view.unwrap_or_default();
+                if is_steered {
+                    self.version += 1;
+                    view = NodeView {
+                        version: self.version,
+                        newest_epoch: Epoch(self.last_epoch),
+                        live: true,
+                        operation: 0,
+                        catalog_version: self.catalog_version,
+                        ..view
+                    };
+                }
+                let was = self.grantor.status().epoch;
+                let opening = OpenLeaseOutcome::Opened(Epoch(self.last_epoch));
+                self.grantor.on_peer_response(
+                    now,
+                    PeerRequestKey::OpenLease,
+                    PeerResponse::OpenLease(OpenLeaseResponse { outcome: opening, view }),
+                );
+                if self.grantor.status().epoch != was {
+                    self.applied_operation = 0;
+                }
+            }
+            GrantorStep::HeartbeatAnswered(answer) => {
+                let Some((epoch, seq)) = self.last_heartbeat else { return };
+                let reply = answer.map_or(PeerResponse::NoResponse, |(live, view)| {
+                    let view = self.steer_view(view, is_steered);
+                    PeerResponse::Heartbeat(HeartbeatAck {
+                        live,
+                        is_renewed: !view.version.is_multiple_of(4),
+                        view,
+                    })
+                });
+                self.grantor.on_peer_response(now, PeerRequestKey::Heartbeat { epoch, seq }, reply);
+            }
+            GrantorStep::OperationAnswered(answer) => self.answer_operation(answer, is_steered),
+            other @ (GrantorStep::HandedOver(..)
+            | GrantorStep::Checkout(_)
+            | GrantorStep::Renew(..)
+            | GrantorStep::Checkin(..)
+            | GrantorStep::HandOver(..)
+            | GrantorStep::Recall(_)
+            | GrantorStep::AdvanceTime { .. }
+            | GrantorStep::Drain
+            | GrantorStep::Retire
+            | GrantorStep::LedgerCompared(_)) => self.apply_other_step(other),
+        }
+    }
+
+    fn answer_operation(&mut self, answer: Option<OperationResponse>, is_steered: bool) {
+        let Some(asked) = self.last_operation.clone() else { return };
+        let is_applied = matches!(answer, Some(OperationResponse::Applied { .. }));
+        if is_applied && asked.number < FIRST_INQUIRY_NUMBER {
+            self.applied_operation = asked.number;
+        }
+        let answer = answer.map(|answer| match answer {
+            OperationResponse::Applied { outcomes, results: supplies, view } => {
+                let view = self.steer_view(view, is_steered);
+                OperationResponse::Applied { outcomes, results: supplies, view }
+            }
+            OperationResponse::InquiryAnswered { results: supplies, view } => {
+                OperationResponse::InquiryAnswered {
+                    results: supplies,
+                    view: self.steer_view(view, is_steered),
+                }
+            }
+            OperationResponse::Refused { view } => OperationResponse::Refused { view },
+        });
+        let asked = PeerRequestKey::Operate { epoch: asked.epoch, number: asked.number };
+        self.grantor.on_peer_response(
+            self.now,
+            asked,
+            answer.map_or(PeerResponse::NoResponse, PeerResponse::Operated),
+        );
+    }
+
+    fn apply_other_step(&mut self, step: GrantorStep) {
+        let now = self.now;
+        match step {
+            GrantorStep::HandedOver(checkout, answer) => {
+                let reply = answer.map_or(PeerResponse::NoResponse, PeerResponse::HandOver);
+                self.grantor.on_peer_response(now, PeerRequestKey::HandOver(checkout), reply);
+            }
+            GrantorStep::Checkout(item) => {
+                let ticket = self.next_ticket();
+                self.grantor.handle_checkout(now, item, ticket);
+            }
+            GrantorStep::Renew(shown, age_ms, usage) => {
+                let (shown, ticket) = (self.receipt_bytes(&shown), self.next_ticket());
+                self.grantor.handle_renew(now, ClientId::ANYONE, &shown, age_ms, &usage, ticket);
+            }
+            GrantorStep::Checkin(shown, usage) => {
+                let (shown, ticket) = (self.receipt_bytes(&shown), self.next_ticket());
+                match usage {
+                    Some(usage) => {
+                        self.grantor.handle_checkin(now, ClientId::ANYONE, &shown, &usage, ticket)
+                    }
+                    None => self.grantor.handle_forwarded_checkin(now, &shown, ticket),
+                }
+            }
+            GrantorStep::HandOver(shown, to) => {
+                let (shown, ticket) = (self.receipt_bytes(&shown), self.next_ticket());
+                self.grantor.handle_hand_over(now, &shown, to, ticket);
+            }
+            GrantorStep::Recall(pools) => {
+                self.grantor.handle_recall(now, &pools);
+            }
+            GrantorStep::AdvanceTime { ms, wall_ms } => {
+                let passed_ms = i64::try_from(ms).unwrap_or(i64::MAX);
+                let wall_ms = now.wall_ms.saturating_add(passed_ms).saturating_add(wall_ms);
+                self.now = Now { steady: now.steady + ms, wall_ms };
+                self.grantor.on_tick(self.now);
+            }
+            GrantorStep::Drain => self.grantor.drain(now),
+            GrantorStep::LedgerCompared(is_odd) => self.grantor.on_ledger_compared(now, is_odd),
+            GrantorStep::Retire => {
+                self.grantor.retire(now);
+            }
+            GrantorStep::Catalog(..)
+            | GrantorStep::View(_)
+            | GrantorStep::Opened(_)
+            | GrantorStep::HeartbeatAnswered(_)
+            | GrantorStep::OperationAnswered(_) => unreachable!("handled in `take`"),
+        }
+    }
+
+    fn check_effects(&mut self) {
+        for effect in self.grantor.take_effects() {
+            match effect {
+                GrantorEffect::Answer { ticket, answer } => {
+                    assert!(
+                        self.unanswered_tickets.remove(&ticket),
+                        "{ticket} was answered twice: {answer:?}"
+                    );
+                    if let GrantorResponse::Granted { receipt, .. }
+                    | GrantorResponse::Renewed { receipt: Some(receipt), .. } = answer
+                    {
+                        Receipt::open(&receipt, &self.key).expect("a desk's own receipt");
+                        self.issued_receipts.push(receipt);
+                    }
+                }
+                GrantorEffect::SendRequest(PeerRequest::Heartbeat { epoch, seq, .. }) => {
+                    self.last_heartbeat = Some((epoch, seq))
+                }
+                GrantorEffect::SendRequest(PeerRequest::Operate(operation)) => {
+                    self.last_operation = Some(operation)
+                }
+                GrantorEffect::SendRequest(_) => {}
+            }
+        }
+        let _ =
+            (self.grantor.next_wake(), self.grantor.status(), self.grantor.would_grant(self.now));
+    }
+}

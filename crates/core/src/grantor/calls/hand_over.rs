@@ -1,0 +1,251 @@
+//! Checkouts that leave this grantor: their engines show the receipts at another node, and that node
+//! asks this grantor for the checkouts. The grantor remembers checkouts that have left until their old
+//! receipts have expired.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::grantor::Grantor;
+use crate::grantor::calls::checkout_table::{CheckoutState, CheckoutTable};
+use crate::grantor::invariant::GrantorInvariantError;
+use crate::grantor::message::{GrantorResponse, HandOverOutcome, ResponseTicket};
+use crate::id::{CheckoutId, NodeId};
+use crate::ledger::command::{ActionOutcome, AllocationAction, AllocationLine};
+use crate::receipt::{Receipt, ReceiptLine};
+use crate::time::{Moment, Now};
+
+/// Checkouts that leave, and those that have left.
+#[derive(Debug, Default)]
+pub(crate) struct OutgoingMoves {
+    /// Checkouts that the ledger was asked to move.
+    departing: BTreeMap<CheckoutId, PendingHandOver>,
+    /// Checkouts that were handed over, and when their old receipts must have expired.
+    pub(crate) departed: ExpiringCheckoutSet,
+}
+
+#[derive(Debug)]
+struct PendingHandOver {
+    to: NodeId,
+    /// Requests that wait for the result.
+    tickets: Vec<ResponseTicket>,
+    /// The receipt that the engine showed at the other node, and when that node asked for the
+    /// checkout.
+    presented: (Receipt, Moment),
+}
+
+impl OutgoingMoves {
+    /// Checks that every checkout which the ledger was asked to move is marked as departing. The
+    /// cost grows with these checkouts.
+    pub(crate) fn check_invariants(
+        &self,
+        book: &CheckoutTable,
+    ) -> Result<(), GrantorInvariantError> {
+        let state = |id: &CheckoutId| book.get(*id).map(|known| known.state);
+        let stays = self.departing.keys().find(|id| state(id) != Some(CheckoutState::Departing));
+        stays.map_or(Ok(()), |id| Err(GrantorInvariantError::NotDeparting { checkout: *id }))
+    }
+
+    /// Forgets all departures, because the lease has ended. Returns the requests that still wait
+    /// for a result.
+    pub(crate) fn clear(&mut self) -> Vec<ResponseTicket> {
+        self.departed.clear();
+        let departing = std::mem::take(&mut self.departing);
+        departing.into_values().flat_map(|it| it.tickets).collect()
+    }
+}
+
+impl Grantor {
+    /// Handles the request of another node for a checkout whose engine now uses that node.
+    pub fn handle_hand_over(&mut self, now: Now, shown: &[u8], to: NodeId, ticket: ResponseTicket) {
+        let answer = match self.catalog.receipt_keys.open(shown) {
+            // A grantor whose lease has ended can't tell which checkouts still run here: other nodes
+            // may have taken them over.
+            Ok(_) if self.no_lease_reason(now).is_some() => Some(HandOverOutcome::NotNow),
+            Ok(receipt) => self.start_hand_over(now, receipt, to, ticket),
+            // The other node has verified the receipt, so this grantor may only lack its key.
+            Err(_) => Some(HandOverOutcome::NotNow),
+        };
+        if let Some(answer) = answer {
+            self.answer(ticket, GrantorResponse::HandOver(answer));
+        }
+        self.send_next_operation(now);
+    }
+
+    fn start_hand_over(
+        &mut self,
+        now: Now,
+        receipt: Receipt,
+        to: NodeId,
+        ticket: ResponseTicket,
+    ) -> Option<HandOverOutcome> {
+        let id = receipt.checkout;
+        if self.checkouts.get(id).is_none() && !self.has_ended_here(&receipt) {
+            // The checkout may have run under an earlier epoch of this node. Don't report it as
+            // ended: once the units of that epoch are frozen, the other node can take the call
+            // over.
+            return Some(HandOverOutcome::NotNow);
+        }
+        let Some(known) = self.checkouts.get_mut(id) else { return Some(HandOverOutcome::Ended) };
+        match known.state {
+            CheckoutState::Ended => return Some(HandOverOutcome::Ended),
+            CheckoutState::Departing => return self.join_hand_over(id, to, ticket),
+            CheckoutState::Running => {}
+        }
+        known.state = CheckoutState::Departing;
+        let lines = to_allocation_lines(&known.lines);
+        let departing =
+            PendingHandOver { to, tickets: vec![ticket], presented: (receipt, now.steady) };
+        self.outgoing_moves.departing.insert(id, departing);
+        self.operations.push(AllocationAction::HandOver { checkout: id, to, lines });
+        None
+    }
+
+    /// Handles a request for a checkout that is already departing. If the same node repeats its
+    /// request, it waits for the same answer.
+    fn join_hand_over(
+        &mut self,
+        id: CheckoutId,
+        to: NodeId,
+        ticket: ResponseTicket,
+    ) -> Option<HandOverOutcome> {
+        match self.outgoing_moves.departing.get_mut(&id) {
+            Some(departing) if departing.to == to => {
+                departing.tickets.push(ticket);
+                None
+            }
+            Some(_) | None => Some(HandOverOutcome::NotNow),
+        }
+    }
+
+    /// Handles the ledger's answer to a hand-over.
+    pub(crate) fn on_hand_over_outcome(
+        &mut self,
+        now: Now,
+        id: CheckoutId,
+        outcome: &ActionOutcome,
+    ) {
+        let is_done = *outcome == ActionOutcome::Done;
+        let answer = if is_done { HandOverOutcome::Moved } else { HandOverOutcome::NotNow };
+        let departing = self.outgoing_moves.departing.remove(&id);
+        let (tickets, shown) =
+            departing.map_or((Vec::new(), None), |it| (it.tickets, Some(it.presented)));
+        for ticket in tickets {
+            self.answer(ticket, GrantorResponse::HandOver(answer));
+        }
+        let Some(known) = self.checkouts.get_mut(id) else { return };
+        // If the ledger refused the move, the checkout keeps running here. Otherwise it is removed
+        // below.
+        known.state = CheckoutState::Running;
+        if !is_done {
+            return;
+        }
+        // This grantor counts the time until the other node asked for the checkout. That node counts
+        // the time after that.
+        if let Some((receipt, at)) = shown {
+            let (lines, renewed) = (known.lines.clone(), known.renewed_at);
+            self.count_time(&receipt, &lines, renewed, at);
+        }
+        self.counters.handed_over += 1;
+        let forget_at = self.catalog.old_receipts_expired_at(now.steady);
+        // The trace of a merge is needed for as long as the trace of the departure, and both are
+        // forgotten together.
+        self.merges.merged.remove(id);
+        if let Some(lines) = self.checkouts.end(id, now.steady) {
+            lines.iter().for_each(|line| self.balances.remove_moved(line));
+            self.checkouts.remove_ended(id);
+        }
+        self.outgoing_moves.departed.insert(id, forget_at);
+    }
+
+    /// Whether a checkout that is not in the book has ended here: this grantor granted it in its
+    /// present epoch and has not handed it over.
+    pub(crate) fn has_ended_here(&self, receipt: &Receipt) -> bool {
+        self.is_from_current_epoch(receipt)
+            && !self.outgoing_moves.departed.contains(receipt.checkout)
+    }
+
+    /// Whether this grantor made the receipt, in its present epoch.
+    pub(crate) fn is_from_current_epoch(&self, receipt: &Receipt) -> bool {
+        receipt.node == self.config.node && Some(receipt.epoch) == self.lease.epoch()
+    }
+}
+
+/// The same lines as the ledger's actions name them: by allocation, without the pool.
+pub(crate) fn to_allocation_lines(lines: &[ReceiptLine]) -> Vec<AllocationLine> {
+    lines
+        .iter()
+        .map(|line| AllocationLine { allocation: line.allocation, units: line.units })
+        .collect()
+}
+
+/// Checkouts that left or were merged, each remembered until a given time.
+#[derive(Debug, Default)]
+pub(crate) struct ExpiringCheckoutSet {
+    /// When each checkout may be forgotten.
+    expires_at: BTreeMap<CheckoutId, Moment>,
+    /// The same checkouts, ordered by time. If the time differs from the one in `until`, the entry
+    /// belongs to an earlier departure of the checkout.
+    expiry_queue: VecDeque<(Moment, CheckoutId)>,
+}
+
+impl ExpiringCheckoutSet {
+    pub(crate) fn insert(&mut self, id: CheckoutId, forget_at: Moment) {
+        self.expires_at.insert(id, forget_at);
+        self.expiry_queue.push_back((forget_at, id));
+    }
+
+    pub(crate) fn remove(&mut self, id: CheckoutId) {
+        self.expires_at.remove(&id);
+    }
+
+    pub(crate) fn contains(&self, id: CheckoutId) -> bool {
+        self.expires_at.contains_key(&id)
+    }
+
+    /// When a checkout may be forgotten. `None`: it is not remembered.
+    pub(crate) fn expires_at(&self, id: CheckoutId) -> Option<Moment> {
+        self.expires_at.get(&id).copied()
+    }
+
+    /// Removes checkouts whose time has come, at most `most`.
+    pub(crate) fn take_expired(&mut self, now: Moment, most: usize) -> Vec<CheckoutId> {
+        let mut due = Vec::new();
+        while due.len() < most
+            && let Some((at, id)) = self.expiry_queue.front().copied()
+            && at <= now
+        {
+            self.expiry_queue.pop_front();
+            if self.expires_at.get(&id) == Some(&at) {
+                self.expires_at.remove(&id);
+                due.push(id);
+            }
+        }
+        due
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.expires_at.clear();
+        self.expiry_queue.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A second departure counts anew. Regression: a checkout left, came back and left again. The
+    /// grantor forgot it when the receipts of the first departure had expired. The engine still held a
+    /// receipt from the second stay, and was told that its running call had ended.
+    #[test]
+    fn a_checkout_that_left_twice_is_remembered_from_its_second_departure() {
+        let [twice, once] = [1, 2].map(|byte| CheckoutId([byte; 16]));
+        let mut departed = ExpiringCheckoutSet::default();
+        departed.insert(twice, Moment(1_000));
+        departed.insert(once, Moment(1_500));
+        departed.insert(twice, Moment(2_000));
+        assert_eq!(departed.take_expired(Moment(1_999), 10), [once]);
+        assert!(departed.contains(twice) && !departed.contains(once));
+        assert_eq!(departed.take_expired(Moment(2_000), 0), []);
+        assert_eq!(departed.take_expired(Moment(2_000), 10), [twice]);
+        assert!(!departed.contains(twice));
+    }
+}

@@ -1,0 +1,91 @@
+//! Which units a grantor may grant at a moment: all that it holds while its lease runs, only units
+//! with an autonomy while the node is isolated, or none, for a reason that engines are told.
+
+use crate::grantor::Grantor;
+use crate::grantor::message::DenialKind;
+use crate::id::AllocationId;
+use crate::time::Now;
+
+/// Which units a grantor may grant at some moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum GrantingRight {
+    /// All units that it holds.
+    Leased,
+    /// No leader has confirmed the lease for this long, so the grantor may grant only units with a
+    /// longer autonomy.
+    Isolated { silent_ms: u64 },
+    /// No units, for this reason.
+    Denied(DenialKind),
+}
+
+impl Grantor {
+    /// Whether the grantor would grant units at this moment if it had any: its lease runs, its clocks
+    /// agree, and its ledger does not differ from the others'. This check changes nothing.
+    #[must_use]
+    pub fn would_grant(&self, now: Now) -> bool {
+        let lease = &self.lease;
+        !lease.is_diverged && lease.local.clone().may_grant(now, self.catalog.timings())
+    }
+
+    /// Whether the grantor would grant units of this allocation. This check changes nothing.
+    #[must_use]
+    pub fn would_grant_from(&self, now: Now, allocation: AllocationId) -> bool {
+        let Some(autonomy_ms) = self.balances.autonomy_of(allocation) else { return false };
+        let silent_ms = self.lease.local.clone().silent_ms(now, self.catalog.timings());
+        let may_lend_isolated = || {
+            silent_ms.is_some_and(|silent_ms| {
+                self.may_grant(GrantingRight::Isolated { silent_ms }, autonomy_ms)
+            })
+        };
+        self.would_grant(now) || (!self.lease.is_granting_disabled() && may_lend_isolated())
+    }
+
+    /// Which units the grantor may grant now.
+    pub(crate) fn granting_right(&mut self, now: Now) -> GrantingRight {
+        let Some(reason) = self.not_granting_reason(now) else { return GrantingRight::Leased };
+        let silent_ms = self.lease.local.silent_ms(now, self.catalog.timings());
+        let Some(silent_ms) = silent_ms.filter(|_| !self.lease.is_granting_disabled()) else {
+            return GrantingRight::Denied(reason);
+        };
+        let isolated = GrantingRight::Isolated { silent_ms };
+        let may_lend_isolated = self.may_grant(isolated, self.balances.max_autonomy_ms());
+        if may_lend_isolated { isolated } else { GrantingRight::Denied(reason) }
+    }
+
+    /// Whether this right includes units with an autonomy of `autonomy_ms`.
+    pub(crate) fn may_grant(&self, right: GrantingRight, autonomy_ms: u64) -> bool {
+        match right {
+            GrantingRight::Leased => true,
+            GrantingRight::Isolated { silent_ms } => {
+                silent_ms < self.catalog.timings().isolated_grant_window_ms(autonomy_ms)
+            }
+            GrantingRight::Denied(_) => false,
+        }
+    }
+
+    /// Why the grantor may not grant all its units at this moment. `None`: it may.
+    pub(crate) fn not_granting_reason(&mut self, now: Now) -> Option<DenialKind> {
+        self.no_lease_reason(now).or(self.lease.is_diverged.then_some(DenialKind::NotReady))
+    }
+
+    /// Whether the steady clock stood still, and no heartbeat sent after that pause has been
+    /// acknowledged.
+    pub(crate) fn has_unconfirmed_pause(&mut self, now: Now) -> bool {
+        self.lease.local.has_unconfirmed_pause(now, self.catalog.timings())
+    }
+
+    /// Why the grantor has no valid lease, and so can't tell what it holds. `None`: it has one.
+    pub(crate) fn no_lease_reason(&mut self, now: Now) -> Option<DenialKind> {
+        if self.lease.local.may_grant(now, self.catalog.timings()) {
+            return None;
+        }
+        if self.lease.is_retired {
+            return Some(DenialKind::Draining);
+        }
+        if self.lease.is_fenced {
+            return Some(DenialKind::Quarantined);
+        }
+        let was_lending = self.lease.grant_until().is_some();
+        Some(if was_lending { DenialKind::CutOff } else { DenialKind::NotReady })
+    }
+}

@@ -1,0 +1,475 @@
+//! Messages between a grantor and engines, other nodes and the allocator.
+
+use std::collections::BTreeMap;
+
+use leasehold_terms::certificate::CertificateExpiry;
+use serde::{Deserialize, Serialize};
+
+use crate::entitlement::Date;
+use crate::id::{
+    CheckoutId, ClientId, Epoch, FeatureId, NodeId, PoolId, RequestId, ShortText, SiteName,
+};
+use crate::ledger::NodeView;
+use crate::ledger::command::{ActionOutcome, AllocationAction};
+use crate::time::{Moment, Timings};
+use crate::usage::UsageCounts;
+
+pub use super::queue::denial::{Denial, DenialKind, InvalidRequestField};
+pub use super::use_by_pool::{PoolUse, UseByPool};
+
+/// Identifies a request whose answer comes later. The caller chooses it.
+pub type ResponseTicket = u64;
+
+/// One all-or-nothing request for units of several features.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct CheckoutItem {
+    pub request: RequestId,
+    pub client: ClientId,
+    pub lines: Vec<FeatureUnits>,
+    /// How long the engine wants to wait for units. 0: it wants an answer at once.
+    pub wait_ms: u64,
+    /// When the engine's software was built. License sets whose maintenance ended before that day
+    /// don't serve the engine. `None`: not checked.
+    pub engine_build: Option<Date>,
+}
+
+/// One line of a request: so many units of one feature.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct FeatureUnits {
+    pub feature: FeatureId,
+    pub units: u64,
+}
+
+/// What an engine reports as done under a checkout since its last report.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EngineUsage {
+    pub work: Vec<FeatureWork>,
+    /// Milliseconds that the engine worked without a valid checkout.
+    pub overrun_ms: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FeatureWork {
+    pub feature: FeatureId,
+    pub recognitions: u64,
+    pub syntheses: u64,
+    pub cpa_results: u64,
+}
+
+/// What an engine's report counts for.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AssignedWork {
+    pub counted: UsageCounts,
+    /// Features in the report that the checkout does not have. Their work is not counted.
+    pub unknown_features: Vec<FeatureId>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GrantorResponse {
+    Granted {
+        receipt: Vec<u8>,
+        lifetime: CheckoutLifetime,
+    },
+    /// The checkout has a new deadline. `receipt` is set only if it differs from the one that the
+    /// engine showed.
+    Renewed {
+        receipt: Option<Vec<u8>>,
+        lifetime: CheckoutLifetime,
+    },
+    /// The checkout that an engine gives back has ended.
+    Accepted,
+    Denied(Denial),
+    /// The answer to another node that asked for a checkout.
+    HandOver(HandOverOutcome),
+}
+
+/// The lifetime of a checkout, on the grantor's clock. It begins when the checkout is granted or
+/// renewed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CheckoutLifetime {
+    pub starts_at: Moment,
+    pub ttl_ms: u64,
+    pub clock_drift_ppm: u64,
+}
+
+impl CheckoutLifetime {
+    /// The part of the lifetime that is left at `now`, as it may be promised to an engine, rounded
+    /// down. Call this when the answer is written, because the request may have waited. The engine
+    /// counts from an earlier moment: when it sent the request.
+    #[must_use]
+    pub fn valid_for_ms(&self, now: Moment) -> u64 {
+        // `promise` and `stretch` depend on no other value of the timings.
+        let timings = Timings { clock_drift_ppm: self.clock_drift_ppm, ..Timings::default() };
+        timings.ttl_for_engine(
+            self.ttl_ms.saturating_sub(timings.extend_for_drift(now.since(self.starts_at))),
+        )
+    }
+}
+
+/// The answer to another node that asks for one of this grantor's checkouts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HandOverOutcome {
+    /// The ledger has moved the checkout. The next view contains it.
+    #[serde(rename = "Coming")]
+    Moved,
+    /// The checkout has ended here.
+    Ended,
+    /// The checkout can't be moved now.
+    NotNow,
+}
+
+/// What a node uses and needs. The node sends a report with every heartbeat.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GrantorReport {
+    pub pools: UseByPool,
+    /// Units that waiting requests need, by feature.
+    pub waiting: BTreeMap<FeatureId, u64>,
+    /// The number of the newest change of the timings that the grantor knows. The grantor promises
+    /// nothing by older timings.
+    #[serde(rename = "lives_by", default)]
+    pub timings_change: u64,
+    /// Running checkouts. Like `denied` and `overrun_ms`, this number is only for operators.
+    #[serde(default)]
+    pub running: u64,
+    /// Denials since the node's process started, by feature.
+    #[serde(default)]
+    pub denied: BTreeMap<FeatureId, u64>,
+    /// Callers that went without a license since the node's process started, by feature.
+    #[serde(rename = "went_without", default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unserved_callers: BTreeMap<FeatureId, u64>,
+    /// Milliseconds of overrun since the node's process started, by pool.
+    #[serde(default)]
+    pub overrun_ms: BTreeMap<PoolId, u64>,
+    #[serde(default)]
+    pub clock: WallClockReport,
+    /// The most units that were in use at the same time in the last seconds, for pools of which
+    /// fewer are in use now.
+    #[serde(default)]
+    pub peaks: BTreeMap<PoolId, u64>,
+    /// For sites that engines have named as their own: how many milliseconds ago such an engine
+    /// last asked this node. The grantor does not know this, so its caller adds it, as the next field.
+    #[serde(default)]
+    pub engine_sites: BTreeMap<SiteName, u64>,
+    /// The earliest expiry among the node's certificates, as Unix time. 0: it has none, or runs
+    /// older software, which does not report it.
+    #[serde(default)]
+    pub certificate_ends_s: u64,
+    /// The certificate of the node that operators are warned of, now or next. `None`: it has none, or
+    /// runs older software. Read it with [`GrantorReport::certificate_to_renew`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub urgent_certificate: Option<CertificateExpiry>,
+    /// Addresses that the node announces but at which it can't be reached, each in a sentence. The node
+    /// adds them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub wrong_addresses: Vec<ShortText>,
+    /// Connections of engines. The grantor does not know them: the node adds them. `None`: the node
+    /// runs older software, which does not report them.
+    #[serde(default)]
+    pub connections: Option<ConnectionUse>,
+    /// Microseconds within which the disk completed 9 of 10 of the last syncs. The node adds this, and the
+    /// next field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_sync_us: Option<u64>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rejected_engines: Vec<RejectedEngines>,
+    /// Things around the node that fail, such as its resolver, each with the cause. The node adds them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub failing_dependencies: BTreeMap<ShortText, ShortText>,
+}
+
+/// Connections of engines from one address that a node has rejected lately.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RejectedEngines {
+    pub address: ShortText,
+    /// The newest reason, for programs and for people.
+    pub reason: ShortText,
+    pub why: ShortText,
+    pub times: u64,
+}
+
+impl GrantorReport {
+    /// The certificate of the node that operators are warned of, now or next. Older software reports
+    /// no lifetime, so its certificates count as long-lived.
+    #[must_use]
+    pub fn certificate_to_renew(&self) -> Option<CertificateExpiry> {
+        let ends_s = self.certificate_ends_s;
+        self.urgent_certificate
+            .or_else(|| (ends_s > 0).then(|| CertificateExpiry::from_validity(0, ends_s)))
+    }
+
+    /// The most units of a pool that were in use at the same time in the last seconds.
+    #[must_use]
+    pub fn peak(&self, pool: PoolId) -> u64 {
+        let in_use = self.pools.get_or_default(pool).in_use;
+        self.peaks.get(&pool).map_or(in_use, |peak| in_use.max(*peak))
+    }
+}
+
+/// A node's connections to engines.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConnectionUse {
+    pub open: u64,
+    /// How many more the node can accept.
+    #[serde(rename = "room")]
+    pub available: u64,
+}
+
+/// What a node's wall clock shows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WallClockReport {
+    /// Unix time of this report. 0: the node runs older software, which does not report it.
+    pub ms: i64,
+    /// How far the wall clock has jumped within the last day, compared with the steady clock.
+    pub jumped_ms: i64,
+}
+
+/// An [`LedgerOperation`] with this number or a higher one is an inquiry: it only asks, and changes
+/// nothing. The ledger's count of operations never gets this far.
+pub const FIRST_INQUIRY_NUMBER: u64 = 1 << 63;
+
+/// A grantor's request to the allocator: actions for the ledger, and wants. The allocator turns the wants
+/// into draws, which follow the actions.
+///
+/// An inquiry (see [`FIRST_INQUIRY_NUMBER`]) only asks whether units that were scarce recently are still
+/// unavailable. It costs no commit, because nothing is applied.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LedgerOperation {
+    pub epoch: Epoch,
+    pub number: u64,
+    /// The ledger version up to which the grantor knows what it holds. This field is updated each time
+    /// the operation is sent.
+    pub since: u64,
+    pub actions: Vec<AllocationAction>,
+    #[serde(rename = "wants")]
+    pub requests: Vec<AllocationRequest>,
+}
+
+/// Units that a grantor asks for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AllocationRequest {
+    /// The pools that can serve the need, the preferred one first. A want lists pools and not a
+    /// feature, because engines of different builds may use different pools of one feature.
+    pub pools: Vec<PoolId>,
+    /// Units for requests that wait now.
+    #[serde(rename = "need")]
+    pub needed_units: u64,
+    /// Units for requests that are likely to come.
+    #[serde(rename = "spare")]
+    pub headroom_units: u64,
+    /// How long the first request that needs these units has waited.
+    pub waited_ms: u64,
+}
+
+/// Units that a node is asked to return because another node needs them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recall {
+    pub pool: PoolId,
+    pub units: u64,
+    /// How long the first request at the other node has waited for these units.
+    pub waited_ms: u64,
+}
+
+/// Whether a request that has waited for `waited_ms` goes before a request at another node that has
+/// waited for `other_waited_ms`. It does only if it has waited much longer. Otherwise units would
+/// move back and forth between requests that have waited about equally long.
+#[must_use]
+pub fn has_priority_over(waited_ms: u64, other_waited_ms: u64) -> bool {
+    waited_ms > other_waited_ms.saturating_mul(2).saturating_add(500)
+}
+
+/// The answer to an [`LedgerOperation`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OperationResponse {
+    Applied {
+        /// One outcome for each action of the operation.
+        outcomes: Vec<ActionOutcome>,
+        /// One supply for each want of the operation.
+        #[serde(rename = "supplies")]
+        results: Vec<AllocationResult>,
+        view: NodeView,
+    },
+    /// The answer to an inquiry. Here, [`AllocationResult::Fulfilled`] means that an operation can draw units now.
+    #[serde(rename = "Unapplied")]
+    InquiryAnswered {
+        #[serde(rename = "supplies")]
+        results: Vec<AllocationResult>,
+        view: NodeView,
+    },
+    /// The ledger has ended the epoch, or expects an operation with another number.
+    Refused { view: NodeView },
+}
+
+/// How a want was met.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AllocationResult {
+    /// The node got all units that it needed.
+    #[serde(rename = "Met")]
+    Fulfilled,
+    /// Other nodes were asked to return idle units. Ask again shortly.
+    Recalling(UnitBreakdown),
+    /// No unit is free anywhere.
+    Exhausted(UnitBreakdown),
+    /// None of the pools serves this node at the moment.
+    NotServed,
+}
+
+/// Where the units of some pools are, as far as the leader knows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnitBreakdown {
+    /// Units allocated to nodes with a live lease, and not known to be idle there.
+    pub in_use: u64,
+    /// Units of leases that have ended. They are unavailable until every checkout under these
+    /// leases must have ended.
+    pub frozen: u64,
+    pub entitled: u64,
+    /// Time until a backup set adds units, unless the site that is down recovers first. 0: no
+    /// backup set is about to add any.
+    #[serde(rename = "more_in_ms")]
+    pub backup_activates_in_ms: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenLeaseResponse {
+    #[serde(rename = "opening")]
+    pub outcome: OpenLeaseOutcome,
+    pub view: NodeView,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OpenLeaseOutcome {
+    Opened(Epoch),
+    /// Nothing was opened, for example because the request did not name the newest epoch. Ask again
+    /// with the newest epoch of the view.
+    Outdated,
+    /// Another process of this node has a live lease, and may still run. Ask again once that lease
+    /// has ended.
+    #[serde(rename = "Held")]
+    HeldByOtherProcess,
+}
+
+/// The answer to a heartbeat.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeartbeatAck {
+    /// Whether the lease of the heartbeat's epoch is live.
+    pub live: bool,
+    /// Whether this heartbeat renews the lease. It does not if the node has received no answers for
+    /// a long time. The leader then commits none of the node's heartbeats until one of them
+    /// confirms that an answer arrived.
+    pub is_renewed: bool,
+    pub view: NodeView,
+}
+
+/// What a grantor asks its caller to do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GrantorEffect {
+    Answer {
+        ticket: ResponseTicket,
+        answer: GrantorResponse,
+    },
+    /// The caller passes the reply to [`super::Grantor::on_peer_response`].
+    SendRequest(PeerRequest),
+}
+
+/// A question to the allocator. `HandOverOutcome` and `PassCheckin` go to the node that has a checkout.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PeerRequest {
+    /// Open a lease, which replaces the one with epoch `after`.
+    OpenLease {
+        after: Epoch,
+    },
+    /// Renew the lease with heartbeat number `seq`. `heard` is the number of the newest heartbeat
+    /// that was answered. `since` is the ledger version up to which the grantor knows what it holds.
+    Heartbeat {
+        epoch: Epoch,
+        seq: u64,
+        last_answered_seq: u64,
+        since: u64,
+        report: Box<GrantorReport>,
+    },
+    Operate(LedgerOperation),
+    /// Move a checkout here, because its engine shows the receipt here.
+    HandOver {
+        from: NodeId,
+        checkout: CheckoutId,
+        receipt: Vec<u8>,
+    },
+    /// End a checkout of the other node, because its engine gives it back here.
+    ForwardCheckin {
+        to: NodeId,
+        checkout: CheckoutId,
+        receipt: Vec<u8>,
+    },
+}
+
+/// Identifies a grantor's question, to match the reply to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PeerRequestKey {
+    OpenLease,
+    Heartbeat { epoch: Epoch, seq: u64 },
+    Operate { epoch: Epoch, number: u64 },
+    HandOver(CheckoutId),
+    ForwardCheckin(CheckoutId),
+}
+
+impl PeerRequest {
+    #[must_use]
+    pub fn key(&self) -> PeerRequestKey {
+        match self {
+            PeerRequest::OpenLease { .. } => PeerRequestKey::OpenLease,
+            PeerRequest::Heartbeat { epoch, seq, .. } => {
+                PeerRequestKey::Heartbeat { epoch: *epoch, seq: *seq }
+            }
+            PeerRequest::Operate(it) => {
+                PeerRequestKey::Operate { epoch: it.epoch, number: it.number }
+            }
+            PeerRequest::HandOver { checkout, .. } => PeerRequestKey::HandOver(*checkout),
+            PeerRequest::ForwardCheckin { checkout, .. } => {
+                PeerRequestKey::ForwardCheckin(*checkout)
+            }
+        }
+    }
+}
+
+/// The reply to a [`PeerRequest`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PeerResponse {
+    OpenLease(OpenLeaseResponse),
+    Heartbeat(HeartbeatAck),
+    Operated(OperationResponse),
+    HandOver(HandOverOutcome),
+    /// Whether the checkout has ended at the other node, now or earlier.
+    ForwardCheckin(bool),
+    /// No answer came. The question may or may not have had an effect, so the grantor asks again.
+    NoResponse,
+}
+
+impl PeerResponse {
+    /// Converts another grantor's answer into a reply.
+    #[must_use]
+    pub fn from_grantor_response(answer: &GrantorResponse) -> Self {
+        match answer {
+            GrantorResponse::HandOver(answer) => Self::HandOver(*answer),
+            GrantorResponse::Accepted => Self::ForwardCheckin(true),
+            GrantorResponse::Granted { .. }
+            | GrantorResponse::Renewed { .. }
+            | GrantorResponse::Denied(_) => Self::ForwardCheckin(false),
+        }
+    }
+
+    /// The view of the ledger that the reply contains, if any.
+    #[must_use]
+    pub fn view(&self) -> Option<&NodeView> {
+        match self {
+            PeerResponse::OpenLease(OpenLeaseResponse { view, .. })
+            | PeerResponse::Heartbeat(HeartbeatAck { view, .. })
+            | PeerResponse::Operated(
+                OperationResponse::Applied { view, .. }
+                | OperationResponse::InquiryAnswered { view, .. }
+                | OperationResponse::Refused { view },
+            ) => Some(view),
+            PeerResponse::HandOver(_)
+            | PeerResponse::ForwardCheckin(_)
+            | PeerResponse::NoResponse => None,
+        }
+    }
+}

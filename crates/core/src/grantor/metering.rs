@@ -1,0 +1,348 @@
+//! Counts usage (grants, time and work) by pool, until the journal takes the counts.
+//!
+//! | what | how it is counted |
+//! |---|---|
+//! | grant | once for each feature; repeated answers and checkouts from other nodes don't count |
+//! | time | at each renewal, check-in and hand-over: the time since the last grant or renewal |
+//! | work, overrun | as engines report it, with each accepted report |
+//! | denial | if it shows demand for a feature that the cluster has |
+//!
+//! If a checkout expires, the time since its last renewal is not counted, because its engine may
+//! have continued at another node, which counts the time there.
+//!
+//! An engine that gets no answer may repeat its check-in with the whole report. Only the first
+//! check-in counts. To recognize repeats, the node remembers a check-in for longer than engines
+//! repeat it.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use crate::entitlement::SetKind;
+use crate::grantor::Grantor;
+use crate::grantor::lease::catalog::CatalogCache;
+use crate::grantor::message::{AssignedWork, Denial, DenialKind, EngineUsage, FeatureUnits};
+use crate::id::{CheckoutId, ClientId, FeatureId, PoolId};
+use crate::ledger::Catalog;
+use crate::limits::OVERRUN_MS_PER_REPORT_MAX;
+use crate::receipt::{Receipt, ReceiptLine};
+use crate::time::{Moment, Now};
+use crate::usage::{CounterValues, UsageCounter, UsageCounts};
+
+/// Counts by pool. There are only a few at a time, because the journal takes them several times a
+/// second.
+#[derive(Debug, Default)]
+pub(crate) struct UsageMeter {
+    by_pool: BTreeMap<PoolId, CounterValues>,
+    /// Counts that are already assigned to a feature and a kind of set (production or backup).
+    by_feature: UsageCounts,
+}
+
+impl UsageMeter {
+    fn count(&mut self, pool: PoolId, counter: UsageCounter, more: u64) {
+        if more > 0 {
+            self.by_pool.entry(pool).or_default().increment(counter, more);
+        }
+    }
+
+    /// Adds the counts of pools to the tally of their features. Call this before the catalog
+    /// changes, because the next catalog may have other pools and sets.
+    pub(crate) fn assign_to_features(&mut self, catalog: &CatalogCache) {
+        for (pool, counts) in std::mem::take(&mut self.by_pool) {
+            if let Some((feature, kind)) = catalog.billing_key(pool) {
+                self.by_feature.add(feature, kind, &counts);
+            }
+        }
+    }
+}
+
+impl Grantor {
+    /// Returns what was counted since the last call.
+    pub fn take_usage(&mut self) -> UsageCounts {
+        self.meter.assign_to_features(&self.catalog);
+        std::mem::take(&mut self.meter.by_feature)
+    }
+
+    /// Adds counts again that were lost on their way to the journal.
+    pub fn put_back_usage(&mut self, taken: &UsageCounts) {
+        self.meter.by_feature.add_all(taken);
+    }
+
+    /// Creates counters for the features of a catalog. Counters last as long as the process. Their
+    /// number stays small, because requests of engines create none.
+    pub(crate) fn register_feature_counters(&mut self, catalog: &Catalog) {
+        for pool in catalog.pools.values() {
+            self.counters.features.entry(pool.feature.clone()).or_default();
+            self.denials.register_feature(&pool.feature);
+        }
+    }
+
+    pub(crate) fn count_request(&mut self, lines: &[FeatureUnits]) {
+        for line in lines {
+            if let Some(counters) = self.counters.features.get_mut(&line.feature) {
+                counters.requested += 1;
+            }
+        }
+    }
+
+    pub(crate) fn count_grant(&mut self, lines: &[ReceiptLine]) {
+        for pool in self.first_pool_per_feature(lines) {
+            self.meter.count(pool, UsageCounter::Checkouts, 1);
+        }
+    }
+
+    /// Removes the count of a grant that no client received, unless the journal has already taken
+    /// that count.
+    pub(crate) fn uncount_grant(&mut self, lines: &[ReceiptLine]) {
+        for pool in self.first_pool_per_feature(lines) {
+            if let Some(counts) = self.meter.by_pool.get_mut(&pool) {
+                counts.decrement(UsageCounter::Checkouts, 1);
+            }
+        }
+    }
+
+    /// One pool for each feature in these lines. A grant counts once for each feature, even if
+    /// several pools serve it.
+    fn first_pool_per_feature(&self, lines: &[ReceiptLine]) -> Vec<PoolId> {
+        let feature = |line: &ReceiptLine| Some(&self.catalog.pools().get(&line.pool)?.feature);
+        let is_first = |at: usize| !lines[..at].iter().any(|it| feature(it) == feature(&lines[at]));
+        (0..lines.len()).filter(|at| *at == 0 || is_first(*at)).map(|at| lines[at].pool).collect()
+    }
+
+    /// Counts the time from `from` until `until`, in which an engine has used these units. If
+    /// another node made the receipt, the engine was at that node in the meantime, and that node
+    /// counted the time.
+    pub(crate) fn count_time(
+        &mut self,
+        shown: &Receipt,
+        lines: &[ReceiptLine],
+        from: Moment,
+        until: Moment,
+    ) {
+        if !self.is_from_current_epoch(shown) {
+            return;
+        }
+        for line in lines {
+            let unit_ms = line.units.get().saturating_mul(until.since(from));
+            self.meter.count(line.pool, UsageCounter::UnitMilliseconds, unit_ms);
+        }
+    }
+
+    /// Counts the work that an engine reports for features of these lines.
+    pub(crate) fn count_work(&mut self, lines: &[ReceiptLine], usage: &EngineUsage) {
+        for done in &usage.work {
+            let serves = |line: &&ReceiptLine| {
+                self.catalog.pools().get(&line.pool).is_some_and(|it| it.feature == done.feature)
+            };
+            let Some(pool) = lines.iter().find(serves).map(|line| line.pool) else { continue };
+            self.meter.count(pool, UsageCounter::Recognitions, done.recognitions);
+            self.meter.count(pool, UsageCounter::Syntheses, done.syntheses);
+            self.meter.count(pool, UsageCounter::CpaResults, done.cpa_results);
+        }
+        self.count_overrun(lines, usage.overrun_ms);
+    }
+
+    fn count_overrun(&mut self, lines: &[ReceiptLine], overrun_ms: u64) {
+        let overrun_ms = overrun_ms.min(OVERRUN_MS_PER_REPORT_MAX);
+        self.add_overrun_to_status(lines, overrun_ms);
+        for line in lines {
+            self.meter.count(line.pool, UsageCounter::OverrunMilliseconds, overrun_ms);
+        }
+    }
+
+    /// Adds an overrun to the counters that operators see. They are not billed.
+    fn add_overrun_to_status(&mut self, lines: &[ReceiptLine], overrun_ms: u64) {
+        if overrun_ms == 0 {
+            return;
+        }
+        self.counters.overrun_ms = self.counters.overrun_ms.saturating_add(overrun_ms);
+        for line in lines {
+            let total = self.counters.pool_overrun_ms.entry(line.pool).or_default();
+            *total = total.saturating_add(overrun_ms);
+        }
+    }
+
+    /// Finds out what an engine's numbered report counts for. The grantor does not count it: the caller
+    /// passes it to the ledger, which counts each number once.
+    ///
+    /// # Errors
+    /// The receipt is invalid, or this node may lack its key: see [`DenialKind::is_node_specific`].
+    pub fn assign_work(
+        &mut self,
+        now: Now,
+        by: ClientId,
+        shown: &[u8],
+        usage: &EngineUsage,
+    ) -> Result<AssignedWork, DenialKind> {
+        let receipt = self.open_receipt(now, by, shown)?;
+        let overrun_ms = usage.overrun_ms.min(OVERRUN_MS_PER_REPORT_MAX);
+        self.add_overrun_to_status(&receipt.lines, overrun_ms);
+        let billed = receipt.lines.iter().map(|line| self.catalog.billing_key(line.pool));
+        let billed: Vec<Option<(&FeatureId, SetKind)>> = billed.collect();
+        let mut assigned = AssignedWork::default();
+        for (feature, kind) in billed.iter().flatten() {
+            let overrun = CounterValues::single(UsageCounter::OverrunMilliseconds, overrun_ms);
+            assigned.counted.add(feature, *kind, &overrun);
+        }
+        for done in &usage.work {
+            let line = billed.iter().flatten().find(|(feature, _)| **feature == done.feature);
+            let kind = match line {
+                Some((_, kind)) => *kind,
+                // The report comes late, and a set of the checkout was replaced meanwhile. The ledger
+                // counts the work if the cluster ever had the feature.
+                None if billed.contains(&None) => SetKind::Production,
+                None => {
+                    assigned.unknown_features.push(done.feature.clone());
+                    continue;
+                }
+            };
+            let counts = CounterValues::single(UsageCounter::Recognitions, done.recognitions)
+                .plus(&CounterValues::single(UsageCounter::Syntheses, done.syntheses))
+                .plus(&CounterValues::single(UsageCounter::CpaResults, done.cpa_results));
+            assigned.counted.add(&done.feature, kind, &counts);
+        }
+        Ok(assigned)
+    }
+
+    /// Counts a denial. It counts for production sets, because engines ask for a feature and not
+    /// for a kind of set.
+    pub(crate) fn count_denial(&mut self, denial: &Denial) {
+        *self.counters.denied.entry(denial.reason).or_default() += 1;
+        let Some(feature) = &denial.feature else { return };
+        let Some(counters) = self.counters.features.get_mut(feature) else { return };
+        counters.denied += 1;
+        if let Some(counter) = denial.reason.usage_counter() {
+            self.meter.by_feature.add(
+                feature,
+                SetKind::Production,
+                &CounterValues::single(counter, 1),
+            );
+        }
+    }
+}
+
+/// The most check-ins that are remembered: 3,000 a second for a minute, at about 50 bytes each.
+/// Above this limit, a check-in counts only if it ends a checkout here.
+const MAX_REMEMBERED_CHECKINS: usize = 200_000;
+/// Engines repeat a check-in for this long: the default lifetime of a checkout, even if checkouts
+/// of this cluster have another lifetime.
+const CHECKIN_RETRY_WINDOW_MS: u64 = 30_000;
+
+impl Grantor {
+    /// Counts the usage of a check-in, unless the check-in is a repeat. `ends_it`: the check-in
+    /// ends a checkout that runs here.
+    pub(crate) fn count_checkin(
+        &mut self,
+        now: Now,
+        receipt: &Receipt,
+        usage: &EngineUsage,
+        ends_it: bool,
+    ) {
+        if *usage == EngineUsage::default() {
+            return;
+        }
+        let repeated_for_ms = self.catalog.timings().checkout_ttl_ms.max(CHECKIN_RETRY_WINDOW_MS);
+        // Remember the check-in for twice as long as engines repeat it.
+        let forget_at = now.steady + repeated_for_ms.saturating_mul(2);
+        if !self.checkin_deduplicator.record_if_first(
+            now.steady,
+            forget_at,
+            receipt.checkout,
+            ends_it,
+        ) {
+            return;
+        }
+        self.count_work(&receipt.lines, usage);
+    }
+}
+
+/// Checkouts whose check-in was counted recently, whether or not they ran here.
+#[derive(Debug, Default)]
+pub(crate) struct CheckinDeduplicator {
+    checkouts: BTreeSet<CheckoutId>,
+    /// When to forget each checkout, in the order of their check-ins.
+    expiry_queue: VecDeque<(Moment, CheckoutId)>,
+    /// Until this moment, a check-in may be the repeat of one that was counted while there was no
+    /// room to remember it.
+    incomplete_until: Moment,
+}
+
+impl CheckinDeduplicator {
+    /// Whether to count a check-in. If it counts, no other check-in of the same checkout counts
+    /// until `forget_at`.
+    fn record_if_first(
+        &mut self,
+        now: Moment,
+        forget_at: Moment,
+        id: CheckoutId,
+        ends_it: bool,
+    ) -> bool {
+        // Remove at most two old entries for each new one, so that the queue shrinks and no
+        // check-in takes long.
+        for _ in 0..2 {
+            if let Some((_, due)) = self.expiry_queue.pop_front_if(|(at, _)| *at <= now) {
+                self.checkouts.remove(&due);
+            }
+        }
+        if self.checkouts.contains(&id) || (!ends_it && now < self.incomplete_until) {
+            return false;
+        }
+        if self.checkouts.len() < MAX_REMEMBERED_CHECKINS {
+            self.checkouts.insert(id);
+            self.expiry_queue.push_back((forget_at, id));
+            return true;
+        }
+        // There is no room to remember this check-in. If it ends a checkout here, it is certainly
+        // the first one, and counts. Its repeat would end nothing, so until `forget_at` no check-in
+        // counts that ends nothing.
+        if ends_it {
+            self.incomplete_until = self.incomplete_until.max(forget_at);
+        }
+        ends_it
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::Epoch;
+
+    #[test]
+    fn with_a_full_list_only_check_ins_that_end_a_checkout_count() {
+        let mut counted = CheckinDeduplicator::default();
+        let (now, forget_at) = (Moment(1_000), Moment(61_000));
+        let id = |counter| CheckoutId::new(Epoch(1), counter);
+        let most = MAX_REMEMBERED_CHECKINS as u64;
+        assert!((0..most).all(|it| counted.record_if_first(now, forget_at, id(it), it % 2 == 0)));
+        assert!(!counted.record_if_first(now, forget_at, id(most), false), "perhaps a repeat");
+        assert!(counted.record_if_first(now, forget_at, id(most + 1), true), "surely the first");
+        assert!(!counted.record_if_first(now, forget_at, id(most + 1), false), "a repeat");
+        assert_eq!(
+            (counted.checkouts.len(), counted.expiry_queue.len()),
+            (MAX_REMEMBERED_CHECKINS, MAX_REMEMBERED_CHECKINS)
+        );
+
+        let before = Moment(60_999);
+        assert!(
+            !counted.record_if_first(before, Moment(120_999), id(0), true),
+            "still in the list"
+        );
+        assert!(counted.record_if_first(forget_at, Moment(121_000), id(0), false), "forgotten");
+    }
+
+    /// The check-in is counted while the list is full. Room becomes free before the repeat arrives.
+    #[test]
+    fn a_check_in_counted_with_a_full_list_is_not_counted_again_when_there_is_room() {
+        let mut counted = CheckinDeduplicator::default();
+        let id = |counter| CheckoutId::new(Epoch(1), counter);
+        let most = MAX_REMEMBERED_CHECKINS as u64;
+        assert!((0..most).all(|it| counted.record_if_first(
+            Moment(0),
+            Moment(60_000),
+            id(it),
+            true
+        )));
+        assert!(counted.record_if_first(Moment(59_000), Moment(119_000), id(most), true));
+        assert!(!counted.record_if_first(Moment(60_000), Moment(120_000), id(most), false));
+        assert!(counted.checkouts.len() < MAX_REMEMBERED_CHECKINS);
+        assert!(counted.record_if_first(Moment(119_000), Moment(179_000), id(most + 1), false));
+    }
+}

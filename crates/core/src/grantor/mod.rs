@@ -1,0 +1,326 @@
+//! The grantor grants units to engines out of its node's allocations. It works in memory.
+//!
+//! A grantor grants units only while its lease runs. The lease counts from when the grantor *sent* the
+//! newest heartbeat that was acknowledged. If the node is isolated, the grantor may grant units with
+//! an autonomy for longer. The grantor grants only units that the ledger's views list, never units
+//! that it expects to get. It writes nothing to disk: after a restart, it learns of running
+//! checkouts when engines show their receipts again.
+//!
+//! | file | decides |
+//! |---|---|
+//! | `calls/engine` | how an engine's checkout or renewal is answered |
+//! | `calls/check_in` | how a checkout ends that its engine gives back |
+//! | `calls/lending` | which request gets which units, in which order, and when a checkout ends |
+//! | `calls/moving_in`, `claims`, `covering` | how a checkout of another node continues here |
+//! | `calls/hand_over` | which checkouts leave for other nodes |
+//! | `calls/merging` | when the units of a checkout that moved here join the node's own |
+//! | `queue/waiting`, `queue/denial` | which request is next; when and why one is denied |
+//! | `queue/denied`, `calls/holders`, `outlook` | what operators see of denials and checkouts |
+//! | `lease/renewal`, `lease/tenure` | when the lease is opened and renewed, and when it ends |
+//! | `lease/granting_right` | which units may be granted at this moment |
+//! | `lease/freshness` | whether the catalog is recent enough for a final denial |
+//! | `lease/catalog`, `units/directory` | which pools serve this site, and which timings hold |
+//! | `units/headroom` | what to keep for requests to come, and what to give back |
+//! | `units/mend` | when a running call continues on units of another set |
+//! | `units/operations`, `units/post` | what to ask of the allocator, a part of the leader |
+//! | `metering` | what is counted, and which check-ins were counted before |
+//!
+//! Methods take the current time and queue [`GrantorEffect`]s, which the caller collects with
+//! [`Grantor::take_effects`]. The caller must call [`Grantor::on_tick`] at [`Grantor::next_wake`] at the
+//! latest.
+
+mod calls;
+mod dry_run;
+mod invariant;
+mod lease;
+pub mod message;
+mod metering;
+mod queue;
+mod status;
+#[cfg(test)]
+mod tests;
+mod units;
+mod use_by_pool;
+
+use std::collections::VecDeque;
+
+use crate::id::{CheckoutId, ClientId, NodeId, SiteName};
+use crate::ledger::Catalog;
+use crate::peaks::PeakTracker;
+use crate::receipt::{Receipt, ReceiptKey, ReceiptLines};
+use crate::time::{Moment, Now};
+use calls::check_in::CheckinLog;
+use calls::checkout_moves::CheckoutMoves;
+use calls::checkout_table::CheckoutTable;
+use calls::hand_over::OutgoingMoves;
+pub use calls::holders::{CheckoutPage, RunningCheckout};
+use calls::merging::MergeSchedule;
+pub use dry_run::{DryRun, DryRunVerdict, SetDryRun, SetUnavailableReason};
+pub use invariant::GrantorInvariantError;
+use lease::catalog::CatalogCache;
+use lease::renewal::LeaseRenewer;
+use lease::wall_clock::ClockJumpDetector;
+use message::{
+    Denial, DenialKind, GrantorEffect, GrantorResponse, PeerRequest, PeerRequestKey, PeerResponse,
+    ResponseTicket,
+};
+use metering::CheckinDeduplicator;
+use metering::UsageMeter;
+use queue::denial_log::DenialLog;
+pub use queue::denial_log::{CallerOutcome, DeniedCheckout};
+use queue::wait_queue::WaitQueue;
+pub use status::{FeatureCounters, GrantorCounters, GrantorStatus};
+use units::headroom::HeadroomState;
+use units::operation_queue::OperationQueue;
+use units::pool_balance::PoolBalances;
+
+/// Longer than the time between two heartbeats, and between two published states of the grantor. So
+/// each of these tells of every peak.
+const PEAKS_WINDOW_MS: u64 = 2_000;
+
+/// The node that a grantor belongs to, and its limits.
+#[derive(Clone, Debug)]
+pub struct GrantorConfig {
+    pub node: NodeId,
+    pub site: SiteName,
+    /// The most units that one client may hold and wait for at this node, all features together.
+    /// `None`: no limit.
+    pub max_units_per_client: Option<u64>,
+}
+
+/// The state of a node's grantor. Code outside a part's own file changes that part only through its
+/// methods, except for the counters. [`Grantor::check_invariants`] checks the invariants.
+#[derive(Debug)]
+pub struct Grantor {
+    config: GrantorConfig,
+    catalog: CatalogCache,
+    lease: LeaseRenewer,
+    balances: PoolBalances,
+    checkouts: CheckoutTable,
+    /// The book of the last lease, until the caller takes it.
+    discarded_checkouts: Option<CheckoutTable>,
+    queue: WaitQueue,
+    denials: DenialLog,
+    moves: CheckoutMoves,
+    outgoing_moves: OutgoingMoves,
+    merges: MergeSchedule,
+    headroom: HeadroomState,
+    peaks: PeakTracker,
+    operations: OperationQueue,
+    counters: GrantorCounters,
+    checkin_deduplicator: CheckinDeduplicator,
+    checkin_log: CheckinLog,
+    meter: UsageMeter,
+    wall_clock: ClockJumpDetector,
+    is_draining: bool,
+    effects: VecDeque<GrantorEffect>,
+}
+
+impl Grantor {
+    #[must_use]
+    pub fn new(config: GrantorConfig) -> Self {
+        Self {
+            config,
+            catalog: CatalogCache::default(),
+            lease: LeaseRenewer::default(),
+            balances: PoolBalances::default(),
+            checkouts: CheckoutTable::default(),
+            discarded_checkouts: None,
+            queue: WaitQueue::default(),
+            denials: DenialLog::default(),
+            moves: CheckoutMoves::default(),
+            outgoing_moves: OutgoingMoves::default(),
+            merges: MergeSchedule::default(),
+            headroom: HeadroomState::default(),
+            peaks: PeakTracker::new(PEAKS_WINDOW_MS),
+            operations: OperationQueue::default(),
+            counters: GrantorCounters::default(),
+            checkin_deduplicator: CheckinDeduplicator::default(),
+            checkin_log: CheckinLog::default(),
+            meter: UsageMeter::default(),
+            wall_clock: ClockJumpDetector::default(),
+            is_draining: false,
+            effects: VecDeque::new(),
+        }
+    }
+
+    /// The effects to perform, in this order.
+    pub fn take_effects(&mut self) -> VecDeque<GrantorEffect> {
+        std::mem::take(&mut self.effects)
+    }
+
+    /// Like [`Grantor::take_effects`], one by one. This keeps the memory for the next ones.
+    pub fn next_effect(&mut self) -> Option<GrantorEffect> {
+        self.effects.pop_front()
+    }
+
+    /// The checkouts of a lease that has ended, if they are many. To free a million of them takes tens of milliseconds,
+    /// so the caller drops them where no engine waits for that.
+    pub fn take_discarded(&mut self) -> Option<impl Send + use<>> {
+        self.discarded_checkouts.take()
+    }
+
+    /// Applies a new catalog: the pools, license sets, timings and receipt keys of the cluster. A
+    /// catalog that is not newer than the current one is ignored.
+    pub fn on_catalog(&mut self, now: Now, catalog: Catalog) {
+        if catalog.version <= self.catalog.version() {
+            return;
+        }
+        self.register_feature_counters(&catalog);
+        self.meter.assign_to_features(&self.catalog);
+        self.catalog.replace(now.steady, catalog, &self.config.site);
+        // The next operation returns free units that this site may no longer grant.
+        self.headroom.schedule_idle_return();
+        self.operations.clear_results();
+        self.deny_unservable_waiters(now);
+        // A new lease may have had to wait for this catalog: see `Grantor::on_open_response`.
+        self.lease.open_soon(now.steady);
+        self.on_tick(now);
+    }
+
+    /// The version of the current catalog. If the ledger has a newer one, the caller passes it to
+    /// [`Grantor::on_catalog`].
+    #[must_use]
+    pub fn catalog_version(&self) -> u64 {
+        self.catalog.version()
+    }
+
+    /// The grantor knows what it holds up to this version of the ledger, so a view needs to list only
+    /// later changes. 0: the grantor knows nothing, and needs a complete view.
+    #[must_use]
+    pub fn synced_version(&self) -> u64 {
+        self.lease.synced_version
+    }
+
+    /// Stops granting new checkouts, and denies all requests in the queue. Running checkouts are
+    /// still renewed.
+    pub fn drain(&mut self, now: Now) {
+        self.is_draining = true;
+        self.deny_all_waiters(now.steady, DenialKind::Draining);
+        self.on_tick(now);
+    }
+
+    /// When to call [`Grantor::on_tick`] next, at the latest.
+    #[must_use]
+    pub fn next_wake(&self) -> Moment {
+        let may_ask = self.operations.is_idle() && self.lease.grant_until().is_some();
+        let ask = self.operations.next_wake(may_ask && self.queue.len() > 0);
+        let merge = self.merges.next_wake().filter(|_| may_ask);
+        let (check, answer) = (self.checkouts.next_expiry_check(), self.queue.next_wake());
+        [ask, merge, check, answer, self.moves.next_deadline()]
+            .into_iter()
+            .flatten()
+            .fold(self.lease.next_wake(), Moment::min)
+    }
+
+    /// Whether [`Grantor::on_tick`] has checkouts to check. It checks only some at a time.
+    #[must_use]
+    pub fn has_due_checkouts(&self, now: Now) -> bool {
+        self.checkouts.next_expiry_check().is_some_and(|at| at <= now.steady)
+    }
+
+    /// Does everything that is due: ends checkouts, serves and denies waiting requests, renews the
+    /// lease, and sends the next operation to the allocator.
+    pub fn on_tick(&mut self, now: Now) {
+        self.peaks.rotate_windows(now.steady);
+        self.resolve_timed_out_callers(now.steady);
+        self.expire_checkouts(now);
+        self.release_superseded_lines(now);
+        self.release_replaced_lines(now);
+        // Units that the steps above released go to waiting requests.
+        self.serve_queue(now);
+        self.time_out_waiters(now);
+        self.time_out_moves(now);
+        self.remove_abandoned_substitutes();
+        self.open_or_renew_lease(now);
+        self.send_next_operation(now);
+    }
+
+    /// Handles the reply to a question. A reply of the wrong kind counts as no answer.
+    pub fn on_peer_response(&mut self, now: Now, asked: PeerRequestKey, reply: PeerResponse) {
+        match (asked, reply) {
+            (PeerRequestKey::OpenLease, PeerResponse::OpenLease(answer)) => {
+                self.on_open_response(now, Some(answer))
+            }
+            (PeerRequestKey::OpenLease, _) => self.on_open_response(now, None),
+            (PeerRequestKey::Heartbeat { epoch, seq }, PeerResponse::Heartbeat(answer)) => {
+                self.on_heartbeat_response(now, epoch, seq, Some(answer));
+            }
+            (PeerRequestKey::Heartbeat { epoch, seq }, _) => {
+                self.on_heartbeat_response(now, epoch, seq, None)
+            }
+            (PeerRequestKey::Operate { epoch, number }, PeerResponse::Operated(answer)) => {
+                self.on_operation_response(now, epoch, number, Some(answer));
+            }
+            (PeerRequestKey::Operate { epoch, number }, _) => {
+                self.on_operation_response(now, epoch, number, None)
+            }
+            (PeerRequestKey::HandOver(checkout), PeerResponse::HandOver(answer)) => {
+                self.on_hand_over_response(now, checkout, Some(answer));
+            }
+            (PeerRequestKey::HandOver(checkout), _) => {
+                self.on_hand_over_response(now, checkout, None)
+            }
+            (PeerRequestKey::ForwardCheckin(checkout), PeerResponse::ForwardCheckin(has_ended)) => {
+                self.on_forward_checkin_response(now, checkout, Some(has_ended));
+            }
+            (PeerRequestKey::ForwardCheckin(checkout), _) => {
+                self.on_forward_checkin_response(now, checkout, None)
+            }
+        }
+    }
+
+    fn send_peer_request(&mut self, question: PeerRequest) {
+        self.effects.push_back(GrantorEffect::SendRequest(question));
+    }
+
+    fn answer(&mut self, ticket: ResponseTicket, answer: GrantorResponse) {
+        if let GrantorResponse::Denied(denial) = &answer {
+            self.count_denial(denial);
+        }
+        self.effects.push_back(GrantorEffect::Answer { ticket, answer });
+    }
+
+    fn deny(&mut self, ticket: ResponseTicket, denial: impl Into<Denial>) {
+        self.answer(ticket, GrantorResponse::Denied(denial.into()));
+    }
+
+    /// Makes the receipt of a checkout. The key is the one that was the newest at the time
+    /// `issued`, so that a repeated request gets the same bytes.
+    fn seal_receipt(
+        &self,
+        checkout: CheckoutId,
+        issued: Moment,
+        client: ClientId,
+        lines: &ReceiptLines,
+    ) -> Vec<u8> {
+        self.seal_receipt_with_key(
+            self.catalog.receipt_keys.key_at(issued),
+            checkout,
+            issued,
+            client,
+            lines,
+        )
+    }
+
+    /// Makes a receipt with this key.
+    fn seal_receipt_with_key(
+        &self,
+        key: Option<&ReceiptKey>,
+        checkout: CheckoutId,
+        issued: Moment,
+        client: ClientId,
+        lines: &ReceiptLines,
+    ) -> Vec<u8> {
+        let receipt = Receipt {
+            checkout,
+            node: self.config.node,
+            epoch: self.lease.epoch().unwrap_or_default(),
+            issued_ms: issued.0,
+            client,
+            lines: lines.clone(),
+        };
+        // There always is a key, because a grantor grants nothing before its first catalog.
+        key.map(|key| receipt.seal(key)).unwrap_or_default()
+    }
+}

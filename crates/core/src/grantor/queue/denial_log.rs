@@ -1,0 +1,225 @@
+//! The last denied checkouts, for operators, and which of their callers got a license soon after.
+//!
+//! Each request id counts as one caller. The caller got its license if the grantor grants this id soon
+//! after. Many engines ask again with a new id, so the caller also got it if its client held nothing
+//! at the denial, and gets the feature with its next grant.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use crate::grantor::Grantor;
+use crate::grantor::calls::checkout_table::CheckoutOrigin;
+use crate::grantor::message::{Denial, FeatureUnits};
+use crate::id::{ClientId, FeatureId, RequestId};
+use crate::limits::FEATURES_PER_CHECKOUT_MAX;
+use crate::receipt::ReceiptLine;
+use crate::time::Moment;
+
+/// A caller that gets its license within this time after the last denial did not go without one.
+const RETRY_WINDOW_MS: u64 = 10_000;
+/// How many denials are kept. They take a few hundred kilobytes.
+const MAX_STORED_DENIALS: usize = 1_000;
+
+/// A checkout that was denied, once or several times.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeniedCheckout {
+    pub client: ClientId,
+    pub request: RequestId,
+    pub lines: Vec<FeatureUnits>,
+    /// The newest answer: the reason, with the figures of that moment.
+    pub denial: Denial,
+    pub first_at: Moment,
+    pub last_at: Moment,
+    pub denial_count: u32,
+    pub outcome: CallerOutcome,
+}
+
+/// What is known of the caller whose checkout was denied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallerOutcome {
+    /// The caller may still get its license soon.
+    Undecided,
+    Unserved,
+    /// The caller got the feature at this node, so many milliseconds after the first denial.
+    GrantedAfterMs(u64),
+    /// The reason concerns only this node, so the client asked another one.
+    RetriedElsewhere,
+}
+
+/// The last denials of a grantor. They are numbered from 0.
+#[derive(Debug, Default)]
+pub(crate) struct DenialLog {
+    entries: VecDeque<DeniedCheckout>,
+    /// The number of the first denial that is kept.
+    first_number: u64,
+    /// How many of the kept denials each client has.
+    count_by_client: BTreeMap<ClientId, usize>,
+    /// The denials with undecided callers, by request.
+    undecided: BTreeMap<(ClientId, RequestId), u64>,
+    /// The same denials, by the time of their last answer.
+    undecided_by_time: BTreeSet<(Moment, u64)>,
+    /// Those of them whose client has held nothing since.
+    undecided_of_idle_clients: BTreeSet<(ClientId, u64)>,
+    /// Callers that went without a license since the process started, by feature. Only features of
+    /// the cluster have an entry, so that no client can create any.
+    unserved_by_feature: BTreeMap<FeatureId, u64>,
+}
+
+impl Grantor {
+    /// The last denied checkouts, the oldest first.
+    #[must_use]
+    pub fn denied_checkouts(&self) -> Vec<DeniedCheckout> {
+        self.denials.entries.iter().cloned().collect()
+    }
+
+    /// Callers that went without a license since the process started, by feature.
+    pub(crate) fn unserved_callers(&self) -> BTreeMap<FeatureId, u64> {
+        let without = self.denials.unserved_by_feature.iter().filter(|(_, callers)| **callers > 0);
+        without.map(|(feature, callers)| (feature.clone(), *callers)).collect()
+    }
+
+    pub(crate) fn record_denial(
+        &mut self,
+        now: Moment,
+        (client, request): (ClientId, RequestId),
+        mut lines: Vec<FeatureUnits>,
+        denial: Denial,
+    ) {
+        // A request that is denied for its size may have any number of lines.
+        lines.truncate(FEATURES_PER_CHECKOUT_MAX);
+        lines.shrink_to_fit();
+        let is_idle =
+            self.checkouts.units_held_by(client) == 0 && self.queue.units_awaited_by(client) == 0;
+        let (first_at, last_at, times, caller) = (now, now, 1, CallerOutcome::Undecided);
+        let denied = DeniedCheckout {
+            client,
+            request,
+            lines,
+            denial,
+            first_at,
+            last_at,
+            denial_count: times,
+            outcome: caller,
+        };
+        self.denials.add(denied, is_idle);
+    }
+
+    /// Notes that a request was granted, perhaps soon after a denial.
+    pub(crate) fn resolve_denials_on_grant(
+        &mut self,
+        now: Moment,
+        origin: &CheckoutOrigin,
+        lines: &[ReceiptLine],
+    ) {
+        let log = &mut self.denials;
+        // This is nearly always so, and every checkout comes here.
+        if log.undecided.is_empty() {
+            return;
+        }
+        let of_client = (origin.client, 0)..=(origin.client, u64::MAX);
+        let idle =
+            log.undecided_of_idle_clients.extract_if(of_client, |_| true).map(|(_, number)| number);
+        let same_request = log.undecided.get(&(origin.client, origin.request)).copied();
+        let pools = self.catalog.pools();
+        let granted = || lines.iter().filter_map(|line| Some(&pools.get(&line.pool)?.feature));
+        for number in idle.chain(same_request).collect::<Vec<_>>() {
+            let lacked = log.get(number).and_then(|denied| denied.missing_feature());
+            if lacked.is_some_and(|lacked| granted().any(|feature| feature == lacked)) {
+                log.resolve_caller(number, Some(now));
+            }
+        }
+    }
+
+    /// Decides about callers that did not come back in time.
+    pub(crate) fn resolve_timed_out_callers(&mut self, now: Moment) {
+        while let Some((at, number)) = self.denials.undecided_by_time.first().copied()
+            && now.since(at) >= RETRY_WINDOW_MS
+        {
+            self.denials.undecided_by_time.pop_first();
+            self.denials.resolve_caller(number, None);
+        }
+    }
+}
+
+impl DenialLog {
+    pub(crate) fn register_feature(&mut self, feature: &FeatureId) {
+        self.unserved_by_feature.entry(feature.clone()).or_default();
+    }
+
+    /// Whether one of the kept denials is for this client.
+    pub(crate) fn has_client(&self, client: ClientId) -> bool {
+        self.count_by_client.contains_key(&client)
+    }
+
+    fn index_of(&self, number: u64) -> Option<usize> {
+        usize::try_from(number.checked_sub(self.first_number)?).ok()
+    }
+
+    fn get(&self, number: u64) -> Option<&DeniedCheckout> {
+        self.entries.get(self.index_of(number)?)
+    }
+
+    fn add(&mut self, denied: DeniedCheckout, is_idle: bool) {
+        let request = (denied.client, denied.request);
+        if let Some(number) = self.undecided.get(&request).copied()
+            && let Some(before) = self.index_of(number).and_then(|it| self.entries.get_mut(it))
+        {
+            self.undecided_by_time.remove(&(before.last_at, number));
+            self.undecided_by_time.insert((denied.last_at, number));
+            let (first_at, times) = (before.first_at, before.denial_count.saturating_add(1));
+            *before = DeniedCheckout { first_at, denial_count: times, ..denied };
+            return;
+        }
+        if self.entries.len() >= MAX_STORED_DENIALS {
+            self.evict_oldest();
+        }
+        let number = self.first_number + self.entries.len() as u64;
+        *self.count_by_client.entry(denied.client).or_default() += 1;
+        self.undecided.insert(request, number);
+        self.undecided_by_time.insert((denied.last_at, number));
+        self.undecided_of_idle_clients.extend(is_idle.then_some((denied.client, number)));
+        self.entries.push_back(denied);
+    }
+
+    fn evict_oldest(&mut self) {
+        self.resolve_caller(self.first_number, None);
+        let Some(oldest) = self.entries.pop_front() else { return };
+        self.first_number += 1;
+        if let Entry::Occupied(mut denials) = self.count_by_client.entry(oldest.client) {
+            *denials.get_mut() -= 1;
+            if *denials.get() == 0 {
+                denials.remove();
+            }
+        }
+    }
+
+    /// Decides what became of an undecided caller. `got_it_at`: when the caller got its license.
+    /// `None`: it did not come back.
+    fn resolve_caller(&mut self, number: u64, got_it_at: Option<Moment>) {
+        let denied = self.index_of(number).and_then(|index| self.entries.get_mut(index));
+        let Some(denied) = denied.filter(|it| it.outcome == CallerOutcome::Undecided) else {
+            return;
+        };
+        self.undecided.remove(&(denied.client, denied.request));
+        self.undecided_by_time.remove(&(denied.last_at, number));
+        self.undecided_of_idle_clients.remove(&(denied.client, number));
+        denied.outcome = match got_it_at {
+            Some(at) => CallerOutcome::GrantedAfterMs(at.since(denied.first_at)),
+            None if denied.denial.reason.is_node_specific() => CallerOutcome::RetriedElsewhere,
+            None => CallerOutcome::Unserved,
+        };
+        if denied.outcome == CallerOutcome::Unserved
+            && let Some(callers) =
+                denied.missing_feature().and_then(|it| self.unserved_by_feature.get_mut(it))
+        {
+            *callers += 1;
+        }
+    }
+}
+
+impl DeniedCheckout {
+    /// The feature that the caller lacked.
+    fn missing_feature(&self) -> Option<&FeatureId> {
+        self.denial.feature.as_ref().or(self.lines.first().map(|line| &line.feature))
+    }
+}

@@ -1,0 +1,119 @@
+//! A grantor's status, for operators, tests and metrics.
+
+use std::collections::BTreeMap;
+
+use super::message::{DenialKind, GrantorReport};
+use super::{Grantor, GrantorInvariantError};
+use crate::id::{Epoch, FeatureId, PoolId};
+use crate::time::Moment;
+
+/// What a grantor has done since its process started.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GrantorCounters {
+    pub granted: u64,
+    pub renewed: u64,
+    pub checked_in: u64,
+    pub expired: u64,
+    /// Checkouts of other nodes that moved here with their units.
+    pub reclaimed: u64,
+    /// Running calls of other nodes that got free units of this node, because their own units were
+    /// unavailable.
+    pub substituted: u64,
+    /// Checkouts that moved from here to another node while both nodes were up.
+    pub handed_over: u64,
+    pub denied: BTreeMap<DenialKind, u64>,
+    /// Requests for each feature that the cluster has.
+    pub features: BTreeMap<FeatureId, FeatureCounters>,
+    /// Milliseconds that engines needed to finish calls after their checkouts had lapsed.
+    pub overrun_ms: u64,
+    /// `overrun_ms` by pool. A checkout that uses several pools counts in each of them.
+    pub pool_overrun_ms: BTreeMap<PoolId, u64>,
+}
+
+/// Requests for one feature.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FeatureCounters {
+    /// Checkout requests that name the feature.
+    pub requested: u64,
+    pub denied: u64,
+}
+
+/// What a grantor holds and does at this moment.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GrantorStatus {
+    /// The epoch of the lease. `None`: the grantor has no lease.
+    pub epoch: Option<Epoch>,
+    /// Until when the lease allows the grantor to grant units, on the grantor's own clock.
+    pub grant_until: Option<Moment>,
+    /// Until when the grantor may grant units with an autonomy if its node is isolated. `None`: it may
+    /// grant none, or has no such units.
+    pub grant_isolated_until: Option<Moment>,
+    /// Free units with an autonomy.
+    pub free_with_autonomy: u64,
+    /// Running checkouts.
+    pub running: usize,
+    /// Clients that hold running checkouts.
+    pub clients: usize,
+    /// Entries in the queue. Running calls that need the same units share one.
+    pub waiting: usize,
+    /// Checkouts of other nodes whose receipts engines have shown here, and that wait for
+    /// something.
+    pub moves: usize,
+    /// Lines (units of one pool) that running checkouts exchanged for units of another license set.
+    /// These lines count as in use until every receipt that names them has expired.
+    pub replaced_lines: usize,
+    /// Another process of this node has a lease. This process waits until that lease has ended.
+    pub is_blocked_by_other_process: bool,
+    /// Set after the ledger was restored to an earlier state. Until this moment the grantor grants
+    /// nothing, because checkouts that the ledger has lost may still run.
+    pub restore_wait_until: Option<Moment>,
+    /// An operator blocks this node from granting units.
+    pub is_fenced: bool,
+    /// This node's ledger does not match those of a majority. While that is so, nothing is granted.
+    pub is_diverged: bool,
+    /// A broken invariant, which means a bug.
+    pub invariant_violation: Option<GrantorInvariantError>,
+    pub report: GrantorReport,
+    pub counters: GrantorCounters,
+}
+
+impl GrantorStatus {
+    /// Whether the node is isolated and keeps granting units with an autonomy.
+    #[must_use]
+    pub fn is_isolated(&self, now: Moment) -> bool {
+        let is_leased = self.grant_until.is_some_and(|until| now < until);
+        !is_leased && self.grant_isolated_until.is_some_and(|until| now < until)
+    }
+}
+
+impl Grantor {
+    fn grant_isolated_until(&self) -> Option<Moment> {
+        let longest_ms = self.balances.max_autonomy_ms();
+        self.lease
+            .grant_isolated_until(self.catalog.timings(), longest_ms)
+            .filter(|_| longest_ms > 0)
+    }
+
+    /// The grantor's present status. This also checks its invariants.
+    #[must_use]
+    pub fn status(&self) -> GrantorStatus {
+        GrantorStatus {
+            epoch: self.lease.epoch(),
+            grant_until: self.lease.grant_until(),
+            grant_isolated_until: self.grant_isolated_until(),
+            free_with_autonomy: self.balances.free_with_autonomy(),
+            running: self.checkouts.running_count(),
+            clients: self.checkouts.client_count(),
+            waiting: self.queue.len(),
+            moves: self.moves.len(),
+            replaced_lines: self.checkouts.replaced_lines(),
+            is_blocked_by_other_process: self.lease.is_blocked_by_other_process(),
+            restore_wait_until: self.lease.restore_wait_until(&self.catalog.promised()),
+            is_fenced: self.lease.is_fenced,
+            is_diverged: self.lease.is_diverged,
+            invariant_violation: self.check_invariants().err(),
+            report: self.build_report(),
+            counters: self.counters.clone(),
+        }
+    }
+}

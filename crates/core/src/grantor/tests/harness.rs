@@ -1,0 +1,426 @@
+//! A test bench for a grantor. A real ledger and a real allocator answer the grantor at once, or not at
+//! all.
+
+use std::collections::BTreeMap;
+
+use crate::allocator::Allocator;
+use crate::allocator::message::{AllocatorEffect, HeartbeatRequest, OpenLeaseRequest};
+use crate::entitlement::{Date, LicenseSet};
+use crate::grantor::message::{
+    CheckoutItem, CheckoutLifetime, Denial, DenialKind, EngineUsage, FeatureUnits, GrantorEffect,
+    GrantorResponse, HandOverOutcome, LedgerOperation, PeerRequest, ResponseTicket,
+};
+use crate::grantor::{Grantor, GrantorConfig};
+use crate::id::{AllocationId, CheckoutId, ClientId, Epoch, NodeId, PoolId, RequestId};
+use crate::ledger::Replica;
+use crate::ledger::tests::fixture::{self, CLUSTER, bootstrapped_ledger, process};
+use crate::receipt::{Receipt, ReceiptKey, ReceiptLine, ReceiptLines};
+use crate::time::{Moment, Now, Timings};
+use crate::usage::CounterValues;
+
+/// 2026-11-25, noon. The ledger of the fixture starts on this day.
+const WALL_MS: i64 = 1_795_608_000_000;
+
+// Waits, by the default timings.
+
+/// Longer than the pause between two heartbeats.
+pub(super) const AFTER_HEARTBEAT_MS: u64 = 1_100;
+/// Longer than a lease lasts without an acknowledged heartbeat.
+pub(super) const AFTER_LEASE_MS: u64 = 11_000;
+/// Longer than a checkout is held without a renewal: TTL(1+ρ), and one step of the expiry check.
+pub(super) const AFTER_EXPIRY_MS: u64 = 30_400;
+
+/// The grantor of node 1, in the site east. Nodes 2 and 3 are members, in the site west.
+pub(super) struct GrantorFixture {
+    pub(super) grantor: Grantor,
+    pub(super) replica: Replica,
+    pub(super) allocator: Allocator,
+    now: Now,
+    last_ticket: ResponseTicket,
+    answers: BTreeMap<ResponseTicket, GrantorResponse>,
+    /// Whether the allocator gets the grantor's questions, and answers them.
+    pub(super) is_connected: bool,
+    /// Questions that were asked without a connection, and all questions to other nodes.
+    pub(super) unanswered: Vec<PeerRequest>,
+}
+
+impl GrantorFixture {
+    /// A grantor without a catalog and without a lease.
+    pub(super) fn without_lease(sets: Vec<LicenseSet>) -> Self {
+        let ledger = bootstrapped_ledger(&[(1, "east"), (2, "west"), (3, "west")], sets);
+        let now = Now { steady: Moment(1_000), wall_ms: WALL_MS };
+        let mut replica = Replica::default();
+        replica.install(ledger, now.steady);
+        let config = GrantorConfig {
+            node: NodeId(1),
+            site: "east".parse().unwrap(),
+            max_units_per_client: None,
+        };
+        Self {
+            grantor: Grantor::new(config),
+            replica,
+            allocator: Allocator::new(now),
+            now,
+            last_ticket: 0,
+            answers: BTreeMap::new(),
+            is_connected: true,
+            unanswered: Vec::new(),
+        }
+    }
+
+    /// A grantor with a lease, whose first heartbeat was acknowledged.
+    pub(super) fn with_lease(sets: Vec<LicenseSet>) -> Self {
+        let mut bench = Self::without_lease(sets);
+        bench.deliver_catalog();
+        bench.advance(20);
+        assert!(bench.grantor.status().grant_until.is_some(), "the desk may grant units");
+        bench
+    }
+
+    /// Gives the grantor the newest catalog of the ledger.
+    pub(super) fn deliver_catalog(&mut self) {
+        self.grantor.on_catalog(self.now, self.replica.ledger.catalog());
+        self.run_effects();
+    }
+
+    pub(super) fn now(&self) -> Now {
+        self.now
+    }
+
+    pub(super) fn timings(&self) -> Timings {
+        Timings::default()
+    }
+
+    /// Lets `ms` pass, and wakes the grantor whenever it asks for that.
+    pub(super) fn advance(&mut self, ms: u64) {
+        let end = self.now.steady + ms;
+        while self.grantor.next_wake() <= end {
+            let wake = self.grantor.next_wake().max(self.now.steady + 1).min(end);
+            self.set_time(wake);
+            self.grantor.on_tick(self.now);
+            self.run_effects();
+            if wake == end {
+                break;
+            }
+        }
+        self.set_time(end);
+    }
+
+    fn set_time(&mut self, steady: Moment) {
+        let passed_ms = i64::try_from(steady.since(self.now.steady)).unwrap();
+        self.now = Now { steady, wall_ms: self.now.wall_ms + passed_ms };
+    }
+
+    /// Moves both clocks forward by `ms` without waking the grantor, as if its process had been
+    /// paused.
+    pub(super) fn advance_without_tick(&mut self, ms: u64) {
+        self.set_time(self.now.steady + ms);
+    }
+
+    /// Sets the wall clock forward by `ms`. The steady clock stays as it is.
+    pub(super) fn jump_wall_clock(&mut self, ms: i64) {
+        self.now.wall_ms += ms;
+    }
+
+    pub(super) fn next_ticket(&mut self) -> ResponseTicket {
+        self.last_ticket += 1;
+        self.last_ticket
+    }
+
+    pub(super) fn submit(&mut self, item: CheckoutItem) -> ResponseTicket {
+        let ticket = self.next_ticket();
+        self.grantor.handle_checkout(self.now, item, ticket);
+        self.run_effects();
+        ticket
+    }
+
+    pub(super) fn checkout(&mut self, request: u64, lines: &[(&str, u64)]) -> ResponseTicket {
+        self.submit(checkout_item(request, lines))
+    }
+
+    /// Requests a checkout that must be granted at once. Returns its receipt.
+    pub(super) fn expect_granted(&mut self, request: u64, lines: &[(&str, u64)]) -> Vec<u8> {
+        let ticket = self.checkout(request, lines);
+        match self.answer(ticket) {
+            Some(GrantorResponse::Granted { receipt, .. }) => receipt.clone(),
+            other => panic!("request {request}: {other:?}"),
+        }
+    }
+
+    /// Shows a receipt that is `age_ms` old, to renew its checkout.
+    pub(super) fn renew(&mut self, receipt: &[u8], age_ms: u64) -> ResponseTicket {
+        self.renew_with(receipt, age_ms, &EngineUsage::default())
+    }
+
+    pub(super) fn renew_with(
+        &mut self,
+        receipt: &[u8],
+        age_ms: u64,
+        usage: &EngineUsage,
+    ) -> ResponseTicket {
+        let ticket = self.next_ticket();
+        self.grantor.handle_renew(self.now, ClientId::ANYONE, receipt, age_ms, usage, ticket);
+        self.run_effects();
+        ticket
+    }
+
+    /// All usage of a feature that was counted so far.
+    pub(super) fn counted_usage(&mut self, feature: &str) -> CounterValues {
+        let taken = self.grantor.take_usage();
+        self.grantor.put_back_usage(&taken);
+        taken.feature_total(&feature.parse().unwrap())
+    }
+
+    /// A renewal that must succeed at once. Returns the new lifetime.
+    pub(super) fn expect_renewed(&mut self, receipt: &[u8]) -> CheckoutLifetime {
+        let ticket = self.renew(receipt, 1);
+        match self.answer(ticket) {
+            Some(GrantorResponse::Renewed { lifetime: life, .. }) => *life,
+            other => panic!("not renewed: {other:?}"),
+        }
+    }
+
+    pub(super) fn checkin(&mut self, receipt: &[u8]) -> ResponseTicket {
+        self.checkin_with(receipt, &EngineUsage::default())
+    }
+
+    pub(super) fn checkin_with(&mut self, receipt: &[u8], usage: &EngineUsage) -> ResponseTicket {
+        let ticket = self.next_ticket();
+        self.grantor.handle_checkin(self.now, ClientId::ANYONE, receipt, usage, ticket);
+        // A check-in can free units. Then a tick is due at once.
+        if self.grantor.next_wake() <= self.now.steady {
+            self.grantor.on_tick(self.now);
+        }
+        self.run_effects();
+        ticket
+    }
+
+    /// Node `to` asks for a checkout, because the engine shows the receipt there.
+    pub(super) fn hand_over(&mut self, receipt: &[u8], to: u64) -> ResponseTicket {
+        let ticket = self.next_ticket();
+        self.grantor.handle_hand_over(self.now, receipt, NodeId(to), ticket);
+        self.run_effects();
+        ticket
+    }
+
+    /// Another node answers the grantor's request for a checkout. `None`: it can't be reached.
+    pub(super) fn answer_hand_over(
+        &mut self,
+        checkout: CheckoutId,
+        answer: Option<HandOverOutcome>,
+    ) {
+        self.grantor.on_hand_over_response(self.now, checkout, answer);
+        self.run_effects();
+    }
+
+    pub(super) fn answer(&self, ticket: ResponseTicket) -> Option<&GrantorResponse> {
+        self.answers.get(&ticket)
+    }
+
+    pub(super) fn expect_denial(&self, ticket: ResponseTicket) -> Denial {
+        match self.answer(ticket) {
+            Some(GrantorResponse::Denied(denial)) => denial.clone(),
+            other => panic!("not denied: {other:?}"),
+        }
+    }
+
+    /// Another node opens a lease and draws from a pool.
+    pub(super) fn draw_at(&mut self, node: u64, pool: PoolId, units: u64) -> AllocationId {
+        let mut ledger = self.replica.ledger.clone();
+        if !ledger.view(NodeId(node)).live {
+            fixture::open_next_lease(&mut ledger, node, 9);
+        }
+        let allocation = fixture::draw_allocation(&mut ledger, node, pool, units);
+        self.replica.ledger = ledger;
+        allocation
+    }
+
+    /// Ends the lease of a node in the ledger.
+    pub(super) fn freeze(&mut self, node: u64) {
+        fixture::freeze(&mut self.replica.ledger, node);
+    }
+
+    /// An operation that was not answered reaches the allocator after all, and is answered.
+    pub(super) fn deliver_operation(&mut self, asked: &LedgerOperation) {
+        self.deliver_to_allocator(&PeerRequest::Operate(asked.clone()));
+    }
+
+    /// A question that was not answered reaches the allocator after all, and is answered.
+    pub(super) fn deliver_to_allocator(&mut self, question: &PeerRequest) {
+        self.run_allocator_request(question);
+        self.run_effects();
+    }
+
+    /// Performs the grantor's effects until none is left, and checks the grantor's invariants.
+    pub(super) fn run_effects(&mut self) {
+        loop {
+            let effects = self.grantor.take_effects();
+            if effects.is_empty() {
+                assert_eq!(self.grantor.check_invariants(), Ok(()));
+                return;
+            }
+            for effect in effects {
+                match effect {
+                    GrantorEffect::Answer { ticket, answer } => {
+                        let before = self.answers.insert(ticket, answer);
+                        assert_eq!(before, None, "each request is answered once");
+                    }
+                    GrantorEffect::SendRequest(question)
+                        if self.is_connected && !is_for_other_grantor(&question) =>
+                    {
+                        self.run_allocator_request(&question);
+                    }
+                    GrantorEffect::SendRequest(question) => self.unanswered.push(question),
+                }
+            }
+        }
+    }
+
+    fn run_allocator_request(&mut self, question: &PeerRequest) {
+        let (now, node) = (self.now, NodeId(1));
+        match question {
+            PeerRequest::OpenLease { after } => {
+                let request = OpenLeaseRequest {
+                    node,
+                    process: process(1),
+                    after: *after,
+                    ended_processes: Vec::new(),
+                };
+                self.allocator.handle_open(now, &self.replica, request, 1);
+            }
+            PeerRequest::Heartbeat { epoch, seq, last_answered_seq: heard, since, report } => {
+                let (epoch, seq, heard, report) = (*epoch, *seq, *heard, report.clone());
+                let applied = Some(self.replica.ledger.checkpoint());
+                let since = *since;
+                let request = HeartbeatRequest {
+                    node,
+                    epoch,
+                    seq,
+                    last_answered_seq: heard,
+                    since,
+                    applied,
+                    report: *report,
+                };
+                self.allocator.handle_heartbeat(now, &self.replica, request, 1);
+                let gathered = Now { steady: now.steady + 50, ..now };
+                self.allocator.on_tick(gathered, &self.replica);
+            }
+            PeerRequest::Operate(operation) => {
+                self.allocator.handle_operate(&self.replica, node, operation.clone(), 1);
+            }
+            PeerRequest::HandOver { .. } | PeerRequest::ForwardCheckin { .. } => {
+                panic!("not for the steward: {question:?}")
+            }
+        }
+        loop {
+            let effects = self.allocator.take_effects();
+            if effects.is_empty() {
+                return;
+            }
+            for answered in effects {
+                match answered {
+                    AllocatorEffect::Propose { token, commands } => {
+                        let outcomes = self.replica.apply(now.steady, &commands);
+                        self.allocator.on_proposed(now, &self.replica, token, Some(&outcomes));
+                    }
+                    AllocatorEffect::Recall { node, recalls } => {
+                        let pools: Vec<PoolId> = recalls.iter().map(|it| it.pool).collect();
+                        self.allocator.on_recall_response(node, &pools, None);
+                    }
+                    AllocatorEffect::Respond { response: reply, .. } => {
+                        self.grantor.on_peer_response(self.now, question.key(), reply);
+                    }
+                }
+            }
+        }
+    }
+
+    /// The last of the operations that were not answered.
+    pub(super) fn unanswered_operation(&self) -> LedgerOperation {
+        let operations = self.unanswered.iter().rev().find_map(|question| {
+            if let PeerRequest::Operate(asked) = question { Some(asked.clone()) } else { None }
+        });
+        operations.expect("an operation was sent")
+    }
+}
+
+fn is_for_other_grantor(question: &PeerRequest) -> bool {
+    matches!(question, PeerRequest::HandOver { .. } | PeerRequest::ForwardCheckin { .. })
+}
+
+/// A request for units of these features. `request` becomes the request id.
+pub(super) fn checkout_item(request: u64, lines: &[(&str, u64)]) -> CheckoutItem {
+    let line = |(feature, units): &(&str, u64)| FeatureUnits {
+        feature: feature.parse().unwrap(),
+        units: *units,
+    };
+    CheckoutItem {
+        request: RequestId(u128::from(request).to_be_bytes()),
+        client: ClientId(request % 3),
+        lines: lines.iter().map(line).collect(),
+        wait_ms: 0,
+        engine_build: None,
+    }
+}
+
+/// The same request, but the engine waits for up to `wait_ms`.
+pub(super) fn with_wait(wait_ms: u64, item: CheckoutItem) -> CheckoutItem {
+    CheckoutItem { wait_ms, ..item }
+}
+
+/// The same request of an engine that was built on `day`.
+pub(super) fn with_engine_build(day: &str, item: CheckoutItem) -> CheckoutItem {
+    CheckoutItem { engine_build: Some(day.parse::<Date>().unwrap()), ..item }
+}
+
+/// A denial that names a feature, its units in use and its entitled units.
+pub(super) fn feature_denial(
+    reason: DenialKind,
+    feature: &str,
+    in_use: u64,
+    entitled: u64,
+) -> Denial {
+    let feature = Some(feature.parse().unwrap());
+    Denial { feature, units_in_use: in_use, units_entitled: entitled, ..reason.into() }
+}
+
+/// A denial that names only the reason.
+pub(super) fn plain_denial(reason: DenialKind) -> Denial {
+    reason.into()
+}
+
+/// The client of all receipts that [`make_receipt`] makes.
+pub(super) const CLIENT: ClientId = ClientId(77);
+
+/// The receipt of a checkout that node `node` has granted as number `counter` of this epoch.
+pub(super) fn make_receipt(
+    node: u64,
+    epoch: Epoch,
+    counter: u64,
+    lines: &[ReceiptLine],
+) -> Vec<u8> {
+    let checkout = CheckoutId::new(epoch, counter);
+    let lines = ReceiptLines::new(lines.to_vec()).unwrap();
+    let receipt =
+        Receipt { checkout, node: NodeId(node), epoch, issued_ms: 5, client: CLIENT, lines };
+    receipt.seal(&receipt_key())
+}
+
+/// The receipt that another node made when the checkout continued there.
+pub(super) fn receipt_after_move(
+    it: &Receipt,
+    node: NodeId,
+    epoch: Epoch,
+    lines: &[ReceiptLine],
+) -> Vec<u8> {
+    let lines = ReceiptLines::new(lines.to_vec()).unwrap();
+    Receipt { node, epoch, lines, ..it.clone() }.seal(&receipt_key())
+}
+
+pub(super) fn decode_receipt(receipt: &[u8]) -> Receipt {
+    Receipt::open(receipt, &receipt_key()).unwrap()
+}
+
+fn receipt_key() -> ReceiptKey {
+    ReceiptKey::new(CLUSTER, &[3; 32])
+}

@@ -1,0 +1,387 @@
+//! The allocations, with an index for each way in which they are looked up. So a command takes time
+//! in proportion to what it changes, not to all allocations.
+//!
+//! Only `rows` is stored and compared. The indexes follow from it, and are updated with each
+//! change. The latest changes of each node are noted, too, so that a view can contain only the
+//! changes.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use serde::{Deserialize, Serialize, Serializer};
+
+use crate::id::{AllocationId, NodeId, PoolId};
+use crate::ledger::{Allocation, AllocationState, FrozenLease};
+use crate::units::Units;
+
+/// How many changes are remembered for each node: those of some operations of the largest size. A
+/// reader that asks for older changes gets all allocations.
+const MAX_CHANGES_PER_NODE: usize = 8_192;
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(from = "BTreeMap<AllocationId, Allocation>")]
+pub(crate) struct AllocationTable {
+    rows: BTreeMap<AllocationId, Allocation>,
+    /// The live allocations of each node.
+    live: BTreeMap<NodeId, BTreeSet<AllocationId>>,
+    /// The live allocations that are bound to no checkout. A lease has at most one in each pool.
+    #[serde(rename = "open")]
+    unbound: BTreeMap<(NodeId, PoolId), BTreeSet<AllocationId>>,
+    frozen: BTreeSet<AllocationId>,
+    /// The frozen allocations whose lease may still run.
+    #[serde(rename = "may_run")]
+    maybe_live: BTreeSet<AllocationId>,
+    #[serde(rename = "lent")]
+    pool_sums: BTreeMap<PoolId, AllocatedSums>,
+    #[serde(rename = "lent_to")]
+    node_sums: BTreeMap<NodeId, AllocatedSums>,
+    changes: BTreeMap<NodeId, NodeChangeLog>,
+    /// The version from which on `changes` are noted. `None` before the first command.
+    #[serde(rename = "noted_since")]
+    tracked_since: Option<u64>,
+    /// The version of the ledger after the command that is being applied.
+    version: u64,
+    /// The allocations that this command has made, changed or removed.
+    touched: BTreeSet<AllocationId>,
+}
+
+/// Allocated units of one pool or of one node, by state. The sums are `u128`, because a snapshot may contain any
+/// numbers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct AllocatedSums {
+    live: u128,
+    frozen: u128,
+}
+
+#[derive(Clone, Debug, Default)]
+struct NodeChangeLog {
+    /// Changed allocations, each with the version that changed it, ascending.
+    log: VecDeque<(u64, AllocationId)>,
+    /// The version of the newest change that was dropped from `log`, because it was full.
+    pruned_version: u64,
+}
+
+impl AllocatedSums {
+    /// The units of live allocations, but at most [`Units::MAX`]. States that pass
+    /// [`crate::ledger::Ledger::check_invariants`] never have more.
+    pub(crate) fn live(self) -> Units {
+        clamp_to_units(self.live)
+    }
+
+    pub(crate) fn frozen(self) -> Units {
+        clamp_to_units(self.frozen)
+    }
+
+    fn sum_mut(&mut self, state: AllocationState) -> &mut u128 {
+        match state {
+            AllocationState::Live => &mut self.live,
+            AllocationState::Frozen(_) => &mut self.frozen,
+        }
+    }
+}
+
+fn clamp_to_units(sum: u128) -> Units {
+    u64::try_from(sum).ok().and_then(|sum| Units::new(sum).ok()).unwrap_or(Units::MAX)
+}
+
+impl AllocationTable {
+    /// Begins a command. `version` is the version of the ledger after it.
+    pub(crate) fn begin_command(&mut self, version: u64) {
+        self.version = version;
+        self.tracked_since.get_or_insert(version.saturating_sub(1));
+        self.touched.clear();
+    }
+
+    /// Allocations that the last command has made, changed or removed.
+    pub(crate) fn touched(&self) -> &BTreeSet<AllocationId> {
+        &self.touched
+    }
+
+    pub(crate) fn get(&self, id: AllocationId) -> Option<&Allocation> {
+        self.rows.get(&id)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    pub(crate) fn contains(&self, id: AllocationId) -> bool {
+        self.rows.contains_key(&id)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&AllocationId, &Allocation)> {
+        self.rows.iter()
+    }
+
+    pub(crate) fn insert(&mut self, id: AllocationId, allocation: Allocation) {
+        self.remove(id);
+        self.add_to_indexes(id, &allocation);
+        self.rows.insert(id, allocation);
+    }
+
+    pub(crate) fn remove(&mut self, id: AllocationId) -> Option<Allocation> {
+        let allocation = self.rows.remove(&id)?;
+        self.remove_from_indexes(id, &allocation);
+        Some(allocation)
+    }
+
+    /// Changes one allocation in place.
+    pub(crate) fn update<R>(
+        &mut self,
+        id: AllocationId,
+        change: impl FnOnce(&mut Allocation) -> R,
+    ) -> Option<R> {
+        let mut allocation = self.rows.remove(&id)?;
+        self.remove_from_indexes(id, &allocation);
+        let result = change(&mut allocation);
+        self.add_to_indexes(id, &allocation);
+        self.rows.insert(id, allocation);
+        Some(result)
+    }
+
+    /// The live allocations of a node, in the order of their numbers.
+    pub(crate) fn live_of(&self, node: NodeId) -> impl Iterator<Item = AllocationId> {
+        self.live.get(&node).into_iter().flatten().copied()
+    }
+
+    /// The live allocations of a node in a pool that are bound to no checkout.
+    pub(crate) fn unbound_of(
+        &self,
+        node: NodeId,
+        pool: PoolId,
+    ) -> impl Iterator<Item = AllocationId> {
+        self.unbound.get(&(node, pool)).into_iter().flatten().copied()
+    }
+
+    /// Pools of which a node has units that are bound to no checkout.
+    pub(crate) fn unbound_pools_of(&self, node: NodeId) -> impl Iterator<Item = PoolId> {
+        let all = (node, PoolId(0))..=(node, PoolId(u32::MAX));
+        self.unbound.range(all).map(|((_, pool), _)| *pool)
+    }
+
+    /// Frozen allocations whose lease may still run.
+    pub(crate) fn maybe_live(&self) -> impl Iterator<Item = &Allocation> {
+        self.maybe_live.iter().filter_map(|id| self.rows.get(id))
+    }
+
+    /// The frozen allocations, in the order of their numbers.
+    pub(crate) fn frozen(&self) -> impl Iterator<Item = AllocationId> {
+        self.frozen.iter().copied()
+    }
+
+    pub(crate) fn pool_sums(&self, pool: PoolId) -> AllocatedSums {
+        self.pool_sums.get(&pool).copied().unwrap_or_default()
+    }
+
+    /// The live and the frozen units of a node, over all pools.
+    pub(crate) fn units_of(&self, node: NodeId) -> (u64, u64) {
+        let AllocatedSums { live, frozen } = self.node_sums.get(&node).copied().unwrap_or_default();
+        (live.try_into().unwrap_or(u64::MAX), frozen.try_into().unwrap_or(u64::MAX))
+    }
+
+    /// Allocations of a node that have changed since `version`. `None` if some of these changes are
+    /// not remembered.
+    pub(crate) fn changed_since(
+        &self,
+        node: NodeId,
+        version: u64,
+    ) -> Option<BTreeSet<AllocationId>> {
+        let is_noted = self.tracked_since.is_some_and(|noted| noted <= version);
+        let changes = self.changes.get(&node);
+        if !is_noted || changes.is_some_and(|changes| version < changes.pruned_version) {
+            return None;
+        }
+        let newest_first = changes.into_iter().flat_map(|changes| changes.log.iter().rev());
+        let changed = newest_first.take_while(|(at, _)| *at > version);
+        Some(changed.map(|(_, id)| *id).collect())
+    }
+
+    fn add_to_indexes(&mut self, id: AllocationId, allocation: &Allocation) {
+        let Allocation { node, pool, units, state, bound, .. } = *allocation;
+        *self.pool_sums.entry(pool).or_default().sum_mut(state) += u128::from(units.get());
+        *self.node_sums.entry(node).or_default().sum_mut(state) += u128::from(units.get());
+        match state {
+            AllocationState::Live => {
+                self.live.entry(node).or_default().insert(id);
+                if bound.is_none() {
+                    self.unbound.entry((node, pool)).or_default().insert(id);
+                }
+            }
+            AllocationState::Frozen(lease) => {
+                self.frozen.insert(id);
+                if lease == FrozenLease::MaybeLive {
+                    self.maybe_live.insert(id);
+                }
+            }
+        }
+        self.record_change(node, id);
+    }
+
+    fn remove_from_indexes(&mut self, id: AllocationId, allocation: &Allocation) {
+        let Allocation { node, pool, units, state, bound, .. } = *allocation;
+        *self.pool_sums.entry(pool).or_default().sum_mut(state) -= u128::from(units.get());
+        *self.node_sums.entry(node).or_default().sum_mut(state) -= u128::from(units.get());
+        match state {
+            AllocationState::Live => {
+                remove_from_index(&mut self.live, &node, id);
+                if bound.is_none() {
+                    remove_from_index(&mut self.unbound, &(node, pool), id);
+                }
+            }
+            AllocationState::Frozen(_) => {
+                self.frozen.remove(&id);
+                self.maybe_live.remove(&id);
+            }
+        }
+        self.record_change(node, id);
+    }
+
+    fn record_change(&mut self, node: NodeId, id: AllocationId) {
+        self.touched.insert(id);
+        let changes = self.changes.entry(node).or_default();
+        let change = (self.version, id);
+        if changes.log.back() == Some(&change) {
+            return;
+        }
+        changes.log.push_back(change);
+        if changes.log.len() > MAX_CHANGES_PER_NODE
+            && let Some((version, _)) = changes.log.pop_front()
+        {
+            changes.pruned_version = version;
+        }
+    }
+}
+
+fn remove_from_index<K: Ord>(
+    index: &mut BTreeMap<K, BTreeSet<AllocationId>>,
+    key: &K,
+    id: AllocationId,
+) {
+    if let Some(ids) = index.get_mut(key) {
+        ids.remove(&id);
+        if ids.is_empty() {
+            index.remove(key);
+        }
+    }
+}
+
+impl From<BTreeMap<AllocationId, Allocation>> for AllocationTable {
+    fn from(rows: BTreeMap<AllocationId, Allocation>) -> Self {
+        let mut allocations = Self::default();
+        for (id, allocation) in &rows {
+            allocations.add_to_indexes(*id, allocation);
+        }
+        allocations.rows = rows;
+        // These rows are the starting point, not changes.
+        allocations.changes.clear();
+        allocations.touched.clear();
+        allocations
+    }
+}
+
+impl PartialEq for AllocationTable {
+    fn eq(&self, other: &Self) -> bool {
+        self.rows == other.rows
+    }
+}
+
+impl Eq for AllocationTable {}
+
+impl Serialize for AllocationTable {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.rows.serialize(serializer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::id::{CheckoutId, Epoch};
+    use crate::ledger::CheckoutBinding;
+
+    fn any_allocation() -> impl Strategy<Value = Allocation> {
+        let state = prop_oneof![
+            Just(AllocationState::Live),
+            Just(AllocationState::Frozen(FrozenLease::Ended)),
+            Just(AllocationState::Frozen(FrozenLease::MaybeLive)),
+        ];
+        (0..3_u64, 0..3_u32, 0..9_u32, state, any::<bool>()).prop_map(
+            |(node, pool, units, state, is_bound)| Allocation {
+                node: NodeId(node),
+                epoch: Epoch(1),
+                pool: PoolId(pool),
+                units: Units::from(units),
+                autonomy_ms: 0,
+                state,
+                bound: is_bound.then_some(CheckoutBinding {
+                    checkout: CheckoutId([1; 16]),
+                    origin: AllocationId(1),
+                }),
+            },
+        )
+    }
+
+    proptest! {
+        /// `changed_since` may return more allocations than have changed, but must miss none.
+        #[test]
+        fn after_any_changes_the_indexes_equal_those_built_from_the_rows(
+            steps in prop::collection::vec((0..8_u64, prop::option::of(any_allocation())), 1..60),
+        ) {
+            let mut kept = AllocationTable::default();
+            let mut before = AllocationTable::default();
+            for (version, (id, allocation)) in (1..).zip(steps) {
+                kept.begin_command(version);
+                let id = AllocationId(id);
+                match allocation {
+                    Some(allocation) if kept.contains(id) && version % 2 == 0 => {
+                        kept.update(id, |it| *it = allocation);
+                    }
+                    Some(allocation) => kept.insert(id, allocation),
+                    None => drop(kept.remove(id)),
+                }
+                let rebuilt = AllocationTable::from(kept.rows.clone());
+                prop_assert_eq!(&kept.live, &rebuilt.live);
+                prop_assert_eq!(&kept.unbound, &rebuilt.unbound);
+                prop_assert_eq!(&kept.frozen, &rebuilt.frozen);
+                for pool in (0..3).map(PoolId) {
+                    prop_assert_eq!(kept.pool_sums(pool), rebuilt.pool_sums(pool));
+                }
+                for node in (0..3).map(NodeId) {
+                    prop_assert_eq!(kept.units_of(node), rebuilt.units_of(node));
+                    let changed = kept.changed_since(node, version - 1).unwrap();
+                    let differs = |it: &AllocationId| kept.get(*it) != before.get(*it);
+                    let of_node = |all: &AllocationTable| -> BTreeSet<AllocationId> {
+                        let rows = all.iter().filter(|(_, it)| it.node == node);
+                        rows.map(|(id, _)| *id).filter(differs).collect()
+                    };
+                    let expected = &of_node(&kept) | &of_node(&before);
+                    prop_assert!(expected.is_subset(&changed), "{:?}", changed);
+                }
+                before = kept.clone();
+            }
+        }
+    }
+
+    #[test]
+    fn the_changes_are_unknown_once_some_of_them_were_dropped() {
+        let mut allocations = AllocationTable::default();
+        assert_eq!(allocations.changed_since(NodeId(1), 0), None, "no command was applied yet");
+        for version in 1..=MAX_CHANGES_PER_NODE as u64 + 2 {
+            allocations.begin_command(version);
+            let allocation = Allocation {
+                node: NodeId(1),
+                epoch: Epoch(1),
+                pool: PoolId(1),
+                units: Units::ONE,
+                autonomy_ms: 0,
+                state: AllocationState::Live,
+                bound: None,
+            };
+            allocations.insert(AllocationId(version), allocation);
+        }
+        assert_eq!(allocations.changed_since(NodeId(1), 1), None);
+        assert_eq!(allocations.changed_since(NodeId(1), 2).unwrap().len(), MAX_CHANGES_PER_NODE);
+        assert_eq!(allocations.changed_since(NodeId(2), 0).unwrap().len(), 0);
+    }
+}

@@ -1,0 +1,152 @@
+//! The text of a scenario's output.
+
+use leasehold_core::grantor::GrantorStatus;
+use leasehold_core::grantor::message::Denial;
+use leasehold_core::id::{NodeId, PoolId};
+use leasehold_core::ledger::event::EventKind;
+use leasehold_core::ledger::{ActivationCause, Ledger};
+use leasehold_core::receipt::Receipt;
+use leasehold_core::time::Moment;
+
+pub(crate) fn time(ms: u64) -> String {
+    format!("{}.{:03}", ms / 1_000, ms % 1_000)
+}
+
+pub(crate) fn receipt(ledger: &Ledger, receipt: &Receipt) -> String {
+    let lines: Vec<String> = receipt
+        .lines
+        .iter()
+        .map(|line| format!("{}={}", pool(ledger, line.pool), line.units))
+        .collect();
+    lines.join(" ")
+}
+
+pub(crate) fn denial(denial: &Denial) -> String {
+    let mut said = format!("denied, {}", denial.reason.as_str());
+    if let Some(feature) = &denial.feature {
+        said += &format!(" {feature}");
+    }
+    if denial.units_entitled > 0 {
+        said += &format!(", {} of {} in use", denial.units_in_use, denial.units_entitled);
+    }
+    if denial.units_frozen > 0 {
+        said += &format!(", {} frozen", denial.units_frozen);
+    }
+    if let Some(fault) = denial.invalid_field {
+        said += &format!(", {}: expected {}", fault.path(), fault.expected);
+    }
+    if denial.retry_after_ms > 0 {
+        said += &format!(", retry after {} ms", denial.retry_after_ms);
+    }
+    said
+}
+
+pub(crate) fn pools(ledger: &Ledger) -> Vec<String> {
+    let line = |(id, total): (PoolId, leasehold_core::ledger::PoolTotals)| {
+        let (name, lends) =
+            (pool(ledger, id), ledger.sets().check_grantable(&ledger.pools()[&id].spec));
+        let closed = lends.err().map(|why| format!(", closed: {why:?}")).unwrap_or_default();
+        format!(
+            "{name}: reserve {} + live {} + frozen {} = {}{closed}",
+            total.reserve, total.live, total.frozen, total.entitled
+        )
+    };
+    ledger.all_pool_totals().into_iter().map(line).collect()
+}
+
+pub(crate) fn grantor(name: &str, now: Moment, status: Option<GrantorStatus>) -> String {
+    let Some(status) = status else { return format!("{name} does not run") };
+    let lease = match (status.epoch, status.grant_until) {
+        (Some(epoch), Some(until)) if until > now => format!("epoch {epoch}, lends"),
+        (Some(epoch), _) => format!("epoch {epoch}, lends not"),
+        (None, _) => "no lease".into(),
+    };
+    let free: u64 = status.report.pools.iter().map(|(_, it)| it.free).sum();
+    let (running, waiting) = (status.running, status.waiting);
+    format!("{name}: {lease}, {running} running, {waiting} waiting, {free} units free")
+}
+
+/// The events after number `shown`, and the newest number.
+pub(crate) fn events(ledger: &Ledger, shown: u64) -> (u64, Vec<String>) {
+    let news: Vec<_> = ledger.events().filter(|event| event.number > shown).collect();
+    let newest = news.last().map_or(shown, |event| event.number);
+    (newest, news.into_iter().map(|it| event(ledger, &it.kind)).collect())
+}
+
+fn event(ledger: &Ledger, kind: &EventKind) -> String {
+    let name =
+        |node: &NodeId| ledger.node(*node).map_or_else(String::new, |it| it.name.to_string());
+    match kind {
+        EventKind::Bootstrapped { .. } => "founded".into(),
+        EventKind::Admitted { node, site } => format!("admitted {} in {site}", name(node)),
+        EventKind::Removed { node } => format!("removed {}", name(node)),
+        EventKind::EntitlementInstalled { serial } => format!("entitlement {serial} installed"),
+        EventKind::SetEnds { set, term, on } => format!("{term:?} of set {set} ends after {on}"),
+        EventKind::SetChanged { set, availability: Ok(()) } => format!("set {set} opened"),
+        EventKind::SetChanged { set, availability: Err(why) } => {
+            format!("set {set} closed: {why:?}")
+        }
+        EventKind::LeaseOpened { node, epoch, .. } => {
+            format!("{} opened epoch {epoch}", name(node))
+        }
+        EventKind::LeaseEnded { node, epoch, units } => {
+            format!("epoch {epoch} of {} ended, {units} units frozen", name(node))
+        }
+        EventKind::NodeIsolated { node, epoch, units } => {
+            format!("{} is alone in epoch {epoch}, with {units} units", name(node))
+        }
+        EventKind::NodeReconnected { node, epoch } => {
+            format!("{} is heard again in epoch {epoch}", name(node))
+        }
+        EventKind::Fenced { node, epoch, units, powered_off } => {
+            let off = if *powered_off { ", powered off" } else { "" };
+            format!("epoch {epoch} of {} fenced{off}, {units} units frozen", name(node))
+        }
+        EventKind::Unfenced { node } => format!("{} let in again", name(node)),
+        EventKind::LeaseClosed { node, epoch, units } => {
+            format!("epoch {epoch} of {} closed, {units} units frozen", name(node))
+        }
+        EventKind::TimingsChanged { .. } => "timings changed".into(),
+        EventKind::SiteDown { site, .. } => format!("site {site} is down"),
+        EventKind::SiteUp { site, .. } => format!("site {site} is up"),
+        EventKind::SiteRecovered { site, .. } => format!("site {site} is well: its outage is over"),
+        EventKind::SiteDrained { site, .. } => format!("site {site} drained"),
+        EventKind::StillOverridden { target: of, days, .. } => format!("{of:?} for {days} days"),
+        EventKind::SetPlaced { set } => format!("set {set} placed"),
+        EventKind::SiteResumed { site } => format!("site {site} resumed"),
+        EventKind::DrainsSuspended { is_suspended: true } => "drains suspended".into(),
+        EventKind::DrainsSuspended { is_suspended: false } => "drains bind again".into(),
+        EventKind::BackupStateChanged { set, state, causes } => {
+            let causes: Vec<String> = causes.iter().map(cause).collect();
+            format!("set {set} is {state:?} {}", causes.join(", ")).trim_end().into()
+        }
+        EventKind::BuildChanged { node, build } => format!("{} runs {build}", name(node)),
+        EventKind::MemberChanged { node, change } => format!("{}: {change:?}", name(node)),
+        EventKind::DirectoryMovedOrRestored { node, provenance } => {
+            format!("the directory of {} is {provenance:?}", name(node))
+        }
+        EventKind::Cloud(event) => format!("the vendor: {event:?}"),
+        EventKind::UsageFull => "a total of usage is full".into(),
+        EventKind::EntrySkipped { index } => format!("entry {index} passed over"),
+        EventKind::LevelRaised { from, to } => format!("format level {from} raised to {to}"),
+        EventKind::NodeIdContested { node, .. } => {
+            format!("ALARM: two processes under the id of {}", name(node))
+        }
+        EventKind::Leaderless { for_ms } => format!("no leader for {for_ms} ms"),
+        EventKind::Unfrozen { node, units } => format!("{units} units of {} thawed", name(node)),
+    }
+}
+
+fn cause(cause: &ActivationCause) -> String {
+    match cause {
+        ActivationCause::Outage { site, .. } => format!("for {site}"),
+        ActivationCause::Operator { .. } => "by an operator".into(),
+    }
+}
+
+fn pool(ledger: &Ledger, id: PoolId) -> String {
+    ledger.pools().get(&id).map_or_else(
+        || format!("pool {id}"),
+        |pool| format!("{}/{}", pool.spec.set, pool.spec.feature),
+    )
+}

@@ -1,0 +1,118 @@
+//! What the backup set did while a site was down.
+
+use leasehold_proto::v1;
+use serde::Serialize;
+
+use super::licenses::BACKUP_SET_NAME;
+use super::observer::ClusterObservation;
+use super::summary::format_seconds;
+use super::timeline::NodeOutage;
+
+/// When the backup set was active. Times are on the engines' clock. Each is the moment at which the
+/// demo observed the change.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub struct Relief {
+    /// `null` if the backup set was not active.
+    pub lends_from_ms: Option<u64>,
+    /// `null` until the backup set is on standby again.
+    pub stands_by_from_ms: Option<u64>,
+    /// The most units of the set that were allocated to nodes at a time.
+    pub most_lent: u64,
+}
+
+/// The latest time after a kill at which the set must be active: a lease of 10 s, a delay of 5 s,
+/// and 2 s until the demo observes it.
+const MAX_ACTIVATION_DELAY_MS: u64 = 17_000;
+
+impl Relief {
+    pub(super) fn record(&mut self, look: &ClusterObservation, now_ms: u64) {
+        let Some(status) = look.newest_status() else { return };
+        let mut lent = 0;
+        for pool in status.pools.iter().filter(|pool| pool.set == BACKUP_SET_NAME) {
+            lent += pool.lent;
+            match pool.state() {
+                v1::SetState::Active => {
+                    self.lends_from_ms.get_or_insert(now_ms);
+                    self.stands_by_from_ms = None;
+                }
+                v1::SetState::Standby if self.lends_from_ms.is_some() => {
+                    self.stands_by_from_ms.get_or_insert(now_ms);
+                }
+                v1::SetState::Standby | v1::SetState::Draining | v1::SetState::Unspecified => {}
+            }
+        }
+        self.most_lent = self.most_lent.max(lent);
+    }
+
+    /// Returns the result as text for people. `killed_ms` is when the first node was killed.
+    pub(super) fn text(&self, killed_ms: Option<u64>) -> String {
+        let Some(from_ms) = self.lends_from_ms else { return "was not needed".to_owned() };
+        let stands_by = self.stands_by_from_ms.map(|at_ms| format_seconds(at_ms - from_ms));
+        format!(
+            "active {} after the first kill, with up to {} units; on standby again after {}",
+            format_seconds(from_ms.saturating_sub(killed_ms.unwrap_or(from_ms))),
+            self.most_lent,
+            stands_by.unwrap_or_else(|| "NEVER".to_owned())
+        )
+    }
+
+    /// Whether the set is active, or not yet back on standby.
+    pub(super) fn is_in_use(&self) -> bool {
+        self.lends_from_ms.is_some() && self.stands_by_from_ms.is_none()
+    }
+
+    /// Whether the set did its work: it became active if an outage was long enough to need it, and
+    /// is on standby again.
+    pub(super) fn is_good<'a>(&self, mut outages: impl Iterator<Item = &'a NodeOutage>) -> bool {
+        let is_needed = outages.any(|outage| outage.downtime_ms() > MAX_ACTIVATION_DELAY_MS);
+        !self.is_in_use() && (self.lends_from_ms.is_some() || !is_needed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn observation(state: v1::SetState, lent: u64) -> ClusterObservation {
+        let pool = v1::PoolStatus {
+            set: BACKUP_SET_NAME.to_owned(),
+            state: state.into(),
+            lent,
+            ..v1::PoolStatus::default()
+        };
+        let status = v1::StatusResponse { pools: vec![pool], ..v1::StatusResponse::default() };
+        ClusterObservation { statuses: vec![Some(status)], events: Vec::new() }
+    }
+
+    fn outage_lasting(ms: u64) -> NodeOutage {
+        NodeOutage {
+            node: "east-1".to_owned(),
+            site: 0,
+            was_leader: false,
+            killed_ms: 0,
+            started_ms: ms,
+            calls_running: 0,
+            calls_at_its_site: 0,
+            units_in_use: 0,
+            units_in_use_elsewhere: 0,
+            most_in_use_elsewhere: 0,
+        }
+    }
+
+    #[test]
+    fn a_backup_set_must_be_active_in_a_long_outage_and_on_standby_after_it() {
+        let mut relief = Relief::default();
+        relief.record(&observation(v1::SetState::Standby, 0), 1_000);
+        assert!(
+            relief.is_good([outage_lasting(4_000)].iter()),
+            "a short outage needs no backup set"
+        );
+        assert!(!relief.is_good([outage_lasting(4_000), outage_lasting(20_000)].iter()));
+        relief.record(&observation(v1::SetState::Active, 7), 15_000);
+        relief.record(&observation(v1::SetState::Draining, 3), 60_000);
+        assert!(!relief.is_good([outage_lasting(20_000)].iter()), "the set is still draining");
+        relief.record(&observation(v1::SetState::Standby, 0), 70_000);
+        assert!(relief.is_good([outage_lasting(20_000)].iter()));
+        assert_eq!((relief.lends_from_ms, relief.most_lent), (Some(15_000), 7));
+    }
+}

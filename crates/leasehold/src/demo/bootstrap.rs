@@ -1,0 +1,106 @@
+//! Turns three processes into a cluster that grants licenses, with the steps of an operator:
+//! `cluster init`, `cluster join`, `cloud enroll`.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use leasehold_client::{Client, ClientConfig, Deadlines};
+use leasehold_proto::v1;
+
+use super::cluster::Cluster;
+use super::screen::Screen;
+use super::{Plan, SITES, licenses};
+
+/// The longest time until all nodes have a vote. A node gets its vote as soon as it has the whole
+/// log, which is almost empty.
+const VOTERS_TIMEOUT: Duration = Duration::from_secs(20);
+/// The longest time from the entitlement to a site's first checkout. Before that, the site's node
+/// must open its lease and draw units.
+const FIRST_CHECKOUT_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Starts and forms the cluster. Returns the configuration of an engine at each site.
+pub(super) async fn bootstrap_cluster(
+    plan: &Plan,
+    cluster: &mut Cluster,
+    screen: &mut Screen,
+) -> anyhow::Result<Vec<ClientConfig>> {
+    let began = Instant::now();
+    let mut say =
+        |text: &str| screen.note(&format!("{:>4.1} s  {text}", began.elapsed().as_secs_f64()));
+    let nodes = cluster.nodes().len();
+    for index in 0..nodes {
+        cluster.start(index)?;
+    }
+    for index in 0..nodes {
+        cluster.answers(index).await?;
+    }
+    let names: Vec<String> = cluster.nodes().iter().map(|node| node.name.clone()).collect();
+    say(&format!("{} run and answer", names.join(", ")))?;
+    let id = cluster.found().await?;
+    say(&format!("leasehold cluster init         {} has founded cluster {id}", names[0]))?;
+    for (index, name) in names.iter().enumerate().skip(1) {
+        cluster.join(index).await?;
+        say(&format!("leasehold cluster join         {name} has joined it"))?;
+    }
+    wait_for_voters(cluster).await?;
+    cluster.vendor.order_sets("the first order", &licenses::sets(plan.engines)?)?;
+    cluster.vendor.start(&[]).await?;
+    let (url, code) = (cluster.vendor.url(), cluster.vendor.new_activation_code()?);
+    cluster.command(0, &["cloud", "enrol", "--url", &url, &code]).await?;
+    say("leasehold cloud enroll         the vendor's License Node has sent the entitlement")?;
+    let configs: Vec<ClientConfig> =
+        SITES.iter().map(|site| engine_config(cluster, site)).collect();
+    for config in &configs {
+        wait_for_first_checkout(config).await?;
+    }
+    say("every site's first checkout is granted; the engines begin\n")?;
+    Ok(configs)
+}
+
+fn engine_config(cluster: &Cluster, site: &str) -> ClientConfig {
+    let (endpoints, security) = cluster.for_engines(site);
+    ClientConfig {
+        endpoints,
+        learns_nodes: true,
+        site: site.to_owned(),
+        security,
+        deadlines: Deadlines::default(),
+    }
+}
+
+async fn wait_for_voters(cluster: &Cluster) -> anyhow::Result<()> {
+    let votes =
+        |node: &&v1::NodeStatus| matches!(node.role(), v1::NodeRole::Leader | v1::NodeRole::Voter);
+    let began = Instant::now();
+    loop {
+        if let Ok(status) = cluster.status(0).await
+            && status.nodes.iter().filter(votes).count() == cluster.nodes().len()
+        {
+            return Ok(());
+        }
+        let seconds = VOTERS_TIMEOUT.as_secs();
+        anyhow::ensure!(
+            began.elapsed() < VOTERS_TIMEOUT,
+            "not every node has a vote {seconds} s after it joined"
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until the site's own node grants a license.
+async fn wait_for_first_checkout(config: &ClientConfig) -> anyhow::Result<()> {
+    let endpoints = config.endpoints.iter().filter(|it| it.site == config.site).cloned().collect();
+    let client =
+        Client::connect(&ClientConfig { endpoints, learns_nodes: false, ..config.clone() })?;
+    let began = Instant::now();
+    loop {
+        match client.checkout(&[("cpa", 1)]).await {
+            Ok(guard) => return guard.checkin().await.context("the first check-in failed"),
+            Err(error) if began.elapsed() > FIRST_CHECKOUT_TIMEOUT => {
+                return Err(error).context(format!("the node of {} grants nothing", config.site));
+            }
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
+}

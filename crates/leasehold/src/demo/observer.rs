@@ -1,0 +1,241 @@
+//! Observes the nodes from outside, as an operator does: status and events from the admin port,
+//! counters from `/metrics`.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures::future::join_all;
+use leasehold_proto::v1;
+use serde::Serialize;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use super::cluster::Cluster;
+
+/// One observation of all nodes.
+#[derive(Debug, Default)]
+pub(super) struct ClusterObservation {
+    /// The status that each node returned. `None` if the node does not answer.
+    pub(super) statuses: Vec<Option<v1::StatusResponse>>,
+    /// The cluster's events since the last observation.
+    pub(super) events: Vec<v1::Event>,
+}
+
+/// What is remembered from one observation to the next.
+#[derive(Debug, Default)]
+pub(super) struct ClusterObserver {
+    /// The number of the newest event that was fetched.
+    newest_event: u64,
+    /// The last value of each counter, by the index of the node and the name of the counter.
+    last_counter_values: BTreeMap<(usize, &'static str), u64>,
+    moved: MovedCalls,
+}
+
+/// Phone calls whose licenses moved to another node, as the nodes count them. What a node counted
+/// in its last moment before it was killed is not known.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct MovedCalls {
+    /// The dead node's lease had ended. Its units moved with the call.
+    pub reclaimed: u64,
+    /// The dead node's lease had not ended yet. Another node used units of its own.
+    pub covered: u64,
+    /// A live node handed the call over.
+    pub handed_over: u64,
+}
+
+/// How long to wait for a node's answer. After that, the node is shown as silent. The time is
+/// longer than a second, because a node first asks the leader, and waits up to a second for the
+/// leader's answer. If that happens, the demo's next observation is late.
+const POLL_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+impl ClusterObserver {
+    /// Asks all nodes at the same time.
+    pub(super) async fn poll(&mut self, cluster: &Cluster) -> ClusterObservation {
+        let nodes = cluster.nodes().len();
+        let asked = (0..nodes).map(|index| poll_node(cluster, index));
+        let answered = join_all(asked).await;
+        let mut look = ClusterObservation::default();
+        for (index, (status, page)) in answered.into_iter().enumerate() {
+            if let Some(page) = page {
+                self.record_metrics(index, &page);
+            }
+            look.statuses.push(status);
+        }
+        if let Some(newest) = look.newest_node() {
+            let events = cluster.events(newest, self.newest_event);
+            if let Ok(Ok(events)) = tokio::time::timeout(POLL_TIMEOUT, events).await {
+                self.newest_event = events.last().map_or(self.newest_event, |it| it.number);
+                look.events = events;
+            }
+        }
+        look
+    }
+
+    pub(super) fn moved(&self) -> MovedCalls {
+        self.moved
+    }
+
+    /// Adds what a node has counted since the last observation. `page` is the text of its
+    /// `/metrics`.
+    fn record_metrics(&mut self, node: usize, page: &str) {
+        let mut increase = |name: &'static str| {
+            let now = parse_counter(page, name);
+            let before = self.last_counter_values.insert((node, name), now).unwrap_or(0);
+            // A restarted process counts from zero again.
+            if now >= before { now - before } else { now }
+        };
+        let MovedCalls { reclaimed, covered, handed_over } = &mut self.moved;
+        *reclaimed += increase("leasehold_checkouts_reclaimed_total");
+        *covered += increase("leasehold_checkouts_covered_total");
+        *handed_over += increase("leasehold_checkouts_handed_over_total");
+    }
+}
+
+impl ClusterObservation {
+    /// Returns the answer of the node that has applied the most log entries.
+    pub(super) fn newest_status(&self) -> Option<&v1::StatusResponse> {
+        self.statuses.get(self.newest_node()?)?.as_ref()
+    }
+
+    fn newest_node(&self) -> Option<usize> {
+        let applied = |index: &usize| self.statuses[*index].as_ref().map(|it| it.applied_index);
+        (0..self.statuses.len()).filter(|index| applied(index).is_some()).max_by_key(applied)
+    }
+
+    /// Returns the index of the leader, if the leader itself has answered. An old leader may not
+    /// know yet that it was replaced, so the highest term decides.
+    pub(super) fn leader(&self) -> Option<usize> {
+        let leads = |status: &v1::StatusResponse| status.leader == Some(status.answering_node);
+        let terms = self.statuses.iter().enumerate().filter_map(|(index, status)| {
+            status.as_ref().filter(|status| leads(status)).map(|status| (status.term, index))
+        });
+        terms.max().map(|(_, index)| index)
+    }
+
+    /// Whether every node answers, knows the leader and has a lease.
+    pub(super) fn is_healthy(&self) -> bool {
+        self.leader().is_some()
+            && self.statuses.iter().all(|status| {
+                status.as_ref().is_some_and(|status| {
+                    status.leader.is_some() && own_node_status(status).is_some_and(has_live_lease)
+                })
+            })
+    }
+
+    /// Returns the units in checkouts at one node, as that node reports them.
+    pub(super) fn in_use_at(&self, index: usize) -> u64 {
+        let status = self.statuses[index].as_ref();
+        status.and_then(own_node_status).and_then(|node| node.units_in_use).unwrap_or(0)
+    }
+
+    /// Returns the units in checkouts at all other nodes.
+    pub(super) fn in_use_elsewhere(&self, index: usize) -> u64 {
+        let others = (0..self.statuses.len()).filter(|other| *other != index);
+        others.map(|other| self.in_use_at(other)).sum()
+    }
+
+    /// Returns how many units are frozen, because the lease of their node has ended.
+    pub(super) fn frozen_units(&self) -> Option<u64> {
+        Some(self.newest_status()?.nodes.iter().map(|node| node.units_frozen).sum())
+    }
+}
+
+/// Returns what a node reports about itself.
+pub(super) fn own_node_status(status: &v1::StatusResponse) -> Option<&v1::NodeStatus> {
+    status.nodes.iter().find(|node| node.node_id == status.answering_node)
+}
+
+/// Returns the id of the node with this index.
+pub(super) fn node_id_at(index: usize) -> u64 {
+    index as u64 + 1
+}
+
+fn has_live_lease(node: &v1::NodeStatus) -> bool {
+    node.lease() == v1::LeaseState::Live
+}
+
+/// Returns the status of a node and the text of its `/metrics`. Each is `None` if the node does not
+/// deliver it.
+async fn poll_node(
+    cluster: &Cluster,
+    index: usize,
+) -> (Option<v1::StatusResponse>, Option<String>) {
+    if cluster.process_id(index).is_none() {
+        return (None, None);
+    }
+    let http = cluster.nodes()[index].ports.http;
+    let both = async { tokio::join!(cluster.status(index), fetch_metrics(http)) };
+    match tokio::time::timeout(POLL_TIMEOUT, both).await {
+        Ok((status, page)) => (status.ok(), page.ok()),
+        Err(_) => (None, None),
+    }
+}
+
+async fn fetch_metrics(address: SocketAddr) -> std::io::Result<String> {
+    let mut connection = TcpStream::connect(address).await?;
+    let request = "GET /metrics HTTP/1.0\r\nhost: node\r\nconnection: close\r\n\r\n";
+    connection.write_all(request.as_bytes()).await?;
+    let mut answer = String::new();
+    connection.read_to_string(&mut answer).await?;
+    Ok(answer)
+}
+
+/// Returns the value of a counter without labels. It is 0 if the page has no such counter, because
+/// a node creates a counter when it first counts.
+fn parse_counter(page: &str, name: &str) -> u64 {
+    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.and_then(|value| value.trim().parse().ok()).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_counts_of_a_node_from_before_and_after_a_restart_are_added_up() {
+        let page = |reclaimed: u64| {
+            format!(
+                "# HELP leasehold_checkouts_reclaimed_total Checkouts moved here.\n\
+                 leasehold_checkouts_reclaimed_total {reclaimed}\n\
+                 leasehold_checkouts_covered_total 1\n"
+            )
+        };
+        let mut watch = ClusterObserver::default();
+        for reclaimed in [4, 7, 2, 2] {
+            watch.record_metrics(0, &page(reclaimed));
+        }
+        watch.record_metrics(1, &page(10));
+        let expected = MovedCalls { reclaimed: 7 + 2 + 10, covered: 2, handed_over: 0 };
+        assert_eq!(watch.moved(), expected);
+    }
+
+    fn status(node: u64, leader: u64, term: u64, applied_index: u64) -> Option<v1::StatusResponse> {
+        let of = |node_id: u64| v1::NodeStatus {
+            node_id,
+            lease: v1::LeaseState::Live.into(),
+            units_in_use: (node_id == node).then_some(10 * node_id),
+            ..v1::NodeStatus::default()
+        };
+        Some(v1::StatusResponse {
+            answering_node: node,
+            leader: Some(leader),
+            term,
+            applied_index,
+            nodes: vec![of(1), of(2), of(3)],
+            ..v1::StatusResponse::default()
+        })
+    }
+
+    #[test]
+    fn of_two_nodes_that_claim_to_lead_the_one_with_the_higher_term_is_the_leader() {
+        let answers = vec![status(1, 1, 4, 90), status(2, 2, 5, 95), status(3, 2, 5, 94)];
+        let mut look = ClusterObservation { statuses: answers, events: Vec::new() };
+        assert_eq!(look.leader(), Some(1));
+        assert_eq!(look.newest_status().unwrap().answering_node, 2);
+        assert_eq!((look.in_use_at(1), look.in_use_elsewhere(1)), (20, 10 + 30));
+        assert!(look.is_healthy());
+        look.statuses[2] = None;
+        assert!(!look.is_healthy());
+    }
+}

@@ -1,0 +1,425 @@
+//! The timeline of the demo: observes the nodes, kills and restarts them, and shows on the screen
+//! what happens.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use leasehold_proto::v1;
+use serde::Serialize;
+use tokio::time::MissedTickBehavior;
+
+use super::backup_activity::Relief;
+use super::cluster::Cluster;
+use super::draws::{self, DrawProbes};
+use super::engines::Engines;
+use super::licenses::{HOME_SITE, LATER_ORDER, later_order_argument};
+use super::observer::{
+    ClusterObservation, ClusterObserver, MovedCalls, node_id_at, own_node_status,
+};
+use super::screen::{Frame, Role, Screen, SiteRow};
+
+/// A node that was killed and started again. Times are on the engines' clock.
+#[derive(Clone, Debug, Serialize)]
+pub struct NodeOutage {
+    pub node: String,
+    /// The index of the node's site.
+    pub site: usize,
+    pub was_leader: bool,
+    pub killed_ms: u64,
+    /// `u64::MAX` until the node is started.
+    pub started_ms: u64,
+    /// Phone calls that ran when the node was killed, of the engines at all sites.
+    pub calls_running: usize,
+    /// How many of these calls belong to engines at the node's own site.
+    pub calls_at_its_site: usize,
+    /// Units in checkouts at this node when it was killed.
+    pub units_in_use: u64,
+    /// Units in checkouts at the other nodes when it was killed.
+    pub units_in_use_elsewhere: u64,
+    /// The highest number of units in checkouts at the other nodes, from this kill until the next
+    /// one or the final check.
+    pub most_in_use_elsewhere: u64,
+}
+
+impl NodeOutage {
+    /// Returns how long the node was down.
+    pub(super) fn downtime_ms(&self) -> u64 {
+        self.started_ms.saturating_sub(self.killed_ms)
+    }
+}
+
+/// A cluster with engines, and what has happened so far.
+pub(super) struct DemoTimeline<'a> {
+    pub(super) cluster: &'a mut Cluster,
+    pub(super) engines: &'a Engines,
+    pub(super) draws: &'a mut DrawProbes,
+    pub(super) screen: &'a mut Screen,
+    pub(super) entitled: BTreeMap<String, u64>,
+    observer: ClusterObserver,
+    outages: Vec<NodeOutage>,
+    backup_activity: Relief,
+    later_order_at_ms: u64,
+    started_at: Instant,
+    /// The index of the leader that the screen has named last.
+    leader: Option<usize>,
+    /// When the next draw is due, counted from `began`.
+    next_draw: Duration,
+}
+
+/// What the summary needs from the timeline.
+#[derive(Debug)]
+pub(super) struct TimelineResults {
+    pub(super) outages: Vec<NodeOutage>,
+    pub(super) moved: MovedCalls,
+    pub(super) backup_activity: Relief,
+    pub(super) later_order_at_ms: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TimelineAction {
+    /// The vendor sells more units while calls run.
+    PlaceLaterOrder,
+    KillFollower,
+    KillLeader,
+    /// Starts the node that was killed last.
+    RestartKilledNode,
+}
+
+/// An act and when it is due, counted from the start of the phone calls.
+type ScheduledTimelineAction = (Duration, TimelineAction);
+
+/// The time between two steps of the timeline. Each step redraws the table and performs an act that
+/// is due.
+const TICK_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the follower stays down. This is longer than its lease of 10 s, so that its units move
+/// to other nodes, and long enough for the backup set to become active.
+const FOLLOWER_DOWNTIME: Duration = Duration::from_secs(20);
+/// How long the killed leader stays down. It runs again before its lease ends.
+const LEADER_DOWNTIME: Duration = Duration::from_secs(4);
+
+/// Returns the times at which the follower and the leader are killed. The follower runs again
+/// before the leader is killed.
+pub(super) fn kill_times(traffic: Duration) -> [Duration; 2] {
+    [traffic / 4, traffic * 3 / 4]
+}
+
+/// Returns the acts in their order. In a short demo, the killed nodes stay down for a shorter time,
+/// so that each runs again before the next act.
+fn schedule_actions(traffic: Duration) -> Vec<ScheduledTimelineAction> {
+    let [follower, leader] = kill_times(traffic);
+    let follower_away = FOLLOWER_DOWNTIME.min((leader - follower) * 4 / 5);
+    vec![
+        (follower / 2, TimelineAction::PlaceLaterOrder),
+        (follower, TimelineAction::KillFollower),
+        (follower + follower_away, TimelineAction::RestartKilledNode),
+        (leader, TimelineAction::KillLeader),
+        (leader + LEADER_DOWNTIME.min(traffic / 8), TimelineAction::RestartKilledNode),
+    ]
+}
+
+/// Returns about how long the phone calls and the end of the demo take.
+pub(super) fn estimated_duration(traffic: Duration) -> Duration {
+    let last_start = schedule_actions(traffic).last().map_or(traffic, |(at, _)| *at);
+    traffic.max(last_start + UNFREEZE_DELAY)
+}
+
+/// Time from the restart of a killed node until it has a new lease and the units under its old
+/// lease are released: a checkout's lifetime, with clock error and margin.
+const UNFREEZE_DELAY: Duration = Duration::from_secs(33);
+
+/// The promised limit: every unit that no engine uses can be checked out again within a node lease
+/// (10 s), a checkout's lifetime (30 s) and 2 s after the last fault.
+const MAX_RECOVERY_MS: u64 = 42_000;
+
+impl<'a> DemoTimeline<'a> {
+    pub(super) fn new(
+        cluster: &'a mut Cluster,
+        engines: &'a Engines,
+        draws: &'a mut DrawProbes,
+        screen: &'a mut Screen,
+        entitled: BTreeMap<String, u64>,
+    ) -> Self {
+        Self {
+            cluster,
+            engines,
+            draws,
+            screen,
+            entitled,
+            observer: ClusterObserver::default(),
+            outages: Vec::new(),
+            backup_activity: Relief::default(),
+            later_order_at_ms: 0,
+            started_at: Instant::now(),
+            leader: None,
+            next_draw: draws::PROBE_INTERVAL / 2,
+        }
+    }
+
+    /// Starts the clock of the timeline. Earlier events are skipped, because the screen has shown
+    /// how the cluster was formed.
+    pub(super) async fn begin(&mut self) {
+        let look = self.observer.poll(self.cluster).await;
+        self.leader = look.leader();
+        self.started_at = Instant::now();
+    }
+
+    /// Performs the timeline while the engines make their calls.
+    pub(super) async fn run_timeline(&mut self, traffic: Duration) -> anyhow::Result<()> {
+        let mut script = schedule_actions(traffic).into_iter().peekable();
+        let mut ticks = tokio::time::interval(TICK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        while self.started_at.elapsed() < traffic {
+            ticks.tick().await;
+            let look = self.observe().await?;
+            // Only the restart of a killed node may happen while a node is not healthy.
+            let is_due = |(at, act): &ScheduledTimelineAction| {
+                *at <= self.started_at.elapsed()
+                    && (*act == TimelineAction::RestartKilledNode || look.is_healthy())
+            };
+            if let Some((_, act)) = script.next_if(is_due) {
+                self.perform(act, &look).await?;
+            }
+            self.measure_draws(&look);
+        }
+        anyhow::ensure!(
+            script.peek().is_none(),
+            "not all nodes were healthy when the next node was due to be killed"
+        );
+        Ok(())
+    }
+
+    /// Keeps observing while the engines end their calls, until no unit is frozen and the backup
+    /// set is on standby. Gives up at the time by which both must be true.
+    pub(super) async fn wait_until_settled(&mut self) -> anyhow::Result<()> {
+        self.print_message(
+            "The engines end their calls. When no unit is frozen, all units are checked out again.",
+        )?;
+        let started_ms = self.outages.iter().map(|outage| outage.started_ms).max().unwrap_or(0);
+        let mut ticks = tokio::time::interval(TICK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        while self.engines.clock.now() < started_ms + MAX_RECOVERY_MS {
+            ticks.tick().await;
+            if self.observe().await?.frozen_units() == Some(0) && !self.backup_activity.is_in_use()
+            {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn into_results(self) -> TimelineResults {
+        let (moved, sold_ms) = (self.observer.moved(), self.later_order_at_ms);
+        TimelineResults {
+            outages: self.outages,
+            moved,
+            backup_activity: self.backup_activity,
+            later_order_at_ms: sold_ms,
+        }
+    }
+
+    async fn perform(
+        &mut self,
+        act: TimelineAction,
+        look: &ClusterObservation,
+    ) -> anyhow::Result<()> {
+        match act {
+            TimelineAction::PlaceLaterOrder => self.place_later_order().await,
+            TimelineAction::KillFollower => self.kill(self.pick_follower(look), look).await,
+            TimelineAction::KillLeader => {
+                self.cluster.vendor.kill();
+                self.print_message("the License Node is stopped: running nodes don't need it")?;
+                self.kill(look.leader().unwrap_or(0), look).await
+            }
+            TimelineAction::RestartKilledNode => self.restart_killed_node(),
+        }
+    }
+
+    /// Places another order at the vendor, and has the cluster fetch the new entitlement.
+    async fn place_later_order(&mut self) -> anyhow::Result<()> {
+        let (feature, units) = LATER_ORDER;
+        self.later_order_at_ms = self.engines.clock.now();
+        self.cluster.vendor.order_units("a later order", &later_order_argument())?;
+        self.cluster.command(1, &["cloud", "sync"]).await?;
+        self.print_message(&format!(
+            "leasehold cloud sync: the cluster gets {units} more units of {feature} from the vendor"
+        ))
+    }
+
+    /// Returns a node that is not the leader, if possible at a site without its own set.
+    fn pick_follower(&self, look: &ClusterObservation) -> usize {
+        let nodes = self.cluster.nodes();
+        let is_follower = |index: &usize| look.leader() != Some(*index);
+        let has_no_set = |index: &usize| nodes[*index].site != HOME_SITE;
+        (0..nodes.len()).filter(is_follower).max_by_key(has_no_set).unwrap_or(0)
+    }
+
+    async fn kill(&mut self, index: usize, look: &ClusterObservation) -> anyhow::Result<()> {
+        let (running, at_its_site) = (self.engines.running(), self.engines.running_at(index));
+        let killed_ms = self.engines.clock.now();
+        self.cluster.kill(index)?;
+        // Another node must draw units right after the kill, so that the summary can say how long
+        // that takes.
+        let survivor = (index + 1) % self.cluster.nodes().len();
+        self.draws.start_probe(survivor, true);
+        let node = self.cluster.nodes()[index].name.clone();
+        let was_leader = look.leader() == Some(index);
+        let what = if was_leader { "the leader" } else { "a follower" };
+        self.print_message(&format!(
+            "{node}, {what}, is killed (SIGKILL) while {running} calls run, {at_its_site} of them \
+             of its own site's engines"
+        ))?;
+        let units_in_use_elsewhere = look.in_use_elsewhere(index);
+        self.outages.push(NodeOutage {
+            node,
+            site: index,
+            was_leader,
+            killed_ms,
+            started_ms: u64::MAX,
+            calls_running: running,
+            calls_at_its_site: at_its_site,
+            units_in_use: look.in_use_at(index),
+            units_in_use_elsewhere,
+            most_in_use_elsewhere: units_in_use_elsewhere,
+        });
+        Ok(())
+    }
+
+    fn restart_killed_node(&mut self) -> anyhow::Result<()> {
+        let Some(outage) = self.outages.last_mut() else { return Ok(()) };
+        outage.started_ms = self.engines.clock.now();
+        let index = outage.site;
+        let text = format!(
+            "{} is started again; {} calls of its site's engines run with licenses of other sites",
+            outage.node,
+            self.engines.running_at(index)
+        );
+        self.cluster.start(index)?;
+        self.print_message(&text)
+    }
+
+    /// Observes the nodes and shows them on the screen. The demo fails if a node that was not
+    /// killed has ended.
+    async fn observe(&mut self) -> anyhow::Result<ClusterObservation> {
+        for index in 0..self.cluster.nodes().len() {
+            if self.cluster.process_id(index).is_some() {
+                self.cluster.still_runs(index)?;
+            }
+        }
+        let look = self.observer.poll(self.cluster).await;
+        if let Some(outage) = self.outages.last_mut() {
+            let elsewhere = look.in_use_elsewhere(outage.site);
+            outage.most_in_use_elsewhere = outage.most_in_use_elsewhere.max(elsewhere);
+        }
+        self.backup_activity.record(&look, self.engines.clock.now());
+        self.print_events(&look)?;
+        self.draw_frame(&look)?;
+        Ok(look)
+    }
+
+    fn print_events(&mut self, look: &ClusterObservation) -> anyhow::Result<()> {
+        for event in &look.events {
+            self.print_message(&self.with_node_names(&event.text))?;
+        }
+        let leader = look.leader();
+        if let Some(index) = leader.filter(|_| leader != self.leader) {
+            let term = look.newest_status().map_or(0, |status| status.term);
+            self.print_message(&format!(
+                "{} leads now, in term {term}",
+                self.cluster.nodes()[index].name
+            ))?;
+            self.leader = leader;
+        }
+        Ok(())
+    }
+
+    /// Replaces node numbers from the event log with the names on the screen.
+    fn with_node_names(&self, text: &str) -> String {
+        let nodes = self.cluster.nodes().iter().enumerate();
+        nodes.fold(text.to_owned(), |text, (index, node)| {
+            text.replace(&format!("node {}", node_id_at(index)), &node.name)
+        })
+    }
+
+    fn print_message(&mut self, text: &str) -> anyhow::Result<()> {
+        self.screen.note(&format!("{:>4} s  {text}", self.started_at.elapsed().as_secs()))?;
+        Ok(())
+    }
+
+    /// Every 8 s, starts a checkout for which the node must fetch units from the leader. All sites
+    /// except the leader's take turns.
+    fn measure_draws(&mut self, look: &ClusterObservation) {
+        if self.started_at.elapsed() < self.next_draw || !look.is_healthy() {
+            return;
+        }
+        let sites = self.cluster.nodes().len();
+        let turn = usize::try_from(self.next_draw.as_secs() / draws::PROBE_INTERVAL.as_secs())
+            .unwrap_or(0);
+        let others = (0..sites).filter(|site| look.leader() != Some(*site)).collect::<Vec<_>>();
+        self.draws.start_probe(others[turn % others.len()], false);
+        self.next_draw += draws::PROBE_INTERVAL;
+    }
+
+    fn draw_frame(&mut self, look: &ClusterObservation) -> anyhow::Result<()> {
+        let counts = self.engines.tally.counts();
+        let sites =
+            (0..self.cluster.nodes().len()).map(|index| self.site_row(index, look)).collect();
+        self.screen.draw(&Frame {
+            elapsed: self.started_at.elapsed(),
+            running: self.engines.running(),
+            ended: counts.ended,
+            denied: counts.denied.values().sum(),
+            lost: counts.lost,
+            sites,
+            entitled: &self.entitled,
+            in_use: &self.engines.record.units_in_use(self.engines.clock.now()),
+            denied_by_feature: &counts.denied_by_feature,
+            status: look.newest_status(),
+        })?;
+        Ok(())
+    }
+
+    fn site_row(&self, index: usize, look: &ClusterObservation) -> SiteRow {
+        let process = &self.cluster.nodes()[index];
+        let answer = look.statuses[index].as_ref();
+        let itself = answer.and_then(own_node_status);
+        let in_ledger = look
+            .newest_status()
+            .and_then(|status| status.nodes.iter().find(|node| node.node_id == node_id_at(index)));
+        let lends = itself.is_some_and(|node| node.lease() == v1::LeaseState::Live);
+        let role = match answer {
+            _ if self.cluster.process_id(index).is_none() => Role::Down,
+            None => Role::Silent,
+            Some(_) if look.leader() == Some(index) => Role::Leader,
+            Some(status) if status.leader.is_some() && lends => Role::Follower,
+            Some(_) => Role::NotReady,
+        };
+        SiteRow {
+            site: process.site.clone(),
+            node: process.name.clone(),
+            role,
+            calls: self.engines.running_at(index),
+            checkouts: itself.and_then(|node| node.checkouts),
+            lent: in_ledger.map_or(0, |node| node.units_lent),
+            in_use: itself.and_then(|node| node.units_in_use),
+            frozen: in_ledger.map_or(0, |node| node.units_frozen),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_killed_node_is_started_again_before_the_next_one_is_killed() {
+        for seconds in [30, 50, 75, 600] {
+            let traffic = Duration::from_secs(seconds);
+            let script = schedule_actions(traffic);
+            let times: Vec<Duration> = script.iter().map(|(at, _)| *at).collect();
+            // The last act, `StartAgain`, happens while engines still make calls.
+            assert!(times.is_sorted() && times[4] < traffic, "{times:?}");
+            // From the follower's restart until the leader is killed.
+            assert!(times[3] - times[2] >= Duration::from_secs(2), "{times:?}");
+        }
+    }
+}

@@ -1,0 +1,263 @@
+//! `license-node order place`: says what the customer gains and loses, and places the order.
+
+use std::collections::BTreeSet;
+use std::io::{IsTerminal as _, Write};
+use std::path::{Path, PathBuf};
+
+use anyhow::{bail, ensure};
+use clap::Args;
+use leasehold_terms::entitlement::{Date, LicenseSet};
+use leasehold_terms::limits::CONTACT_DAYS_MIN;
+use leasehold_terms::names::{FeatureId, SetName};
+use serde::Deserialize;
+
+use super::listing::escape_control_chars;
+use crate::effects::{describe_other_changes, new_features, unit_changes};
+use crate::issuer::{self, OrderChange};
+use crate::store::{VendorDatabase, WriteTransaction, sales};
+use crate::{draft, file};
+
+#[derive(Args)]
+pub(crate) struct OrderOptions {
+    /// The installation's number, as `license-node installation list` shows it.
+    installation: i64,
+    /// The order's number in your books. Each number can be used once.
+    #[arg(long, value_name = "TEXT")]
+    reference: String,
+    /// A file with whole license sets, as in deploy/entitlement.example.toml. Each is added, or
+    /// replaces the set with the same name.
+    #[arg(long, value_name = "FILE")]
+    sets: Option<PathBuf>,
+    /// More units of a feature, or fewer: `production:asr.tier1=+20`. May be repeated.
+    #[arg(long, value_name = "SET:FEATURE=±UNITS", value_parser = parse_units_change, allow_hyphen_values = true)]
+    units: Vec<OrderChange>,
+    /// A set whose dates `--contract-end` and `--maintenance-until` change. May be repeated.
+    #[arg(long, value_name = "SET")]
+    renew: Vec<SetName>,
+    /// The last day on which the sets of `--renew` grant licenses.
+    #[arg(long, value_name = "YYYY-MM-DD", requires = "renew")]
+    contract_end: Option<Date>,
+    /// The last day of software maintenance for the sets of `--renew`. Engines that are built later
+    /// get no licenses from these sets.
+    #[arg(long, value_name = "YYYY-MM-DD", requires = "renew")]
+    maintenance_until: Option<Date>,
+    /// Removes a set. May be repeated.
+    #[arg(long, value_name = "SET")]
+    remove: Vec<SetName>,
+    /// How many days the cluster may go without contact to the vendor, 60 or more.
+    #[arg(long, value_name = "DAYS")]
+    contact_days: Option<u32>,
+    /// Shows what the order would change, and changes nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Doesn't ask before the order is placed. Only a terminal is asked.
+    #[arg(long)]
+    yes: bool,
+}
+
+/// The part of an order's file that is read: its license sets. The file may describe a whole
+/// entitlement, whose other keys an order does not use.
+#[derive(Deserialize)]
+struct SetsFile {
+    sets: Vec<LicenseSet>,
+}
+
+/// The keys of an entitlement that the License Node fills in itself.
+const GENERATED_KEYS: [&str; 4] = ["cluster", "serial", "issued", "customer"];
+
+/// What an order does to an installation.
+struct OrderPlan {
+    installation: sales::Installation,
+    changes: Vec<OrderChange>,
+    before: Vec<LicenseSet>,
+    after: Vec<LicenseSet>,
+    today: Date,
+}
+
+pub(super) async fn place(
+    store: &VendorDatabase,
+    options: &OrderOptions,
+    out: &mut impl Write,
+) -> anyhow::Result<()> {
+    let mut notes = std::io::stderr();
+    let changes = options.collect_changes(&mut notes)?;
+    let mut transaction = store.begin().await?;
+    let plan = options.plan(&mut transaction, &changes).await?;
+    let known = sales::features(&mut transaction).await?;
+    // No transaction stays open while a person reads and thinks, because clusters report meanwhile.
+    drop(transaction);
+    for line in plan.describe(options.contact_days, &known) {
+        writeln!(notes, "{}", escape_control_chars(&line))?;
+    }
+    let has_terminal = std::io::stdin().is_terminal() && notes.is_terminal();
+    let is_asked = has_terminal && !options.yes && !options.dry_run;
+    if is_asked {
+        write!(notes, "Place this order? [y/N] ")?;
+        let mut answer = String::new();
+        std::io::stdin().read_line(&mut answer)?;
+        let is_agreed = ["y", "yes"].contains(&answer.trim().to_lowercase().as_str());
+        ensure!(is_agreed, "the order was not placed");
+    }
+    let mut transaction = store.begin().await?;
+    let current = options.plan(&mut transaction, &changes).await?;
+    // Scripts may place several orders at the same time. But a person has agreed to what was shown.
+    ensure!(
+        !is_asked || (&current.before, &current.after) == (&plan.before, &plan.after),
+        "installation {} has changed meanwhile: place the order again",
+        options.installation
+    );
+    let serial = options.store_order(&mut transaction, &current).await?;
+    if options.dry_run {
+        writeln!(out, "nothing was changed, because of --dry-run")?;
+        return Ok(());
+    }
+    transaction.commit().await?;
+    let when = match plan.installation.cluster {
+        Some(cluster) => format!("cluster {cluster} gets it with its next exchange"),
+        None => "the cluster that enrolls gets it".to_owned(),
+    };
+    writeln!(out, "entitlement {serial}: {when}")?;
+    Ok(())
+}
+
+impl OrderPlan {
+    /// Returns lines for the person who places the order.
+    fn describe(&self, contact_days: Option<u32>, known: &BTreeSet<FeatureId>) -> Vec<String> {
+        let Self { installation, before, after, today, .. } = self;
+        let mut lines = vec![format!("{}, {}:", installation.customer, installation.name)];
+        let effects = unit_changes(before, after, *today);
+        lines.extend(effects.iter().map(|effect| format!("  {effect}")));
+        lines.extend(
+            describe_other_changes(before, after).iter().map(|change| format!("  {change}")),
+        );
+        if let Some(days) = contact_days.filter(|days| *days != installation.contact_days) {
+            let before = installation.contact_days;
+            lines.push(format!("  days without contact to the vendor: {before} → {days}"));
+        }
+        if lines.len() == 1 {
+            lines.push("  nothing changes".to_owned());
+        }
+        let (misspelt, new): (Vec<_>, Vec<_>) =
+            new_features(known, after).into_iter().partition(|(_, similar)| !similar.is_empty());
+        for (feature, similar) in misspelt {
+            let similar = join_features(&similar);
+            lines.push(format!("no customer has the feature {feature} yet. Similar: {similar}"));
+        }
+        if !new.is_empty() {
+            let new: Vec<FeatureId> = new.into_iter().map(|(feature, _)| feature).collect();
+            lines.push(format!("features that no customer has yet: {}", join_features(&new)));
+        }
+        lines
+    }
+}
+
+fn join_features(features: &[FeatureId]) -> String {
+    features.iter().map(FeatureId::as_str).collect::<Vec<_>>().join(", ")
+}
+
+impl OrderOptions {
+    fn collect_changes(&self, notes: &mut impl Write) -> anyhow::Result<Vec<OrderChange>> {
+        let mut changes = Vec::new();
+        if let Some(path) = &self.sets {
+            let sets = read_sets(path, self.contact_days.is_some(), notes)?;
+            changes.extend(sets.into_iter().map(OrderChange::Put));
+        }
+        if !self.renew.is_empty() && self.contract_end.or(self.maintenance_until).is_none() {
+            bail!("--renew moves dates: add --contract-end, --maintenance-until or both");
+        }
+        let (contract_end, maintenance_until) = (self.contract_end, self.maintenance_until);
+        let is_empty = changes.is_empty() && self.units.is_empty() && self.renew.is_empty();
+        if is_empty && self.remove.is_empty() && self.contact_days.is_none() {
+            bail!(
+                "the order changes nothing: give --sets, --units, --renew, --remove or --contact-days"
+            );
+        }
+        changes.extend(self.units.iter().cloned());
+        changes.extend(self.renew.iter().cloned().map(|set| OrderChange::Renew {
+            set,
+            contract_end,
+            maintenance_until,
+        }));
+        changes.extend(self.remove.iter().cloned().map(OrderChange::Remove));
+        Ok(changes)
+    }
+
+    async fn plan(
+        &self,
+        transaction: &mut WriteTransaction,
+        changes: &[OrderChange],
+    ) -> anyhow::Result<OrderPlan> {
+        let installation = sales::installation(transaction, self.installation).await?;
+        let (before, today) = (sales::sets(transaction, installation.id).await?, draft::today()?);
+        let after = issuer::apply_order(&before, changes, today)?;
+        Ok(OrderPlan { installation, changes: changes.to_vec(), before, after, today })
+    }
+
+    /// Enters the order, and returns the serial of the new entitlement.
+    async fn store_order(
+        &self,
+        transaction: &mut WriteTransaction,
+        plan: &OrderPlan,
+    ) -> anyhow::Result<u64> {
+        let order = (self.reference.as_str(), plan.changes.as_slice());
+        let terms = (plan.today, self.contact_days);
+        let installation = &plan.installation;
+        let serial =
+            sales::place_order(transaction, installation, order, &plan.after, terms).await?;
+        // Rejects an order whose entitlement no cluster would accept. If no cluster has enrolled
+        // yet, the check uses an id of zeros.
+        let after = sales::installation(transaction, self.installation).await?;
+        let cluster = installation.cluster.unwrap_or_default();
+        sales::entitlement(transaction, &after, cluster).await?.validate()?;
+        Ok(serial)
+    }
+}
+
+/// Reads the license sets in an order's file. Names the keys that have no effect.
+fn read_sets(
+    path: &Path,
+    has_contact_days: bool,
+    notes: &mut impl Write,
+) -> anyhow::Result<Vec<LicenseSet>> {
+    let SetsFile { sets } = file::read_toml(path)?;
+    let keys: toml::Table = file::read_toml(path)?;
+    let usual_days = toml::Value::from(i64::from(CONTACT_DAYS_MIN));
+    for (key, value) in &keys {
+        let advice = match key.as_str() {
+            "sets" => continue,
+            known if GENERATED_KEYS.contains(&known) => continue,
+            "contact_days" if has_contact_days || *value == usual_days => continue,
+            "contact_days" => "give --contact-days",
+            "set" => "license sets begin with [[sets]]",
+            _ => "it is unknown",
+        };
+        let key = escape_control_chars(key);
+        writeln!(notes, "{}: {key} has no effect: {advice}", path.display())?;
+    }
+    Ok(sets)
+}
+
+/// Parses a value of `--units`, such as `production:asr.tier1=+20`.
+fn parse_units_change(text: &str) -> Result<OrderChange, String> {
+    let expected = "expected SET:FEATURE=±UNITS, such as production:asr.tier1=+20";
+    let (pool, more) = text.split_once('=').ok_or(expected)?;
+    let (set, feature) = pool.split_once(':').ok_or(expected)?;
+    let feature: FeatureId = feature.parse().map_err(|error| format!("{error}"))?;
+    let set = set.parse().map_err(|error| format!("{error}"))?;
+    Ok(OrderChange::Units { set, feature, more: more.parse().map_err(|_| expected)? })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_sets_of_every_release_can_be_ordered() {
+        let releases = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/releases");
+        for release in std::fs::read_dir(releases).unwrap() {
+            let text = std::fs::read_to_string(release.unwrap().path().join("entitlement.toml"));
+            let file: SetsFile = toml::from_str(&text.unwrap()).unwrap();
+            assert_eq!(file.sets.len(), 2);
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! The allocator actor: at the leader it feeds a [`Allocator`] and performs its effects.
+//!
+//! The [`Allocator`] exists only while this node leads and has applied an entry of its own term. At
+//! other times the actor answers every request with "not here".
+
+pub mod handle;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use leasehold_actor::{BoxError, CancellationToken, ReplyTo};
+use leasehold_clock::Clock;
+use leasehold_consensus::Leadership;
+use leasehold_core::allocator::message::AllocatorEffect;
+use leasehold_core::allocator::{Allocator, NodeReport};
+use leasehold_core::grantor::message::PeerResponse;
+use leasehold_core::grantor::message::ResponseTicket;
+use leasehold_core::id::{NodeId, PoolId};
+use leasehold_core::ledger::command::CommandOutcome;
+use leasehold_core::time::Moment;
+use tokio::task::JoinSet;
+
+use crate::actors::node_context::NodeContext;
+use crate::actors::{now, wake_at};
+use crate::peers::{AgedReport, NodeReports};
+use handle::{AllocatorInbox, AllocatorRequest};
+
+/// How long this actor sleeps while its node does not lead, because nothing can be due then.
+const FOLLOWER_SLEEP: Duration = Duration::from_secs(3_600);
+
+pub struct AllocatorTask {
+    inbox: AllocatorInbox,
+    clock: Clock,
+    context: NodeContext,
+    role: AllocatorRole,
+    last_ticket: ResponseTicket,
+    /// The callers that wait for a reply of the [`Allocator`].
+    pending_replies: BTreeMap<ResponseTicket, ReplyTo<PeerResponse>>,
+    completions: JoinSet<AllocatorCompletion>,
+}
+
+enum AllocatorRole {
+    Follower,
+    Leader { term: u64, allocator: Box<Allocator> },
+}
+
+/// The result of an effect, with the term in which the [`Allocator`] asked for it. `None` as
+/// `outcomes` or `returning` means that the result is not known.
+enum AllocatorCompletion {
+    Proposed { term: u64, token: u64, outcomes: Option<Vec<CommandOutcome>> },
+    Recalled { term: u64, node: NodeId, pools: Vec<PoolId>, returning: Option<Vec<(PoolId, u64)>> },
+}
+
+impl AllocatorTask {
+    #[must_use]
+    pub fn new(inbox: AllocatorInbox, clock: Clock, reach: NodeContext) -> Self {
+        Self {
+            inbox,
+            clock,
+            context: reach,
+            role: AllocatorRole::Follower,
+            last_ticket: 0,
+            pending_replies: BTreeMap::new(),
+            completions: JoinSet::new(),
+        }
+    }
+
+    /// # Errors
+    /// The task of an effect panicked.
+    pub async fn run(mut self, stop: CancellationToken) -> Result<(), BoxError> {
+        let mut leadership = self.context.consensus.leadership();
+        // The loop below then begins with the current leadership, and does not wait for a change.
+        leadership.mark_changed();
+        loop {
+            let wake = self.tick_if_due();
+            self.perform_effects();
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return Ok(()),
+                changed = leadership.changed() => {
+                    changed?;
+                    let led = leadership.borrow_and_update().clone();
+                    self.on_leadership(&led);
+                }
+                Some(completion) = self.completions.join_next() => self.on_completion(completion?),
+                request = self.inbox.0.next() => {
+                    let Some(request) = request else {
+                        // Every possible sender has stopped. This actor waits until
+                        // it is told to stop, too.
+                        stop.cancelled().await;
+                        return Ok(());
+                    };
+                    self.handle(request);
+                }
+                () = tokio::time::sleep_until(wake) => {}
+            }
+        }
+    }
+
+    /// Lets the [`Allocator`] do what is due, and returns the time at which it has to run again. This
+    /// is called between any two requests, so that leases end in time under any load.
+    fn tick_if_due(&mut self) -> tokio::time::Instant {
+        let AllocatorRole::Leader { allocator, .. } = &mut self.role else {
+            return tokio::time::Instant::now() + FOLLOWER_SLEEP;
+        };
+        let now = now(&self.clock);
+        if allocator.next_wake() <= now.steady {
+            self.context.consensus.read(|replica| allocator.on_tick(now, replica));
+        }
+        wake_at(now, allocator.next_wake())
+    }
+
+    fn on_leadership(&mut self, led: &Leadership) {
+        if !led.is_leader || !led.is_ready {
+            self.become_follower();
+            return;
+        }
+        match self.role {
+            AllocatorRole::Leader { term, .. } if term == led.term => {}
+            AllocatorRole::Leader { .. } | AllocatorRole::Follower => self.become_leader(led.term),
+        }
+    }
+
+    fn become_leader(&mut self, term: u64) {
+        tracing::info!(term, "this node leads");
+        self.pending_replies.clear();
+        self.role =
+            AllocatorRole::Leader { term, allocator: Box::new(Allocator::new(now(&self.clock))) };
+    }
+
+    fn become_follower(&mut self) {
+        if let AllocatorRole::Leader { term, .. } = self.role {
+            tracing::info!(term, "this node no longer leads");
+        }
+        self.pending_replies.clear();
+        self.role = AllocatorRole::Follower;
+    }
+
+    fn handle(&mut self, request: AllocatorRequest) {
+        let AllocatorRole::Leader { allocator, .. } = &mut self.role else {
+            request.reply_not_leader();
+            return;
+        };
+        self.last_ticket += 1;
+        let ticket = self.last_ticket;
+        let (now, consensus) = (now(&self.clock), &self.context.consensus);
+        let reply = match request {
+            AllocatorRequest::OpenLease(open, reply) => {
+                consensus.read(|replica| allocator.handle_open(now, replica, open, ticket));
+                reply
+            }
+            AllocatorRequest::Heartbeat(heartbeat, reply) => {
+                consensus
+                    .read(|replica| allocator.handle_heartbeat(now, replica, *heartbeat, ticket));
+                reply
+            }
+            AllocatorRequest::Operate(node, operation, reply) => {
+                consensus
+                    .read(|replica| allocator.handle_operate(replica, node, operation, ticket));
+                reply
+            }
+            AllocatorRequest::NodeReports(reply) => {
+                reply.send(Some(node_reports(allocator, now.steady)));
+                return;
+            }
+        };
+        self.pending_replies.insert(ticket, reply);
+    }
+
+    fn perform_effects(&mut self) {
+        let AllocatorRole::Leader { term, allocator } = &mut self.role else { return };
+        let term = *term;
+        for effect in allocator.take_effects() {
+            match effect {
+                AllocatorEffect::Respond { ticket, response: reply } => {
+                    if let Some(waiting) = self.pending_replies.remove(&ticket) {
+                        waiting.send(reply);
+                    }
+                }
+                AllocatorEffect::Propose { token, commands } => {
+                    let proposals = self.context.proposals.clone();
+                    self.completions.spawn(async move {
+                        let outcomes = proposals.propose(commands).await.ok();
+                        AllocatorCompletion::Proposed { term, token, outcomes }
+                    });
+                }
+                AllocatorEffect::Recall { node, recalls } => {
+                    let reach = self.context.clone();
+                    self.completions.spawn(async move {
+                        let pools = recalls.iter().map(|recall| recall.pool).collect();
+                        let returning = reach.recall(node, recalls).await;
+                        AllocatorCompletion::Recalled { term, node, pools, returning }
+                    });
+                }
+            }
+        }
+    }
+
+    fn on_completion(&mut self, completion: AllocatorCompletion) {
+        let AllocatorRole::Leader { term: leading, allocator } = &mut self.role else { return };
+        match completion {
+            AllocatorCompletion::Proposed { term, token, outcomes } if term == *leading => {
+                let now = now(&self.clock);
+                self.context.consensus.read(|replica| {
+                    allocator.on_proposed(now, replica, token, outcomes.as_deref());
+                });
+            }
+            AllocatorCompletion::Recalled { term, node, pools, returning } if term == *leading => {
+                allocator.on_recall_response(node, &pools, returning.as_deref());
+            }
+            // The result belongs to an earlier term in which this node led. The allocator of that
+            // term is gone.
+            AllocatorCompletion::Proposed { .. } | AllocatorCompletion::Recalled { .. } => {}
+        }
+    }
+}
+
+/// Copies the newest reports of all nodes. They name all pools, so they are copied only when a
+/// request needs them.
+fn node_reports(allocator: &Allocator, now: Moment) -> NodeReports {
+    let reports = allocator.reports().iter().map(|(node, known)| {
+        let NodeReport { epoch, received_at: at, report, .. } = known;
+        let age_ms = now.since(*at);
+        (*node, AgedReport { epoch: *epoch, age_ms, report: report.clone() })
+    });
+    reports.collect()
+}

@@ -1,0 +1,138 @@
+//! Who works at the grantor. Each test has one thread, and acts within a turn through the grantor's clock.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use futures::FutureExt;
+use leasehold_actor::{BoxError, CancellationToken};
+use leasehold_clock::{Clock, SimulatedClock};
+use leasehold_core::grantor::message::{DenialKind, GrantorResponse};
+use leasehold_core::id::ClientId;
+use leasehold_core::ledger::SupportedLevels;
+use tokio::sync::watch;
+use tokio::task::{JoinHandle, yield_now};
+
+use super::{GrantorHandle, GrantorState, GrantorTask};
+use crate::actors::now;
+use crate::actors::tests::{bootstrap_with_feature, single_member_with_idle_grantor};
+
+/// Starts a grantor that calls `on_reading` whenever it reads its clock.
+async fn start_grantor(
+    on_reading: impl Fn() + Send + Sync + 'static,
+) -> (GrantorHandle, JoinHandle<Result<(), BoxError>>) {
+    let clock = Clock::Simulated(SimulatedClock::new(move || {
+        on_reading();
+        Clock::Steady.reading()
+    }));
+    let (member, grantor) =
+        single_member_with_idle_grantor(clock, SupportedLevels::THIS_BUILD).await;
+    let running = tokio::spawn(grantor.run(CancellationToken::new()));
+    member.grantor.denied_checkouts().await.unwrap();
+    (member.grantor, running)
+}
+
+/// The answers to an engine, if they come without the grantor's own task.
+fn try_checkout_inline(grantor: &GrantorHandle) -> Option<Vec<GrantorResponse>> {
+    let answers =
+        grantor.checkout(ClientId(1), vec![Err(DenialKind::BadRequest.into())]).now_or_never();
+    answers.map(Result::unwrap)
+}
+
+#[tokio::test]
+async fn the_thread_of_an_engine_works_at_a_free_grantor_and_that_of_another_node_does_not() {
+    let (grantor, _running) = start_grantor(|| ()).await;
+    assert_eq!(
+        try_checkout_inline(&grantor),
+        Some(vec![GrantorResponse::Denied(DenialKind::BadRequest.into())])
+    );
+    assert!(grantor.handle_forwarded_checkins(vec![Bytes::new()]).now_or_never().is_none());
+}
+
+#[tokio::test]
+async fn the_thread_of_an_engine_leaves_other_requests_and_the_news_of_the_ledger_to_the_actor() {
+    let (member, actor) =
+        single_member_with_idle_grantor(Clock::Steady, SupportedLevels::THIS_BUILD).await;
+    // The actor works only where this test lets it.
+    let mut actor = pin!(actor.run(CancellationToken::new()));
+    let grantor = &member.grantor;
+    drive_actor_until(&mut actor, grantor.denied_checkouts()).await.unwrap();
+
+    let mut denials = pin!(grantor.denied_checkouts());
+    assert!(denials.as_mut().now_or_never().is_none());
+    assert!(try_checkout_inline(grantor).is_some());
+    assert!(denials.as_mut().now_or_never().is_none(), "an engine has worked for an operator");
+    drive_actor_until(&mut actor, denials).await.unwrap();
+
+    assert!(try_checkout_inline(grantor).is_some());
+    bootstrap_with_feature(&member, "cpa").await;
+    assert!(try_checkout_inline(grantor).is_none(), "the desk has answered before it saw the news");
+}
+
+/// Otherwise a checkout that needs more units, or whose wait is over, would wait for the next heartbeat.
+#[tokio::test]
+async fn the_thread_of_an_engine_wakes_the_actor_for_an_earlier_timer_and_for_a_question() {
+    let (member, actor) =
+        single_member_with_idle_grantor(Clock::Steady, SupportedLevels::THIS_BUILD).await;
+    bootstrap_with_feature(&member, "cpa").await;
+    let GrantorTask { inbox, grantor, actor_thread: own } = actor;
+    let (_ledger, applied) = watch::channel(0);
+    let mut workplace = GrantorState::new(grantor, inbox.inbox, Clock::Steady, applied);
+    workplace.wakes_at = workplace.grantor.next_wake();
+    assert!(!workplace.run_on_caller_thread(), "the actor has nothing to do");
+
+    workplace.wakes_at = workplace.grantor.next_wake() + 1;
+    assert!(workplace.run_on_caller_thread(), "the actor would wake too late");
+
+    // A grantor that learns of its cluster asks for a lease.
+    own.on_applied(&mut workplace.grantor);
+    workplace.grantor.on_tick(now(&Clock::Steady));
+    workplace.wakes_at = workplace.grantor.next_wake();
+    assert!(workplace.run_on_caller_thread(), "the question would not be sent");
+}
+
+/// Lets the actor work until `answer` is there.
+async fn drive_actor_until<T>(actor: impl Future, answer: impl Future<Output = T>) -> T {
+    tokio::select! {
+        answer = answer => answer,
+        _ = actor => panic!("the actor has ended"),
+    }
+}
+
+#[tokio::test]
+async fn a_panic_on_the_thread_of_an_engine_ends_the_actor() {
+    static HAS_BUG: AtomicBool = AtomicBool::new(false);
+    let (grantor, running) =
+        start_grantor(|| assert!(!HAS_BUG.swap(false, Ordering::Relaxed))).await;
+    HAS_BUG.store(true, Ordering::Relaxed);
+    catch_unwind(AssertUnwindSafe(|| try_checkout_inline(&grantor))).unwrap_err();
+    let error = running.await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("panic"), "{error}");
+}
+
+#[tokio::test]
+async fn heartbeats_get_the_thread_although_requests_come_during_each_turn() {
+    const REQUESTS: usize = 100_000;
+    static SENT: AtomicUsize = AtomicUsize::new(0);
+    let flooded = Arc::new(OnceLock::<GrantorHandle>::new());
+    let send = {
+        let flooded = Arc::clone(&flooded);
+        move || {
+            if let Some(grantor) = flooded.get()
+                && SENT.fetch_add(1, Ordering::Relaxed) < REQUESTS
+            {
+                grantor.remember_checked_in([].into());
+            }
+        }
+    };
+    let (grantor, _running) = start_grantor(send.clone()).await;
+    flooded.set(grantor).unwrap();
+    send();
+    // This task stands for that of a heartbeat.
+    while SENT.load(Ordering::Relaxed) < 100 {
+        yield_now().await;
+    }
+    assert!(SENT.load(Ordering::Relaxed) < REQUESTS, "the desk has kept the thread to the end");
+}

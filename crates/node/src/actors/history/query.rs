@@ -1,0 +1,305 @@
+//! Answers an operator's question about the history of use.
+
+use std::collections::BTreeMap;
+
+use leasehold_core::history::{
+    HistoryBlock, HistoryLocation, LocationFilter, MinuteRecord, UsedUnits,
+};
+use leasehold_core::id::FeatureId;
+use leasehold_proto::v1;
+use leasehold_proto::v1::HistoryStep;
+use tonic::Status;
+
+use super::archive::{HistoryArchive, TimedBlock};
+use crate::calendar::{Calendar, CalendarUnit};
+use crate::peers::parse_field;
+
+/// The most rows of an answer, with about five megabytes.
+const MAX_ROWS: usize = 100_000;
+/// The most features that a request can name. Each one is looked up in each block.
+const MAX_FEATURES: usize = 1_000;
+
+/// What is asked, in seconds since 1970.
+struct HistoryQuery {
+    /// Sorted. Empty: all features.
+    features: Vec<FeatureId>,
+    from_s: u64,
+    until_s: u64,
+    /// When each step begins.
+    step_starts_s: Vec<u64>,
+    by_site: bool,
+}
+
+/// The answer while it is added up. Each list has an entry for each step.
+#[derive(Default)]
+struct QueryAccumulator {
+    coverage_s: BTreeMap<HistoryLocation, Vec<u64>>,
+    used: BTreeMap<(FeatureId, HistoryLocation), Vec<StepUsage>>,
+}
+
+/// What was used in one step.
+#[derive(Clone, Copy, Default)]
+struct StepUsage {
+    used: UsedUnits,
+    peak_at_s: u64,
+}
+
+/// `current` is the minute that is not over yet.
+///
+/// # Errors
+/// `INVALID_ARGUMENT`: a field is malformed, or the answer is too long.
+pub(crate) fn run_query(
+    archive: &HistoryArchive,
+    current: Option<MinuteRecord>,
+    calendar: &Calendar,
+    now_s: u64,
+    request: &v1::ShowHistoryRequest,
+) -> Result<v1::ShowHistoryResponse, Status> {
+    let question = HistoryQuery::from_request(calendar, now_s, request)?;
+    let time = question.from_s..question.until_s;
+    // The error's own text advises what to do about a node's log. `status` shows the cause.
+    let unreadable = |_: leasehold_storage::StorageError| {
+        Status::unavailable("this node can't read its history: ask another node")
+    };
+    let mut sums = QueryAccumulator::default();
+    let places = if question.by_site { LocationFilter::All } else { LocationFilter::WholeCluster };
+    for timed in
+        archive.read(time.clone(), now_s, &question.features, places).map_err(unreadable)?
+    {
+        sums.add(&question, &timed.map_err(unreadable)?)?;
+    }
+    if let Some(minute) = current.filter(|minute| minute.number != archive.newest_minute()) {
+        let mut block = HistoryBlock::new(1);
+        block.set(0, &minute.record);
+        let from_s = vec![Some(minute.number * 60).filter(|began| time.contains(began))];
+        sums.add(&question, &TimedBlock { slot_starts_s: from_s, block })?;
+    }
+    let rows = sums.into_rows(&question)?;
+    Ok(v1::ShowHistoryResponse { rows, time_zone: calendar.time_zone_name().to_owned() })
+}
+
+impl HistoryQuery {
+    fn from_request(
+        calendar: &Calendar,
+        now_s: u64,
+        request: &v1::ShowHistoryRequest,
+    ) -> Result<Self, Status> {
+        let v1::ShowHistoryRequest { feature, more_features, from, until, last_s, .. } = request;
+        let time = |field: &str, text: &str| {
+            let seconds = calendar.parse_unix_s(text).map(|it| it.max(0).cast_unsigned());
+            seconds.ok_or_else(|| {
+                let expected = "expected a day or a time such as 2026-12-24 or 2026-12-24T14:30";
+                Status::invalid_argument(format!("{field} `{text}`: {expected}"))
+            })
+        };
+        let unit = step_unit(request.step());
+        let from_s = match (&**from, last_s) {
+            ("", 0) => step_start_s(calendar, CalendarUnit::Day, now_s),
+            ("", _) => {
+                step_start_s(calendar, unit.unwrap_or(MINUTE), now_s.saturating_sub(*last_s))
+            }
+            (from, _) => time("from", from)?,
+        };
+        let until_s = if until.is_empty() { u64::MAX } else { time("until", until)? };
+        // The present second belongs to the time, so that a minute is never empty.
+        let until_s = until_s.min(now_s + 1);
+        if from_s >= until_s {
+            let text = format!("`{from}` is in the future, or not before the end of the time");
+            return Err(Status::invalid_argument(text));
+        }
+        if unit == Some(MINUTE) && from_s < HistoryArchive::minute_retention_start_s(now_s) {
+            let text = "minutes are kept for 48 hours: ask for a later time, or for quarters";
+            return Err(Status::invalid_argument(text));
+        }
+        if more_features.len() > MAX_FEATURES {
+            return Err(Status::invalid_argument(format!("name at most {MAX_FEATURES} features")));
+        }
+        let features = more_features.iter().chain(Some(feature).filter(|it| !it.is_empty()));
+        let mut features: Vec<FeatureId> =
+            features.map(|it| parse_field("feature", it)).collect::<Result<_, _>>()?;
+        features.sort();
+        let next = |began: &u64| {
+            let unit = unit?;
+            let next = step_start_s(
+                calendar,
+                unit,
+                step_start_s(calendar, unit, *began) + max_step_length_s(unit),
+            );
+            Some(next).filter(|next| (began + 1..until_s).contains(next))
+        };
+        let steps = std::iter::successors(Some(from_s), next).take(MAX_ROWS + 1).collect();
+        Ok(Self { features, from_s, until_s, step_starts_s: steps, by_site: request.by_site })
+    }
+
+    fn includes_place(&self, place: &HistoryLocation) -> bool {
+        place.is_some() == self.by_site
+    }
+}
+
+const MINUTE: CalendarUnit = CalendarUnit::Seconds(60);
+
+/// `None`: the whole time is one step.
+fn step_unit(step: HistoryStep) -> Option<CalendarUnit> {
+    match step {
+        HistoryStep::Unspecified => None,
+        HistoryStep::Minute => Some(MINUTE),
+        HistoryStep::Quarter => Some(CalendarUnit::Seconds(900)),
+        HistoryStep::Hour => Some(CalendarUnit::Seconds(3_600)),
+        HistoryStep::Day => Some(CalendarUnit::Day),
+        HistoryStep::Month => Some(CalendarUnit::Month),
+    }
+}
+
+/// After this time the next step has begun, even if clocks were set back, and no later one has.
+fn max_step_length_s(unit: CalendarUnit) -> u64 {
+    match unit {
+        CalendarUnit::Seconds(seconds) => seconds.cast_unsigned(),
+        CalendarUnit::Day => 26 * 3_600,
+        CalendarUnit::Month => 32 * 86_400,
+    }
+}
+
+fn step_start_s(calendar: &Calendar, unit: CalendarUnit, at_s: u64) -> u64 {
+    calendar.start_of(unit, at_s.cast_signed()).map_or(at_s, |it| it.max(0).cast_unsigned())
+}
+
+impl QueryAccumulator {
+    fn add(
+        &mut self,
+        question: &HistoryQuery,
+        TimedBlock { slot_starts_s: from_s, block }: &TimedBlock,
+    ) -> Result<(), Status> {
+        let steps = &question.step_starts_s;
+        // Each slot that was asked for, when it began, and its step.
+        let slots = from_s.iter().enumerate().filter_map(|(slot, at_s)| {
+            let at_s = (*at_s)?;
+            Some((slot, at_s, steps.partition_point(|began| *began <= at_s).checked_sub(1)?))
+        });
+        let slots: Vec<(usize, u64, usize)> = slots.collect();
+        for (place, known_s) in
+            block.coverage_s().filter(|(place, _)| question.includes_place(place))
+        {
+            let sums = self.coverage_s.entry(place.clone()).or_insert_with(|| vec![0; steps.len()]);
+            for (slot, _, step) in &slots {
+                sums[*step] = sums[*step].saturating_add(known_s[*slot]);
+            }
+        }
+        for (feature, place, series) in block.series() {
+            let is_asked =
+                question.features.is_empty() || question.features.binary_search(feature).is_ok();
+            let is_used =
+                || slots.iter().any(|(slot, ..)| series.at(*slot) != UsedUnits::default());
+            if !(is_asked && question.includes_place(place) && is_used()) {
+                continue;
+            }
+            let sums = self.series_mut(question, feature, place)?;
+            for (slot, at_s, step) in &slots {
+                let (used, sum) = (series.at(*slot), &mut sums[*step]);
+                if used.peak > sum.used.peak {
+                    sum.peak_at_s = *at_s;
+                }
+                sum.used.add(&used);
+            }
+        }
+        Ok(())
+    }
+
+    /// The sums of a feature at a place.
+    fn series_mut(
+        &mut self,
+        question: &HistoryQuery,
+        feature: &FeatureId,
+        place: &HistoryLocation,
+    ) -> Result<&mut [StepUsage], Status> {
+        let (key, steps) = ((feature.clone(), place.clone()), question.step_starts_s.len());
+        if !self.used.contains_key(&key) && (self.used.len() + 1) * steps > MAX_ROWS {
+            return Err(too_many_rows_error());
+        }
+        Ok(self.used.entry(key).or_insert_with(|| vec![StepUsage::default(); steps]))
+    }
+
+    /// A row for each step, feature and place, even if nothing was used or known.
+    fn into_rows(mut self, question: &HistoryQuery) -> Result<Vec<v1::HistoryRow>, Status> {
+        let whole_cluster = (!question.by_site).then_some(None);
+        for place in self.coverage_s.keys().cloned().chain(whole_cluster).collect::<Vec<_>>() {
+            for feature in &question.features {
+                self.series_mut(question, feature, &place)?;
+            }
+        }
+        let ends = question.step_starts_s.iter().skip(1).chain([&question.until_s]);
+        let mut rows = Vec::new();
+        for (step, (from_s, until_s)) in question.step_starts_s.iter().zip(ends).enumerate() {
+            rows.extend(self.used.iter().map(|((feature, place), sums)| {
+                let known_s = self.coverage_s.get(place).map_or(0, |known_s| known_s[step]);
+                v1::HistoryRow {
+                    from_unix_s: from_s.cast_signed(),
+                    until_unix_s: until_s.cast_signed(),
+                    feature: feature.to_string(),
+                    site: place.as_ref().map(ToString::to_string).unwrap_or_default(),
+                    known_s,
+                    used: (known_s > 0).then(|| wire_usage(&sums[step])),
+                }
+            }));
+        }
+        Ok(rows)
+    }
+}
+
+fn wire_usage(sum: &StepUsage) -> v1::HistoryUse {
+    let StepUsage {
+        used: UsedUnits { unit_s, peak, waiting, unlicensed_callers: without },
+        peak_at_s,
+    } = *sum;
+    v1::HistoryUse { unit_s, peak, peak_unix_s: peak_at_s.cast_signed(), waiting, without }
+}
+
+fn too_many_rows_error() -> Status {
+    Status::invalid_argument(format!(
+        "the answer would have more than {MAX_ROWS} rows: ask for one feature, a shorter time or a \
+         longer step"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::archive::tests::{DAY_S, FIRST_MINUTE, minute, open};
+    use super::*;
+
+    #[test]
+    fn a_peak_has_its_time_and_hours_without_records_have_no_numbers() {
+        let home = tempfile::tempdir().unwrap();
+        let mut archive = open(&home);
+        for number in 0..30 {
+            archive.store_minute(&minute(FIRST_MINUTE + number, 60, number)).unwrap();
+        }
+        let ask = |from: &str, step: HistoryStep| {
+            let request = v1::ShowHistoryRequest {
+                feature: "cpa".to_owned(),
+                from: from.to_owned(),
+                until: "2026-12-20T03:00".to_owned(),
+                step: step.into(),
+                ..v1::ShowHistoryRequest::default()
+            };
+            let current = Some(minute(FIRST_MINUTE + 60, 20, 77));
+            run_query(&archive, current, &Calendar::default(), DAY_S + 86_400, &request)
+        };
+        let rows = ask("2026-12-20", HistoryStep::Hour).unwrap().rows;
+        let used = |row: &v1::HistoryRow| row.used.map(|it| (it.peak, it.peak_unix_s, it.without));
+        let peak_s = (DAY_S + 29 * 60).cast_signed();
+        let seen: Vec<_> = rows.iter().map(|row| (row.known_s, used(row))).collect();
+        let current_s = (DAY_S + 3_600).cast_signed();
+        let current = (20, Some((77, current_s, 1)));
+        assert_eq!(seen, [(1_800, Some((29, peak_s, 30))), current, (0, None)]);
+        let months = ask("2026-10-15", HistoryStep::Month).unwrap().rows;
+        assert_eq!(months.iter().map(|row| row.known_s).collect::<Vec<_>>(), [0, 0, 1_820]);
+        for (from, step) in [
+            ("soon", HistoryStep::Hour),
+            ("2026-12-18", HistoryStep::Minute),
+            ("2027-01-01", HistoryStep::Day),
+            ("1970-01-01", HistoryStep::Quarter),
+        ] {
+            let refused = ask(from, step).unwrap_err();
+            assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{refused}");
+        }
+    }
+}

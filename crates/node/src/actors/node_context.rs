@@ -1,0 +1,339 @@
+//! Finds the leader, and sends requests to it and to the grantors of other nodes.
+//!
+//! ```text
+//!  grantor ───── open, heartbeat, operate ──┐             ┌─▶ allocator, proposals, grantor: of this node
+//!  allocator ── recall ───────────────┼──▶ Reach ───┤
+//!  services ─ propose, node_reports ┘             └─▶ Peers ══▶ the same of another node
+//! ```
+//!
+//! [`NodeContext`] holds only handles, so it can be made before the actors that use it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use futures::future::join_all;
+use leasehold_clock::Clock;
+use leasehold_cloud::RejectedProxyCredentials;
+use leasehold_consensus::{Consensus, ProposeError};
+use leasehold_core::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
+use leasehold_core::grantor::message::{
+    HeartbeatAck, LedgerOperation, OpenLeaseResponse, OperationResponse, PeerResponse, Recall,
+};
+use leasehold_core::history::MinuteRecord;
+use leasehold_core::id::{NodeId, PoolId};
+use leasehold_core::journal::Journal;
+use leasehold_core::ledger::command::{Command, CommandOutcome};
+use leasehold_core::loss::VoterHealth;
+use leasehold_proto::v1;
+use tonic::Status;
+
+use crate::actors::allocator::handle::AllocatorHandle;
+use crate::actors::audit::AuditHandle;
+use crate::actors::grantor::handle::GrantorHandle;
+use crate::actors::grantor::peer_calls::PeerCallKind;
+use crate::actors::history::HistoryHandle;
+use crate::actors::journal::JournalHandle;
+use crate::actors::proposals::ProposalsHandle;
+use crate::calendar::Calendar;
+use crate::observations::Observations;
+use crate::peers::{NodeReports, PeerError, Peers};
+use crate::removal_signal::RemovalSignal;
+use crate::retry::not_executed;
+use crate::survey::{denials, dry_run, holders};
+
+/// Where the leader is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaderLocation {
+    Local,
+    Remote(NodeId),
+}
+
+/// Everything that this node can send requests to; cheap to clone. Requests to actors return `None`
+/// if their result is not known: try again.
+#[derive(Clone, Debug)]
+pub struct NodeContext {
+    pub(crate) node: NodeId,
+    pub(crate) clock: Clock,
+    /// This node is a restored copy, started to rehearse a restore while the original still runs. It
+    /// never reports to the vendor, and no other node can join it.
+    pub(crate) is_rehearsal: bool,
+    /// Shared by reports and diagnostics, so that neither sends a password that the proxy has refused.
+    pub(crate) refused_password: RejectedProxyCredentials,
+    pub(crate) consensus: Consensus,
+    pub(crate) proposals: ProposalsHandle,
+    pub(crate) allocator: AllocatorHandle,
+    pub(crate) grantor: GrantorHandle,
+    pub(crate) journal: JournalHandle,
+    pub(crate) audit: AuditHandle,
+    pub(crate) history: HistoryHandle,
+    pub(crate) peers: Peers,
+    pub(crate) removal_signal: RemovalSignal,
+    pub(crate) observations: Observations,
+    pub(crate) calendar: Calendar,
+}
+
+impl NodeContext {
+    /// Where the leader is: here, if this node leads and reaches a majority, or at another node
+    /// that was in contact lately.
+    pub async fn leader(&self) -> Option<LeaderLocation> {
+        if self.consensus.has_live_leader().await { self.last_known_leader() } else { None }
+    }
+
+    /// The node that leads.
+    pub async fn leader_id(&self) -> Option<NodeId> {
+        self.leader().await.map(|leader| match leader {
+            LeaderLocation::Local => self.node,
+            LeaderLocation::Remote(node) => node,
+        })
+    }
+
+    /// The same as [`NodeContext::leader`], for callers that can't go on without a leader.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE`: no leader is known.
+    pub(crate) async fn require_leader(&self) -> Result<LeaderLocation, Status> {
+        self.leader()
+            .await
+            .ok_or_else(|| not_executed("no leader is known: is a majority of the nodes up?"))
+    }
+
+    /// The cluster's voters, and whether each one answers this node.
+    pub(crate) async fn poll_voters(&self) -> VoterHealth {
+        let voters = self.consensus.status().voters.into_keys();
+        // Any answer counts, even from a node that is being stopped.
+        let asked = voters.map(async |voter| {
+            (voter, voter == self.node || self.peers.is_not_stopping(voter).await.is_ok())
+        });
+        VoterHealth(join_all(asked).await.into_iter().collect())
+    }
+
+    /// The last known leader, even if it is down. [`NodeContext::leader`] also asks the consensus whether
+    /// the leader is in contact, and the answer may take long while the consensus waits for its
+    /// disk. The grantor must not wait so long when it renews its lease, so its requests use only this
+    /// function. If the leader is down, these requests fail.
+    fn last_known_leader(&self) -> Option<LeaderLocation> {
+        let leadership = self.consensus.leadership();
+        let led = leadership.borrow();
+        if led.is_leader {
+            return Some(LeaderLocation::Local);
+        }
+        // After this node has lost the leadership, it may still be recorded as the leader.
+        let others = led.leader.as_ref().filter(|(node, _)| *node != self.node);
+        others.map(|(node, _)| LeaderLocation::Remote(*node))
+    }
+
+    /// Asks the leader for a lease of this node.
+    pub async fn open_lease(&self, request: OpenLeaseRequest) -> Option<OpenLeaseResponse> {
+        match self.last_known_leader()? {
+            LeaderLocation::Local => self.allocator.open_lease(request).await,
+            LeaderLocation::Remote(node) => {
+                self.signal_if_removed(self.peers.open_lease(node, request).await)
+            }
+        }
+    }
+
+    /// Sends a heartbeat to the leader, which renews this node's lease.
+    pub async fn heartbeat(&self, request: HeartbeatRequest) -> Option<HeartbeatAck> {
+        match self.last_known_leader()? {
+            LeaderLocation::Local => self.allocator.heartbeat(request).await,
+            LeaderLocation::Remote(node) => {
+                self.signal_if_removed(self.peers.heartbeat(node, request).await)
+            }
+        }
+    }
+
+    /// Sends an operation of this node's grantor to the leader.
+    pub async fn operate(&self, operation: LedgerOperation) -> Option<OperationResponse> {
+        match self.last_known_leader()? {
+            LeaderLocation::Local => self.allocator.operate(self.node, operation).await,
+            LeaderLocation::Remote(node) => {
+                self.signal_if_removed(self.peers.operate(node, operation).await)
+            }
+        }
+    }
+
+    /// Commits commands here, or at the leader if that is another node.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE`: no leader, or it is not known whether the commands were committed.
+    pub async fn propose(&self, commands: Vec<Command>) -> Result<Vec<CommandOutcome>, Status> {
+        // If some member may not know a command, the command is refused here and not sent. The
+        // leader itself may run an older version that can't read the command.
+        if let Some(refused) = self.proposals.refuse_unsupported(&commands) {
+            return Ok(refused);
+        }
+        match self.require_leader().await? {
+            LeaderLocation::Local => self
+                .proposals
+                .propose(commands)
+                .await
+                .map_err(|error| propose_error_to_status(&error)),
+            LeaderLocation::Remote(node) => Ok(self.peers.propose(node, &commands).await?),
+        }
+    }
+
+    /// What the nodes last reported to the leader, and how many log entries each node lacks.
+    pub async fn node_reports(&self) -> Option<(NodeReports, BTreeMap<NodeId, u64>)> {
+        // This node's own allocator is asked first. If this node is a leader without a majority,
+        // `leader` returns `None`, but the allocator still has the last reports and their age.
+        if let Some(reports) = self.allocator.node_reports().await {
+            return Some((reports, self.consensus.status().replication_lag()));
+        }
+        match self.leader().await? {
+            // This node leads, but its allocator doesn't run yet.
+            LeaderLocation::Local => None,
+            LeaderLocation::Remote(node) => ok_or_log(self.peers.node_reports(node).await),
+        }
+    }
+
+    /// Asks a node to return idle units. Returns how many units of each pool it will return.
+    pub async fn recall(&self, node: NodeId, recalls: Vec<Recall>) -> Option<Vec<(PoolId, u64)>> {
+        if node == self.node {
+            return self.grantor.recall(recalls).await.ok();
+        }
+        ok_or_log(self.peers.recall(node, recalls).await)
+    }
+
+    /// All members, and this node.
+    pub(crate) fn members(&self) -> BTreeSet<NodeId> {
+        self.consensus.read(|replica| {
+            let members = replica.ledger.nodes().filter(|(_, node)| !node.removed);
+            members.map(|(node, _)| node).chain([self.node]).collect()
+        })
+    }
+
+    /// Asks all members at the same time, and this node. `None`: the node did not answer.
+    pub(crate) async fn fan_out<T, F: Future<Output = Option<T>>>(
+        &self,
+        ask: impl Fn(NodeId) -> F,
+    ) -> BTreeMap<NodeId, Option<T>> {
+        let members = self.members();
+        let answers = join_all(members.iter().map(|node| ask(*node))).await;
+        members.into_iter().zip(answers).collect()
+    }
+
+    /// The last changes and refused attempts at a node, which may be this one.
+    pub(crate) async fn fetch_audit(
+        &self,
+        node: NodeId,
+        request: v1::ListAuditRequest,
+    ) -> Option<Vec<v1::AuditEntry>> {
+        if node == self.node {
+            return self.audit.list(request).await;
+        }
+        ok_or_log(self.peers.audit(node, request).await)
+    }
+
+    /// Which clients hold licenses of a node, which may be this one.
+    pub(crate) async fn fetch_holders(
+        &self,
+        node: NodeId,
+        request: &v1::ListHoldersRequest,
+    ) -> Option<v1::ListHoldersResponse> {
+        if node == self.node {
+            return holders::local_response(self, request).await;
+        }
+        ok_or_log(self.peers.holders(node, request.clone()).await)
+    }
+
+    /// The last checkouts that a node has denied.
+    pub(crate) async fn fetch_denials(
+        &self,
+        node: NodeId,
+        request: &v1::ListDenialsRequest,
+    ) -> Option<v1::ListDenialsResponse> {
+        if node == self.node {
+            return denials::local_response(self, request).await;
+        }
+        ok_or_log(self.peers.denials(node, request.clone()).await)
+    }
+
+    /// What a node would tell an engine now.
+    pub(crate) async fn dry_run_at(
+        &self,
+        node: NodeId,
+        request: &v1::ExplainRequest,
+    ) -> Option<v1::ExplainResponse> {
+        if node == self.node {
+            return dry_run::local_response(self, request).await;
+        }
+        ok_or_log(self.peers.dry_run(node, request.clone()).await)
+    }
+
+    /// What the leader has recorded of the current minute.
+    pub(crate) async fn current_history(&self) -> Option<MinuteRecord> {
+        match self.last_known_leader()? {
+            LeaderLocation::Local => self.history.current_minute().await,
+            LeaderLocation::Remote(node) => ok_or_log(self.peers.current_history(node).await),
+        }
+    }
+
+    /// The journal of a node, with everything that it has counted.
+    pub(crate) async fn fetch_journal(&self, node: NodeId) -> Option<Journal> {
+        if node == self.node {
+            return self.journal.snapshot().await;
+        }
+        ok_or_log(self.peers.journal(node).await)
+    }
+
+    /// Has a node add its usage to the totals, because that node is about to be removed. If the
+    /// node can't do so, the usage stays on its disk.
+    pub(crate) async fn flush_usage(&self, node: NodeId) {
+        ok_or_log(self.peers.flush_usage(node).await);
+    }
+
+    /// Passes receipts to the grantor of a node, which may be this one. Returns one reply per receipt,
+    /// in order.
+    pub(super) async fn send_peer_call(
+        &self,
+        (node, peer_call): (NodeId, PeerCallKind),
+        receipts: Vec<Bytes>,
+    ) -> Option<Vec<PeerResponse>> {
+        let is_here = node == self.node;
+        match peer_call {
+            PeerCallKind::HandOver => {
+                let answers = if is_here {
+                    self.grantor.hand_over(receipts, self.node).await.ok()
+                } else {
+                    ok_or_log(self.peers.hand_over(node, receipts).await)
+                };
+                Some(answers?.into_iter().map(PeerResponse::HandOver).collect())
+            }
+            PeerCallKind::Checkin => {
+                let ended = if is_here {
+                    self.grantor.handle_forwarded_checkins(receipts).await.ok()
+                } else {
+                    ok_or_log(self.peers.forward_checkins(node, receipts).await)
+                };
+                Some(ended?.into_iter().map(PeerResponse::ForwardCheckin).collect())
+            }
+        }
+    }
+
+    /// Returns the leader's response, or `None` after an error. If the error says that this node
+    /// was removed, this node ends.
+    fn signal_if_removed<T>(&self, answer: Result<T, PeerError>) -> Option<T> {
+        if let Err(error) = &answer
+            && error.is_removal()
+        {
+            self.removal_signal.notify(&error.to_string());
+        }
+        ok_or_log(answer)
+    }
+}
+
+/// Returns the response. After an error, logs the cause at debug level and returns `None`: the
+/// caller can only try again.
+fn ok_or_log<T>(answer: Result<T, PeerError>) -> Option<T> {
+    answer.inspect_err(|error| tracing::debug!(%error, "no answer from a peer")).ok()
+}
+
+pub(crate) fn propose_error_to_status(error: &ProposeError) -> Status {
+    match error {
+        ProposeError::TooLarge { .. } => Status::invalid_argument(error.to_string()),
+        ProposeError::NotLeader { .. } => not_executed(error.to_string()),
+        ProposeError::Unavailable { .. } | ProposeError::Refused { .. } | ProposeError::Stopped => {
+            Status::unavailable(error.to_string())
+        }
+    }
+}

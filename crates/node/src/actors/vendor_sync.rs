@@ -1,0 +1,240 @@
+//! The vendor sync actor: at the leader it feeds a [`VendorSync`], and sends its requests to the vendor.
+//!
+//! The [`VendorSync`] exists only while this node leads and has applied an entry of its own term. No
+//! failure of this actor ever stops granting or voting.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use leasehold_actor::{BoxError, CancellationToken};
+use leasehold_clock::Clock;
+use leasehold_cloud::{
+    CloudClient, CloudSettings, CloudSettingsError, VendorAnswer, VendorRequestError,
+};
+use leasehold_consensus::Leadership;
+use leasehold_core::id::{ShortText, Url};
+use leasehold_core::ledger::cloud::ReportSeed;
+use leasehold_core::ledger::cloud::command::ExchangeStep;
+use leasehold_core::ledger::command::CommandOutcome;
+use leasehold_core::vendor_sync::VendorSync;
+use leasehold_core::vendor_sync::message::{VendorRequest, VendorRequestOutcome, VendorSyncEffect};
+use leasehold_host::run_on_new_thread;
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::actors::node_context::NodeContext;
+use crate::actors::{now, wake_at};
+use crate::random::random;
+
+/// Time to read the certificate authorities and the password for the proxy.
+const FILE_READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub struct VendorSyncTask {
+    clock: Clock,
+    context: NodeContext,
+    settings: CloudSettings,
+    /// The term in which this node leads, and the vendor sync for it.
+    leading: Option<(u64, VendorSync)>,
+    completions: JoinSet<VendorSyncCompletion>,
+    /// Held by the thread that reads the files of the settings, so that there is only one.
+    file_read_lock: Arc<Mutex<()>>,
+}
+
+/// The result of an effect, with the term in which the [`VendorSync`] asked for it.
+enum VendorSyncCompletion {
+    Proposed { term: u64, token: u64, outcome: Option<CommandOutcome> },
+    Answered { term: u64, token: u64, answer: VendorRequestOutcome },
+}
+
+impl VendorSyncTask {
+    #[must_use]
+    pub fn new(clock: Clock, reach: NodeContext, settings: CloudSettings) -> Self {
+        let (leading, completions) = (None, JoinSet::new());
+        Self {
+            clock,
+            context: reach,
+            settings,
+            leading,
+            completions,
+            file_read_lock: Arc::default(),
+        }
+    }
+
+    /// # Errors
+    /// The task of an effect panicked, or the system has no random bytes.
+    pub async fn run(mut self, stop: CancellationToken) -> Result<(), BoxError> {
+        let mut leadership = self.context.consensus.leadership();
+        // The loop below then begins with the current leadership, and does not wait for a change.
+        leadership.mark_changed();
+        loop {
+            self.tick()?;
+            self.perform_effects();
+            let now = now(&self.clock);
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return Ok(()),
+                changed = leadership.changed() => {
+                    changed?;
+                    self.on_leadership(&leadership.borrow_and_update().clone());
+                }
+                Some(completion) = self.completions.join_next() => self.on_completion(completion?)?,
+                () = tokio::time::sleep_until(wake_at(now, VendorSync::next_wake(now))) => {}
+            }
+        }
+    }
+
+    fn on_leadership(&mut self, led: &Leadership) {
+        let is_leading = led.is_leader && led.is_ready && !self.context.is_rehearsal;
+        if !is_leading {
+            self.leading = None;
+        } else if self.leading.as_ref().is_none_or(|(term, _)| *term != led.term) {
+            self.leading = Some((led.term, VendorSync::new(self.context.node, now(&self.clock))));
+        }
+    }
+
+    fn tick(&mut self) -> Result<(), BoxError> {
+        let Some((_, vendor_sync)) = &mut self.leading else { return Ok(()) };
+        let (now, random_bytes) = (now(&self.clock), ReportSeed(random()?));
+        self.context.consensus.read(|replica| vendor_sync.on_tick(now, replica, random_bytes));
+        Ok(())
+    }
+
+    fn perform_effects(&mut self) {
+        let Some((term, vendor_sync)) = &mut self.leading else { return };
+        let term = *term;
+        for effect in vendor_sync.take_effects() {
+            match effect {
+                VendorSyncEffect::Propose { token, command } => {
+                    let proposals = self.context.proposals.clone();
+                    self.completions.spawn(async move {
+                        let outcomes = proposals.propose(vec![command]).await.ok();
+                        let outcome = outcomes.and_then(|mut outcomes| outcomes.pop());
+                        VendorSyncCompletion::Proposed { term, token, outcome }
+                    });
+                }
+                VendorSyncEffect::SendRequest { token, url, request: vendor_call } => {
+                    let client = self.make_client();
+                    self.completions.spawn(async move {
+                        let answer = match client.await {
+                            Ok(client) => call_vendor(client, &url, vendor_call).await,
+                            Err(error) => record_failed_call(
+                                &url,
+                                ExchangeStep::Connect,
+                                ShortText::from_text_lossy(&error.to_string()),
+                                0,
+                            ),
+                        };
+                        VendorSyncCompletion::Answered { term, token, answer }
+                    });
+                }
+            }
+        }
+    }
+
+    /// Makes the client on a thread of its own, because its files may be on a mount that hangs.
+    fn make_client(
+        &self,
+    ) -> impl Future<Output = io::Result<Result<CloudClient, CloudSettingsError>>> + use<> {
+        let (settings, refused) = (self.settings.clone(), self.context.refused_password.clone());
+        let reading = Arc::clone(&self.file_read_lock);
+        let made = async move {
+            let guard = reading.lock_owned().await;
+            let make = move || {
+                let _guard = guard;
+                CloudClient::new(&settings, &refused)
+            };
+            run_on_new_thread("vendor-files", make).await
+        };
+        timeout(FILE_READ_TIMEOUT, made).map(|made| {
+            made.unwrap_or_else(|_| {
+                Err(io::Error::other("the disk with the files of [cloud] does not answer"))
+            })
+        })
+    }
+
+    fn on_completion(&mut self, completion: VendorSyncCompletion) -> Result<(), BoxError> {
+        let Some((leading, vendor_sync)) = &mut self.leading else { return Ok(()) };
+        let now = now(&self.clock);
+        match completion {
+            VendorSyncCompletion::Proposed { term, token, outcome } if term == *leading => {
+                vendor_sync.on_proposed(now, token, outcome.as_ref());
+            }
+            VendorSyncCompletion::Answered { term, token, answer } if term == *leading => {
+                let random_bytes = ReportSeed(random()?);
+                self.context.consensus.read(|replica| {
+                    vendor_sync.on_response(now, replica, token, answer, random_bytes);
+                });
+            }
+            // The result belongs to an earlier term in which this node led. The vendor sync of that
+            // term is gone.
+            VendorSyncCompletion::Proposed { .. } | VendorSyncCompletion::Answered { .. } => {}
+        }
+        Ok(())
+    }
+}
+
+/// Sends a request to the vendor, and waits for its answer.
+async fn call_vendor(
+    client: Result<CloudClient, CloudSettingsError>,
+    url: &Url,
+    vendor_call: VendorRequest,
+) -> VendorRequestOutcome {
+    let client = match client {
+        Ok(client) => client,
+        Err(refused @ CloudSettingsError::RejectedPassword { .. }) => {
+            return record_failed_call(
+                url,
+                ExchangeStep::Proxy,
+                ShortText::from_text_lossy(&refused.to_string()),
+                0,
+            );
+        }
+        Err(unusable) => {
+            let error = BoxError::from(unusable);
+            let source = error.source().map(|source| format!(": {source}")).unwrap_or_default();
+            return record_failed_call(
+                url,
+                ExchangeStep::Connect,
+                ShortText::from_text_lossy(&format!("{error}{source}")),
+                0,
+            );
+        }
+    };
+    let (fetches_keys, answered) = match vendor_call {
+        VendorRequest::FetchKeys => (true, client.fetch_keys(url).await),
+        VendorRequest::SendReport(sealed) => (false, client.exchange(url, sealed).await),
+    };
+    match answered {
+        Ok(VendorAnswer::Bytes(bytes)) if fetches_keys => VendorRequestOutcome::Keys(bytes),
+        Ok(VendorAnswer::Bytes(bytes)) => {
+            metrics::counter!("leasehold_cloud_attempts_total", "outcome" => "answered")
+                .increment(1);
+            VendorRequestOutcome::Reply(bytes)
+        }
+        Ok(VendorAnswer::UnknownKey) => VendorRequestOutcome::UnknownKey,
+        Err(VendorRequestError {
+            step,
+            message: words,
+            retry_after_ms,
+            is_request_too_large: is_too_long,
+            ..
+        }) => {
+            let failure = record_failed_call(url, step, words.clone(), retry_after_ms);
+            if is_too_long { VendorRequestOutcome::TooLong { message: words } } else { failure }
+        }
+    }
+}
+
+fn record_failed_call(
+    url: &Url,
+    step: ExchangeStep,
+    words: ShortText,
+    retry_after_ms: u64,
+) -> VendorRequestOutcome {
+    tracing::warn!(%url, step = step.as_str(), "the vendor could not be reached: {words}");
+    metrics::counter!("leasehold_cloud_attempts_total", "outcome" => step.as_str()).increment(1);
+    VendorRequestOutcome::Failed { step, message: words, retry_after_ms }
+}

@@ -1,0 +1,166 @@
+//! Checks after a start that something answers at the node's own addresses. Engines, operators and
+//! other nodes use these addresses. A wrong one would otherwise be noticed only when another node
+//! fails.
+
+use std::convert::Infallible;
+use std::future::ready;
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use leasehold_actor::{BoxError, CancellationToken};
+use leasehold_core::id::ShortText;
+use leasehold_host::{ConnectFailure, Resolver};
+use tokio::time::timeout;
+use tower::Service;
+
+use crate::config::NodeConfig;
+use crate::observations::Observations;
+use crate::tls::{Connector, ConnectorError};
+
+/// Time for one connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A wrong address is reported when so many checks have failed. A machine that starts may not resolve
+/// its own name yet.
+const FAILURES_BEFORE_REPORT: u32 = 3;
+/// The pause after the first failed check. Each further pause is twice as long, up to the most.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(2);
+const MAX_BACKOFF: Duration = Duration::from_secs(3_600);
+
+#[derive(Clone)]
+pub(crate) struct AddressChecker {
+    observations: Observations,
+    addresses: Vec<AdvertisedAddress>,
+}
+
+/// An address that the node announces.
+#[derive(Clone)]
+struct AdvertisedAddress {
+    /// The key in the configuration.
+    key: &'static str,
+    address: String,
+    /// Connects as an engine would. `None`: only the port is tried, because a client needs a
+    /// certificate there.
+    connector: Option<Connector>,
+    /// That of the connector, if there is one.
+    resolver: Resolver,
+}
+
+impl AddressChecker {
+    /// `engine` connects as an engine without a certificate. `None`: the node accepts no such
+    /// engines.
+    pub(crate) fn new(
+        config: &NodeConfig,
+        observations: Observations,
+        engine: Option<Connector>,
+    ) -> Self {
+        // The system chooses port 0 anew at each start, so nobody relies on such an address.
+        let addresses =
+            config.advertised_addresses_by_key().into_iter().filter(|(_, it)| !it.ends_with(":0"));
+        let addresses = addresses.map(|(key, address)| {
+            let connector = engine.clone().filter(|_| key == "engine_address");
+            let resolver = connector.as_ref().map(Connector::resolver).cloned().unwrap_or_default();
+            AdvertisedAddress { key, address, connector, resolver }
+        });
+        Self { observations, addresses: addresses.collect() }
+    }
+
+    /// Repeats the check until something answers at all addresses.
+    ///
+    /// # Errors
+    /// None. This runs until `stop`.
+    pub(crate) async fn run(self, stop: CancellationToken) -> Result<(), BoxError> {
+        let checks = async {
+            let (mut pause, mut known) = (INITIAL_BACKOFF, Vec::new());
+            for check in 1_u32.. {
+                let wrong = self.find_unreachable().await;
+                if check >= FAILURES_BEFORE_REPORT || wrong.is_empty() {
+                    for address in wrong.iter().filter(|it| !known.contains(*it)) {
+                        tracing::warn!("{address}. {}", address_advice(address.as_str()));
+                    }
+                    self.observations.set_wrong_addresses(wrong.clone());
+                    known.clone_from(&wrong);
+                }
+                if wrong.is_empty() {
+                    return;
+                }
+                tokio::time::sleep(pause).await;
+                pause = (2 * pause).min(MAX_BACKOFF);
+            }
+        };
+        if stop.run_until_cancelled(checks).await.is_some() {
+            stop.cancelled().await;
+        }
+        Ok(())
+    }
+
+    /// Describes each address at which nothing answers.
+    async fn find_unreachable(&self) -> Vec<ShortText> {
+        let checked = self.addresses.iter().map(|it| it.check());
+        futures::future::join_all(checked).await.into_iter().flatten().collect()
+    }
+}
+
+impl AdvertisedAddress {
+    async fn check(&self) -> Option<ShortText> {
+        let reason = match timeout(CONNECT_TIMEOUT, self.connect()).await {
+            Ok(Ok(())) => return None,
+            Ok(Err(reason)) => reason,
+            Err(_) => match self.resolver.timeout_cause(&self.address) {
+                Some(error) => error.to_string(),
+                None => format!("no connection within {} s", CONNECT_TIMEOUT.as_secs()),
+            },
+        };
+        let Self { key, address, .. } = self;
+        Some(ShortText::from_text_lossy(&format!(
+            "{key} {address} can't be reached from this node: {reason}"
+        )))
+    }
+
+    /// Connects, and returns the reason if that fails.
+    async fn connect(&self) -> Result<(), String> {
+        // This machine can connect to 0.0.0.0, but no other one can.
+        if self.address.parse().is_ok_and(|it: SocketAddr| it.ip().is_unspecified()) {
+            return Err("it stands for all addresses of a machine".to_owned());
+        }
+        let Some(mut connector) = self.connector.clone() else {
+            let no_handshake = |_| ready(Ok::<(), Infallible>(()));
+            return match self.resolver.connect(&self.address, no_handshake).await {
+                Ok(()) => Ok(()),
+                Err(ConnectFailure::Lookup(_)) => Err(UNKNOWN_NAME.to_owned()),
+                Err(ConnectFailure::Tcp(error)) => Err(describe_connect_error(&error)),
+            };
+        };
+        let Ok(uri) = format!("http://{}", self.address).parse() else { return Ok(()) };
+        match connector.call(uri).await {
+            Err(ConnectorError::Unreachable { source, .. }) => Err(describe_connect_error(&source)),
+            Err(ConnectorError::Lookup(_)) => Err(UNKNOWN_NAME.to_owned()),
+            Err(error) if error.is_wrong_host() => {
+                Err("the node's certificate is not valid for this name".to_owned())
+            }
+            // After another error, a proxy with a certificate of its own may stand before the node.
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+}
+
+/// How to correct an address, by its description.
+pub(crate) fn address_advice(wrong: &str) -> &'static str {
+    if wrong.starts_with("peer_address") {
+        // The cluster keeps this address from when the node joined.
+        "Correct it in the node's configuration, restart the node, and run `leasehold node set-address`"
+    } else {
+        "Correct it in the node's configuration, and restart the node"
+    }
+}
+
+const UNKNOWN_NAME: &str = "this machine can't look the name up";
+
+/// The cause in words that an operator can act on.
+fn describe_connect_error(error: &io::Error) -> String {
+    if error.kind() == io::ErrorKind::ConnectionRefused {
+        "nothing listens there".to_owned()
+    } else {
+        error.to_string()
+    }
+}

@@ -1,0 +1,159 @@
+//! Founding a cluster on a node that has no data yet.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use leasehold_consensus::{Consensus, InitializeError, Peer};
+use leasehold_core::id::{ClusterId, Generation, NodeId};
+use leasehold_core::ledger::command::{
+    BootstrapConfig, Command, CommandOutcome, CommandRefusal, OperatorOrder,
+};
+use leasehold_core::time::Timings;
+use leasehold_storage::{MembershipState, MembershipStore, OpenError};
+use tokio::sync::Mutex;
+
+use crate::actors::proposals::ProposalsHandle;
+use crate::membership::{initial_members, with_order};
+use crate::random::random;
+
+/// How long to wait until this node leads its new cluster. A single node elects itself within an
+/// election timeout, which is much shorter.
+const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Founds a cluster, once.
+#[derive(Clone)]
+pub struct Bootstrapper {
+    pub(crate) node: NodeId,
+    pub(crate) peer: Peer,
+    /// Used if the operator gives no timings.
+    pub(crate) default_timings: Timings,
+    /// How long a day lasts when contact with the vendor is counted. It is shorter only in test
+    /// clusters.
+    pub(crate) contact_day_ms: u64,
+    pub(crate) consensus: Consensus,
+    pub(crate) proposals: ProposalsHandle,
+    pub(crate) directory: Arc<Mutex<dyn MembershipStore>>,
+}
+
+/// Why no cluster was founded.
+#[derive(Debug, thiserror::Error)]
+pub enum BootstrapError {
+    #[error("this node already belongs to cluster {cluster}")]
+    AlreadyBootstrapped { cluster: ClusterId },
+    #[error("{reason}")]
+    Refused { reason: String },
+    #[error("the cluster could not be founded: {reason}; try again")]
+    Failed { reason: String },
+}
+
+impl Bootstrapper {
+    /// Founds a cluster with this node as its only member, and returns its id.
+    ///
+    /// If a founding was interrupted, the next attempt completes it. Timings and keys that the
+    /// interrupted attempt had committed to the log stay in force.
+    ///
+    /// # Errors
+    /// The node belongs to a cluster or joins one, the timings are invalid, the node was not
+    /// elected in time, or its disk can't be written.
+    pub async fn bootstrap(
+        &self,
+        timings: Option<Timings>,
+        trusted_keys: Vec<[u8; 32]>,
+        order: &OperatorOrder,
+    ) -> Result<ClusterId, BootstrapError> {
+        let timings = timings.unwrap_or(self.default_timings);
+        timings
+            .validate()
+            .map_err(|error| BootstrapError::Refused { reason: error.to_string() })?;
+        // This lock is held to the end: if two operators run `init` at the same time, there is
+        // still only one cluster.
+        let mut directory = self.directory.lock().await;
+        let is_founding =
+            matches!(directory.membership_state(), MembershipState::Bootstrapping { .. });
+        if let Some(cluster) = self.bootstrapped_cluster().filter(|_| !is_founding) {
+            return Err(BootstrapError::AlreadyBootstrapped { cluster });
+        }
+        let ids = (
+            ClusterId(random().map_err(bootstrap_failed)?),
+            Generation(random().map_err(bootstrap_failed)?),
+        );
+        // If an earlier attempt was interrupted, `begin_bootstrap` returns the ids that were chosen
+        // then, and this attempt continues with them.
+        let begun = directory.begin_bootstrap(ids.0, ids.1).map_err(|error| {
+            if matches!(error, OpenError::WrongState { .. }) {
+                BootstrapError::Refused { reason: error.to_string() }
+            } else {
+                bootstrap_failed(error)
+            }
+        });
+        let (cluster, generation) = begun?;
+        // The consensus needs the new membership state, which decides whose messages it accepts.
+        self.consensus.set_membership_state(directory.membership_state());
+        // An earlier attempt may have committed the founding to the log, and have been interrupted
+        // before the directory recorded the membership. Then only that record is missing.
+        if self.bootstrapped_cluster() != Some(cluster) {
+            self.elect_self().await?;
+            self.commit_bootstrap(cluster, timings, trusted_keys, order).await?;
+        }
+        directory.become_member(cluster, generation).map_err(bootstrap_failed)?;
+        self.consensus.set_membership_state(directory.membership_state());
+        Ok(cluster)
+    }
+
+    /// Commits the founding, and this node's admission, to the log.
+    async fn commit_bootstrap(
+        &self,
+        cluster: ClusterId,
+        timings: Timings,
+        trusted_keys: Vec<[u8; 32]>,
+        order: &OperatorOrder,
+    ) -> Result<(), BootstrapError> {
+        let receipt_key = random().map_err(bootstrap_failed)?;
+        let level = self.consensus.read(|replica| replica.supported_levels.highest);
+        let contact_day_ms = self.contact_day_ms;
+        let founding =
+            BootstrapConfig { cluster, timings, receipt_key, trusted_keys, level, contact_day_ms };
+        let Peer { site, name, .. } = self.peer.clone();
+        let admit = Command::Admit { node: self.node, site, name };
+        let commands = [Command::Bootstrap(founding), admit];
+        let commands = commands.map(|command| with_order(order.clone(), command)).to_vec();
+        let outcomes = self.proposals.propose(commands).await.map_err(bootstrap_failed)?;
+        // The outcome of the founding is enough. Both commands are in one log entry, and the ledger
+        // refuses the admission only if an earlier attempt has admitted this node already.
+        match outcomes.into_iter().next() {
+            Some(CommandOutcome::Done) => Ok(()),
+            Some(CommandOutcome::Refused(CommandRefusal::AlreadyBootstrapped {
+                cluster: known,
+            })) if known == cluster => Ok(()),
+            Some(CommandOutcome::Refused(refusal)) => {
+                Err(BootstrapError::Refused { reason: refusal.to_string() })
+            }
+            Some(_) | None => Err(bootstrap_failed("the ledger gave no answer")),
+        }
+    }
+
+    /// The cluster in the ledger, if there is one.
+    fn bootstrapped_cluster(&self) -> Option<ClusterId> {
+        self.consensus
+            .read(|replica| replica.ledger.bootstrap_config().map(|founding| founding.cluster))
+    }
+
+    /// Makes this node the only voter, and waits until it leads.
+    async fn elect_self(&self) -> Result<(), BootstrapError> {
+        match self.consensus.initialize(initial_members(self.node, &self.peer)).await {
+            // `AlreadyInitialized`: an earlier attempt was interrupted after this step.
+            Ok(()) | Err(InitializeError::AlreadyInitialized) => {}
+            Err(error) => return Err(bootstrap_failed(error)),
+        }
+        let mut leadership = self.consensus.leadership();
+        let led = leadership.wait_for(|led| led.is_leader && led.is_ready);
+        match tokio::time::timeout(SELF_ELECTION_TIMEOUT, led).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) | Err(_) => Err(bootstrap_failed("this node was not elected in time")),
+        }
+    }
+}
+
+fn bootstrap_failed(reason: impl std::fmt::Display) -> BootstrapError {
+    BootstrapError::Failed { reason: reason.to_string() }
+}

@@ -1,0 +1,232 @@
+//! Changes of members that happen by themselves. The leader promotes learners, and
+//! completes what an earlier leader left half done. A node without a leader asks whether it
+//! still belongs to the cluster.
+
+use std::time::Duration;
+
+use leasehold_actor::{BoxError, CancellationToken};
+use leasehold_consensus::{Leadership, Peer};
+use leasehold_core::id::NodeId;
+use leasehold_core::ledger::command::{Command, MemberChange};
+use tokio::time::Instant;
+
+use super::change::{has_caught_up, with_change_timeout};
+use super::{Membership, MembershipError, unavailable};
+use crate::random::random;
+
+/// How often to check the members. A learner gets its vote within this time after it has caught up.
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
+/// How often to check that the data directory still has its file `stamp`, and to write it again if
+/// it is missing.
+const METADATA_REPAIR_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a node looks for a leader before it asks whether it was removed: the time of a few
+/// elections. A node that was removed while it was down never finds a leader again, because no
+/// leader sends it anything, and no node votes for it.
+const REMOVAL_CHECK_AFTER: Duration = Duration::from_secs(5);
+
+impl Membership {
+    /// Looks after the members until `stop`.
+    ///
+    /// # Errors
+    /// None.
+    pub async fn run(self, stop: CancellationToken) -> Result<(), BoxError> {
+        let mut ticks = tokio::time::interval(RECONCILE_INTERVAL);
+        let mut stamp = tokio::time::interval(METADATA_REPAIR_INTERVAL);
+        let mut leader_seen_at = Instant::now();
+        let mut noted_term = 0;
+        let mut noted_exchange = 0;
+        loop {
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return Ok(()),
+                _ = stamp.tick() => {
+                    if let Err(error) = self.directory.lock().await.repair() {
+                        tracing::warn!(
+                            %error,
+                            "the file `stamp` is missing in the data directory, and this node \
+                             can't write it again: check the disk"
+                        );
+                    }
+                }
+                _ = ticks.tick() => {}
+            }
+            if self.context.leader().await.is_some() {
+                leader_seen_at = Instant::now();
+            }
+            let Leadership { is_ready, term, .. } = *self.consensus.leadership().borrow();
+            if is_ready {
+                if noted_term < term && self.record_leadership(term).await {
+                    noted_term = term;
+                }
+                self.reconcile_members(&mut noted_exchange).await;
+            } else if leader_seen_at.elapsed() > REMOVAL_CHECK_AFTER {
+                self.check_if_removed().await;
+                leader_seen_at = Instant::now();
+            }
+        }
+    }
+
+    /// Records in the event log that this node leads.
+    async fn record_leadership(&self, term: u64) -> bool {
+        let change = MemberChange::BecameLeader { term };
+        self.commit(Command::RecordMemberChange { node: self.node, change }).await.is_ok()
+    }
+
+    async fn reconcile_members(&self, noted_exchange: &mut u64) {
+        // If the lock is taken, a change of members is under way. Then the next check looks after
+        // the members.
+        let Ok(_changing) = self.change_lock.try_lock() else { return };
+        self.step_down_if_diverged().await;
+        self.step_down_if_vendor_unreachable(noted_exchange).await;
+        self.finish_joint_change().await;
+        self.publish_own_address().await;
+        self.complete_removals().await;
+        self.rotate_receipt_key().await;
+        self.promote_learners().await;
+    }
+
+    /// Hands over leadership if this node's ledger differs from most others. Such a leader would
+    /// decide by data that no other node has.
+    async fn step_down_if_diverged(&self) {
+        let odd =
+            self.consensus.read(|replica| replica.divergence_detector.diverged_nodes(self.node));
+        if !odd.contains(&self.node) {
+            return;
+        }
+        let Some(successor) = self.choose_successor(|node| !odd.contains(&node)).await else {
+            return;
+        };
+        tracing::error!(
+            %successor,
+            "this node leads, but its ledger differs from most others: it hands over leadership"
+        );
+        if let Err(error) = self.consensus.transfer_leader(successor).await {
+            tracing::debug!(%error, "leadership was not handed over");
+        }
+    }
+
+    /// Hands over leadership if this node can't reach the vendor, because only the leader reports. The
+    /// ledger says whose turn it is. Each further failed exchange leads to one attempt. `noted_exchange`
+    /// is the number of the newest exchange that this function has seen.
+    async fn step_down_if_vendor_unreachable(&self, noted_exchange: &mut u64) {
+        let (has_had_its_turn, newest) = self.consensus.read(|replica| {
+            let newest = replica.ledger.cloud().exchanges().next_back().map_or(0, |it| it.number);
+            (replica.ledger.has_exhausted_report_attempts(self.node), newest)
+        });
+        if !has_had_its_turn || newest == std::mem::replace(noted_exchange, newest) {
+            return;
+        }
+        let may_try =
+            |node| self.consensus.read(|replica| replica.ledger.is_report_backoff_over(node));
+        let Some(successor) = self.choose_successor(may_try).await else { return };
+        tracing::warn!(
+            %successor,
+            "this node leads and can't reach the vendor: it hands over leadership, so that another \
+             node tries"
+        );
+        if let Err(error) = self.consensus.transfer_leader(successor).await {
+            tracing::debug!(%error, "leadership was not handed over");
+        }
+    }
+
+    /// Completes a change of voters that an earlier leader has left half done.
+    async fn finish_joint_change(&self) {
+        if !self.consensus.committed_status().is_joint {
+            return;
+        }
+        match with_change_timeout(self.consensus.finish_joint_consensus()).await {
+            Ok(()) => tracing::info!(
+                "this node has completed a change of voters that an earlier leader had begun"
+            ),
+            Err(error) => tracing::debug!(%error, "a change of voters is still half done"),
+        }
+    }
+
+    /// Records the address in this node's configuration, if the node is the only member. It may have
+    /// founded the cluster without an address, or with another one. Nodes that join ask there.
+    async fn publish_own_address(&self) {
+        let status = self.consensus.committed_status();
+        let members = status.voters.len() + status.learners.len();
+        let Some(own) = status.member(self.node).filter(|_| members == 1) else { return };
+        if self.peer.address.is_empty() || self.peer.address == own.address {
+            return;
+        }
+        let peer = Peer { address: self.peer.address.clone(), ..own.clone() };
+        if let Err(error) = with_change_timeout(self.consensus.set_peer(self.node, peer)).await {
+            tracing::debug!(%error, "the cluster still has the former address of this node");
+        }
+    }
+
+    /// Removes the nodes from Raft's membership that only the ledger has removed so far.
+    async fn complete_removals(&self) {
+        let status = self.consensus.committed_status();
+        let members = status.voters.keys().chain(status.learners.keys());
+        let removed = members.copied().filter(|node| *node != self.node && self.is_removed(*node));
+        for node in removed {
+            if let Err(error) = self.complete_removal(node).await {
+                tracing::debug!(%node, %error, "a removed node is still in the consensus");
+            } else {
+                tracing::info!(%node, "this node has completed the removal of another node");
+            }
+        }
+    }
+
+    /// Replaces the key of the receipts after a node was removed. This waits until the removed node
+    /// is out of Raft, because until then it gets the log, and with it the new key.
+    async fn rotate_receipt_key(&self) {
+        let status = self.consensus.committed_status();
+        let is_due = self.consensus.read(|replica| replica.ledger.needs_new_receipt_key());
+        let mut members = status.voters.keys().chain(status.learners.keys());
+        if !is_due || status.is_joint || members.any(|node| self.is_removed(*node)) {
+            return;
+        }
+        let replaced = match random() {
+            Ok(secret) => self.commit(Command::RotateReceiptKey { secret }).await,
+            Err(error) => Err(unavailable(format!("no random key: {error}"))),
+        };
+        match replaced {
+            Ok(()) => tracing::info!("receipts have a new key, because a node was removed"),
+            Err(error) => {
+                tracing::warn!(%error, "this node can't replace the key of the receipts yet, and tries again")
+            }
+        }
+    }
+
+    async fn complete_removal(&self, node: NodeId) -> Result<(), MembershipError> {
+        self.require_quorum_without(node, &self.consensus.committed_status())?;
+        self.remove_from_raft(node).await
+    }
+
+    async fn promote_learners(&self) {
+        let status = self.consensus.committed_status();
+        let learners = status.learners.keys().copied();
+        for node in learners.filter(|node| has_caught_up(&status, *node)) {
+            if self.is_removed(node) {
+                continue;
+            }
+            match self.promote(node).await {
+                Ok(()) => {
+                    tracing::info!(%node, "a node has received the whole log, and votes from now on")
+                }
+                // The leader may have changed. The node is promoted at one of the next checks.
+                Err(error) => tracing::debug!(%node, %error, "not promoted"),
+            }
+        }
+    }
+
+    /// Asks the other members that this node knows, until one says that this node was removed.
+    async fn check_if_removed(&self) {
+        let status = self.consensus.status();
+        let members = status.voters.iter().chain(&status.learners);
+        let Some((own, _)) = self.consensus.membership_state().generation() else { return };
+        for (_, peer) in members.filter(|(node, _)| **node != self.node) {
+            let Ok(known) = self.fetch_description(&peer.address).await else { continue };
+            if known.is_removed && known.cluster_id == own.0[..] {
+                self.context
+                    .removal_signal
+                    .notify("this node was removed from the cluster while it was away");
+                return;
+            }
+        }
+    }
+}

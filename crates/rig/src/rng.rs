@@ -1,0 +1,63 @@
+//! Random numbers for load: arrivals and durations. Not for secrets.
+
+use std::time::Duration;
+
+/// The random number generator splitmix64 (Steele, Lea and Flood, 2014).
+#[derive(Clone, Debug)]
+pub struct SeededRng(u64);
+
+impl SeededRng {
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
+        Self(seed)
+    }
+
+    /// Returns a number from 0 to below `bound`, or 0 if `bound` is 0.
+    pub fn below(&mut self, bound: u64) -> u64 {
+        self.next_u64() % bound.max(1)
+    }
+
+    /// Returns a random time until the next event, such as an arrival. `mean` is the mean time
+    /// between two events. The events are independent: they are a Poisson process.
+    pub fn exponential(&mut self, mean: Duration) -> Duration {
+        mean.mul_f64(-(1.0 - self.fraction()).ln())
+    }
+
+    /// Returns a random duration from `least` to `most`. For example, 2 to 4 s is as likely as 4 to
+    /// 8 s. So there are many short phone calls and some long ones.
+    pub fn log_uniform(&mut self, least: Duration, most: Duration) -> Duration {
+        least.mul_f64((most.as_secs_f64() / least.as_secs_f64()).powf(self.fraction()))
+    }
+
+    /// Returns a number from 0 to below 1.
+    #[expect(clippy::cast_precision_loss, reason = "53 bits are exact")]
+    fn fraction(&mut self) -> f64 {
+        (self.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
+    }
+
+    fn next_u64(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        let mut mixed = self.0;
+        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        mixed ^ (mixed >> 31)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_keep_their_bounds_and_arrivals_their_mean() {
+        let mut rng = SeededRng::new(9);
+        let (least, most) = (Duration::from_secs(2), Duration::from_secs(60));
+        let mut total = Duration::ZERO;
+        for _ in 0..10_000 {
+            let call = rng.log_uniform(least, most);
+            assert!(call >= least && call <= most, "{call:?}");
+            total += rng.exponential(Duration::from_secs(1));
+        }
+        assert!((9_500..10_500).contains(&total.as_secs()), "{total:?}");
+    }
+}

@@ -1,0 +1,206 @@
+//! The engines' own record of when they could use which units. The SDK reports each change to an
+//! observer, which writes it here. A *guard* is the SDK's object for the license of one phone call.
+//!
+//! A use begins when the grant *arrives* at the engine. While the request waited in the node's
+//! queue, another engine may have used the same unit, which is no error. A use ends with the first
+//! of these: the deadline that the engine counted, the lapse, the end of the guard. The SDK reports
+//! the end before it sends the check-in. So no use seems to overlap with the next use of the same
+//! unit.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use leasehold_client::{Observer, Use};
+
+use super::use_summary::{UseInterval, UseSummary};
+
+/// One record for many engines, which all use the same clock.
+#[derive(Debug, Default)]
+pub struct UseLog {
+    uses: Mutex<UseLogState>,
+}
+
+#[derive(Debug, Default)]
+struct UseLogState {
+    /// The uses that have not ended, by engine and guard. Until its end is reported, a use counts
+    /// until its newest deadline.
+    open: BTreeMap<(usize, u64), UseInterval>,
+    closed: Vec<UseInterval>,
+    /// Guards that lost their license, by engine and guard. If a guard gets another license, it is
+    /// still for the same phone call.
+    lapsed: BTreeSet<(usize, u64)>,
+    calls_started: usize,
+    calls_lost: usize,
+}
+
+/// Writes the uses of one engine to the record.
+#[derive(Debug)]
+pub struct UseObserver {
+    log: Arc<UseLog>,
+    engine: usize,
+}
+
+impl UseLog {
+    /// Returns the observer for the SDK client of `engine`.
+    #[must_use]
+    pub fn observer(self: &Arc<Self>, engine: usize) -> Arc<UseObserver> {
+        Arc::new(UseObserver { log: Arc::clone(self), engine })
+    }
+
+    /// Returns every use. A use that is still running ends at its deadline.
+    #[must_use]
+    pub fn intervals(&self) -> Vec<UseInterval> {
+        let uses = self.lock();
+        uses.closed.iter().chain(uses.open.values()).cloned().collect()
+    }
+
+    /// Returns a verdict on everything recorded so far.
+    #[must_use]
+    pub fn summary(&self) -> UseSummary {
+        let (calls, lost) = (self.calls_started(), self.calls_lost());
+        UseSummary { calls_started: calls, calls_lost: lost, intervals: self.intervals() }
+    }
+
+    /// Returns how many phone calls were licensed at their start.
+    #[must_use]
+    pub fn calls_started(&self) -> usize {
+        self.lock().calls_started
+    }
+
+    /// Returns how often a phone call lost its license before it ended.
+    #[must_use]
+    pub fn calls_lost(&self) -> usize {
+        self.lock().calls_lost
+    }
+
+    /// Returns the units that engines can use at `now_ms`, by feature.
+    #[must_use]
+    pub fn units_in_use(&self, now_ms: u64) -> BTreeMap<String, u64> {
+        let mut in_use = BTreeMap::new();
+        for interval in self.lock().open.values().filter(|open| open.until_ms > now_ms) {
+            for (feature, units) in &interval.lines {
+                *in_use.entry(feature.clone()).or_default() += units;
+            }
+        }
+        in_use
+    }
+
+    /// Returns how many uses are running at `now_ms`.
+    #[must_use]
+    pub fn calls_running(&self, now_ms: u64) -> usize {
+        self.calls_running_where(now_ms, |_| true)
+    }
+
+    /// Like [`UseLog::calls_running`], only for engines that are `wanted`.
+    #[must_use]
+    pub fn calls_running_where(&self, now_ms: u64, wanted: impl Fn(usize) -> bool) -> usize {
+        let uses = self.lock();
+        let open = uses.open.iter().filter(|(_, open)| open.until_ms > now_ms);
+        open.filter(|((engine, _), _)| wanted(*engine)).count()
+    }
+
+    fn record(&self, engine: usize, event: &Use) {
+        let uses = &mut *self.lock();
+        match event {
+            Use::Began { guard, lines, at_ms, valid_until_ms, .. } => {
+                let key = (engine, *guard);
+                uses.close(key, *at_ms);
+                uses.calls_started += usize::from(!uses.lapsed.remove(&key));
+                let (lines, from_ms) = (lines.clone(), *at_ms);
+                let until_ms = *valid_until_ms;
+                uses.open.insert(key, UseInterval { lines, from_ms, until_ms });
+            }
+            Use::Extended { guard, valid_until_ms, .. } => {
+                if let Some(open) = uses.open.get_mut(&(engine, *guard)) {
+                    open.until_ms = open.until_ms.max(*valid_until_ms);
+                }
+            }
+            Use::Lapsed { guard, at_ms } => {
+                uses.calls_lost += 1;
+                uses.lapsed.insert((engine, *guard));
+                uses.close((engine, *guard), *at_ms);
+            }
+            Use::Ended { guard, at_ms } => {
+                let key = (engine, *guard);
+                uses.lapsed.remove(&key);
+                // The phone call continued after its deadline, so it had lost its license.
+                let is_late = uses.open.get(&key).is_some_and(|open| open.until_ms < *at_ms);
+                uses.calls_lost += usize::from(is_late);
+                uses.close(key, *at_ms);
+            }
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, UseLogState> {
+        self.uses.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl UseLogState {
+    fn close(&mut self, key: (usize, u64), at_ms: u64) {
+        if let Some(mut interval) = self.open.remove(&key) {
+            interval.until_ms = interval.until_ms.min(at_ms);
+            self.closed.push(interval);
+        }
+    }
+}
+
+impl Observer for UseObserver {
+    fn on_use(&self, event: &Use) {
+        self.log.record(self.engine, event);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn began_event(guard: u64, at_ms: u64, valid_until_ms: u64) -> Use {
+        let lines = vec![("cpa".to_owned(), 2)];
+        Use::Began { guard, lines, sent_ms: at_ms - 1, at_ms, valid_until_ms }
+    }
+
+    fn spans(record: &UseLog) -> Vec<(u64, u64)> {
+        record.intervals().iter().map(|interval| (interval.from_ms, interval.until_ms)).collect()
+    }
+
+    #[test]
+    fn a_use_lasts_from_the_grant_to_the_end_of_the_guard() {
+        let record = Arc::new(UseLog::default());
+        let witness = record.observer(0);
+        witness.on_use(&began_event(1, 100, 400));
+        witness.on_use(&Use::Extended { guard: 1, at_ms: 200, valid_until_ms: 500 });
+        assert_eq!(record.units_in_use(450), BTreeMap::from([("cpa".to_owned(), 2)]));
+        assert_eq!((record.calls_running(450), record.calls_running(500)), (1, 0));
+        assert_eq!(record.calls_running_where(450, |engine| engine == 1), 0);
+        witness.on_use(&Use::Ended { guard: 1, at_ms: 420 });
+        assert_eq!(spans(&record), [(100, 420)]);
+        assert!(record.units_in_use(410).is_empty());
+    }
+
+    #[test]
+    fn a_lapse_ends_a_use_and_a_new_grant_begins_another() {
+        let record = Arc::new(UseLog::default());
+        let witness = record.observer(0);
+        witness.on_use(&began_event(1, 100, 400));
+        witness.on_use(&Use::Lapsed { guard: 1, at_ms: 400 });
+        witness.on_use(&began_event(1, 600, 900));
+        assert_eq!(
+            (record.calls_started(), record.calls_lost()),
+            (1, 1),
+            "one call lost its license once"
+        );
+        witness.on_use(&Use::Ended { guard: 1, at_ms: 950 });
+        assert_eq!(spans(&record), [(100, 400), (600, 900)], "no use outlasts its deadline");
+        assert_eq!(record.calls_lost(), 2, "the call continued after its deadline");
+    }
+
+    #[test]
+    fn guards_of_different_engines_may_have_the_same_number() {
+        let record = Arc::new(UseLog::default());
+        record.observer(0).on_use(&began_event(1, 100, 400));
+        record.observer(1).on_use(&began_event(1, 100, 300));
+        record.observer(0).on_use(&Use::Ended { guard: 1, at_ms: 200 });
+        assert_eq!(spans(&record), [(100, 200), (100, 300)]);
+    }
+}

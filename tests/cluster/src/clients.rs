@@ -1,0 +1,172 @@
+//! Connections to the nodes of a cluster, with the right certificates.
+
+use std::ffi::OsString;
+use std::time::{Duration, Instant};
+
+use leasehold_client::{ClientConfig, Deadlines, Endpoint, Security};
+use leasehold_proto::v1;
+use leasehold_proto::v1::admin_client::AdminClient;
+use leasehold_proto::v1::cloud_client::CloudClient;
+use leasehold_proto::v1::licensing_client::LicensingClient;
+use leasehold_rig::ca::{DevelopmentCa, engine_security};
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint as Address, Identity};
+
+use crate::cluster::{Cluster, DEFAULT_TIMEOUT};
+use crate::wait::wait_until;
+
+/// How long to wait for a draw: T + TTL + 2 s with short timings, or an election with any timings.
+const DRAW_TIMEOUT: Duration = Duration::from_secs(20);
+
+impl Cluster {
+    /// Connects to the admin port of node `id`. The node may have just been started.
+    ///
+    /// # Panics
+    /// If the node does not accept the connection soon.
+    pub async fn admin_client(&mut self, id: u64) -> AdminClient<Channel> {
+        AdminClient::new(self.admin_channel(id).await)
+    }
+
+    /// Like [`Cluster::admin_client`], for any service of the admin port.
+    pub(crate) async fn admin_channel(&mut self, id: u64) -> Channel {
+        let address = self.layout(id).ports.admin.to_string();
+        let tls = self.client_tls("admin");
+        connect(&address, Some(tls)).await
+    }
+
+    /// Like [`Cluster::admin_client`], for requests about the connection to the vendor.
+    ///
+    /// # Panics
+    /// If the node does not accept the connection soon.
+    pub async fn cloud_client(&mut self, id: u64) -> CloudClient<Channel> {
+        CloudClient::new(self.admin_channel(id).await)
+    }
+
+    /// Like [`Cluster::admin_client`], but it connects with the first request.
+    ///
+    /// # Panics
+    /// If the certificates can't be used.
+    pub fn lazy_admin_client(&mut self, id: u64) -> AdminClient<Channel> {
+        let address = self.layout(id).ports.admin;
+        let endpoint = Address::from_shared(format!("https://{address}")).expect("an address");
+        let endpoint = endpoint.tls_config(self.client_tls("admin")).expect("good certificates");
+        AdminClient::new(endpoint.timeout(Duration::from_secs(5)).connect_lazy())
+    }
+
+    /// Connects to the engines' port of node `id`, without the SDK.
+    ///
+    /// # Panics
+    /// If the node does not accept the connection soon.
+    pub async fn licensing_client(&mut self, id: u64) -> LicensingClient<Channel> {
+        let address = self.layout(id).ports.engines.to_string();
+        let tls = (!self.settings.has_plain_engines).then(|| self.client_tls("engine"));
+        LicensingClient::new(connect(&address, tls).await)
+    }
+
+    /// Checks units out at node `id`, and in again. Returns how long the checkout took. If the node
+    /// has too few free units, it has to draw them from the leader.
+    ///
+    /// # Panics
+    /// If the node does not grant the units soon.
+    pub async fn draw_units(&mut self, id: u64, feature: &str, units: u64) -> Duration {
+        let mut engine = self.licensing_client(id).await;
+        let began = Instant::now();
+        let receipt = wait_until("a draw", DRAW_TIMEOUT, async || {
+            let item = v1::CheckoutItem {
+                request_id: leasehold_client::new_request_id().ok()?.to_vec().into(),
+                lines: vec![v1::CheckoutLine { feature: feature.to_owned(), units }],
+                ..v1::CheckoutItem::default()
+            };
+            let request =
+                v1::CheckoutRequest { items: vec![item], ..v1::CheckoutRequest::default() };
+            let answers = engine.checkout(request).await.ok()?.into_inner().answers;
+            match answers.into_iter().next()?.answer? {
+                v1::checkout_answer::Answer::Granted(granted) => Some(granted.receipt),
+                v1::checkout_answer::Answer::Denied(_) => None,
+            }
+        })
+        .await;
+        let took = began.elapsed();
+        let item = v1::CheckinItem { receipt, ..v1::CheckinItem::default() };
+        let request = v1::CheckinRequest { items: vec![item], ..v1::CheckinRequest::default() };
+        engine.checkin(request).await.expect("an acknowledgement");
+        took
+    }
+
+    /// The configuration of an engine in `site` that knows these nodes. The engine prefers the
+    /// nodes of its own site.
+    pub fn engine_config(&mut self, ids: &[u64], site: &str) -> ClientConfig {
+        let endpoint = |id: &u64| {
+            let layout = self.layout(*id);
+            Endpoint {
+                address: self.advertised_address(*id, layout.ports.engines),
+                site: layout.site,
+            }
+        };
+        let endpoints = ids.iter().map(endpoint).collect();
+        let security = if self.settings.has_plain_engines {
+            Security::Plain
+        } else {
+            engine_security(&self.path("certs"))
+        };
+        ClientConfig {
+            endpoints,
+            // The test decides which nodes its engines know.
+            learns_nodes: false,
+            site: site.to_owned(),
+            security,
+            deadlines: Deadlines::default(),
+        }
+    }
+
+    /// Makes the nodes trust another authority. Tests can issue certificates only with an authority
+    /// of their own, because nothing keeps the key of the development authority.
+    ///
+    /// # Panics
+    /// If the file of the development authority is not there.
+    pub fn trust_ca(&self, authority: &DevelopmentCa) {
+        let path = self.path("certs").join("ca.pem");
+        let known = std::fs::read_to_string(&path).expect("a development authority");
+        std::fs::write(path, known + &authority.pem()).expect("a file in a temporary directory");
+    }
+
+    /// The options with which a command shows the development certificate `name`.
+    #[must_use]
+    pub fn certificate_options(&self, name: &str) -> [OsString; 6] {
+        let file = |name: &str| self.path("certs").join(name).into_os_string();
+        let (certificate, key) = (format!("{name}.pem"), format!("{name}-key.pem"));
+        let (ca, certificate, key) = (file("ca.pem"), file(&certificate), file(&key));
+        ["--ca".into(), ca, "--cert".into(), certificate, "--key".into(), key]
+    }
+
+    /// The TLS settings of a client that shows the development certificate `name`.
+    ///
+    /// # Panics
+    /// If there is no such certificate.
+    #[must_use]
+    pub fn client_tls(&self, name: &str) -> ClientTlsConfig {
+        let read = |file: String| {
+            let path = self.path("certs").join(file);
+            std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+        };
+        let identity =
+            Identity::from_pem(read(format!("{name}.pem")), read(format!("{name}-key.pem")));
+        ClientTlsConfig::new()
+            .ca_certificate(Certificate::from_pem(read("ca.pem".to_owned())))
+            .identity(identity)
+    }
+}
+
+/// Connects as soon as a node listens at the address.
+async fn connect(address: &str, tls: Option<ClientTlsConfig>) -> Channel {
+    let scheme = if tls.is_some() { "https" } else { "http" };
+    let mut endpoint = Address::from_shared(format!("{scheme}://{address}")).expect("an address");
+    if let Some(tls) = tls {
+        endpoint = endpoint.tls_config(tls).expect("good certificates");
+    }
+    // The longest requests wait for an election and a commit.
+    let endpoint = endpoint.timeout(Duration::from_secs(20));
+    wait_until(&format!("a connection to {address}"), DEFAULT_TIMEOUT, async || {
+        endpoint.connect().await.ok()
+    })
+    .await
+}

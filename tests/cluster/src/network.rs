@@ -1,0 +1,124 @@
+//! The connections between the parties of a cluster, and partitions between them. A party is a
+//! node, by its id, or a group of engines, by any other number.
+
+use std::collections::btree_map::Entry;
+
+use leasehold_client::ClientConfig;
+use leasehold_rig::layout::NodeLayout;
+use leasehold_rig::link::ProxyMesh;
+use leasehold_rig::ports::free_address;
+
+use crate::cluster::Cluster;
+use crate::namespaces::NetworkNamespaces;
+use crate::settings::NetworkMode;
+
+/// What connects the parties of a running cluster, as its [`NetworkMode`] say.
+#[derive(Debug)]
+pub(crate) enum ClusterNetwork {
+    Direct,
+    Mesh(ProxyMesh),
+    Namespaces(NetworkNamespaces),
+}
+
+impl Cluster {
+    /// Prepares the connections to each node that runs or may be added.
+    pub(crate) async fn set_up_network(&mut self) {
+        match self.settings.network_mode {
+            NetworkMode::Direct | NetworkMode::Fixed => {}
+            NetworkMode::Mesh => {
+                let mut mesh = ProxyMesh::new();
+                for id in 1..=self.settings.max_node_id {
+                    let NodeLayout { ports, peer_address, .. } = self.layout(id);
+                    let address = peer_address.expect("a node of a mesh has one");
+                    mesh.start_proxy_to(id, address, ports.peers).await.expect("a free port");
+                }
+                self.network = ClusterNetwork::Mesh(mesh);
+            }
+            NetworkMode::Namespaces => {
+                let mut namespaces = NetworkNamespaces::new().expect("namespaces");
+                for id in 1..=self.settings.max_node_id {
+                    namespaces.add(id).await.expect("one more namespace");
+                }
+                self.network = ClusterNetwork::Namespaces(namespaces);
+            }
+        }
+    }
+
+    /// The proxies between nodes, and for the engines of [`Cluster::engine_config_for_party`].
+    ///
+    /// # Panics
+    /// If the shape has no mesh.
+    #[must_use]
+    pub fn mesh(&self) -> &ProxyMesh {
+        match &self.network {
+            ClusterNetwork::Mesh(mesh) => mesh,
+            ClusterNetwork::Direct | ClusterNetwork::Namespaces(_) => {
+                panic!("this cluster has no mesh")
+            }
+        }
+    }
+
+    /// The words in front of a command that run it in the network namespace of node `id`. There are
+    /// none if the nodes share this process's network.
+    #[must_use]
+    pub fn namespace_launcher(&self, id: u64) -> Vec<String> {
+        match &self.network {
+            ClusterNetwork::Direct | ClusterNetwork::Mesh(_) => Vec::new(),
+            ClusterNetwork::Namespaces(namespaces) => namespaces.launcher(id),
+        }
+    }
+
+    /// From now on, `to` receives nothing that `from` sends.
+    ///
+    /// # Panics
+    /// If the shape has no wires that can be cut.
+    pub fn cut_one_way(&self, from: u64, to: u64) {
+        match &self.network {
+            ClusterNetwork::Direct => panic!("direct connections can't be cut"),
+            ClusterNetwork::Mesh(mesh) => mesh.cut_one_way(from, to),
+            ClusterNetwork::Namespaces(namespaces) => namespaces.cut(from, to).expect("a rule"),
+        }
+    }
+
+    /// From now on, neither of two parties receives anything from the other.
+    pub fn cut_both_ways(&self, one: u64, other: u64) {
+        self.cut_one_way(one, other);
+        self.cut_one_way(other, one);
+    }
+
+    /// Ends all partitions.
+    ///
+    /// # Panics
+    /// If the system refuses.
+    pub fn heal(&self) {
+        match &self.network {
+            ClusterNetwork::Direct => {}
+            ClusterNetwork::Mesh(mesh) => mesh.heal(),
+            ClusterNetwork::Namespaces(namespaces) => namespaces.heal().expect("no rules"),
+        }
+    }
+
+    /// Like [`Cluster::engine_config`], for engines that can be cut off together, as the party
+    /// `party`.
+    ///
+    /// # Panics
+    /// If there is no free port.
+    pub async fn engine_config_for_party(
+        &mut self,
+        party: u64,
+        ids: &[u64],
+        site: &str,
+    ) -> ClientConfig {
+        let mut config = self.engine_config(ids, site);
+        for (endpoint, id) in config.endpoints.iter_mut().zip(ids) {
+            let target = self.layout(*id).ports.engines;
+            let ClusterNetwork::Mesh(mesh) = &mut self.network else { break };
+            if let Entry::Vacant(missing) = self.engine_proxies.entry((party, *id)) {
+                let address = *missing.insert(free_address().expect("a free port"));
+                mesh.start_proxy_between(party, *id, address, target).await.expect("a free port");
+            }
+            endpoint.address = self.advertised_address(*id, self.engine_proxies[&(party, *id)]);
+        }
+        config
+    }
+}

@@ -1,0 +1,116 @@
+//! Mount and network namespaces in which the places of the system belong to the test: `/dev/log`,
+//! `/run`, `/etc/resolv.conf` and port 53. Nothing in them reaches the machine's own services, and
+//! all of it disappears with the process.
+
+use std::path::Path;
+use std::process::Command;
+use std::{fs, io};
+
+use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
+
+use crate::command::run_command;
+
+/// A folder for files that no failed test needs to keep.
+pub(super) const SCRATCH_DIR: &str = "/run/surroundings";
+/// Set in a process with namespaces of its own. It names those that the process has left.
+const PARENT_NAMESPACES_VAR: &str = "LEASEHOLD_TEST_LEFT_NAMESPACES";
+/// The device number of loop devices, and more of them than parallel tests use.
+const LOOP_MAJOR: u32 = 7;
+const LOOP_DEVICES: u32 = 256;
+
+/// Returns `true` in a process with namespaces of its own. Any other process runs the test `name`
+/// in such a process, and returns `false` when it has passed there, or if it must be skipped.
+///
+/// # Panics
+/// If the test fails there.
+#[must_use]
+#[expect(clippy::print_stdout, reason = "this is the output of a test")]
+pub fn rerun_in_own_namespaces(name: &str) -> bool {
+    if std::env::var_os(PARENT_NAMESPACES_VAR).is_some() {
+        return true;
+    }
+    if !rustix::process::geteuid().is_root() {
+        println!("skipped: only root can give nodes their own mounts and user");
+        return false;
+    }
+    if let Err(error) = run_command("unshare --mount --net ip link set lo up") {
+        println!("skipped: this machine allows no namespaces of a test's own: {error}");
+        return false;
+    }
+    let mut again = unshare_self_command().expect("the path of this program");
+    again.args(["--exact", name, "--include-ignored", "--nocapture"]);
+    let output = again.output().expect("unshare can be run");
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    println!("{printed}");
+    assert!(output.status.success() && printed.contains(" 1 passed"), "{name} has failed");
+    false
+}
+
+/// The command that runs this program again, in new mount and network namespaces. It needs root.
+///
+/// # Errors
+/// If `/proc` doesn't show this process.
+pub fn unshare_self_command() -> io::Result<Command> {
+    let mut again = Command::new("unshare");
+    again.args(["--mount", "--net", "--"]).arg(std::env::current_exe()?);
+    again.env(PARENT_NAMESPACES_VAR, current_namespaces()?.join(" "));
+    Ok(again)
+}
+
+/// Replaces `/run`, `/dev` and the resolver's configuration.
+///
+/// # Panics
+/// If this process has no namespaces of its own, or the system refuses.
+pub(super) fn mount_private_system_dirs(name_servers: [&str; 2]) {
+    assert_own_namespaces();
+    run_command("ip link set lo up").expect("a loopback interface");
+    // This file is often a link into `/run`.
+    let resolv_conf = fs::canonicalize("/etc/resolv.conf").expect("a resolver's configuration");
+    run_command("mount -t tmpfs -o mode=755 leasehold-run /run").expect("a /run of our own");
+    fs::create_dir_all(SCRATCH_DIR).expect("a folder in memory");
+    if resolv_conf.starts_with("/run") {
+        fs::create_dir_all(resolv_conf.parent().expect("a folder")).expect("a folder in memory");
+        fs::write(&resolv_conf, "").expect("a file in memory");
+    }
+    let [first, second] = name_servers;
+    replace_etc_file("resolv.conf", &format!("nameserver {first}\nnameserver {second}\n"));
+    replace_etc_file("nsswitch.conf", "passwd: files\ngroup: files\nhosts: files dns\n");
+    replace_devices();
+}
+
+fn assert_own_namespaces() {
+    let left = std::env::var(PARENT_NAMESPACES_VAR)
+        .expect("a process that `again_in_own_namespaces` has started");
+    for own in current_namespaces().expect("the namespaces of this process") {
+        assert!(!left.contains(&own), "this process is still in the namespace {own}");
+    }
+}
+
+fn current_namespaces() -> io::Result<[String; 2]> {
+    let of = |kind| fs::read_link(format!("/proc/self/ns/{kind}"));
+    Ok([of("mnt")?, of("net")?].map(|link| link.display().to_string()))
+}
+
+fn replace_etc_file(name: &str, text: &str) {
+    fs::write(Path::new(SCRATCH_DIR).join(name), text).expect("a file in memory");
+    run_command(&format!("mount --bind {SCRATCH_DIR}/{name} /etc/{name}"))
+        .expect("a file of our own");
+}
+
+/// Mounts a `/dev` that has only the devices that nodes and disks need, and no `log`.
+fn replace_devices() {
+    let devices = format!("{SCRATCH_DIR}/dev");
+    fs::create_dir(&devices).expect("a folder in memory");
+    for name in ["null", "zero", "random", "urandom", "loop-control"] {
+        if Path::new("/dev").join(name).exists() {
+            run_command(&format!("cp --archive /dev/{name} {devices}")).expect("a device");
+        }
+    }
+    // The kernel adds new loop devices only to the machine's `/dev`.
+    for number in 0..LOOP_DEVICES {
+        let (path, device) = (format!("{devices}/loop{number}"), makedev(LOOP_MAJOR, number));
+        mknodat(CWD, path, FileType::BlockDevice, Mode::RUSR | Mode::WUSR, device)
+            .expect("a loop device");
+    }
+    run_command(&format!("mount --bind {devices} /dev")).expect("a /dev of our own");
+}

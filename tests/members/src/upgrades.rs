@@ -1,0 +1,176 @@
+//! Upgrades between two versions of the software: node by node, in any order, while other things
+//! happen.
+
+use anyhow::Context;
+use leasehold_core::id::{NodeId, ProcessId, ShortText};
+use leasehold_core::ledger::command::{Announcement, Command, OperatorOrder, Provenance};
+use leasehold_core::ledger::{Level, SupportedLevels};
+use leasehold_node::membership::MembershipError;
+use tokio::time::sleep;
+
+use crate::bug::InjectedBug;
+use crate::node::MemberNode;
+use crate::world::{CurrentLeader, MembersWorld, STEP_TIMEOUT};
+
+/// A version of the software.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SoftwareVersion {
+    pub(crate) levels: SupportedLevels,
+    /// The format level that the node announces. If it is higher than the version supports, that is
+    /// the bug `OldBuildSaysNew`.
+    announced_level: Level,
+}
+
+const OLD_LEVELS: SupportedLevels = SupportedLevels { lowest: Level(1), highest: Level(1) };
+const NEW_LEVELS: SupportedLevels = SupportedLevels { lowest: Level(1), highest: Level(2) };
+/// How often a node gets the newer version when it starts.
+const UPGRADE_PERCENT: u64 = 25;
+/// The id of the node that tries to join with the old version. No other node of a history has this
+/// id.
+const OLD_JOINER_ID: u64 = 900;
+
+impl SoftwareVersion {
+    pub(crate) fn old(bug: Option<InjectedBug>) -> Self {
+        let announced = if bug == Some(InjectedBug::OldBuildAnnouncesNewLevel) {
+            NEW_LEVELS.highest
+        } else {
+            OLD_LEVELS.highest
+        };
+        Self { levels: OLD_LEVELS, announced_level: announced }
+    }
+
+    pub(crate) fn new() -> Self {
+        Self { levels: NEW_LEVELS, announced_level: NEW_LEVELS.highest }
+    }
+
+    pub(crate) fn announcement(self, process: ProcessId) -> Announcement {
+        Announcement {
+            build: ShortText::from_text_lossy(&format!("of level {}", self.announced_level)),
+            level: self.announced_level,
+            engine_address: None,
+            admin_address: None,
+            grants_licenses: true,
+            process,
+            provenance: Provenance::InPlace,
+            host: None,
+            has_stale_start_flag: false,
+        }
+    }
+}
+
+impl CurrentLeader {
+    /// An operator raises the format level as soon as every member supports a higher one, instead
+    /// of waiting a day.
+    pub(crate) async fn raise_level(&self) {
+        let consensus = &self.member.consensus;
+        let (from, next, can) = consensus
+            .read(|it| (it.ledger.level(), it.ledger.next_level(), it.supported_levels.highest));
+        // The leader may have gone back to the older version a moment ago.
+        if let Some(to) = next.filter(|next| *next <= can) {
+            // If the proposal fails, a later step tries again.
+            let _ = consensus.propose(vec![Command::RaiseLevel { from, to }], STEP_TIMEOUT).await;
+        }
+    }
+}
+
+impl MembersWorld {
+    /// Sometimes installs the newer version on a node that does not run.
+    pub(crate) fn maybe_upgrade(&mut self, id: u64) {
+        if self.rng.chance_percent(UPGRADE_PERCENT) {
+            self.upgrade(id);
+        }
+    }
+
+    pub(crate) fn upgrade(&mut self, id: u64) {
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        if node.build.levels != NEW_LEVELS {
+            node.build = SoftwareVersion::new();
+            self.trace.record(format_args!("node {id} is upgraded"));
+            self.count_fault("node upgraded");
+        }
+    }
+
+    /// Upgrades all remaining nodes, one after the other.
+    pub(crate) async fn upgrade_all(&mut self) -> anyhow::Result<()> {
+        let old = self.nodes.values().filter(|node| node.build.levels != NEW_LEVELS);
+        let old: Vec<u64> = old.map(|node| node.id).collect();
+        for id in old {
+            self.crash(id);
+            self.upgrade(id);
+            self.start(id).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks that no member has a ledger which its version can't apply. Removed nodes don't count,
+    /// because the level rises without them.
+    pub(crate) fn check_levels(&self) -> anyhow::Result<()> {
+        for node in self.nodes.values() {
+            let Some(process) = &node.process else { continue };
+            process.member.consensus.read(|replica| {
+                let ledger = &replica.ledger;
+                let is_member = ledger.node(NodeId(node.id)).is_some_and(|it| !it.removed);
+                let fit = replica.supported_levels.check_supported(ledger.level());
+                fit.or_else(|unsupported| if is_member { Err(unsupported) } else { Ok(()) })
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Why the format level does not rise, if it should. Members that were lost may hold it back.
+    pub(crate) fn level_blocker(&self, leader: &CurrentLeader) -> Option<String> {
+        leader.member.consensus.read(|replica| {
+            let ledger = &replica.ledger;
+            if ledger.level() == NEW_LEVELS.highest {
+                return None;
+            }
+            let can = |announced: &Option<Announcement>| {
+                announced.as_ref().is_some_and(|it| it.level == NEW_LEVELS.highest)
+            };
+            let members = ledger.nodes().filter(|(_, node)| !node.removed);
+            let old: Vec<NodeId> =
+                members.filter(|(_, node)| !can(&node.announced)).map(|(id, _)| id).collect();
+            if old.is_empty() {
+                return Some("the level does not rise, though every member can do more".to_owned());
+            }
+            let is_there =
+                |id: &&NodeId| self.has_intact_disk(id.0) && leader.status.member(**id).is_some();
+            let silent = old.iter().find(is_there)?;
+            Some(format!("node {silent} was upgraded, and the ledger does not know"))
+        })
+    }
+
+    /// Checks that the older version can't be used after the format level has risen. Neither can a
+    /// member go back to it, nor can a node join with it.
+    pub(crate) async fn check_old_build_rejected(
+        &mut self,
+        leader: &CurrentLeader,
+    ) -> anyhow::Result<()> {
+        if leader.member.consensus.read(|replica| replica.ledger.level()) != NEW_LEVELS.highest {
+            return Ok(());
+        }
+        self.count_fault("format level raised");
+        let mut joiner =
+            MemberNode::new(OLD_JOINER_ID, self.empty_directory(), SoftwareVersion::old(None));
+        joiner.start(self.next_process(), &self.network).await?;
+        let via = self.nodes.get(&leader.id).context("the leader")?.address.clone();
+        let membership = joiner.process.as_ref().context("it runs")?.member.membership.clone();
+        let joined = membership.join(&via, &OperatorOrder::default()).await;
+        let refused = matches!(&joined, Err(MembershipError::Refused { reason })
+            if reason.contains("is at format level 2"));
+        anyhow::ensure!(refused, "a node whose version can't apply the ledger joins: {joined:?}");
+        if let Some(id) = self.pick_expendable_voter().filter(|id| *id != leader.id) {
+            self.crash(id);
+            let number = self.next_process();
+            let node = self.nodes.get_mut(&id).context("a member")?;
+            node.build = SoftwareVersion::old(None);
+            let started = node.start(number, &self.network).await;
+            self.trace.record(format_args!("node {id} with its older version: {started:?}"));
+            // The node may need some time to receive the entry that raises the level.
+            sleep(STEP_TIMEOUT).await;
+            let runs = started.is_ok() && self.network.is_running(number);
+            anyhow::ensure!(!runs, "node {id} runs a version that can't apply its ledger");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,305 @@
+//! The steps of grantors and engines. An engine's request and the grantor's answer are one step. A
+//! request that arrives late is not modelled: an engine that sent it earlier only has less time
+//! left.
+
+use leasehold_core::id::{AllocationId, CheckoutId, Epoch};
+use leasehold_core::ledger::command::AllocationAction;
+use leasehold_core::units::Units;
+
+use crate::clocks::{Age, MAX_AGE, TIMINGS, is_expired_at_grantor};
+use crate::mutation::may_grant;
+use crate::protocol::{LeaseModel, ModelStep};
+use crate::state::{
+    BACKUP, ENGINES, EngineIndex, ModelCheckout, ModelEngine, ModelGrantor, ModelMessage,
+    ModelMove, ModelMovePhase, ModelNodeIndex, ModelReceipt, ModelState, NODES, PRODUCTION,
+    PoolIndex, node_id, pool_id,
+};
+use crate::transition::Transition;
+
+impl LeaseModel {
+    pub(crate) fn add_grantor_steps(&self, state: &ModelState, steps: &mut Vec<ModelStep>) {
+        for node in 0..NODES {
+            let Some(grantor) = &state.actors.grantors[node] else { continue };
+            self.add_ledger_steps(state, node, grantor, steps);
+            for engine in 0..ENGINES {
+                self.add_engine_steps(state, node, grantor, engine, steps);
+            }
+        }
+    }
+
+    /// Whether this node can reach a leader now.
+    pub(crate) fn can_reach_leader(&self, state: &ModelState, node: ModelNodeIndex) -> bool {
+        state.actors.leader.is_some() && !state.actors.is_partitioned[node]
+    }
+
+    fn add_ledger_steps(
+        &self,
+        state: &ModelState,
+        node: ModelNodeIndex,
+        grantor: &ModelGrantor,
+        steps: &mut Vec<ModelStep>,
+    ) {
+        let budget = &state.actors.budget;
+        let is_steady = self.bounds.is_second_reliable && node == 1;
+        if budget.heartbeats[node] > 0 && !is_steady && !state.actors.is_partitioned[node] {
+            steps.push(ModelStep::SendHeartbeat(node));
+        }
+        if !self.can_reach_leader(state, node) {
+            for claim in grantor.moves.iter().filter(|claim| claim.phase == ModelMovePhase::Pending)
+            {
+                self.add_substitute_steps(state, node, claim.receipt.checkout, steps);
+            }
+            return;
+        }
+        let may_operate = state.is_leased(node, grantor.epoch) && !grantor.has_operation_in_flight;
+        if may_operate && budget.draws > 0 {
+            if !state.ledger().reserve(pool_id(PRODUCTION)).is_zero() {
+                steps.push(ModelStep::Draw(node));
+            }
+            if grantor.free_units(PRODUCTION) > 0 {
+                steps.push(ModelStep::ReturnUnits(node));
+            }
+        }
+        for held in &state.ledger().view(node_id(node)).allocations {
+            let is_known = grantor.checkouts.iter().any(|it| it.allocation == held.allocation)
+                || grantor.superseded.iter().any(|(allocation, _)| *allocation == held.allocation);
+            if held.bound.is_some() && !held.units.is_zero() && !is_known {
+                steps.push(ModelStep::AcceptMovedUnits(node, held.allocation));
+            }
+        }
+        let ended = grantor
+            .checkouts
+            .iter()
+            .filter(|it| !it.is_departing && !grantor.is_open(it.allocation));
+        let ended =
+            ended.map(|it| (it.allocation, it.age)).chain(grantor.superseded.iter().copied());
+        if may_operate {
+            for (allocation, _) in ended.filter(|(_, age)| is_expired_at_grantor(*age)) {
+                steps.push(ModelStep::ReturnBoundUnits(node, allocation));
+            }
+        }
+        self.add_move_steps(state, node, grantor, steps);
+    }
+
+    /// How long after its last heartbeat `node` may grant units of this pool.
+    fn promised_ms(&self, node: ModelNodeIndex, pool: PoolIndex) -> u64 {
+        let is_home = node == 0 && pool == PRODUCTION;
+        TIMINGS.lease_ms.max(if is_home { self.bounds.autonomy_ms } else { 0 })
+    }
+
+    pub(crate) fn may_grant_from(
+        &self,
+        node: ModelNodeIndex,
+        grantor: &ModelGrantor,
+        pool: PoolIndex,
+    ) -> bool {
+        may_grant(grantor.lease_age, self.promised_ms(node, pool), self.mutation)
+    }
+
+    /// Whether `node` may grant anything `age` ticks after it sent a heartbeat that was
+    /// acknowledged.
+    pub(crate) fn may_grant_any(&self, node: ModelNodeIndex, age: Age) -> bool {
+        may_grant(age, self.promised_ms(node, PRODUCTION), self.mutation)
+    }
+
+    fn add_engine_steps(
+        &self,
+        state: &ModelState,
+        node: ModelNodeIndex,
+        grantor: &ModelGrantor,
+        engine: EngineIndex,
+        steps: &mut Vec<ModelStep>,
+    ) {
+        let budget = &state.actors.budget;
+        match state.actors.engines[engine] {
+            ModelEngine::Idle => {
+                // All engines are equal, so the first one can always ask first. That saves states.
+                let is_turn = engine == 0 || state.actors.engines[engine - 1] != ModelEngine::Idle;
+                let may_ask = is_turn && budget.grants > 0;
+                for pool in [PRODUCTION, BACKUP].into_iter().filter(|_| may_ask) {
+                    if grantor.free_units(pool) > 0 && self.may_grant_from(node, grantor, pool) {
+                        steps.push(ModelStep::Grant(node, engine, pool));
+                    }
+                }
+            }
+            ModelEngine::Licensed { receipt, age, .. } if self.is_valid(age) => {
+                let entry =
+                    grantor.checkouts.iter().find(|entry| entry.checkout == receipt.checkout);
+                let runs =
+                    entry.is_some_and(|it| !it.is_departing && !is_expired_at_grantor(it.age));
+                if runs && budget.checkins > 0 {
+                    steps.push(ModelStep::CheckIn(node, engine));
+                }
+                let lends = |entry: &ModelCheckout| self.may_grant_from(node, grantor, entry.pool);
+                if runs && entry.is_some_and(lends) && budget.renewals > 0 {
+                    steps.push(ModelStep::Renew(node, engine));
+                }
+                let is_own = receipt.node == node
+                    && receipt.epoch == grantor.epoch
+                    && grantor.has_units_of(receipt.allocation);
+                // The engine can't show its receipt again before the grantor has asked the ledger for
+                // it. After that, it can: it has given up waiting, and asks again.
+                let is_claimed = grantor
+                    .moves
+                    .iter()
+                    .any(|claim| claim.engine == engine && claim.phase == ModelMovePhase::Pending);
+                let answers = self.may_grant_any(node, grantor.lease_age);
+                let may_show = budget.moves > 0 && answers && !is_own && !is_claimed;
+                if may_show && entry.is_none() {
+                    steps.push(ModelStep::PresentReceipt(node, engine));
+                }
+            }
+            ModelEngine::Licensed { .. } | ModelEngine::Requesting { .. } | ModelEngine::Done => {}
+        }
+    }
+
+    pub(crate) fn send_heartbeat(&self, state: &mut ModelState, node: ModelNodeIndex) {
+        state.actors.budget.heartbeats[node] -= 1;
+        let Some(grantor) = &mut state.actors.grantors[node] else { return };
+        grantor.last_seq += 1;
+        let (epoch, seq) = (grantor.epoch, grantor.last_seq);
+        grantor.unacked_heartbeats.push((seq, 0));
+        state.actors.in_flight.insert(ModelMessage::Heartbeat { node, epoch, seq });
+        self.transitions.count(Transition::HeartbeatSent);
+    }
+
+    pub(crate) fn draw(&self, state: &mut ModelState, node: ModelNodeIndex) {
+        state.actors.budget.draws -= 1;
+        let pool = pool_id(PRODUCTION);
+        let units = state.ledger().reserve(pool);
+        self.operate(state, node, AllocationAction::Draw { pool, units });
+        let view = state.ledger().view(node_id(node));
+        if let Some(grantor) = &mut state.actors.grantors[node] {
+            let open =
+                view.allocations.iter().find(|held| held.bound.is_none() && held.pool == pool);
+            grantor.pool_balances[PRODUCTION] =
+                open.map(|held| (held.allocation, held.units.get()));
+        }
+        self.transitions.count(Transition::Drawn);
+    }
+
+    pub(crate) fn return_units(&self, state: &mut ModelState, node: ModelNodeIndex) {
+        state.actors.budget.draws -= 1;
+        let Some(grantor) = &mut state.actors.grantors[node] else { return };
+        let free = grantor.free_units(PRODUCTION);
+        let Some((allocation, units)) = &mut grantor.pool_balances[PRODUCTION] else { return };
+        *units -= free;
+        let allocation = *allocation;
+        self.operate(
+            state,
+            node,
+            AllocationAction::Return { allocation, units: Units::new(free).unwrap_or_default() },
+        );
+        self.transitions.count(Transition::Returned);
+    }
+
+    pub(crate) fn return_bound_units(
+        &self,
+        state: &mut ModelState,
+        node: ModelNodeIndex,
+        allocation: AllocationId,
+    ) {
+        if let Some(grantor) = &mut state.actors.grantors[node] {
+            grantor.checkouts.retain(|entry| entry.allocation != allocation);
+            grantor.superseded.retain(|(it, _)| *it != allocation);
+        }
+        self.operate(state, node, AllocationAction::Return { allocation, units: Units::ONE });
+        self.transitions.count(Transition::Returned);
+    }
+
+    pub(crate) fn grant(
+        &self,
+        state: &mut ModelState,
+        node: ModelNodeIndex,
+        engine: EngineIndex,
+        pool: PoolIndex,
+    ) {
+        let budget = &mut state.actors.budget;
+        budget.grants -= 1;
+        // This id is unique as long as there are fewer than 100 grants.
+        let checkout = CheckoutId::new(Epoch(1), u64::from(100 - budget.grants));
+        let Some(grantor) = &mut state.actors.grantors[node] else { return };
+        let Some((allocation, _)) = grantor.pool_balances[pool] else { return };
+        grantor.checkouts.push(ModelCheckout {
+            checkout,
+            pool,
+            allocation,
+            age: 0,
+            is_departing: false,
+        });
+        let receipt = ModelReceipt { checkout, node, epoch: grantor.epoch, pool, allocation };
+        state.actors.engines[engine] = ModelEngine::Requesting { age: 0 };
+        state.actors.in_flight.insert(ModelMessage::Granted { engine, receipt });
+        self.transitions.count(match self.can_reach_leader(state, node) {
+            true => Transition::Granted,
+            false => Transition::GrantedIsolated,
+        });
+    }
+
+    pub(crate) fn renew(&self, state: &mut ModelState, node: ModelNodeIndex, engine: EngineIndex) {
+        state.actors.budget.renewals -= 1;
+        let Some(shown) = state.actors.engines[engine].receipt() else { return };
+        let Some(grantor) = &mut state.actors.grantors[node] else { return };
+        let epoch = grantor.epoch;
+        let Some(entry) = grantor.checkout_mut(shown.checkout) else { return };
+        entry.age = 0;
+        let (pool, allocation) = (entry.pool, entry.allocation);
+        let receipt = ModelReceipt { checkout: shown.checkout, node, epoch, pool, allocation };
+        self.start_engine_request(state, engine);
+        state.actors.in_flight.insert(ModelMessage::Renewed { engine, receipt });
+        self.transitions.count(Transition::Renewed);
+    }
+
+    /// The engine sends a request, and ignores answers to its earlier ones from now on.
+    pub(crate) fn start_engine_request(&self, state: &mut ModelState, engine: EngineIndex) {
+        let is_older = |message: &ModelMessage| matches!(message, ModelMessage::Renewed { engine: it, .. } if *it == engine);
+        state.actors.in_flight.retain(|message| !is_older(message));
+        for grantor in state.actors.grantors.iter_mut().flatten() {
+            grantor.moves.retain(|claim| claim.engine != engine);
+        }
+        if let ModelEngine::Licensed { request_age: asked, .. } = &mut state.actors.engines[engine]
+        {
+            *asked = Some(0);
+        }
+    }
+
+    pub(crate) fn check_in(
+        &self,
+        state: &mut ModelState,
+        node: ModelNodeIndex,
+        engine: EngineIndex,
+    ) {
+        state.actors.budget.checkins -= 1;
+        let Some(receipt) = state.actors.engines[engine].receipt() else { return };
+        state.actors.engines[engine] = ModelEngine::Done;
+        if let Some(grantor) = &mut state.actors.grantors[node] {
+            grantor.end_checkout(receipt.checkout);
+        }
+        self.transitions.count(Transition::CheckedIn);
+    }
+}
+
+impl ModelGrantor {
+    pub(crate) fn move_mut(&mut self, checkout: CheckoutId) -> Option<&mut ModelMove> {
+        self.moves.iter_mut().find(|claim| claim.receipt.checkout == checkout)
+    }
+
+    /// Ends a checkout. Units of an open allocation are free at once. Others must be returned by an
+    /// operation.
+    pub(crate) fn end_checkout(&mut self, checkout: CheckoutId) {
+        if let Some(entry) = self.checkout_mut(checkout) {
+            entry.age = MAX_AGE;
+        }
+        self.free_expired();
+    }
+
+    /// Removes ended checkouts from the book, if their units belong to an open allocation.
+    pub(crate) fn free_expired(&mut self) {
+        let mut book = std::mem::take(&mut self.checkouts);
+        book.retain(|entry| {
+            let is_free = self.is_open(entry.allocation) && is_expired_at_grantor(entry.age);
+            !is_free || entry.is_departing
+        });
+        self.checkouts = book;
+    }
+}

@@ -1,0 +1,243 @@
+//! Every fault and every transition that the simulator can count, by name. If one of them never
+//! occurs, the results list it as not tested.
+
+use crate::runner::SeedsSummary;
+
+/// The kinds that must occur in a run with at least this many seeds. If one does not, the run has
+/// not tested it.
+const REQUIRED_KINDS: [(u64, &[&str]); 3] = [(300, &FREQUENT), (2_000, &RARE), (100_000, &RAREST)];
+
+/// Kinds that occur within some hundred seeds.
+const FREQUENT: [&str; 140] = [
+    "all free units drawn in one place",
+    "allotments lapsed",
+    "allotments thawed",
+    "beat of an ended lease",
+    "call begun",
+    "check-in passed on",
+    "checkout given up",
+    "checkout handed over",
+    "checkout moved with its engine",
+    "checkout reclaimed",
+    "denied bad_request",
+    "denied contract_ended",
+    "denied cut_off",
+    "denied draining",
+    "denied exhausted",
+    "denied maintenance_ended",
+    "denied no_entitlement",
+    "denied not_entitled",
+    "denied not_ready",
+    "denied quarantined",
+    "denied receipt_expired",
+    "denied receipt_invalid",
+    "desk covered",
+    "desk granted",
+    "desk handed over",
+    "desk let expire",
+    "desk renewed",
+    "desk took in a moved checkout",
+    "earlier promises over",
+    "epoch opened",
+    "epoch opened anew",
+    "fault metering answer lost",
+    "fault metering disk set back",
+    "fault metering node copied",
+    "fault metering node frozen",
+    "fault metering node killed",
+    "fault metering renewal lost",
+    "fault metering report lost",
+    "fault metering report late",
+    "fault backup set activated by an operator",
+    "fault check-in at another node",
+    "fault check-in sent twice",
+    "fault checkout asked for again at another node",
+    "fault checkout asked for again at the same node",
+    "fault clock as fast as may be",
+    "fault clock as slow as may be",
+    "fault commit whose answer was lost",
+    "fault commits late by seconds",
+    "fault contract ended while units were lent",
+    "fault disk lost, back as a new node",
+    "fault engine crashed, asking",
+    "fault engine crashed, idle",
+    "fault engine crashed, in a call",
+    "fault engine gone without check-in",
+    "fault engine renewed late",
+    "fault entitled units became fewer",
+    "fault entitled units became fewer than were lent",
+    "fault entitled units became more",
+    "fault entitlement replaced",
+    "fault leader killed",
+    "fault leadership moved",
+    "fault machine frozen again and again below the margin",
+    "fault machine frozen with its steady clock",
+    "fault message cut off",
+    "fault message late by seconds",
+    "fault message lost",
+    "fault message overtook another",
+    "fault message sent twice",
+    "fault nobody elected",
+    "fault node applies the log late",
+    "fault node back without proof that its predecessor is gone",
+    "fault node drained and restarted",
+    "fault node fenced",
+    "fault node killed",
+    "fault node paused",
+    "fault node paused in the middle of a step",
+    "fault node removed",
+    "fault partition, both ways",
+    "fault partition, cluster in two",
+    "fault partition, engine from node",
+    "fault partition, engine from node, one way",
+    "fault partition, node from engines",
+    "fault partition, one way, node deaf",
+    "fault partition, one way, node not heard",
+    "fault partition, site with its engines",
+    "fault proposal committed by a later leader",
+    "fault proposal lost with its leader",
+    "fault proposal of a deposed leader",
+    "fault receipt forged",
+    "fault request for nothing",
+    "fault request id may be used twice",
+    "fault set no longer entitled",
+    "fault site drained",
+    "fault timings changed",
+    "fault two processes under one node id",
+    "fault wall clock stepped back",
+    "fault wall clock stepped forward",
+    "freeze refused, a beat came first",
+    "grant given back",
+    "granted after waiting",
+    "late renewal, nothing extended",
+    "leader elected",
+    "leader told that it leads no more",
+    "lease ended",
+    "merge refused",
+    "moved units merged",
+    "moves forgotten",
+    "node left alone",
+    "nothing to draw",
+    "opening held off by another process of the node",
+    "opening refused",
+    "operation refused",
+    "process started again",
+    "reclaim of a call of which a lone node may lend a part",
+    "reclaim of what a lone node may lend",
+    "reclaim while it lives",
+    "renewal failed: a message between nodes was lost",
+    "renewal failed: a node applied the log late",
+    "renewal failed: its message was late",
+    "renewal failed: its message was lost",
+    "renewal failed: its node lived, could not be reached, and no unit was free",
+    "renewal failed: no leader had a majority",
+    "renewal failed: the engine was cut off from the node",
+    "renewal failed: a node that nobody could ask might lend its units, and no unit was free",
+    "renewal failed: the log stood still",
+    "renewal failed: the node had not heard of the leader",
+    "renewal failed: the node was cut off from the leader",
+    "renewal failed: the node was down",
+    "renewal failed: the node was fenced, or not admitted yet",
+    "renewal failed: the node was paused",
+    "renewal failed: the node was removed or replaced",
+    "renewal failed: two processes ran under one node id",
+    "renewed",
+    "snapshot installed",
+    "steward started",
+    "units drawn",
+    "units put where their home is",
+    "units recalled",
+    "units returned",
+    "wait of longer than half a lifetime",
+];
+
+/// Kinds that need as many seeds as `make test` runs.
+const RARE: [&str; 9] = [
+    "fault node fenced that is off",
+    "late renewal of a checkout that has moved on",
+    "nothing free to ask for",
+    "reclaim refused: the checkout has ended",
+    "renewal failed: its wall clock was set",
+    "renewal failed: the engine showed a forged receipt",
+    "renewal failed: the lease of its node had just ended",
+    "renewal failed: the network was slower than a claim allows",
+    "somebody passed over by one at another node",
+];
+
+/// Kinds that need as many seeds as `make sim` runs.
+const RAREST: [&str; 5] = [
+    "denied request_reused",
+    "hand-over refused",
+    "reclaim refused: no such allotment: its units were released",
+    "reclaim refused: the allotment holds fewer units",
+    "renewal failed: the checkout was moving between nodes",
+];
+
+/// Kinds that need not occur. The same holds for each reason of [`FAILURE_EXPLANATIONS`] why a renewal failed or
+/// a call was lost.
+const OPTIONAL_KINDS: [&str; 7] = [
+    "a free unit went to a running call",
+    "a backup set went on standby while a request waited for it",
+    "call lost",
+    "call lost: the engine renewed late",
+    "late grant of a request that is asked for again",
+    "reclaim refused: the node sent no heartbeat for longer than a lease: try again after its next heartbeat",
+    "units returned that were frozen meanwhile",
+];
+
+/// Reasons why a renewal may fail.
+const FAILURE_EXPLANATIONS: [&str; 27] = [
+    "a message between nodes was lost",
+    "a node applied the log late",
+    "its message was late",
+    "its message was lost",
+    "its node lived, could not be reached, and no unit was free",
+    "its node may lend alone for as long as its autonomy, and no unit was free",
+    "its units had moved with an older receipt, and no unit was free",
+    "its wall clock was set",
+    "messages of before the healing were still on their way",
+    "no leader had a majority",
+    "the checkout was moving between nodes",
+    "the engine showed a forged receipt",
+    "the engine was cut off from the node",
+    "the lease of its node had just ended",
+    "a node that nobody could ask might lend its units, and no unit was free",
+    "its old receipts led from that node to another",
+    "the log stood still",
+    "the network was slower than a claim allows",
+    "the node had not heard of the leader",
+    "the node was cut off from the leader",
+    "the node was down",
+    "the node was fenced, or not admitted yet",
+    "the node was paused",
+    "the node was removed or replaced",
+    "the process before it, not known to be gone, had the lease still",
+    "two processes ran under one node id",
+    "units became free while it was asked",
+];
+
+/// All known kinds.
+pub(crate) fn known_kinds() -> impl Iterator<Item = String> {
+    let named = REQUIRED_KINDS.into_iter().flat_map(|(_, kinds)| kinds).chain(&OPTIONAL_KINDS);
+    let named = named.map(|kind| (*kind).to_owned());
+    let excused =
+        |outcome: &'static str| FAILURE_EXPLANATIONS.map(|excuse| format!("{outcome}: {excuse}"));
+    named.chain(excused("renewal failed")).chain(excused("call lost"))
+}
+
+/// Kinds that should have occurred in as many seeds as these, and did not.
+#[must_use]
+pub fn missing_kinds(summary: &SeedsSummary) -> Vec<&'static str> {
+    let expected = REQUIRED_KINDS.into_iter().filter(|(seeds, _)| *seeds <= summary.seeds);
+    let kinds = expected.flat_map(|(_, kinds)| kinds).copied();
+    kinds.filter(|kind| summary.usage_counts.get(kind) == 0).collect()
+}
+
+/// Kinds that occurred but are not listed here. They must be listed, so that the results show if
+/// they never occur.
+#[must_use]
+pub fn unknown_kinds(summary: &SeedsSummary) -> Vec<String> {
+    let counted = summary.usage_counts.iter().map(|(what, _)| what);
+    let unknown = counted.filter(|what| known_kinds().all(|kind| kind != *what));
+    unknown.map(str::to_owned).collect()
+}

@@ -1,0 +1,209 @@
+//! The entitlements of a run. A new one may have more units, fewer units, or lack a set. Also the
+//! founding of the cluster.
+//!
+//! | set | kind | home | features |
+//! |---|---|---|---|
+//! | `floating` | production | – | `asr.tier1`, `tts.chris` |
+//! | `second`, whose contract may end in the run | production | – | `asr.tier1` |
+//! | `eastern`, sometimes with an autonomy | production | `east` | `asr.tier1`, `cpa` |
+//! | `backup`, which covers the site `east` | backup | – | `asr.tier1`, `tts.anna` |
+//! | `ended`, whose contract has ended | production | – | `asr.tier4` |
+
+use leasehold_core::entitlement::{
+    Date, Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
+};
+use leasehold_core::id::{ClusterId, FeatureId, NodeId, NodeName, SetName, SiteName};
+use leasehold_core::ledger::command::{BootstrapConfig, Command};
+use leasehold_core::ledger::{Level, SupportedLevels};
+use leasehold_core::receipt::ReceiptKeyring;
+use leasehold_core::time::{Moment, Timings};
+
+use crate::plan::RunPlan;
+use crate::rng::SeededRng;
+use crate::world::SimMachine;
+
+#[derive(Debug)]
+pub(crate) struct EntitlementGenerator {
+    key: SigningKey,
+    serial: u64,
+    max_units: u64,
+    /// The longest autonomy of the set `eastern`. Some entitlements have half of it, or none.
+    autonomy_s: Option<u64>,
+    /// Whether the contract of the set `second` ends with the day on which the run begins.
+    is_last_day: bool,
+}
+
+const CLUSTER: ClusterId = ClusterId([0x5a; 16]);
+const SECRET: [u8; 32] = [9; 32];
+const SITES: [&str; 2] = ["east", "west"];
+
+impl EntitlementGenerator {
+    pub(crate) fn new(plan: &RunPlan) -> Self {
+        let key = SigningKey::from_bytes(&[7; 32]);
+        let is_last_day = plan.midnight_at.is_some();
+        let (units_most, autonomy_s) = (plan.max_units, plan.autonomy_s);
+        Self { key, serial: 0, max_units: units_most, autonomy_s, is_last_day }
+    }
+
+    pub(crate) fn site(&self, index: usize) -> SiteName {
+        parse(SITES[index % SITES.len()])
+    }
+
+    /// The features that engines ask for. A feature that is listed more often is requested more
+    /// often.
+    pub(crate) fn features(&self) -> Vec<FeatureId> {
+        let names = ["asr.tier1", "asr.tier1", "asr.tier1", "tts.chris", "tts.chris", "cpa"];
+        names.into_iter().map(parse).collect()
+    }
+
+    /// Features that engines ask for and don't get.
+    pub(crate) fn denied_features(&self) -> Vec<FeatureId> {
+        ["tts.anna", "asr.tier4", "video"].into_iter().map(parse).collect()
+    }
+
+    /// The backup set.
+    pub(crate) fn backup_set(&self) -> SetName {
+        parse("backup")
+    }
+
+    /// The build date of an engine that is too new for the maintenance of all sets.
+    pub(crate) fn unmaintained_build(&self) -> Date {
+        parse("2029-01-01")
+    }
+
+    pub(crate) fn bootstrap_commands(
+        &mut self,
+        plan: &RunPlan,
+        machines: &[SimMachine],
+        rng: &mut SeededRng,
+    ) -> Vec<Command> {
+        let mut commands = vec![bootstrap_command(
+            &self.key,
+            plan.initial_timings,
+            SupportedLevels::THIS_BUILD.highest,
+        )];
+        commands.extend(machines.iter().map(|machine| Command::Admit {
+            node: machine.node,
+            site: machine.site.clone(),
+            name: node_name(machine.node),
+        }));
+        // Some clusters start without an entitlement.
+        if rng.chance(900) {
+            commands.push(self.next_entitlement(rng));
+        }
+        commands
+    }
+
+    pub(crate) fn next_entitlement(&mut self, rng: &mut SeededRng) -> Command {
+        self.serial += 1;
+        let mut sets = vec![
+            self.random_set("floating", None, &["asr.tier1", "tts.chris"], rng),
+            self.random_set("second", None, &["asr.tier1"], rng),
+            self.random_set("eastern", Some("east"), &["asr.tier1", "cpa"], rng),
+        ];
+        sets[2].autonomy_s = match self.serial % 3 {
+            0 => None,
+            1 => self.autonomy_s,
+            _ => self.autonomy_s.map(|s| s.div_ceil(2)),
+        };
+        if self.is_last_day {
+            sets[1].contract_end = parse("2026-11-25");
+            sets[1].maintenance_until = parse("2026-11-25");
+        }
+        // A set may vanish for a while.
+        if self.serial > 1 && rng.chance(200) {
+            sets.remove(rng.index(3));
+        }
+        let backup = self.random_set("backup", None, &["asr.tier1", "tts.anna"], rng);
+        let covers = vec![parse("east")];
+        sets.push(LicenseSet { kind: SetKind::Backup, covers, ..backup });
+        let ended = self.random_set("ended", None, &["asr.tier4"], rng);
+        let maintenance_until = parse("2026-06-30");
+        sets.push(LicenseSet { contract_end: parse("2026-06-30"), maintenance_until, ..ended });
+        install_command(&self.key, self.serial, sets)
+    }
+
+    fn random_set(
+        &self,
+        name: &str,
+        home: Option<&str>,
+        features: &[&str],
+        rng: &mut SeededRng,
+    ) -> LicenseSet {
+        let line = |feature: &&str| FeatureLine {
+            feature: parse(feature),
+            units: rng.between(1, self.max_units),
+        };
+        let lines = features.iter().map(line).collect();
+        LicenseSet { home: home.map(parse), ..production_set(name, lines) }
+    }
+}
+
+pub(crate) fn bootstrap_command(key: &SigningKey, timings: Timings, level: Level) -> Command {
+    Command::Bootstrap(BootstrapConfig {
+        cluster: CLUSTER,
+        timings,
+        receipt_key: SECRET,
+        trusted_keys: vec![key.verifying_key().to_bytes()],
+        level,
+        contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
+    })
+}
+
+pub(crate) fn install_command(key: &SigningKey, serial: u64, sets: Vec<LicenseSet>) -> Command {
+    Command::install_entitlement(new_entitlement(serial, sets).sign(key))
+}
+
+pub(crate) fn new_entitlement(serial: u64, sets: Vec<LicenseSet>) -> Entitlement {
+    Entitlement {
+        format: FORMAT,
+        cluster: CLUSTER,
+        serial,
+        issued: parse("2026-11-25"),
+        customer: "Simulated Bank".to_owned(),
+        contact_days: 60,
+        sets,
+    }
+}
+
+/// A production set without a home.
+pub(crate) fn production_set(name: &str, features: Vec<FeatureLine>) -> LicenseSet {
+    LicenseSet {
+        name: parse(name),
+        kind: SetKind::Production,
+        home: None,
+        covers: Vec::new(),
+        starts: parse("2026-01-01"),
+        contract_end: parse("2028-12-31"),
+        maintenance_until: parse("2027-06-30"),
+        autonomy_s: None,
+        features,
+    }
+}
+
+/// Parses a constant of the simulator.
+pub(crate) fn parse<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
+    text.parse().expect("a constant of the simulator is well-formed")
+}
+
+pub(crate) fn node_name(node: NodeId) -> NodeName {
+    format!("node-{node}").parse().expect("a name of plain letters")
+}
+
+/// The commands with which an operator removes `node`, and the cluster makes a new receipt key.
+pub(crate) fn removal_commands(node: NodeId) -> [Command; 2] {
+    [Command::Remove { node }, Command::RotateReceiptKey { secret: secret_after_removal(node) }]
+}
+
+/// All keys that receipts of this cluster may ever be made with.
+pub(crate) fn receipt_keys() -> ReceiptKeyring {
+    let removals = (1..=u64::from(u8::MAX)).map(|node| secret_after_removal(NodeId(node)));
+    let secrets: Vec<_> = std::iter::once(SECRET).chain(removals).collect();
+    let mut keys = ReceiptKeyring::default();
+    keys.update(CLUSTER, &secrets, Moment::default());
+    keys
+}
+
+fn secret_after_removal(removed: NodeId) -> [u8; 32] {
+    [u8::try_from(removed.0).unwrap_or(u8::MAX).wrapping_add(SECRET[0]); 32]
+}
