@@ -45,7 +45,7 @@ restored-vendor: test-programs ## Restore a License Node from last week's backup
 	$(STAGE) "a vendor is restored" $(SLOW_TESTS) --test real restored_vendor::
 
 scale: tools ## Measure history and dashboard with 1,000 features on 100 simulated nodes
-	$(STAGE) "a large cluster" $(RELEASE_CARGO) test --locked --release --package leasehold-node --lib \
+	$(STAGE) "a large cluster" $(RELEASE_CARGO) test --locked --release --package leasehold-admin --lib \
 		scale:: -- --ignored --nocapture
 
 sdk: packages test-programs ## Install each SDK, try it through faults and under memory checkers, and measure it

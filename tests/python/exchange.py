@@ -1,6 +1,6 @@
 """The vendor's exchange, read and spoken by a program that was written from the format's description alone.
 
-With the frozen messages of crates/terms/tests/vectors/exchange.json it opens each, checks who signed it, and sees that
+With the frozen messages of crates/types/tests/vectors/exchange.json it opens each, checks who signed it, and sees that
 no altered header is taken. With a License Node's URL, an activation code and the vendor's root it enrols as a cluster
 does, and reads the entitlement that it gets. Exits with 0 if all is as described, with 1 at the first that is not.
 """

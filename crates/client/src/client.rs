@@ -7,11 +7,11 @@ use leasehold_proto::v1::CheckoutLine;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::book::{Book, Patience, Terms};
 use crate::config::{ClientConfig, Deadlines, Endpoint, InvalidConfig};
 use crate::connection::random_bytes;
 use crate::error::CheckoutError;
 use crate::guard::Guard;
+use crate::machine::{CheckoutTerms, ClientMachine, MachineTimeouts};
 use crate::nodes::NodeConnections;
 use crate::observer::Observer;
 use crate::router::Router;
@@ -78,7 +78,8 @@ impl Client {
         // probe is an ordinary request.
         let router = Router::new(&nearness, call_ms, seed);
         let first_request = u128::from_be_bytes(random_bytes()?);
-        let book = Book::new(Patience { call_ms, checkout_ms }, router, first_request);
+        let book =
+            ClientMachine::new(MachineTimeouts { call_ms, checkout_ms }, router, first_request);
         let (requests, receiver) = mpsc::channel(MAILBOX_CAPACITY);
         let task = ClientTask::new(book, nodes, clock, observer, receiver);
         tokio::spawn(task.run());
@@ -107,7 +108,7 @@ impl Client {
             feature: (*feature).to_owned(),
             units: *units,
         };
-        let terms = Terms {
+        let terms = CheckoutTerms {
             lines: features.iter().map(line).collect(),
             wait_ms: options.wait_ms,
             build_date: options.build_date.unwrap_or_default(),

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use leasehold_tls::TlsError;
+use leasehold_transport::TlsError;
 
 /// The configuration of a client.
 #[derive(Clone, Debug)]

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use leasehold_proto::v1;
 use leasehold_proto::v1::licensing_client::LicensingClient;
-use leasehold_tls::{
+use leasehold_transport::{
     CertificateRejection, Connector, CredentialPaths, LastCertificateRejection,
     is_connection_limit_error, was_never_connected,
 };
@@ -341,7 +341,7 @@ fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
 
 #[cfg(test)]
 mod tests {
-    use leasehold_tls::NO_FREE_CONNECTIONS;
+    use leasehold_transport::NO_FREE_CONNECTIONS;
 
     use super::*;
 

@@ -7,8 +7,8 @@ use leasehold_clock::{Clock, SharedDeadline};
 use leasehold_proto::v1::Reason;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::book::Key;
 use crate::error::{CheckinError, UnknownFeature};
+use crate::machine::CheckoutKey;
 use crate::usage::{Unreported, Usage};
 
 /// Whether the engine may use what it checked out.
@@ -34,7 +34,7 @@ pub enum GuardState {
 /// A license in use. When the guard is dropped, the client does the check-in in the background.
 #[derive(Debug)]
 pub struct Guard {
-    key: Key,
+    key: CheckoutKey,
     clock: Clock,
     state: watch::Receiver<GuardState>,
     probe: Arc<GuardProbe>,
@@ -62,7 +62,7 @@ pub(crate) struct GuardStateSender {
 /// The message that a guard sends when it is checked in or dropped.
 #[derive(Debug)]
 pub(crate) struct GuardRelease {
-    pub(crate) key: Key,
+    pub(crate) key: CheckoutKey,
     /// Gets the result of the check-in. `None` if the guard was dropped, because then no caller
     /// waits.
     pub(crate) answer: Option<oneshot::Sender<Result<(), CheckinError>>>,
@@ -101,7 +101,7 @@ impl GuardStateSender {
 
 impl Guard {
     pub(crate) fn new(
-        key: Key,
+        key: CheckoutKey,
         clock: Clock,
         sender: &GuardStateSender,
         departures: mpsc::UnboundedSender<GuardRelease>,

@@ -7,7 +7,7 @@
 //!        ▲                       │ ▲                   │
 //!        └──── state, answers ───┘ └──── completions ──┘
 //!                                │
-//!                               book: decides (no I/O, time is an argument)
+//!                            machine: decides (no I/O, time is an argument)
 //! ```
 //!
 //! What the client guarantees, whatever nodes and networks do:
@@ -42,6 +42,7 @@ mod connection;
 mod error;
 mod guard;
 mod health;
+pub mod machine;
 mod nodes;
 mod observer;
 mod router;

@@ -1,4 +1,4 @@
-//! The client's task. It passes events to the [`Book`], which decides for all checkouts, and
+//! The client's task. It passes events to the [`ClientMachine`], which decides for all checkouts, and
 //! performs what the book decides.
 
 use std::collections::HashMap;
@@ -11,13 +11,14 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use crate::book::{
-    Answers, Book, Call, CallFailed, CallId, Items, Key, Notice, ReportAnswer, Terms,
-};
 use crate::client::ClientStatus;
 use crate::connection::{CallError, Connection};
 use crate::error::{CheckinError, CheckoutError};
 use crate::guard::{Guard, GuardRelease, GuardState, GuardStateSender};
+use crate::machine::{
+    CheckoutKey, CheckoutTerms, ClientMachine, ClientNotice, OutgoingRpc, ReportAnswer, RpcAnswers,
+    RpcFailure, RpcId, RpcItems,
+};
 use crate::nodes::NodeConnections;
 use crate::observer::{Observer, Use};
 
@@ -30,16 +31,16 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) enum ClientRequest {
-    Checkout { terms: Terms, answer: oneshot::Sender<Result<Guard, CheckoutError>> },
+    Checkout { terms: CheckoutTerms, answer: oneshot::Sender<Result<Guard, CheckoutError>> },
     Flush { answer: oneshot::Sender<bool> },
     Status { answer: oneshot::Sender<ClientStatus> },
 }
 
 /// A request that has ended, and its answers or its failure.
-type CallCompletion = (CallId, Result<Answers, CallFailed>);
+type CallCompletion = (RpcId, Result<RpcAnswers, RpcFailure>);
 
 pub(crate) struct ClientTask {
-    machine: Book,
+    machine: ClientMachine,
     nodes: NodeConnections,
     clock: Clock,
     observer: Option<Arc<dyn Observer>>,
@@ -49,7 +50,7 @@ pub(crate) struct ClientTask {
     /// Each guard gets a clone of this sender.
     release_sender: mpsc::UnboundedSender<GuardRelease>,
     in_flight_calls: JoinSet<CallCompletion>,
-    guards: HashMap<Key, GuardEntry>,
+    guards: HashMap<CheckoutKey, GuardEntry>,
     /// The callers of `Client::flush` that wait for an answer.
     flush_waiters: Vec<oneshot::Sender<bool>>,
     /// A node has refused some work since the last flush.
@@ -77,7 +78,7 @@ enum ClientTaskInput {
 
 impl ClientTask {
     pub(crate) fn new(
-        book: Book,
+        book: ClientMachine,
         nodes: NodeConnections,
         clock: Clock,
         observer: Option<Arc<dyn Observer>>,
@@ -158,7 +159,7 @@ impl ClientTask {
                         self.guards.insert(key, entry);
                     }
                     None => {
-                        let most = crate::book::MAX_PENDING_CHECKOUTS;
+                        let most = crate::machine::MAX_PENDING_CHECKOUTS;
                         // An error means that the caller no longer waits.
                         let _ = answer.send(Err(CheckoutError::Overloaded { most }));
                     }
@@ -208,17 +209,17 @@ impl ClientTask {
     }
 
     /// Passes a notice of the book on to the guard, the waiting caller and the observer.
-    fn dispatch_notice(&mut self, notice: Notice) {
+    fn dispatch_notice(&mut self, notice: ClientNotice) {
         let at_ms = self.clock.now();
         match notice {
-            Notice::Granted { key, sent_ms, valid_until_ms } => {
+            ClientNotice::Granted { key, sent_ms, valid_until_ms } => {
                 self.notify_granted(key, sent_ms, at_ms, valid_until_ms);
             }
-            Notice::Extended { key, valid_until_ms } => {
+            ClientNotice::Extended { key, valid_until_ms } => {
                 self.set_state(key, GuardState::Active { valid_until_ms });
                 self.notify_observer(&Use::Extended { guard: key, at_ms, valid_until_ms });
             }
-            Notice::Lapsed { key, since_ms, denied } => {
+            ClientNotice::Lapsed { key, since_ms, denied } => {
                 let denied = denied.map(|denial| denial.reason);
                 self.set_state(key, GuardState::Lapsed { since_ms, denied });
                 // The first notice has no denial. Later ones say that a node denied a new license.
@@ -230,16 +231,16 @@ impl ClientTask {
                     self.notify_observer(&Use::Lapsed { guard: key, at_ms: since_ms });
                 }
             }
-            Notice::Refused { key, error } => {
+            ClientNotice::Refused { key, error } => {
                 if let Some(answer) =
                     self.guards.remove(&key).and_then(|entry| entry.checkout_waiter)
                 {
                     let _ = answer.send(Err(error));
                 }
             }
-            Notice::Ended { key } => self.notify_observer(&Use::Ended { guard: key, at_ms }),
-            Notice::CheckedIn { key, result } => self.notify_checked_in(key, result),
-            Notice::Uncounted { feature, reason } => {
+            ClientNotice::Ended { key } => self.notify_observer(&Use::Ended { guard: key, at_ms }),
+            ClientNotice::CheckedIn { key, result } => self.notify_checked_in(key, result),
+            ClientNotice::Uncounted { feature, reason } => {
                 self.has_uncounted_usage = true;
                 tracing::error!(
                     feature,
@@ -250,7 +251,7 @@ impl ClientTask {
         }
     }
 
-    fn notify_granted(&mut self, key: Key, sent_ms: u64, at_ms: u64, valid_until_ms: u64) {
+    fn notify_granted(&mut self, key: CheckoutKey, sent_ms: u64, at_ms: u64, valid_until_ms: u64) {
         let state = GuardState::Active { valid_until_ms };
         self.set_state(key, state);
         let Some(entry) = self.guards.get_mut(&key) else { return };
@@ -274,7 +275,7 @@ impl ClientTask {
         }
     }
 
-    fn notify_checked_in(&mut self, key: Key, result: Result<(), CheckinError>) {
+    fn notify_checked_in(&mut self, key: CheckoutKey, result: Result<(), CheckinError>) {
         // There is no caller if the guard was dropped, or if the book gives back a license that was
         // granted too late for a guard.
         let answer = self.guards.remove(&key).and_then(|entry| entry.checkin_waiter);
@@ -289,7 +290,7 @@ impl ClientTask {
         }
     }
 
-    fn set_state(&self, key: Key, state: GuardState) {
+    fn set_state(&self, key: CheckoutKey, state: GuardState) {
         if let Some(sender) = self.guards.get(&key).and_then(|entry| entry.state.as_ref()) {
             sender.send(state);
         }
@@ -303,22 +304,23 @@ impl ClientTask {
 }
 
 /// Sends a request to its node and waits for the answers.
-async fn send_call(connection: Connection, call: Call) -> CallCompletion {
+async fn send_call(connection: Connection, call: OutgoingRpc) -> CallCompletion {
     let result = match call.items {
-        Items::Checkout(items) => {
-            connection.checkout_with_deadline(items, call.deadline_ms).await.map(Answers::Checkout)
-        }
-        Items::Renew(items) => connection.renew(items).await.map(Answers::Renew),
-        Items::Checkin(items) => connection.checkin(items).await.map(Answers::Checkin),
-        Items::Health => {
+        RpcItems::Checkout(items) => connection
+            .checkout_with_deadline(items, call.deadline_ms)
+            .await
+            .map(RpcAnswers::Checkout),
+        RpcItems::Renew(items) => connection.renew(items).await.map(RpcAnswers::Renew),
+        RpcItems::Checkin(items) => connection.checkin(items).await.map(RpcAnswers::Checkin),
+        RpcItems::Health => {
             let checked = connection.is_serving(call.deadline_ms).await;
-            checked.map(|is_serving| Answers::Health { is_serving })
+            checked.map(|is_serving| RpcAnswers::Health { is_serving })
         }
-        Items::Report { number, items, age_ms } => {
+        RpcItems::Report { number, items, age_ms } => {
             match connection.report(number, items, age_ms).await {
-                Ok(response) => Ok(Answers::Report(ReportAnswer::Counted(response))),
+                Ok(response) => Ok(RpcAnswers::Report(ReportAnswer::Counted(response))),
                 Err(CallError { code: Code::InvalidArgument, detail, .. }) => {
-                    Ok(Answers::Report(ReportAnswer::Refused { detail }))
+                    Ok(RpcAnswers::Report(ReportAnswer::Refused { detail }))
                 }
                 Err(error) => Err(error),
             }
@@ -327,7 +329,7 @@ async fn send_call(connection: Connection, call: Call) -> CallCompletion {
     (call.id, result.map_err(|error| to_call_failed(&error)))
 }
 
-fn to_call_failed(error: &CallError) -> CallFailed {
+fn to_call_failed(error: &CallError) -> RpcFailure {
     tracing::debug!(%error, "request failed");
-    CallFailed { was_not_done: error.was_not_done, detail: error.to_string() }
+    RpcFailure { was_not_done: error.was_not_done, detail: error.to_string() }
 }

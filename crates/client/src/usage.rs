@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use leasehold_proto::v1::FeatureUsage;
-use leasehold_terms::limits::COUNT_PER_REPORT_MAX;
+use leasehold_types::limits::COUNT_PER_REPORT_MAX;
 
 /// Work done with one feature. These are only counts, without any data about phone calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

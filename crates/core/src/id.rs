@@ -1,12 +1,12 @@
 //! Names and numbers that identify things. Input is parsed once, when it arrives, into these types,
 //! which can't hold an invalid value. The ids that are also used outside of nodes are in
-//! [`leasehold_terms`].
+//! [`leasehold_types`].
 
-pub use leasehold_terms::names::{
+pub use leasehold_types::names::{
     Address, ClientId, ClusterId, FeatureId, InvalidId, NodeId, NodeName, SetName, ShortText,
     SiteName, Url,
 };
-use leasehold_terms::{bytes16, number};
+use leasehold_types::{bytes16, number};
 use serde::{Deserialize, Serialize};
 
 number! {

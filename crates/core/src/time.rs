@@ -6,8 +6,8 @@
 
 use std::ops::{Add, Sub};
 
-pub use leasehold_terms::sdk_contract::ENGINE_DRIFT_PPM;
-use leasehold_terms::sdk_contract::RENEWALS_PER_TTL;
+pub use leasehold_types::sdk_contract::ENGINE_DRIFT_PPM;
+use leasehold_types::sdk_contract::RENEWALS_PER_TTL;
 use serde::{Deserialize, Serialize};
 
 /// Milliseconds on the local clock that counts suspends and is never slewed.

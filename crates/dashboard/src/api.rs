@@ -14,7 +14,7 @@ use leasehold_proto::v1::engines_client::EnginesClient;
 use leasehold_proto::v1::failover_client::FailoverClient;
 use leasehold_proto::v1::history_client::HistoryClient;
 use leasehold_proto::v1::usage_client::UsageClient;
-use leasehold_tls::PeerInfo;
+use leasehold_transport::PeerInfo;
 use tonic::body::Body;
 use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceExt};

@@ -2,12 +2,12 @@
 
 use std::cmp::Reverse;
 
+use leasehold_display::{
+    format_count, format_list, format_rough_duration, format_us_as_ms, to_sentence,
+};
 use leasehold_proto::v1::{self, LeaseState};
 
 use crate::changes::OperatorAction;
-use crate::display::{
-    format_count, format_list, format_rough_duration, format_us_as_ms, to_sentence,
-};
 use crate::overview::FeatureAvailability;
 use crate::pages::{PageContext, feature_url, node_url};
 use crate::query::build_url;

@@ -15,7 +15,6 @@
 mod api;
 mod changes;
 mod concerns;
-pub mod display;
 mod live;
 mod overview;
 mod pages;
@@ -26,13 +25,12 @@ mod view;
 
 use std::sync::Arc;
 
-use leasehold_proto::v1;
-use leasehold_tls::Role;
-use tokio_util::sync::CancellationToken;
-
 pub use api::AdminServices;
+use leasehold_proto::v1;
+use leasehold_transport::Role;
 pub use server::router;
 pub use sessions::{LINK_LIFETIME, SessionStore};
+use tokio_util::sync::CancellationToken;
 
 /// What the dashboard needs of its node.
 pub struct DashboardBackend {

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
+use leasehold_display::{format_count, format_list, format_rough_duration, format_time};
 use leasehold_proto::v1::{self, LeaseState};
 use tokio::time::Instant;
 use tonic::Status;
 
 use crate::api::InProcessApi;
-use crate::display::{format_count, format_list, format_rough_duration, format_time};
 use crate::view::{Headline, Tone};
 
 pub(crate) struct ClusterOverview {

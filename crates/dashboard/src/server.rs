@@ -19,9 +19,9 @@ use axum::routing::{get, post};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use leasehold_proto::v1;
-use leasehold_terms::limits::ENTITLEMENT_BYTES_MAX;
-use leasehold_terms::names::ShortText;
-use leasehold_tls::PeerInfo;
+use leasehold_transport::PeerInfo;
+use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
+use leasehold_types::names::ShortText;
 
 use crate::api::InProcessApi;
 use crate::changes::{self, OperatorActionOutcome};

@@ -11,7 +11,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use leasehold_proto::v1;
-use leasehold_tls::{ClientCertificate, Identity, Role};
+use leasehold_transport::{ClientCertificate, Identity, Role};
 use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use leasehold_client::{CheckoutOptions, Client, ClientStatus, Guard};
 use leasehold_clock::Clock;
-use leasehold_terms::limits::{FEATURES_PER_CHECKOUT_MAX, WAIT_MS_MAX};
-use leasehold_terms::names::FeatureId;
+use leasehold_types::limits::{FEATURES_PER_CHECKOUT_MAX, WAIT_MS_MAX};
+use leasehold_types::names::FeatureId;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};

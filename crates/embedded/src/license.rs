@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leasehold_client::{Guard, GuardProbe, Usage};
-use leasehold_terms::limits::COUNT_PER_REPORT_MAX;
+use leasehold_types::limits::COUNT_PER_REPORT_MAX;
 
 use crate::client::{EmbeddedClientState, PendingResult};
 use crate::{ProcessLocal, SdkError};

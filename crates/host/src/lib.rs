@@ -21,14 +21,14 @@ mod log;
 mod resolver;
 mod watchdog;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 pub use blocking::{run_on_new_thread, runtime_with_reserved_threads};
 pub use health::{DependencyHealth, OperationGuard};
 pub use line_writer::{LineSink, LineWriter};
 pub use log::{DrainGuard, LogQueue};
 pub use resolver::{ConnectFailure, LookupError, Resolver};
 pub use watchdog::{LoopStall, Watchdog};
-
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Takes a lock, even after a panic. No change under this crate's locks can be left half done.
 fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

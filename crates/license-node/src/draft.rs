@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use anyhow::{Context, bail};
-use leasehold_terms::entitlement::{Date, Entitlement, FORMAT, LicenseSet};
-use leasehold_terms::limits::CONTACT_DAYS_MIN;
-use leasehold_terms::names::ClusterId;
+use leasehold_types::entitlement::{Date, Entitlement, FORMAT, LicenseSet};
+use leasehold_types::limits::CONTACT_DAYS_MIN;
+use leasehold_types::names::ClusterId;
 use serde::Deserialize;
 
 use crate::file;

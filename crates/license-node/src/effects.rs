@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use leasehold_terms::entitlement::{Date, LicenseSet, SetKind};
-use leasehold_terms::names::FeatureId;
+use leasehold_types::entitlement::{Date, LicenseSet, SetKind};
+use leasehold_types::names::FeatureId;
 
 /// How the units of a feature change for some time.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,7 +138,7 @@ fn add_days(day: Date, later: i64) -> Option<Date> {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use leasehold_terms::entitlement::FeatureLine;
+    use leasehold_types::entitlement::FeatureLine;
 
     use super::*;
 

@@ -6,9 +6,9 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use anyhow::{Context, bail};
-use leasehold_terms::entitlement::{Entitlement, EntitlementError};
-use leasehold_terms::file_text;
-use leasehold_terms::limits::ENTITLEMENT_BYTES_MAX;
+use leasehold_types::entitlement::{Entitlement, EntitlementError};
+use leasehold_types::file_text;
+use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
 use serde::de::DeserializeOwned;
 
 /// Reads a file that a person has written.

@@ -1,9 +1,9 @@
 //! Computes how orders change license sets. This module reads and writes no files and no database.
 
 use anyhow::{Context, bail};
-use leasehold_terms::entitlement::{Date, LicenseSet};
-use leasehold_terms::limits::NAME_BYTES_MAX;
-use leasehold_terms::names::{FeatureId, SetName};
+use leasehold_types::entitlement::{Date, LicenseSet};
+use leasehold_types::limits::NAME_BYTES_MAX;
+use leasehold_types::names::{FeatureId, SetName};
 use serde::{Deserialize, Serialize};
 
 /// One of the changes that an order makes.

@@ -11,8 +11,8 @@ use ed25519_dalek::pkcs8::{
     DecodePrivateKey, DecodePublicKey, EncodePrivateKey, EncodePublicKey, KeypairBytes,
 };
 use ed25519_dalek::{SigningKey, VerifyingKey};
-use leasehold_terms::entitlement::key_id;
-use leasehold_terms::file_text;
+use leasehold_types::entitlement::key_id;
+use leasehold_types::file_text;
 
 use crate::file;
 

@@ -29,8 +29,8 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{CommandFactory, Parser, Subcommand};
-use leasehold_terms::file_text::parse_output_path;
-use leasehold_terms::names::ClusterId;
+use leasehold_types::file_text::parse_output_path;
+use leasehold_types::names::ClusterId;
 use tokio::runtime::Runtime;
 
 use crate::office::setup::{self, SetupCommand};
@@ -149,5 +149,5 @@ fn run(arguments: &Arguments, out: &mut impl Write) -> anyhow::Result<ExitCode> 
 }
 
 fn build_runtime() -> anyhow::Result<Runtime> {
-    leasehold_tls::build_runtime().context("the async runtime can't be started")
+    leasehold_transport::build_runtime().context("the async runtime can't be started")
 }

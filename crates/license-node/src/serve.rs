@@ -10,7 +10,7 @@ use axum::Router;
 use axum::routing::get;
 use clap::Args;
 use leasehold_host::LogQueue;
-use leasehold_tls::{
+use leasehold_transport::{
     Listener, ListenerKind, ListenerLimits, OpenFileBudget, ServerTls, TlsFiles, Transport,
     serve_http,
 };
@@ -140,7 +140,7 @@ fn bind_metrics_server(
         "Clusters without a report for longer than --silent-after says."
     );
     metrics::describe_gauge!("leasehold_dependency_failing", "1 while the log can't be written.");
-    leasehold_tls::describe_metrics();
+    leasehold_transport::describe_metrics();
     let (kind, transport) = (ListenerKind::Http, Transport::PlainText);
     let listener = Listener::bind(kind, address, transport, limits)?;
     let page = get(move || {
@@ -167,7 +167,9 @@ fn stop_on_signal(stop: CancellationToken) -> anyhow::Result<impl Future<Output 
 pub(crate) fn start_log() -> anyhow::Result<LogQueue> {
     let queue = LogQueue::start().context("the log can't be started")?;
     let writer = queue.clone();
-    let filter = EnvFilter::new("warn,rustls=error,license_node=info,leasehold_tls=info");
+    let filter = EnvFilter::new(
+        "warn,rustls=error,license_node=info,leasehold_tls=info,leasehold_transport=info",
+    );
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(move || writer.clone())

@@ -5,9 +5,9 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use leasehold_terms::entitlement::{Entitlement, LicenseSet, UnverifiedEntitlement, key_id};
-use leasehold_terms::limits::ENTITLEMENT_BYTES_MAX;
-use leasehold_terms::names::{ClusterId, SiteName};
+use leasehold_types::entitlement::{Entitlement, LicenseSet, UnverifiedEntitlement, key_id};
+use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
+use leasehold_types::names::{ClusterId, SiteName};
 
 use crate::{draft, file, keys};
 

@@ -11,12 +11,12 @@ use std::time::Duration;
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_core::id::ShortText;
 use leasehold_host::{ConnectFailure, Resolver};
+use leasehold_transport::{Connector, ConnectorError};
 use tokio::time::timeout;
 use tower::Service;
 
 use crate::config::NodeConfig;
 use crate::observations::Observations;
-use crate::tls::{Connector, ConnectorError};
 
 /// Time for one connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,7 +28,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_BACKOFF: Duration = Duration::from_secs(3_600);
 
 #[derive(Clone)]
-pub(crate) struct AddressChecker {
+pub struct AddressChecker {
     observations: Observations,
     addresses: Vec<AdvertisedAddress>,
 }
@@ -49,11 +49,7 @@ struct AdvertisedAddress {
 impl AddressChecker {
     /// `engine` connects as an engine without a certificate. `None`: the node accepts no such
     /// engines.
-    pub(crate) fn new(
-        config: &NodeConfig,
-        observations: Observations,
-        engine: Option<Connector>,
-    ) -> Self {
+    pub fn new(config: &NodeConfig, observations: Observations, engine: Option<Connector>) -> Self {
         // The system chooses port 0 anew at each start, so nobody relies on such an address.
         let addresses =
             config.advertised_addresses_by_key().into_iter().filter(|(_, it)| !it.ends_with(":0"));
@@ -69,7 +65,7 @@ impl AddressChecker {
     ///
     /// # Errors
     /// None. This runs until `stop`.
-    pub(crate) async fn run(self, stop: CancellationToken) -> Result<(), BoxError> {
+    pub async fn run(self, stop: CancellationToken) -> Result<(), BoxError> {
         let checks = async {
             let (mut pause, mut known) = (INITIAL_BACKOFF, Vec::new());
             for check in 1_u32.. {
@@ -145,7 +141,7 @@ impl AdvertisedAddress {
 }
 
 /// How to correct an address, by its description.
-pub(crate) fn address_advice(wrong: &str) -> &'static str {
+pub fn address_advice(wrong: &str) -> &'static str {
     if wrong.starts_with("peer_address") {
         // The cluster keeps this address from when the node joined.
         "Correct it in the node's configuration, restart the node, and run `leasehold node set-address`"

@@ -23,16 +23,16 @@ const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Founds a cluster, once.
 #[derive(Clone)]
 pub struct Bootstrapper {
-    pub(crate) node: NodeId,
-    pub(crate) peer: Peer,
+    pub node: NodeId,
+    pub peer: Peer,
     /// Used if the operator gives no timings.
-    pub(crate) default_timings: Timings,
+    pub default_timings: Timings,
     /// How long a day lasts when contact with the vendor is counted. It is shorter only in test
     /// clusters.
-    pub(crate) contact_day_ms: u64,
-    pub(crate) consensus: Consensus,
-    pub(crate) proposals: ProposalsHandle,
-    pub(crate) directory: Arc<Mutex<dyn MembershipStore>>,
+    pub contact_day_ms: u64,
+    pub consensus: Consensus,
+    pub proposals: ProposalsHandle,
+    pub directory: Arc<Mutex<dyn MembershipStore>>,
 }
 
 /// Why no cluster was founded.

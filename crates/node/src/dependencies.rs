@@ -8,7 +8,7 @@ use leasehold_core::id::{NodeId, ShortText};
 use leasehold_host::DependencyHealth;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Dependency {
+pub enum Dependency {
     Resolver,
     Log,
     AuditFile,
@@ -27,14 +27,14 @@ pub(crate) enum Dependency {
 
 /// The cause of each failure, by [`Dependency::name`]. Nodes send this to the leader, so it may have
 /// names that only a newer version knows.
-pub(crate) type DependencyFailures = BTreeMap<ShortText, ShortText>;
+pub type DependencyFailures = BTreeMap<ShortText, ShortText>;
 
 /// The health of a node's dependencies. Clones share the list.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Dependencies(Arc<Mutex<Vec<(Dependency, DependencyHealth)>>>);
+pub struct Dependencies(Arc<Mutex<Vec<(Dependency, DependencyHealth)>>>);
 
 impl Dependency {
-    pub(crate) const ALL: [Self; 14] = [
+    pub const ALL: [Self; 14] = [
         Self::Resolver,
         Self::Log,
         Self::AuditFile,
@@ -52,12 +52,12 @@ impl Dependency {
     ];
 
     /// The value of the label `dependency`.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         self.name_and_symptom().0
     }
 
     /// What the node can't do while this fails, such as `can't write its log`.
-    pub(crate) fn symptom(self) -> &'static str {
+    pub fn symptom(self) -> &'static str {
         self.name_and_symptom().1
     }
 
@@ -85,19 +85,19 @@ impl Dependency {
 
 impl Dependencies {
     /// Returns the health that the user of a dependency keeps up to date.
-    pub(crate) fn track(&self, dependency: Dependency) -> DependencyHealth {
+    pub fn track(&self, dependency: Dependency) -> DependencyHealth {
         let health = DependencyHealth::default();
         self.add(dependency, &health);
         health
     }
 
     /// Adds a health that exists already. A dependency may have several.
-    pub(crate) fn add(&self, dependency: Dependency, health: &DependencyHealth) {
+    pub fn add(&self, dependency: Dependency, health: &DependencyHealth) {
         self.lock().push((dependency, health.clone()));
     }
 
     /// The dependencies that fail now, each with its cause.
-    pub(crate) fn failing(&self) -> BTreeMap<Dependency, String> {
+    pub fn failing(&self) -> BTreeMap<Dependency, String> {
         let list = self.lock();
         list.iter()
             .filter_map(|(dependency, health)| Some((*dependency, health.failure()?)))
@@ -105,7 +105,7 @@ impl Dependencies {
     }
 
     /// The same, for other nodes.
-    pub(crate) fn report(&self) -> DependencyFailures {
+    pub fn report(&self) -> DependencyFailures {
         let failing = self.failing().into_iter();
         failing
             .map(|(dependency, cause)| {
@@ -120,10 +120,7 @@ impl Dependencies {
 }
 
 /// A warning for each failure at `node`.
-pub(crate) fn warnings(
-    node: NodeId,
-    failures: &DependencyFailures,
-) -> impl Iterator<Item = String> {
+pub fn warnings(node: NodeId, failures: &DependencyFailures) -> impl Iterator<Item = String> {
     failures.iter().map(move |(name, cause)| {
         let known = Dependency::ALL.into_iter().find(|known| known.name() == name.as_str());
         let symptom = known.map_or("has a dependency that fails", Dependency::symptom);

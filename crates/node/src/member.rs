@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use leasehold_clock::Clock;
-use leasehold_cloud::RejectedProxyCredentials;
 use leasehold_consensus::{Consensus, Peer, PeerCertificateExtractor};
 use leasehold_core::ledger::cloud::DAY_MS;
 use leasehold_core::ledger::command::Announcement;
@@ -16,6 +15,7 @@ use leasehold_proto::internal::v1::membership_server::MembershipServer;
 use leasehold_proto::internal::v1::steward_server::StewardServer;
 use leasehold_proto::internal::v1::survey_server::SurveyServer;
 use leasehold_storage::MembershipStore;
+use leasehold_vendor_client::RejectedProxyCredentials;
 use tokio::sync::Mutex;
 use tonic::service::Routes;
 
@@ -58,7 +58,7 @@ pub struct Member {
     pub consensus: Consensus,
     pub grantor: GrantorHandle,
     pub membership: Membership,
-    pub(crate) context: NodeContext,
+    pub context: NodeContext,
 }
 
 /// The actors behind the handles. The caller runs them.

@@ -7,16 +7,16 @@ use std::time::Duration;
 use leasehold_core::grantor::message::{GrantorReport, RejectedEngines};
 use leasehold_core::id::{ShortText, SiteName};
 use leasehold_core::time::Moment;
-use leasehold_terms::certificate::CertificateExpiry;
+use leasehold_transport::RejectedClient;
+use leasehold_types::certificate::CertificateExpiry;
 
 use crate::dependencies::Dependencies;
-use crate::tls::RejectedClient;
 
 /// Which engines ask this node or are rejected, and the state of its certificate and disk. Clones share the state.
 #[derive(Clone, Debug)]
-pub(crate) struct Observations {
+pub struct Observations {
     inner: Arc<ObservationsInner>,
-    pub(crate) dependencies: Dependencies,
+    pub dependencies: Dependencies,
 }
 
 #[derive(Debug)]
@@ -70,7 +70,7 @@ impl Observations {
     }
 
     /// Sets when the first of the node's certificates expires, and which one is the most urgent.
-    pub(crate) fn set_certificates(&self, first: (u64, Option<CertificateExpiry>)) {
+    pub fn set_certificates(&self, first: (u64, Option<CertificateExpiry>)) {
         *self.inner.certificates.lock().unwrap_or_else(PoisonError::into_inner) = first;
     }
 
@@ -78,12 +78,12 @@ impl Observations {
         *self.inner.wrong_addresses.lock().unwrap_or_else(PoisonError::into_inner) = wrong;
     }
 
-    pub(crate) fn set_disk_sync(&self, usual: Option<Duration>) {
+    pub fn set_disk_sync(&self, usual: Option<Duration>) {
         let us = usual.map(|it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX));
         *self.inner.disk_sync_us.lock().unwrap_or_else(PoisonError::into_inner) = us;
     }
 
-    pub(crate) fn set_rejected_engines(&self, rejected: Vec<RejectedClient>) {
+    pub fn set_rejected_engines(&self, rejected: Vec<RejectedClient>) {
         let rejected = rejected.into_iter().map(
             |RejectedClient { address, reason, description: why, count: times }| {
                 let [address, reason, why] =
@@ -96,7 +96,7 @@ impl Observations {
     }
 
     /// Adds the observations to a report of the grantor.
-    pub(crate) fn add_to_report(&self, now: Moment, report: &mut GrantorReport) {
+    pub fn add_to_report(&self, now: Moment, report: &mut GrantorReport) {
         let asked = self.engine_sites();
         report.engine_sites =
             asked.iter().map(|(site, at)| (site.clone(), now.since(*at))).collect();

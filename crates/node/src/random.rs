@@ -19,7 +19,7 @@ pub fn seed_thread(seed: u64) {
 ///
 /// # Errors
 /// The operating system has no random bytes to give.
-pub(crate) fn random<const BYTES: usize>() -> Result<[u8; BYTES], getrandom::Error> {
+pub fn random<const BYTES: usize>() -> Result<[u8; BYTES], getrandom::Error> {
     let mut bytes = [0; BYTES];
     let is_seeded = SEEDED.with_borrow_mut(|seeded| {
         seeded.as_mut().map(|seeded| seeded.fill_bytes(&mut bytes)).is_some()

@@ -5,20 +5,19 @@
 
 use std::time::Duration;
 
+use leasehold_transport::was_never_connected;
 use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
-
-use crate::tls::was_never_connected;
 
 /// How long an order is repeated: the time of a few elections. The operator waits meanwhile.
 const RETRY_WINDOW: Duration = Duration::from_secs(6);
 /// How long an order may take in all: the time of the elections and a commit. The command line
 /// waits a little longer, so it gets the result.
-pub(crate) const ORDER_TIMEOUT: Duration = Duration::from_secs(9);
+pub const ORDER_TIMEOUT: Duration = Duration::from_secs(9);
 /// How long a join may take in all. It takes longer than other orders, because the leader connects
 /// back to the new node, which then waits for its admission.
-pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(19);
+pub const JOIN_TIMEOUT: Duration = Duration::from_secs(19);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Marks the response of a node that has certainly done nothing.
 const NOT_EXECUTED_KEY: &str = "leasehold-undone";
@@ -31,7 +30,7 @@ pub(crate) fn not_executed(message: impl Into<String>) -> Status {
 }
 
 /// Whether certainly nothing was done: the response says so, or there was no connection.
-pub(crate) fn was_not_executed(status: &Status) -> bool {
+pub fn was_not_executed(status: &Status) -> bool {
     status.metadata().contains_key(NOT_EXECUTED_KEY) || was_never_connected(status)
 }
 
@@ -47,7 +46,7 @@ pub(crate) fn is_unavailable(status: &Status) -> bool {
 /// # Errors
 /// The last error. `DEADLINE_EXCEEDED` means that it is not known whether the order
 /// was carried out.
-pub(crate) async fn retry_during_election<Answer, Asked>(
+pub async fn retry_during_election<Answer, Asked>(
     within: Duration,
     may_repeat: fn(&Status) -> bool,
     ask: impl Fn() -> Asked,

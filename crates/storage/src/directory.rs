@@ -9,17 +9,16 @@ use std::sync::Arc;
 use leasehold_core::id::{Incarnation, NodeId, ProcessId};
 
 use crate::error::{OpenError, StorageError};
-use crate::files;
 use crate::flags::RecoveryFlag;
 use crate::history::HistoryDirectory;
 use crate::lock::DirectoryLock;
 use crate::log::LogStore;
 use crate::metadata::{DirectoryMetadata, LoadedMetadata, MembershipState, MembershipStore};
 use crate::owner_only::restrict_to_owner;
-use crate::predecessors;
 use crate::restored::{self, RESTORED_FILE};
 use crate::snapshots::SnapshotStore;
 use crate::usage::UsageStore;
+use crate::{files, predecessors};
 
 /// Who opens a directory, and what the operator confirms about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

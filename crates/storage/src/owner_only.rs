@@ -4,12 +4,11 @@
 //! file and folder in it is for its owner only, too.
 
 use std::fs::{self, Metadata, Permissions};
-use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use rustix::fs::Mode;
 

@@ -1,7 +1,7 @@
 //! Checks of a record of use: no call was lost, and no more units were in use than entitled.
 
-use leasehold_rig::use_log::UseLog;
-use leasehold_rig::use_summary::{is_within_entitlement, use_by_feature};
+use leasehold_local_cluster::use_log::UseLog;
+use leasehold_local_cluster::use_summary::{is_within_entitlement, use_by_feature};
 
 /// # Panics
 /// If a call was lost, or more than the entitled units of a feature were in use.

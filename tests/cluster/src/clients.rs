@@ -4,11 +4,11 @@ use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
 use leasehold_client::{ClientConfig, Deadlines, Endpoint, Security};
+use leasehold_local_cluster::ca::{DevelopmentCa, engine_security};
 use leasehold_proto::v1;
 use leasehold_proto::v1::admin_client::AdminClient;
 use leasehold_proto::v1::cloud_client::CloudClient;
 use leasehold_proto::v1::licensing_client::LicensingClient;
-use leasehold_rig::ca::{DevelopmentCa, engine_security};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint as Address, Identity};
 
 use crate::cluster::{Cluster, DEFAULT_TIMEOUT};

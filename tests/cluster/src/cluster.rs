@@ -7,12 +7,12 @@ use std::time::{Duration, SystemTime};
 
 use leasehold_core::entitlement::LicenseSet;
 use leasehold_core::id::{ClusterId, NodeId};
-use leasehold_rig::ca::{DevelopmentCertificates, ValidityPeriod};
-use leasehold_rig::cluster::ClusterProcesses;
-use leasehold_rig::layout::{NodeLayout, NodePorts, PlainTextListeners};
-use leasehold_rig::ports::free_address;
-use leasehold_rig::process::{NodeProcess, serve_command};
-use leasehold_tls::Role;
+use leasehold_local_cluster::ca::{DevelopmentCertificates, ValidityPeriod};
+use leasehold_local_cluster::cluster::ClusterProcesses;
+use leasehold_local_cluster::layout::{NodeLayout, NodePorts, PlainTextListeners};
+use leasehold_local_cluster::ports::free_address;
+use leasehold_local_cluster::process::{NodeProcess, serve_command};
+use leasehold_transport::Role;
 
 use crate::namespaces::party_address;
 use crate::network::ClusterNetwork;

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use leasehold_client::{CheckoutError, CheckoutOptions, Client, ClientConfig, Denial};
 use leasehold_clock::Clock;
-use leasehold_rig::rng::SeededRng;
-use leasehold_rig::use_log::UseLog;
+use leasehold_local_cluster::rng::SeededRng;
+use leasehold_local_cluster::use_log::UseLog;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 

@@ -1,7 +1,7 @@
 //! A cluster that is enrolled at a License Node, which is the vendor's server.
 
-use leasehold_rig::license_node::LicenseNode;
-use leasehold_rig::vendor::production_set;
+use leasehold_local_cluster::license_node::LicenseNode;
+use leasehold_local_cluster::vendor::production_set;
 
 use crate::cli::run_admin;
 use crate::cluster::Cluster;

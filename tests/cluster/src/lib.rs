@@ -7,7 +7,7 @@
 //!                            └─ Witness ─▶ Record ─▶ assert_clean
 //! ```
 //!
-//! Tests judge a run only by the [`Record`](leasehold_rig::use_log::Record): the intervals in which
+//! Tests judge a run only by the [`Record`](leasehold_local_cluster::use_log::Record): the intervals in which
 //! engines validly used units, on the engines' own clock. What nodes report proves nothing here.
 
 mod assertions;
@@ -37,8 +37,8 @@ pub use disk::LoopDisk;
 pub use engines::{CallPattern, CheckoutErrorLog, CheckoutWaits, EngineGroup};
 pub use enrolled::{SOLD_UNITS, enroll, start_enrolled};
 pub use http::{fetch_metric, http_get, parse_metric};
-pub use leasehold_rig::layout::{NodeLayout, NodePorts};
-pub use leasehold_rig::process::NodeProcess;
+pub use leasehold_local_cluster::layout::{NodeLayout, NodePorts};
+pub use leasehold_local_cluster::process::NodeProcess;
 pub use operator::vendor_key;
 pub use process::{
     StartupFailure, cpu_time, exit, expect_startup_failure, expect_startup_failure_with,

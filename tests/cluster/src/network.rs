@@ -4,9 +4,9 @@
 use std::collections::btree_map::Entry;
 
 use leasehold_client::ClientConfig;
-use leasehold_rig::layout::NodeLayout;
-use leasehold_rig::link::ProxyMesh;
-use leasehold_rig::ports::free_address;
+use leasehold_local_cluster::layout::NodeLayout;
+use leasehold_local_cluster::link::ProxyMesh;
+use leasehold_local_cluster::ports::free_address;
 
 use crate::cluster::Cluster;
 use crate::namespaces::NetworkNamespaces;

@@ -133,7 +133,7 @@ impl Cluster {
 
     fn entitlement_with_sets(&self, sets: Vec<LicenseSet>) -> Entitlement {
         let cluster = self.id.expect("a founded cluster");
-        leasehold_rig::vendor::entitlement(cluster, self.entitlement_serial, sets)
+        leasehold_local_cluster::vendor::entitlement(cluster, self.entitlement_serial, sets)
             .expect("a good entitlement")
     }
 
@@ -258,6 +258,6 @@ pub(crate) fn production_sets(features: &[(&str, u64)]) -> Vec<LicenseSet> {
 /// The first set is called `production`. The others also have a number in their name.
 fn numbered_production_set(number: usize, features: &[(&str, u64)]) -> LicenseSet {
     let name = if number == 0 { "production".to_owned() } else { format!("production-{number}") };
-    leasehold_rig::vendor::production_set(&name, None, features.iter().copied())
+    leasehold_local_cluster::vendor::production_set(&name, None, features.iter().copied())
         .expect("names of features")
 }

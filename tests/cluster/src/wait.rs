@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use leasehold_clock::Clock;
-use leasehold_rig::use_log::UseLog;
+use leasehold_local_cluster::use_log::UseLog;
 
 use crate::settings::ClusterSettings;
 

@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use anyhow::{Context, Result};
-use leasehold_rig::ca::{CertificateSubject, DevelopmentCa, IssuedCertificate, ValidityPeriod};
-use leasehold_tls::{Identity, Role};
+use leasehold_local_cluster::ca::{
+    CertificateSubject, DevelopmentCa, IssuedCertificate, ValidityPeriod,
+};
+use leasehold_transport::{Identity, Role};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;

@@ -17,7 +17,8 @@ use prost::Message;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Bytes, StdError, http};
-use tower::{Service, ServiceExt, service_fn, util::BoxCloneSyncService};
+use tower::util::BoxCloneSyncService;
+use tower::{Service, ServiceExt, service_fn};
 
 use crate::rng::SeededRng;
 use crate::trace::HistoryTrace;

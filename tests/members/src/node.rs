@@ -20,7 +20,8 @@ use leasehold_storage::{InvalidMembershipTransition, MembershipState, Membership
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::http;
-use tower::{ServiceExt, util::BoxCloneSyncService};
+use tower::ServiceExt;
+use tower::util::BoxCloneSyncService;
 
 use crate::engines::GrantorEndpoint;
 use crate::network::MemoryNetwork;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_core::explain::check_denial;
+use leasehold_core::analysis::explain::check_denial;
 use leasehold_core::grantor::message::{
     CheckoutLifetime, Denial, FeatureUnits, GrantorEffect, GrantorResponse,
 };

@@ -1,10 +1,11 @@
 //! Tests of checkouts, renewals and check-ins, also when nodes fail.
 
-use crate::support::{FakeNode, client, config};
 use leasehold_client::{
     CheckoutError, CheckoutOptions, Connection, GuardState, Reason, Usage, Use,
 };
 use leasehold_proto::v1::{CheckinItem, CheckoutItem, CheckoutLine, RenewItem};
+
+use crate::support::{FakeNode, client, config};
 
 /// The units that one phone call needs.
 const CALL_FEATURES: &[(&str, u64)] = &[("asr.tier1", 1), ("tts.chris", 1)];

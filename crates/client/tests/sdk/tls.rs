@@ -2,10 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::support::{FakeNode, config};
 use leasehold_client::{Client, ClientConfig, InvalidConfig, Security, TlsFiles};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use tonic::transport::{Certificate, Identity, Server, ServerTlsConfig};
+
+use crate::support::{FakeNode, config};
 
 type SelfSignedCa = CertifiedIssuer<'static, KeyPair>;
 

@@ -18,8 +18,7 @@ use tokio::sync::watch;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
-use super::sender_id;
-use super::{ExpectedPeer, PeerCertificate};
+use super::{ExpectedPeer, PeerCertificate, sender_id};
 use crate::state_machine::LedgerStateMachine;
 
 /// Creates the headers of this node's messages, and checks the headers of received ones. All clones

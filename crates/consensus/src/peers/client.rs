@@ -12,12 +12,13 @@ use leasehold_core::id::NodeId;
 use leasehold_proto::internal::v1::raft_client::RaftClient;
 use leasehold_proto::internal::v1::{Header, SnapshotChunk};
 use openraft::errors::{NetworkError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RPCTypes};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{OptionalSend, RaftNetworkFactory, network::v2::RaftNetworkV2};
+use openraft::{OptionalSend, RaftNetworkFactory};
 use tonic::codegen::Bytes;
 
 use super::convert::transfer_response_from_wire;

@@ -16,13 +16,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leasehold_proto::internal::v1::Header;
+pub use leasehold_types::certificate::{ExpectedPeer, PeerCertificate, WrongCertificate};
 use tonic::body::Body;
 use tonic::codegen::{StdError, http};
 use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
-
-use crate::types::Peer;
 
 pub(crate) use self::authenticator::{
     LocalNodeIdentity, MemberRecord, PeerAuthenticator, ReceiverRole,
@@ -34,7 +33,7 @@ pub(crate) use self::client::{PeerChannelCache, PeerNetwork};
 pub(crate) use self::quorum::QuorumMonitor;
 pub(crate) use self::server::new_raft_server;
 pub use self::server::{AdmissionCallback, PeerCertificateExtractor, RaftService};
-pub use leasehold_terms::certificate::{ExpectedPeer, PeerCertificate, WrongCertificate};
+use crate::types::Peer;
 
 /// A channel to one peer, over TCP or over a simulated network. It carries whole gRPC requests, so
 /// the code at both ends is the same for both networks.

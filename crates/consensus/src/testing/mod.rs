@@ -6,6 +6,7 @@ mod disk;
 
 use std::io;
 
+pub use disk::{MemoryDisk, SyncBehavior};
 use leasehold_storage::{LogStorage, LogStore};
 use openraft::EntryPayload;
 use openraft::raft::VoteRequest;
@@ -14,8 +15,6 @@ use crate::codec;
 use crate::consensus::Consensus;
 use crate::skip::EntrySkip;
 use crate::types::{CommandBatch, Entry, TypeConfig, Vote};
-
-pub use disk::{MemoryDisk, SyncBehavior};
 
 /// The skip for the newest entry with commands.
 ///

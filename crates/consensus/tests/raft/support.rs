@@ -16,7 +16,7 @@ use leasehold_core::id::{ClusterId, Generation, Incarnation, NodeId};
 use leasehold_core::ledger::SupportedLevels;
 use leasehold_core::ledger::command::{BootstrapConfig, Command, CommandOutcome};
 use leasehold_core::time::Timings;
-use leasehold_rig::ports::free_address;
+use leasehold_local_cluster::ports::free_address;
 use leasehold_storage::{DataDirectory, DirectoryOpenOptions, MembershipState, MembershipStore};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;

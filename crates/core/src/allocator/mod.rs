@@ -26,15 +26,6 @@ mod time_of_day;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::grantor::message::{
-    AllocationRequest, FIRST_INQUIRY_NUMBER, GrantorReport, HeartbeatAck, LedgerOperation,
-    OpenLeaseOutcome, OpenLeaseResponse, OperationResponse, PeerResponse, ResponseTicket,
-};
-use crate::id::{Epoch, NodeId, PoolId};
-use crate::ledger::Replica;
-use crate::ledger::command::{Command, CommandOutcome, Heartbeat};
-use crate::limits::ACTIONS_PER_OPERATION_MAX;
-use crate::time::{Moment, Now};
 use allocation::{RecentAllocationRequests, RecentRecalls};
 pub use due_commands::RAISE_LEVEL_AFTER_MS;
 use due_commands::{
@@ -44,6 +35,16 @@ use due_commands::{
 use message::{AllocatorEffect, HeartbeatRequest, OpenLeaseRequest};
 use time_of_day::ClusterWallClock;
 pub use time_of_day::ElapsedTimeTracker;
+
+use crate::grantor::message::{
+    AllocationRequest, FIRST_INQUIRY_NUMBER, GrantorReport, HeartbeatAck, LedgerOperation,
+    OpenLeaseOutcome, OpenLeaseResponse, OperationResponse, PeerResponse, ResponseTicket,
+};
+use crate::id::{Epoch, NodeId, PoolId};
+use crate::ledger::Replica;
+use crate::ledger::command::{Command, CommandOutcome, Heartbeat};
+use crate::limits::ACTIONS_PER_OPERATION_MAX;
+use crate::time::{Moment, Now};
 
 /// For this long, heartbeats are gathered into one log entry. That is short compared with a lease,
 /// and long compared with a disk sync.

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_terms::certificate::CertificateExpiry;
+use leasehold_types::certificate::CertificateExpiry;
 use serde::{Deserialize, Serialize};
 
+pub use super::queue::denial::{Denial, DenialKind, InvalidRequestField};
+pub use super::use_by_pool::{PoolUse, UseByPool};
 use crate::entitlement::Date;
 use crate::id::{
     CheckoutId, ClientId, Epoch, FeatureId, NodeId, PoolId, RequestId, ShortText, SiteName,
@@ -13,9 +15,6 @@ use crate::ledger::NodeView;
 use crate::ledger::command::{ActionOutcome, AllocationAction};
 use crate::time::{Moment, Timings};
 use crate::usage::UsageCounts;
-
-pub use super::queue::denial::{Denial, DenialKind, InvalidRequestField};
-pub use super::use_by_pool::{PoolUse, UseByPool};
 
 /// Identifies a request whose answer comes later. The caller chooses it.
 pub type ResponseTicket = u64;

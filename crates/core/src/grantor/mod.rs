@@ -44,11 +44,6 @@ mod use_by_pool;
 
 use std::collections::VecDeque;
 
-use crate::id::{CheckoutId, ClientId, NodeId, SiteName};
-use crate::ledger::Catalog;
-use crate::peaks::PeakTracker;
-use crate::receipt::{Receipt, ReceiptKey, ReceiptLines};
-use crate::time::{Moment, Now};
 use calls::check_in::CheckinLog;
 use calls::checkout_moves::CheckoutMoves;
 use calls::checkout_table::CheckoutTable;
@@ -64,8 +59,7 @@ use message::{
     Denial, DenialKind, GrantorEffect, GrantorResponse, PeerRequest, PeerRequestKey, PeerResponse,
     ResponseTicket,
 };
-use metering::CheckinDeduplicator;
-use metering::UsageMeter;
+use metering::{CheckinDeduplicator, UsageMeter};
 use queue::denial_log::DenialLog;
 pub use queue::denial_log::{CallerOutcome, DeniedCheckout};
 use queue::wait_queue::WaitQueue;
@@ -73,6 +67,12 @@ pub use status::{FeatureCounters, GrantorCounters, GrantorStatus};
 use units::headroom::HeadroomState;
 use units::operation_queue::OperationQueue;
 use units::pool_balance::PoolBalances;
+
+use crate::id::{CheckoutId, ClientId, NodeId, SiteName};
+use crate::ledger::Catalog;
+use crate::receipt::{Receipt, ReceiptKey, ReceiptLines};
+use crate::time::{Moment, Now};
+use crate::usage::peaks::PeakTracker;
 
 /// Longer than the time between two heartbeats, and between two published states of the grantor. So
 /// each of these tells of every peak.

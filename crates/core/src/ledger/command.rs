@@ -1,7 +1,7 @@
 //! Commands to the ledger, their outcomes, and why the ledger refused one. All are stored or sent:
 //! add variants and fields, never change existing ones.
 
-use leasehold_terms::exchange::ReportedHost;
+use leasehold_types::exchange::ReportedHost;
 use serde::{Deserialize, Serialize};
 
 use super::cloud::command::{CloudCommand, CloudRefusal};
@@ -13,9 +13,9 @@ use crate::id::{
     Address, AllocationId, CheckoutId, ClusterId, Epoch, NodeId, NodeName, PoolId, ProcessId,
     SetName, ShortText, SiteName,
 };
-use crate::journal::DroppedSegments;
 use crate::time::Timings;
 use crate::units::Units;
+use crate::usage::journal::DroppedSegments;
 use crate::usage::{EngineReport, Segment};
 
 /// One change of the ledger. Several may share one log entry.

@@ -32,13 +32,6 @@ mod view;
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-
-use crate::entitlement::Date;
-use crate::id::{AllocationId, CheckoutId, Epoch, NodeId, NodeName, PoolId, ProcessId, SiteName};
-use crate::limits::TRUSTED_KEYS_MAX;
-use crate::units::Units;
-use crate::usage::Series;
 use cloud::VendorState;
 use command::{
     ActionOutcome, Announcement, BootstrapConfig, Command, CommandOutcome, CommandRefusal,
@@ -57,6 +50,7 @@ pub use record::level::{Level, SupportedLevels, UnsupportedLevel};
 pub use record::report_dedup::ReportDeduplicator;
 pub use record::usage::{AggregatedUsage, SeriesUsageTotals};
 pub use replica::{AppliedTimes, Replica};
+use serde::{Deserialize, Serialize};
 use sites::failover::BackupSets;
 pub use sites::failover::{ActivationCause, ActivationEpisode, BackupSetState};
 pub use sites::overrides::OverrideTarget;
@@ -72,6 +66,12 @@ use units::moves::ForwardingRecords;
 use units::pools::PoolTable;
 pub use units::pools::{Pool, PoolSpec};
 pub use view::{AllocationView, Catalog, NodeView, PoolTotals};
+
+use crate::entitlement::Date;
+use crate::id::{AllocationId, CheckoutId, Epoch, NodeId, NodeName, PoolId, ProcessId, SiteName};
+use crate::limits::TRUSTED_KEYS_MAX;
+use crate::units::Units;
+use crate::usage::Series;
 
 /// The shortest `contact_day_ms` that a cluster may be founded with. Tests use such short "days",
 /// because they have to wait until sixty of them have passed.

@@ -18,12 +18,12 @@
 mod keys;
 
 use hmac::Mac;
+pub use keys::{ReceiptKey, ReceiptKeyring};
 use smallvec::SmallVec;
 
 use crate::id::{AllocationId, CheckoutId, ClientId, Epoch, NodeId, PoolId};
 use crate::limits::{LINES_PER_RECEIPT_MAX, RECEIPT_BYTES_MAX};
 use crate::units::Units;
-pub use keys::{ReceiptKey, ReceiptKeyring};
 
 /// The content of a receipt: what a node granted. The engine may show it to any node.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -24,6 +24,7 @@ mod tests;
 
 use std::collections::VecDeque;
 
+use message::{VendorRequest, VendorRequestOutcome, VendorSyncEffect};
 use sha2::{Digest, Sha256};
 
 use crate::id::{NodeId, ShortText, Url};
@@ -33,7 +34,6 @@ use crate::ledger::command::{Command, CommandOutcome};
 use crate::ledger::{Ledger, Replica};
 use crate::time::{Moment, Now};
 use crate::usage::Series;
-use message::{VendorRequest, VendorRequestOutcome, VendorSyncEffect};
 
 /// How often the vendor sync checks whether there is something to do.
 const POLL_INTERVAL_MS: u64 = 500;

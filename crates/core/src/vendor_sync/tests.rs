@@ -1,6 +1,6 @@
 //! Tests of the vendor sync, with a real ledger. Each test decides what the License Node answers.
 
-use leasehold_terms::exchange::ReportVerdict;
+use leasehold_types::exchange::ReportVerdict;
 
 use super::message::{VendorRequest, VendorRequestOutcome, VendorSyncEffect};
 use super::*;

@@ -23,7 +23,6 @@ use leasehold_core::id::{
     AllocationId, CheckoutId, ClusterId, EngineId, Epoch, NodeId, PoolId, ProcessId, Secret,
     SetName, ShortText, SiteName, Url,
 };
-use leasehold_core::journal::DroppedSegments;
 use leasehold_core::ledger::cloud::command::{CloudCommand, ExchangeStep, FailedAttempt};
 use leasehold_core::ledger::command::{
     AllocationAction, AllocationLine, Announcement, BootstrapConfig, Command, Heartbeat,
@@ -35,10 +34,11 @@ use leasehold_core::ledger::{
 };
 use leasehold_core::time::Timings;
 use leasehold_core::units::Units;
+use leasehold_core::usage::journal::DroppedSegments;
 use leasehold_core::usage::{
     CounterValues, EngineReport, Segment, Series, UsageCounter, UsageCounts,
 };
-use leasehold_terms::exchange::{ActivationCode, PublicKey};
+use leasehold_types::exchange::{ActivationCode, PublicKey};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -12,13 +12,13 @@ use leasehold_core::grantor::message::{
     HeartbeatAck, OpenLeaseOutcome, OpenLeaseResponse, OperationResponse, PoolUse, Recall,
     RejectedEngines, UnitBreakdown, WallClockReport,
 };
-use leasehold_core::history::{MinuteRecord, UseRecord, UsedUnits};
 use leasehold_core::id::{AllocationId, Epoch, NodeId, PoolId, ProcessId};
-use leasehold_core::journal::Journal;
 use leasehold_core::ledger::command::{ActionOutcome, AllocationAction};
 use leasehold_core::ledger::{Checkpoint, Ledger, NodeView};
 use leasehold_core::units::Units;
-use leasehold_terms::certificate::CertificateExpiry;
+use leasehold_core::usage::history::{MinuteRecord, UseRecord, UsedUnits};
+use leasehold_core::usage::journal::Journal;
+use leasehold_types::certificate::CertificateExpiry;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::{self, MeasuredCluster};
 use leasehold_core::grantor::Grantor;
 use leasehold_core::grantor::message::{
     CheckoutItem, DenialKind, EngineUsage, FeatureUnits, GrantorResponse, ResponseTicket,
@@ -12,6 +11,8 @@ use leasehold_core::grantor::message::{
 use leasehold_core::id::{ClientId, NodeId, PoolId, RequestId};
 use proptest::collection::vec;
 use proptest::prelude::*;
+
+use crate::cluster::{self, MeasuredCluster};
 
 const NODES: u64 = 3;
 const FEATURES: usize = 2;

@@ -5,13 +5,14 @@
 
 use std::time::Duration;
 
-use crate::cluster::{MeasuredCluster, RENEWAL_BATCH_SIZE, thread_cpu_time};
 use leasehold_core::grantor::message::EngineUsage;
 use leasehold_core::id::{ClientId, NodeId, PoolId};
 use leasehold_core::ledger::NodeView;
 use leasehold_core::ledger::command::{AllocationAction, Command, Heartbeat};
 use leasehold_core::time::Moment;
 use leasehold_core::units::Units;
+
+use crate::cluster::{MeasuredCluster, RENEWAL_BATCH_SIZE, thread_cpu_time};
 
 /// How many times the cost may rise when the size is four times as large. That leaves room for n
 /// log n, and for the effect of CPU caches.

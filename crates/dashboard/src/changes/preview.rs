@@ -3,11 +3,11 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use leasehold_display::{format_count, format_duration, format_list, to_sentence};
 use leasehold_proto::v1::{self, Departure};
 use tonic::Status;
 
 use super::{OperatorAction, decode_upload};
-use crate::display::{format_count, format_duration, format_list, to_sentence};
 use crate::pages::PageContext;
 use crate::view::{
     Block, Button, Cell, Form, FormField, Input, Page, ROWS_PER_PAGE, Section, Table, Tone,

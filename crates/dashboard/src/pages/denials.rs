@@ -1,12 +1,13 @@
 //! What a checkout would be told now, and the last checkouts that were denied.
 
+use leasehold_display::{
+    describe_expectation, describe_obstacle, describe_reason, format_duration, format_enum_name,
+    format_list, format_time, to_sentence,
+};
 use leasehold_proto::v1::{self, DeniedCaller};
 use tonic::Status;
 
 use super::{JUST_FETCHED_TEXT, PageContext, or_dash};
-use crate::display::{
-    self, format_duration, format_enum_name, format_list, format_time, to_sentence,
-};
 use crate::view::{Block, Cell, Concern, FormField, Input, Page, Section, Table, Tone};
 
 /// Each node sends this many, so more would cost much in a large cluster.
@@ -50,7 +51,7 @@ async fn explain_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
                 set.units_in_use.into(),
                 set.units_free.into(),
                 set.units_frozen.into(),
-                display::describe_obstacle(set.obstacle()).into(),
+                describe_obstacle(set.obstacle()).into(),
             ]
         })
     });
@@ -77,10 +78,8 @@ fn site_verdict(outlook: &v1::SiteOutlook) -> Concern {
     if outlook.granted {
         return Concern::new(Tone::Good, format!("At {site}, the checkout is granted."), "");
     }
-    let (name, meaning) =
-        (reason_name(outlook.reason()), display::describe_reason(outlook.reason()));
-    let expected =
-        display::describe_expectation(outlook).map(|text| to_sentence(&text)).unwrap_or_default();
+    let (name, meaning) = (reason_name(outlook.reason()), describe_reason(outlook.reason()));
+    let expected = describe_expectation(outlook).map(|text| to_sentence(&text)).unwrap_or_default();
     Concern::new(
         Tone::Bad,
         format!("At {site}, the checkout is denied as {name}: {meaning}."),

@@ -2,14 +2,14 @@
 
 use std::cmp::Reverse;
 
+use leasehold_display::{
+    format_enum_name, format_list, format_rough_duration, format_time, format_us_as_ms, ms_since,
+    to_sentence,
+};
 use leasehold_proto::v1::{self, DiagnosticResult, DiagnosticStepKind};
 use tonic::{Code, Status};
 
 use super::{PageContext, or_dash};
-use crate::display::{
-    format_enum_name, format_list, format_rough_duration, format_time, format_us_as_ms, ms_since,
-    to_sentence,
-};
 use crate::view::{Block, Button, Cell, Concern, FormField, Input, Page, Section, Table, Tone};
 
 /// A dead site in a large cluster breaks thousands of paths, all for the same reason.

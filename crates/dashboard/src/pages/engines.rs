@@ -1,11 +1,11 @@
 //! Engines: which ones hold licenses, and which ones can't connect.
 
+use leasehold_display::{format_rough_duration, ms_since};
 use leasehold_proto::v1;
 use tonic::Status;
 
 use super::{JUST_FETCHED_TEXT, PageContext, feature_cell, or_dash};
 use crate::concerns::rejection_advice;
-use crate::display::{format_rough_duration, ms_since};
 use crate::view::{Block, Cell, FormField, Input, Page, ROWS_PER_PAGE, Section, Table};
 
 pub(super) async fn page(context: &PageContext) -> Page {

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use leasehold_display::{format_enum_name, format_time, to_sentence};
 use leasehold_proto::v1::{self, AuditResult};
 use tonic::Status;
 
 use super::{JUST_FETCHED_TEXT, PageContext, or_dash};
-use crate::display::{format_enum_name, format_time, to_sentence};
 use crate::view::{Block, Cell, Page, Section, Table, Tone};
 
 /// Each node sends this many, so more would cost much in a large cluster.

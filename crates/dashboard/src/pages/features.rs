@@ -2,11 +2,11 @@
 
 use std::cmp::Reverse;
 
+use leasehold_display::{format_rough_duration, ms_since};
 use leasehold_proto::v1::{self, HistoryStep};
 
 use super::{DAY_S, JUST_FETCHED_TEXT, PageContext, engines, feature_cell, sets};
 use crate::changes::OperatorAction;
-use crate::display::{format_rough_duration, ms_since};
 use crate::overview::FeatureAvailability;
 use crate::query::build_url;
 use crate::view::{Block, Button, Cell, Page, Section, Table, Tone, sparkline};

@@ -1,10 +1,10 @@
 //! The overview: what needs a person, and the figures that matter most.
 
+use leasehold_display::format_rough_duration;
 use leasehold_proto::v1;
 
 use super::{PageContext, features, nodes};
 use crate::concerns;
-use crate::display::format_rough_duration;
 use crate::view::{Block, Cell, Page, Section};
 
 /// More would hide the rest of the page. The worst ones come first.

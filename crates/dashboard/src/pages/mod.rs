@@ -17,14 +17,14 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use leasehold_display::format_list;
 use leasehold_proto::v1;
-use leasehold_tls::Role;
+use leasehold_transport::Role;
 use tonic::Status;
 
 use crate::DashboardBackend;
 use crate::api::InProcessApi;
 use crate::changes::OperatorAction;
-use crate::display::format_list;
 use crate::overview::ClusterOverview;
 use crate::query::{PageQuery, build_url};
 use crate::server::SignedInUser;

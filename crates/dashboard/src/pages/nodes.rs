@@ -1,11 +1,11 @@
 //! Sites and nodes, and one node.
 
+use leasehold_display::{format_enum_name, format_rough_duration, format_us_as_ms};
 use leasehold_proto::v1::{self, LeaseState};
 
 use super::{PageContext, events, or_dash};
 use crate::changes::OperatorAction;
 use crate::concerns::{self, SLOW_SYNC_US};
-use crate::display::{format_enum_name, format_rough_duration, format_us_as_ms};
 use crate::view::{Block, Cell, Page, Section, Table, Tone};
 
 pub(super) fn list_page(context: &PageContext) -> Page {

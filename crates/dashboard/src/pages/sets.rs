@@ -1,12 +1,12 @@
 //! License sets, and how backup sets replace a site that fails.
 
+use leasehold_display::{format_duration, format_list, format_rough_duration};
 use leasehold_proto::v1::{self, SetKind, SetState};
 use tonic::Status;
 
 use super::{PageContext, or_dash};
 use crate::changes::OperatorAction;
 use crate::changes::preview::what_if_blocks;
-use crate::display::{format_duration, format_list, format_rough_duration};
 use crate::view::{Block, Cell, FormField, Input, Page, Section, Table, Tone};
 
 pub(super) async fn page(context: &PageContext) -> Page {

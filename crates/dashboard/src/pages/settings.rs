@@ -1,10 +1,10 @@
 //! Settings: the cluster's timings, and this node's certificates, sessions and configuration.
 
+use leasehold_display::{format_rough_duration, format_time, ms_since};
 use leasehold_proto::v1;
 
 use super::{PageContext, or_dash};
 use crate::changes::OperatorAction;
-use crate::display::{format_rough_duration, format_time, ms_since};
 use crate::view::{Block, Cell, Page, Section, Table, Tone};
 
 pub(super) async fn page(context: &PageContext) -> Page {

@@ -3,11 +3,11 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use leasehold_display::format_enum_name;
 use leasehold_proto::v1::{self, HistoryStep};
 use tonic::Status;
 
 use super::{DAY_S, FeatureHistory, JUST_FETCHED_TEXT, PageContext, feature_cell};
-use crate::display::format_enum_name;
 use crate::query::build_url;
 use crate::view::{Block, Button, Cell, FormField, Input, Page, Section, Table};
 

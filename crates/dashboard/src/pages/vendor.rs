@@ -1,11 +1,11 @@
 //! The entitlement, the contact with the vendor, and exactly what is sent to it.
 
+use leasehold_display::{format_count, format_list, format_rough_duration, format_time};
 use leasehold_proto::v1::{self, ContactState};
 use tonic::Status;
 
 use super::{PageContext, or_dash};
 use crate::changes::OperatorAction;
-use crate::display::{format_count, format_list, format_rough_duration, format_time};
 use crate::view::{Block, Button, Cell, Form, FormField, Input, Page, Section, Table, Tone};
 
 /// A longer report gets a page of its own. A report about a thousand features has 100 kB or more.

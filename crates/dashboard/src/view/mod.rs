@@ -4,13 +4,11 @@ mod chart;
 mod table;
 
 use askama::Template;
-use leasehold_tls::Role;
-use tonic::Status;
-
 pub(crate) use chart::{Chart, sparkline};
+use leasehold_display::to_sentence;
+use leasehold_transport::Role;
 pub(crate) use table::{ROWS_PER_PAGE, Table};
-
-use crate::display::to_sentence;
+use tonic::Status;
 
 #[derive(Debug, Default)]
 pub(crate) struct Page {

@@ -18,13 +18,13 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use addresses::ResolvedAddresses;
+pub use connect::ConnectFailure;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::blocking::spawn_detached;
 use crate::lock_ignoring_poison;
-use addresses::ResolvedAddresses;
-pub use connect::ConnectFailure;
 
 /// A name server that works answers within milliseconds, and a lost packet costs 5 s.
 const SLOW_LOOKUP_THRESHOLD: Duration = Duration::from_secs(2);

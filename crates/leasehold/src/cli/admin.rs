@@ -18,7 +18,7 @@ use leasehold_proto::v1::engines_client::EnginesClient;
 use leasehold_proto::v1::failover_client::FailoverClient;
 use leasehold_proto::v1::history_client::HistoryClient;
 use leasehold_proto::v1::usage_client::UsageClient;
-use leasehold_tls::{Connector, ConnectorError, LastCertificateRejection, TlsFiles};
+use leasehold_transport::{Connector, ConnectorError, LastCertificateRejection, TlsFiles};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 

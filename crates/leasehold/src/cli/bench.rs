@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use clap::Args;
 use leasehold_client::Endpoint;
-use leasehold_tls::raise_open_files_limit;
+use leasehold_demo::bench::{self, BenchReport, BenchTarget, Load, Plan};
+use leasehold_transport::raise_open_files_limit;
 
 use super::admin::check_address;
 use super::engine::EngineTlsOptions;
 use super::{Exit, Failure, Output};
-use crate::bench::{self, BenchReport, BenchTarget, Load, Plan};
 
 /// The command starts a node, and compares it with an echo: a server that only sends prepared
 /// answers. With --endpoint it measures a running node instead. Exit code 1: a figure is

@@ -4,13 +4,13 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use leasehold_rig::ca::{
+use leasehold_local_cluster::ca::{
     DevelopmentCertificates, ValidityPeriod, add_development_certificates,
     write_development_certificates, write_separate_certificates,
 };
-use leasehold_terms::file_text::parse_output_path;
-use leasehold_terms::names::NodeId;
-use leasehold_tls::Role;
+use leasehold_transport::Role;
+use leasehold_types::file_text::parse_output_path;
+use leasehold_types::names::NodeId;
 use serde::Serialize;
 
 use super::print::print_notice;

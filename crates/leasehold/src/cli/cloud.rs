@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
+use leasehold_display::{new_table, render_table};
 use leasehold_proto::v1;
-use leasehold_terms::entitlement::key_id;
-use leasehold_terms::limits::SEALED_REPLY_BYTES_MAX;
+use leasehold_types::entitlement::key_id;
+use leasehold_types::limits::SEALED_REPLY_BYTES_MAX;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
 use super::print::{format_timestamp, write_stdout};
 use super::{AdminTarget, Failure, Output};
-use crate::text::{new_table, render_table};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum CloudCommand {

@@ -7,10 +7,11 @@ use anyhow::Context;
 use clap::{Args, Subcommand};
 use ed25519_dalek::VerifyingKey;
 use ed25519_dalek::pkcs8::DecodePublicKey;
+use leasehold_display::{new_table, render_table};
 use leasehold_proto::v1;
 use leasehold_proto::v1::admin_client::AdminClient;
-use leasehold_terms::entitlement::key_id;
-use leasehold_terms::file_text;
+use leasehold_types::entitlement::key_id;
+use leasehold_types::file_text;
 use serde::Serialize;
 use tonic::transport::Channel;
 
@@ -18,7 +19,6 @@ use super::admin::{AdminOptions, BOOTSTRAP_TIMEOUT, check_address};
 use super::leaderless::LeaderCheck;
 use super::print::{hex, print_notice};
 use super::{AdminTarget, Failure, Output, timespan};
-use crate::text::{new_table, render_table};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {

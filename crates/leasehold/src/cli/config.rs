@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use leasehold_node::check_files;
-use leasehold_node::config::{DefaultValue, LogConfig, LogLevel, NodeConfig, Setting};
+use leasehold_server::check_files;
+use leasehold_server::config::{DefaultValue, LogConfig, LogLevel, NodeConfig, Setting};
 use rustix::fs::Access;
 use serde::Serialize;
 

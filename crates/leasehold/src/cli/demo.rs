@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
-use leasehold_tls::raise_open_files_limit;
+use leasehold_demo::demo::{self, Ending, Plan, Screen};
+use leasehold_transport::raise_open_files_limit;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{Exit, Failure, Output};
-use crate::demo::{self, Ending, Plan, Screen};
 
 /// Exit code 1 means that the verdict is bad, for example because a running call lost its license.
 #[derive(Debug, Args)]

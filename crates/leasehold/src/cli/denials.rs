@@ -1,6 +1,7 @@
 //! `leasehold denials`: the last checkouts that were denied.
 
 use clap::Args;
+use leasehold_display::{new_table, reason_name, render_table};
 use leasehold_proto::v1;
 use serde::Serialize;
 
@@ -9,7 +10,6 @@ use super::fanout::warn_of_silent_nodes;
 use super::print::format_timestamp;
 use super::timespan::words;
 use super::{Failure, Output};
-use crate::text::{new_table, reason_name, render_table};
 
 #[derive(Debug, Args)]
 pub(super) struct DenialsOptions {

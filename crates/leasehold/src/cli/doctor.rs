@@ -5,13 +5,13 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use clap::Args;
+use leasehold_display::{new_table, render_table};
 use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::print::format_timestamp;
 use super::{Failure, Output};
-use crate::text::{new_table, render_table};
 
 #[derive(Debug, Args)]
 pub(super) struct DoctorOptions {

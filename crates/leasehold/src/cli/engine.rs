@@ -14,10 +14,11 @@ use leasehold_client::{
     CallError, ClientConfig, Connection, Deadlines, Denial, Endpoint, Security, TlsFiles,
     new_request_id,
 };
+use leasehold_display::reason_name;
 use leasehold_proto::v1;
 use leasehold_proto::v1::{checkin_answer, checkout_answer, renew_answer};
-use leasehold_terms::file_text;
-use leasehold_terms::limits::RECEIPT_BYTES_MAX;
+use leasehold_types::file_text;
+use leasehold_types::limits::RECEIPT_BYTES_MAX;
 use serde::Serialize;
 use tonic::Code;
 
@@ -26,7 +27,6 @@ use super::fallback_connector::RESOLVER_TIMEOUT;
 use super::print::print_notice;
 use super::profile::{Profile, ProfileOption, flag_or_profile, missing_key_failure};
 use super::{Failure, Output};
-use crate::text::reason_name;
 
 /// Where and how to reach a node.
 #[derive(Debug, Args)]
@@ -358,7 +358,7 @@ impl FromStr for FeatureArgument {
                 (feature, units.ok_or(expected)?)
             }
         };
-        let feature: leasehold_terms::names::FeatureId =
+        let feature: leasehold_types::names::FeatureId =
             feature.parse().map_err(|error| format!("{error}"))?;
         Ok(Self { feature: feature.to_string(), units })
     }

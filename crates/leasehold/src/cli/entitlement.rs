@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use leasehold_proto::v1;
-use leasehold_terms::entitlement::key_id;
-use leasehold_terms::file_text;
-use leasehold_terms::limits::ENTITLEMENT_BYTES_MAX;
+use leasehold_types::entitlement::key_id;
+use leasehold_types::file_text;
+use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
 use serde::Serialize;
 use tonic::Response;
 

@@ -1,7 +1,9 @@
 //! `leasehold explain`: what a checkout would be told now, and why.
 
 use clap::Args;
-use leasehold_dashboard::display::{describe_expectation, describe_obstacle, describe_reason};
+use leasehold_display::{
+    describe_expectation, describe_obstacle, describe_reason, new_table, reason_name, render_table,
+};
 use leasehold_proto::v1;
 use leasehold_proto::v1::{Expectation, SetObstacle};
 use serde::Serialize;
@@ -11,7 +13,6 @@ use super::fanout::warn_of_silent_nodes;
 use super::leaderless::LeaderCheck;
 use super::status::set_kind_name;
 use super::{Failure, Output};
-use crate::text::{new_table, reason_name, render_table};
 
 #[derive(Debug, Args)]
 pub(super) struct ExplainOptions {

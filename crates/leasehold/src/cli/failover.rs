@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use leasehold_display::{new_table, render_table};
 use leasehold_proto::v1;
 use serde::Serialize;
 
@@ -13,7 +14,6 @@ use super::print::{format_timestamp, print_notice, write_stdout};
 use super::status::set_state_name;
 use super::timespan::words;
 use super::{AdminTarget, Exit, Failure, Output, timespan};
-use crate::text::{new_table, render_table};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum FailoverCommand {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use leasehold_host::Resolver;
-use leasehold_tls::{ConnectorError, WatchedConnector, WatchedSocket};
+use leasehold_transport::{ConnectorError, WatchedConnector, WatchedSocket};
 use tokio::time::{Instant, timeout_at};
 use tonic::codegen::http::Uri;
 use tower::Service;

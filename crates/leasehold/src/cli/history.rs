@@ -3,6 +3,7 @@
 use clap::{Args, ValueEnum};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use leasehold_display::{new_table, render_table};
 use leasehold_proto::v1;
 use serde::Serialize;
 
@@ -10,7 +11,6 @@ use super::admin::AdminOptions;
 use super::print::{print_notice, write_stdout};
 use super::timespan::{self, words};
 use super::{Failure, Output};
-use crate::text::{new_table, render_table};
 
 #[derive(Debug, Args)]
 pub(super) struct HistoryOptions {

@@ -2,7 +2,7 @@
 
 use std::io::IsTerminal;
 
-use leasehold_node::config::{LogConfig, LogFormat, LogLevel};
+use leasehold_server::config::{LogConfig, LogFormat, LogLevel};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
 
@@ -23,7 +23,8 @@ where
     let filter = EnvFilter::new(match config.level {
         LogLevel::Trace => level.to_owned(),
         LogLevel::Error | LogLevel::Warn | LogLevel::Info | LogLevel::Debug => {
-            format!("{},leasehold={level},{}", LIBRARY_LOG_FILTER, own_crates_filter(level))
+            // A target is a prefix, so `leasehold` stands for all of our crates.
+            format!("{LIBRARY_LOG_FILTER},leasehold={level}")
         }
     });
     let log = tracing_subscriber::fmt()
@@ -43,8 +44,3 @@ where
 /// is silent. `openraft::progress` may log warnings, because it has only one: a follower has lost
 /// data that it had.
 const LIBRARY_LOG_FILTER: &str = "warn,openraft=error,openraft::progress=warn,rustls=error";
-
-fn own_crates_filter(level: &str) -> String {
-    let crates = ["actor", "client", "consensus", "core", "host", "node", "storage", "tls"];
-    crates.map(|name| format!("leasehold_{name}={level}")).join(",")
-}

@@ -43,10 +43,9 @@ mod who;
 
 use std::process::ExitCode;
 
+use admin::AdminTarget;
 use anyhow::Context;
 use clap::{Parser, Subcommand};
-
-use admin::AdminTarget;
 pub use print::{Exit, Failure, Output};
 
 /// Leasehold grants license units to speech engines, from one node or from a cluster of nodes.
@@ -158,7 +157,8 @@ pub fn main() -> ExitCode {
 }
 
 fn run(arguments: CliArguments) -> Result<(), Failure> {
-    let runtime = leasehold_tls::build_runtime().context("the async runtime can't be started")?;
+    let runtime =
+        leasehold_transport::build_runtime().context("the async runtime can't be started")?;
     let result = runtime.block_on(Box::pin(run_command(arguments)));
     // The command has its result. Tasks that are still running are not needed, so the program does
     // not wait for them.

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use clap::{Args, Subcommand};
 use leasehold_proto::v1;
-use leasehold_terms::names::NodeName;
+use leasehold_types::names::NodeName;
 use serde::Serialize;
 
 use super::admin::{AdminOptions, BOOTSTRAP_TIMEOUT};

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Args;
-use leasehold_terms::file_text;
+use leasehold_types::file_text;
 use serde::{Deserialize, Deserializer};
 
 use super::Failure;

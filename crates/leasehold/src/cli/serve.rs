@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use clap::Args;
 use leasehold_host::LogQueue;
-use leasehold_node::config::{NodeConfig, Setting};
-use leasehold_node::http::Telemetry;
-use leasehold_node::{Certificates, EntrySkip, Node, RunError, StartOptions, serve_as_removed};
+use leasehold_server::config::{NodeConfig, Setting};
+use leasehold_server::{
+    Certificates, EntrySkip, Node, RunError, StartOptions, Telemetry, serve_as_removed,
+};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::Failure;
@@ -53,7 +54,7 @@ pub(super) struct ServeOptions {
 }
 
 pub(super) async fn run(options: &ServeOptions) -> Result<(), Failure> {
-    leasehold_node::create_files_for_owner_only();
+    leasehold_server::create_files_for_owner_only();
     let config = NodeConfig::load(&options.config).map_err(anyhow::Error::from)?;
     let mut log = LogQueue::start().context("the log can't be started")?;
     let _drain = log.drain_on_drop();

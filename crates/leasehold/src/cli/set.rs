@@ -1,6 +1,7 @@
 //! `leasehold set`: license sets and their placement.
 
 use clap::{Args, Subcommand, ValueEnum};
+use leasehold_display::{new_table, render_table};
 use leasehold_proto::v1;
 use serde::Serialize;
 
@@ -10,7 +11,6 @@ use super::leaderless::LeaderCheck;
 use super::print::print_notice;
 use super::status::{self, set_kind_name, set_state_name};
 use super::{AdminTarget, Failure, Output, timespan};
-use crate::text::{new_table, render_table};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SetCommand {

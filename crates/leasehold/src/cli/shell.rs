@@ -6,8 +6,7 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::{Args, Command, CommandFactory, ValueHint};
 use clap_complete::Shell;
-
-use leasehold_terms::file_text::parse_output_path;
+use leasehold_types::file_text::parse_output_path;
 
 use super::print::write_stdout;
 use super::{CliArguments, Failure};

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use leasehold_display::{new_table, reason_name, render_table};
 use leasehold_proto::v1;
 use serde::Serialize;
 
@@ -10,7 +11,6 @@ use super::leaderless::LeaderCheck;
 use super::print::hex;
 use super::timespan::words;
 use super::{AdminTarget, Exit, Failure, Output};
-use crate::text::{new_table, reason_name, render_table};
 
 /// The cluster as one node knows it.
 #[derive(Debug, Serialize)]

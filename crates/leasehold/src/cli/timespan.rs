@@ -2,7 +2,7 @@
 
 use jiff::civil::{Date, DateTime, Time};
 use jiff::{Span, SpanRelativeTo, Timestamp, ZonedDateTime};
-pub(super) use leasehold_dashboard::display::format_duration as words;
+pub(super) use leasehold_display::format_duration as words;
 
 /// Parses a duration into milliseconds. It must not be zero.
 pub(super) fn parse(text: &str) -> Result<u64, String> {

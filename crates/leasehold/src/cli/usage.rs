@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use leasehold_node::{StoredJournal, read_usage};
+use leasehold_display::{new_table, render_table};
 use leasehold_proto::v1;
+use leasehold_server::{StoredJournal, read_usage};
 use serde::Serialize;
 
 use super::admin::AdminOptions;
@@ -13,7 +14,6 @@ use super::leaderless::LeaderCheck;
 use super::print::{print_notice, write_stdout};
 use super::status::set_kind_name;
 use super::{Failure, Output, timespan};
-use crate::text::{new_table, render_table};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum UsageCommand {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::{Args, ValueEnum};
+use leasehold_display::{new_table, render_table};
 use leasehold_proto::v1;
 use serde::Serialize;
 
@@ -10,7 +11,6 @@ use super::admin::AdminOptions;
 use super::fanout::warn_of_silent_nodes;
 use super::print::format_timestamp;
 use super::{Failure, Output};
-use crate::text::{new_table, render_table};
 
 #[derive(Debug, Args)]
 pub(super) struct WhoOptions {

@@ -11,10 +11,10 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+pub(crate) use listing::Listing;
 
 use crate::file;
 use crate::store::VendorDatabase;
-pub(crate) use listing::Listing;
 
 /// The folder with the vendor's database and keys.
 #[derive(Args, Debug)]

@@ -3,8 +3,8 @@
 use std::io::Write;
 
 use clap::{Args, Subcommand};
-use leasehold_terms::entitlement::Date;
-use leasehold_terms::exchange::ActivationCode;
+use leasehold_types::entitlement::Date;
+use leasehold_types::exchange::ActivationCode;
 
 use super::Listing;
 use super::place_order::{self, OrderOptions};

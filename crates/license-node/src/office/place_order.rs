@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{bail, ensure};
 use clap::Args;
-use leasehold_terms::entitlement::{Date, LicenseSet};
-use leasehold_terms::limits::CONTACT_DAYS_MIN;
-use leasehold_terms::names::{FeatureId, SetName};
+use leasehold_types::entitlement::{Date, LicenseSet};
+use leasehold_types::limits::CONTACT_DAYS_MIN;
+use leasehold_types::names::{FeatureId, SetName};
 use serde::Deserialize;
 
 use super::listing::escape_control_chars;

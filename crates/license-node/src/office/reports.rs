@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
-use leasehold_terms::limits::SEALED_REPORT_BYTES_MAX;
-use leasehold_terms::names::{ClusterId, Series};
+use leasehold_types::limits::SEALED_REPORT_BYTES_MAX;
+use leasehold_types::names::{ClusterId, Series};
 use serde_json::Value;
 
 use super::{LicenseNodeDir, Listing};

@@ -4,12 +4,11 @@
 //! sends a report, how often, or which of several instances receives it. Counts are cumulative, and
 //! the higher of two counts is the valid one.
 
-use leasehold_terms::exchange::sealed::{SealedMessageKind, seal};
-use leasehold_terms::exchange::{
+use anyhow::{Context, anyhow};
+use leasehold_types::exchange::sealed::{SealedMessageKind, seal};
+use leasehold_types::exchange::{
     ActivationCode, PublicKey, Report, ReportDigest, ReportVerdict, VendorReply,
 };
-
-use anyhow::{Context, anyhow};
 
 use super::vault::Vault;
 use crate::store::clusters::{self, ClusterFlag, ClusterRecord};

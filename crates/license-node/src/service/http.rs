@@ -11,9 +11,9 @@ use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use axum::{Router, middleware};
-use leasehold_terms::exchange::{CONTENT_TYPE, EXCHANGE_PATH, KEYS_PATH};
-use leasehold_terms::limits::SEALED_REPORT_BYTES_MAX;
-use leasehold_tls::{FairSemaphore, PeerInfo};
+use leasehold_transport::{FairSemaphore, PeerInfo};
+use leasehold_types::exchange::{CONTENT_TYPE, EXCHANGE_PATH, KEYS_PATH};
+use leasehold_types::limits::SEALED_REPORT_BYTES_MAX;
 
 use super::exchange::{ReportHandler, ReportRejected, UnknownKey};
 use super::rate_limiter::ClientRateLimiter;

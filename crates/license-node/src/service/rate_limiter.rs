@@ -7,8 +7,8 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use axum::http::HeaderMap;
-use leasehold_terms::names::ClientId;
-use leasehold_tls::PeerInfo;
+use leasehold_transport::PeerInfo;
+use leasehold_types::names::ClientId;
 
 /// The most such requests of one address. The number is high, because many clusters may use one
 /// address, and each may try several URLs.

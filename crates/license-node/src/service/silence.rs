@@ -193,8 +193,8 @@ fn server_downtime_s(cluster: &ClusterRecord, absences: &[(i64, i64)]) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use leasehold_terms::exchange::PublicKey;
-    use leasehold_terms::names::Series;
+    use leasehold_types::exchange::PublicKey;
+    use leasehold_types::names::Series;
 
     use super::*;
 

@@ -17,12 +17,12 @@ use std::{fs, io};
 
 use anyhow::{Context, bail};
 use ed25519_dalek::SigningKey;
-use leasehold_terms::entitlement::Entitlement;
-use leasehold_terms::exchange::sealed::{
+use leasehold_types::entitlement::Entitlement;
+use leasehold_types::exchange::sealed::{
     DecryptionKey, RecipientKeyId, SealedMessageKind, recipient_of,
 };
-use leasehold_terms::exchange::{KeySet, KeyUse, NamedKey, PublicKey, VendorReply};
-use leasehold_terms::names::ClusterId;
+use leasehold_types::exchange::{KeySet, KeyUse, NamedKey, PublicKey, VendorReply};
+use leasehold_types::names::ClusterId;
 
 use super::exchange::UnknownKey;
 use crate::{file, keys};

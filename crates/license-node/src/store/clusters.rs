@@ -1,10 +1,10 @@
 //! Clusters, their reports, and the totals of these reports.
 
-use leasehold_terms::entitlement::SetKind;
-use leasehold_terms::exchange::{
+use leasehold_types::entitlement::SetKind;
+use leasehold_types::exchange::{
     BackupUse, PublicKey, Report, ReportDigest, ReportedDay, ReportedUse,
 };
-use leasehold_terms::names::{ClusterId, Series};
+use leasehold_types::names::{ClusterId, Series};
 use sqlx::Row;
 use sqlx::sqlite::SqliteRow;
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, bail};
-use leasehold_terms::entitlement::{Date, Entitlement, FORMAT, LicenseSet};
-use leasehold_terms::exchange::ActivationCode;
-use leasehold_terms::limits::CONTACT_DAYS_MIN;
-use leasehold_terms::names::{ClusterId, FeatureId};
+use leasehold_types::entitlement::{Date, Entitlement, FORMAT, LicenseSet};
+use leasehold_types::exchange::ActivationCode;
+use leasehold_types::limits::CONTACT_DAYS_MIN;
+use leasehold_types::names::{ClusterId, FeatureId};
 use sqlx::Row;
 use sqlx::sqlite::SqliteRow;
 

@@ -1,8 +1,8 @@
 //! The series of a cluster, for a person who has to tell two clusters with one id apart. A rehearsal of a
 //! restore may have reported by mistake, and its series must not be billed.
 
-use leasehold_terms::exchange::Report;
-use leasehold_terms::names::{ClusterId, Series};
+use leasehold_types::exchange::Report;
+use leasehold_types::names::{ClusterId, Series};
 use sqlx::Row;
 
 use super::{WriteTransaction, from_sql_integer};

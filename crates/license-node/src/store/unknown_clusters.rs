@@ -1,8 +1,8 @@
 //! Clusters that report, but are not enrolled here. After a restore, some of them may be customers'
 //! clusters that have enrolled since the backup. A person decides.
 
-use leasehold_terms::exchange::Report;
-use leasehold_terms::names::ClusterId;
+use leasehold_types::exchange::Report;
+use leasehold_types::names::ClusterId;
 use sqlx::Row;
 
 use super::{WriteTransaction, from_sql_integer, now_s, to_sql_integer};

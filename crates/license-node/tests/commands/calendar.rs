@@ -1,7 +1,7 @@
-//! Compares the calendar of `leasehold_terms`, which uses no date library, with that of `jiff`.
+//! Compares the calendar of `leasehold_types`, which uses no date library, with that of `jiff`.
 
 use jiff::civil;
-use leasehold_terms::entitlement::Date;
+use leasehold_types::entitlement::Date;
 
 #[test]
 fn each_day_has_the_same_number_as_in_a_date_library() {

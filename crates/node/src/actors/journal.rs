@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use leasehold_actor::{AskError, BoxError, CancellationToken, Inbox, Mailbox, ReplyTo, mailbox};
 use leasehold_core::id::CheckoutId;
-use leasehold_core::journal::{DroppedSegments, Journal};
 use leasehold_core::ledger::Replica;
 use leasehold_core::ledger::command::{Command, CommandOutcome, CommandRefusal, MemberChange};
 use leasehold_core::limits::REPORTS_PER_COMMAND_MAX;
+use leasehold_core::usage::journal::{DroppedSegments, Journal};
 use leasehold_core::usage::{EngineReport, UsageCounter, UsageCounts};
 use leasehold_storage::{StorageError, StoredJournal, UsageStore};
 use metrics::{counter, gauge};

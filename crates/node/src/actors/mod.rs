@@ -20,7 +20,6 @@ pub mod audit;
 pub mod grantor;
 pub mod history;
 pub mod journal;
-pub mod monitor;
 pub mod node_context;
 pub mod proposals;
 #[cfg(test)]
@@ -28,10 +27,11 @@ pub(crate) mod tests;
 pub mod vendor_sync;
 
 use leasehold_clock::Clock;
+use leasehold_core::ledger::Replica;
 use leasehold_core::time::{Moment, Now};
 
 /// Reads the steady clock and the wall clock at the same moment.
-pub(crate) fn now(clock: &Clock) -> Now {
+pub fn now(clock: &Clock) -> Now {
     let (steady_ms, wall_ms) = clock.reading();
     Now { steady: Moment(steady_ms), wall_ms }
 }
@@ -41,4 +41,12 @@ pub(crate) fn now(clock: &Clock) -> Now {
 /// do yet, and waits again.
 pub(crate) fn wake_at(now: Now, at: Moment) -> tokio::time::Instant {
     tokio::time::Instant::now() + std::time::Duration::from_millis(at.since(now.steady).max(1))
+}
+
+/// The time of day that most nodes' clocks show, as Unix time. `None`: the cluster has none yet.
+pub fn time_of_day_ms(replica: &Replica, now: Moment) -> Option<i64> {
+    // The ledger's time of day is as old as its last change, so the time since then is added.
+    let passed_ms =
+        i64::try_from(now.since(replica.applied_times.clock_advanced_at())).unwrap_or(i64::MAX);
+    Some(replica.ledger.wall_ms()).filter(|ms| *ms != 0).map(|ms| ms.saturating_add(passed_ms))
 }

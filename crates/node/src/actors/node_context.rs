@@ -13,18 +13,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures::future::join_all;
 use leasehold_clock::Clock;
-use leasehold_cloud::RejectedProxyCredentials;
 use leasehold_consensus::{Consensus, ProposeError};
 use leasehold_core::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
+use leasehold_core::analysis::loss::VoterHealth;
 use leasehold_core::grantor::message::{
     HeartbeatAck, LedgerOperation, OpenLeaseResponse, OperationResponse, PeerResponse, Recall,
 };
-use leasehold_core::history::MinuteRecord;
 use leasehold_core::id::{NodeId, PoolId};
-use leasehold_core::journal::Journal;
 use leasehold_core::ledger::command::{Command, CommandOutcome};
-use leasehold_core::loss::VoterHealth;
+use leasehold_core::usage::history::MinuteRecord;
+use leasehold_core::usage::journal::Journal;
 use leasehold_proto::v1;
+use leasehold_vendor_client::RejectedProxyCredentials;
 use tonic::Status;
 
 use crate::actors::allocator::handle::AllocatorHandle;
@@ -35,11 +35,11 @@ use crate::actors::history::HistoryHandle;
 use crate::actors::journal::JournalHandle;
 use crate::actors::proposals::ProposalsHandle;
 use crate::calendar::Calendar;
+use crate::fanout::{denials, dry_run, holders};
 use crate::observations::Observations;
 use crate::peers::{NodeReports, PeerError, Peers};
 use crate::removal_signal::RemovalSignal;
 use crate::retry::not_executed;
-use crate::survey::{denials, dry_run, holders};
 
 /// Where the leader is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,23 +52,23 @@ pub enum LeaderLocation {
 /// if their result is not known: try again.
 #[derive(Clone, Debug)]
 pub struct NodeContext {
-    pub(crate) node: NodeId,
-    pub(crate) clock: Clock,
+    pub node: NodeId,
+    pub clock: Clock,
     /// This node is a restored copy, started to rehearse a restore while the original still runs. It
     /// never reports to the vendor, and no other node can join it.
-    pub(crate) is_rehearsal: bool,
+    pub is_rehearsal: bool,
     /// Shared by reports and diagnostics, so that neither sends a password that the proxy has refused.
-    pub(crate) refused_password: RejectedProxyCredentials,
-    pub(crate) consensus: Consensus,
+    pub refused_password: RejectedProxyCredentials,
+    pub consensus: Consensus,
     pub(crate) proposals: ProposalsHandle,
     pub(crate) allocator: AllocatorHandle,
-    pub(crate) grantor: GrantorHandle,
-    pub(crate) journal: JournalHandle,
-    pub(crate) audit: AuditHandle,
-    pub(crate) history: HistoryHandle,
-    pub(crate) peers: Peers,
+    pub grantor: GrantorHandle,
+    pub journal: JournalHandle,
+    pub audit: AuditHandle,
+    pub history: HistoryHandle,
+    pub peers: Peers,
     pub(crate) removal_signal: RemovalSignal,
-    pub(crate) observations: Observations,
+    pub observations: Observations,
     pub(crate) calendar: Calendar,
 }
 
@@ -98,7 +98,7 @@ impl NodeContext {
     }
 
     /// The cluster's voters, and whether each one answers this node.
-    pub(crate) async fn poll_voters(&self) -> VoterHealth {
+    pub async fn poll_voters(&self) -> VoterHealth {
         let voters = self.consensus.status().voters.into_keys();
         // Any answer counts, even from a node that is being stopped.
         let asked = voters.map(async |voter| {
@@ -195,7 +195,7 @@ impl NodeContext {
     }
 
     /// All members, and this node.
-    pub(crate) fn members(&self) -> BTreeSet<NodeId> {
+    pub fn members(&self) -> BTreeSet<NodeId> {
         self.consensus.read(|replica| {
             let members = replica.ledger.nodes().filter(|(_, node)| !node.removed);
             members.map(|(node, _)| node).chain([self.node]).collect()
@@ -203,7 +203,7 @@ impl NodeContext {
     }
 
     /// Asks all members at the same time, and this node. `None`: the node did not answer.
-    pub(crate) async fn fan_out<T, F: Future<Output = Option<T>>>(
+    pub async fn fan_out<T, F: Future<Output = Option<T>>>(
         &self,
         ask: impl Fn(NodeId) -> F,
     ) -> BTreeMap<NodeId, Option<T>> {
@@ -213,7 +213,7 @@ impl NodeContext {
     }
 
     /// The last changes and refused attempts at a node, which may be this one.
-    pub(crate) async fn fetch_audit(
+    pub async fn fetch_audit(
         &self,
         node: NodeId,
         request: v1::ListAuditRequest,
@@ -225,7 +225,7 @@ impl NodeContext {
     }
 
     /// Which clients hold licenses of a node, which may be this one.
-    pub(crate) async fn fetch_holders(
+    pub async fn fetch_holders(
         &self,
         node: NodeId,
         request: &v1::ListHoldersRequest,
@@ -237,7 +237,7 @@ impl NodeContext {
     }
 
     /// The last checkouts that a node has denied.
-    pub(crate) async fn fetch_denials(
+    pub async fn fetch_denials(
         &self,
         node: NodeId,
         request: &v1::ListDenialsRequest,
@@ -249,7 +249,7 @@ impl NodeContext {
     }
 
     /// What a node would tell an engine now.
-    pub(crate) async fn dry_run_at(
+    pub async fn dry_run_at(
         &self,
         node: NodeId,
         request: &v1::ExplainRequest,
@@ -261,7 +261,7 @@ impl NodeContext {
     }
 
     /// What the leader has recorded of the current minute.
-    pub(crate) async fn current_history(&self) -> Option<MinuteRecord> {
+    pub async fn current_history(&self) -> Option<MinuteRecord> {
         match self.last_known_leader()? {
             LeaderLocation::Local => self.history.current_minute().await,
             LeaderLocation::Remote(node) => ok_or_log(self.peers.current_history(node).await),
@@ -269,7 +269,7 @@ impl NodeContext {
     }
 
     /// The journal of a node, with everything that it has counted.
-    pub(crate) async fn fetch_journal(&self, node: NodeId) -> Option<Journal> {
+    pub async fn fetch_journal(&self, node: NodeId) -> Option<Journal> {
         if node == self.node {
             return self.journal.snapshot().await;
         }

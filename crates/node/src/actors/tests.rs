@@ -13,12 +13,12 @@ use leasehold_core::entitlement::SigningKey;
 use leasehold_core::grantor::GrantorConfig;
 use leasehold_core::grantor::message::{CheckoutItem, FeatureUnits, GrantorResponse};
 use leasehold_core::id::{ClientId, Incarnation, NodeId, ProcessId, RequestId};
-use leasehold_core::journal::Journal;
 use leasehold_core::ledger::command::{Command, OperatorOrder};
 use leasehold_core::ledger::{Replica, SupportedLevels};
 use leasehold_core::time::Timings;
 use leasehold_core::usage::UsageCounter;
-use leasehold_rig::vendor;
+use leasehold_core::usage::journal::Journal;
+use leasehold_local_cluster::vendor;
 use leasehold_storage::{
     DataDirectory, DirectoryOpenOptions, MembershipState, MembershipStore, OpenError,
     StoredJournal, read_usage,

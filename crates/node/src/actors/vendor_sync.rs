@@ -10,9 +10,6 @@ use std::time::Duration;
 use futures::FutureExt;
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_clock::Clock;
-use leasehold_cloud::{
-    CloudClient, CloudSettings, CloudSettingsError, VendorAnswer, VendorRequestError,
-};
 use leasehold_consensus::Leadership;
 use leasehold_core::id::{ShortText, Url};
 use leasehold_core::ledger::cloud::ReportSeed;
@@ -21,6 +18,9 @@ use leasehold_core::ledger::command::CommandOutcome;
 use leasehold_core::vendor_sync::VendorSync;
 use leasehold_core::vendor_sync::message::{VendorRequest, VendorRequestOutcome, VendorSyncEffect};
 use leasehold_host::run_on_new_thread;
+use leasehold_vendor_client::{
+    CloudClient, CloudSettings, CloudSettingsError, VendorAnswer, VendorRequestError,
+};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::timeout;

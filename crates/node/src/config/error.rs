@@ -4,9 +4,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use leasehold_cloud::CloudSettingsError;
 use leasehold_core::time::InvalidTimings;
-use leasehold_terms::file_text::TextEncodingError;
+use leasehold_types::file_text::TextEncodingError;
+use leasehold_vendor_client::CloudSettingsError;
 
 /// A configuration file that can't be used.
 #[derive(Debug, thiserror::Error)]

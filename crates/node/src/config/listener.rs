@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+use leasehold_transport::{
+    Credentials, ListenerKind, ListenerLimits, ServerTls, TlsError, TlsFiles, Transport,
+};
 use serde::Deserialize;
 
 use super::InvalidConfig;
-use crate::tls::{
-    Credentials, ListenerKind, ListenerLimits, ServerTls, TlsError, TlsFiles, Transport,
-};
 
 /// One listener. Exactly one of `tls` and `plain_text` must be given.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]

@@ -11,20 +11,20 @@ mod settings;
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 
-use leasehold_cloud::CloudSettings;
+pub use error::{ConfigError, InvalidConfig};
 use leasehold_core::id::{Address, NodeId, NodeName, ProcessId, ShortText, SiteName};
 use leasehold_core::ledger::SupportedLevels;
 use leasehold_core::ledger::command::{Announcement, Provenance};
 use leasehold_core::time::Timings;
-use leasehold_terms::file_text::{self, has_unexpanded_tilde};
+use leasehold_transport::{ListenerKind, TlsFiles};
+use leasehold_types::file_text::{self, has_unexpanded_tilde};
+use leasehold_vendor_client::CloudSettings;
+pub use listener::{ListenerConfig, TlsConfig};
 use serde::Deserialize;
+pub use settings::{DefaultValue, Setting};
 
 use crate::calendar::Calendar;
 use crate::host::collect_host_info;
-use crate::tls::{ListenerKind, TlsFiles};
-pub use error::{ConfigError, InvalidConfig};
-pub use listener::{ListenerConfig, TlsConfig};
-pub use settings::{DefaultValue, Setting};
 
 /// The whole configuration of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -264,7 +264,7 @@ impl NodeConfig {
         given.or(listen).unwrap_or_default()
     }
 
-    pub(crate) fn listeners(&self) -> Vec<(ListenerKind, &ListenerConfig)> {
+    pub fn listeners(&self) -> Vec<(ListenerKind, &ListenerConfig)> {
         let mut listeners = vec![
             (ListenerKind::Engines, &self.engines),
             (ListenerKind::Admin, &self.admin),

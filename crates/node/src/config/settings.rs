@@ -4,9 +4,9 @@ use std::fmt::{self, Display};
 use std::path::Path;
 
 use leasehold_core::time::Timings;
+use leasehold_transport::{ListenerKind, ListenerLimits};
 
 use super::{AuditConfig, ListenerConfig, LogConfig, NodeConfig, SnapshotPolicy, utc};
-use crate::tls::{ListenerKind, ListenerLimits};
 
 /// A setting of a node, written as in its configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]

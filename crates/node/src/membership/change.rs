@@ -16,7 +16,6 @@ use leasehold_core::ledger::command::{
     Command, CommandOutcome, CommandRefusal, MemberChange, OperatorOrder,
 };
 use leasehold_core::ledger::{Ledger, SupportedLevels};
-
 use tokio::time::Instant;
 
 use super::{Membership, MembershipChange, MembershipError, refused, unavailable, with_order};

@@ -348,7 +348,7 @@ impl Membership {
 }
 
 /// Adds to a command who ordered it, and why.
-pub(crate) fn with_order(order: OperatorOrder, command: Command) -> Command {
+pub fn with_order(order: OperatorOrder, command: Command) -> Command {
     Command::Ordered { order, command: Box::new(command) }
 }
 

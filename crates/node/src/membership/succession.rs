@@ -13,13 +13,13 @@ const MAX_TRANSFER_ATTEMPTS: u8 = 2;
 
 impl Membership {
     /// Marks this node as being stopped, so that no leader hands over leadership to it.
-    pub(crate) fn mark_stopping(&self) {
+    pub fn mark_stopping(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
     /// If this node leads, makes another voter the leader, so that no node has to
     /// wait for an election.
-    pub(crate) async fn transfer_leadership(&self) {
+    pub async fn transfer_leadership(&self) {
         for _ in 0..MAX_TRANSFER_ATTEMPTS {
             if !self.consensus.leadership().borrow().is_leader {
                 return;

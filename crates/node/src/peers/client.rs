@@ -10,10 +10,10 @@ use leasehold_core::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
 use leasehold_core::grantor::message::{
     HandOverOutcome, HeartbeatAck, LedgerOperation, OpenLeaseResponse, OperationResponse, Recall,
 };
-use leasehold_core::history::MinuteRecord;
 use leasehold_core::id::{Epoch, NodeId, PoolId};
-use leasehold_core::journal::Journal;
 use leasehold_core::ledger::command::{Command, CommandOutcome, OperatorOrder};
+use leasehold_core::usage::history::MinuteRecord;
+use leasehold_core::usage::journal::Journal;
 use leasehold_proto::internal::v1 as wire;
 use leasehold_proto::internal::v1::desk_client::DeskClient;
 use leasehold_proto::internal::v1::history_client::HistoryClient;

@@ -7,11 +7,10 @@ use std::time::Duration;
 use leasehold_consensus::{
     ExpectedPeer, PeerChannelError, PeerChannelFactory, PeerGrpcChannel, box_channel,
 };
+use leasehold_transport::{Connector, PeerConnector};
 use tokio::time::timeout;
 use tonic::codegen::StdError;
 use tonic::transport::{Endpoint, Error};
-
-use crate::tls::{Connector, PeerConnector};
 
 /// How long to wait for a connection and its TLS handshake. That is enough between any two sites.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

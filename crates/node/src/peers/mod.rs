@@ -10,13 +10,15 @@
 
 mod client;
 mod connect;
-pub(crate) mod node_reports;
+pub mod node_reports;
 mod standby;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::str::FromStr;
 
+pub use client::{PeerError, Peers};
+pub use connect::{DialError, Dialer};
 use leasehold_core::grantor::message::GrantorReport;
 use leasehold_core::id::{Address, Epoch, NodeId};
 use leasehold_proto::internal::v1 as wire;
@@ -24,9 +26,6 @@ use leasehold_proto::internal::v1::change_request::Change as WireChange;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
-
-pub use client::{PeerError, Peers};
-pub use connect::{DialError, Dialer};
 
 /// The size limit of an allocator's response. The largest response contains the complete view of a
 /// node that has taken over as many calls as one machine can carry. Most responses are small,
@@ -47,7 +46,7 @@ pub(crate) fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, Status> {
 }
 
 /// Parses the text of a field. The error names the field.
-pub(crate) fn parse_field<T: FromStr<Err: Display>>(field: &str, text: &str) -> Result<T, Status> {
+pub fn parse_field<T: FromStr<Err: Display>>(field: &str, text: &str) -> Result<T, Status> {
     text.parse().map_err(|error| Status::invalid_argument(format!("{field}: {error}")))
 }
 

@@ -16,7 +16,7 @@ use super::{NodeReports, decode, encode};
 pub(crate) type ReportsAndLag = (NodeReports, BTreeMap<NodeId, u64>);
 
 /// `takes_lists` is not set by nodes of older software, which look for the pools in the reports.
-pub(crate) fn pack(
+pub fn pack(
     mut figures: ReportsAndLag,
     takes_lists: bool,
 ) -> Result<wire::FiguresResponse, Status> {
@@ -33,7 +33,7 @@ pub(crate) fn pack(
     Ok(wire::FiguresResponse { payload: encode(&figures)?, pools })
 }
 
-pub(crate) fn unpack(response: wire::FiguresResponse) -> Result<ReportsAndLag, Status> {
+pub fn unpack(response: wire::FiguresResponse) -> Result<ReportsAndLag, Status> {
     let (mut reports, behind): ReportsAndLag = decode(&response.payload)?;
     for wire::PoolsOfNode { node_id, pool_ids, in_use, free } in response.pools {
         let used = in_use.into_iter().zip(free).map(|(in_use, free)| PoolUse { in_use, free });

@@ -30,12 +30,12 @@ const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Peers {
     /// Keeps the connections for leases open. This must run on the grantor's thread: see [`PeerLane::Lease`].
-    pub(crate) async fn maintain_lease_connections(self) -> Infallible {
+    pub async fn maintain_lease_connections(self) -> Infallible {
         self.keep_open(|node| self.channel(node, PeerLane::Lease).ok()).await
     }
 
     /// Keeps the connections for Raft and for all other requests open.
-    pub(crate) async fn maintain_other_connections(self) -> Infallible {
+    pub async fn maintain_other_connections(self) -> Infallible {
         tokio::select! {
             never = self.keep_open(|node| self.channel(node, PeerLane::General).ok()) => never,
             never = self.keep_open(|node| self.consensus.raft_channel(node)) => never,

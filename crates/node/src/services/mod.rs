@@ -1,9 +1,6 @@
-//! The gRPC services. They parse a request, ask an actor, and write the response.
+//! The gRPC services for engines and for other nodes. They parse a request, ask an actor, and write the response.
 //! They decide nothing.
 
-pub(crate) mod access;
-pub mod admin;
-pub(crate) mod doctor;
 pub mod licensing;
 pub mod members;
 pub mod peers;

@@ -14,12 +14,12 @@ use leasehold_proto::internal::v1::history_server::History;
 use leasehold_proto::internal::v1::steward_server::Steward;
 use leasehold_proto::internal::v1::survey_server::Survey;
 use leasehold_proto::v1;
+use leasehold_transport::PeerInfo;
 use tonic::{Extensions, Request, Response, Status};
 
 use crate::actors::node_context::NodeContext;
+use crate::fanout::{denials, dry_run, holders};
 use crate::peers::{decode, encode, node_reports};
-use crate::survey::{denials, dry_run, holders};
-use crate::tls::PeerInfo;
 
 /// The services for other nodes, except Raft's and [membership](crate::services::members). These
 /// services don't check whether this node leads, because the allocator actor rejects requests if this
@@ -32,7 +32,7 @@ pub struct PeerService {
 impl PeerService {
     /// Checks that a message is from a member of this cluster and for this node.
     /// Returns the sender.
-    pub(crate) fn verify_sender(
+    pub fn verify_sender(
         &self,
         header: Option<&wire::Header>,
         extensions: &Extensions,
@@ -251,7 +251,7 @@ impl History for PeerService {
 }
 
 /// The identity in the sender's certificate; `None` on plain text.
-pub(crate) fn peer_certificate(extensions: &Extensions) -> Option<PeerCertificate> {
+pub fn peer_certificate(extensions: &Extensions) -> Option<PeerCertificate> {
     let identity = extensions.get::<PeerInfo>()?.identity.clone()?;
     Some(PeerCertificate { node: identity.node, cluster: identity.cluster })
 }

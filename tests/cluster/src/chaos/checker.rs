@@ -10,8 +10,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use leasehold_clock::Clock;
-use leasehold_rig::use_log::UseLog;
-use leasehold_rig::use_summary::{UseInterval, use_by_feature};
+use leasehold_local_cluster::use_log::UseLog;
+use leasehold_local_cluster::use_summary::{UseInterval, use_by_feature};
 
 /// The verdict until now.
 #[derive(Debug)]

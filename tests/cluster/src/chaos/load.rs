@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use leasehold_clock::Clock;
-use leasehold_rig::use_log::UseLog;
+use leasehold_local_cluster::use_log::UseLog;
 
 use super::ChaosRun;
 use crate::engines::{CallPattern, EngineGroup};

@@ -28,9 +28,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use leasehold_rig::rng::SeededRng;
-
 pub use fault::ChaosFault;
+use leasehold_local_cluster::rng::SeededRng;
 
 use crate::chaos::checker::UseChecker;
 use crate::chaos::load::ChaosLoad;

@@ -6,8 +6,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use leasehold_client::{Client, Usage};
 use leasehold_core::entitlement::LicenseSet;
-use leasehold_rig::license_node::LicenseNode;
-use leasehold_rig::vendor::{backup_set, production_set};
+use leasehold_local_cluster::license_node::LicenseNode;
+use leasehold_local_cluster::vendor::{backup_set, production_set};
 use serde_json::Value;
 
 use crate::cli::run_admin;

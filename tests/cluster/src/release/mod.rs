@@ -21,15 +21,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+pub use commands::REQUIRED_PREFIX;
+use leasehold_local_cluster::license_node::LicenseNode;
 use leasehold_proto::v1;
-use leasehold_rig::license_node::LicenseNode;
 use serde_json::Value;
+pub use transcript::differences;
 
 use crate::cluster::Cluster;
 use crate::process::leasehold_program;
 use crate::wait::wait_until;
-pub use commands::REQUIRED_PREFIX;
-pub use transcript::differences;
 
 /// The recording of a release, in a folder of its own.
 #[derive(Clone, Debug)]

@@ -28,17 +28,24 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use leasehold_core::entitlement::LicenseSet;
-use leasehold_core::history::SAMPLE_INTERVAL_MS;
-use leasehold_rig::layout::NodeLayout;
-use leasehold_rig::license_node::LicenseNode;
-use leasehold_rig::ports::free_address;
-use tokio::net::TcpStream;
-
 pub use failover::FailoverMeasurement;
+use fault::FaultSymptom;
 pub use fault::{DependencyFault, ResolverFault, ServerFault, SocketFault, WriteFault};
+use files::HungFile;
 pub use latency::FailoverLatency;
+use leasehold_core::entitlement::LicenseSet;
+use leasehold_core::usage::history::SAMPLE_INTERVAL_MS;
+use leasehold_local_cluster::layout::NodeLayout;
+use leasehold_local_cluster::license_node::LicenseNode;
+use leasehold_local_cluster::ports::free_address;
+use limits::LoweredLimit;
+use log::StderrSink;
+use name_servers::NameServers;
+use relay::Relay;
+use sandbox::SCRATCH_DIR;
 pub use sandbox::{rerun_in_own_namespaces, unshare_self_command};
+use sockets::DatagramService;
+use tokio::net::TcpStream;
 
 use crate::cli::run_admin;
 use crate::cluster::Cluster;
@@ -46,14 +53,6 @@ use crate::disk::LoopDisk;
 use crate::operator::vendor_key;
 use crate::process::leasehold_program;
 use crate::wait::sleep_for;
-use fault::FaultSymptom;
-use files::HungFile;
-use limits::LoweredLimit;
-use log::StderrSink;
-use name_servers::NameServers;
-use relay::Relay;
-use sandbox::SCRATCH_DIR;
-use sockets::DatagramService;
 
 /// The nodes of a cluster with surroundings. Members don't change.
 pub const NODES: [u64; 3] = [1, 2, 3];

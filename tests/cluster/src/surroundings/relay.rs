@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use leasehold_rig::ports::free_address;
+use leasehold_local_cluster::ports::free_address;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, copy_bidirectional, sink};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;

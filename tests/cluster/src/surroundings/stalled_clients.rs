@@ -3,9 +3,9 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use leasehold_rig::ca::tls_files_of;
-use leasehold_rig::layout::NodeLayout;
-use leasehold_rig::operator::OperatorClient;
+use leasehold_local_cluster::ca::tls_files_of;
+use leasehold_local_cluster::layout::NodeLayout;
+use leasehold_local_cluster::operator::OperatorClient;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 

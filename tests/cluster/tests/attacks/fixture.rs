@@ -10,8 +10,8 @@ use leasehold_cluster_tests::{
     CallPattern, Cluster, ClusterSettings, EngineGroup, assert_no_loss_or_over_issue, cpu_time,
     http_get, parse_metric, sleep_for, wait_for_running_calls,
 };
-use leasehold_rig::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
-use leasehold_tls::{Identity, Role};
+use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
+use leasehold_transport::{Identity, Role};
 use tokio::sync::{Mutex, MutexGuard};
 
 /// The engines use the first two features. The client that misbehaves asks for `cpa`.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use leasehold_cluster_tests::{
     Cluster, ClusterSettings, http_get, parse_metric, run_admin, start_enrolled,
 };
-use leasehold_rig::ports::free_address;
+use leasehold_local_cluster::ports::free_address;
 
 use crate::fixture::{AttackProcess, SERIAL_LOCK, memory_mib};
 

@@ -5,13 +5,12 @@ mod license_node;
 
 use std::time::{Duration, Instant};
 
+use fixture::{AttackFixture, SERIAL_LOCK};
 use h2::SendStream;
 use leasehold_cluster_tests::{Cluster, ClusterSettings};
 use tokio::net::TcpStream;
 use tonic::codegen::Bytes;
 use tonic::codegen::http::Request;
-
-use fixture::{AttackFixture, SERIAL_LOCK};
 
 /// The connections of `ask-on`: a quarter of a node's limit.
 const FLOOD_CONNECTIONS: f64 = 4_096.0;

@@ -10,8 +10,8 @@ use leasehold_cluster_tests::{
     assert_none_lost, run_cli, sleep_for, wait_for_running_calls, wait_until,
 };
 use leasehold_core::entitlement::LicenseSet;
+use leasehold_local_cluster::vendor::production_set;
 use leasehold_proto::v1;
-use leasehold_rig::vendor::production_set;
 
 const FEATURE: &str = "asr.tier1";
 const CALL: &[(&str, u64)] = &[(FEATURE, 1)];

@@ -6,8 +6,8 @@ use leasehold_cluster_tests::{
     Cluster, ClusterSettings, NodeLayout, StartupFailure, expect_startup_failure,
 };
 use leasehold_core::id::NodeId;
-use leasehold_rig::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
-use leasehold_tls::Identity;
+use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
+use leasehold_transport::Identity;
 
 /// A node with a valid configuration.
 fn valid_node() -> (Cluster, NodeLayout) {

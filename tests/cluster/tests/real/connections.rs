@@ -6,7 +6,7 @@ use std::time::Duration;
 use leasehold_cluster_tests::{
     Cluster, ClusterSettings, EngineGroup, assert_no_loss_or_over_issue, fetch_metric, wait_until,
 };
-use leasehold_tls::raise_open_files_limit;
+use leasehold_transport::raise_open_files_limit;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpSocket;
 

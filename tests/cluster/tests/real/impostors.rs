@@ -7,11 +7,11 @@ use std::time::Duration;
 use leasehold_cluster_tests::{Cluster, ClusterSettings, NodeLayout, fetch_metric, wait_until};
 use leasehold_consensus::testing::max_term_vote_request;
 use leasehold_core::id::{ClusterId, NodeId};
+use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
 use leasehold_proto::internal::v1 as internal;
 use leasehold_proto::internal::v1::membership_client::MembershipClient;
 use leasehold_proto::internal::v1::raft_client::RaftClient;
-use leasehold_rig::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
-use leasehold_tls::Identity;
+use leasehold_transport::Identity;
 use tonic::Code;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 

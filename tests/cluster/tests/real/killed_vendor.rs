@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use leasehold_cluster_tests::leasehold_program;
 use leasehold_core::exchange::ReportVerdict;
-use leasehold_rig::ports::free_address;
+use leasehold_local_cluster::ports::free_address;
 use tempfile::TempDir;
 
 use crate::license_node::{LedgerOnlyCluster, VendorFixture, entitled_units, post_report};

@@ -17,8 +17,8 @@ use leasehold_core::ledger::command::{
 use leasehold_core::ledger::{Ledger, SupportedLevels};
 use leasehold_core::time::Timings;
 use leasehold_core::usage::{CounterValues, Segment, Series, UsageCounter, UsageCounts};
-use leasehold_rig::license_node::LicenseNode;
-use leasehold_rig::vendor::production_set;
+use leasehold_local_cluster::license_node::LicenseNode;
+use leasehold_local_cluster::vendor::production_set;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

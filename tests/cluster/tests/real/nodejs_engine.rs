@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use leasehold_cluster_tests::{Cluster, ClusterSettings, sleep_checkout_ttl};
-use leasehold_rig::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
-use leasehold_tls::{Identity, Role};
+use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
+use leasehold_transport::{Identity, Role};
 
 use crate::examples::{ENTITLED, ExampleEngine};
 use crate::renewed_certificates::write_certificate;

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use leasehold_cluster_tests::{Cluster, ClusterSettings, leasehold_program};
-use leasehold_rig::license_node::LicenseNode;
-use leasehold_rig::vendor::production_set;
+use leasehold_local_cluster::license_node::LicenseNode;
+use leasehold_local_cluster::vendor::production_set;
 
 const ENTITLED: [(&str, u64); 2] = [("asr.tier1", 10), ("tts.chris", 10)];
 
@@ -42,7 +42,7 @@ async fn a_cluster_in_python_reads_the_frozen_messages_and_enrols_with_the_vendo
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
     let output = Command::new(python_runner())
         .arg("--exchange")
-        .arg(root.join("crates/terms/tests/vectors/exchange.json"))
+        .arg(root.join("crates/types/tests/vectors/exchange.json"))
         .args([license_node.url(), license_node.new_activation_code().unwrap()])
         .arg(license_node.root_key_path())
         .output()

@@ -9,8 +9,8 @@ use leasehold_cluster_tests::{
     CallPattern, Cluster, ClusterSettings, EngineGroup, assert_no_loss_or_over_issue, sleep_for,
     wait_for_running_calls, wait_until,
 };
-use leasehold_rig::use_log::UseLog;
-use leasehold_rig::use_summary::UseInterval;
+use leasehold_local_cluster::use_log::UseLog;
+use leasehold_local_cluster::use_summary::UseInterval;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 

@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use leasehold_cluster_tests::{Cluster, ClusterSettings, http_get, wait_until};
-use leasehold_rig::ports::free_address;
+use leasehold_local_cluster::ports::free_address;
 use serde_json::Value;
 
 const NODES: [u64; 3] = [1, 2, 3];

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use leasehold_cluster_tests::leasehold_program;
-use leasehold_rig::ports::reserve_port_block;
+use leasehold_local_cluster::ports::reserve_port_block;
 use tokio::process::Command;
 
 /// Blocks that begin with this are not run, for this reason.

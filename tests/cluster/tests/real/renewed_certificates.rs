@@ -12,10 +12,10 @@ use leasehold_cluster_tests::{
     sleep_checkout_ttl, wait_for_running_calls, wait_until,
 };
 use leasehold_core::id::NodeId;
+use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
 use leasehold_proto::v1;
 use leasehold_proto::v1::licensing_client::LicensingClient;
-use leasehold_rig::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
-use leasehold_tls::Identity;
+use leasehold_transport::Identity;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 
 const CALLS: usize = 20;

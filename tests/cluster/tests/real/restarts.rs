@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use leasehold_cluster_tests::{Cluster, ClusterSettings, run_admin, wait_until};
-use leasehold_rig::vendor::{backup_set, production_set};
+use leasehold_local_cluster::vendor::{backup_set, production_set};
 use serde_json::Value;
 
 const FEATURE: &str = "asr.tier1";

@@ -9,8 +9,8 @@ use leasehold_client::Usage;
 use leasehold_cluster_tests::{
     ClusterSettings, EngineGroup, run_admin, start_enrolled, wait_until,
 };
-use leasehold_rig::ports::free_address;
-use leasehold_rig::vendor::production_set;
+use leasehold_local_cluster::ports::free_address;
+use leasehold_local_cluster::vendor::production_set;
 
 use crate::ways_to_the_vendor::{ProxyProcess, TIMEOUT, is_on_path};
 

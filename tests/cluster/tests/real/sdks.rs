@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use leasehold_cluster_tests::{Cluster, ClusterSettings, sleep_checkout_ttl, sleep_for};
 use leasehold_conformance::SdkRunner;
-use leasehold_rig::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
-use leasehold_tls::{Identity, Role};
+use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
+use leasehold_transport::{Identity, Role};
 use tokio::runtime::Handle;
 
 use crate::renewed_certificates::write_certificate;

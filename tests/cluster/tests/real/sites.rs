@@ -10,7 +10,7 @@ use leasehold_cluster_tests::{
 };
 use leasehold_core::entitlement::LicenseSet;
 use leasehold_core::time::Timings;
-use leasehold_rig::vendor::{backup_set, production_set};
+use leasehold_local_cluster::vendor::{backup_set, production_set};
 
 const FEATURE: &str = "asr.tier1";
 const CALL: &[(&str, u64)] = &[(FEATURE, 1)];

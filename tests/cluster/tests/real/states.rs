@@ -7,9 +7,9 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use leasehold_cluster_tests::{CliOutput, Cluster, ClusterSettings, run_cli, wait_until};
+use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
 use leasehold_proto::v1;
-use leasehold_rig::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
-use leasehold_tls::{Identity, Role};
+use leasehold_transport::{Identity, Role};
 
 const ENTITLED: [(&str, u64); 1] = [("asr.tier1", 10)];
 /// How long to wait for the expected output. By then, the lease of a dead node has ended, and every

@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
 
 use leasehold_cluster_tests::{Cluster, ClusterSettings, EngineGroup, fetch_metric, wait_until};
+use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
 use leasehold_proto::internal::v1 as internal;
 use leasehold_proto::internal::v1::membership_client::MembershipClient;
 use leasehold_proto::internal::v1::raft_client::RaftClient;
 use leasehold_proto::v1;
 use leasehold_proto::v1::admin_client::AdminClient;
-use leasehold_rig::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
-use leasehold_tls::{Identity, Role};
+use leasehold_transport::{Identity, Role};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};

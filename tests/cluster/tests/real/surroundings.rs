@@ -14,7 +14,7 @@ use leasehold_cluster_tests::{
     CallPattern, Cluster, ClusterSettings, EngineGroup, assert_no_loss_or_over_issue,
     wait_for_running_calls,
 };
-use leasehold_rig::vendor::production_set;
+use leasehold_local_cluster::vendor::production_set;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failover_works_while_the_first_name_server_is_dead() {

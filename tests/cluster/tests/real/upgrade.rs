@@ -13,9 +13,9 @@ use leasehold_cluster_tests::{
     Cluster, ClusterSettings, assert_no_loss_or_over_issue, leasehold_program, run_admin,
     vendor_key, wait_for_started_calls, wait_until,
 };
-use leasehold_rig::license_node::LicenseNode;
-use leasehold_rig::use_log::UseLog;
-use leasehold_rig::vendor::production_set;
+use leasehold_local_cluster::license_node::LicenseNode;
+use leasehold_local_cluster::use_log::UseLog;
+use leasehold_local_cluster::vendor::production_set;
 use serde_json::Value;
 
 const FEATURE: &str = "asr.tier1";

@@ -11,7 +11,7 @@ use leasehold_cluster_tests::{
     CallPattern, Cluster, ClusterSettings, EngineGroup, NetworkMode, assert_no_loss_or_over_issue,
     sleep_for, wait_for_started_calls,
 };
-use leasehold_rig::rng::SeededRng;
+use leasehold_local_cluster::rng::SeededRng;
 use tokio::task::JoinSet;
 
 const NODES: [u64; 3] = [1, 2, 3];

@@ -12,9 +12,11 @@ use leasehold_cluster_tests::{
     Cluster, ClusterSettings, NodeProcess, run_admin, run_cli, start_enrolled, wait_until,
 };
 use leasehold_core::id::NodeId;
-use leasehold_rig::ca::{DevelopmentCertificates, ValidityPeriod, write_development_certificates};
-use leasehold_rig::license_node::LicenseNode;
-use leasehold_rig::ports::free_address;
+use leasehold_local_cluster::ca::{
+    DevelopmentCertificates, ValidityPeriod, write_development_certificates,
+};
+use leasehold_local_cluster::license_node::LicenseNode;
+use leasehold_local_cluster::ports::free_address;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 

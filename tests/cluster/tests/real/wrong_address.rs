@@ -4,7 +4,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use leasehold_cluster_tests::{Cluster, ClusterSettings, leasehold_program, wait_until};
-use leasehold_rig::ports::free_address;
+use leasehold_local_cluster::ports::free_address;
 use tokio::process::Command;
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::process;
 
 use leasehold_cluster_tests::leasehold_program;
+use leasehold_core::analysis::explain::denial_reason;
 use leasehold_core::entitlement::Date;
 use leasehold_core::exchange::ReportVerdict;
-use leasehold_core::explain::denial_reason;
 use leasehold_core::id::{Epoch, NodeId, ProcessId};
 use leasehold_core::ledger::cloud::DAY_MS;
 use leasehold_core::ledger::command::{Command, CommandOutcome};

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_client::book::{
-    Answers, Book, CallFailed, CallId, Items, Key, NodeIndex, Notice, Patience, Router, Terms,
+pub(super) use leasehold_client::machine::OutgoingRpc;
+use leasehold_client::machine::{
+    CheckoutKey, CheckoutTerms, ClientMachine, ClientNotice, MachineTimeouts, NodeIndex, Router,
+    RpcAnswers, RpcFailure, RpcId, RpcItems,
 };
 use leasehold_core::grantor::message::{
     CheckoutItem, Denial, DenialKind, EngineUsage, FeatureUnits, GrantorResponse,
@@ -15,8 +17,6 @@ use super::CrowdSize;
 use super::nodes::CrowdReplyTo;
 use super::world::{BACK_HOME_AT, CrowdEvent, CrowdWorld, MESSAGE_MS, NODES, feature};
 
-pub(super) use leasehold_client::book::Call;
-
 /// The number of calls of one engine. Their renewals fit into one request.
 const CALLS_PER_ENGINE: usize = 500;
 /// All calls of an engine begin within this time.
@@ -24,21 +24,21 @@ const RAMP_UP_MS: u64 = 15_000;
 /// How often an engine ends a call and begins another one.
 const CHURN_INTERVAL_MS: u64 = 1_000;
 /// The SDK's default deadlines.
-const SDK_TIMEOUTS: Patience = Patience { call_ms: 2_000, checkout_ms: 5_000 };
+const SDK_TIMEOUTS: MachineTimeouts = MachineTimeouts { call_ms: 2_000, checkout_ms: 5_000 };
 const WAIT_MS: u64 = 10_000;
 
 /// The number of a request. It is unique among the requests of all engines.
 pub(super) type CallNumber = u64;
 
 pub(super) struct CrowdEngine {
-    client: Book,
+    client: ClientMachine,
     /// Calls that have not begun yet: when each begins, and its number. The next one is last in the
     /// list.
     pending_calls: Vec<(u64, usize)>,
     /// Calls that have requested their units or have got them.
-    calls: BTreeMap<Key, usize>,
+    calls: BTreeMap<CheckoutKey, usize>,
     /// Calls that have a valid license now.
-    licensed: BTreeMap<Key, usize>,
+    licensed: BTreeMap<CheckoutKey, usize>,
     next_churn_at: u64,
     next_wake: u64,
 }
@@ -46,15 +46,15 @@ pub(super) struct CrowdEngine {
 /// The result of a request that an engine has sent.
 #[derive(Debug)]
 pub(super) struct CompletedEngineCall {
-    id: CallId,
-    result: Result<Answers, CallFailed>,
+    id: RpcId,
+    result: Result<RpcAnswers, RpcFailure>,
 }
 
 /// The answers to the items of one request. They are sent back together.
 #[derive(Debug)]
 pub(super) struct PartialResponse {
     engine: usize,
-    id: CallId,
+    id: RpcId,
     kind: CrowdRequestKind,
     answers: Vec<Option<GrantorResponse>>,
     remaining: usize,
@@ -89,7 +89,7 @@ impl CrowdEngine {
         let mut to_begin: Vec<(u64, usize)> = begins.collect();
         to_begin.reverse();
         Self {
-            client: Book::new(SDK_TIMEOUTS, router, first_request),
+            client: ClientMachine::new(SDK_TIMEOUTS, router, first_request),
             pending_calls: to_begin,
             calls: BTreeMap::new(),
             licensed: BTreeMap::new(),
@@ -109,7 +109,7 @@ impl CrowdEngine {
         while let Some((_, number)) = self.pending_calls.pop_if(|(at, _)| *at <= now_ms) {
             let line = |it| v1::CheckoutLine { feature: feature(it).into(), units: 1 };
             let lines = features_of(crowd, number).map(line).to_vec();
-            let terms = Terms { lines, wait_ms: WAIT_MS, build_date: String::new() };
+            let terms = CheckoutTerms { lines, wait_ms: WAIT_MS, build_date: String::new() };
             if let Some(key) = self.client.checkout(now_ms, terms) {
                 self.calls.insert(key, number);
             }
@@ -141,7 +141,7 @@ impl CrowdWorld {
         }
         for call in self.engines[engine].client.take_calls() {
             let detail = format!("no answer in {} ms", call.deadline_ms);
-            let over = Err(CallFailed { was_not_done: false, detail });
+            let over = Err(RpcFailure { was_not_done: false, detail });
             self.schedule(
                 call.deadline_ms,
                 CrowdEvent::ToEngine(engine, CompletedEngineCall { id: call.id, result: over }),
@@ -157,27 +157,27 @@ impl CrowdWorld {
         }
     }
 
-    fn on_notice(&mut self, engine: usize, notice: &Notice) {
+    fn on_notice(&mut self, engine: usize, notice: &ClientNotice) {
         let now_ms = self.now_ms;
         let it = &mut self.engines[engine];
         match notice {
-            Notice::Granted { key, .. } => {
+            ClientNotice::Granted { key, .. } => {
                 if let Some(number) = it.calls.get(key) {
                     it.licensed.insert(*key, *number);
                 }
             }
-            Notice::Extended { .. } => self.report.renewed += 1,
-            Notice::Lapsed { key, denied: None, .. } => {
+            ClientNotice::Extended { .. } => self.report.renewed += 1,
+            ClientNotice::Lapsed { key, denied: None, .. } => {
                 it.licensed.remove(key);
                 self.record_violation(format!("engine {engine} lost a running call"));
             }
-            Notice::Lapsed { .. }
-            | Notice::Ended { .. }
-            | Notice::CheckedIn { .. }
-            | Notice::Uncounted { .. } => {}
+            ClientNotice::Lapsed { .. }
+            | ClientNotice::Ended { .. }
+            | ClientNotice::CheckedIn { .. }
+            | ClientNotice::Uncounted { .. } => {}
             // After a node has died, the units of its ended calls are free only once they are
             // released. Until then, new calls may be denied.
-            Notice::Refused { key, .. } => {
+            ClientNotice::Refused { key, .. } => {
                 if let Some(number) = it.calls.remove(key) {
                     it.pending_calls.push((now_ms + CHURN_INTERVAL_MS, number));
                 }
@@ -192,24 +192,24 @@ impl CrowdWorld {
     }
 
     /// A request of an engine arrives at a node.
-    pub(super) fn on_engine_call(&mut self, engine: usize, call: Call) {
+    pub(super) fn on_engine_call(&mut self, engine: usize, call: OutgoingRpc) {
         let node: NodeIndex = call.node;
         if self.nodes[node].grantor.is_none() {
             if !self.nodes[node].is_powered_off {
                 let failure =
-                    CallFailed { was_not_done: true, detail: "connection refused".to_owned() };
+                    RpcFailure { was_not_done: true, detail: "connection refused".to_owned() };
                 let ended = CompletedEngineCall { id: call.id, result: Err(failure) };
                 self.schedule(MESSAGE_MS, CrowdEvent::ToEngine(engine, ended));
             }
             return;
         }
         let (kind, items) = match &call.items {
-            Items::Checkout(items) => (CrowdRequestKind::Checkout, items.len()),
-            Items::Renew(items) => (CrowdRequestKind::Renew, items.len()),
-            Items::Checkin(items) => (CrowdRequestKind::Checkin, items.len()),
-            Items::Health => return self.answer_health(engine, &call),
+            RpcItems::Checkout(items) => (CrowdRequestKind::Checkout, items.len()),
+            RpcItems::Renew(items) => (CrowdRequestKind::Renew, items.len()),
+            RpcItems::Checkin(items) => (CrowdRequestKind::Checkin, items.len()),
+            RpcItems::Health => return self.answer_health(engine, &call),
             // These engines report no work.
-            Items::Report { .. } => return,
+            RpcItems::Report { .. } => return,
         };
         self.count_renewals(engine, &call);
         self.last_call += 1;
@@ -220,16 +220,17 @@ impl CrowdWorld {
         self.deliver_to_grantor(node, number, call.items);
     }
 
-    fn answer_health(&mut self, engine: usize, call: &Call) {
+    fn answer_health(&mut self, engine: usize, call: &OutgoingRpc) {
         let (now, grantor) = (self.now(), &self.nodes[call.node].grantor);
         let is_serving = grantor.as_ref().is_some_and(|grantor| grantor.would_grant(now));
-        let ended = CompletedEngineCall { id: call.id, result: Ok(Answers::Health { is_serving }) };
+        let ended =
+            CompletedEngineCall { id: call.id, result: Ok(RpcAnswers::Health { is_serving }) };
         self.schedule(MESSAGE_MS, CrowdEvent::ToEngine(engine, ended));
     }
 
     /// Counts where the calls of the first node's engines renew, a while after that node returned.
-    fn count_renewals(&mut self, engine: usize, call: &Call) {
-        if let Items::Renew(items) = &call.items
+    fn count_renewals(&mut self, engine: usize, call: &OutgoingRpc) {
+        if let RpcItems::Renew(items) = &call.items
             && engine.is_multiple_of(NODES)
             && BACK_HOME_AT <= self.now_ms
         {
@@ -240,12 +241,12 @@ impl CrowdWorld {
         }
     }
 
-    fn deliver_to_grantor(&mut self, node: NodeIndex, number: CallNumber, items: Items) {
+    fn deliver_to_grantor(&mut self, node: NodeIndex, number: CallNumber, items: RpcItems) {
         let (now, place) = (self.now(), self.current_process(node));
         let mut ticket = |item| self.new_ticket(node, CrowdReplyTo::Engine(number, item));
         match items {
-            Items::Health | Items::Report { .. } => {}
-            Items::Checkout(items) => {
+            RpcItems::Health | RpcItems::Report { .. } => {}
+            RpcItems::Checkout(items) => {
                 let asked: Vec<_> = items
                     .iter()
                     .enumerate()
@@ -255,7 +256,7 @@ impl CrowdWorld {
                     asked.into_iter().for_each(|(it, item)| grantor.handle_checkout(now, item, it));
                 });
             }
-            Items::Renew(items) => {
+            RpcItems::Renew(items) => {
                 let asked: Vec<_> =
                     items.iter().enumerate().map(|(at, item)| (ticket(at), item)).collect();
                 self.with_grantor(place, |grantor| {
@@ -271,7 +272,7 @@ impl CrowdWorld {
                     }
                 });
             }
-            Items::Checkin(items) => {
+            RpcItems::Checkin(items) => {
                 let asked: Vec<_> =
                     items.iter().enumerate().map(|(at, item)| (ticket(at), item)).collect();
                 self.with_grantor(place, |grantor| {
@@ -303,13 +304,13 @@ impl CrowdWorld {
         let answers = gather.answers.into_iter().flatten();
         let answers = match gather.kind {
             CrowdRequestKind::Checkout => {
-                Answers::Checkout(answers.map(|it| encode_checkout(it, now)).collect())
+                RpcAnswers::Checkout(answers.map(|it| encode_checkout(it, now)).collect())
             }
             CrowdRequestKind::Renew => {
-                Answers::Renew(answers.map(|it| encode_renewal(it, now)).collect())
+                RpcAnswers::Renew(answers.map(|it| encode_renewal(it, now)).collect())
             }
             CrowdRequestKind::Checkin => {
-                Answers::Checkin(answers.map(|it| encode_checkin(&it)).collect())
+                RpcAnswers::Checkin(answers.map(|it| encode_checkin(&it)).collect())
             }
         };
         let ended = CompletedEngineCall { id: gather.id, result: Ok(answers) };

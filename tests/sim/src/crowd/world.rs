@@ -49,7 +49,7 @@ pub(super) enum CrowdEvent {
     Committed(u64, Vec<Command>),
     /// The node has applied the newest log entry, and its grantor reads the ledger.
     RefreshView(CrowdProcessId),
-    FromEngine(usize, engines::Call),
+    FromEngine(usize, engines::OutgoingRpc),
     ToEngine(usize, engines::CompletedEngineCall),
     PowerOff,
     Stops,

@@ -16,12 +16,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_core::entitlement::{FeatureLine, SetKind, SigningKey};
 use leasehold_core::id::{FeatureId, NodeId, ProcessId, ShortText};
-use leasehold_core::journal::Journal;
 use leasehold_core::ledger::command::{
     Announcement, Command, CommandOutcome, CommandRefusal, Provenance,
 };
 use leasehold_core::ledger::{Ledger, Level, SupportedLevels, check_transition};
 use leasehold_core::time::Timings;
+use leasehold_core::usage::journal::Journal;
 use leasehold_core::usage::{CounterValues, Segment, Series, UsageCounter, UsageCounts};
 
 use self::engines::{DelayedRequest, MeteringEngine};

@@ -18,6 +18,8 @@
 
 use std::collections::BTreeMap;
 
+use leasehold_types::sdk_contract::RENEWALS_PER_TTL;
+
 use crate::grantor::Grantor;
 use crate::grantor::calls::checkout_moves::{CheckoutMove, MovePhase, SourceNode, SubstituteUnits};
 use crate::grantor::calls::checkout_table::{CheckoutOrigin, CheckoutState};
@@ -34,7 +36,6 @@ use crate::ledger::command::{ActionOutcome, ActionRefusal, AllocationAction};
 use crate::limits::LINES_PER_RECEIPT_MAX;
 use crate::receipt::{Receipt, ReceiptLine, ReceiptLines};
 use crate::time::{Moment, Now};
-use leasehold_terms::sdk_contract::RENEWALS_PER_TTL;
 
 /// How long a renewal may wait for a checkout of another node. After that, the answer is "not
 /// ready", and the engine asks again or elsewhere. An engine renews many checkouts with one

@@ -10,8 +10,7 @@ use std::collections::VecDeque;
 
 use crate::grantor::Grantor;
 use crate::grantor::calls::checkout_table::CheckoutState;
-use crate::grantor::calls::hand_over::ExpiringCheckoutSet;
-use crate::grantor::calls::hand_over::to_allocation_lines;
+use crate::grantor::calls::hand_over::{ExpiringCheckoutSet, to_allocation_lines};
 use crate::id::{AllocationId, CheckoutId};
 use crate::ledger::command::{ActionOutcome, AllocationAction, AllocationLine};
 use crate::receipt::{ReceiptLine, ReceiptLines};

@@ -9,8 +9,8 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
 use super::harness::*;
+use crate::analysis::explain;
 use crate::entitlement::LicenseSet;
-use crate::explain;
 use crate::grantor::message::{DenialKind, GrantorResponse};
 use crate::ledger::command::Command;
 use crate::ledger::tests::fixture::*;

@@ -1,8 +1,8 @@
 //! Commands about the connection to the vendor, with their refusals and events. All of them are
 //! stored or sent: add variants and fields, never change existing ones.
 
-pub use leasehold_terms::exchange::ExchangeStep;
-use leasehold_terms::exchange::{ActivationCode, PublicKey, ReportVerdict};
+pub use leasehold_types::exchange::ExchangeStep;
+use leasehold_types::exchange::{ActivationCode, PublicKey, ReportVerdict};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{NodeId, Secret, ShortText, Url};

@@ -25,9 +25,15 @@ mod rows;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use leasehold_terms::exchange::{
+use attempts::FailedAttemptTimes;
+use command::{CloudCommand, CloudEvent, CloudRefusal};
+use contact::VendorContact;
+pub use contact::{ContactAge, ContactState, DAY_MS};
+use leasehold_types::exchange::{
     ActivationCode, KeySet, KeyUse, PARSER, PARSERS, PublicKey, ReportVerdict,
 };
+use reports::ReportingState;
+pub use reports::{ExchangeOutcome, ExchangeRecord, PendingReport, ReportSeed, SealedReport};
 use serde::{Deserialize, Serialize};
 
 use super::Ledger;
@@ -36,12 +42,6 @@ use crate::entitlement::SigningKey;
 use crate::id::{Secret, ShortText, Url};
 use crate::ledger::record::level::is_default;
 use crate::limits::{CLOUD_URLS_MAX, STORED_EXCHANGES_MAX};
-use attempts::FailedAttemptTimes;
-use command::{CloudCommand, CloudEvent, CloudRefusal};
-use contact::VendorContact;
-pub use contact::{ContactAge, ContactState, DAY_MS};
-use reports::ReportingState;
-pub use reports::{ExchangeOutcome, ExchangeRecord, PendingReport, ReportSeed, SealedReport};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VendorState {

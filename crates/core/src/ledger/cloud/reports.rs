@@ -8,8 +8,8 @@
 
 use std::collections::VecDeque;
 
-use leasehold_terms::exchange::sealed::{DecryptionKey, SealedMessageKind, seal};
-use leasehold_terms::exchange::{
+use leasehold_types::exchange::sealed::{DecryptionKey, SealedMessageKind, seal};
+use leasehold_types::exchange::{
     BackupUse, KeySet, KeyUse, PublicKey, ReplyError, Report, ReportVerdict, ReportedNode,
     SupportedFormats, VendorReply,
 };

@@ -5,7 +5,7 @@
 //! with very many features reports its days, too. What has no room follows in the next report, which
 //! is made at once.
 
-use leasehold_terms::exchange::{EarlierSeries, Report, ReportedDay, ReportedUse};
+use leasehold_types::exchange::{EarlierSeries, Report, ReportedDay, ReportedUse};
 
 use crate::entitlement::{Date, SetKind};
 use crate::id::FeatureId;

@@ -1,8 +1,8 @@
 //! The exchange with the vendor: reports, replies, enrolment, and how long the vendor has not
 //! answered. [`StubVendor`] is a small License Node, which the vendor sync's tests and the fuzzer use, too.
 
-use leasehold_terms::exchange::sealed::{DecryptionKey, SealedMessageKind, seal};
-use leasehold_terms::exchange::{
+use leasehold_types::exchange::sealed::{DecryptionKey, SealedMessageKind, seal};
+use leasehold_types::exchange::{
     ActivationCode, KeySet, KeyUse, NamedKey, PARSER, PublicKey, Report, ReportVerdict, VendorReply,
 };
 
@@ -10,8 +10,7 @@ use super::command::{CloudCommand, CloudEvent, CloudRefusal, ExchangeStep, Faile
 use super::*;
 use crate::entitlement::{Date, Entitlement, SetKind};
 use crate::id::{EngineId, NodeId};
-use crate::ledger::command::Command;
-use crate::ledger::command::{CommandOutcome, CommandRefusal};
+use crate::ledger::command::{Command, CommandOutcome, CommandRefusal};
 use crate::ledger::tests::fixture::*;
 use crate::ledger::{Level, check_transition};
 use crate::limits::REPORT_ROWS_MAX;

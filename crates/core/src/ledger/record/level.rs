@@ -16,7 +16,7 @@ use crate::ledger::event::EventKind;
 use crate::ledger::{Ledger, NodeRecord};
 use crate::{entitlement, exchange};
 
-leasehold_terms::number! {
+leasehold_types::number! {
     /// Counts from 1. Before the cluster is founded, its ledger has level 0.
     Level(u32)
 }

@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::entitlement::Date;
 use crate::id::{FeatureId, NodeId};
-use crate::journal::{DroppedSegments, Journal};
 use crate::ledger::command::{CommandRefusal, MemberChange};
 use crate::ledger::event::EventKind;
 use crate::ledger::record::level::is_default;
 use crate::ledger::{Ledger, Level, ReportDeduplicator, UsageByDay};
 use crate::limits::{EARLIER_SERIES_MAX, SEGMENTS_SKIPPED_MAX};
+use crate::usage::journal::{DroppedSegments, Journal};
 use crate::usage::{EngineReport, Segment, Series, UsageCounts};
 
 /// The usage that nodes have reported to the ledger.

@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::analysis::shortfall::shortfalls;
 use crate::entitlement::{Date, Entitlement, LicenseSet, SetKind, covers};
 use crate::id::{NodeId, PoolId, SetName, SiteName};
 use crate::ledger::command::{ActionRefusal, CommandOutcome, CommandRefusal};
 use crate::ledger::event::EventKind;
 use crate::ledger::{AwayPolicy, Ledger, Level, Placement, PoolSpec, SiteHealthRecord};
 use crate::limits::SERIALS_SKIPPED_MAX;
-use crate::shortfall::shortfalls;
 
 /// The entitlement in force, with the document as the vendor signed it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -218,7 +218,7 @@ fn refusal_name(refusal: &CommandRefusal) -> &'static str {
         CommandRefusal::SiteNotDrained { .. } => "SiteNotDrained",
         CommandRefusal::LastSite { .. } => "LastSite",
         CommandRefusal::AlreadyAggregated { .. } => "FoldedBefore",
-        // `cloud/tests.rs` tests the refusals of the commands about the vendor.
+        // `vendor-client/tests.rs` tests the refusals of the commands about the vendor.
         CommandRefusal::Cloud(_) => "Cloud",
     }
 }

@@ -1,11 +1,11 @@
 //! A node's operations on its allocations: draw, return, reclaim, hand over, merge.
 
-use crate::ledger::command::{
-    ActionOutcome, ActionRefusal, AllocationAction, AllocationLine, CommandOutcome, CommandRefusal,
-};
 use std::collections::BTreeMap;
 
 use crate::id::{AllocationId, Epoch, NodeId, PoolId};
+use crate::ledger::command::{
+    ActionOutcome, ActionRefusal, AllocationAction, AllocationLine, CommandOutcome, CommandRefusal,
+};
 use crate::ledger::{Allocation, AllocationState, Ledger};
 use crate::limits::ACTIONS_PER_OPERATION_MAX;
 use crate::units::Units;

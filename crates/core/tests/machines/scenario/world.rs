@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_core::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
-use leasehold_core::allocator::{Allocator, message::AllocatorEffect};
+use leasehold_core::allocator::Allocator;
+use leasehold_core::allocator::message::{AllocatorEffect, HeartbeatRequest, OpenLeaseRequest};
 use leasehold_core::entitlement::{
     Date, Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
 };

@@ -8,13 +8,13 @@ pub mod handle;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use handle::{AllocatorInbox, AllocatorRequest};
 use leasehold_actor::{BoxError, CancellationToken, ReplyTo};
 use leasehold_clock::Clock;
 use leasehold_consensus::Leadership;
 use leasehold_core::allocator::message::AllocatorEffect;
 use leasehold_core::allocator::{Allocator, NodeReport};
-use leasehold_core::grantor::message::PeerResponse;
-use leasehold_core::grantor::message::ResponseTicket;
+use leasehold_core::grantor::message::{PeerResponse, ResponseTicket};
 use leasehold_core::id::{NodeId, PoolId};
 use leasehold_core::ledger::command::CommandOutcome;
 use leasehold_core::time::Moment;
@@ -23,7 +23,6 @@ use tokio::task::JoinSet;
 use crate::actors::node_context::NodeContext;
 use crate::actors::{now, wake_at};
 use crate::peers::{AgedReport, NodeReports};
-use handle::{AllocatorInbox, AllocatorRequest};
 
 /// How long this actor sleeps while its node does not lead, because nothing can be due then.
 const FOLLOWER_SLEEP: Duration = Duration::from_secs(3_600);

@@ -13,16 +13,16 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use dedup::AuditDeduplicator;
 use leasehold_actor::{BoxError, CancellationToken, Inbox, Mailbox, ReplyTo, mailbox};
 use leasehold_host::LineWriter;
 use leasehold_proto::v1;
+pub use outputs::unusable_outputs;
+use store::{AuditStoreFile, MAX_STORED_ENTRIES};
 use tokio::time::{Instant, sleep_until};
 
 use crate::config::AuditConfig;
 use crate::dependencies::{Dependencies, Dependency};
-use dedup::AuditDeduplicator;
-pub(crate) use outputs::unusable_outputs;
-use store::{AuditStoreFile, MAX_STORED_ENTRIES};
 
 /// Entries that wait for the actor, which only queues them.
 const MAILBOX_CAPACITY: usize = 1_024;
@@ -42,7 +42,7 @@ pub struct AuditHandle(Mailbox<AuditRequest>);
 
 impl AuditHandle {
     /// Adds an entry to the trail.
-    pub(crate) fn record(&self, entry: v1::AuditEntry) {
+    pub fn record(&self, entry: v1::AuditEntry) {
         let change =
             (entry.result() != v1::AuditResult::Refused).then(|| json_line::format_entry(&entry));
         let sent = self.0.try_send(AuditRequest::Record(Box::new(entry)));
@@ -53,7 +53,7 @@ impl AuditHandle {
     }
 
     /// The newest entries, the oldest of them first. `None`: the actor does not answer.
-    pub(crate) async fn list(&self, request: v1::ListAuditRequest) -> Option<Vec<v1::AuditEntry>> {
+    pub async fn list(&self, request: v1::ListAuditRequest) -> Option<Vec<v1::AuditEntry>> {
         self.0.ask(REQUEST_TIMEOUT, |reply| AuditRequest::List(request, reply)).await.ok()
     }
 }
@@ -67,7 +67,7 @@ pub fn audit_mailbox() -> (AuditHandle, AuditInbox) {
     (AuditHandle(mailbox), AuditInbox(inbox))
 }
 
-pub(crate) struct AuditTask {
+pub struct AuditTask {
     inbox: Inbox<AuditRequest>,
     /// The configured outputs.
     outputs: Vec<(Dependency, LineWriter)>,
@@ -83,7 +83,7 @@ impl AuditTask {
     ///
     /// # Errors
     /// The system gives no thread.
-    pub(crate) fn new(
+    pub fn new(
         AuditInbox(inbox): AuditInbox,
         config: &AuditConfig,
         data: &Path,
@@ -109,7 +109,7 @@ impl AuditTask {
 
     /// # Errors
     /// None. This runs until `stop`.
-    pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), BoxError> {
+    pub async fn run(mut self, stop: CancellationToken) -> Result<(), BoxError> {
         loop {
             let due = self.deduplicator.next_due();
             tokio::select! {
@@ -193,7 +193,7 @@ fn publish_dropped_count(dependency: Dependency, writer: &LineWriter) {
 }
 
 /// The newest entries that a request asks for, the oldest of them first.
-pub(crate) fn newest_entries<'a>(
+pub fn newest_entries<'a>(
     entries: impl IntoIterator<Item = &'a v1::AuditEntry, IntoIter: DoubleEndedIterator>,
     request: v1::ListAuditRequest,
 ) -> Vec<v1::AuditEntry> {

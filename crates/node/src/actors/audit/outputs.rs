@@ -47,7 +47,7 @@ pub(super) fn start_writers(config: &AuditConfig) -> io::Result<Vec<(Dependency,
 }
 
 /// Says which of the configured outputs this user can't write to. Writes nothing.
-pub(crate) fn unusable_outputs(config: &AuditConfig) -> impl Iterator<Item = String> {
+pub fn unusable_outputs(config: &AuditConfig) -> impl Iterator<Item = String> {
     configured_outputs(config).filter_map(|(_, mut output)| {
         let error = match output.kind {
             AuditSinkKind::File => output.add_path_to_error(check_writable(&output.path)).err(),

@@ -8,8 +8,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
 use leasehold_core::id::{ClientId, ShortText};
-
-use crate::tls::{Identity, PeerInfo};
+use leasehold_transport::{Identity, PeerInfo};
 
 /// Who a client is: the name in its certificate, or else its address.
 #[derive(Clone, Debug)]

@@ -16,11 +16,11 @@ use leasehold_core::id::{CheckoutId, ClientId, NodeId, PoolId};
 use leasehold_core::ledger::command::Command;
 use leasehold_core::limits::{ITEMS_IN_FLIGHT_MAX, WAIT_MS_MAX};
 use leasehold_core::usage::UsageCounts;
+use leasehold_transport::{FairPermit, FairSemaphore};
 use tokio::sync::watch;
 
 use super::client_names::ClientName;
 use super::state::GrantorState;
-use crate::tls::{FairPermit, FairSemaphore};
 
 /// The most requests that wait until the grantor puts them on its agenda. The grantor does that between
 /// any two turns of work.

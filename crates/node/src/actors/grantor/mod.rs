@@ -22,6 +22,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
+pub use client_names::ClientName;
+pub use handle::{Checkin, GrantorHandle, GrantorInbox, NamedClient, Renewal, grantor_mailbox};
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_clock::Clock;
 use leasehold_core::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
@@ -32,17 +34,15 @@ use leasehold_core::grantor::message::{
 use leasehold_core::grantor::{Grantor, GrantorConfig, GrantorStatus};
 use leasehold_core::id::{NodeId, ProcessId};
 use leasehold_core::time::{Moment, Now};
+use leasehold_transport::FairSemaphore;
+use peer_calls::{PeerCallBatcher, PeerCallKind};
+use state::GrantorState;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, yield_now};
 
 use crate::actors::node_context::NodeContext;
 use crate::actors::{now, wake_at};
-use crate::tls::FairSemaphore;
-pub use client_names::ClientName;
-pub use handle::{Checkin, GrantorHandle, GrantorInbox, NamedClient, Renewal, grantor_mailbox};
-use peer_calls::{PeerCallBatcher, PeerCallKind};
-use state::GrantorState;
 
 /// Writes down that this process has opened a lease.
 pub type RecordLeaseOpened =

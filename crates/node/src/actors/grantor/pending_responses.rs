@@ -3,9 +3,8 @@
 
 use leasehold_actor::ReplyTo;
 use leasehold_core::grantor::message::{GrantorResponse, ResponseTicket};
+use leasehold_transport::FairPermit;
 use slab::Slab;
-
-use crate::tls::FairPermit;
 
 /// How many bits of a ticket hold the item's place in its batch. These are the lowest bits, and the
 /// others hold the number of the batch. A batch has far fewer items than 16 bits can count.

@@ -2,8 +2,7 @@
 //! turns. Items of running calls come before those of new calls three times out of four.
 
 use leasehold_core::id::ClientId;
-
-use crate::tls::FairQueue;
+use leasehold_transport::FairQueue;
 
 /// One item in four belongs to a new call, if any waits, so a flood of renewals can't
 /// keep new calls out.

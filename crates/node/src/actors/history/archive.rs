@@ -13,8 +13,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use leasehold_core::history::{HistoryBlock, LocationFilter, MinuteRecord, UseRecord};
 use leasehold_core::id::FeatureId;
+use leasehold_core::usage::history::{HistoryBlock, LocationFilter, MinuteRecord, UseRecord};
 use leasehold_storage::{HistoryStore, StorageError};
 
 use crate::peers::{decode, encode};
@@ -44,7 +44,7 @@ pub(crate) struct TimedBlock {
 
 /// A clone reads the same database, so that another thread can answer a question.
 #[derive(Clone)]
-pub(crate) struct HistoryArchive {
+pub struct HistoryArchive {
     store: Arc<HistoryStore>,
     /// The newest minute that is kept. 0: there is none.
     newest_minute: u64,
@@ -101,7 +101,7 @@ impl Resolution {
 }
 
 impl HistoryArchive {
-    pub(crate) fn open(store: HistoryStore) -> Result<Self, StorageError> {
+    pub fn open(store: HistoryStore) -> Result<Self, StorageError> {
         let gap =
             store.get(GAP_KEY)?.and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
         let mut archive = Self { store: Arc::new(store), newest_minute: 0, gap };
@@ -155,7 +155,7 @@ impl HistoryArchive {
     }
 
     /// Keeps the record of a minute that is over. If two leaders have sent one, the longer one counts.
-    pub(crate) fn store_minute(&mut self, minute: &MinuteRecord) -> Result<(), StorageError> {
+    pub fn store_minute(&mut self, minute: &MinuteRecord) -> Result<(), StorageError> {
         let MinuteRecord { number, ref record, unlicensed_totals: ref counted } = *minute;
         if self.newest_minute + 1 < number && self.gap.is_none() {
             self.set_gap(Some(self.newest_minute))?;
@@ -364,8 +364,8 @@ fn as_slot(number: u64) -> usize {
 pub(crate) mod tests {
     use std::collections::BTreeMap;
 
-    use leasehold_core::history::{UnlicensedTotals, UsedUnits};
     use leasehold_core::id::{Incarnation, NodeId};
+    use leasehold_core::usage::history::{UnlicensedTotals, UsedUnits};
     use leasehold_storage::{DataDirectory, DirectoryOpenOptions};
     use tempfile::TempDir;
 

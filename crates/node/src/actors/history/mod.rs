@@ -7,36 +7,36 @@
 //! This actor waits for others, such as the allocator. Nothing but operators waits for it. While
 //! its disk is full or damaged, it keeps recording for the other nodes. A disk that hangs stops it.
 
-pub(crate) mod archive;
-pub(crate) mod query;
+pub mod archive;
+pub mod query;
 mod recovery;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use archive::Resolution;
 use futures::future::join_all;
 use leasehold_actor::{BoxError, CancellationToken, Inbox, Mailbox, ReplyTo, mailbox};
-use leasehold_core::history::{
+use leasehold_core::id::NodeId;
+use leasehold_core::time::Moment;
+use leasehold_core::usage::history::{
     ClusterRoster, HistoryBlock, HistoryRecorder, LatestNodeReport, LocationFilter, MinuteRecord,
     SAMPLE_INTERVAL_MS,
 };
-use leasehold_core::id::NodeId;
-use leasehold_core::time::Moment;
 use leasehold_host::run_on_new_thread;
 use leasehold_proto::internal::v1 as wire;
 use leasehold_proto::v1;
 use leasehold_storage::HistoryDirectory;
+use recovery::RecoveringArchive;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 use tonic::Status;
 
 use crate::actors::node_context::NodeContext;
+use crate::actors::time_of_day_ms;
 use crate::dependencies::Dependency;
 use crate::peers::encode;
-use crate::services::admin::clocks::time_of_day_ms;
-use archive::Resolution;
-use recovery::RecoveringArchive;
 
 /// Requests of operators and of other nodes, which ask one after the other.
 const MAILBOX_CAPACITY: usize = 64;
@@ -100,7 +100,7 @@ impl HistoryHandle {
 
     /// # Errors
     /// The request is not valid, or this node has no history.
-    pub(crate) async fn query(
+    pub async fn query(
         &self,
         request: v1::ShowHistoryRequest,
         current: Option<MinuteRecord>,
@@ -120,7 +120,7 @@ pub fn history_mailbox() -> (HistoryHandle, HistoryInbox) {
     (HistoryHandle(mailbox), HistoryInbox(inbox))
 }
 
-pub(crate) struct HistoryTask {
+pub struct HistoryTask {
     inbox: Inbox<HistoryRequest>,
     context: NodeContext,
     archive: RecoveringArchive,
@@ -140,7 +140,7 @@ pub(crate) struct HistoryTask {
 
 impl HistoryTask {
     /// To be made in the runtime that does the node's other work.
-    pub(crate) fn new(
+    pub fn new(
         HistoryInbox(inbox): HistoryInbox,
         reach: NodeContext,
         directory: HistoryDirectory,
@@ -164,7 +164,7 @@ impl HistoryTask {
 
     /// # Errors
     /// None. This runs until `stop`.
-    pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), BoxError> {
+    pub async fn run(mut self, stop: CancellationToken) -> Result<(), BoxError> {
         let mut samples = tokio::time::interval(Duration::from_millis(SAMPLE_INTERVAL_MS));
         // A sample that was not taken in time is not known, so it is not made up for.
         samples.set_missed_tick_behavior(MissedTickBehavior::Skip);

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_core::history::{
+use leasehold_core::id::FeatureId;
+use leasehold_core::usage::history::{
     HistoryBlock, HistoryLocation, LocationFilter, MinuteRecord, UsedUnits,
 };
-use leasehold_core::id::FeatureId;
 use leasehold_proto::v1;
 use leasehold_proto::v1::HistoryStep;
 use tonic::Status;
@@ -48,7 +48,7 @@ struct StepUsage {
 ///
 /// # Errors
 /// `INVALID_ARGUMENT`: a field is malformed, or the answer is too long.
-pub(crate) fn run_query(
+pub fn run_query(
     archive: &HistoryArchive,
     current: Option<MinuteRecord>,
     calendar: &Calendar,

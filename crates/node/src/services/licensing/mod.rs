@@ -17,6 +17,12 @@ use leasehold_core::time::Moment;
 use leasehold_proto::v1;
 use leasehold_proto::v1::licensing_server::Licensing;
 use metrics::Histogram;
+pub(crate) use parse::wire_reason;
+use parse::{
+    bearer_of, client_of, named_client_of, parse_checkin, parse_checkout_item, parse_renewal,
+    require_valid, wire_checkin_answer, wire_checkout_answer, wire_renew_answer,
+};
+use reports::{ReportedItem, UncountedWorkLog};
 use tonic::{Request, Response, Status};
 
 use crate::actors::grantor::GrantorHandle;
@@ -24,12 +30,6 @@ use crate::actors::journal::JournalHandle;
 use crate::actors::node_context::NodeContext;
 use crate::calendar::Calendar;
 use crate::observations::Observations;
-pub(crate) use parse::wire_reason;
-use parse::{
-    bearer_of, client_of, named_client_of, parse_checkin, parse_checkout_item, parse_renewal,
-    require_valid, wire_checkin_answer, wire_checkout_answer, wire_renew_answer,
-};
-use reports::{ReportedItem, UncountedWorkLog};
 
 #[derive(Clone)]
 pub struct LicensingService {
@@ -49,7 +49,7 @@ pub struct LicensingService {
 
 impl LicensingService {
     #[must_use]
-    pub(crate) fn new(reach: NodeContext, clock: Clock) -> Self {
+    pub fn new(reach: NodeContext, clock: Clock) -> Self {
         let NodeContext { grantor, journal, consensus, observations, calendar, .. } = reach;
         let duration =
             |call| metrics::histogram!("leasehold_call_duration_seconds", "call" => call);

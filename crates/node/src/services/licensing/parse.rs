@@ -11,10 +11,10 @@ use leasehold_core::limits::{
 };
 use leasehold_core::time::Moment;
 use leasehold_proto::v1;
+use leasehold_transport::{PeerInfo, Role};
 use tonic::{Extensions, Status};
 
 use crate::actors::grantor::{Checkin, ClientName, NamedClient, Renewal};
-use crate::tls::{PeerInfo, Role};
 
 /// The client that sent a request: the name in its certificate, or else its address.
 pub(crate) fn client_of(extensions: &Extensions) -> ClientId {

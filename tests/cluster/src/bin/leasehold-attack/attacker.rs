@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use h2::SendStream;
 use h2::client::{ResponseFuture, SendRequest};
 use leasehold_proto::v1::licensing_client::LicensingClient;
-use leasehold_tls::Connector;
+use leasehold_transport::Connector;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream};
 use tonic::codegen::http::{Request, Uri};

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use leasehold_proto::v1;
-use leasehold_tls::{Connector, CredentialPaths, Credentials, TlsError};
+use leasehold_transport::{Connector, CredentialPaths, Credentials, TlsError};
 use tokio::task::JoinSet;
 use tonic::codegen::http::Uri;
 use tonic::codegen::{Bytes, Service};

@@ -12,10 +12,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use clap::{Parser, ValueEnum};
-use leasehold_tls::{Connector, TlsFiles, raise_open_files_limit};
-
 use attacker::{Attacker, AttackerIdentity};
+use clap::{Parser, ValueEnum};
+use leasehold_transport::{Connector, TlsFiles, raise_open_files_limit};
 
 #[derive(Debug, Parser)]
 #[command(name = "leasehold-attack")]

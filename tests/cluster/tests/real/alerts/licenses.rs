@@ -9,10 +9,10 @@ use leasehold_cluster_tests::{
 };
 use leasehold_core::entitlement::LicenseSet;
 use leasehold_core::id::NodeId;
+use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
+use leasehold_local_cluster::vendor::production_set;
 use leasehold_proto::v1;
-use leasehold_rig::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
-use leasehold_rig::vendor::production_set;
-use leasehold_tls::Identity;
+use leasehold_transport::Identity;
 use tonic::codegen::Bytes;
 use tonic::transport::{ClientTlsConfig, Endpoint};
 

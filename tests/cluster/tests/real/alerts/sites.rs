@@ -7,7 +7,7 @@ use leasehold_cluster_tests::{
     sleep_checkout_ttl, wait_for_running_calls, wait_until,
 };
 use leasehold_core::entitlement::LicenseSet;
-use leasehold_rig::vendor::{backup_set, production_set};
+use leasehold_local_cluster::vendor::{backup_set, production_set};
 
 use super::licenses::checkout;
 use super::{MonitoredCluster, cluster_settings};

@@ -8,8 +8,8 @@ use leasehold_cluster_tests::{
     CallPattern, Cluster, ClusterSettings, EngineGroup, assert_no_loss_or_over_issue, fetch_metric,
     run_admin, sleep_for, wait_for_running_calls, wait_until,
 };
-use leasehold_rig::ca::{DevelopmentCa, ValidityPeriod};
-use leasehold_rig::vendor::{backup_set, production_set};
+use leasehold_local_cluster::ca::{DevelopmentCa, ValidityPeriod};
+use leasehold_local_cluster::vendor::{backup_set, production_set};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 

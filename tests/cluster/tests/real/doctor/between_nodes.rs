@@ -3,7 +3,7 @@
 use std::fs;
 
 use leasehold_cluster_tests::{Cluster, SOLD_UNITS};
-use leasehold_rig::ca::{DevelopmentCa, ValidityPeriod};
+use leasehold_local_cluster::ca::{DevelopmentCa, ValidityPeriod};
 use serde_json::json;
 
 use super::DoctorOutput;

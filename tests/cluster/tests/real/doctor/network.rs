@@ -9,8 +9,8 @@ use std::time::{Duration, SystemTime};
 use leasehold_cluster_tests::{
     Cluster, ClusterSettings, NetworkMode, run_cli, run_command, wait_until,
 };
-use leasehold_rig::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
-use leasehold_tls::{Identity, Role};
+use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
+use leasehold_transport::{Identity, Role};
 use tokio::net::UdpSocket;
 
 use crate::ways_to_the_vendor::{ProxyProcess, TIMEOUT, is_on_path};

@@ -5,9 +5,9 @@ use std::fs;
 use leasehold_cluster_tests::{
     Cluster, SOLD_UNITS, enroll, leasehold_program, run_admin, vendor_key,
 };
-use leasehold_rig::ca::{DevelopmentCa, ValidityPeriod};
-use leasehold_rig::license_node::LicenseNode;
-use leasehold_rig::vendor::production_set;
+use leasehold_local_cluster::ca::{DevelopmentCa, ValidityPeriod};
+use leasehold_local_cluster::license_node::LicenseNode;
+use leasehold_local_cluster::vendor::production_set;
 
 use super::DoctorOutput;
 use super::network::{

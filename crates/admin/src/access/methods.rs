@@ -1,0 +1,103 @@
+//! The least role that each request of operators needs.
+
+use leasehold_transport::Role::{self, Admin, Operator, Viewer};
+
+/// One row for each request at the operators' port.
+const REQUIRED_ROLES: &[(&str, Role)] = &[
+    ("/leasehold.v1.Admin/InitCluster", Admin),
+    ("/leasehold.v1.Admin/Status", Viewer),
+    ("/leasehold.v1.Admin/ShowLeader", Viewer),
+    ("/leasehold.v1.Admin/ListSets", Viewer),
+    ("/leasehold.v1.Admin/InstallEntitlement", Admin),
+    ("/leasehold.v1.Admin/PreviewEntitlement", Viewer),
+    ("/leasehold.v1.Admin/ShowEntitlement", Viewer),
+    ("/leasehold.v1.Admin/Events", Viewer),
+    ("/leasehold.v1.Admin/JoinCluster", Admin),
+    ("/leasehold.v1.Admin/AddNode", Admin),
+    ("/leasehold.v1.Admin/PromoteNode", Admin),
+    ("/leasehold.v1.Admin/RemoveNode", Admin),
+    ("/leasehold.v1.Admin/FenceNode", Operator),
+    ("/leasehold.v1.Admin/UnfenceNode", Operator),
+    ("/leasehold.v1.Admin/StepDown", Operator),
+    ("/leasehold.v1.Admin/SetNodeAddress", Admin),
+    ("/leasehold.v1.Admin/ShowTimings", Viewer),
+    ("/leasehold.v1.Admin/SetTimings", Admin),
+    ("/leasehold.v1.Admin/ShowLevel", Viewer),
+    ("/leasehold.v1.Admin/RaiseLevel", Admin),
+    ("/leasehold.v1.Audit/ListAudit", Viewer),
+    ("/leasehold.v1.Cloud/Enrol", Admin),
+    ("/leasehold.v1.Cloud/CloudStatus", Viewer),
+    ("/leasehold.v1.Cloud/AskVendor", Operator),
+    ("/leasehold.v1.Cloud/SetCloudUrls", Admin),
+    ("/leasehold.v1.Cloud/RenewIdentity", Admin),
+    ("/leasehold.v1.Cloud/InstallVendorKeys", Admin),
+    ("/leasehold.v1.Cloud/SampleReport", Viewer),
+    ("/leasehold.v1.Cloud/ExportReport", Operator),
+    ("/leasehold.v1.Cloud/ImportReply", Operator),
+    ("/leasehold.v1.Dashboard/CreateSignInLink", Viewer),
+    ("/leasehold.v1.Dashboard/ShowSettings", Viewer),
+    ("/leasehold.v1.Dashboard/EndSession", Admin),
+    ("/leasehold.v1.Diagnostics/RunDiagnostics", Operator),
+    ("/leasehold.v1.Diagnostics/ListDiagnostics", Viewer),
+    ("/leasehold.v1.Diagnostics/ShowDiagnostics", Viewer),
+    ("/leasehold.v1.Engines/ListHolders", Viewer),
+    ("/leasehold.v1.Engines/ListDenials", Viewer),
+    ("/leasehold.v1.Engines/Explain", Viewer),
+    ("/leasehold.v1.Failover/ShowFailover", Viewer),
+    ("/leasehold.v1.Failover/WhatIf", Viewer),
+    ("/leasehold.v1.Failover/PlaceSet", Admin),
+    ("/leasehold.v1.Failover/ActivateSet", Operator),
+    ("/leasehold.v1.Failover/StandDownSet", Operator),
+    ("/leasehold.v1.Failover/DrainSite", Operator),
+    ("/leasehold.v1.Failover/ResumeSite", Operator),
+    ("/leasehold.v1.History/ShowHistory", Viewer),
+    ("/leasehold.v1.Usage/UsageTotals", Viewer),
+    ("/leasehold.v1.Usage/UsageByDay", Viewer),
+    ("/leasehold.v1.Usage/SalvageUsage", Operator),
+    ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Viewer),
+    ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", Viewer),
+];
+
+/// The gRPC services of the operators' API.
+pub const ADMIN_SERVICES: [&str; 9] = [
+    "leasehold.v1.Admin",
+    "leasehold.v1.Audit",
+    "leasehold.v1.Cloud",
+    "leasehold.v1.Dashboard",
+    "leasehold.v1.Diagnostics",
+    "leasehold.v1.Engines",
+    "leasehold.v1.Failover",
+    "leasehold.v1.History",
+    "leasehold.v1.Usage",
+];
+
+/// Requests that are not in the table need the highest role.
+pub fn required_role(path: &str) -> Role {
+    REQUIRED_ROLES.iter().find(|(known, _)| *known == path).map_or(Admin, |(_, role)| *role)
+}
+
+/// The request's name, such as `RemoveNode`.
+pub(super) fn method_name(path: &str) -> &str {
+    path.rsplit_once('/').map_or(path, |(_, name)| name)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::access::parameters::DESCRIPTORS;
+
+    #[test]
+    fn every_request_of_operators_has_one_row() {
+        let served = ADMIN_SERVICES.iter().flat_map(|name| {
+            let service = DESCRIPTORS.get_service_by_name(name).unwrap();
+            let methods: Vec<_> = service.methods().collect();
+            methods.into_iter().map(move |method| format!("/{name}/{}", method.name()))
+        });
+        let served: BTreeSet<String> = served.collect();
+        let known = REQUIRED_ROLES.iter().map(|(path, _)| (*path).to_owned());
+        let known: BTreeSet<String> = known.filter(|path| path.contains("leasehold")).collect();
+        assert_eq!(known, served);
+    }
+}

@@ -1,0 +1,436 @@
+//! Checks the paths to the vendor's URLs, with the proxy and the authorities that reports use.
+
+use std::error::Error as _;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures::future::{join, join_all, maybe_done};
+use jiff::fmt::rfc2822::DateTimeParser;
+use leasehold_core::id::Url;
+use leasehold_core::ledger::cloud::command::ExchangeStep;
+use leasehold_proto::v1::DiagnosticStepKind as Kind;
+use leasehold_transport::{TlsFault, UnverifiedCertificate};
+use leasehold_vendor_client::{
+    CloudProbe, CloudSettingsError, FailureCause, KeySetProbeResult, VendorRequestError,
+};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout};
+
+use super::path_recorder::{PathAborted, PathRecorder, PathTarget, STEP_TIMEOUT, StepFinding};
+use super::steps::{
+    self, FirstHop, OpenedTcpConnection, describe_rejected_certificate, handshake_repair, host_of,
+    large_bodies_repair,
+};
+use super::{DoctorInner, clocks};
+
+/// How long the other URLs wait for the first one, if the proxy gets a password. A proxy refuses a
+/// wrong password within this time, and then does not get it again.
+const PASSWORD_HEAD_START: Duration = Duration::from_secs(1);
+/// The time for a new connection, its handshake and a small request.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for a new connection and a megabyte. It is enough at 2 Mbit/s.
+const LARGE_BODY_TIMEOUT: Duration = Duration::from_secs(5);
+
+const CORRECT_URL_ADVICE: &str = "correct it with `leasehold cloud endpoints URL`";
+
+/// A path to the vendor whose first connection is open.
+struct VendorCheck<'a> {
+    doctor: &'a DoctorInner,
+    recorder: &'a mut PathRecorder,
+    url: &'a Url,
+    /// `HOST:PORT` of the URL.
+    server: String,
+    firewall_rule: String,
+}
+
+pub(super) async fn check_all(
+    parts: &DoctorInner,
+    urls: &[Url],
+    ends: Instant,
+) -> Vec<PathRecorder> {
+    let Some((first, others)) = urls.split_first() else { return Vec::new() };
+    let mut first = pin!(maybe_done(check_path(parts, first, ends)));
+    if parts.cloud.proxy_user().is_some() {
+        // The first check goes on below if it takes longer.
+        let _ = timeout(PASSWORD_HEAD_START, &mut first).await;
+    }
+    let others = join_all(others.iter().map(|url| check_path(parts, url, ends)));
+    let ((), others) = join(&mut first, others).await;
+    first.take_output().into_iter().chain(others).collect()
+}
+
+async fn check_path(parts: &DoctorInner, url: &Url, ends: Instant) -> PathRecorder {
+    let from = parts.context.node;
+    let mut trail = PathRecorder::new(from, PathTarget::Vendor, url.to_string(), ends);
+    let server = host_and_port(url);
+    let hop = match parts.cloud.proxy_address() {
+        Some(proxy) => FirstHop {
+            name: "the proxy".to_owned(),
+            address: proxy.to_owned(),
+            address_advice: format!("correct [cloud] proxy on node {from}"),
+        },
+        None => FirstHop {
+            name: trail.to.to_string(),
+            address: server.clone(),
+            address_advice: CORRECT_URL_ADVICE.to_owned(),
+        },
+    };
+    if let Ok(OpenedTcpConnection { tcp, firewall_rule: rule, .. }) =
+        steps::resolve_and_connect(&mut trail, &hop, parts.connector.resolver()).await
+    {
+        let mut check =
+            VendorCheck { doctor: parts, recorder: &mut trail, url, server, firewall_rule: rule };
+        // The trail has the step that has failed.
+        let _ = Box::pin(check.run_steps(tcp)).await;
+    }
+    trail
+}
+
+impl VendorCheck<'_> {
+    /// `tcp` leads to the proxy, or else to the vendor. The requests use a connection of the client
+    /// that sends reports, so `tcp` serves only to ask the proxy, and to read a rejected certificate.
+    async fn run_steps(&mut self, mut tcp: TcpStream) -> Result<(), PathAborted> {
+        let probe = self.build_probe().await?;
+        match (self.proxy(), is_https(self.url)) {
+            (None, _) => self.recorder.skip(Kind::Proxy, "[cloud] names no proxy"),
+            (Some(_), true) => self.check_tunnel(&probe, &mut tcp).await?,
+            // The proxy shows what it does only with the first request.
+            (Some(_), false) => {}
+        }
+        self.check_tls_and_answer(&probe, tcp).await?;
+        self.check_large_body(&probe).await
+    }
+
+    /// Makes the client, on a thread that may wait for its files.
+    async fn build_probe(&mut self) -> Result<CloudProbe, PathAborted> {
+        let (cloud, refused) =
+            (self.doctor.cloud.clone(), self.doctor.context.refused_password.clone());
+        let made =
+            leasehold_host::run_on_new_thread("doctor", move || CloudProbe::new(&cloud, &refused));
+        let seen = match self.recorder.with_timeout(STEP_TIMEOUT, made).await {
+            Some(Ok(Ok(probe))) => {
+                self.recorder.restart_step_timer();
+                return Ok(probe);
+            }
+            Some(Ok(Err(CloudSettingsError::RejectedPassword { .. }))) => {
+                return Err(self.recorder.fail(Kind::Proxy, &self.proxy_password_finding()));
+            }
+            Some(Ok(Err(error))) => {
+                let source = error.source().map(|it| format!(": {it}")).unwrap_or_default();
+                format!("{error}{source}")
+            }
+            Some(Err(_)) | None => "the files that [cloud] names can't be read in time".to_owned(),
+        };
+        let repair = format!(
+            "Correct the files that [cloud] names on node {}. `leasehold config check` checks them.",
+            self.recorder.from
+        );
+        let kind = if self.doctor.cloud.proxy_user().is_some() { Kind::Proxy } else { Kind::Tls };
+        Err(self.recorder.fail(kind, &StepFinding::new(seen, repair)))
+    }
+
+    async fn check_tunnel(
+        &mut self,
+        probe: &CloudProbe,
+        tcp: &mut TcpStream,
+    ) -> Result<(), PathAborted> {
+        let finding = match self
+            .recorder
+            .with_timeout(STEP_TIMEOUT, probe.open_tunnel(tcp, &self.server))
+            .await
+        {
+            Some(Ok(())) => {
+                self.recorder.pass(Kind::Proxy, &format!("the proxy connected to {}", self.server));
+                return Ok(());
+            }
+            Some(Err(failure)) => self.diagnose_failure(&failure),
+            None => self
+                .proxy_upstream_finding(&format!("no answer in {}", self.recorder.elapsed_text())),
+        };
+        Err(self.recorder.fail(Kind::Proxy, &finding))
+    }
+
+    /// The steps "TLS" and "answer". It also reads the server's clock.
+    async fn check_tls_and_answer(
+        &mut self,
+        probe: &CloudProbe,
+        tcp: TcpStream,
+    ) -> Result<(), PathAborted> {
+        let answer =
+            self.recorder.with_timeout(GREETING_TIMEOUT, probe.fetch_key_set(self.url)).await;
+        let connected = probe.connected_at().map(Instant::from_std);
+        match (is_https(self.url), connected) {
+            (true, Some(at)) => self.recorder.pass_at(at, Kind::Tls, "the certificate is trusted"),
+            (true, None) => {
+                let finding = self.diagnose_tls_failure(answer.and_then(Result::err), tcp).await;
+                return Err(self.recorder.fail(Kind::Tls, &finding));
+            }
+            (false, _) => {
+                self.recorder.skip(Kind::Tls, "the URL uses HTTP, and reports are encrypted")
+            }
+        }
+        let is_forwarded = self.proxy().is_some() && !is_https(self.url);
+        let (kind, finding) = match &answer {
+            Some(Ok(greeting)) => {
+                if is_forwarded {
+                    self.recorder.pass(Kind::Proxy, "the proxy passed the request on");
+                }
+                self.record_greeting(greeting);
+                return Ok(());
+            }
+            Some(Err(failure)) if failure.cause == FailureCause::Busy => {
+                self.recorder.warn(Kind::Answer, &self.diagnose_failure(failure));
+                return Err(PathAborted);
+            }
+            Some(Err(failure)) if failure.step == ExchangeStep::Proxy => {
+                (Kind::Proxy, self.diagnose_failure(failure))
+            }
+            Some(Err(failure)) => (Kind::Answer, self.diagnose_failure(failure)),
+            None if is_forwarded => (
+                Kind::Proxy,
+                self.proxy_upstream_finding(&format!(
+                    "no answer in {}",
+                    self.recorder.elapsed_text()
+                )),
+            ),
+            None => (
+                Kind::Answer,
+                self.no_answer_finding(&format!("no answer in {}", self.recorder.elapsed_text())),
+            ),
+        };
+        Err(self.recorder.fail(kind, &finding))
+    }
+
+    fn record_greeting(&mut self, KeySetProbeResult { round_trip, date }: &KeySetProbeResult) {
+        self.recorder.round_trip = Some(*round_trip);
+        self.recorder.pass(Kind::Answer, "a License Node answered");
+        let date = date.as_ref().and_then(|date| DateTimeParser::new().parse_timestamp(date).ok());
+        let Some(date_ms) = date.map(|date| date.as_millisecond()) else {
+            return self.recorder.skip(Kind::Clock, "the answer has no date");
+        };
+        let now_ms = self.doctor.context.clock.wall_ms();
+        let sent_ms = now_ms.saturating_sub(round_trip.as_millis().try_into().unwrap_or(i64::MAX));
+        // The date has whole seconds, and servers write it anew only once a second.
+        self.recorder.clock_skew_ms =
+            Some(clocks::min_skew_ms([sent_ms, now_ms], [date_ms, date_ms + 2_000]));
+    }
+
+    async fn check_large_body(&mut self, probe: &CloudProbe) -> Result<(), PathAborted> {
+        let sent =
+            self.recorder.with_timeout(LARGE_BODY_TIMEOUT, probe.send_large_body(self.url)).await;
+        let how = match &sent {
+            Some(Ok(())) => {
+                self.recorder.pass(Kind::LargeBodies, "1 MiB arrived at the License Node");
+                return Ok(());
+            }
+            Some(Err(failure)) if failure.cause == FailureCause::Busy => {
+                self.recorder.warn(Kind::LargeBodies, &self.diagnose_failure(failure));
+                return Err(PathAborted);
+            }
+            Some(Err(failure)) if failure.cause == FailureCause::ConnectionFailed => {
+                format!("the request failed: {}", failure.observation)
+            }
+            Some(Err(failure)) => format!("got {}", failure.observation),
+            None => format!("got no answer in {}", self.recorder.elapsed_text()),
+        };
+        let from = self.recorder.from;
+        let is_answered =
+            matches!(&sent, Some(Err(it)) if it.cause != FailureCause::ConnectionFailed);
+        let repair = match is_answered {
+            true => {
+                format!("Allow POST requests of 1 MiB to {} in each proxy on the way.", self.url)
+            }
+            false => large_bodies_repair(self.recorder, &self.firewall_rule),
+        };
+        let seen = format!("large bodies are cut: node {from} sent 1 MiB, but {how}");
+        Err(self.recorder.fail(Kind::LargeBodies, &StepFinding::new(seen, repair)))
+    }
+
+    /// Why there was no TLS. `None`: the handshake did not end.
+    async fn diagnose_tls_failure(
+        &self,
+        failure: Option<VendorRequestError>,
+        tcp: TcpStream,
+    ) -> StepFinding {
+        let broken =
+            |seen| StepFinding::new(seen, handshake_repair(self.recorder, &self.firewall_rule));
+        let Some(failure) = failure else {
+            return broken(format!(
+                "the handshake did not end in {}",
+                self.recorder.elapsed_text()
+            ));
+        };
+        if failure.cause == FailureCause::ConnectionFailed {
+            return broken(format!(
+                "the connection broke during the handshake: {}",
+                failure.observation
+            ));
+        }
+        let FailureCause::Tls(error) = &failure.cause else {
+            return self.diagnose_failure(&failure);
+        };
+        let (from, host, fault) =
+            (self.recorder.from, host_of(&self.server), TlsFault::from_tls_error(error));
+        let shown = self
+            .recorder
+            .with_timeout(STEP_TIMEOUT, UnverifiedCertificate::fetch(tcp, host))
+            .await
+            .flatten();
+        let repair = match fault {
+            TlsFault::UnknownCa => format!(
+                "If your site intercepts TLS, exempt {host} from that, or name the file with the \
+                 site's authority as [cloud] ca_file on node {from}. If the authority is the \
+                 vendor's own, name its file there."
+            ),
+            TlsFault::Expired | TlsFault::NotValidYet | TlsFault::Revoked => format!(
+                "Check the date on node {from}. If it is right, ask the vendor to renew the \
+                 certificate of {host}."
+            ),
+            TlsFault::WrongHost | TlsFault::NotTls | TlsFault::Other => self.portal_repair(),
+        };
+        StepFinding::new(
+            describe_rejected_certificate(
+                fault,
+                shown.as_ref(),
+                host,
+                failure.observation.as_str(),
+            ),
+            repair,
+        )
+    }
+
+    fn diagnose_failure(
+        &self,
+        VendorRequestError { cause: hindrance, observation: seen, step, .. }: &VendorRequestError,
+    ) -> StepFinding {
+        let (from, server) = (self.recorder.from, &self.server);
+        let proxy =
+            self.proxy().map_or("a filter on the way".into(), |it| format!("the proxy {it}"));
+        match hindrance {
+            FailureCause::ProxyAuth => self.proxy_password_finding(),
+            FailureCause::Forbidden => StepFinding::new(
+                format!("{proxy} forbids the host: {seen}"),
+                format!("Allow requests from node {from} to {server} in {proxy}."),
+            ),
+            FailureCause::UpstreamUnreachable => self.proxy_upstream_finding(seen.as_str()),
+            FailureCause::ResponseAltered => StepFinding::new(
+                seen.as_str(),
+                format!("Exempt {} from compression and caching in {proxy}.", self.url),
+            ),
+            FailureCause::NoSystemCas => StepFinding::new(
+                format!("the machine of node {from} has no certificates of authorities"),
+                "Install ca-certificates there, or name a file with them as [cloud] ca_file.",
+            ),
+            FailureCause::CaptivePortal => StepFinding::new(
+                format!("a captive portal or another service answered with {seen}"),
+                self.portal_repair(),
+            ),
+            FailureCause::Busy => StepFinding::new(
+                format!("the License Node is busy: {seen}"),
+                "Check again in a minute. A License Node limits the requests from each address.",
+            ),
+            FailureCause::ConnectionFailed | FailureCause::Other
+                if *step == ExchangeStep::Proxy =>
+            {
+                StepFinding::new(
+                    format!("{proxy} did not pass the request on: {seen}"),
+                    format!(
+                        "Check that [cloud] proxy on node {from} names an HTTP proxy, and read the proxy's log."
+                    ),
+                )
+            }
+            FailureCause::ConnectionFailed => self.no_answer_finding(seen.as_str()),
+            FailureCause::Tls(_) | FailureCause::Other => StepFinding::new(
+                format!("the server is no License Node: it answered with {seen}"),
+                format!("Ask the vendor for the URL, and {CORRECT_URL_ADVICE}."),
+            ),
+        }
+    }
+
+    fn proxy_password_finding(&self) -> StepFinding {
+        let from = self.recorder.from;
+        let proxy =
+            self.proxy().map_or("a proxy on the way".into(), |it| format!("the proxy {it}"));
+        match self.doctor.cloud.proxy_user() {
+            Some(user) => StepFinding::new(
+                format!("{proxy} has refused the password of the user {user}"),
+                format!(
+                    "Correct the password in the file [cloud] proxy_password_file on node {from}. \
+                     The node sends the same password again only after a restart."
+                ),
+            ),
+            None => StepFinding::new(
+                format!("{proxy} wants a user and a password"),
+                format!(
+                    "Set proxy_user and proxy_password_file in [cloud] on node {from}, and restart the node."
+                ),
+            ),
+        }
+    }
+
+    fn proxy_upstream_finding(&self, seen: &str) -> StepFinding {
+        let (host, port) = self.server.rsplit_once(':').unwrap_or_default();
+        StepFinding::new(
+            format!("the proxy can't reach {}: {seen}", self.server),
+            format!(
+                "Check that the proxy finds the name {host}, and that the License Node runs. In the \
+                 firewall, allow TCP from the proxy to {host}, port {port}."
+            ),
+        )
+    }
+
+    fn no_answer_finding(&self, seen: &str) -> StepFinding {
+        StepFinding::new(
+            format!("the connection opened, but the request failed: {seen}"),
+            format!(
+                "In the firewall, {}, also for HTTP. If the URL is wrong, {CORRECT_URL_ADVICE}.",
+                self.firewall_rule
+            ),
+        )
+    }
+
+    fn portal_repair(&self) -> String {
+        format!(
+            "Exempt node {} from the captive portal or web filter, and {}. If the URL is wrong, \
+             {CORRECT_URL_ADVICE}.",
+            self.recorder.from, self.firewall_rule
+        )
+    }
+
+    fn proxy(&self) -> Option<&str> {
+        self.doctor.cloud.proxy_address()
+    }
+}
+
+fn is_https(url: &Url) -> bool {
+    url.as_str().starts_with("https:")
+}
+
+/// `HOST:PORT` of a URL.
+fn host_and_port(url: &Url) -> String {
+    let server = url.as_str().split('/').nth(2).unwrap_or_default();
+    // The colons of an IPv6 address are in brackets.
+    if server.rsplit(']').next().is_some_and(|end| end.contains(':')) {
+        return server.to_owned();
+    }
+    format!("{server}:{}", if is_https(url) { 443 } else { 80 })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_without_a_port_has_that_of_its_scheme() {
+        let rows = [
+            ("https://licenses.example/a/b", "licenses.example:443", "licenses.example"),
+            ("http://licenses.example:7500/", "licenses.example:7500", "licenses.example"),
+            ("http://[fd00::1]", "[fd00::1]:80", "fd00::1"),
+            ("https://[fd00::1]:8443", "[fd00::1]:8443", "fd00::1"),
+        ];
+        for (url, server, host) in rows {
+            assert_eq!(host_and_port(&url.parse().unwrap()), server);
+            assert_eq!(host_of(server), host);
+        }
+    }
+}

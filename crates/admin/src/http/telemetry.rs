@@ -1,0 +1,117 @@
+//! The process's metrics: where they are gathered and how Prometheus reads them.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use leasehold_host::LogQueue;
+use metrics_exporter_prometheus::{
+    BuildError, Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder,
+};
+use metrics_process::Collector;
+
+/// Everything that was recorded through the `metrics` crate, and the process's own numbers; cheap
+/// to clone.
+#[derive(Clone, Debug)]
+pub struct Telemetry {
+    handle: PrometheusHandle,
+    /// The metrics that [`Telemetry::publish_state`] has set last.
+    state: Arc<Mutex<Option<PrometheusHandle>>>,
+    process: Collector,
+    log: Option<LogQueue>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum TelemetryInstallError {
+    #[error("the buckets of a histogram are not valid")]
+    Buckets(#[from] BuildError),
+    #[error("another recorder of metrics is installed in this process already")]
+    AlreadyInstalled,
+}
+
+impl Telemetry {
+    /// Installs this as the recorder of the process. Must be called before any metric is created,
+    /// because earlier metrics are lost.
+    ///
+    /// # Errors
+    /// The process has a recorder already.
+    pub fn install() -> Result<Self, TelemetryInstallError> {
+        let recorder = build_recorder()?;
+        let handle = recorder.handle();
+        metrics::set_global_recorder(recorder)
+            .map_err(|_| TelemetryInstallError::AlreadyInstalled)?;
+        let telemetry =
+            Self { handle, state: Arc::default(), process: Collector::default(), log: None };
+        telemetry.process.describe();
+        leasehold_actor::describe_metrics();
+        leasehold_transport::describe_metrics();
+        metrics::describe_gauge!(
+            "leasehold_ready",
+            "1 if this node can serve engines, even while its site is drained."
+        );
+        Ok(telemetry)
+    }
+
+    /// Makes the node report whether this log is written.
+    #[must_use]
+    pub fn with_log(self, log: LogQueue) -> Self {
+        Self { log: Some(log), ..self }
+    }
+
+    pub fn log(&self) -> Option<&LogQueue> {
+        self.log.as_ref()
+    }
+
+    /// Replaces all metrics of the node's state with those that `publish` sets and describes. In
+    /// this way, the metrics of a removed pool or member disappear.
+    pub fn publish_state(&self, publish: impl FnOnce()) {
+        let recorder = PrometheusBuilder::new().build_recorder();
+        metrics::with_local_recorder(&recorder, publish);
+        *self.state() = Some(recorder.handle());
+    }
+
+    /// All metrics, in Prometheus's text format.
+    #[must_use]
+    pub fn render(&self) -> String {
+        self.process.collect();
+        self.log.iter().for_each(LogQueue::publish_metrics);
+        let state = self.state().clone();
+        self.handle.render() + &state.map(|state| state.render()).unwrap_or_default()
+    }
+
+    fn state(&self) -> MutexGuard<'_, Option<PrometheusHandle>> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds new samples to their histograms; must be called every few seconds.
+    pub(super) fn upkeep(&self) {
+        self.handle.run_upkeep();
+    }
+}
+
+/// Buckets for durations: from the grantor's microseconds to the longest wait in a queue.
+const DURATION_BUCKETS: [f64; 16] = [
+    0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
+    1.0, 5.0, 30.0,
+];
+/// Buckets for round trips of heartbeats, which may take 200 ms. The alert on slow peers compares
+/// with 150 ms.
+const ROUND_TRIP_BUCKETS: [f64; 12] =
+    [0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.15, 0.2, 0.25];
+/// Buckets for sizes: from a small request to a large snapshot.
+const SIZE_BUCKETS: [f64; 8] =
+    [256.0, 1_024.0, 4_096.0, 16_384.0, 65_536.0, 1_048_576.0, 16_777_216.0, 268_435_456.0];
+/// Buckets for counts, such as the entries of a batch. Without buckets, the exporter would make a
+/// summary of a histogram, and summaries can't be added up over nodes.
+const COUNT_BUCKETS: [f64; 8] = [1.0, 2.0, 4.0, 8.0, 16.0, 64.0, 256.0, 1_024.0];
+
+fn build_recorder() -> Result<PrometheusRecorder, BuildError> {
+    let suffix = |unit: &str| Matcher::Suffix(unit.to_owned());
+    Ok(PrometheusBuilder::new()
+        .set_buckets_for_metric(suffix("_seconds"), &DURATION_BUCKETS)?
+        .set_buckets_for_metric(
+            Matcher::Full("leasehold_network_peer_round_trip_time_seconds".to_owned()),
+            &ROUND_TRIP_BUCKETS,
+        )?
+        .set_buckets_for_metric(suffix("_bytes"), &SIZE_BUCKETS)?
+        .set_buckets(&COUNT_BUCKETS)?
+        .build_recorder())
+}

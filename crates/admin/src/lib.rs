@@ -1,0 +1,20 @@
+//! What a node offers to operators and to monitoring. Granting licenses needs none of it.
+//!
+//! | module | what it contains |
+//! |---|---|
+//! | [`service`] | the gRPC services of the operators' API |
+//! | [`access`] | role-based access control and audit, in front of these services |
+//! | [`doctor`] | network diagnostics: checks the paths to the other nodes and to the vendor |
+//! | [`monitor`] | turns the state of the actors into metrics and readiness |
+//! | [`http`] | the HTTP endpoints for metrics and health |
+
+pub mod access;
+pub mod doctor;
+pub mod http;
+pub mod monitor;
+pub mod service;
+
+#[cfg(test)]
+mod tests {
+    mod scale;
+}

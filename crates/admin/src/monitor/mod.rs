@@ -1,0 +1,288 @@
+//! The monitor: once a second, it turns the state of the other actors into readiness and
+//! metrics. It decides nothing, and is restarted if it fails.
+
+mod checks;
+mod cluster;
+mod dependencies;
+mod describe;
+mod disk;
+mod publish;
+mod shortfalls;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+pub use checks::{LICENSING_SERVICE, READINESS_CHECKS, follow_readiness, publish_not_serving};
+use cluster::ClusterTotals;
+pub use dependencies::DependencyMonitor;
+use leasehold_actor::{BoxError, CancellationToken};
+use leasehold_clock::Clock;
+use leasehold_consensus::Consensus;
+use leasehold_core::grantor::GrantorStatus;
+use leasehold_core::id::NodeId;
+use leasehold_core::ledger::Divergence;
+use leasehold_core::time::Moment;
+use leasehold_node::actors::node_context::NodeContext;
+use leasehold_node::actors::now;
+use leasehold_node::certificates::Certificates;
+use leasehold_node::peers::NodeReports;
+use leasehold_transport::RecentRejections;
+use metrics::counter;
+use publish::PoolPeaks;
+use shortfalls::ShortfallCache;
+use tokio::sync::watch;
+
+use crate::http::{Readiness, Telemetry};
+use crate::service::clocks::wrong_clocks;
+
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Clone)]
+pub struct Monitor {
+    pub clock: Clock,
+    pub context: NodeContext,
+    pub readiness: Readiness,
+    pub telemetry: Telemetry,
+    pub dependencies: DependencyMonitor,
+    pub certificates: Certificates,
+    pub rejected_engines: RecentRejections,
+    pub data_dir: PathBuf,
+}
+
+/// The leader that this node knew last, to notice changes.
+#[derive(Default)]
+struct LeaderTracker {
+    /// The leader at the last check. `None`: there was no leader.
+    current: Option<NodeId>,
+    /// The last node that led. This stays set while there is no leader.
+    last_seen: Option<NodeId>,
+}
+
+impl LeaderTracker {
+    fn record(&mut self, leader: Option<NodeId>, term: u64) {
+        match (leader, self.current) {
+            (Some(leader), known) if known != Some(leader) => {
+                tracing::info!(%leader, term, "the cluster has a leader");
+                if self.last_seen.is_some_and(|newest| newest != leader) {
+                    counter!("leasehold_server_leader_changes_seen_total").increment(1);
+                }
+                self.last_seen = Some(leader);
+            }
+            (None, Some(last)) => tracing::warn!(
+                %last,
+                "this node can't reach a leader: check that most nodes run, and that they can reach \
+                 each other"
+            ),
+            (Some(_) | None, _) => {}
+        }
+        self.current = leader;
+    }
+}
+
+/// Checks the invariants of the whole ledger. No log entry can be applied during a check, so checks
+/// are rare.
+struct LedgerCheck {
+    due: Instant,
+    has_failed: bool,
+}
+
+impl LedgerCheck {
+    /// Runs a check if it is due. The next check is due after a hundred times as long as this one
+    /// took. So checks take about 1 % of the time, whatever the ledger's size.
+    fn run_when_due(&mut self, consensus: &Consensus) {
+        if Instant::now() < self.due {
+            return;
+        }
+        let took = consensus.read(|replica| {
+            let began = Instant::now();
+            self.has_failed = replica.ledger.check_invariants().is_err();
+            began.elapsed()
+        });
+        self.due = Instant::now() + 100 * took;
+    }
+}
+
+/// Notices new catalogs of the ledger. A catalog changes with the entitlement, and when operators
+/// drain a site. Readiness must follow at once.
+struct CatalogWatcher {
+    consensus: Consensus,
+    applied: watch::Receiver<u64>,
+    last_seen_version: u64,
+}
+
+impl CatalogWatcher {
+    fn new(consensus: &Consensus) -> Self {
+        Self {
+            consensus: consensus.clone(),
+            applied: consensus.subscribe_applied(),
+            last_seen_version: 0,
+        }
+    }
+
+    /// Completes when there is a new catalog. If it is dropped before, it misses none.
+    async fn changed(&mut self) {
+        loop {
+            let newest = self.consensus.read(|replica| replica.ledger.catalog_version());
+            if std::mem::replace(&mut self.last_seen_version, newest) != newest {
+                return;
+            }
+            if self.applied.changed().await.is_err() {
+                // The consensus has stopped, so this node stops, too.
+                return std::future::pending().await;
+            }
+        }
+    }
+}
+
+impl Monitor {
+    /// # Errors
+    /// None. This runs until `stop`.
+    pub async fn run(mut self, stop: CancellationToken) -> Result<(), BoxError> {
+        describe::all();
+        let mut disk = disk::DiskMonitor::new(self.data_dir.clone());
+        let mut ticks = tokio::time::interval(TICK_INTERVAL);
+        let mut catalogs = CatalogWatcher::new(&self.context.consensus);
+        let mut last_leader = LeaderTracker::default();
+        let (mut differing, mut was_isolated) = (BTreeMap::new(), false);
+        let (mut reports, mut peaks) = (NodeReportsCache::default(), PoolPeaks::default());
+        let (mut totals, mut missing) = (None, ShortfallCache::default());
+        let mut check = LedgerCheck { due: Instant::now(), has_failed: false };
+        loop {
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return Ok(()),
+                _ = ticks.tick() => {}
+                () = catalogs.changed() => {}
+            }
+            let leader = self.context.leader_id().await;
+            let status = self.context.consensus.status();
+            last_leader.record(leader, status.term);
+            let grantor = self.context.grantor.subscribe_status().borrow().clone();
+            self.update_observations();
+            self.update_readiness(&grantor, leader.is_some());
+            self.log_isolation_change(&grantor, &mut was_isolated);
+            self.log_divergences(&mut differing);
+            self.dependencies.probe(&self.context.consensus).await;
+            self.dependencies.publish();
+            check.run_when_due(&self.context.consensus);
+            let pools = self
+                .context
+                .consensus
+                .read(|replica| publish::PoolsSnapshot::from_ledger(&replica.ledger));
+            let is_leader = leader == Some(self.context.node);
+            let now_at = now(&self.clock);
+            reports.refresh(&self.context, is_leader, now_at.steady).await;
+            self.telemetry.publish_state(|| {
+                describe::all();
+                let now = now_at.steady;
+                publish::raft(&status, self.context.node, leader);
+                publish::grantor(&grantor, now);
+                pools.publish(&grantor.report, &mut peaks, now);
+                self.context.consensus.read(|replica| {
+                    let ledger = &replica.ledger;
+                    publish::node_info(self.context.node, ledger);
+                    publish::nodes(replica, now);
+                    publish::ledger(ledger, check.has_failed, now_at.wall_ms);
+                    missing.publish(ledger);
+                    if let Some((at, reports)) = reports.get(now) {
+                        publish::sites(ledger, reports);
+                        publish::certificates(ledger, reports);
+                        publish::clocks(&wrong_clocks(replica, at, reports));
+                    }
+                    publish::divergences(&replica.divergence_detector);
+                    totals = totals.take().filter(|_| is_leader);
+                    if let Some((_, reports)) = reports.get(now).filter(|_| is_leader) {
+                        let totals = totals.get_or_insert_with(ClusterTotals::default);
+                        totals.publish(now, ledger, &pools, reports);
+                    }
+                });
+            });
+            disk.publish_when_due();
+        }
+    }
+
+    /// Notes what the node's next heartbeats tell the leader.
+    fn update_observations(&self) {
+        let observations = &self.context.observations;
+        observations.set_certificates(self.certificates.earliest_expiries());
+        observations.set_disk_sync(self.context.consensus.sync_latency_p90());
+        observations.set_rejected_engines(self.rejected_engines.list());
+    }
+
+    /// Logs when this node becomes isolated, and when that ends.
+    fn log_isolation_change(&self, grantor: &GrantorStatus, was_isolated: &mut bool) {
+        let now = Moment(self.clock.now());
+        let is_isolated = grantor.is_isolated(now);
+        if std::mem::replace(was_isolated, is_isolated) == is_isolated {
+            return;
+        }
+        if is_isolated {
+            let for_s = grantor.grant_isolated_until.map_or(0, |until| until.since(now) / 1_000);
+            tracing::warn!(
+                free_units = grantor.free_with_autonomy,
+                for_s,
+                "this node is isolated: it grants only units of its site's sets with an autonomy"
+            );
+        } else if grantor.grant_until.is_some_and(|until| now < until) {
+            tracing::info!("this node is no longer isolated, and grants units as before");
+        } else {
+            tracing::warn!(
+                "this node has been isolated for longer than the autonomy lasts: it grants nothing"
+            );
+        }
+    }
+
+    /// Logs when the ledger of a node begins to differ from this node's. `known` has the nodes for
+    /// which that was logged.
+    fn log_divergences(&self, known: &mut BTreeMap<NodeId, u64>) {
+        let (seen, odd) = self.context.consensus.read(|replica| {
+            let seen: Vec<Divergence> = replica.divergence_detector.divergences().collect();
+            (seen, replica.divergence_detector.diverged_nodes(self.context.node))
+        });
+        known.retain(|node, _| seen.iter().any(|it| it.node == *node));
+        for Divergence { node, version } in seen {
+            if known.insert(node, version).is_some() {
+                continue;
+            }
+            tracing::error!(
+                %node,
+                version,
+                odd = ?odd,
+                "the ledger of a node differs from this node's: nodes in the minority grant \
+                 nothing. Remove them, and let them join under new ids with empty data directories"
+            );
+        }
+    }
+}
+
+/// How often a follower asks the leader for the reports, which name all pools.
+const REPORTS_POLL_INTERVAL_MS: u64 = 10_000;
+/// Reports are used for this long if there is no newer answer. So no metric disappears, and no
+/// alert fires again, during an election.
+const MAX_REPORTS_AGE_MS: u64 = 60_000;
+
+/// The newest reports, and when this node received them.
+#[derive(Default)]
+struct NodeReportsCache {
+    polled_at: Option<Moment>,
+    newest: Option<(Moment, NodeReports)>,
+}
+
+impl NodeReportsCache {
+    /// Gets the newest reports: at the leader each time, at other nodes every few seconds.
+    async fn refresh(&mut self, reach: &NodeContext, is_leader: bool, now: Moment) {
+        if !is_leader && self.polled_at.is_some_and(|at| now.since(at) < REPORTS_POLL_INTERVAL_MS) {
+            return;
+        }
+        self.polled_at = Some(now);
+        if let Some((reports, _)) = reach.node_reports().await {
+            self.newest = Some((now, reports));
+        }
+    }
+
+    fn get(&self, now: Moment) -> Option<(Moment, &NodeReports)> {
+        let (at, reports) = self.newest.as_ref()?;
+        (now.since(*at) < MAX_REPORTS_AGE_MS).then_some((*at, reports))
+    }
+}

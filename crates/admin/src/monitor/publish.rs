@@ -1,0 +1,310 @@
+//! Turns the state that other actors publish into metrics.
+
+use leasehold_consensus::ConsensusStatus;
+use leasehold_core::analysis::{loss, served_elsewhere};
+use leasehold_core::clocks::WrongClock;
+use leasehold_core::entitlement::SetKind;
+use leasehold_core::grantor::message::{DenialKind, GrantorReport, PoolUse};
+use leasehold_core::grantor::{FeatureCounters, GrantorCounters, GrantorStatus};
+use leasehold_core::id::{NodeId, PoolId, SiteName};
+use leasehold_core::ledger::cloud::{ContactAge, ContactState};
+use leasehold_core::ledger::{
+    DivergenceDetector, ExpiryKind, LeaseRecord, Ledger, PoolSpec, PoolTotals, Replica, SetState,
+};
+use leasehold_core::time::Moment;
+use leasehold_core::usage::peaks::PeakTracker;
+use leasehold_node::peers::NodeReports;
+use metrics::{counter, gauge};
+
+use crate::service::status::LiveReports;
+
+/// Publishes which node this is. Prometheus has only its address.
+pub(super) fn node_info(node: NodeId, ledger: &Ledger) {
+    gauge!("leasehold_server_version", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
+    if let Some(site) = ledger.site_of(node) {
+        gauge!("leasehold_node_info", &member_labels(node, site)).set(1.0);
+    }
+}
+
+pub(super) fn raft(status: &ConsensusStatus, node: NodeId, leader: Option<NodeId>) {
+    gauge!("leasehold_server_has_leader").set(bool_to_gauge(leader.is_some()));
+    gauge!("leasehold_server_is_leader").set(bool_to_gauge(leader == Some(node)));
+    gauge!("leasehold_server_is_learner").set(bool_to_gauge(status.learners.contains_key(&node)));
+    gauge!("leasehold_server_term").set(to_gauge(status.term));
+    // Log indexes begin with 0, so this is the number of entries.
+    let entries = |last: Option<u64>| last.map_or(0, |index| index + 1);
+    counter!("leasehold_server_proposals_committed_total").absolute(entries(status.committed));
+    counter!("leasehold_server_proposals_applied_total").absolute(entries(status.applied));
+}
+
+pub(super) fn grantor(grantor: &GrantorStatus, now: Moment) {
+    let left_ms = grantor.grant_until.map_or(0, |until| until.since(now));
+    gauge!("leasehold_lease_left_seconds").set(ms_to_seconds(left_ms));
+    let isolated_ms = grantor.grant_isolated_until.map_or(0, |until| until.since(now));
+    gauge!("leasehold_autonomy_left_seconds").set(ms_to_seconds(isolated_ms));
+    gauge!("leasehold_lease_epoch").set(to_gauge(grantor.epoch.map_or(0, |epoch| epoch.0)));
+    gauge!("leasehold_checkouts_running").set(to_gauge(grantor.running as u64));
+    gauge!("leasehold_clients").set(to_gauge(grantor.clients as u64));
+    gauge!("leasehold_checkouts_waiting").set(to_gauge(grantor.waiting as u64));
+    let counters = &grantor.counters;
+    counter!("leasehold_checkouts_granted_total").absolute(counters.granted);
+    counter!("leasehold_checkouts_renewed_total").absolute(counters.renewed);
+    counter!("leasehold_checkouts_returned_total").absolute(counters.checked_in);
+    counter!("leasehold_checkouts_expired_total").absolute(counters.expired);
+    counter!("leasehold_checkouts_reclaimed_total").absolute(counters.reclaimed);
+    counter!("leasehold_checkouts_covered_total").absolute(counters.substituted);
+    counter!("leasehold_checkouts_handed_over_total").absolute(counters.handed_over);
+    invariant_violations("desk", grantor.invariant_violation.is_some());
+    engines(counters);
+}
+
+/// Denial reasons that have an alert. Their counters begin at 0, because Prometheus can't see a
+/// rise from "no counter" to 1.
+const REASONS_WITH_ALERT: [DenialKind; 5] = [
+    DenialKind::Exhausted,
+    DenialKind::NoEntitlement,
+    DenialKind::ContractEnded,
+    DenialKind::MaintenanceEnded,
+    DenialKind::CutOff,
+];
+
+/// Publishes what engines asked for, what they were denied, and their overrun.
+fn engines(counters: &GrantorCounters) {
+    let none = REASONS_WITH_ALERT.iter().filter(|it| !counters.denied.contains_key(*it));
+    for (reason, denied) in counters.denied.iter().chain(none.map(|reason| (reason, &0))) {
+        counter!("leasehold_denials_total", "reason" => reason.as_str()).absolute(*denied);
+    }
+    for (feature, counted) in &counters.features {
+        let label = || feature.as_str().to_owned();
+        let FeatureCounters { requested: asked, denied } = *counted;
+        counter!("leasehold_feature_checkouts_total", "feature" => label()).absolute(asked);
+        counter!("leasehold_feature_denials_total", "feature" => label()).absolute(denied);
+    }
+    if counters.overrun_ms > 0 {
+        counter!("leasehold_overrun_milliseconds_total").absolute(counters.overrun_ms);
+    }
+}
+
+/// A copy of the cluster's pools. To make the metrics of a thousand pools takes milliseconds. They
+/// are made from this copy, so that the ledger is not locked for so long.
+pub(super) struct PoolsSnapshot(Vec<(PoolId, PoolSpec, PoolTotals)>);
+
+impl PoolsSnapshot {
+    pub(super) fn from_ledger(ledger: &Ledger) -> Self {
+        let totals = ledger.all_pool_totals();
+        let total = |id| totals.get(id).copied().unwrap_or_default();
+        let pools = ledger.pools().iter();
+        Self(pools.map(|(id, pool)| (*id, pool.spec.clone(), total(id))).collect())
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &(PoolId, PoolSpec, PoolTotals)> {
+        self.0.iter()
+    }
+
+    /// Publishes the cluster's pools, and what this node uses of each. The sum over all nodes is
+    /// the cluster's use.
+    pub(super) fn publish(&self, report: &GrantorReport, peaks: &mut PoolPeaks, now: Moment) {
+        for (id, terms, total) in &self.0 {
+            for (state, units) in Self::units_by_state(total) {
+                gauge!("leasehold_pool_units", &Self::labels(terms, state)).set(units);
+            }
+            let PoolUse { in_use, free } = report.pools.get_or_default(*id);
+            for (state, units) in [("in_use", in_use), ("free", free)] {
+                let labels = Self::labels(terms, state);
+                gauge!("leasehold_node_pool_units", &labels).set(to_gauge(units));
+            }
+            let waiting = report.waiting.get(&terms.feature).copied().unwrap_or(0);
+            gauge!("leasehold_feature_waiting_units", "feature" => terms.feature.to_string())
+                .set(to_gauge(waiting));
+        }
+        for (labels, peak) in peaks.update(now, self, |pool| report.peak(pool)) {
+            gauge!("leasehold_node_pool_peak_units", &labels).set(peak);
+        }
+    }
+
+    /// Where the ledger says that the units of a pool are.
+    pub(super) fn units_by_state(total: &PoolTotals) -> [(&'static str, f64); 4] {
+        let PoolTotals { entitled, reserve, live, frozen } = *total;
+        #[expect(clippy::cast_precision_loss, reason = "a gauge is a float; units are below 2^53")]
+        let reserve = reserve as f64;
+        let [entitled, live, frozen] = [entitled, live, frozen].map(|it| to_gauge(it.get()));
+        [("entitled", entitled), ("reserve", reserve), ("lent", live), ("frozen", frozen)]
+    }
+
+    pub(super) fn labels(terms: &PoolSpec, state: &str) -> [(&'static str, String); 3] {
+        let (set, feature) = (terms.set.to_string(), terms.feature.to_string());
+        [("set", set), ("feature", feature), ("state", state.to_owned())]
+    }
+}
+
+/// Peaks are published for at least this long, and Prometheus reads the metrics more often. So it
+/// learns of each peak between two readings.
+const PEAKS_WINDOW_MS: u64 = 60_000;
+
+/// The most units of each pool that were in use at the same time within the last minute.
+pub(super) struct PoolPeaks(PeakTracker);
+
+impl Default for PoolPeaks {
+    fn default() -> Self {
+        Self(PeakTracker::new(PEAKS_WINDOW_MS))
+    }
+}
+
+impl PoolPeaks {
+    /// Notes the newest peaks. Returns the labels and the peak of each pool.
+    pub(super) fn update(
+        &mut self,
+        now: Moment,
+        pools: &PoolsSnapshot,
+        newest: impl Fn(PoolId) -> u64,
+    ) -> Vec<([(&'static str, String); 2], f64)> {
+        pools.iter().for_each(|(id, ..)| self.0.record(now, *id, newest(*id)));
+        let peaks = self.0.by_pool();
+        let labelled = pools.iter().map(|(id, terms, _)| {
+            let [set, feature, _] = PoolsSnapshot::labels(terms, "");
+            ([set, feature], to_gauge(peaks.get(id).copied().unwrap_or(0)))
+        });
+        labelled.collect()
+    }
+}
+
+/// The leases of all members, as this node has applied them. The label is `member`, because
+/// Prometheus has labels of its own for the node that it scrapes.
+pub(super) fn nodes(replica: &Replica, now: Moment) {
+    for (id, node) in replica.ledger.nodes() {
+        let labels = member_labels(id, &node.site);
+        let lease = node.lease.as_ref();
+        let is_live = lease.is_some_and(LeaseRecord::is_live_and_connected) && !node.removed;
+        gauge!("leasehold_member_lease_live", &labels).set(bool_to_gauge(is_live));
+        let withheld = to_gauge(replica.ledger.units_withheld(id));
+        gauge!("leasehold_member_units_withheld", &labels).set(withheld);
+        let heartbeat =
+            lease.and_then(|lease| replica.applied_times.last_heartbeat(id, lease.epoch));
+        if let Some((_, at)) = heartbeat {
+            gauge!("leasehold_member_heartbeat_age_seconds", &labels)
+                .set(ms_to_seconds(now.since(at)));
+        }
+    }
+}
+
+fn member_labels(node: NodeId, site: &SiteName) -> [(&'static str, String); 2] {
+    [("member", node.to_string()), ("member_site", site.to_string())]
+}
+
+pub(super) fn ledger(ledger: &Ledger, has_failed_check: bool, now_ms: i64) {
+    oldest_override(ledger, now_ms);
+    let lease_ms = ledger.timings().map_or(0, |timings| timings.lease_ms);
+    gauge!("leasehold_lease_seconds").set(ms_to_seconds(lease_ms));
+    let serial = ledger.entitlement_serial().unwrap_or(0);
+    gauge!("leasehold_entitlement_serial").set(to_gauge(serial));
+    for set in
+        ledger.installed_entitlement().iter().flat_map(|installed| &installed.entitlement.sets)
+    {
+        for (term, end) in ExpiryKind::end_dates(set) {
+            let labels = [("set", set.name.to_string()), ("term", term.as_str().to_owned())];
+            gauge!("leasehold_set_ends_seconds", &labels).set(ms_to_seconds(end.end_ms()));
+        }
+    }
+    contact(ledger);
+    sites_and_backups(ledger);
+    invariant_violations("ledger", has_failed_check);
+}
+
+/// How long ago the vendor last answered.
+fn contact(ledger: &Ledger) {
+    let ContactAge { state, age_ms, limit_ms } = ledger.contact_age(ledger.clock_ms());
+    let left_ms = limit_ms.saturating_sub(age_ms);
+    gauge!("leasehold_contact_age_seconds").set(ms_to_seconds(age_ms));
+    gauge!("leasehold_contact_left_seconds").set(ms_to_seconds(left_ms));
+    gauge!("leasehold_contact_lapsed").set(bool_to_gauge(state == ContactState::Lapsed));
+}
+
+fn sites_and_backups(ledger: &Ledger) {
+    for (name, site) in ledger.sites() {
+        let label = || [("member_site", name.to_string())];
+        gauge!("leasehold_site_up", &label()).set(bool_to_gauge(site.has_live_node));
+        gauge!("leasehold_site_well", &label()).set(bool_to_gauge(site.is_healthy));
+        gauge!("leasehold_site_drained", &label()).set(bool_to_gauge(site.drain.is_some()));
+    }
+    let backups = ledger.sets().iter().filter(|(_, set)| set.kind == SetKind::Backup);
+    for (name, set) in backups {
+        let label = [("set", name.to_string())];
+        gauge!("leasehold_backup_set_active", &label)
+            .set(bool_to_gauge(set.state == SetState::Active));
+        let episodes = ledger.episodes().filter(|episode| episode.set == *name).count();
+        gauge!("leasehold_backup_set_episodes", &label).set(to_gauge(episodes as u64));
+    }
+}
+
+/// Publishes what only the reports of all nodes show about a site: units in use there that could
+/// not be replaced if the site were lost, although a backup set covers it; and whether its engines
+/// are served by other sites only.
+pub(super) fn sites(ledger: &Ledger, reports: &NodeReports) {
+    let reports = LiveReports::new(ledger, reports).reports;
+    for (site, feature, units) in loss::unreplaced_units_by_site(ledger, &reports) {
+        let labels = [("member_site", site.to_string()), ("feature", feature.to_string())];
+        gauge!("leasehold_site_loss_uncovered_units", &labels).set(to_gauge(units));
+    }
+    let elsewhere = served_elsewhere::sites_served_elsewhere(ledger, &reports);
+    for (site, _) in ledger.sites() {
+        let label = [("member_site", site.to_string())];
+        gauge!("leasehold_site_served_elsewhere", &label)
+            .set(bool_to_gauge(elsewhere.contains(site)));
+    }
+}
+
+/// Publishes when the first certificate of each node expires. A node whose certificate has expired
+/// can't report, so its last report counts.
+pub(super) fn certificates(ledger: &Ledger, reports: &NodeReports) {
+    for (node, known) in reports {
+        let member = ledger.node(*node).filter(|it| !it.removed);
+        if let Some((member, urgent)) = member.zip(known.report.certificate_to_renew()) {
+            let labels = member_labels(*node, &member.site);
+            gauge!("leasehold_member_certificate_not_after_seconds", &labels)
+                .set(to_gauge(known.report.certificate_ends_s));
+            gauge!("leasehold_member_certificate_warn_from_seconds", &labels)
+                .set(to_gauge(urgent.warn_from_s));
+        }
+    }
+}
+
+/// Publishes the clocks that are certainly wrong. If fewer than three nodes report their clocks,
+/// `wrong` lists those that have jumped. These may be right, because a correction is a jump, too.
+pub(super) fn clocks(wrong: &[WrongClock]) {
+    for WrongClock { node, ahead_ms, .. } in wrong.iter().filter(|it| it.is_certain) {
+        let ahead = ms_to_seconds(ahead_ms.unsigned_abs()) * if *ahead_ms < 0 { -1.0 } else { 1.0 };
+        gauge!("leasehold_clock_wrong_seconds", "of" => node.to_string()).set(ahead);
+    }
+}
+
+/// The age of the oldest override, which operators may have forgotten.
+fn oldest_override(ledger: &Ledger, now_ms: i64) {
+    let since = ledger.overrides().into_iter().map(|(_, order)| order.wall_ms).filter(|ms| *ms > 0);
+    let age_ms = since.min().map_or(0, |since| now_ms.saturating_sub(since).max(0));
+    gauge!("leasehold_override_age_seconds").set(ms_to_seconds(age_ms.unsigned_abs()));
+}
+
+fn invariant_violations(books: &'static str, is_any: bool) {
+    counter!("leasehold_invariant_violations_total", "books" => books).absolute(u64::from(is_any));
+}
+
+/// Counts the heartbeats of nodes whose ledger differs from this node's.
+pub(super) fn divergences(agreement: &DivergenceDetector) {
+    for (node, heartbeats) in agreement.mismatch_counts() {
+        let label = ("member", node.to_string());
+        counter!("leasehold_replica_divergences_total", &[label]).absolute(*heartbeats);
+    }
+}
+
+fn bool_to_gauge(is_set: bool) -> f64 {
+    f64::from(u8::from(is_set))
+}
+
+pub(super) fn ms_to_seconds(ms: u64) -> f64 {
+    to_gauge(ms) / 1_000.0
+}
+
+#[expect(clippy::cast_precision_loss, reason = "a gauge is a float; shown values are below 2^53")]
+pub(super) fn to_gauge(value: u64) -> f64 {
+    value as f64
+}

@@ -1,0 +1,92 @@
+//! Metrics of units that are missing, or will be soon, because a contract or maintenance ends. There
+//! are none if another license set replaces the units.
+
+use leasehold_core::analysis::shortfall::{Shortfall, next_day, shortfalls};
+use leasehold_core::entitlement::Date;
+use leasehold_core::ledger::Ledger;
+use metrics::gauge;
+
+use super::publish::{ms_to_seconds, to_gauge};
+use crate::service::warnings::EXPIRY_WARNING_DAYS;
+
+/// The newest shortfalls. It takes long to find those of many license sets, and the ledger is locked
+/// meanwhile. So they are computed again only if the catalog or the day has changed.
+#[derive(Default)]
+pub(super) struct ShortfallCache {
+    computed_for: Option<(u64, Date)>,
+    shortfalls: Vec<Shortfall>,
+}
+
+impl ShortfallCache {
+    pub(super) fn publish(&mut self, ledger: &Ledger) {
+        let (Some(today), Some(installed)) = (ledger.today(), ledger.installed_entitlement())
+        else {
+            return;
+        };
+        let newest = Some((ledger.catalog_version(), today));
+        if self.computed_for != newest {
+            self.shortfalls = shortfalls(&installed.entitlement.sets, today, EXPIRY_WARNING_DAYS);
+            self.computed_for = newest;
+        }
+        self.shortfalls.iter().for_each(publish_shortfall);
+    }
+}
+
+fn publish_shortfall(shortfall: &Shortfall) {
+    let Shortfall { term, last_day, missing, .. } = shortfall;
+    let Some(from) = next_day(*last_day) else { return };
+    for ((kind, feature), (missing, before)) in missing {
+        let labels = [
+            ("kind", kind.to_string()),
+            ("feature", feature.to_string()),
+            ("term", term.as_str().to_owned()),
+            ("from", from.to_string()),
+        ];
+        gauge!("leasehold_shortfall_begins_seconds", &labels).set(ms_to_seconds(from.start_ms()));
+        for (state, units) in [("missing", missing), ("before", before)] {
+            let labels = [&labels[..], &[("state", state.to_owned())]].concat();
+            gauge!("leasehold_shortfall_units", &labels).set(to_gauge(*units));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use leasehold_node::testing::ledgers::{
+        apply, cluster_ledger, install_command, production_set,
+    };
+    use metrics_exporter_prometheus::PrometheusBuilder;
+
+    use super::*;
+
+    #[test]
+    fn the_metrics_show_which_units_no_other_set_replaces_and_from_which_day_on() {
+        let old = || production_set("main-2026", "2026-01-01", "2026-12-31", 200);
+        let new = |units| production_set("main-2027", "2027-01-01", "2027-12-31", units);
+        let mut ledger = cluster_ledger(&["east"]);
+        let mut units = ShortfallCache::default();
+        for (serial, sets, missing) in [
+            (1, vec![old()], Some(200)),
+            (2, vec![old(), new(150)], Some(50)),
+            (3, vec![old(), new(200)], None),
+        ] {
+            apply(&mut ledger, &install_command(serial, sets));
+            let recorder = PrometheusBuilder::new().build_recorder();
+            metrics::with_local_recorder(&recorder, || units.publish(&ledger));
+            let page = recorder.handle().render();
+            let about = "kind=\"production\",feature=\"cpa\",term=\"contract\",from=\"2027-01-01\"";
+            let expected = missing.map(|missing| {
+                [
+                    format!("leasehold_shortfall_begins_seconds{{{about}}} 1798761600"),
+                    format!("leasehold_shortfall_units{{{about},state=\"missing\"}} {missing}"),
+                    format!("leasehold_shortfall_units{{{about},state=\"before\"}} 200"),
+                ]
+            });
+            let mut expected: Vec<String> = expected.into_iter().flatten().collect();
+            let mut shown: Vec<&str> = page.lines().filter(|it| it.contains('{')).collect();
+            expected.sort_unstable();
+            shown.sort_unstable();
+            assert_eq!(shown, expected, "serial {serial}");
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Finds nodes with a wrong clock, for operators' warnings and for an alert.
+
+use leasehold_core::clocks::{ClockReading, WrongClock, find_wrong_clocks};
+use leasehold_core::ledger::Replica;
+use leasehold_core::time::Moment;
+use leasehold_node::actors::time_of_day_ms;
+use leasehold_node::peers::NodeReports;
+
+/// Compares the clock readings that the nodes last reported to the leader with the cluster's time
+/// of day. `now` is the time at which this node received the reports.
+pub(crate) fn wrong_clocks(replica: &Replica, now: Moment, all: &NodeReports) -> Vec<WrongClock> {
+    let Some(time_ms) = time_of_day_ms(replica, now) else { return Vec::new() };
+    let live = all.iter().filter(|(node, _)| replica.ledger.is_live_and_connected(**node));
+    find_wrong_clocks(
+        time_ms,
+        live.map(|(node, it)| ClockReading::from_report(*node, it.age_ms, it.report.clock)),
+    )
+}
+
+/// A warning for each clock that is wrong, or may be.
+pub(crate) fn warnings(
+    replica: &Replica,
+    now: Moment,
+    all: &NodeReports,
+) -> impl Iterator<Item = String> {
+    wrong_clocks(replica, now, all).into_iter().map(|WrongClock { node, ahead_ms, is_certain }| {
+        let by = describe_skew(ahead_ms / 1_000);
+        if is_certain {
+            format!("the clock of node {node} is {by} what most others show: set it right")
+        } else {
+            format!(
+                "the clock of node {node} has jumped, or differs from the other's: it is {by} what was \
+                 expected. Set it right if it is wrong, because contracts start and end by it"
+            )
+        }
+    })
+}
+
+/// By how much a clock is off, in the largest unit that fits, such as `2 hours behind`.
+pub(crate) fn describe_skew(ahead_s: i64) -> String {
+    const UNITS: [(u64, &str); 4] =
+        [(86_400, "day"), (3_600, "hour"), (60, "minute"), (1, "second")];
+    let off = ahead_s.unsigned_abs();
+    // The number is rounded, because reports are some seconds old: a clock that is 365 days ahead
+    // must not seem to be 364 days ahead.
+    let (in_unit, name) = UNITS.into_iter().find(|(unit, _)| off >= *unit).unwrap_or((1, "second"));
+    let count = (off + in_unit / 2) / in_unit;
+    let plural = if count == 1 { "" } else { "s" };
+    format!("{count} {name}{plural} {}", if ahead_s < 0 { "behind" } else { "ahead of" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::describe_skew;
+
+    #[test]
+    fn the_error_of_a_clock_is_shown_in_one_unit() {
+        assert_eq!(describe_skew(31_536_000), "365 days ahead of");
+        assert_eq!(describe_skew(-31_535_999), "365 days behind");
+        assert_eq!(describe_skew(-80), "1 minute behind");
+        assert_eq!(describe_skew(7_300), "2 hours ahead of");
+    }
+}

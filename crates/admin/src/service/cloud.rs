@@ -1,0 +1,274 @@
+//! The connection to the vendor, for operators. Operators' decisions are committed to the log, and
+//! the vendor sync at the leader acts on them.
+
+use leasehold_core::exchange::ActivationCode;
+use leasehold_core::id::{Secret, Url};
+use leasehold_core::ledger::cloud::command::{CloudCommand, FailedAttempt};
+use leasehold_core::ledger::cloud::{ContactState, ExchangeOutcome, ExchangeRecord, ReportSeed};
+use leasehold_core::ledger::command::Command;
+use leasehold_core::ledger::{Ledger, Replica};
+use leasehold_core::limits::{CLOUD_URLS_MAX, KEY_SET_BYTES_MAX, SEALED_REPLY_BYTES_MAX};
+use leasehold_core::time::Moment;
+use leasehold_core::usage::Series;
+use leasehold_node::actors::node_context::NodeContext;
+use leasehold_node::actors::now;
+use leasehold_node::random::random;
+use leasehold_proto::v1;
+use leasehold_proto::v1::cloud_server::Cloud;
+use tonic::{Request, Response, Status};
+
+use crate::service::not_bootstrapped;
+use crate::service::orders::{
+    commit_order, commit_with_retry, parse_order, refusal_status, wait_until_applied,
+};
+
+#[derive(Clone)]
+pub struct CloudService {
+    pub clock: leasehold_clock::Clock,
+    pub context: NodeContext,
+}
+
+#[tonic::async_trait]
+impl Cloud for CloudService {
+    async fn enrol(
+        &self,
+        request: Request<v1::EnrolRequest>,
+    ) -> Result<Response<v1::EnrolResponse>, Status> {
+        self.refuse_in_rehearsal()?;
+        let v1::EnrolRequest { urls, activation_code, reason } = request.get_ref();
+        let code: ActivationCode = activation_code
+            .parse()
+            .map_err(|error| Status::invalid_argument(format!("activation_code: {error}")))?;
+        let identity = Secret(random_bytes()?.0);
+        let command = CloudCommand::Enroll { urls: parse_urls(urls)?, code, identity };
+        commit_order(&self.context, parse_order(&request, reason)?, Command::Cloud(command))
+            .await?;
+        let is_applied = |ledger: &Ledger| ledger.cloud().enrollment().is_some();
+        wait_until_applied(&self.context.consensus, is_applied).await;
+        Ok(Response::new(v1::EnrolResponse {}))
+    }
+
+    async fn cloud_status(
+        &self,
+        _request: Request<v1::CloudStatusRequest>,
+    ) -> Result<Response<v1::CloudStatusResponse>, Status> {
+        let now = now(&self.clock).steady;
+        let status = self.context.consensus.read(|replica| {
+            replica
+                .ledger
+                .bootstrap_config()
+                .map(|_| build_status(replica, now))
+                .ok_or_else(not_bootstrapped)
+        });
+        let is_rehearsal = self.context.is_rehearsal;
+        Ok(Response::new(v1::CloudStatusResponse { is_rehearsal, ..status? }))
+    }
+
+    async fn ask_vendor(
+        &self,
+        request: Request<v1::AskVendorRequest>,
+    ) -> Result<Response<v1::AskVendorResponse>, Status> {
+        self.refuse_in_rehearsal()?;
+        self.commit_cloud_order(&request, &request.get_ref().reason, CloudCommand::RequestExchange)
+            .await?;
+        Ok(Response::new(v1::AskVendorResponse {}))
+    }
+
+    async fn set_cloud_urls(
+        &self,
+        request: Request<v1::SetCloudUrlsRequest>,
+    ) -> Result<Response<v1::SetCloudUrlsResponse>, Status> {
+        let v1::SetCloudUrlsRequest { urls, reason } = request.get_ref();
+        let reach = CloudCommand::SetUrls { urls: parse_urls(urls)? };
+        self.commit_cloud_order(&request, reason, reach).await?;
+        Ok(Response::new(v1::SetCloudUrlsResponse {}))
+    }
+
+    async fn renew_identity(
+        &self,
+        request: Request<v1::RenewIdentityRequest>,
+    ) -> Result<Response<v1::RenewIdentityResponse>, Status> {
+        let rekey = CloudCommand::Rekey { identity: Secret(random_bytes()?.0) };
+        self.commit_cloud_order(&request, &request.get_ref().reason, rekey).await?;
+        Ok(Response::new(v1::RenewIdentityResponse {}))
+    }
+
+    async fn install_vendor_keys(
+        &self,
+        request: Request<v1::InstallVendorKeysRequest>,
+    ) -> Result<Response<v1::InstallVendorKeysResponse>, Status> {
+        let v1::InstallVendorKeysRequest { keys, reason } = request.get_ref();
+        require_length("keys", keys.len(), KEY_SET_BYTES_MAX)?;
+        let envelope = keys.to_vec();
+        let parser = self.context.consensus.read(|it| it.ledger.exchange_parser());
+        let newer =
+            self.context.consensus.read(|it| it.ledger.verify_newer_keys(&envelope, parser));
+        let version = newer.map_err(|error| Status::invalid_argument(error.to_string()))?.version;
+        let install = CloudCommand::InstallKeys { envelope, parser };
+        self.commit_cloud_order(&request, reason, install).await?;
+        Ok(Response::new(v1::InstallVendorKeysResponse { version }))
+    }
+
+    async fn sample_report(
+        &self,
+        _request: Request<v1::SampleReportRequest>,
+    ) -> Result<Response<v1::SampleReportResponse>, Status> {
+        let (report, is_under_way) = self.context.consensus.read(|replica| {
+            let ledger = &replica.ledger;
+            match ledger.cloud().pending_report() {
+                Some(flight) => (flight.body.clone(), true),
+                None => (ledger.next_report(ReportSeed::default()).payload(), false),
+            }
+        });
+        Ok(Response::new(v1::SampleReportResponse { report: report.into(), is_under_way }))
+    }
+
+    async fn export_report(
+        &self,
+        _request: Request<v1::ExportReportRequest>,
+    ) -> Result<Response<v1::ExportReportResponse>, Status> {
+        self.refuse_in_rehearsal()?;
+        let consensus = &self.context.consensus;
+        let random = random_bytes()?;
+        // If no report is under way, the content of the next one is committed first.
+        let cut = consensus.read(|replica| {
+            let cloud = replica.ledger.cloud();
+            cloud.pending_report().is_none().then(|| replica.ledger.next_report_command(random))
+        });
+        if let Some(cut) = cut {
+            self.propose(cut).await?;
+            wait_until_applied(consensus, |ledger| ledger.cloud().pending_report().is_some()).await;
+        }
+        let random = random_bytes()?;
+        let sealed = consensus.read(|replica| replica.ledger.sealed_report(random));
+        let sealed = sealed.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        let (report, sealed) = (sealed.seq, sealed.bytes.into());
+        Ok(Response::new(v1::ExportReportResponse { sealed, report }))
+    }
+
+    async fn import_reply(
+        &self,
+        request: Request<v1::ImportReplyRequest>,
+    ) -> Result<Response<v1::ImportReplyResponse>, Status> {
+        let sealed = &request.get_ref().sealed;
+        require_length("sealed", sealed.len(), SEALED_REPLY_BYTES_MAX)?;
+        let next_series = Series::from_random_bytes(random().map_err(rng_error_status)?);
+        let consensus = &self.context.consensus;
+        let settle = consensus.read(|it| it.ledger.apply_reply_command(sealed, next_series));
+        let settle = settle.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let before = consensus.read(|it| newest_exchange(&it.ledger));
+        self.propose(settle).await?;
+        wait_until_applied(consensus, |ledger| newest_exchange(ledger) > before).await;
+        let verdict = consensus.read(|replica| {
+            let newest = replica.ledger.cloud().exchanges().next_back();
+            newest.map(|exchange| wire_exchange(exchange).verdict).unwrap_or_default()
+        });
+        Ok(Response::new(v1::ImportReplyResponse { verdict }))
+    }
+}
+
+impl CloudService {
+    /// Refuses requests that would make a report for the vendor, if this cluster is a rehearsal.
+    fn refuse_in_rehearsal(&self) -> Result<(), Status> {
+        if !self.context.is_rehearsal {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(
+            "this cluster is a rehearsal of a restore: it never reports to the vendor",
+        ))
+    }
+
+    async fn commit_cloud_order<T>(
+        &self,
+        request: &Request<T>,
+        reason: &str,
+        command: CloudCommand,
+    ) -> Result<(), Status> {
+        let order = parse_order(request, reason)?;
+        commit_order(&self.context, order, Command::Cloud(command)).await.map(drop)
+    }
+
+    /// Commits a command that is not an operator's decision.
+    async fn propose(&self, command: CloudCommand) -> Result<(), Status> {
+        let outcome = commit_with_retry(&self.context, Command::Cloud(command)).await?;
+        outcome.map(drop).map_err(|refusal| refusal_status(&refusal))
+    }
+}
+
+fn build_status(replica: &Replica, now: Moment) -> v1::CloudStatusResponse {
+    let ledger = &replica.ledger;
+    let (cloud, contact) = (ledger.cloud(), ledger.contact_age(replica.clock_ms(now)));
+    let enrolment = cloud.enrollment();
+    let state = match contact.state {
+        ContactState::NotCounted => v1::ContactState::NotCounted,
+        ContactState::Current => v1::ContactState::Current,
+        ContactState::Overdue => v1::ContactState::Overdue,
+        ContactState::Lapsed => v1::ContactState::Lapsed,
+    };
+    let urls = enrolment.map(|enrolment| enrolment.urls()).unwrap_or_default();
+    v1::CloudStatusResponse {
+        is_enrolled: enrolment.is_some(),
+        is_new: enrolment.is_some_and(|enrolment| enrolment.is_pending()),
+        is_retired: enrolment.is_some_and(|enrolment| enrolment.is_retired()),
+        urls: urls.iter().map(ToString::to_string).collect(),
+        identity: enrolment.map(|it| it.identity().0.to_vec().into()).unwrap_or_default(),
+        keys_version: cloud.keys().map_or(0, |keys| keys.version),
+        contact: state.into(),
+        contact_age_ms: contact.age_ms,
+        contact_limit_ms: contact.limit_ms,
+        day_ms: ledger.day_ms(),
+        report_under_way: cloud.pending_report().map_or(0, |flight| flight.seq),
+        is_asked: cloud.exchange_requested_at().is_some(),
+        exchanges: cloud.exchanges().map(wire_exchange).collect(),
+        is_rehearsal: false,
+    }
+}
+
+/// The number of the newest exchange of a report and a reply with the vendor, or 0.
+fn newest_exchange(ledger: &Ledger) -> u64 {
+    ledger.cloud().exchanges().next_back().map_or(0, |exchange| exchange.number)
+}
+
+fn wire_exchange(exchange: &ExchangeRecord) -> v1::VendorExchange {
+    let (verdict, failures) = match &exchange.outcome {
+        ExchangeOutcome::Answered(verdict) => (verdict.as_str(), Vec::new()),
+        ExchangeOutcome::Failed(failures) => ("", failures.iter().map(wire_failure).collect()),
+    };
+    v1::VendorExchange {
+        number: exchange.number,
+        unix_ms: exchange.wall_ms,
+        report: exchange.seq,
+        verdict: verdict.to_owned(),
+        failures,
+    }
+}
+
+fn wire_failure(failure: &FailedAttempt) -> v1::CloudFailure {
+    let FailedAttempt { node, url, step, message: words } = failure;
+    let (url, text) = (url.to_string(), words.to_string());
+    v1::CloudFailure { node_id: node.0, url, step: step.as_str().to_owned(), text }
+}
+
+fn parse_urls(urls: &[String]) -> Result<Vec<Url>, Status> {
+    if urls.len() > CLOUD_URLS_MAX {
+        let count = urls.len();
+        return Err(Status::invalid_argument(format!("urls: {count}, at most {CLOUD_URLS_MAX}")));
+    }
+    let parsed = urls.iter().map(|url| url.parse().map_err(|error| format!("urls: {error}")));
+    parsed.collect::<Result<_, _>>().map_err(Status::invalid_argument)
+}
+
+fn require_length(field: &str, length: usize, most: usize) -> Result<(), Status> {
+    if (1..=most).contains(&length) {
+        return Ok(());
+    }
+    Err(Status::invalid_argument(format!("{field}: {length} bytes, expected 1 to {most}")))
+}
+
+fn random_bytes() -> Result<ReportSeed, Status> {
+    random().map(ReportSeed).map_err(rng_error_status)
+}
+
+fn rng_error_status(error: getrandom::Error) -> Status {
+    Status::internal(format!("the operating system gave no random bytes: {error}"))
+}

@@ -1,0 +1,76 @@
+//! Sign-in links and sessions of this node's dashboard, and the settings that it shows.
+
+use std::net::SocketAddr;
+
+use leasehold_dashboard::{LINK_LIFETIME, SessionStore};
+use leasehold_node::certificates::Certificates;
+use leasehold_proto::v1;
+use leasehold_proto::v1::dashboard_server::Dashboard;
+use leasehold_transport::PeerInfo;
+use tonic::{Request, Response, Status};
+
+use super::orders::parse_order;
+
+#[derive(Clone)]
+pub struct DashboardService {
+    /// Where the dashboard listens, and whether with TLS. `None`: this node has no dashboard.
+    pub listener: Option<(SocketAddr, bool)>,
+    pub sessions: SessionStore,
+    pub settings: Vec<String>,
+    pub certificates: Certificates,
+}
+
+#[tonic::async_trait]
+impl Dashboard for DashboardService {
+    async fn create_sign_in_link(
+        &self,
+        request: Request<v1::CreateSignInLinkRequest>,
+    ) -> Result<Response<v1::CreateSignInLinkResponse>, Status> {
+        let (listen, is_encrypted) = self.listener.ok_or_else(|| {
+            Status::failed_precondition(
+                "this node serves no dashboard: add a section [dashboard] to its configuration, with \
+                 `listen` and either `plain_text` or [dashboard.tls], and restart it",
+            )
+        })?;
+        let peer = request.extensions().get::<PeerInfo>();
+        let peer = peer.ok_or_else(|| Status::internal("the client is not known"))?;
+        let link = self.sessions.create_link(peer.identity.clone(), peer.certificate.clone());
+        let link = link.ok_or_else(|| Status::internal("the system gave no random bytes"))?;
+        Ok(Response::new(v1::CreateSignInLinkResponse {
+            path: format!("/sign-in?link={link}"),
+            valid_for_ms: LINK_LIFETIME.as_secs() * 1_000,
+            listen: listen.to_string(),
+            is_encrypted,
+        }))
+    }
+
+    async fn show_settings(
+        &self,
+        _request: Request<v1::ShowSettingsRequest>,
+    ) -> Result<Response<v1::ShowSettingsResponse>, Status> {
+        let signed =
+            |time_s: Option<u64>| time_s.and_then(|it| it.try_into().ok()).unwrap_or(i64::MAX);
+        let certificates = self.certificates.expiries().map(|(file, chain)| v1::CertificateInUse {
+            file: file.display().to_string(),
+            ends_unix_s: signed(chain.iter().map(|it| it.ends_s).min()),
+            warn_from_unix_s: signed(chain.iter().map(|it| it.warn_from_s).min()),
+        });
+        Ok(Response::new(v1::ShowSettingsResponse {
+            settings: self.settings.clone(),
+            certificates: certificates.collect(),
+            sessions: self.sessions.list(),
+        }))
+    }
+
+    async fn end_session(
+        &self,
+        request: Request<v1::EndSessionRequest>,
+    ) -> Result<Response<v1::EndSessionResponse>, Status> {
+        let v1::EndSessionRequest { number, reason } = request.get_ref();
+        parse_order(&request, reason)?;
+        if !self.sessions.end(*number) {
+            return Err(Status::not_found(format!("this node has no session {number}")));
+        }
+        Ok(Response::new(v1::EndSessionResponse {}))
+    }
+}

@@ -1,0 +1,80 @@
+//! Which engines hold licenses, and why engines are denied, for operators.
+
+use leasehold_core::id::{FeatureId, SiteName};
+use leasehold_node::actors::node_context::NodeContext;
+use leasehold_node::fanout::{denials, dry_run, holders};
+use leasehold_node::peers::parse_field;
+use leasehold_proto::v1;
+use leasehold_proto::v1::engines_server::Engines;
+use tonic::{Request, Response, Status};
+
+use crate::service::status::{StatusSources, cluster_pool_statuses};
+
+#[derive(Clone)]
+pub struct EnginesService {
+    pub context: NodeContext,
+}
+
+/// Refuses a mistyped name, because an empty answer would say that nothing is in use.
+pub(super) fn require_known_names(
+    reach: &NodeContext,
+    feature: &str,
+    site: &str,
+) -> Result<(), Status> {
+    reach.consensus.read(|replica| {
+        let mut features = replica.ledger.pools().values().map(|it| it.spec.feature.as_str());
+        if !feature.is_empty() && !features.any(|known| known == feature) {
+            let feature: FeatureId = parse_field("feature", feature)?;
+            let text = format!("no license set has `{feature}`: see `leasehold set list`");
+            return Err(Status::not_found(text));
+        }
+        let mut sites = replica.ledger.nodes().map(|(_, node)| node.site.as_str());
+        if !site.is_empty() && !sites.any(|known| known == site) {
+            let site: SiteName = parse_field("site", site)?;
+            return Err(Status::not_found(format!("no node is at the site `{site}`")));
+        }
+        Ok(())
+    })
+}
+
+#[tonic::async_trait]
+impl Engines for EnginesService {
+    async fn list_holders(
+        &self,
+        request: Request<v1::ListHoldersRequest>,
+    ) -> Result<Response<v1::ListHoldersResponse>, Status> {
+        let request = request.into_inner();
+        if request.skip > holders::MAX_SKIP {
+            let most = holders::MAX_SKIP;
+            let text =
+                format!("at most {most} rows can be skipped: name a feature, client or site");
+            return Err(Status::invalid_argument(text));
+        }
+        require_known_names(&self.context, &request.feature, &request.site)?;
+        let answers = self.context.fan_out(|node| self.context.fetch_holders(node, &request)).await;
+        Ok(Response::new(holders::merge_responses(answers, &request)))
+    }
+
+    async fn list_denials(
+        &self,
+        request: Request<v1::ListDenialsRequest>,
+    ) -> Result<Response<v1::ListDenialsResponse>, Status> {
+        let request = request.into_inner();
+        let answers = self.context.fan_out(|node| self.context.fetch_denials(node, &request)).await;
+        Ok(Response::new(denials::merge_responses(answers, &request)))
+    }
+
+    async fn explain(
+        &self,
+        request: Request<v1::ExplainRequest>,
+    ) -> Result<Response<v1::ExplainResponse>, Status> {
+        let request = request.into_inner();
+        let answers = self.context.fan_out(|node| self.context.dry_run_at(node, &request)).await;
+        let sources = StatusSources::gather(&self.context, &self.context.clock).await;
+        let joined = self.context.consensus.read(|replica| {
+            let pools = cluster_pool_statuses(&replica.ledger, &sources);
+            dry_run::merge_responses(answers, &request, &replica.ledger, &pools)
+        });
+        joined.map(Response::new)
+    }
+}

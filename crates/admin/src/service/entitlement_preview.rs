@@ -1,0 +1,135 @@
+//! What an entitlement would change, for operators who are about to install it.
+
+use std::collections::BTreeSet;
+
+use leasehold_core::analysis::shortfall::units_on;
+use leasehold_core::entitlement::{ANY_SITE, Date, LicenseSet, SetKind};
+use leasehold_core::id::{SetName, SiteName};
+use leasehold_core::ledger::{ExpiryKind, Ledger};
+use leasehold_proto::v1;
+
+use crate::service::status;
+use crate::service::warnings::{missing_units, unplaced_successors};
+
+/// Compares the ledger before and after an entitlement is installed.
+pub(crate) fn build_preview(before: &Ledger, after: &Ledger) -> v1::PreviewEntitlementResponse {
+    let (old, new) = (installed_sets(before), installed_sets(after));
+    let mut warnings = Vec::new();
+    if let Some(today) = after.today() {
+        warnings.extend(reduction_warnings(old, new, today));
+        warnings.extend(missing_units(new, today));
+        warnings.extend(unplaced_successors(after, today));
+    }
+    warnings.extend(dropped_placement_warnings(before, new));
+    warnings.extend(unknown_site_warnings(after));
+    v1::PreviewEntitlementResponse {
+        serial: after.entitlement_serial().unwrap_or(0),
+        before: status::wire_sets(before),
+        after: status::wire_sets(after),
+        warnings,
+    }
+}
+
+fn installed_sets(ledger: &Ledger) -> &[LicenseSet] {
+    ledger.installed_entitlement().map_or(&[], |installed| &installed.entitlement.sets)
+}
+
+/// Features that lose units on the day of the installation.
+fn reduction_warnings(old: &[LicenseSet], new: &[LicenseSet], today: Date) -> Vec<String> {
+    let then = units_on(new, today, ExpiryKind::Contract);
+    let now = units_on(old, today, ExpiryKind::Contract).into_iter();
+    let fewer = now.filter_map(|((kind, feature), had)| {
+        let has = then.get(&(kind, feature.clone())).copied().unwrap_or(0);
+        let kind = if kind == SetKind::Backup { " in backup sets" } else { "" };
+        (has < had).then(|| {
+            format!(
+                "from today on, there are {has} units of {feature}{kind}, and not {had} as before"
+            )
+        })
+    });
+    fewer.collect()
+}
+
+/// Settings by operators for sets that the new entitlement lacks.
+fn dropped_placement_warnings(before: &Ledger, new: &[LicenseSet]) -> Vec<String> {
+    let kept: BTreeSet<&SetName> = new.iter().map(|set| &set.name).collect();
+    let dropped =
+        installed_sets(before).iter().map(|set| &set.name).filter(|name| !kept.contains(name));
+    let placed = dropped.filter(|name| before.placement(name).is_some());
+    let warnings = placed.map(|name| {
+        format!(
+            "the entitlement has no set {name}: what operators have set for it no longer applies"
+        )
+    });
+    warnings.collect()
+}
+
+/// Sites that sets name and that have no nodes, such as misspelt ones.
+fn unknown_site_warnings(after: &Ledger) -> Vec<String> {
+    let members = after.nodes().filter(|(_, node)| !node.removed);
+    let known: BTreeSet<&SiteName> = members.map(|(_, node)| &node.site).collect();
+    let named = installed_sets(after).iter().flat_map(|set| {
+        let sites = set.home.iter().chain(&set.covers);
+        sites.map(move |site| (site, &set.name))
+    });
+    let unknown = named.filter(|(site, _)| site.as_str() != ANY_SITE && !known.contains(site));
+    let names = known.iter().map(|site| site.as_str()).collect::<Vec<_>>().join(", ");
+    let warnings = unknown.map(|(site, set)| {
+        format!(
+            "set {set} names site {site}, which has no nodes. The sites with nodes are: {names}"
+        )
+    });
+    warnings.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use leasehold_core::ledger::command::Command;
+    use leasehold_core::ledger::{HomeSetting, Placement};
+    use leasehold_node::testing::ledgers::{
+        apply, cluster_ledger, install_command, production_set,
+    };
+
+    use super::*;
+
+    /// What operators are told about an entitlement with these sets. The one before has a set that
+    /// operators have placed at site east.
+    fn warnings(sets: Vec<LicenseSet>) -> String {
+        let mut before = cluster_ledger(&["east"]);
+        let old = production_set("main-2026", "2026-01-01", "2026-12-31", 200);
+        apply(&mut before, &install_command(1, vec![old]));
+        let at_east = Some(HomeSetting::At("east".parse().unwrap()));
+        let placement = Placement { home: at_east, ..Placement::default() };
+        let set = "main-2026".parse().unwrap();
+        apply(&mut before, &Command::Place { set, after: 0, placement });
+        let mut after = before.clone();
+        apply(&mut after, &install_command(2, sets));
+        build_preview(&before, &after).warnings.join("\n")
+    }
+
+    #[test]
+    fn a_renewal_shows_what_would_be_missing_and_what_no_longer_applies() {
+        let old = || production_set("main-2026", "2026-01-01", "2026-12-31", 200);
+        let new = || production_set("main-2027", "2027-01-01", "2027-12-31", 150);
+        let told = warnings(vec![new()]);
+        assert!(told.contains("there are 0 units of cpa, and not 200 as before"), "{told}");
+        assert!(told.contains("no set main-2026: what operators have set for it"), "{told}");
+        assert!(told.contains("set place main-2027 --like main-2026"), "{told}");
+
+        let told = warnings(vec![old(), new()]);
+        assert!(told.contains("11 days left. From then on, 50 of 200 units of cpa"), "{told}");
+        assert!(!told.contains("as before") && !told.contains("no set main-2026"), "{told}");
+
+        let misspelt = LicenseSet {
+            kind: SetKind::Backup,
+            covers: vec!["esat".parse().unwrap(), "east".parse().unwrap()],
+            ..production_set("spare", "2026-01-01", "2027-12-31", 10)
+        };
+        let told =
+            warnings(vec![production_set("main-2026", "2026-01-01", "2027-12-31", 200), misspelt]);
+        assert_eq!(
+            told,
+            "set spare names site esat, which has no nodes. The sites with nodes are: east"
+        );
+    }
+}

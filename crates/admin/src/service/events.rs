@@ -1,0 +1,385 @@
+//! The texts of the events in the replicated event log.
+
+use leasehold_core::entitlement::Date;
+use leasehold_core::exchange::ReportVerdict;
+use leasehold_core::id::{Epoch, NodeId, SetName, SiteName, Url};
+use leasehold_core::ledger::cloud::command::CloudEvent;
+use leasehold_core::ledger::command::{MemberChange, Provenance};
+use leasehold_core::ledger::event::{EventKind, LedgerEvent, OperatorOverride};
+use leasehold_core::ledger::{
+    ActivationCause, ExpiryKind, NotServedReason, OverrideTarget, SetState,
+};
+use leasehold_core::time::Timings;
+use leasehold_core::usage::journal::DroppedSegments;
+use leasehold_proto::v1;
+
+use crate::service::clocks::describe_skew;
+use crate::service::warnings::describe_override;
+
+/// The kind of an event, such as `node.admitted`, and its text.
+type KindAndText = (&'static str, String);
+
+pub(crate) fn wire_event(event: &LedgerEvent) -> v1::Event {
+    let (kind, text) = kind_and_text(&event.kind);
+    let order = event.order.clone().unwrap_or_default();
+    let mut wire = v1::Event {
+        number: event.number,
+        unix_ms: event.wall_ms,
+        kind: kind.to_owned(),
+        text,
+        node_id: event.kind.node().map_or(0, |node| node.0),
+        by: order.by.to_string(),
+        reason: order.reason.to_string(),
+        ..v1::Event::default()
+    };
+    wire.site = site_of(&event.kind).map(ToString::to_string).unwrap_or_default();
+    wire.set = set_of(&event.kind).map(ToString::to_string).unwrap_or_default();
+    wire
+}
+
+fn site_of(kind: &EventKind) -> Option<&SiteName> {
+    let (EventKind::Admitted { site, .. }
+    | EventKind::SiteDown { site, .. }
+    | EventKind::SiteUp { site, .. }
+    | EventKind::SiteRecovered { site, .. }
+    | EventKind::SiteDrained { site, .. }
+    | EventKind::SiteResumed { site }) = kind
+    else {
+        return None;
+    };
+    Some(site)
+}
+
+fn set_of(kind: &EventKind) -> Option<&SetName> {
+    let (EventKind::SetChanged { set, .. }
+    | EventKind::SetEnds { set, .. }
+    | EventKind::SetPlaced { set }
+    | EventKind::BackupStateChanged { set, .. }) = kind
+    else {
+        return None;
+    };
+    Some(set)
+}
+
+fn kind_and_text(kind: &EventKind) -> KindAndText {
+    match kind {
+        EventKind::Bootstrapped { cluster } => {
+            ("cluster.founded", format!("cluster {cluster} was founded"))
+        }
+        EventKind::Admitted { node, site } => {
+            ("node.admitted", format!("node {node} joined in site {site}"))
+        }
+        EventKind::Removed { node } => {
+            ("node.removed", format!("node {node} was removed; its id is never used again"))
+        }
+        EventKind::EntitlementInstalled { serial } => (
+            "entitlement.installed",
+            format!("the entitlement with serial {serial} was put in force"),
+        ),
+        EventKind::SetChanged { set, availability: lends } => set_changed(set, *lends),
+        EventKind::SetEnds { set, term, on } => set_ends(set, *term, *on),
+        EventKind::LeaseOpened { node, epoch, frozen } => lease_opened(*node, *epoch, *frozen),
+        EventKind::LeaseEnded { node, epoch, units } => lease_ended(*node, *epoch, *units),
+        EventKind::NodeIsolated { node, epoch, units } => node_isolated(*node, *epoch, *units),
+        EventKind::NodeReconnected { node, epoch } => {
+            ("node.heard", format!("node {node} is no longer isolated: its epoch {epoch} goes on"))
+        }
+        EventKind::LeaseClosed { node, epoch, units } => lease_closed(*node, *epoch, *units),
+        EventKind::Fenced { node, epoch, units, powered_off } => {
+            fenced(*node, *epoch, *units, *powered_off)
+        }
+        EventKind::Unfenced { node } => (
+            "node.unfenced",
+            format!("an operator unfenced node {node}: it may grant licenses again"),
+        ),
+        EventKind::NodeIdContested { node, process } => {
+            node_id_contested(*node, &process.to_string())
+        }
+        EventKind::BuildChanged { node, build } => {
+            ("node.build", format!("node {node} runs version {build}"))
+        }
+        EventKind::MemberChanged { node, change } => member_changed(*node, change),
+        EventKind::DirectoryMovedOrRestored { node, provenance } => {
+            directory_started(*node, *provenance)
+        }
+        EventKind::Cloud(event) => cloud_event(event),
+        EventKind::Leaderless { for_ms } => leaderless(*for_ms),
+        EventKind::UsageFull => ("usage.full", "a usage total has reached its limit".to_owned()),
+        EventKind::EntrySkipped { index } => {
+            ("log.skipped", format!("ALARM: operators made the nodes skip log entry {index}"))
+        }
+        EventKind::LevelRaised { to, .. } => (
+            "cluster.level",
+            format!("every node supports format level {to}: the cluster uses it from now on"),
+        ),
+        EventKind::TimingsChanged { timings } => timings_changed(timings),
+        EventKind::Unfrozen { node, units } => {
+            ("units.thawed", format!("{units} units of node {node} are free again"))
+        }
+        EventKind::SiteDown { site, outage } => {
+            ("site.down", format!("no node of site {site} may grant licenses: outage {outage}"))
+        }
+        EventKind::SiteUp { site, outage } => site_up(site, *outage),
+        EventKind::SiteRecovered { site, outage } => {
+            ("site.well", format!("site {site} is healthy: outage {outage} is over"))
+        }
+        EventKind::SiteDrained { site, for_ms } => site_drained(site, *for_ms),
+        EventKind::SiteResumed { site } => {
+            ("site.resumed", format!("site {site} is no longer drained"))
+        }
+        EventKind::DrainsSuspended { is_suspended } => drains_suspended(*is_suspended),
+        EventKind::StillOverridden { target: of, operator_override: word, days } => {
+            still_overridden(of, word, *days)
+        }
+        EventKind::SetPlaced { set } => set_placed(set),
+        EventKind::BackupStateChanged { set, state, causes } => {
+            set_state_changed(set, *state, causes)
+        }
+    }
+}
+
+fn leaderless(for_ms: u64) -> KindAndText {
+    let text = format!(
+        "there was no leader for {} s from this time on: leases ended, and no license was granted",
+        for_ms / 1_000
+    );
+    ("cluster.leaderless", text)
+}
+
+fn set_placed(set: &SetName) -> KindAndText {
+    ("set.placed", format!("an operator changed the placement of set {set}"))
+}
+
+fn lease_closed(node: NodeId, epoch: Epoch, units: u64) -> KindAndText {
+    let text = format!(
+        "node {node} stopped: it gave up its lease, epoch {epoch}, and {units} units were frozen"
+    );
+    ("lease.closed", text)
+}
+
+fn cloud_event(event: &CloudEvent) -> KindAndText {
+    let (kind, text) = match event {
+        CloudEvent::CodeEntered => {
+            ("cloud.code", "an operator entered the vendor's activation code".to_owned())
+        }
+        CloudEvent::Enrolled => ("cloud.enrolled", "the vendor enrolled the cluster".to_owned()),
+        CloudEvent::Answered { verdict } => return verdict_text(*verdict),
+        CloudEvent::UrlsChanged { urls } if urls.is_empty() => {
+            ("cloud.urls", "operators send the vendor's reports as files from now on".to_owned())
+        }
+        CloudEvent::UrlsChanged { urls } => {
+            let urls: Vec<&str> = urls.iter().map(Url::as_str).collect();
+            ("cloud.urls", format!("the vendor is reached at {} from now on", urls.join(", ")))
+        }
+        CloudEvent::KeysInstalled { version } => {
+            ("cloud.keys", format!("the vendor's key set {version} is in force"))
+        }
+        CloudEvent::Refused { reason } => {
+            ("cloud.refused", format!("what the vendor sent can't be used: {reason}"))
+        }
+        CloudEvent::IdentityChanged { .. } => {
+            ("cloud.identity", "reports are signed with another key".to_owned())
+        }
+        CloudEvent::NoContact { days, left_days } => (
+            "contact.overdue",
+            format!(
+                "the vendor could not be reached for {days} days. After {left_days} more, nodes grant no new licenses: \
+                 see `leasehold cloud status`"
+            ),
+        ),
+        CloudEvent::ContactLapsed => (
+            "contact.lapsed",
+            "ALARM: the vendor could not be reached for too long: nodes grant no new licenses until it answers"
+                .to_owned(),
+        ),
+        CloudEvent::ContactRestored => {
+            ("contact.restored", "the vendor has answered: nodes grant new licenses again".to_owned())
+        }
+    };
+    (kind, text)
+}
+
+fn verdict_text(verdict: ReportVerdict) -> KindAndText {
+    match verdict {
+        ReportVerdict::Accepted => ("cloud.accepted", "the vendor accepted a report".to_owned()),
+        ReportVerdict::Fork => (
+            "cloud.fork",
+            "the vendor has another report with this number: the cluster was copied or set back, and begins \
+             new usage totals"
+                .to_owned(),
+        ),
+        ReportVerdict::Retired => (
+            "cloud.retired",
+            "the vendor says that another cluster has replaced this one: ask the vendor".to_owned(),
+        ),
+        ReportVerdict::ActivationRefused => (
+            "cloud.code-refused",
+            "the vendor refuses the activation code: it is used, too old, or of another installation".to_owned(),
+        ),
+    }
+}
+
+fn still_overridden(of: &OverrideTarget, word: &OperatorOverride, days: u64) -> KindAndText {
+    let days = if days == 1 { "a day".to_owned() } else { format!("{days} days") };
+    ("override.lasts", format!("for {days} now {}", describe_override(of, word)))
+}
+
+fn lease_opened(node: NodeId, epoch: Epoch, frozen: u64) -> KindAndText {
+    let before = match frozen {
+        0 => String::new(),
+        units => format!("; {units} units of the lease before were frozen"),
+    };
+    ("lease.opened", format!("node {node} opened its lease, epoch {epoch}{before}"))
+}
+
+fn lease_ended(node: NodeId, epoch: Epoch, units: u64) -> KindAndText {
+    let text = format!(
+        "node {node} sends no heartbeats: its lease, epoch {epoch}, was ended, and {units} units were frozen"
+    );
+    ("lease.ended", text)
+}
+
+fn node_isolated(node: NodeId, epoch: Epoch, units: u64) -> KindAndText {
+    let text = format!(
+        "node {node} sends no heartbeats: while the autonomy of its own site's sets lasts, it may keep granting {units} \
+         units of them, in epoch {epoch}"
+    );
+    ("node.alone", text)
+}
+
+fn fenced(node: NodeId, epoch: Epoch, units: u64, powered_off: bool) -> KindAndText {
+    let word = if powered_off { ", and confirmed that it is powered off" } else { "" };
+    let text = format!(
+        "an operator fenced node {node}{word}: it grants nothing until it is unfenced; {units} \
+         units of its epoch {epoch} were frozen"
+    );
+    ("node.fenced", text)
+}
+
+fn site_up(site: &SiteName, outage: u64) -> KindAndText {
+    let text = format!("site {site} grants licenses again. If that lasts, outage {outage} is over");
+    ("site.up", text)
+}
+
+fn site_drained(site: &SiteName, for_ms: Option<u64>) -> KindAndText {
+    let time = for_ms.map(|ms| format!(" for {} s", ms / 1_000)).unwrap_or_default();
+    ("site.drained", format!("an operator drained site {site}{time}: it grants no new licenses"))
+}
+
+fn drains_suspended(is_suspended: bool) -> KindAndText {
+    let (kind, text) = if is_suspended {
+        ("site.drain-suspended", "no other site is up: drained sites grant licenses again")
+    } else {
+        ("site.drain-resumed", "another site is up: drained sites grant no new licenses")
+    };
+    (kind, text.to_owned())
+}
+
+fn set_changed(set: &SetName, lends: Result<(), NotServedReason>) -> KindAndText {
+    match lends {
+        Ok(()) => ("set.opened", format!("set {set} grants licenses")),
+        Err(reason) => ("set.closed", format!("set {set} grants nothing: {reason}")),
+    }
+}
+
+fn set_state_changed(set: &SetName, state: SetState, causes: &[ActivationCause]) -> KindAndText {
+    let causes = causes.iter().map(|cause| match cause {
+        ActivationCause::Outage { site, number } => format!("outage {number} of site {site}"),
+        ActivationCause::Operator { .. } => "an operator's order".to_owned(),
+    });
+    match state {
+        SetState::Active => {
+            let causes: Vec<String> = causes.collect();
+            ("set.activated", format!("backup set {set} is active: {}", causes.join(", ")))
+        }
+        SetState::Draining => (
+            "set.draining",
+            format!("backup set {set} is no longer needed: it grants no new licenses"),
+        ),
+        SetState::Standby => (
+            "set.standing-by",
+            format!("backup set {set} has all its units back: it is on standby"),
+        ),
+    }
+}
+
+fn set_ends(set: &SetName, term: ExpiryKind, on: Date) -> KindAndText {
+    let text = match term {
+        ExpiryKind::Contract => {
+            format!("the contract of set {set} ends after {on}: then it grants nothing")
+        }
+        ExpiryKind::Maintenance => {
+            format!(
+                "maintenance of set {set} ends after {on}: engines that were built later can't use it"
+            )
+        }
+    };
+    ("set.ends", text)
+}
+
+fn node_id_contested(node: NodeId, process: &str) -> KindAndText {
+    let text = format!(
+        "ALARM: process {process} runs under the id of node {node} while another process has the \
+         lease, and grants nothing: check for a second copy of the node, and stop one"
+    );
+    ("node.contested", text)
+}
+
+fn timings_changed(timings: &Timings) -> KindAndText {
+    let Timings { lease_ms, checkout_ttl_ms, .. } = timings;
+    let text = format!(
+        "an operator changed the timings: lease_ms = {lease_ms}, checkout_ttl_ms = {checkout_ttl_ms}"
+    );
+    ("cluster.timings", text)
+}
+
+fn member_changed(node: NodeId, change: &MemberChange) -> KindAndText {
+    match change {
+        MemberChange::Promoted => ("node.promoted", format!("node {node} got its vote")),
+        MemberChange::BecameLeader { term } => {
+            ("node.leads", format!("node {node} became the leader, term {term}"))
+        }
+        MemberChange::UsageDropped(DroppedSegments { first, last }) => {
+            let text = format!(
+                "segments {first} to {last} of the usage of node {node} were dropped, because the totals already have \
+                 later or other ones: its directory, or the whole cluster, was set back or copied"
+            );
+            ("usage.dropped", text)
+        }
+        MemberChange::JournalSetAside => {
+            let text = format!(
+                "the usage journal of node {node} was damaged, and set aside: the totals lack the \
+                 usage that was in it"
+            );
+            ("usage.journal", text)
+        }
+        MemberChange::ClockWrong { ahead_s } => {
+            let text = format!(
+                "the clock of node {node} is {} what most others show: set it right. The cluster does not rely on it",
+                describe_skew(*ahead_s)
+            );
+            ("node.clock-wrong", text)
+        }
+        MemberChange::ClockRight => (
+            "node.clock-right",
+            format!("the clock of node {node} shows what most others do again"),
+        ),
+        MemberChange::AddressChanged { at } => {
+            ("node.address", format!("an operator changed the address of node {node} to {at}"))
+        }
+    }
+}
+
+fn directory_started(node: NodeId, provenance: Provenance) -> KindAndText {
+    let (kind, word) = match provenance {
+        Provenance::InPlace => ("node.started", "is where it was"),
+        Provenance::Moved => ("node.moved", "was moved there for good"),
+        Provenance::Restored => ("node.restored", "was set back to an earlier state"),
+    };
+    (
+        kind,
+        format!(
+            "node {node} was started, and its operator confirmed that its data directory {word}"
+        ),
+    )
+}

@@ -1,0 +1,350 @@
+//! Sites, outages and backup sets, for operators.
+
+use std::time::Duration;
+
+use leasehold_clock::Clock;
+use leasehold_core::analysis::loss::FailureDomain;
+use leasehold_core::analysis::preview::{self, DrawChange};
+use leasehold_core::entitlement::SetKind;
+use leasehold_core::id::{NodeId, SetName, SiteName};
+use leasehold_core::ledger::command::{Command, CommandRefusal};
+use leasehold_core::ledger::{
+    ActivationCause, ActivationEpisode, FailoverMode, Ledger, Placement, Replica, SetRecord,
+    SetState, SiteHealthRecord,
+};
+use leasehold_core::time::Moment;
+use leasehold_node::actors::node_context::NodeContext;
+use leasehold_node::peers::parse_field;
+use leasehold_proto::v1;
+use leasehold_proto::v1::failover_server::Failover;
+use tonic::{Request, Response, Status};
+
+use crate::service::orders::{
+    commit_order, commit_order_idempotent, parse_order, refusal_status, wait_until_applied,
+};
+use crate::service::placement::{placement_from_wire, placement_warnings, wire_override};
+use crate::service::status::wire_set_state;
+use crate::service::what_if;
+
+/// The longest time limit that an operator may set for a drained site or an active backup set. Even
+/// a day is long for an exercise, and more than a year would be no limit.
+const MAX_ORDER_DURATION: Duration = Duration::from_secs(365 * 86_400);
+
+#[derive(Clone)]
+pub struct FailoverService {
+    pub clock: Clock,
+    pub context: NodeContext,
+}
+
+#[tonic::async_trait]
+impl Failover for FailoverService {
+    async fn show_failover(
+        &self,
+        _request: Request<v1::ShowFailoverRequest>,
+    ) -> Result<Response<v1::ShowFailoverResponse>, Status> {
+        let now = Moment(self.clock.now());
+        Ok(Response::new(self.context.consensus.read(|replica| build_response(replica, now))))
+    }
+
+    async fn what_if(
+        &self,
+        request: Request<v1::WhatIfRequest>,
+    ) -> Result<Response<v1::WhatIfResponse>, Status> {
+        let wanted = request.get_ref();
+        let lost = match wanted.node_id {
+            0 => FailureDomain::Site(parse_field("site", &wanted.site)?),
+            node => FailureDomain::Node(NodeId(node)),
+        };
+        let (reports, votes) =
+            tokio::join!(self.context.node_reports(), self.context.poll_voters());
+        let (reports, _) = reports.ok_or_else(|| {
+            Status::unavailable("the leader, which knows what nodes use, gave no answer")
+        })?;
+        self.context.consensus.read(|replica| {
+            require_known(&replica.ledger, &lost)?;
+            let departure = wanted.departure();
+            what_if::what_if(&replica.ledger, &lost, departure, &votes, &reports).map(Response::new)
+        })
+    }
+
+    async fn place_set(
+        &self,
+        request: Request<v1::PlaceSetRequest>,
+    ) -> Result<Response<v1::PlaceSetResponse>, Status> {
+        let v1::PlaceSetRequest { set, placement, after, reason, dry_run, like } =
+            request.get_ref();
+        let (set, order): (SetName, _) = (parse_field("set", set)?, parse_order(&request, reason)?);
+        let placement = match like.as_str() {
+            "" => placement_from_wire(&placement.clone().unwrap_or_default())?,
+            other => self.copy_placement(&parse_field("like", other)?)?,
+        };
+        let command =
+            Command::Place { set: set.clone(), after: *after, placement: placement.clone() };
+        if *dry_run {
+            let (then, changes) = self.preview(&command)?;
+            return Ok(Response::new(v1::PlaceSetResponse {
+                warnings: placement_warnings(&then, &set),
+                changes,
+            }));
+        }
+        commit_order(&self.context, order, command).await?;
+        let is_applied = |ledger: &Ledger| {
+            ledger.placement(&set).map(|(_, it)| it).unwrap_or(&Placement::default()) == &placement
+        };
+        wait_until_applied(&self.context.consensus, is_applied).await;
+        let warnings =
+            self.context.consensus.read(|replica| placement_warnings(&replica.ledger, &set));
+        Ok(Response::new(v1::PlaceSetResponse { warnings, changes: Vec::new() }))
+    }
+
+    async fn activate_set(
+        &self,
+        request: Request<v1::ActivateSetRequest>,
+    ) -> Result<Response<v1::ActivateSetResponse>, Status> {
+        let v1::ActivateSetRequest { set, for_ms, reason, drill } = request.get_ref();
+        let (set, order): (SetName, _) = (parse_field("set", set)?, parse_order(&request, reason)?);
+        let for_ms = parse_time_limit(*for_ms)?;
+        let command = Command::Activate { set: set.clone(), for_ms, is_drill: *drill };
+        commit_order(&self.context, order, command).await?;
+        self.wait_for_state(&set, |state| state == SetState::Active).await;
+        Ok(Response::new(v1::ActivateSetResponse {}))
+    }
+
+    async fn stand_down_set(
+        &self,
+        request: Request<v1::StandDownSetRequest>,
+    ) -> Result<Response<v1::StandDownSetResponse>, Status> {
+        let v1::StandDownSetRequest { set, reason } = request.get_ref();
+        let (set, order): (SetName, _) = (parse_field("set", set)?, parse_order(&request, reason)?);
+        let command = Command::StandDown { set: set.clone() };
+        let is_repeated =
+            |refusal: &CommandRefusal| matches!(refusal, CommandRefusal::AlreadyOnStandby { .. });
+        let was_so = commit_order_idempotent(&self.context, order, command, is_repeated).await?;
+        self.wait_for_state(&set, |state| state != SetState::Active).await;
+        Ok(Response::new(v1::StandDownSetResponse { was_so }))
+    }
+
+    async fn drain_site(
+        &self,
+        request: Request<v1::DrainSiteRequest>,
+    ) -> Result<Response<v1::DrainSiteResponse>, Status> {
+        let v1::DrainSiteRequest { site, for_ms, reason, dry_run } = request.get_ref();
+        let (site, order): (SiteName, _) =
+            (parse_field("site", site)?, parse_order(&request, reason)?);
+        let for_ms = parse_time_limit(*for_ms)?;
+        let command = Command::DrainSite { site: site.clone(), for_ms };
+        if *dry_run {
+            let (_, changes) = self.preview(&command)?;
+            return Ok(Response::new(v1::DrainSiteResponse { changes, was_so: false }));
+        }
+        let is_repeated = |refusal: &CommandRefusal| {
+            let is_drained = |ledger: &Ledger| is_drained_for(ledger, &site, for_ms);
+            matches!(refusal, CommandRefusal::SiteDrained { .. })
+                && self.context.consensus.read(|replica| is_drained(&replica.ledger))
+        };
+        let was_so = commit_order_idempotent(&self.context, order, command, is_repeated).await?;
+        wait_until_applied(&self.context.consensus, |ledger| drain_number(ledger, &site).is_some())
+            .await;
+        Ok(Response::new(v1::DrainSiteResponse { changes: Vec::new(), was_so }))
+    }
+
+    async fn resume_site(
+        &self,
+        request: Request<v1::ResumeSiteRequest>,
+    ) -> Result<Response<v1::ResumeSiteResponse>, Status> {
+        let v1::ResumeSiteRequest { site, reason } = request.get_ref();
+        let (site, order): (SiteName, _) =
+            (parse_field("site", site)?, parse_order(&request, reason)?);
+        let drain = self.context.consensus.read(|replica| {
+            require_site(&replica.ledger, &site)?;
+            Ok::<_, Status>(drain_number(&replica.ledger, &site).unwrap_or(0))
+        })?;
+        let consensus = &self.context.consensus;
+        let command = Command::ResumeSite { site: site.clone(), drain };
+        let is_repeated = |refusal: &CommandRefusal| {
+            drain == 0 && matches!(refusal, CommandRefusal::SiteNotDrained { .. })
+        };
+        let was_so = commit_order_idempotent(&self.context, order, command, is_repeated).await?;
+        if was_so {
+            // This node may not have applied the newest orders yet, and one of them may have
+            // drained the site.
+            wait_until_applied(consensus, |ledger| drain_number(ledger, &site).is_some()).await;
+            if consensus.read(|replica| drain_number(&replica.ledger, &site).is_some()) {
+                return Err(refusal_status(&CommandRefusal::SiteNotDrained { site }));
+            }
+        } else {
+            wait_until_applied(consensus, |ledger| drain_number(ledger, &site).is_none()).await;
+        }
+        Ok(Response::new(v1::ResumeSiteResponse { was_so }))
+    }
+}
+
+impl FailoverService {
+    /// Returns the ledger as `command` would leave it, and the sites that would gain or lose the
+    /// right to draw from a set.
+    fn preview(&self, command: &Command) -> Result<(Ledger, Vec<v1::DrawChange>), Status> {
+        let ledger = self.context.consensus.read(|replica| replica.ledger.clone());
+        let (then, changes) = preview::dry_run(&ledger, command)
+            .map_err(|refusal| Status::failed_precondition(refusal.to_string()))?;
+        let changes = changes.into_iter().map(|DrawChange { site, set, may_draw }| {
+            v1::DrawChange { site: site.to_string(), set: set.to_string(), may_draw }
+        });
+        Ok((then, changes.collect()))
+    }
+
+    /// The placement that operators have made for a set, even if the entitlement in force lacks it.
+    fn copy_placement(&self, set: &SetName) -> Result<Placement, Status> {
+        let known = |ledger: &Ledger| ledger.placement(set).map(|(_, placement)| placement.clone());
+        self.context.consensus.read(|replica| known(&replica.ledger)).ok_or_else(|| {
+            Status::failed_precondition(format!(
+                "operators have changed nothing for a set called {set}, so there is nothing to copy"
+            ))
+        })
+    }
+
+    async fn wait_for_state(&self, set: &SetName, is_expected: impl Fn(SetState) -> bool) {
+        let is_applied =
+            |ledger: &Ledger| ledger.sets().get(set).is_none_or(|set| is_expected(set.state));
+        wait_until_applied(&self.context.consensus, is_applied).await;
+    }
+}
+
+/// A repeated order with a time limit counts as the same order if its end differs by this much at
+/// most. An operator repeats an order if its answer was lost.
+const RETRY_TOLERANCE_MS: u64 = 60_000;
+
+/// Whether operators have drained the site, and for as long as `for_ms` asks for.
+fn is_drained_for(ledger: &Ledger, name: &SiteName, for_ms: Option<u64>) -> bool {
+    let mut drains = ledger.sites().filter(|(known, _)| *known == name);
+    let drain = drains.find_map(|(_, site)| site.drain.as_ref());
+    drain.is_some_and(|drain| match (drain.until_ms, for_ms) {
+        (None, None) => true,
+        (Some(until_ms), Some(for_ms)) => {
+            until_ms.abs_diff(ledger.clock_ms().saturating_add(for_ms)) <= RETRY_TOLERANCE_MS
+        }
+        (Some(_), None) | (None, Some(_)) => false,
+    })
+}
+
+/// Reads how long an order is in force. `None`: until an operator takes it back.
+fn parse_time_limit(for_ms: u64) -> Result<Option<u64>, Status> {
+    if u128::from(for_ms) > MAX_ORDER_DURATION.as_millis() {
+        return Err(Status::invalid_argument("for_ms: expected at most a year, or 0 for no end"));
+    }
+    Ok((for_ms > 0).then_some(for_ms))
+}
+
+fn require_site(ledger: &Ledger, name: &SiteName) -> Result<(), Status> {
+    if ledger.sites().any(|(known, _)| known == name) {
+        return Ok(());
+    }
+    Err(refusal_status(&CommandRefusal::UnknownSite { site: name.clone() }))
+}
+
+fn require_known(ledger: &Ledger, lost: &FailureDomain) -> Result<(), Status> {
+    match lost {
+        FailureDomain::Site(site) => require_site(ledger, site),
+        FailureDomain::Node(node) if ledger.node(*node).is_some_and(|it| !it.removed) => Ok(()),
+        FailureDomain::Node(node) => {
+            Err(refusal_status(&CommandRefusal::UnknownNode { node: *node }))
+        }
+    }
+}
+
+/// The number of the order that drains a site. `None`: the site is not drained.
+fn drain_number(ledger: &Ledger, name: &SiteName) -> Option<u64> {
+    let (_, site) = ledger.sites().find(|(known, _)| *known == name)?;
+    Some(site.drain.as_ref()?.operator_override.number)
+}
+
+fn build_response(replica: &Replica, now: Moment) -> v1::ShowFailoverResponse {
+    let (ledger, clock_ms) = (&replica.ledger, replica.clock_ms(now));
+    let steady_ms = ledger.steady_after_ms();
+    let sites = ledger.sites().map(|(name, site)| wire_site(name, site, clock_ms, steady_ms));
+    let backups = ledger.sets().iter().filter(|(_, set)| set.kind == SetKind::Backup);
+    v1::ShowFailoverResponse {
+        sites: sites.collect(),
+        sets: backups.map(|(name, set)| wire_backup(ledger, name, set, clock_ms)).collect(),
+        episodes: ledger.episodes().map(|episode| wire_episode(episode, clock_ms)).collect(),
+    }
+}
+
+fn wire_site(
+    name: &SiteName,
+    site: &SiteHealthRecord,
+    clock_ms: u64,
+    steady_ms: u64,
+) -> v1::SiteRecord {
+    let left_ms = |until_ms: u64| until_ms.saturating_sub(clock_ms);
+    v1::SiteRecord {
+        name: name.to_string(),
+        up: site.has_live_node,
+        well: site.is_healthy,
+        for_ms: clock_ms.saturating_sub(site.since_ms),
+        outage: site.outage.map(|outage| v1::Outage {
+            number: outage.number,
+            for_ms: clock_ms.saturating_sub(outage.began_ms),
+            ends_in_ms: site.steady_at_ms(steady_ms).map(left_ms),
+        }),
+        drain: site.drain.as_ref().map(|drain| v1::SiteDrain {
+            word: Some(wire_override(&drain.operator_override)),
+            ends_in_ms: drain.until_ms.map(left_ms),
+            suspended: drain.is_suspended,
+        }),
+    }
+}
+
+fn wire_backup(ledger: &Ledger, name: &SetName, set: &SetRecord, clock_ms: u64) -> v1::BackupSet {
+    let backup = ledger.backup_state(name);
+    let next = ledger.next_activation(name).filter(|_| set.state == SetState::Standby);
+    let causes = backup.iter().flat_map(|backup| &backup.causes);
+    let placement = ledger.placement(name).map(|(_, placement)| placement);
+    v1::BackupSet {
+        name: name.to_string(),
+        state: wire_set_state(Some(set)).into(),
+        covers: set.covers.iter().map(ToString::to_string).collect(),
+        causes: causes.map(|cause| wire_cause(cause, clock_ms)).collect(),
+        next: next.map(|(site, due_ms)| v1::Activation {
+            site: site.to_string(),
+            in_ms: due_ms.saturating_sub(clock_ms),
+        }),
+        manual: placement.and_then(|it| it.activation) == Some(FailoverMode::Manual),
+        too_late_for_running: !ledger.can_save_running_calls(name),
+        silenced: backup
+            .iter()
+            .flat_map(|it| it.ignored_outages.keys())
+            .map(ToString::to_string)
+            .collect(),
+        word: backup.and_then(|backup| backup.operator_override.as_ref()).map(wire_override),
+    }
+}
+
+fn wire_cause(cause: &ActivationCause, clock_ms: u64) -> v1::Cause {
+    match cause {
+        ActivationCause::Outage { site, number } => {
+            v1::Cause { site: site.to_string(), outage: *number, ends_in_ms: None }
+        }
+        ActivationCause::Operator { until_ms } => v1::Cause {
+            ends_in_ms: until_ms.map(|until_ms| until_ms.saturating_sub(clock_ms)),
+            ..v1::Cause::default()
+        },
+    }
+}
+
+fn wire_episode(episode: &ActivationEpisode, clock_ms: u64) -> v1::Episode {
+    let peak = episode.peak.iter();
+    v1::Episode {
+        number: episode.number,
+        set: episode.set.to_string(),
+        began_ms_ago: clock_ms.saturating_sub(episode.began_ms),
+        for_ms: episode.ended_ms.unwrap_or(clock_ms).saturating_sub(episode.began_ms),
+        ended: episode.ended_ms.is_some(),
+        drill: episode.is_drill,
+        peak: peak
+            .map(|(feature, units)| v1::SetFeature {
+                feature: feature.to_string(),
+                units: units.get(),
+            })
+            .collect(),
+    }
+}

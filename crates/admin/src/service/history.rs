@@ -1,0 +1,30 @@
+//! The history of use, for operators.
+
+use leasehold_node::actors::node_context::NodeContext;
+use leasehold_proto::v1;
+use leasehold_proto::v1::history_server::History;
+use tonic::{Request, Response, Status};
+
+use super::engines::require_known_names;
+
+#[derive(Clone)]
+pub struct HistoryService {
+    pub context: NodeContext,
+}
+
+#[tonic::async_trait]
+impl History for HistoryService {
+    async fn show_history(
+        &self,
+        request: Request<v1::ShowHistoryRequest>,
+    ) -> Result<Response<v1::ShowHistoryResponse>, Status> {
+        let current = self.context.current_history().await;
+        let feature = request.get_ref().feature.clone();
+        let answer = self.context.history.query(request.into_inner(), current).await?;
+        // The history also has features that the entitlement has dropped.
+        if answer.rows.iter().all(|row| row.used.unwrap_or_default() == v1::HistoryUse::default()) {
+            require_known_names(&self.context, &feature, "")?;
+        }
+        Ok(Response::new(answer))
+    }
+}

@@ -1,0 +1,478 @@
+//! The operator's API. Responses show the ledger as this node has applied it. Changes are committed
+//! to the log.
+
+pub mod audit;
+pub(crate) mod clocks;
+pub mod cloud;
+pub mod dashboard;
+pub mod engines;
+mod entitlement_preview;
+mod events;
+pub mod failover;
+pub mod history;
+mod leader;
+mod level;
+mod orders;
+mod placement;
+pub(crate) mod status;
+mod timings;
+pub mod usage;
+pub(crate) mod warnings;
+mod what_if;
+
+use std::time::Duration;
+
+use events::wire_event;
+use leasehold_actor::CancellationToken;
+use leasehold_clock::Clock;
+use leasehold_consensus::Consensus;
+use leasehold_core::analysis::preview;
+use leasehold_core::entitlement::{Entitlement, EntitlementError, key_id};
+use leasehold_core::id::NodeId;
+use leasehold_core::ledger::Ledger;
+use leasehold_core::ledger::cloud::DAY_MS;
+use leasehold_core::ledger::command::{Command, CommandOutcome};
+use leasehold_core::limits::{ENTITLEMENT_BYTES_MAX, TRUSTED_KEYS_MAX};
+use leasehold_core::time::Moment;
+use leasehold_node::actors::node_context::NodeContext;
+use leasehold_node::bootstrap::{BootstrapError, Bootstrapper};
+use leasehold_node::certificates::Certificates;
+use leasehold_node::membership::{Membership, MembershipChange};
+use leasehold_node::peers::parse_field;
+use leasehold_node::retry::{JOIN_TIMEOUT, retry_during_election, was_not_executed};
+use leasehold_proto::v1;
+use leasehold_proto::v1::admin_server::Admin;
+use orders::{commit_order, commit_with_retry, parse_order, refusal_status, wait_until_applied};
+use status::StatusSources;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+/// The most events that are buffered for one reader. If the reader is slow, the stream waits.
+const EVENTS_BUFFER_CAPACITY: usize = 64;
+/// A reader that follows the events gets new ones at the latest after this time.
+const FOLLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Clone)]
+pub struct AdminService {
+    pub clock: Clock,
+    pub context: NodeContext,
+    pub bootstrapper: Bootstrapper,
+    pub membership: Membership,
+    pub certificates: Certificates,
+    /// Ends the streams of readers that follow the events.
+    pub stop: CancellationToken,
+}
+
+#[tonic::async_trait]
+impl Admin for AdminService {
+    async fn init_cluster(
+        &self,
+        request: Request<v1::InitClusterRequest>,
+    ) -> Result<Response<v1::InitClusterResponse>, Status> {
+        let v1::InitClusterRequest { timings, trusted_keys: keys, reason, contact_day_ms, force } =
+            request.get_ref();
+        if let Some(lost) = self.context.consensus.lost_membership().filter(|_| !force) {
+            return Err(Status::failed_precondition(format!(
+                "{lost}. To found a second, separate cluster at this address, add --force"
+            )));
+        }
+        let timings =
+            timings.map(|wire| timings::timings_from_wire(wire, self.bootstrapper.default_timings));
+        let order = parse_order(&request, reason)?;
+        let contact_day_ms = if *contact_day_ms == 0 { DAY_MS } else { *contact_day_ms };
+        let founder = Bootstrapper { contact_day_ms, ..self.bootstrapper.clone() };
+        let founded = founder.bootstrap(timings, parse_trusted_keys(keys)?, &order).await;
+        let cluster = founded.map_err(|error| bootstrap_error_to_status(&error))?;
+        tracing::info!(%cluster, "this node has founded the cluster");
+        Ok(Response::new(v1::InitClusterResponse { cluster_id: cluster.0.to_vec().into() }))
+    }
+
+    async fn status(
+        &self,
+        _request: Request<v1::StatusRequest>,
+    ) -> Result<Response<v1::StatusResponse>, Status> {
+        let sources = StatusSources::gather(&self.context, &self.clock).await;
+        let status = status::build_status(&self.context.consensus, &sources, &self.certificates);
+        Ok(Response::new(status))
+    }
+
+    async fn show_leader(
+        &self,
+        _request: Request<v1::ShowLeaderRequest>,
+    ) -> Result<Response<v1::ShowLeaderResponse>, Status> {
+        Ok(Response::new(leader::build_response(&self.context, &self.clock).await))
+    }
+
+    async fn list_sets(
+        &self,
+        _request: Request<v1::ListSetsRequest>,
+    ) -> Result<Response<v1::ListSetsResponse>, Status> {
+        let sets = self.context.consensus.read(|replica| status::wire_sets(&replica.ledger));
+        Ok(Response::new(v1::ListSetsResponse { sets }))
+    }
+
+    async fn install_entitlement(
+        &self,
+        request: Request<v1::InstallEntitlementRequest>,
+    ) -> Result<Response<v1::InstallEntitlementResponse>, Status> {
+        let v1::InstallEntitlementRequest { entitlement, reason, force } = request.get_ref();
+        let (envelope, order) = (parse_envelope(entitlement)?, parse_order(&request, reason)?);
+        // The ledger checks the entitlement, too. It is checked here first, so that an invalid one
+        // takes no place in the log.
+        let is_new = self.check_entitlement(&envelope, *force)?;
+        let parser = self.context.consensus.read(|replica| replica.ledger.entitlement_parser());
+        let install = Command::InstallEntitlement { envelope, parser };
+        let outcome = commit_order(&self.context, order, install).await?;
+        let CommandOutcome::Installed { serial } = outcome else {
+            return Err(Status::internal("the ledger gave another answer"));
+        };
+        if is_new {
+            tracing::info!(serial, "an operator has installed an entitlement");
+        }
+        Ok(Response::new(v1::InstallEntitlementResponse { serial }))
+    }
+
+    async fn preview_entitlement(
+        &self,
+        request: Request<v1::PreviewEntitlementRequest>,
+    ) -> Result<Response<v1::PreviewEntitlementResponse>, Status> {
+        let envelope = parse_envelope(&request.get_ref().entitlement)?;
+        self.check_entitlement(&envelope, true)?;
+        let before = self.context.consensus.read(|replica| replica.ledger.clone());
+        let install = Command::InstallEntitlement { envelope, parser: before.entitlement_parser() };
+        let (after, _) =
+            preview::dry_run(&before, &install).map_err(|refusal| refusal_status(&refusal))?;
+        Ok(Response::new(entitlement_preview::build_preview(&before, &after)))
+    }
+
+    async fn show_entitlement(
+        &self,
+        _request: Request<v1::ShowEntitlementRequest>,
+    ) -> Result<Response<v1::ShowEntitlementResponse>, Status> {
+        let shown = self.context.consensus.read(|replica| {
+            let ledger = &replica.ledger;
+            let installed = ledger.installed_entitlement()?;
+            let entitlement = &installed.entitlement;
+            Some(v1::ShowEntitlementResponse {
+                serial: entitlement.serial,
+                cluster_id: entitlement.cluster.0.to_vec().into(),
+                entitlement: installed.envelope.clone().into(),
+                signed_by: self.find_signer(&installed.envelope, replica),
+                issued: entitlement.issued.to_string(),
+                customer: entitlement.customer.clone(),
+                contact_days: entitlement.contact_days,
+                sets: status::wire_sets(ledger),
+            })
+        });
+        shown.map(Response::new).ok_or_else(|| {
+            Status::not_found("no entitlement is installed: run `leasehold entitlement install`")
+        })
+    }
+
+    async fn join_cluster(
+        &self,
+        request: Request<v1::JoinClusterRequest>,
+    ) -> Result<Response<v1::JoinClusterResponse>, Status> {
+        let v1::JoinClusterRequest { via, reason } = request.get_ref();
+        let order = parse_order(&request, reason)?;
+        let ask = async || Ok(self.membership.join(via, &order).await?);
+        let cluster = retry_during_election(JOIN_TIMEOUT, was_not_executed, ask).await?;
+        tracing::info!(%cluster, "this node has joined the cluster");
+        let warnings = self.new_node_warnings(self.context.node).await;
+        Ok(Response::new(v1::JoinClusterResponse {
+            cluster_id: cluster.0.to_vec().into(),
+            warnings,
+        }))
+    }
+
+    async fn add_node(
+        &self,
+        request: Request<v1::AddNodeRequest>,
+    ) -> Result<Response<v1::AddNodeResponse>, Status> {
+        let v1::AddNodeRequest { peer_address, reason } = request.get_ref();
+        let order = parse_order(&request, reason)?;
+        let ask = async || Ok(self.membership.invite(peer_address, &order).await?);
+        let node = retry_during_election(JOIN_TIMEOUT, was_not_executed, ask).await?;
+        let warnings = self.new_node_warnings(node).await;
+        Ok(Response::new(v1::AddNodeResponse { node_id: node.0, warnings }))
+    }
+
+    async fn promote_node(
+        &self,
+        request: Request<v1::PromoteNodeRequest>,
+    ) -> Result<Response<v1::PromoteNodeResponse>, Status> {
+        let v1::PromoteNodeRequest { node_id, reason } = request.get_ref();
+        let order = parse_order(&request, reason)?;
+        let is_new =
+            self.membership.change(NodeId(*node_id), MembershipChange::Promote, order).await?;
+        Ok(Response::new(v1::PromoteNodeResponse { was_so: !is_new }))
+    }
+
+    async fn remove_node(
+        &self,
+        request: Request<v1::RemoveNodeRequest>,
+    ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
+        let v1::RemoveNodeRequest { node_id, reason } = request.get_ref();
+        self.membership
+            .change(NodeId(*node_id), MembershipChange::Remove, parse_order(&request, reason)?)
+            .await?;
+        Ok(Response::new(v1::RemoveNodeResponse {}))
+    }
+
+    async fn fence_node(
+        &self,
+        request: Request<v1::FenceNodeRequest>,
+    ) -> Result<Response<v1::FenceNodeResponse>, Status> {
+        let v1::FenceNodeRequest { node_id, powered_off, reason } = request.get_ref();
+        let order = parse_order(&request, reason)?;
+        let change = MembershipChange::Fence { powered_off: *powered_off };
+        self.membership.change(NodeId(*node_id), change, order).await?;
+        Ok(Response::new(v1::FenceNodeResponse {}))
+    }
+
+    async fn unfence_node(
+        &self,
+        request: Request<v1::UnfenceNodeRequest>,
+    ) -> Result<Response<v1::UnfenceNodeResponse>, Status> {
+        let v1::UnfenceNodeRequest { node_id, reason } = request.get_ref();
+        let order = parse_order(&request, reason)?;
+        let is_new =
+            self.membership.change(NodeId(*node_id), MembershipChange::Unfence, order).await?;
+        Ok(Response::new(v1::UnfenceNodeResponse { was_so: !is_new }))
+    }
+
+    async fn step_down(
+        &self,
+        request: Request<v1::StepDownRequest>,
+    ) -> Result<Response<v1::StepDownResponse>, Status> {
+        let v1::StepDownRequest { node_id, reason } = request.get_ref();
+        let order = parse_order(&request, reason)?;
+        let is_new =
+            self.membership.change(NodeId(*node_id), MembershipChange::StepDown, order).await?;
+        Ok(Response::new(v1::StepDownResponse { was_so: !is_new }))
+    }
+
+    async fn set_node_address(
+        &self,
+        request: Request<v1::SetNodeAddressRequest>,
+    ) -> Result<Response<v1::SetNodeAddressResponse>, Status> {
+        let v1::SetNodeAddressRequest { node_id, peer_address, reason } = request.get_ref();
+        let change = MembershipChange::SetAddress {
+            peer_address: parse_field("peer_address", peer_address)?,
+        };
+        self.membership.change(NodeId(*node_id), change, parse_order(&request, reason)?).await?;
+        Ok(Response::new(v1::SetNodeAddressResponse {}))
+    }
+
+    async fn show_timings(
+        &self,
+        _request: Request<v1::ShowTimingsRequest>,
+    ) -> Result<Response<v1::ShowTimingsResponse>, Status> {
+        let shown = self.context.consensus.read(|replica| timings::build_response(&replica.ledger));
+        shown.map(Response::new).ok_or_else(not_bootstrapped)
+    }
+
+    async fn set_timings(
+        &self,
+        request: Request<v1::SetTimingsRequest>,
+    ) -> Result<Response<v1::SetTimingsResponse>, Status> {
+        let v1::SetTimingsRequest { timings, after, reason } = request.get_ref();
+        let order = parse_order(&request, reason)?;
+        let wanted = |ledger: &Ledger| timings::parse_requested(ledger, *timings, *after);
+        let timings = self.context.consensus.read(|replica| wanted(&replica.ledger))?;
+        commit_order(&self.context, order, Command::SetTimings { after: *after, timings }).await?;
+        let is_applied = |ledger: &Ledger| ledger.timings() == Some(timings);
+        wait_until_applied(&self.context.consensus, is_applied).await;
+        let members = self
+            .context
+            .consensus
+            .read(|replica| replica.ledger.nodes().filter(|(_, node)| !node.removed).count());
+        let warnings = timings::restore_warning(timings, members).into_iter().collect();
+        Ok(Response::new(v1::SetTimingsResponse { warnings }))
+    }
+
+    async fn show_level(
+        &self,
+        _request: Request<v1::ShowLevelRequest>,
+    ) -> Result<Response<v1::ShowLevelResponse>, Status> {
+        let leads = self.context.leader_id().await == Some(self.context.node);
+        let now = Moment(self.clock.now());
+        let shown =
+            self.context.consensus.read(|replica| level::build_response(replica, now, leads));
+        shown.map(Response::new).ok_or_else(not_bootstrapped)
+    }
+
+    async fn raise_level(
+        &self,
+        _request: Request<v1::RaiseLevelRequest>,
+    ) -> Result<Response<v1::RaiseLevelResponse>, Status> {
+        let consensus = &self.context.consensus;
+        if consensus.read(|replica| replica.ledger.bootstrap_config().is_none()) {
+            return Err(not_bootstrapped());
+        }
+        let raise = consensus.read(level::raise_command);
+        let was_so = raise.is_none();
+        if let Some(raise) = raise {
+            let before = consensus.read(|replica| replica.ledger.level());
+            commit_with_retry(&self.context, raise)
+                .await?
+                .map_err(|refusal| refusal_status(&refusal))?;
+            wait_until_applied(consensus, |ledger| ledger.level() > before).await;
+        }
+        Ok(Response::new(v1::RaiseLevelResponse { was_so }))
+    }
+
+    type EventsStream = ReceiverStream<Result<v1::EventsResponse, Status>>;
+
+    async fn events(
+        &self,
+        request: Request<v1::EventsRequest>,
+    ) -> Result<Response<Self::EventsStream>, Status> {
+        let v1::EventsRequest { since, follow } = request.into_inner();
+        let (sender, events) = mpsc::channel(EVENTS_BUFFER_CAPACITY);
+        let (consensus, stop) = (self.context.consensus.clone(), self.stop.clone());
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => {}
+                () = send_events(&consensus, &sender, since, follow) => {}
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(events)))
+    }
+}
+
+/// Sends all events after number `since`. With `follow`, this then sends new events until the
+/// reader disconnects.
+async fn send_events(
+    consensus: &Consensus,
+    sender: &mpsc::Sender<Result<v1::EventsResponse, Status>>,
+    since: u64,
+    follow: bool,
+) {
+    let mut last = since;
+    let mut applied = consensus.subscribe_applied();
+    loop {
+        let new: Vec<v1::Event> = consensus.read(|replica| {
+            let events = replica.ledger.events().filter(|event| event.number > last);
+            events.map(wire_event).collect()
+        });
+        for event in new {
+            last = event.number;
+            if sender.send(Ok(v1::EventsResponse { event: Some(event) })).await.is_err() {
+                return;
+            }
+        }
+        if !follow {
+            return;
+        }
+        tokio::select! {
+            () = sender.closed() => return,
+            changed = tokio::time::timeout(FOLLOW_POLL_INTERVAL, applied.changed()) => {
+                if matches!(changed, Ok(Err(_))) {
+                    return;
+                }
+            }
+        }
+    }
+}
+
+impl AdminService {
+    /// What an operator should know about the cluster with this new node.
+    async fn new_node_warnings(&self, node: NodeId) -> Vec<String> {
+        let consensus = &self.context.consensus;
+        // A node that has just joined gets the ledger, and announces its addresses, within moments.
+        // After that, engines can learn of it.
+        let is_known = |ledger: &Ledger| ledger.node(node).is_some_and(|it| it.announced.is_some());
+        wait_until_applied(consensus, is_known).await;
+        let warning =
+            consensus.read(|replica| what_if::half_of_votes_warning(&replica.ledger, node));
+        warning.into_iter().collect()
+    }
+
+    /// Checks an entitlement. Returns `false` if it is in force already. Without `force`, an
+    /// entitlement is rejected if the contact with the vendor would lapse at once.
+    fn check_entitlement(&self, envelope: &[u8], force: bool) -> Result<bool, Status> {
+        self.context.consensus.read(|replica| {
+            let ledger = &replica.ledger;
+            let founding = ledger.bootstrap_config().ok_or_else(not_bootstrapped)?;
+            if ledger.installed_entitlement().is_some_and(|installed| installed.envelope == envelope) {
+                return Ok(false);
+            }
+            let newer_than = ledger.entitlement_serial();
+            let signers = ledger.entitlement_signers();
+            let parser = ledger.entitlement_parser();
+            let opened = Entitlement::open_with_parser(parser, envelope, &signers, founding.cluster, newer_than);
+            let entitlement = opened
+                .map_err(|error: EntitlementError| Status::invalid_argument(error.to_string()))?;
+            let days = entitlement.contact_days;
+            if !force && ledger.would_contact_lapse_with(days) {
+                return Err(Status::failed_precondition(format!(
+                    "the vendor could not be reached for longer than the {days} days that this entitlement allows: nodes \
+                     would grant no new licenses from now on. If you want that, add --force"
+                )));
+            }
+            Ok(true)
+        })
+    }
+
+    /// Returns the trusted key with which the entitlement in `envelope` was signed, as the envelope
+    /// says. Empty if the envelope names no trusted key.
+    fn find_signer(
+        &self,
+        envelope: &[u8],
+        replica: &leasehold_core::ledger::Replica,
+    ) -> bytes::Bytes {
+        let Ok(unverified) = Entitlement::decode_unverified(envelope) else {
+            return bytes::Bytes::new();
+        };
+        // Before the vendor's first key set, the root keys signed entitlements.
+        let mut keys = replica.ledger.entitlement_signers();
+        keys.extend(replica.ledger.root_keys());
+        let signer = keys.iter().find(|key| unverified.key_ids.contains(&key_id(key)));
+        signer.map(|key| bytes::Bytes::copy_from_slice(key)).unwrap_or_default()
+    }
+}
+
+/// The vendor's signed document, if it can be one by its size.
+fn parse_envelope(entitlement: &[u8]) -> Result<Vec<u8>, Status> {
+    if entitlement.is_empty() || entitlement.len() > ENTITLEMENT_BYTES_MAX {
+        return Err(Status::invalid_argument(format!(
+            "entitlement: {} bytes, expected 1 to {ENTITLEMENT_BYTES_MAX}; send the vendor's file as \
+             it is",
+            entitlement.len()
+        )));
+    }
+    Ok(entitlement.to_vec())
+}
+
+fn parse_trusted_keys(keys: &[bytes::Bytes]) -> Result<Vec<[u8; 32]>, Status> {
+    if keys.is_empty() || keys.len() > TRUSTED_KEYS_MAX {
+        return Err(Status::invalid_argument(format!(
+            "trusted_keys: {} keys, expected 1 to {TRUSTED_KEYS_MAX} of the vendor's public keys",
+            keys.len()
+        )));
+    }
+    let parsed = keys.iter().map(|key| {
+        <[u8; 32]>::try_from(&key[..]).map_err(|_| {
+            let length = key.len();
+            Status::invalid_argument(format!("trusted_keys: a key of {length} bytes, expected 32"))
+        })
+    });
+    parsed.collect()
+}
+
+pub(crate) fn not_bootstrapped() -> Status {
+    Status::failed_precondition(
+        "this node belongs to no cluster yet: `leasehold status` says whether to run `leasehold cluster init`",
+    )
+}
+
+fn bootstrap_error_to_status(error: &BootstrapError) -> Status {
+    match error {
+        BootstrapError::AlreadyBootstrapped { .. } => Status::already_exists(error.to_string()),
+        BootstrapError::Refused { .. } => Status::invalid_argument(error.to_string()),
+        BootstrapError::Failed { .. } => Status::unavailable(error.to_string()),
+    }
+}

@@ -1,0 +1,143 @@
+//! Where a license set may be used: the operators' settings, to and from the wire format.
+
+use leasehold_core::entitlement::{ANY_SITE, SetKind};
+use leasehold_core::id::{SetName, SiteName};
+use leasehold_core::ledger::event::OperatorOverride;
+use leasehold_core::ledger::{AwayPolicy, FailoverMode, HomeSetting, Ledger, Placement, SetRecord};
+use leasehold_node::peers::parse_field;
+use leasehold_proto::v1;
+use leasehold_proto::v1::placement::Home as WireHome;
+use tonic::Status;
+
+/// Returns who set the operators' placement of a license set, and that placement. Both are `None`
+/// if operators have set none.
+pub(crate) fn wire_set_placement(
+    ledger: &Ledger,
+    set: &SetName,
+) -> (Option<v1::Override>, Option<v1::Placement>) {
+    let (word, placement) = ledger.placement(set).map(|(word, it)| (word, it)).unzip();
+    (word.map(wire_override), placement.map(wire_placement))
+}
+
+pub(crate) fn wire_override(word: &OperatorOverride) -> v1::Override {
+    v1::Override {
+        number: word.number,
+        by: word.order.by.to_string(),
+        reason: word.order.reason.to_string(),
+        unix_ms: word.wall_ms,
+    }
+}
+
+/// When sites other than its home may use a set. `Unspecified`: the set has no home.
+pub(crate) fn wire_away(set: Option<&SetRecord>) -> v1::Away {
+    let away = set.filter(|set| set.home.is_some()).map(|set| set.away);
+    away.map_or(v1::Away::Unspecified, away_to_wire)
+}
+
+fn away_to_wire(away: AwayPolicy) -> v1::Away {
+    match away {
+        AwayPolicy::Never => v1::Away::Never,
+        AwayPolicy::HomeDown => v1::Away::HomeDown,
+        AwayPolicy::Idle => v1::Away::Idle,
+    }
+}
+
+fn mode_to_wire(mode: Option<FailoverMode>) -> v1::Mode {
+    match mode {
+        None => v1::Mode::Unspecified,
+        Some(FailoverMode::Auto) => v1::Mode::Auto,
+        Some(FailoverMode::Manual) => v1::Mode::Manual,
+    }
+}
+
+fn wire_placement(placement: &Placement) -> v1::Placement {
+    let home = placement.home.as_ref().map(|home| match home {
+        HomeSetting::Floating => WireHome::Floating(true),
+        HomeSetting::At(site) => WireHome::HomeSite(site.to_string()),
+    });
+    let covers = placement.covers.iter().flatten();
+    v1::Placement {
+        home,
+        away: placement.away.map_or(v1::Away::Unspecified, away_to_wire).into(),
+        keep: placement.keep,
+        covers: covers.map(ToString::to_string).collect(),
+        activate: mode_to_wire(placement.activation).into(),
+        stand_down: mode_to_wire(placement.deactivation).into(),
+        activate_after_ms: placement.activate_after_ms,
+        autonomy_ms: placement.autonomy_ms,
+        serve_at: placement.serves_sites.iter().flatten().map(ToString::to_string).collect(),
+    }
+}
+
+/// Reads a placement as an operator has sent it. The ledger decides whether it is possible.
+pub(crate) fn placement_from_wire(wire: &v1::Placement) -> Result<Placement, Status> {
+    let home = match &wire.home {
+        None | Some(WireHome::Floating(false)) => None,
+        Some(WireHome::Floating(true)) => Some(HomeSetting::Floating),
+        Some(WireHome::HomeSite(site)) => Some(HomeSetting::At(parse_field("home_site", site)?)),
+    };
+    let mode = |mode| match mode {
+        v1::Mode::Unspecified => None,
+        v1::Mode::Auto => Some(FailoverMode::Auto),
+        v1::Mode::Manual => Some(FailoverMode::Manual),
+    };
+    let sites = |field, named: &[String]| -> Result<Option<Vec<SiteName>>, Status> {
+        let sites: Result<Vec<_>, Status> =
+            named.iter().map(|site| parse_field(field, site)).collect();
+        Ok(Some(sites?).filter(|sites| !sites.is_empty()))
+    };
+    Ok(Placement {
+        home,
+        away: match wire.away() {
+            v1::Away::Unspecified => None,
+            v1::Away::Never => Some(AwayPolicy::Never),
+            v1::Away::HomeDown => Some(AwayPolicy::HomeDown),
+            v1::Away::Idle => Some(AwayPolicy::Idle),
+        },
+        keep: wire.keep,
+        covers: sites("covers", &wire.covers)?,
+        serves_sites: sites("serve_at", &wire.serve_at)?,
+        activation: mode(wire.activate()),
+        deactivation: mode(wire.stand_down()),
+        activate_after_ms: wire.activate_after_ms,
+        autonomy_ms: wire.autonomy_ms,
+    })
+}
+
+/// Warnings about effects of a set's placement that the operator may not have intended.
+pub(crate) fn placement_warnings(ledger: &Ledger, name: &SetName) -> Vec<String> {
+    let Some(set) = ledger.sets().get(name) else { return Vec::new() };
+    let has_members =
+        |site: &SiteName| ledger.nodes().any(|(_, node)| !node.removed && node.site == *site);
+    let named = set.home.iter().chain(&set.covers).filter(|site| site.as_str() != ANY_SITE);
+    let empty_sites = named.filter(|site| !has_members(site));
+    let mut warnings: Vec<String> =
+        empty_sites.map(|site| format!("no node is in site {site}: is its name right?")).collect();
+    if set.kind == SetKind::Backup && !ledger.can_save_running_calls(name) {
+        warnings.push(late_activation_warning(name));
+    }
+    if set.autonomy_ms > 0 {
+        warnings.push(format!(
+            "if a node of the home site dies, its units of set {name} are unavailable for {}, unless the \
+             node starts again or you confirm that it is off: `leasehold node fence --powered-off`",
+            format_duration(set.autonomy_ms)
+        ));
+    }
+    warnings
+}
+
+fn format_duration(ms: u64) -> String {
+    if ms.is_multiple_of(60_000) {
+        format!("{} min", ms / 60_000)
+    } else {
+        format!("{} s", ms / 1_000)
+    }
+}
+
+/// The warning that a backup set becomes active too late to take over running calls.
+fn late_activation_warning(name: &SetName) -> String {
+    format!(
+        "set {name} can take over only new calls: the calls that run when a site dies end before \
+         the set becomes active. Activate the set earlier, or give checkouts a longer lifetime"
+    )
+}

@@ -1,0 +1,445 @@
+//! The status of the cluster, as this node knows it.
+
+use std::collections::BTreeMap;
+use std::hash::Hash;
+
+use foldhash::HashMap;
+use leasehold_clock::Clock;
+use leasehold_consensus::{Consensus, ConsensusStatus};
+use leasehold_core::entitlement::{LicenseSet, SetKind};
+use leasehold_core::grantor::GrantorStatus;
+use leasehold_core::grantor::message::{GrantorReport, RejectedEngines};
+use leasehold_core::id::{Address, NodeId, PoolId};
+use leasehold_core::ledger::command::Announcement;
+use leasehold_core::ledger::{
+    Ledger, NodeRecord, NotServedReason, PoolTotals, Replica, SetRecord, SetState,
+};
+use leasehold_core::time::Moment;
+use leasehold_node::actors::node_context::NodeContext;
+use leasehold_node::certificates::Certificates;
+use leasehold_node::dependencies::{self, DependencyFailures};
+use leasehold_node::peers::{AgedReport, NodeReports};
+use leasehold_proto::v1;
+use leasehold_storage::MembershipState;
+
+use crate::service::timings::wire_timings;
+use crate::service::{clocks, placement, warnings};
+
+/// How long it may take until a heartbeat is applied, on a busy machine.
+const MAX_COMMIT_MS: u64 = 500;
+
+/// The data from which the status is made, in addition to the ledger.
+pub(crate) struct StatusSources {
+    node: NodeId,
+    is_rehearsal: bool,
+    now: Moment,
+    leader: Option<NodeId>,
+    raft: ConsensusStatus,
+    reports: NodeReports,
+    /// How many log entries each node lacks, as the leader knows.
+    entries_behind: BTreeMap<NodeId, u64>,
+    /// Until when this node may grant licenses while it is isolated. `None` if it is not isolated.
+    isolated_until: Option<Moment>,
+    /// This node's own. They are known even if it has no lease, and so no report.
+    failing_dependencies: DependencyFailures,
+}
+
+impl StatusSources {
+    /// Collects what can be learned within a second. This node's own report is always included.
+    pub(crate) async fn gather(reach: &NodeContext, clock: &Clock) -> Self {
+        // This node's grantor has newer numbers than its last report to the leader.
+        let (reports, grantor) = tokio::join!(reach.node_reports(), reach.grantor.status());
+        let (mut reports, behind) = reports.unwrap_or_default();
+        let now = Moment(clock.now());
+        let isolated_until = grantor.grant_isolated_until.filter(|_| grantor.is_isolated(now));
+        let GrantorStatus { epoch, mut report, .. } = grantor;
+        report.clock.ms = clock.wall_ms();
+        reach.observations.add_to_report(now, &mut report);
+        reports.extend(epoch.map(|epoch| (reach.node, AgedReport { epoch, age_ms: 0, report })));
+        let (leader, raft) = (reach.leader_id().await, reach.consensus.status());
+        let NodeContext { node, is_rehearsal, .. } = *reach;
+        let failing_dependencies = reach.observations.dependencies.report();
+        Self {
+            node,
+            is_rehearsal,
+            now,
+            leader,
+            raft,
+            reports,
+            entries_behind: behind,
+            isolated_until,
+            failing_dependencies,
+        }
+    }
+
+    /// What node 1 has when node 2 leads.
+    #[cfg(test)]
+    pub(crate) fn for_follower(reports: NodeReports) -> Self {
+        let (node, leader, now, raft) =
+            (NodeId(1), Some(NodeId(2)), Moment(0), ConsensusStatus::default());
+        let behind = BTreeMap::new();
+        Self {
+            node,
+            is_rehearsal: false,
+            now,
+            leader,
+            raft,
+            reports,
+            entries_behind: behind,
+            isolated_until: None,
+            failing_dependencies: DependencyFailures::new(),
+        }
+    }
+}
+
+pub(crate) fn build_status(
+    consensus: &Consensus,
+    sources: &StatusSources,
+    certificates: &Certificates,
+) -> v1::StatusResponse {
+    let standing = consensus.membership_state();
+    let mut status =
+        consensus.read(|replica| status_from_replica(replica, standing, sources, certificates));
+    if let Some(lost) = consensus.lost_membership() {
+        status.counted_by_cluster_id = lost.cluster.0.to_vec().into();
+        status.warnings.push(lost.to_string());
+    }
+    status
+}
+
+pub(crate) fn status_from_replica(
+    replica: &Replica,
+    standing: MembershipState,
+    sources: &StatusSources,
+    certificates: &Certificates,
+) -> v1::StatusResponse {
+    let ledger = &replica.ledger;
+    let live = LiveReports::new(ledger, &sources.reports);
+    let nodes: Vec<v1::NodeStatus> = ledger
+        .nodes()
+        .map(|(id, node)| {
+            let (lent, frozen) = ledger.live_and_frozen_units(id);
+            v1::NodeStatus {
+                units_lent: lent,
+                units_frozen: frozen,
+                ..node_status(replica, id, node, sources, &live)
+            }
+        })
+        .collect();
+    v1::StatusResponse {
+        cluster_id: ledger
+            .bootstrap_config()
+            .map(|founding| founding.cluster.0.to_vec().into())
+            .unwrap_or_default(),
+        answering_node: sources.node.0,
+        format_level: ledger.level().0,
+        leader: sources.leader.map(|leader| leader.0),
+        term: sources.raft.term,
+        applied_index: sources.raft.applied.unwrap_or(0),
+        entitlement_serial: ledger.entitlement_serial().unwrap_or(0),
+        software_version: env!("CARGO_PKG_VERSION").to_owned(),
+        timings: ledger.timings().map(wire_timings),
+        cluster_wide: live.is_complete,
+        figures_age_ms: live.age_ms,
+        sites: site_statuses(ledger, &nodes),
+        nodes,
+        pools: pool_statuses(ledger, &sources.reports, &live),
+        warnings: warnings::collect(ledger, certificates)
+            .into_iter()
+            .chain(sources.is_rehearsal.then(|| warnings::REHEARSAL_WARNING.to_owned()))
+            .chain(clocks::warnings(replica, sources.now, &sources.reports))
+            .chain(warnings::certificates_of_others(ledger, sources.node, &sources.reports))
+            .chain(dependencies::warnings(sources.node, &sources.failing_dependencies))
+            .chain(warnings::dependencies_of_others(sources.node, &live.reports))
+            .chain(warnings::wrong_addresses(&live.reports))
+            .chain(warnings::sites_served_elsewhere(ledger, &live.reports))
+            .collect(),
+        counted_by_cluster_id: bytes::Bytes::new(),
+        standing: wire_membership_state(standing).into(),
+        standing_cluster_id: standing
+            .cluster()
+            .map(|cluster| cluster.0.to_vec().into())
+            .unwrap_or_default(),
+    }
+}
+
+fn wire_membership_state(standing: MembershipState) -> v1::Standing {
+    match standing {
+        MembershipState::Fresh => v1::Standing::Fresh,
+        MembershipState::Bootstrapping { .. } => v1::Standing::Founding,
+        MembershipState::Joining { .. } => v1::Standing::Joining,
+        MembershipState::Member { .. } => v1::Standing::Member,
+    }
+}
+
+/// The reports of nodes that have a live lease and are not isolated. Other nodes are left out: what
+/// they had in use is frozen or withheld.
+pub(crate) struct LiveReports<'a> {
+    pub(crate) reports: BTreeMap<NodeId, &'a GrantorReport>,
+    /// Whether there is a report of every such node.
+    pub(crate) is_complete: bool,
+    /// The age of the oldest of these reports.
+    age_ms: Option<u64>,
+}
+
+impl<'a> LiveReports<'a> {
+    pub(crate) fn new(ledger: &Ledger, reports: &'a NodeReports) -> Self {
+        let mut live = Self { reports: BTreeMap::new(), is_complete: true, age_ms: None };
+        for (node, lease) in ledger.leases().filter(|(_, lease)| lease.is_live_and_connected()) {
+            match reports.get(&node).filter(|known| known.epoch == lease.epoch) {
+                Some(known) => {
+                    live.reports.insert(node, &known.report);
+                    live.age_ms = live.age_ms.max(Some(known.age_ms));
+                }
+                None => live.is_complete = false,
+            }
+        }
+        live
+    }
+}
+
+fn node_status(
+    replica: &Replica,
+    id: NodeId,
+    node: &NodeRecord,
+    sources: &StatusSources,
+    live: &LiveReports<'_>,
+) -> v1::NodeStatus {
+    let heartbeat =
+        node.lease.as_ref().and_then(|lease| replica.applied_times.last_heartbeat(id, lease.epoch));
+    let last_heartbeat_ms_ago = heartbeat.map(|(_, at)| sources.now.since(at));
+    let heartbeat_ms = replica.ledger.timings().map_or(0, |timings| timings.heartbeat_ms);
+    // A node counts as silent when two heartbeats are missing.
+    let silent_after_ms = 2 * heartbeat_ms + MAX_COMMIT_MS;
+    // After this node has started, it knows no heartbeats until the leader's next log entry
+    // arrives. Until then, nodes count as silent only if there is no leader.
+    let is_silent =
+        last_heartbeat_ms_ago.map_or(sources.leader.is_none(), |ms| ms > silent_after_ms);
+    // The ledger knows which other nodes are isolated. That this node itself is isolated, only its
+    // own grantor knows.
+    let isolated_until = match &node.lease {
+        Some(lease) if lease.is_isolated => {
+            heartbeat.map(|(_, at)| at + replica.ledger.max_grant_window_ms(id))
+        }
+        _ => sources.isolated_until.filter(|_| sources.node == id),
+    };
+    let lease = match &node.lease {
+        _ if node.removed => v1::LeaseState::Removed,
+        _ if node.fence.is_some() => v1::LeaseState::Fenced,
+        None => v1::LeaseState::None,
+        Some(lease) if lease.live && isolated_until.is_some() => v1::LeaseState::Alone,
+        Some(lease) if lease.live && is_silent => v1::LeaseState::Silent,
+        Some(lease) if lease.live => v1::LeaseState::Live,
+        Some(_) => v1::LeaseState::Ended,
+    };
+    let report = live.reports.get(&id);
+    let announced = node.announced.as_ref();
+    let address = |of: fn(&Announcement) -> &Option<Address>| {
+        let address = announced.and_then(|it| of(it).as_ref());
+        address.map(ToString::to_string).unwrap_or_default()
+    };
+    v1::NodeStatus {
+        software_version: announced.map(|it| it.build.to_string()).unwrap_or_default(),
+        highest_level: announced.map_or(0, |it| it.level.0),
+        engine_address: address(|it| &it.engine_address),
+        admin_address: address(|it| &it.admin_address),
+        node_id: id.0,
+        name: node.name.to_string(),
+        site: node.site.to_string(),
+        peer_address: peer_address_of(&sources.raft, id),
+        role: node_role(id, sources).into(),
+        lease: lease.into(),
+        epoch: node.lease.as_ref().map_or(0, |lease| lease.epoch.0),
+        last_beat_ms_ago: last_heartbeat_ms_ago,
+        checkouts: report.map(|report| report.running),
+        disk_sync_us: report.and_then(|report| report.disk_sync_us),
+        rejected_engines: report
+            .iter()
+            .flat_map(|it| &it.rejected_engines)
+            .map(wire_rejected)
+            .collect(),
+        is_contested: node.lease.as_ref().is_some_and(|lease| lease.is_contested()),
+        entries_behind: sources.entries_behind.get(&id).copied(),
+        alone_for_ms: isolated_until.map(|until| until.since(sources.now)),
+        units_in_use: report
+            .map(|report| saturating_sum(report.pools.iter().map(|(_, pool)| pool.in_use))),
+        ..v1::NodeStatus::default()
+    }
+}
+
+fn node_role(id: NodeId, sources: &StatusSources) -> v1::NodeRole {
+    match sources.leader {
+        Some(leader) if leader == id => v1::NodeRole::Leader,
+        _ if sources.raft.voters.contains_key(&id) => v1::NodeRole::Voter,
+        _ if sources.raft.learners.contains_key(&id) => v1::NodeRole::Learner,
+        _ => v1::NodeRole::Unspecified,
+    }
+}
+
+fn wire_rejected(rejected: &RejectedEngines) -> v1::RejectedEngines {
+    let RejectedEngines { address, reason, why, times } = rejected.clone();
+    v1::RejectedEngines { address: address.into(), reason: reason.into(), why: why.into(), times }
+}
+
+fn peer_address_of(raft: &ConsensusStatus, id: NodeId) -> String {
+    raft.member(id).map(|peer| peer.address.clone()).unwrap_or_default()
+}
+
+fn site_statuses(ledger: &Ledger, nodes: &[v1::NodeStatus]) -> Vec<v1::SiteStatus> {
+    let mut sites: BTreeMap<&str, v1::SiteStatus> = BTreeMap::new();
+    for node in nodes.iter().filter(|node| node.lease() != v1::LeaseState::Removed) {
+        let site = sites.entry(&node.site).or_default();
+        site.name.clone_from(&node.site);
+        site.nodes += 1;
+        site.live_nodes += u32::from(node.lease() == v1::LeaseState::Live);
+        let is_silent = matches!(node.lease(), v1::LeaseState::Silent | v1::LeaseState::Alone);
+        site.silent_nodes += u32::from(is_silent);
+        site.units_lent += node.units_lent;
+        site.checkouts = site.checkouts.saturating_add(node.checkouts.unwrap_or(0));
+    }
+    for (name, _) in ledger.sites().filter(|(_, site)| site.is_drained()) {
+        if let Some(site) = sites.get_mut(name.as_str()) {
+            site.drained = true;
+        }
+    }
+    sites.into_values().collect()
+}
+
+/// The pools, with what all nodes have reported.
+pub(crate) fn cluster_pool_statuses(
+    ledger: &Ledger,
+    sources: &StatusSources,
+) -> Vec<v1::PoolStatus> {
+    pool_statuses(ledger, &sources.reports, &LiveReports::new(ledger, &sources.reports))
+}
+
+fn pool_statuses(
+    ledger: &Ledger,
+    reports: &NodeReports,
+    reported: &LiveReports<'_>,
+) -> Vec<v1::PoolStatus> {
+    let totals = ledger.all_pool_totals();
+    let (live, all) = (reported.reports.values(), reports.values().map(|known| &known.report));
+    let used = live.clone().flat_map(|report| report.pools.iter());
+    let in_use = sum_by_key(used.clone(), |it| it.in_use);
+    // If reports are missing, what is lent and not in use would include what silent nodes have in use.
+    let free = (!reported.is_complete).then(|| sum_by_key(used, |it| it.free));
+    let waiting = sum_by_key(live.flat_map(|report| &report.waiting), |units| *units);
+    let denied = sum_by_key(all.clone().flat_map(|report| &report.denied), |times| *times);
+    let overrun_ms = sum_by_key(all.flat_map(|report| &report.overrun_ms), |ms| *ms);
+    let pools = ledger.pools().iter().map(|(id, pool)| {
+        let totals = totals.get(id).copied().unwrap_or_default();
+        let PoolTotals { entitled, reserve, live, frozen } = totals;
+        let lent = live.get();
+        let feature = &pool.spec.feature;
+        let set = ledger.sets().get(&pool.spec.set);
+        let not_lending = not_granting_reason(ledger.sets().check_grantable(&pool.spec));
+        let of_pool = |sums: &HashMap<&PoolId, u64>| sums.get(id).copied().unwrap_or(0);
+        let (in_use, overrun_ms) = (of_pool(&in_use), of_pool(&overrun_ms));
+        let usable_at = ledger.sites().map(|(site, _)| site);
+        let usable_at = usable_at.filter(|site| ledger.sets().check_draw(&pool.spec, site).is_ok());
+        v1::PoolStatus {
+            pool_id: id.0,
+            set: pool.spec.set.to_string(),
+            kind: set.map_or(v1::SetKind::Unspecified, |set| wire_set_kind(set.kind)).into(),
+            feature: feature.to_string(),
+            entitled: entitled.get(),
+            reserve,
+            lent,
+            frozen: frozen.get(),
+            // A report is up to a second older than the ledger, so it may count units that the node
+            // has returned since.
+            in_use: in_use.min(lent),
+            free_at_nodes: free.as_ref().map_or(lent.saturating_sub(in_use), of_pool),
+            waiting: waiting.get(feature).copied().unwrap_or(0),
+            denied: denied.get(feature).copied().unwrap_or(0),
+            overrun_ms,
+            withheld_reason: u32::try_from(i32::from(not_lending)).unwrap_or(0),
+            state: wire_set_state(set).into(),
+            usable_at: usable_at.map(ToString::to_string).collect(),
+        }
+    });
+    pools.collect()
+}
+
+/// Adds up what all nodes report, by pool or by feature.
+fn sum_by_key<'a, K: Eq + Hash, V: 'a>(
+    reported: impl Iterator<Item = (&'a K, &'a V)>,
+    number: impl Fn(&V) -> u64,
+) -> HashMap<&'a K, u64> {
+    let mut sums: HashMap<&K, u64> = HashMap::default();
+    for (key, value) in reported {
+        let sum = sums.entry(key).or_default();
+        *sum = sum.saturating_add(number(value));
+    }
+    sums
+}
+
+/// Adds up numbers that nodes report. Nothing limits them, so the sum must not overflow.
+fn saturating_sum(numbers: impl Iterator<Item = u64>) -> u64 {
+    numbers.fold(0, u64::saturating_add)
+}
+
+fn not_granting_reason(lends: Result<(), NotServedReason>) -> v1::Reason {
+    match lends {
+        // These states are normal, such as a backup set on standby, or a set that
+        // serves only its home.
+        Ok(())
+        | Err(
+            NotServedReason::Standby
+            | NotServedReason::Draining
+            | NotServedReason::OtherSites
+            | NotServedReason::AwayFromHome
+            | NotServedReason::SiteDrained,
+        ) => v1::Reason::Unspecified,
+        Err(NotServedReason::ContractEnded) => v1::Reason::ContractEnded,
+        Err(NotServedReason::NotStarted | NotServedReason::NotEntitled) => v1::Reason::NotEntitled,
+    }
+}
+
+pub(crate) fn wire_set_state(set: Option<&SetRecord>) -> v1::SetState {
+    match set.map(|set| set.state) {
+        None => v1::SetState::Unspecified,
+        Some(SetState::Active) => v1::SetState::Active,
+        Some(SetState::Standby) => v1::SetState::Standby,
+        Some(SetState::Draining) => v1::SetState::Draining,
+    }
+}
+
+pub(crate) fn wire_sets(ledger: &Ledger) -> Vec<v1::LicenseSet> {
+    let Some(installed) = ledger.installed_entitlement() else { return Vec::new() };
+    installed.entitlement.sets.iter().map(|set| wire_set(ledger, set)).collect()
+}
+
+fn wire_set(ledger: &Ledger, set: &LicenseSet) -> v1::LicenseSet {
+    let record = ledger.sets().get(&set.name);
+    let (placed, placement) = placement::wire_set_placement(ledger, &set.name);
+    let features = set
+        .features
+        .iter()
+        .map(|line| v1::SetFeature { feature: line.feature.to_string(), units: line.units });
+    v1::LicenseSet {
+        name: set.name.to_string(),
+        kind: wire_set_kind(set.kind).into(),
+        state: wire_set_state(record).into(),
+        home: record.and_then(|it| it.home.as_ref()).map(ToString::to_string).unwrap_or_default(),
+        covers: record.iter().flat_map(|it| &it.covers).map(ToString::to_string).collect(),
+        away: placement::wire_away(record).into(),
+        keep: record.map_or(0, |it| it.keep),
+        autonomy_ms: record.map_or(0, |it| it.autonomy_ms),
+        serve_at: record.iter().flat_map(|it| &it.serves_sites).map(ToString::to_string).collect(),
+        placed,
+        placement,
+        contract_start: set.starts.to_string(),
+        contract_end: set.contract_end.to_string(),
+        maintenance_until: set.maintenance_until.to_string(),
+        features: features.collect(),
+    }
+}
+
+pub(crate) fn wire_set_kind(kind: SetKind) -> v1::SetKind {
+    match kind {
+        SetKind::Production => v1::SetKind::Production,
+        SetKind::Backup => v1::SetKind::Backup,
+    }
+}

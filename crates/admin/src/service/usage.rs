@@ -1,0 +1,195 @@
+//! Usage of the whole cluster, for operators.
+
+use std::collections::{BTreeMap, HashMap};
+
+use leasehold_core::entitlement::{Date, SetKind};
+use leasehold_core::exchange::{Report, ReportedUse};
+use leasehold_core::id::FeatureId;
+use leasehold_core::ledger::SeriesUsageTotals;
+use leasehold_core::ledger::command::{Command, CommandOutcome, CommandRefusal};
+use leasehold_core::limits::REPORTS_PER_COMMAND_MAX;
+use leasehold_core::usage::journal::Journal;
+use leasehold_core::usage::{CounterValues, EngineReport, UsageCounter, UsageCounts};
+use leasehold_node::actors::node_context::NodeContext;
+use leasehold_node::peers::parse_field;
+use leasehold_proto::v1;
+use leasehold_proto::v1::usage_server::Usage;
+use tonic::{Request, Response, Status};
+
+use crate::service::orders::{commit_with_retry, refusal_status};
+use crate::service::status::wire_set_kind;
+
+#[derive(Clone)]
+pub struct UsageService {
+    pub context: NodeContext,
+}
+
+#[tonic::async_trait]
+impl Usage for UsageService {
+    async fn usage_totals(
+        &self,
+        _request: Request<v1::UsageTotalsRequest>,
+    ) -> Result<Response<v1::UsageTotalsResponse>, Status> {
+        let (journals, silent_nodes) = self.fetch_journals().await;
+        // The totals are read after the journals. If a segment was folded in between, it is in
+        // both, and `lacking` leaves it out.
+        let (series, rows) = self.context.consensus.read(|replica| {
+            let usage = replica.ledger.usage();
+            let under_way =
+                replica.ledger.cloud().pending_report().and_then(|flight| flight.parse());
+            let rows = usage.all_totals().flat_map(|totals| {
+                let lacking = usage.unaggregated_usage(totals.series, &journals);
+                let mut rows = usage_rows(totals, &lacking);
+                add_reported(&mut rows, totals, under_way.as_ref());
+                rows
+            });
+            (usage.totals.series.0, rows.collect())
+        });
+        Ok(Response::new(v1::UsageTotalsResponse { series, rows, silent_nodes }))
+    }
+
+    async fn usage_by_day(
+        &self,
+        request: Request<v1::UsageByDayRequest>,
+    ) -> Result<Response<v1::UsageByDayResponse>, Status> {
+        let v1::UsageByDayRequest { from, to } = request.get_ref();
+        let limit = |field: &str, day: &str| -> Result<Option<Date>, Status> {
+            let day = (!day.is_empty()).then(|| parse_field(field, day));
+            day.transpose()
+        };
+        let (from, to) = (limit("from", from)?, limit("to", to)?);
+        let is_shown = |day: Option<Date>| match day {
+            Some(day) => from.is_none_or(|from| from <= day) && to.is_none_or(|to| day <= to),
+            None => from.is_none() && to.is_none(),
+        };
+        let days = self.context.consensus.read(|replica| {
+            let days = replica.ledger.usage().totals.days.iter().filter(|(day, _)| is_shown(*day));
+            let rows = days.flat_map(|(day, of_day)| {
+                of_day.counted.rows().map(move |(feature, kind, counts)| v1::UsageOfDay {
+                    day: day.map(|day| day.to_string()).unwrap_or_default(),
+                    feature: feature.to_string(),
+                    set_kind: wire_set_kind(kind).into(),
+                    counted: by_counter_name(counts),
+                })
+            });
+            rows.collect()
+        });
+        Ok(Response::new(v1::UsageByDayResponse { days }))
+    }
+
+    /// Adds to the totals what a dead node had counted, from the journal on that node's disk.
+    async fn salvage_usage(
+        &self,
+        request: Request<v1::SalvageUsageRequest>,
+    ) -> Result<Response<v1::SalvageUsageResponse>, Status> {
+        // `with_open_segment_sealed` seals the journal's open segment, so that it can be added, too.
+        let mut journal = Journal::from_bytes(&request.get_ref().journal)
+            .ok_or_else(|| Status::invalid_argument("journal: these are not bytes of a journal"))?
+            .with_open_segment_sealed();
+        let node = journal.node();
+        let (is_ours, has_live_lease) = self.context.consensus.read(|replica| {
+            (
+                replica.ledger.usage().knows_series_of(&journal),
+                replica.ledger.is_live_and_connected(node),
+            )
+        });
+        if !is_ours {
+            return Err(Status::failed_precondition(format!(
+                "the journal is that of node {node} of another cluster, or this cluster no longer \
+                 has the totals that it belongs to"
+            )));
+        }
+        if has_live_lease {
+            return Err(Status::failed_precondition(format!(
+                "node {node} has a live lease: if the node runs, it adds its usage to the totals \
+                 itself; if the node is dead, try again in a moment"
+            )));
+        }
+        let (found, mut refused) = (journal.sealed().count(), 0);
+        while let Some(segment) = journal.oldest_sealed().cloned() {
+            let number = segment.number;
+            match commit_with_retry(&self.context, Command::AggregateUsage { node, segment })
+                .await?
+            {
+                Ok(CommandOutcome::Done) => _ = journal.on_aggregated(number),
+                Err(CommandRefusal::AlreadyAggregated { number, digest }) => {
+                    // If the totals have this very segment, it counts as added. If they have
+                    // another one with its number, `on_refused` drops all segments that are left,
+                    // and these count as refused.
+                    let segments_left = journal.sealed().count();
+                    refused += journal.on_refused(number, digest).map_or(0, |_| segments_left);
+                }
+                Err(refusal) => return Err(refusal_status(&refusal)),
+                Ok(_) => return Err(Status::internal("the ledger gave another answer")),
+            }
+        }
+        let reports: Vec<EngineReport> = journal.reports().cloned().collect();
+        for reports in reports.chunks(REPORTS_PER_COMMAND_MAX) {
+            let count = Command::CountReports { node, reports: reports.to_vec() };
+            commit_with_retry(&self.context, count)
+                .await?
+                .map_err(|refusal| refusal_status(&refusal))?;
+        }
+        Ok(Response::new(v1::SalvageUsageResponse {
+            node_id: node.0,
+            segments_folded: (found - refused) as u64,
+            segments_refused: refused as u64,
+        }))
+    }
+}
+
+impl UsageService {
+    /// The journals of all members, and the ids of the members that did not answer.
+    async fn fetch_journals(&self) -> (Vec<Journal>, Vec<u64>) {
+        let answers = self.context.fan_out(|node| self.context.fetch_journal(node)).await;
+        let silent = answers.iter().filter(|(_, journal)| journal.is_none());
+        let silent = silent.map(|(node, _)| node.0).collect();
+        (answers.into_values().flatten().collect(), silent)
+    }
+}
+
+/// The rows of one series: what its totals have, and what they are still lacking.
+fn usage_rows(totals: &SeriesUsageTotals, lacking: &UsageCounts) -> Vec<v1::UsageRow> {
+    let mut rows: BTreeMap<(FeatureId, SetKind), v1::UsageRow> = BTreeMap::new();
+    let mut row = |feature: &FeatureId, kind, counts: &CounterValues, is_folded| {
+        let row = rows.entry((feature.clone(), kind)).or_default();
+        *(if is_folded { &mut row.folded } else { &mut row.waiting }) = by_counter_name(counts);
+    };
+    totals.counted.rows().for_each(|(feature, kind, counts)| row(feature, kind, counts, true));
+    lacking.rows().for_each(|(feature, kind, counts)| row(feature, kind, counts, false));
+    let rows = rows.into_iter().map(|((feature, kind), row)| {
+        let (series, set_kind) = (totals.series.0, wire_set_kind(kind).into());
+        v1::UsageRow { series, feature: feature.into(), set_kind, ..row }
+    });
+    rows.collect()
+}
+
+/// Adds the counts that were reported to the vendor, and those that the vendor has acknowledged.
+/// `under_way` is the report that has no reply yet. Without one, everything that was reported is
+/// acknowledged.
+fn add_reported(rows: &mut [v1::UsageRow], totals: &SeriesUsageTotals, under_way: Option<&Report>) {
+    let all_series = under_way.into_iter().flat_map(Report::usage_by_series);
+    let of_these_totals = all_series.filter(|(series, _)| *series == totals.series);
+    let reported: Vec<&ReportedUse> = of_these_totals.flat_map(|(_, rows)| rows).collect();
+    for row in rows {
+        let Ok(feature) = row.feature.parse::<FeatureId>() else { continue };
+        let kind = if row.set_kind() == v1::SetKind::Backup {
+            SetKind::Backup
+        } else {
+            SetKind::Production
+        };
+        row.acknowledged = by_counter_name(&totals.acknowledged.get(&feature, kind));
+        let reported = reported.iter().find(|it| (&it.feature, it.kind) == (&feature, kind));
+        row.reported = reported.map_or_else(
+            || row.acknowledged.clone(),
+            |it| by_counter_name(&CounterValues::from(*it)),
+        );
+    }
+}
+
+/// Counters that are 0 are left out.
+fn by_counter_name(counts: &CounterValues) -> HashMap<String, u64> {
+    let counted =
+        UsageCounter::ALL.into_iter().map(|counter| (counter.as_str(), counts.get(counter)));
+    counted.filter(|(_, count)| *count > 0).map(|(name, count)| (name.to_owned(), count)).collect()
+}

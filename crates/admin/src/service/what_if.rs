@@ -1,0 +1,203 @@
+//! What would be left if a site or a node stopped, in words for operators. All commands that stop
+//! one use this answer.
+
+use leasehold_core::analysis::loss::{
+    self, DisplacedConnections, FailureDomain, LossImpact, VoterHealth,
+};
+use leasehold_core::id::NodeId;
+use leasehold_core::ledger::Ledger;
+use leasehold_node::peers::NodeReports;
+use leasehold_proto::v1;
+use tonic::Status;
+
+use crate::service::not_bootstrapped;
+use crate::service::status::LiveReports;
+
+/// Answers what would be left without `lost`. `votes` are the cluster's voters now, and `reports`
+/// are what the nodes last reported to the leader.
+pub(crate) fn what_if(
+    ledger: &Ledger,
+    lost: &FailureDomain,
+    departure: v1::Departure,
+    votes: &VoterHealth,
+    reports: &NodeReports,
+) -> Result<v1::WhatIfResponse, Status> {
+    let timings = ledger.timings().ok_or_else(not_bootstrapped)?;
+    let live = LiveReports::new(ledger, reports);
+    let left = votes_left(ledger, lost, departure, votes);
+    let moving = loss::displaced_connections(ledger, lost, &live.reports);
+    let losses =
+        loss::impact_by_feature(ledger, lost, &live.reports).into_iter().map(|(feature, loss)| {
+            // Without a majority, nobody can use what is free.
+            let nothing_left = LossImpact { in_use: loss.in_use, ..LossImpact::default() };
+            wire_loss(feature.to_string(), if left.has_quorum() { loss } else { nothing_left })
+        });
+    let backups = ledger.sets().iter().filter(|(_, set)| match lost {
+        FailureDomain::Site(site) => set.is_backup_for(site),
+        FailureDomain::Node(node) => {
+            ledger.site_of(*node).is_some_and(|site| set.is_backup_for(site))
+        }
+    });
+    let after_ms = backups.map(|(name, _)| ledger.activation_delay_ms(name)).max();
+    // A site counts as down, and its units are frozen, when the leases of its nodes have ended.
+    let lease_ms = timings.end_lease_after_ms();
+    let mut warnings = Vec::new();
+    warnings.extend(quorum_warning(lost, departure, votes, &left));
+    warnings.extend(connections_warning(lost, &moving));
+    warnings.extend(vendor_contact_warning(ledger, lost, departure));
+    Ok(v1::WhatIfResponse {
+        losses: losses.collect(),
+        backup_in_ms: lease_ms + after_ms.unwrap_or(0),
+        frozen_for_ms: lease_ms + timings.unfreeze_after_ms(),
+        complete: live.is_complete,
+        warnings,
+        votes_left: to_u32(left.reachable_count()),
+        votes_needed: to_u32(left.quorum_size()),
+        connections_moving: moving.connections,
+        connections_free: moving.is_complete.then(|| moving.total_spare()),
+    })
+}
+
+/// The warning that a new node gives its site half of the votes.
+pub(crate) fn half_of_votes_warning(ledger: &Ledger, newest: NodeId) -> Option<String> {
+    let (site, here, all) = loss::site_with_half_of_votes(ledger, newest)?;
+    Some(format!(
+        "with node {newest}, site {site} has {here} of {all} votes: if that site fails, no majority is left, and \
+         nodes grant no licenses. Add a node in another site, too"
+    ))
+}
+
+fn votes_left(
+    ledger: &Ledger,
+    lost: &FailureDomain,
+    departure: v1::Departure,
+    votes: &VoterHealth,
+) -> VoterHealth {
+    let is_lost = |node| lost.contains(ledger, node);
+    match departure {
+        v1::Departure::Unspecified => votes.clone().after_failure(is_lost),
+        v1::Departure::Removed => votes.clone().after_removal(is_lost),
+        v1::Departure::Fenced => votes.clone(),
+    }
+}
+
+fn quorum_warning(
+    lost: &FailureDomain,
+    departure: v1::Departure,
+    before: &VoterHealth,
+    left: &VoterHealth,
+) -> Option<String> {
+    if !left.has_quorum() {
+        return Some(format!("Without {lost} no majority is left: nodes grant no licenses."));
+    }
+    let could_fail = |votes: &VoterHealth| votes.reachable_count() > votes.quorum_size();
+    let is_last_spare = could_fail(before) && !could_fail(left);
+    (departure == v1::Departure::Removed && is_last_spare).then(|| {
+        format!("Without {lost}, nodes grant no licenses as soon as one of the other voters fails.")
+    })
+}
+
+fn connections_warning(lost: &FailureDomain, moving: &DisplacedConnections) -> Option<String> {
+    if !moving.exceeds_capacity() {
+        return None;
+    }
+    let room = moving.spare_by_site.iter().map(|(site, room)| format!("{room} at {site}"));
+    let room: Vec<String> = room.collect();
+    let room = if room.is_empty() { "none".to_owned() } else { room.join(", ") };
+    Some(format!(
+        "Without {lost}, engines open {} connections to other nodes, which have too few free ones: {room}. Raise \
+         `connections_max` in their [engines] section.",
+        moving.connections
+    ))
+}
+
+fn vendor_contact_warning(
+    ledger: &Ledger,
+    lost: &FailureDomain,
+    departure: v1::Departure,
+) -> Option<String> {
+    let stops = departure != v1::Departure::Fenced;
+    (stops && loss::would_lose_vendor_access(ledger, lost)).then(|| {
+        let days = ledger.contact_age(ledger.clock_ms()).limit_ms / ledger.day_ms();
+        format!(
+            "Without {lost}, no node is left that has reached the vendor: check that the others can. After {days} days \
+             without contact, no new licenses are granted."
+        )
+    })
+}
+
+fn wire_loss(feature: String, loss: LossImpact) -> v1::Loss {
+    let uncovered = loss.unreplaced_units();
+    let LossImpact { in_use: running, free, backup, frozen } = loss;
+    v1::Loss { feature, running, free, backup, frozen, uncovered }
+}
+
+fn to_u32(votes: usize) -> u32 {
+    u32::try_from(votes).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use leasehold_core::grantor::message::{ConnectionUse, GrantorReport};
+    use leasehold_core::id::Epoch;
+    use leasehold_node::peers::AgedReport;
+    use leasehold_node::testing::ledgers::cluster_ledger;
+
+    use super::*;
+
+    /// The answer for a cluster with a node in each site. `answering` says which nodes answer, and
+    /// each node has 40 connections, and room for 10 more.
+    fn what_if_without(
+        lost: FailureDomain,
+        departure: v1::Departure,
+        answering: [bool; 3],
+    ) -> v1::WhatIfResponse {
+        let ledger = cluster_ledger(&["east", "west", "central"]);
+        let votes = VoterHealth((1..).map(NodeId).zip(answering).collect());
+        let reports = ledger.leases().map(|(node, lease)| {
+            let connections = Some(ConnectionUse { open: 40, available: 10 });
+            let report = GrantorReport { connections, ..GrantorReport::default() };
+            (node, AgedReport { epoch: lease.epoch, age_ms: 0, report })
+        });
+        let reports: NodeReports = reports.collect();
+        assert!(reports.values().all(|known| known.epoch > Epoch::default()));
+        what_if(&ledger, &lost, departure, &votes, &reports).unwrap()
+    }
+
+    #[test]
+    fn the_answer_begins_with_the_majority() {
+        let central = || FailureDomain::Site("central".parse().unwrap());
+        let fails = v1::Departure::Unspecified;
+        let answer = what_if_without(central(), fails, [true, false, true]);
+        assert_eq!(
+            answer.warnings[0],
+            "Without central no majority is left: nodes grant no licenses."
+        );
+        assert_eq!((answer.votes_left, answer.votes_needed), (1, 2));
+        let answer = what_if_without(central(), fails, [true; 3]);
+        assert!(!answer.warnings[0].contains("majority"), "{:?}", answer.warnings);
+        assert_eq!((answer.votes_left, answer.votes_needed), (2, 2));
+    }
+
+    #[test]
+    fn the_answer_names_the_sites_whose_nodes_have_too_few_free_connections() {
+        let answer =
+            what_if_without(FailureDomain::Node(NodeId(1)), v1::Departure::Unspecified, [true; 3]);
+        assert_eq!((answer.connections_moving, answer.connections_free), (40, Some(20)));
+        let warning = &answer.warnings[0];
+        assert!(
+            warning.contains("open 40 connections") && warning.contains("10 at west"),
+            "{warning}"
+        );
+    }
+
+    #[test]
+    fn a_removal_that_leaves_no_vote_to_spare_is_reported_and_a_fence_costs_no_vote() {
+        let node = || FailureDomain::Node(NodeId(3));
+        let removed = what_if_without(node(), v1::Departure::Removed, [true; 3]).warnings;
+        assert!(removed[0].contains("as soon as one of the other voters fails"), "{removed:?}");
+        let fenced = what_if_without(node(), v1::Departure::Fenced, [true, true, true]);
+        assert_eq!((fenced.votes_left, fenced.votes_needed), (3, 2));
+        assert!(fenced.warnings.iter().all(|it| it.contains("connections")), "{fenced:?}");
+    }
+}

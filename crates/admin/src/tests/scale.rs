@@ -1,0 +1,380 @@
+//! Measures history and dashboard with 1,000 features, all of them in use at 100 nodes in five sites.
+//!
+//! The nodes are simulated: their reports and answers are made up once. Everything that the asked node
+//! does with them is real, from decoding their bytes to writing the page to a socket.
+
+#![allow(clippy::print_stdout)] // Figures for people.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full};
+use leasehold_actor::CancellationToken;
+use leasehold_core::entitlement::{FeatureLine, LicenseSet};
+use leasehold_core::grantor::message::{GrantorReport, PoolUse};
+use leasehold_core::id::{Incarnation, NodeId};
+use leasehold_core::ledger::command::{AllocationAction, Command};
+use leasehold_core::ledger::{Ledger, Replica};
+use leasehold_core::units::Units;
+use leasehold_core::usage::history::{ClusterRoster, HistoryRecorder, LatestNodeReport};
+use leasehold_dashboard::{AdminServices, DashboardBackend, SessionStore};
+use leasehold_local_cluster::rng::SeededRng;
+use leasehold_node::actors::history::archive::HistoryArchive;
+use leasehold_node::actors::history::query;
+use leasehold_node::calendar::Calendar;
+use leasehold_node::certificates::Certificates;
+use leasehold_node::fanout::{NodeResponses, denials, holders};
+use leasehold_node::peers::{AgedReport, NodeReports, node_reports};
+use leasehold_node::testing::ledgers;
+use leasehold_proto::internal::v1::FiguresResponse;
+use leasehold_proto::v1;
+use leasehold_storage::{DataDirectory, DirectoryOpenOptions, MembershipState};
+use leasehold_transport::{Listener, ListenerKind, ListenerLimits, Transport, serve_http};
+use prost::Message;
+use rustix::time::{ClockId, clock_gettime};
+use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tonic::body::Body;
+use tonic::codegen::http::{HeaderMap, Request, Response};
+
+use crate::access::required_role;
+use crate::doctor::store::DiagnosticRunStore;
+use crate::service::status::{self, StatusSources};
+
+/// 2026-12-20, midnight.
+const DAY_S: u64 = 1_797_724_800;
+const NODES: u64 = 100;
+const FEATURE: &str = "engine.voice-0";
+const PAGES: [&str; 14] = [
+    "/",
+    "/features",
+    "/feature?name=engine.voice-0",
+    "/nodes",
+    "/node?id=1",
+    "/sets",
+    "/engines",
+    "/denials",
+    "/usage",
+    "/events",
+    "/diagnostics",
+    "/diagnostics?run=1&compare=2",
+    "/vendor",
+    "/settings",
+];
+
+#[tokio::test]
+#[ignore = "measures a release build: make slow T=scale"]
+async fn a_day_of_a_large_cluster() {
+    let home = tempfile::tempdir().unwrap();
+    let replica = Replica { ledger: large_ledger(), ..Replica::default() };
+    let reports = record_a_day(&mut open_archive(&home), &replica.ledger);
+    let files = std::fs::read_dir(home.path().join("history")).unwrap();
+    let bytes: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
+    println!("a day of history takes {} kB on the disk of each node", bytes / 1_000);
+
+    let node = Arc::new(SimulatedFollower::new(replica, &home, reports));
+    let began = thread_cpu_time();
+    node.history(&v1::ShowHistoryRequest { last_s: 86_400, ..Default::default() });
+    println!("the peaks of all features in that day take {:?}", thread_cpu_time() - began);
+    let (address, cookie) = serve_dashboard(node).await;
+    for page in PAGES {
+        let (mut times, mut bytes) = (Vec::new(), 0);
+        for _ in 0..9 {
+            let began = thread_cpu_time();
+            let answer = http_request(address, &format!("GET {page}"), &cookie, "").await;
+            times.push(thread_cpu_time() - began);
+            assert!(answer.starts_with("HTTP/1.1 200"), "{page}: {answer}");
+            bytes = answer.len();
+        }
+        times.sort();
+        let [median, most] = [times[4], times[8]].map(|time| time.as_millis());
+        println!("{page:<30} {:>4} KiB {median:>4} ms, at most {most} ms", bytes.div_ceil(1_024));
+    }
+}
+
+fn open_archive(home: &TempDir) -> HistoryArchive {
+    let options = DirectoryOpenOptions {
+        node: NodeId(1),
+        incarnation: Incarnation([1; 16]),
+        was_moved: false,
+        was_restored: false,
+        is_rehearsal: false,
+    };
+    let directory = DataDirectory::open(home.path(), options).unwrap();
+    HistoryArchive::open(directory.history().open().unwrap()).unwrap()
+}
+
+/// The processor time of this thread, which does all the work.
+fn thread_cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap()
+}
+
+/// Each node holds units of each feature.
+fn large_ledger() -> Ledger {
+    let mut ledger = ledgers::cluster_ledger(&["a", "b", "c", "d", "e"].repeat(20));
+    let sets = (0..50).map(|set| {
+        let feature = |number| format!("engine.voice-{}", 20 * set + number).parse().unwrap();
+        let features =
+            (0..20).map(|it| FeatureLine { feature: feature(it), units: 30_000 }).collect();
+        LicenseSet {
+            features,
+            ..ledgers::production_set(&format!("set-{set}"), "2026-01-01", "2028-01-01", 1)
+        }
+    });
+    ledgers::apply(&mut ledger, &ledgers::install_command(1, sets.collect()));
+    let units = Units::new(300).unwrap();
+    let draws: Vec<AllocationAction> =
+        ledger.pools().keys().map(|pool| AllocationAction::Draw { pool: *pool, units }).collect();
+    for (node, epoch) in ledger.leases().map(|(node, it)| (node, it.epoch)).collect::<Vec<_>>() {
+        for (operation, actions) in (1..).zip(draws.chunks(500).map(<[_]>::to_vec)) {
+            ledgers::apply(&mut ledger, &Command::Operate { node, epoch, operation, actions });
+        }
+    }
+    ledger
+}
+
+/// Records a day with few calls at night. Returns the last reports.
+fn record_a_day(archive: &mut HistoryArchive, ledger: &Ledger) -> NodeReports {
+    let (roster, mut recorder, mut rng) =
+        (ClusterRoster::from_ledger(ledger), HistoryRecorder::default(), SeededRng::new(7));
+    let report = |epoch| AgedReport { epoch, age_ms: 0, report: GrantorReport::default() };
+    let mut reports: NodeReports =
+        ledger.leases().map(|(node, it)| (node, report(it.epoch))).collect();
+    let [mut sampling, mut keeping] = [Duration::ZERO; 2];
+    for half_minute in 0..=2 * 1_440 {
+        let is_day = (8..20).contains(&(half_minute / 120));
+        for known in reports.values_mut() {
+            let next = (1..).zip(ledger.pools().keys()).map(|(rank, pool)| {
+                let calls = if is_day { 200_000 } else { 20_000 } / rank;
+                let in_use = after_half_a_minute(
+                    &mut rng,
+                    known.report.pools.get_or_default(*pool).in_use,
+                    calls,
+                );
+                (*pool, PoolUse { in_use, free: 0 })
+            });
+            known.report.pools = next.collect();
+        }
+        let used = reports.iter().map(|(id, it)| {
+            (*id, LatestNodeReport { report: &it.report, epoch: it.epoch, age_ms: 0 })
+        });
+        let began = thread_cpu_time();
+        let over = recorder.sample(DAY_S + 30 * half_minute, &roster, &used.collect());
+        sampling += thread_cpu_time() - began;
+        if let Some(mut minute) = over {
+            // The leader takes 30 samples a minute, and not two, so the stored sums are 15 times as large.
+            minute.record.coverage_s.values_mut().for_each(|known_s| *known_s *= 15);
+            let used = minute.record.used.values_mut().flat_map(BTreeMap::values_mut);
+            used.for_each(|used| used.unit_s *= 15);
+            let began = thread_cpu_time();
+            archive.store_minute(&minute).unwrap();
+            keeping += thread_cpu_time() - began;
+        }
+    }
+    println!("the leader takes {:?} for each sample", sampling / (2 * 1_440));
+    println!("a node takes {:?} to keep a minute", keeping / 1_440);
+    reports
+}
+
+/// A call takes three minutes on average. `calls` is the average number at a time, in thousandths.
+fn after_half_a_minute(rng: &mut SeededRng, in_use: u64, calls: u64) -> u64 {
+    let ended = (0..in_use).filter(|_| rng.below(6) == 0).count() as u64;
+    // A sixth of the calls begin in that time. Thousandths are rounded up or down by chance.
+    let begun = (rng.below(calls / 3 + 1) + rng.below(1_000)) / 1_000;
+    in_use - ended + begun
+}
+
+/// A follower, and the bytes that other nodes answer it.
+struct SimulatedFollower {
+    replica: Replica,
+    archive: HistoryArchive,
+    runs: Mutex<DiagnosticRunStore>,
+    node_reports: Bytes,
+    holders: Vec<u8>,
+    denials: Vec<u8>,
+    /// Whole answers, by the name of the request.
+    canned_responses: BTreeMap<&'static str, Bytes>,
+}
+
+impl SimulatedFollower {
+    fn new(replica: Replica, home: &TempDir, reports: NodeReports) -> Self {
+        let [client, feature, site] = ["ivr-1234.east.example", FEATURE, "a"].map(str::to_owned);
+        let holder =
+            v1::Holder { client: client.clone(), feature, site, node_id: 1, ..Default::default() };
+        let holders = v1::ListHoldersResponse {
+            holders: vec![holder; 50],
+            count: 5_000,
+            ..Default::default()
+        };
+        let wanted = vec![v1::WantedUnits { feature: FEATURE.to_owned(), units: 1 }];
+        let denied = v1::DeniedCheckout { client, wanted, node_id: 1, ..Default::default() };
+        let denials =
+            v1::ListDenialsResponse { denials: vec![denied; 100], silent_nodes: Vec::new() };
+        let text = "node 17 at site b has opened a lease with epoch 4711".to_owned();
+        let event = v1::Event {
+            text: text.clone(),
+            kind: "lease.opened".to_owned(),
+            node_id: 1,
+            ..Default::default()
+        };
+        let entry =
+            v1::AuditEntry { action: "RemoveNode".to_owned(), detail: text, ..Default::default() };
+        let mut runs = DiagnosticRunStore::new(NodeId(1), home.path().join("diagnostics"));
+        for _ in 0..2 {
+            runs.add(full_diagnostic_run());
+        }
+        let sets = status::wire_sets(&replica.ledger);
+        let made_up = [
+            ("Events", grpc_frame(&v1::EventsResponse { event: Some(event) }).repeat(1_000).into()),
+            (
+                "ListAudit",
+                grpc_frame(&v1::ListAuditResponse {
+                    entries: vec![entry; 100],
+                    ..Default::default()
+                }),
+            ),
+            ("ListSets", grpc_frame(&v1::ListSetsResponse { sets: sets.clone() })),
+            (
+                "ShowEntitlement",
+                grpc_frame(&v1::ShowEntitlementResponse { sets, ..Default::default() }),
+            ),
+        ];
+        let (holders, denials) = (holders.encode_to_vec(), denials.encode_to_vec());
+        Self {
+            replica,
+            archive: open_archive(home),
+            runs: Mutex::new(runs),
+            node_reports: node_reports::pack((reports, BTreeMap::new()), true)
+                .unwrap()
+                .encode_to_vec()
+                .into(),
+            holders,
+            denials,
+            canned_responses: made_up.into(),
+        }
+    }
+
+    fn answer(&self, method: &str, request: &[u8]) -> Bytes {
+        match method {
+            "Status" => {
+                let response = FiguresResponse::decode(self.node_reports.clone()).unwrap();
+                let sources =
+                    StatusSources::for_follower(node_reports::unpack(response).unwrap().0);
+                let standing = MembershipState::Member {
+                    cluster: ledgers::CLUSTER,
+                    generation: Default::default(),
+                };
+                grpc_frame(&status::status_from_replica(
+                    &self.replica,
+                    standing,
+                    &sources,
+                    &Certificates::default(),
+                ))
+            }
+            "ShowHistory" => grpc_frame(&self.history(&Message::decode(request).unwrap())),
+            "ShowDiagnostics" => grpc_frame(
+                &self.runs.lock().unwrap().show(Message::decode(request).unwrap()).unwrap(),
+            ),
+            "ListHolders" => grpc_frame(&holders::merge_responses(
+                answers_from_all_nodes(&self.holders),
+                &Message::decode(request).unwrap(),
+            )),
+            "ListDenials" => grpc_frame(&denials::merge_responses(
+                answers_from_all_nodes(&self.denials),
+                &Message::decode(request).unwrap(),
+            )),
+            other => self.canned_responses.get(other).cloned().unwrap_or_else(|| grpc_frame(&())),
+        }
+    }
+
+    fn history(&self, request: &v1::ShowHistoryRequest) -> v1::ShowHistoryResponse {
+        query::run_query(&self.archive, None, &Calendar::default(), DAY_S + 86_400, request)
+            .unwrap()
+    }
+}
+
+/// A run in which each node has checked its path to each other node.
+fn full_diagnostic_run() -> v1::DiagnosticRun {
+    let result = v1::DiagnosticResult::Passed.into();
+    let step = v1::DiagnosticStep {
+        result,
+        seen: "connected to 192.0.2.17:7402".to_owned(),
+        ..Default::default()
+    };
+    let paths = (0..NODES * NODES).map(|number| v1::DiagnosticPath {
+        from_node: number / NODES + 1,
+        to_node: number % NODES + 1,
+        address: "node-17.b.example:7402".to_owned(),
+        result,
+        steps: vec![step.clone(); 7],
+        ..Default::default()
+    });
+    v1::DiagnosticRun { paths: paths.collect(), ..Default::default() }
+}
+
+fn answers_from_all_nodes<T: Message + Default>(answer: &[u8]) -> NodeResponses<T> {
+    (1..=NODES).map(|node| (NodeId(node), T::decode(answer).ok())).collect()
+}
+
+/// A message as gRPC sends it.
+fn grpc_frame(message: &impl Message) -> Bytes {
+    let length = u32::try_from(message.encoded_len()).unwrap().to_be_bytes();
+    [&[0][..], &length, &message.encode_to_vec()].concat().into()
+}
+
+/// Serves the dashboard, and signs in. Returns its address and the cookie.
+async fn serve_dashboard(node: Arc<SimulatedFollower>) -> (SocketAddr, String) {
+    let services = AdminServices::new(tower::service_fn(move |request: Request<Body>| {
+        let node = Arc::clone(&node);
+        async move {
+            let (head, body) = request.into_parts();
+            let request = body.collect().await.unwrap().to_bytes();
+            let answer = node.answer(head.uri.path().rsplit('/').next().unwrap(), &request[5..]);
+            let ok = HeaderMap::from_iter([("grpc-status".parse().unwrap(), 0.into())]);
+            let body = Full::new(answer).with_trailers(std::future::ready(Some(Ok(ok))));
+            Ok::<_, Infallible>(Response::new(Body::new(body)))
+        }
+    }));
+    let (kind, sessions, stop) =
+        (ListenerKind::Dashboard, SessionStore::default(), CancellationToken::new());
+    let listener = Listener::bind(
+        kind,
+        ([127, 0, 0, 1], 0).into(),
+        Transport::PlainText,
+        ListenerLimits::for_kind(kind),
+    )
+    .unwrap();
+    let (address, link) = (listener.address(), sessions.create_link(None, None).unwrap());
+    let audit = Arc::new(drop);
+    let backend = DashboardBackend {
+        services,
+        required_role,
+        record_audit: audit,
+        sessions,
+        node_id: 1,
+        port: 0,
+        is_encrypted: false,
+        shutdown: stop.clone(),
+    };
+    tokio::spawn(serve_http(listener, leasehold_dashboard::router(backend), stop));
+    let answer = http_request(address, "POST /sign-in", "", &format!("token={link}")).await;
+    let (_, cookie) = answer.split_once("set-cookie: ").unwrap();
+    (address, cookie.split(';').next().unwrap().to_owned())
+}
+
+async fn http_request(address: SocketAddr, request: &str, cookie: &str, body: &str) -> String {
+    let length = body.len();
+    let request = format!(
+        "{request} HTTP/1.1\r\nhost: node\r\norigin: http://node\r\ncookie: {cookie}\r\n\
+         content-length: {length}\r\nconnection: close\r\n\r\n{body}"
+    );
+    let (mut stream, mut answer) = (TcpStream::connect(address).await.unwrap(), String::new());
+    stream.write_all(request.as_bytes()).await.unwrap();
+    stream.read_to_string(&mut answer).await.unwrap();
+    answer
+}

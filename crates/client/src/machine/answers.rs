@@ -1,0 +1,451 @@
+//! What an answer, or a missing answer, does to a session.
+
+use leasehold_proto::v1::{self, checkin_answer, checkout_answer, renew_answer};
+use leasehold_types::sdk_contract::RENEWALS_PER_TTL;
+
+use super::session::{HeldStage, SessionStage};
+use super::verdict::{self, CheckoutVerdict, RenewVerdict};
+use super::{
+    CheckoutKey, ClientMachine, ClientNotice, InFlightCall, RpcAnswers, RpcFailure, RpcId,
+};
+use crate::error::{CheckinError, CheckoutError, Denial};
+use crate::router::NodeIndex;
+
+/// The limits for the retry time that a node gives, and the default if it gives none.
+const RETRY_MS_MIN: u64 = 250;
+const RETRY_MS_MAX: u64 = 5_000;
+const RETRY_MS_DEFAULT: u64 = 1_000;
+
+/// The request that an answer belongs to.
+#[derive(Clone, Copy)]
+struct AnsweredRequest {
+    call: RpcId,
+    node: NodeIndex,
+    sent_ms: u64,
+}
+
+impl ClientMachine {
+    /// Handles the end of a request: its answers, or its failure.
+    pub fn on_call_ended(
+        &mut self,
+        now_ms: u64,
+        call: RpcId,
+        result: Result<RpcAnswers, RpcFailure>,
+    ) {
+        let Some(InFlightCall { node, sent_ms, keys }) = self.in_flight.remove(&call) else {
+            return;
+        };
+        let source = AnsweredRequest { call, node, sent_ms };
+        match result {
+            Ok(answers) => {
+                if self.router.on_success(node) {
+                    self.retry_deferred_sessions(now_ms);
+                }
+                self.on_answers(now_ms, source, &keys, answers);
+            }
+            Err(failure) => {
+                self.router.on_failure(now_ms, node, sent_ms);
+                self.on_report_ended(now_ms, call, None);
+                for key in keys {
+                    self.on_failed(now_ms, source, key, &failure);
+                }
+            }
+        }
+        self.tick(now_ms);
+    }
+
+    fn on_answers(
+        &mut self,
+        now_ms: u64,
+        source: AnsweredRequest,
+        keys: &[CheckoutKey],
+        answers: RpcAnswers,
+    ) {
+        let answered = match answers {
+            RpcAnswers::Checkout(answers) => for_each_answer(keys, answers, |key, answer| {
+                self.on_checkout_answer(now_ms, source, key, answer);
+            }),
+            RpcAnswers::Renew(answers) => for_each_answer(keys, answers, |key, answer| {
+                self.on_renew_answer(now_ms, source, key, answer);
+            }),
+            RpcAnswers::Checkin(answers) => for_each_answer(keys, answers, |key, answer| {
+                self.on_checkin_answer(now_ms, source, key, answer);
+            }),
+            RpcAnswers::Health { is_serving } => {
+                self.router.on_health(now_ms, source.node, is_serving);
+                0
+            }
+            RpcAnswers::Report(answer) => {
+                self.on_report_ended(now_ms, source.call, Some(answer));
+                0
+            }
+        };
+        // Items without an answer count as failed.
+        let detail = format!("the node answered {answered} of {} items", keys.len());
+        let failure = RpcFailure { was_not_done: false, detail };
+        for key in &keys[answered..] {
+            self.on_failed(now_ms, source, *key, &failure);
+        }
+    }
+
+    fn on_checkout_answer(
+        &mut self,
+        now_ms: u64,
+        source: AnsweredRequest,
+        key: CheckoutKey,
+        answer: v1::CheckoutAnswer,
+    ) {
+        let is_awaited = self.clear_in_flight_call(key, source.call);
+        match answer.answer {
+            Some(checkout_answer::Answer::Granted(granted)) => {
+                let valid_until_ms = verdict::valid_until(source.sent_ms, granted.valid_for_ms);
+                if is_awaited && now_ms < valid_until_ms {
+                    let takes_reports = granted.takes_reports;
+                    self.become_held(now_ms, source, key, granted.receipt.into(), valid_until_ms);
+                    if let Some(session) = self.sessions.get_mut(&key).filter(|_| takes_reports) {
+                        session.has_numbered_reports = true;
+                        self.reports.expect_usage();
+                    }
+                } else {
+                    self.check_in_orphan(now_ms, granted.receipt.into(), source.node);
+                    self.on_late_grant(now_ms, key, is_awaited);
+                }
+            }
+            Some(checkout_answer::Answer::Denied(denied)) if is_awaited => {
+                self.on_checkout_denied(now_ms, source, key, denied.into());
+            }
+            None if is_awaited => {
+                self.on_checkout_denied(now_ms, source, key, Denial::unspecified());
+            }
+            Some(checkout_answer::Answer::Denied(_)) | None => {}
+        }
+        self.check_in_if_guard_dropped(now_ms, key);
+    }
+
+    /// Handles a license that had expired before its answer arrived. This happens if the engine was
+    /// stalled for a checkout's whole lifetime. If the session still waits for a license, it asks
+    /// again, with a new request id.
+    fn on_late_grant(&mut self, now_ms: u64, key: CheckoutKey, is_awaited: bool) {
+        let request_id = self.new_request_id();
+        let Some(session) = self.sessions.get_mut(&key).filter(|_| is_awaited) else { return };
+        session.set_next_attempt(now_ms + RETRY_MS_MIN);
+        match &mut session.stage {
+            SessionStage::Asking(asking) => {
+                asking.request_id = request_id;
+                asking.last_failure = "the license expired before the answer arrived".to_owned();
+            }
+            SessionStage::Lapsed(lapsed) => lapsed.request_id = request_id,
+            SessionStage::Held(_) | SessionStage::Ending(_) => {}
+        }
+        self.reschedule(key);
+    }
+
+    fn on_checkout_denied(
+        &mut self,
+        now_ms: u64,
+        source: AnsweredRequest,
+        key: CheckoutKey,
+        denial: Denial,
+    ) {
+        let request_id = self.new_request_id();
+        let verdict = verdict::for_checkout(denial.reason);
+        let pause_ms = match verdict {
+            CheckoutVerdict::Final => self.router.jitter(retry_delay_ms(&denial)),
+            CheckoutVerdict::TryOtherNode | CheckoutVerdict::AvoidNode => 0,
+        };
+        let Some(session) = self.sessions.get_mut(&key) else { return };
+        match verdict {
+            CheckoutVerdict::Final => {}
+            CheckoutVerdict::TryOtherNode => {
+                session.denied_until.insert(source.node, now_ms + retry_delay_ms(&denial));
+            }
+            CheckoutVerdict::AvoidNode => {
+                self.router.avoid(now_ms, source.node, retry_delay_ms(&denial));
+            }
+        }
+        session.set_next_attempt(now_ms + pause_ms);
+        match &mut session.stage {
+            SessionStage::Asking(_) if verdict == CheckoutVerdict::Final => {
+                self.fail_checkout(key, CheckoutError::Denied(denial));
+            }
+            // A retry needs a new request id, because the old one would get the same denial.
+            SessionStage::Asking(asking) => {
+                asking.request_id = request_id;
+                asking.last_denial = Some(denial);
+            }
+            SessionStage::Lapsed(lapsed) => {
+                // With the same id, nodes count all attempts as one caller that waits for a unit.
+                if denial.reason != v1::Reason::Exhausted {
+                    lapsed.request_id = request_id;
+                }
+                let since_ms = lapsed.since_ms;
+                self.notices.push(ClientNotice::Lapsed { key, since_ms, denied: Some(denial) });
+            }
+            SessionStage::Held(_) | SessionStage::Ending(_) => {}
+        }
+        self.reschedule(key);
+    }
+
+    fn become_held(
+        &mut self,
+        now_ms: u64,
+        source: AnsweredRequest,
+        key: CheckoutKey,
+        receipt: Vec<u8>,
+        valid_until_ms: u64,
+    ) {
+        let Some(session) = self.sessions.get_mut(&key) else { return };
+        // If the guard is gone, `ClientMachine::depart` has counted the overrun already.
+        if let SessionStage::Lapsed(lapsed) = &session.stage
+            && !session.is_guard_dropped
+        {
+            session.overrun_ms += now_ms.saturating_sub(lapsed.since_ms);
+        }
+        let sent_ms = source.sent_ms;
+        session.stage = SessionStage::Held(HeldStage {
+            receipt,
+            node: source.node,
+            extension_sent_ms: sent_ms,
+            valid_until_ms,
+            next_try_ms: renewal_time_ms(sent_ms, valid_until_ms),
+            planned_move: None,
+        });
+        session.denied_until.clear();
+        if !session.is_guard_dropped {
+            self.notices.push(ClientNotice::Granted { key, sent_ms, valid_until_ms });
+        }
+        self.reschedule(key);
+    }
+
+    fn on_renew_answer(
+        &mut self,
+        now_ms: u64,
+        source: AnsweredRequest,
+        key: CheckoutKey,
+        answer: v1::RenewAnswer,
+    ) {
+        let is_awaited = self.clear_in_flight_call(key, source.call);
+        match answer.answer {
+            Some(renew_answer::Answer::Renewed(renewed)) => {
+                self.on_renewed(now_ms, source, key, is_awaited, renewed);
+            }
+            Some(renew_answer::Answer::Denied(denied)) if is_awaited => {
+                self.on_renewal_denied(now_ms, source, key, &denied.into());
+            }
+            None if is_awaited => {
+                self.on_renewal_denied(now_ms, source, key, &Denial::unspecified());
+            }
+            Some(renew_answer::Answer::Denied(_)) | None => {}
+        }
+        self.check_in_if_guard_dropped(now_ms, key);
+    }
+
+    fn on_renewed(
+        &mut self,
+        now_ms: u64,
+        source: AnsweredRequest,
+        key: CheckoutKey,
+        is_awaited: bool,
+        renewed: v1::Renewed,
+    ) {
+        let promised_until_ms = verdict::valid_until(source.sent_ms, renewed.valid_for_ms);
+        let has_new_receipt = !renewed.receipt.is_empty();
+        let Some(session) = self.sessions.get_mut(&key) else {
+            return self.check_in_orphan_if_any(now_ms, source, renewed.receipt.into());
+        };
+        let is_departed = session.is_guard_dropped;
+        match &mut session.stage {
+            // A renewal counts if its answer arrived before the deadline. If the guard is gone, the
+            // deadline does not matter: the receipt is needed only for the check-in.
+            SessionStage::Held(held)
+                if is_awaited && (now_ms < held.valid_until_ms || is_departed) =>
+            {
+                if has_new_receipt {
+                    held.receipt = renewed.receipt.into();
+                }
+                if held.node != source.node {
+                    (held.node, held.planned_move) = (source.node, None);
+                }
+                held.extension_sent_ms = source.sent_ms;
+                held.valid_until_ms = held.valid_until_ms.max(promised_until_ms);
+                held.next_try_ms = renewal_time_ms(source.sent_ms, held.valid_until_ms);
+                session.denied_until.clear();
+                let valid_until_ms = held.valid_until_ms;
+                if !is_departed {
+                    self.notices.push(ClientNotice::Extended { key, valid_until_ms });
+                }
+                self.reschedule(key);
+            }
+            // The answer arrived after the deadline. The node has extended the checkout all the
+            // same, so the book checks it in.
+            SessionStage::Held(held) if is_awaited => {
+                let (since_ms, old) = (held.valid_until_ms, held.receipt.clone());
+                let receipt = if has_new_receipt { renewed.receipt.into() } else { old };
+                self.check_in_orphan_if_any(now_ms, source, receipt);
+                self.become_lapsed(now_ms, key, since_ms);
+            }
+            // The answer arrived after the license had lapsed. The node has extended the old
+            // receipt, so the book checks that receipt in.
+            SessionStage::Lapsed(lapsed) if !has_new_receipt => {
+                let receipt = lapsed.receipt.clone();
+                self.check_in_orphan_if_any(now_ms, source, receipt);
+            }
+            // The session no longer waits for this answer. If there is a new receipt, the book
+            // checks it in.
+            SessionStage::Lapsed(_)
+            | SessionStage::Held(_)
+            | SessionStage::Asking(_)
+            | SessionStage::Ending(_) => {
+                self.check_in_orphan_if_any(now_ms, source, renewed.receipt.into());
+            }
+        }
+    }
+
+    fn check_in_orphan_if_any(&mut self, now_ms: u64, source: AnsweredRequest, receipt: Vec<u8>) {
+        if !receipt.is_empty() {
+            self.check_in_orphan(now_ms, receipt, source.node);
+        }
+    }
+
+    fn on_renewal_denied(
+        &mut self,
+        now_ms: u64,
+        source: AnsweredRequest,
+        key: CheckoutKey,
+        denial: &Denial,
+    ) {
+        let Some(session) = self.sessions.get_mut(&key) else { return };
+        session.restore_in_flight_usage();
+        let is_departed = session.is_guard_dropped;
+        let SessionStage::Held(held) = &mut session.stage else { return };
+        if held.is_moving(source.sent_ms) {
+            held.on_move_denied(now_ms, denial.reason, retry_delay_ms(denial), &mut self.router);
+            self.reschedule(key);
+            return;
+        }
+        match verdict::for_renewal(denial.reason) {
+            // The guard is gone, so the caller goes on with the check-in.
+            RenewVerdict::CheckoutEnded if is_departed => {}
+            RenewVerdict::CheckoutEnded => {
+                let since_ms = held.valid_until_ms.min(now_ms);
+                self.become_lapsed(now_ms, key, since_ms);
+            }
+            RenewVerdict::TryOtherNode => {
+                session.denied_until.insert(source.node, now_ms + retry_delay_ms(denial));
+                held.next_try_ms = now_ms;
+                self.reschedule(key);
+            }
+        }
+    }
+
+    fn on_checkin_answer(
+        &mut self,
+        now_ms: u64,
+        source: AnsweredRequest,
+        key: CheckoutKey,
+        answer: v1::CheckinAnswer,
+    ) {
+        self.clear_in_flight_call(key, source.call);
+        let Some(checkin_answer::Answer::Denied(denied)) = answer.answer else {
+            return self.finish_checkin(key, Ok(()));
+        };
+        let denial = Denial::from(denied);
+        if !verdict::checkin_may_be_retried(denial.reason) {
+            return self.finish_checkin(key, Err(CheckinError::Denied(denial)));
+        }
+        let Some(session) = self.sessions.get_mut(&key) else { return };
+        session.restore_in_flight_usage();
+        if let SessionStage::Ending(ending) = &mut session.stage {
+            session.denied_until.retain(|_, until_ms| *until_ms > now_ms);
+            session.denied_until.insert(source.node, now_ms + retry_delay_ms(&denial));
+            ending.next_try_ms = now_ms;
+            ending.last_failure = denial.to_string();
+        }
+        self.reschedule(key);
+    }
+
+    fn on_failed(
+        &mut self,
+        now_ms: u64,
+        source: AnsweredRequest,
+        key: CheckoutKey,
+        failure: &RpcFailure,
+    ) {
+        if !self.clear_in_flight_call(key, source.call) {
+            return;
+        }
+        let Some(session) = self.sessions.get_mut(&key) else { return };
+        session.set_next_attempt(now_ms);
+        match &mut session.stage {
+            SessionStage::Asking(asking) => asking.last_failure.clone_from(&failure.detail),
+            SessionStage::Ending(ending) => ending.last_failure.clone_from(&failure.detail),
+            SessionStage::Held(held) => held.cancel_due_move(now_ms),
+            SessionStage::Lapsed(_) => {}
+        }
+        if failure.was_not_done {
+            session.restore_in_flight_usage();
+        }
+        self.reschedule(key);
+        self.check_in_if_guard_dropped(now_ms, key);
+    }
+
+    /// Records that the request has ended. Returns whether the session was still waiting for it.
+    fn clear_in_flight_call(&mut self, key: CheckoutKey, call: RpcId) -> bool {
+        let Some(session) = self.sessions.get_mut(&key) else { return false };
+        let is_awaited = session.in_flight_call == Some(call);
+        if is_awaited {
+            session.in_flight_call = None;
+            self.reschedule(key);
+        }
+        is_awaited
+    }
+
+    /// Begins the check-in if the guard is gone and no request is in progress.
+    fn check_in_if_guard_dropped(&mut self, now_ms: u64, key: CheckoutKey) {
+        let can_end =
+            |session: &super::Session| session.is_guard_dropped && session.in_flight_call.is_none();
+        if self.sessions.get(&key).is_some_and(can_end) {
+            self.become_ending(now_ms, key);
+            self.reschedule(key);
+        }
+    }
+
+    /// Retries at once all sessions that were waiting for a node, because a node has recovered.
+    fn retry_deferred_sessions(&mut self, now_ms: u64) {
+        let waiting_key = |(key, session): (&CheckoutKey, &super::Session)| {
+            (session.is_deferred && session.in_flight_call.is_none()).then_some(*key)
+        };
+        let keys: Vec<CheckoutKey> = self.sessions.iter().filter_map(waiting_key).collect();
+        for key in keys {
+            if let Some(session) = self.sessions.get_mut(&key) {
+                session.is_deferred = false;
+                session.set_next_attempt(now_ms);
+            }
+            self.reschedule(key);
+        }
+    }
+}
+
+/// Calls `on` for each key with its answer. Returns how many keys have an answer.
+fn for_each_answer<Answer>(
+    keys: &[CheckoutKey],
+    answers: Vec<Answer>,
+    mut on: impl FnMut(CheckoutKey, Answer),
+) -> usize {
+    let answered = keys.len().min(answers.len());
+    for (key, answer) in keys.iter().zip(answers) {
+        on(*key, answer);
+    }
+    answered
+}
+
+fn renewal_time_ms(sent_ms: u64, valid_until_ms: u64) -> u64 {
+    sent_ms + valid_until_ms.saturating_sub(sent_ms) / RENEWALS_PER_TTL
+}
+
+fn retry_delay_ms(denial: &Denial) -> u64 {
+    match denial.retry_after_ms {
+        0 => RETRY_MS_DEFAULT,
+        asked_ms => asked_ms.clamp(RETRY_MS_MIN, RETRY_MS_MAX),
+    }
+}

@@ -1,0 +1,432 @@
+//! The engine's book of checkouts. It decides what to ask which node and when, and what an answer
+//! means. It performs no I/O: the current time and all random values are arguments.
+//!
+//! A session is the checkout of one guard. These are its stages:
+//!
+//! ```text
+//!           granted            deadline passed, or a node reports that the checkout has ended
+//!  Asking ───────────▶ Held ──────────────────────────▶ Lapsed
+//!    │ denied           │ ▲          granted again         │
+//!    ▼                  │ └──────────────────────────────── ┤
+//!  (error)              └─────▶ Ending ◀─────────────────── ┘ guard dropped
+//! ```
+//!
+//! [`crate::Client`] has a task that performs the book's decisions. A program with its own clock
+//! and network, such as the simulator, drives the book itself.
+//!
+//! Invariants:
+//! * A license is valid only in `Held` and before its `valid_until_ms`.
+//! * An answer that arrives after that deadline extends nothing. If a node grants or renews a
+//!   checkout with such an answer, the book checks it in.
+//! * A session waits for the answer of at most one request at a time.
+
+mod answers;
+mod moves;
+mod reports;
+mod sending;
+mod session;
+#[cfg(test)]
+mod tests;
+mod verdict;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use leasehold_proto::v1;
+pub use reports::ReportAnswer;
+use reports::ReportOutbox;
+pub use session::CheckoutTerms;
+use session::{AskingStage, EndingStage, LapsedStage, Session, SessionStage};
+
+use crate::error::{CheckinError, CheckoutError, Denial};
+pub use crate::router::{NodeIndex, Router};
+pub use crate::usage::Unreported;
+
+/// The number of a session within its client. The session's guard has the same number.
+pub type CheckoutKey = u64;
+/// The number of a gRPC request within its client.
+pub type RpcId = u64;
+
+/// A gRPC request to a node.
+#[derive(Clone, Debug, PartialEq)]
+pub struct OutgoingRpc {
+    pub id: RpcId,
+    pub node: NodeIndex,
+    /// How long the request may take.
+    pub deadline_ms: u64,
+    pub items: RpcItems,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum RpcItems {
+    Checkout(Vec<v1::CheckoutItem>),
+    Renew(Vec<v1::RenewItem>),
+    Checkin(Vec<v1::CheckinItem>),
+    /// Asks whether the node grants licenses. This needs no checkout.
+    Health,
+    /// Reports the work done under checkouts.
+    Report {
+        number: u64,
+        items: Vec<v1::ReportItem>,
+        /// How long ago the oldest of this work was done.
+        age_ms: u64,
+    },
+}
+
+/// The answers of a node, in the order of the items.
+#[derive(Clone, Debug)]
+pub enum RpcAnswers {
+    Checkout(Vec<v1::CheckoutAnswer>),
+    Renew(Vec<v1::RenewAnswer>),
+    Checkin(Vec<v1::CheckinAnswer>),
+    Health { is_serving: bool },
+    Report(ReportAnswer),
+}
+
+/// A request that failed as a whole.
+#[derive(Clone, Debug)]
+pub struct RpcFailure {
+    /// The node certainly did nothing: the request never left the engine, or the node reports so.
+    pub was_not_done: bool,
+    pub detail: String,
+}
+
+/// An event for guards and observers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ClientNotice {
+    Granted {
+        key: CheckoutKey,
+        sent_ms: u64,
+        valid_until_ms: u64,
+    },
+    Extended {
+        key: CheckoutKey,
+        valid_until_ms: u64,
+    },
+    /// The license has expired. The first notice has no `denied`. The notice is repeated with
+    /// `denied` each time a node denies a new license.
+    Lapsed {
+        key: CheckoutKey,
+        since_ms: u64,
+        denied: Option<Denial>,
+    },
+    /// The first checkout has failed, so there is no guard.
+    Refused {
+        key: CheckoutKey,
+        error: CheckoutError,
+    },
+    /// The guard is gone. Its check-in is not sent yet.
+    Ended {
+        key: CheckoutKey,
+    },
+    CheckedIn {
+        key: CheckoutKey,
+        result: Result<(), CheckinError>,
+    },
+    /// Reported work was not counted, because something is wrong with the engine. `feature` is empty
+    /// if that concerns the whole report.
+    Uncounted {
+        feature: String,
+        reason: String,
+    },
+}
+
+/// How long to try a request. See `Deadlines` in the client's configuration.
+#[derive(Clone, Copy, Debug)]
+pub struct MachineTimeouts {
+    pub call_ms: u64,
+    pub checkout_ms: u64,
+}
+
+#[derive(Debug)]
+pub struct ClientMachine {
+    timeouts: MachineTimeouts,
+    router: Router,
+    sessions: BTreeMap<CheckoutKey, Session>,
+    /// When each session is due: the time, then the session.
+    schedule: BTreeSet<(u64, CheckoutKey)>,
+    in_flight: BTreeMap<RpcId, InFlightCall>,
+    next_key: CheckoutKey,
+    next_call: RpcId,
+    /// When to look next for better nodes for running calls.
+    next_health_check_ms: u64,
+    /// Request ids count up from a random 128-bit number, so that no two engines use the same id.
+    next_request_id: u128,
+    reports: ReportOutbox,
+    calls: Vec<OutgoingRpc>,
+    notices: Vec<ClientNotice>,
+}
+
+/// A request that has no answer yet.
+#[derive(Debug)]
+struct InFlightCall {
+    node: NodeIndex,
+    sent_ms: u64,
+    /// The sessions that the request is for, in the order of its items.
+    keys: Vec<CheckoutKey>,
+}
+
+/// The most checkouts that may wait for an answer. The queue of a node has the same limit.
+pub(crate) const MAX_PENDING_CHECKOUTS: usize = 10_000;
+/// How long the client tries to check in. This is the default lifetime of a checkout, after which
+/// the units become free anyway.
+const CHECKIN_TIMEOUT_MS: u64 = 30_000;
+
+impl ClientMachine {
+    pub fn new(patience: MachineTimeouts, router: Router, first_request: u128) -> Self {
+        Self {
+            timeouts: patience,
+            router,
+            sessions: BTreeMap::new(),
+            schedule: BTreeSet::new(),
+            in_flight: BTreeMap::new(),
+            next_key: 1,
+            next_call: 1,
+            next_health_check_ms: 0,
+            next_request_id: first_request,
+            reports: ReportOutbox::default(),
+            calls: Vec::new(),
+            notices: Vec::new(),
+        }
+    }
+
+    /// Adds a node and returns its index.
+    pub fn add_node(&mut self, is_near: bool) -> NodeIndex {
+        self.router.add(is_near)
+    }
+
+    /// Starts a checkout. Returns `None` if too many are already waiting.
+    pub fn checkout(&mut self, now_ms: u64, terms: CheckoutTerms) -> Option<CheckoutKey> {
+        let is_asking = |session: &&Session| matches!(session.stage, SessionStage::Asking(_));
+        // Counting visits all sessions, so it is done only if there are at least `MAX_PENDING_CHECKOUTS`.
+        if self.sessions.len() >= MAX_PENDING_CHECKOUTS
+            && self.sessions.values().filter(is_asking).count() >= MAX_PENDING_CHECKOUTS
+        {
+            return None;
+        }
+        let asking = AskingStage {
+            request_id: self.new_request_id(),
+            started_ms: now_ms,
+            deadline_ms: now_ms + terms.wait_ms + self.timeouts.checkout_ms,
+            next_try_ms: now_ms,
+            last_denial: None,
+            last_failure: "all license servers failed lately, and none may be asked yet".to_owned(),
+        };
+        let key = self.add_session(Session::new(terms, SessionStage::Asking(asking)));
+        self.tick(now_ms);
+        Some(key)
+    }
+
+    /// Returns where to add the usage of a checkout.
+    pub fn unreported(&self, key: CheckoutKey) -> Option<Arc<Unreported>> {
+        self.sessions.get(&key).map(|session| Arc::clone(&session.unreported))
+    }
+
+    /// Ends a session, because its guard is gone.
+    pub fn depart(&mut self, now_ms: u64, key: CheckoutKey) {
+        let Some(session) = self.sessions.get_mut(&key) else { return };
+        if session.is_guard_dropped {
+            return;
+        }
+        // Time since the deadline is overrun. The deadline may have passed since the last `tick`.
+        if let SessionStage::Held(held) = &session.stage
+            && now_ms >= held.valid_until_ms
+        {
+            session.overrun_ms += now_ms - held.valid_until_ms;
+        }
+        if let SessionStage::Lapsed(lapsed) = &session.stage {
+            session.overrun_ms += now_ms.saturating_sub(lapsed.since_ms);
+        }
+        session.is_guard_dropped = true;
+        self.notices.push(ClientNotice::Ended { key });
+        // Otherwise, the check-in follows when the request in progress has ended.
+        if session.in_flight_call.is_none() {
+            self.become_ending(now_ms, key);
+        }
+        self.reschedule(key);
+        self.tick(now_ms);
+    }
+
+    /// Does everything that is due. Call it at [`ClientMachine::next_wake`] at the latest.
+    pub fn tick(&mut self, now_ms: u64) {
+        self.check_better_nodes(now_ms);
+        let mut renewals = BTreeMap::<NodeIndex, Vec<(CheckoutKey, v1::RenewItem)>>::new();
+        let mut checkins = BTreeMap::<NodeIndex, Vec<(CheckoutKey, v1::CheckinItem)>>::new();
+        let mut targets = BTreeMap::new();
+        while let Some((due_ms, key)) = self.schedule.first().copied()
+            && due_ms <= now_ms
+        {
+            self.schedule.pop_first();
+            let Some(session) = self.sessions.get_mut(&key) else { continue };
+            session.due_ms = None;
+            // Each branch schedules the session again, ends it, or adds it to a batch. Sending the
+            // batch then schedules it.
+            match &session.stage {
+                SessionStage::Asking(_) => self.send_checkout(now_ms, key),
+                SessionStage::Lapsed(_) => self.send_checkout_after_lapse(now_ms, key),
+                SessionStage::Held(held) if held.valid_until_ms <= now_ms => {
+                    let since_ms = held.valid_until_ms;
+                    self.become_lapsed(now_ms, key, since_ms);
+                }
+                SessionStage::Held(_) => {
+                    self.batch_renewal(now_ms, key, &mut targets, &mut renewals)
+                }
+                SessionStage::Ending(_) => self.batch_checkin(now_ms, key, &mut checkins),
+            }
+        }
+        if !renewals.is_empty() {
+            self.batch_early_renewals(now_ms, &mut targets, &mut renewals);
+        }
+        self.send_batches(now_ms, renewals, RpcItems::Renew);
+        self.send_batches(now_ms, checkins, RpcItems::Checkin);
+        self.send_reports(now_ms);
+    }
+
+    /// Returns when [`ClientMachine::tick`] has something to do next, or `None` if only a new event can
+    /// change that.
+    pub fn next_wake(&self) -> Option<u64> {
+        let session = self.schedule.first().map(|(due_ms, _)| *due_ms);
+        session.into_iter().chain(self.next_report_ms()).min()
+    }
+
+    /// Takes the requests to send. Send them at once, because renewals contain the age of their
+    /// receipts.
+    pub fn take_calls(&mut self) -> Vec<OutgoingRpc> {
+        std::mem::take(&mut self.calls)
+    }
+
+    pub fn take_notices(&mut self) -> Vec<ClientNotice> {
+        std::mem::take(&mut self.notices)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.sessions.is_empty()
+    }
+
+    /// Whether there are check-ins that no node has acknowledged yet.
+    pub fn has_endings(&self) -> bool {
+        let mut sessions = self.sessions.values();
+        sessions.any(|session| {
+            session.is_guard_dropped || matches!(session.stage, SessionStage::Ending(_))
+        })
+    }
+
+    /// Returns how many sessions are asking, held, lapsed and ending.
+    pub fn counts(&self) -> [usize; 4] {
+        let mut counts = [0; 4];
+        for session in self.sessions.values() {
+            counts[match session.stage {
+                SessionStage::Asking(_) => 0,
+                SessionStage::Held(_) => 1,
+                SessionStage::Lapsed(_) => 2,
+                SessionStage::Ending(_) => 3,
+            }] += 1;
+        }
+        counts
+    }
+
+    fn become_lapsed(&mut self, now_ms: u64, key: CheckoutKey, since_ms: u64) {
+        let request_id = self.new_request_id();
+        let Some(session) = self.sessions.get_mut(&key) else { return };
+        let SessionStage::Held(held) = &mut session.stage else { return };
+        let receipt = std::mem::take(&mut held.receipt);
+        let node = held.node;
+        if session.has_numbered_reports {
+            self.reports.add_session_usage(&receipt, session);
+        }
+        session.stage = SessionStage::Lapsed(LapsedStage {
+            since_ms,
+            receipt,
+            node,
+            request_id,
+            next_try_ms: now_ms,
+        });
+        session.denied_until.clear();
+        // The session stops waiting for a renewal in progress, because its answer can't extend this
+        // license any more.
+        session.in_flight_call = None;
+        self.notices.push(ClientNotice::Lapsed { key, since_ms, denied: None });
+        self.send_checkout_after_lapse(now_ms, key);
+    }
+
+    fn become_ending(&mut self, now_ms: u64, key: CheckoutKey) {
+        let Some(session) = self.sessions.get_mut(&key) else { return };
+        let (receipt, node) = match &mut session.stage {
+            SessionStage::Held(held) => (std::mem::take(&mut held.receipt), held.node),
+            SessionStage::Lapsed(lapsed) => (std::mem::take(&mut lapsed.receipt), lapsed.node),
+            SessionStage::Asking(_) | SessionStage::Ending(_) => return,
+        };
+        // From here on, the stage `EndingStage` says that the guard is gone.
+        session.is_guard_dropped = false;
+        session.denied_until.clear();
+        if session.has_numbered_reports {
+            self.reports.add_session_usage(&receipt, session);
+        }
+        session.stage = SessionStage::Ending(EndingStage::new(now_ms, receipt, node));
+    }
+
+    /// Checks in what a node granted or renewed in an answer that arrived too late. This takes a
+    /// session of its own, which has no guard.
+    fn check_in_orphan(&mut self, now_ms: u64, receipt: Vec<u8>, node: NodeIndex) {
+        let terms = CheckoutTerms { lines: Vec::new(), wait_ms: 0, build_date: String::new() };
+        let ending = EndingStage::new(now_ms, receipt, node);
+        self.add_session(Session::new(terms, SessionStage::Ending(ending)));
+    }
+
+    fn fail_checkout(&mut self, key: CheckoutKey, error: CheckoutError) {
+        self.remove_session(key);
+        self.notices.push(ClientNotice::Refused { key, error });
+    }
+
+    fn finish_checkin(&mut self, key: CheckoutKey, result: Result<(), CheckinError>) {
+        self.remove_session(key);
+        self.notices.push(ClientNotice::CheckedIn { key, result });
+    }
+
+    fn add_session(&mut self, session: Session) -> CheckoutKey {
+        let key = self.next_key;
+        self.next_key += 1;
+        self.sessions.insert(key, session);
+        self.reschedule(key);
+        key
+    }
+
+    fn remove_session(&mut self, key: CheckoutKey) {
+        if let Some(Session { due_ms: Some(due_ms), .. }) = self.sessions.remove(&key) {
+            self.schedule.remove(&(due_ms, key));
+        }
+    }
+
+    fn reschedule(&mut self, key: CheckoutKey) {
+        let Some(session) = self.sessions.get_mut(&key) else { return };
+        let wants_at = session.next_due_ms();
+        if session.due_ms == wants_at {
+            return;
+        }
+        if let Some(due_ms) = session.due_ms {
+            self.schedule.remove(&(due_ms, key));
+        }
+        session.due_ms = wants_at;
+        if let Some(due_ms) = wants_at {
+            self.schedule.insert((due_ms, key));
+        }
+    }
+
+    fn new_request_id(&mut self) -> [u8; 16] {
+        let id = self.next_request_id;
+        self.next_request_id = self.next_request_id.wrapping_add(1);
+        id.to_be_bytes()
+    }
+}
+
+impl EndingStage {
+    fn new(now_ms: u64, receipt: Vec<u8>, node: NodeIndex) -> Self {
+        Self {
+            receipt,
+            node,
+            deadline_ms: now_ms + CHECKIN_TIMEOUT_MS,
+            next_try_ms: now_ms,
+            last_failure: "all license servers failed lately".to_owned(),
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! Decides which requests to send: one for each checkout, and batches for the renewals and
+//! check-ins of each node.
+
+use std::collections::BTreeMap;
+
+use leasehold_proto::v1;
+use leasehold_types::limits::ITEMS_PER_CALL_MAX;
+
+use super::session::{CheckoutTerms, HeldStage, SessionStage, SessionUsage};
+use super::{CheckoutKey, ClientMachine, InFlightCall, OutgoingRpc, RpcItems};
+use crate::error::{CheckinError, CheckoutError};
+use crate::router::{NodeIndex, RouteDecision};
+
+/// How long before its time a renewal may be sent, so that it shares a message with others.
+const BATCH_WINDOW_MS: u64 = 1_000;
+
+impl ClientMachine {
+    /// Sends the first checkout of a session, or gives up after its deadline.
+    pub(super) fn send_checkout(&mut self, now_ms: u64, key: CheckoutKey) {
+        let Some(session) = self.sessions.get_mut(&key) else { return };
+        let SessionStage::Asking(asking) = &mut session.stage else { return };
+        if asking.deadline_ms <= now_ms {
+            let error = match asking.last_denial.take() {
+                Some(denial) => CheckoutError::Denied(denial),
+                None => CheckoutError::Unavailable {
+                    tried_for_ms: now_ms - asking.started_ms,
+                    last: std::mem::take(&mut asking.last_failure),
+                },
+            };
+            self.fail_checkout(key, error);
+            return;
+        }
+        match self.router.route(now_ms, None, &session.denied_until) {
+            RouteDecision::WaitUntil(until_ms) => {
+                session.defer_until(until_ms);
+                self.reschedule(key);
+            }
+            RouteDecision::Node(node) => {
+                let request_id = asking.request_id;
+                let left_ms = asking.deadline_ms - now_ms;
+                let deadline_ms = (self.timeouts.call_ms + session.request.wait_ms).min(left_ms);
+                let item = checkout_item(&session.request, request_id, session.request.wait_ms);
+                self.send(now_ms, node, deadline_ms, vec![key], RpcItems::Checkout(vec![item]));
+            }
+        }
+    }
+
+    /// Sends a new checkout for a session whose license has lapsed.
+    pub(super) fn send_checkout_after_lapse(&mut self, now_ms: u64, key: CheckoutKey) {
+        let Some(session) = self.sessions.get_mut(&key) else { return };
+        let SessionStage::Lapsed(lapsed) = &mut session.stage else { return };
+        match self.router.route(now_ms, None, &session.denied_until) {
+            RouteDecision::WaitUntil(until_ms) => {
+                session.defer_until(until_ms);
+                self.reschedule(key);
+            }
+            RouteDecision::Node(node) => {
+                // `wait_ms` is 0, because the nodes' queues are for phone calls that have not
+                // begun.
+                let item = checkout_item(&session.request, lapsed.request_id, 0);
+                let deadline_ms = self.timeouts.call_ms;
+                self.send(now_ms, node, deadline_ms, vec![key], RpcItems::Checkout(vec![item]));
+            }
+        }
+    }
+
+    /// Adds the renewals that are due soon, so that an engine's renewals stay in one message.
+    pub(super) fn batch_early_renewals(
+        &mut self,
+        now_ms: u64,
+        targets: &mut BTreeMap<NodeIndex, RouteDecision>,
+        renewals: &mut BTreeMap<NodeIndex, Vec<(CheckoutKey, v1::RenewItem)>>,
+    ) {
+        let soon = (now_ms + 1, 0)..(now_ms + BATCH_WINDOW_MS, CheckoutKey::MAX);
+        let keys: Vec<CheckoutKey> = self.schedule.range(soon).map(|(_, key)| *key).collect();
+        for key in keys {
+            let is_near = self.sessions.get(&key).is_some_and(|session| match &session.stage {
+                SessionStage::Held(held) => {
+                    !session.is_deferred && held.is_renewal_due_soon(now_ms)
+                }
+                SessionStage::Asking(_) | SessionStage::Lapsed(_) | SessionStage::Ending(_) => {
+                    false
+                }
+            });
+            if is_near {
+                self.batch_renewal(now_ms, key, targets, renewals);
+            }
+        }
+    }
+
+    /// Adds a session's renewal to a batch. `targets` holds, for each node that granted checkouts,
+    /// the node that gets their renewals now. So these renewals stay together.
+    pub(super) fn batch_renewal(
+        &mut self,
+        now_ms: u64,
+        key: CheckoutKey,
+        targets: &mut BTreeMap<NodeIndex, RouteDecision>,
+        renewals: &mut BTreeMap<NodeIndex, Vec<(CheckoutKey, v1::RenewItem)>>,
+    ) {
+        let Some(session) = self.sessions.get_mut(&key) else { return };
+        let SessionStage::Held(held) = &mut session.stage else { return };
+        if session.in_flight_call.is_some() {
+            return;
+        }
+        if let Some(home) = held.due_move_target(now_ms, &self.router) {
+            // The move is optional, so it must not cost a report. The next renewal has the usage.
+            let receipt = held.receipt.clone().into();
+            let age_ms = now_ms.saturating_sub(held.extension_sent_ms);
+            session.in_flight_usage = SessionUsage::default();
+            let item = v1::RenewItem { receipt, age_ms, ..v1::RenewItem::default() };
+            renewals.entry(home).or_default().push((key, item));
+            return;
+        }
+        let denied = &mut session.denied_until;
+        denied.retain(|_, until_ms| *until_ms > now_ms);
+        let current = held.node;
+        // Sessions of the same node share a target, except those that some nodes have denied.
+        let target = if denied.is_empty() {
+            let router = &mut self.router;
+            *targets.entry(current).or_insert_with(|| router.route(now_ms, Some(current), denied))
+        } else {
+            self.router.route(now_ms, Some(current), denied)
+        };
+        match target {
+            RouteDecision::WaitUntil(until_ms) => {
+                session.defer_until(until_ms);
+                self.reschedule(key);
+            }
+            RouteDecision::Node(node) => {
+                let receipt = held.receipt.clone().into();
+                let age_ms = now_ms.saturating_sub(held.extension_sent_ms);
+                let SessionUsage { usage, overrun_ms } = session.take_usage_for_request();
+                let item = v1::RenewItem { receipt, age_ms, overrun_ms, usage };
+                renewals.entry(node).or_default().push((key, item));
+            }
+        }
+    }
+
+    pub(super) fn batch_checkin(
+        &mut self,
+        now_ms: u64,
+        key: CheckoutKey,
+        checkins: &mut BTreeMap<NodeIndex, Vec<(CheckoutKey, v1::CheckinItem)>>,
+    ) {
+        let Some(session) = self.sessions.get_mut(&key) else { return };
+        let SessionStage::Ending(ending) = &mut session.stage else { return };
+        if ending.deadline_ms <= now_ms {
+            let last = std::mem::take(&mut ending.last_failure);
+            self.finish_checkin(key, Err(CheckinError::Unavailable { last }));
+            return;
+        }
+        match self.router.route(now_ms, Some(ending.node), &session.denied_until) {
+            RouteDecision::WaitUntil(until_ms) => {
+                session.defer_until(until_ms);
+                self.reschedule(key);
+            }
+            RouteDecision::Node(node) => {
+                let receipt = ending.receipt.clone().into();
+                let SessionUsage { usage, overrun_ms } = session.take_usage_for_request();
+                let item = v1::CheckinItem { receipt, usage, overrun_ms };
+                checkins.entry(node).or_default().push((key, item));
+            }
+        }
+    }
+
+    pub(super) fn send_batches<Item>(
+        &mut self,
+        now_ms: u64,
+        batches: BTreeMap<NodeIndex, Vec<(CheckoutKey, Item)>>,
+        items_of: fn(Vec<Item>) -> RpcItems,
+    ) {
+        for (node, mut batch) in batches {
+            while !batch.is_empty() {
+                let rest = batch.split_off(batch.len().min(ITEMS_PER_CALL_MAX));
+                let (keys, items) = batch.into_iter().unzip();
+                self.send(now_ms, node, self.timeouts.call_ms, keys, items_of(items));
+                batch = rest;
+            }
+        }
+    }
+
+    pub(super) fn send(
+        &mut self,
+        now_ms: u64,
+        node: NodeIndex,
+        deadline_ms: u64,
+        keys: Vec<CheckoutKey>,
+        items: RpcItems,
+    ) {
+        let id = self.next_call;
+        self.next_call += 1;
+        // A checkout reports no usage. If it fails, the book must not take an earlier report back.
+        let reports_nothing = matches!(items, RpcItems::Checkout(_));
+        for key in &keys {
+            if let Some(session) = self.sessions.get_mut(key) {
+                session.in_flight_call = Some(id);
+                if reports_nothing {
+                    session.in_flight_usage = SessionUsage::default();
+                }
+                session.is_deferred = false;
+            }
+            self.reschedule(*key);
+        }
+        self.in_flight.insert(id, InFlightCall { node, sent_ms: now_ms, keys });
+        self.calls.push(OutgoingRpc { id, node, deadline_ms, items });
+    }
+}
+
+impl HeldStage {
+    /// Whether the renewal is due soon enough to share a message with others: within a tenth of the
+    /// license's lifetime, and within `BATCH_WINDOW_MS`.
+    fn is_renewal_due_soon(&self, now_ms: u64) -> bool {
+        let lifetime_ms = self.valid_until_ms - self.extension_sent_ms;
+        self.next_try_ms <= now_ms + (lifetime_ms / 10).min(BATCH_WINDOW_MS)
+    }
+}
+
+fn checkout_item(terms: &CheckoutTerms, request_id: [u8; 16], wait_ms: u64) -> v1::CheckoutItem {
+    v1::CheckoutItem {
+        request_id: request_id.to_vec().into(),
+        lines: terms.lines.clone(),
+        wait_ms,
+        engine_build_date: terms.build_date.clone(),
+    }
+}

@@ -1,0 +1,96 @@
+//! What a node's denial means for the engine.
+
+use leasehold_proto::v1::Reason;
+use leasehold_types::sdk_contract::usable_ms;
+
+/// Returns when a license expires. `valid_for_ms` is the lifetime that the node promised. `sent_ms`
+/// is when the client sent the attempt that the node answered.
+pub(crate) fn valid_until(sent_ms: u64, valid_for_ms: u64) -> u64 {
+    sent_ms.saturating_add(usable_ms(valid_for_ms))
+}
+
+/// What to do after a denied checkout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CheckoutVerdict {
+    /// Other nodes would answer the same. So the first checkout of a guard fails. If the guard has
+    /// lapsed, the client retries after a pause.
+    Final,
+    /// This node can't serve this request now: ask another node.
+    TryOtherNode,
+    /// This node can't serve any request now: all requests avoid it for a while.
+    AvoidNode,
+}
+
+/// What to do after a denied renewal. Only `Dead` ends a license before its deadline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RenewVerdict {
+    /// The checkout has ended and can't be renewed: check out again.
+    CheckoutEnded,
+    /// Send the renewal to another node now, and to this node again later.
+    TryOtherNode,
+}
+
+/// What a reason means for each kind of request.
+struct DenialPolicy {
+    checkout: CheckoutVerdict,
+    renewal: RenewVerdict,
+    /// Whether another node might accept a check-in that was denied for this reason, or the same
+    /// node later.
+    checkin_may_be_retried: bool,
+}
+
+/// One row for each group of reasons, so that none is forgotten.
+fn denial_policy(reason: Reason) -> DenialPolicy {
+    let (checkout, renewal, checkin_may_be_retried) = match reason {
+        // With `CutOff`, the node can't reach the leader. It may still grant units of its own site
+        // to other requests, and it may be the only node that the client reaches. So other requests
+        // don't avoid it.
+        Reason::CutOff | Reason::NotReady => {
+            (CheckoutVerdict::TryOtherNode, RenewVerdict::TryOtherNode, true)
+        }
+        Reason::Draining | Reason::Quarantined => {
+            (CheckoutVerdict::AvoidNode, RenewVerdict::TryOtherNode, true)
+        }
+        Reason::Unspecified => (CheckoutVerdict::Final, RenewVerdict::TryOtherNode, true),
+        Reason::ReceiptExpired => (CheckoutVerdict::Final, RenewVerdict::CheckoutEnded, false),
+        // `ReceiptInvalid` may come from a node of another cluster, if the configuration lists one
+        // by mistake. This denial must not end a license that the right cluster would renew.
+        Reason::ReceiptInvalid
+        | Reason::Exhausted
+        | Reason::NoEntitlement
+        | Reason::NotEntitled
+        | Reason::Quota
+        | Reason::ContractEnded
+        | Reason::MaintenanceEnded
+        | Reason::ContactLapsed
+        | Reason::RequestReused
+        | Reason::BadRequest => (CheckoutVerdict::Final, RenewVerdict::TryOtherNode, false),
+    };
+    DenialPolicy { checkout, renewal, checkin_may_be_retried }
+}
+
+pub(crate) fn for_checkout(reason: Reason) -> CheckoutVerdict {
+    denial_policy(reason).checkout
+}
+
+pub(crate) fn for_renewal(reason: Reason) -> RenewVerdict {
+    denial_policy(reason).renewal
+}
+
+pub(crate) fn checkin_may_be_retried(reason: Reason) -> bool {
+    denial_policy(reason).checkin_may_be_retried
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_license_is_valid_for_99_percent_of_its_lifetime_after_the_request_was_sent() {
+        assert_eq!(valid_until(1_000, 30_000), 1_000 + 29_700);
+        assert_eq!(valid_until(1_000, 0), 1_000);
+        assert_eq!(valid_until(7, 99), 7 + 98);
+        let most = u128::from(u64::MAX) * 99 / 100;
+        assert_eq!(u128::from(valid_until(1, u64::MAX)), 1 + most);
+    }
+}

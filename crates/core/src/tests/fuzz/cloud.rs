@@ -1,0 +1,68 @@
+//! Any commands about reports to the vendor, and the vendor's answers.
+
+use leasehold_types::exchange::ReportVerdict;
+use proptest::prelude::*;
+
+use crate::id::{NodeId, Secret, ShortText};
+use crate::ledger::Ledger;
+use crate::ledger::cloud::ReportSeed;
+use crate::ledger::cloud::command::{CloudCommand, ExchangeStep, FailedAttempt};
+use crate::ledger::cloud::tests::{StubVendor, URL, enroll_command, install_keys};
+use crate::ledger::tests::fixture::{entitlement, production_set};
+use crate::usage::Series;
+
+pub(super) fn command() -> impl Strategy<Value = CloudCommand> {
+    let body = prop::collection::vec(any::<u8>(), 0..40);
+    prop_oneof![
+        2 => (1..9_u8).prop_map(enroll_command),
+        1 => (0..10_usize)
+            .prop_map(|urls| CloudCommand::SetUrls { urls: vec![URL.parse().unwrap(); urls] }),
+        1 => any::<[u8; 32]>().prop_map(|key| CloudCommand::Rekey { identity: Secret(key) }),
+        1 => Just(CloudCommand::RequestExchange),
+        2 => (0..5_u64).prop_map(install_keys),
+        4 => (0..5_u64, body.clone(), any::<[u8; 32]>()).prop_map(|(seq, body, seed)| {
+            CloudCommand::PrepareReport { seq, body, reply_seed: Secret(seed) }
+        }),
+        4 => (body, 0..3_u32, any::<u64>()).prop_map(|(reply, parser, next)| {
+            CloudCommand::ApplyReply { reply, parser, next_series: Series(next) }
+        }),
+        1 => (0..10_usize).prop_map(|count| {
+            let (url, words) = (URL.parse().unwrap(), ShortText::from_text_lossy("no"));
+            let failure = FailedAttempt { node: NodeId(1), url, step: ExchangeStep::Tls, message: words };
+            CloudCommand::RecordFailures { failures: vec![failure; count] }
+        }),
+    ]
+}
+
+/// Changes the command into one that a correct leader would propose. `choice` picks the vendor's
+/// answer.
+pub(super) fn steer(ledger: &Ledger, command: &mut CloudCommand, choice: usize) {
+    let drawn = |seed| ReportSeed([seed; 32]);
+    if matches!(command, CloudCommand::PrepareReport { .. }) {
+        *command = ledger.next_report_command(drawn(1));
+    } else if let CloudCommand::ApplyReply { next_series, .. } = command {
+        let Ok(sealed) = ledger.sealed_report(drawn(2)) else { return };
+        // A damaged ledger may hold a damaged report, to which the vendor sends no reply.
+        if StubVendor::try_decrypt_report(&sealed.bytes).is_none() {
+            return;
+        }
+        let verdicts = [
+            ReportVerdict::Accepted,
+            ReportVerdict::Fork,
+            ReportVerdict::Retired,
+            ReportVerdict::ActivationRefused,
+        ];
+        let serial = ledger.entitlement_serial().unwrap_or(0).saturating_add(choice as u64 % 2);
+        let sets = vec![production_set("all", &[("cpa", 20), ("asr.tier1", 10)])];
+        let vendor = StubVendor {
+            verdict: verdicts[choice % verdicts.len()],
+            entitlement: Some(entitlement(serial.max(1), sets)),
+            keys: Some(StubVendor::key_set(choice as u64 % 7 + 1)),
+            has_forgotten: choice.is_multiple_of(5),
+        };
+        let answer = vendor.reply_to(&sealed.bytes);
+        if let Ok(settle) = ledger.apply_reply_command(&answer, *next_series) {
+            *command = settle;
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! The benchmark compares a checkout at a node with a bare echo of the same messages.
+//!
+//! ```text
+//!  workers ══ same client code, same TLS ══▶ a node's engines listener ─▶ service ─▶ grantor
+//!        └══ same client code, same TLS ══▶ the echo: a ready-made answer
+//! ```
+//!
+//! Both servers run in this process. Each connection is another client, as in a fleet. The runs alternate, so that a
+//! machine that becomes slower meanwhile slows both. Each round gives the ratio of node to echo,
+//! and the median of these ratios counts. The difference between this median and 1 is the cost of
+//! licensing, and of the node's limits for clients.
+
+mod echo;
+mod load;
+mod node;
+mod outstanding;
+mod report;
+mod threads;
+
+use std::time::Duration;
+
+use anyhow::Context;
+use echo::EchoServer;
+use leasehold_client::{ClientConfig, Connection, Deadlines, Endpoint, Security};
+pub use load::Load;
+use load::LoadMeasurement;
+use node::EmbeddedNode;
+pub use outstanding::{Growth, Level, measure_growth};
+use report::LatencySamples;
+pub use report::{BenchReport, Run, Side, Target};
+use threads::{MeasuredServer, run_on_engine_threads};
+
+/// What to measure.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    pub loads: Vec<Load>,
+    /// How often each load runs against the node, and against the echo if there is one.
+    pub rounds: usize,
+    /// The measured time of one run.
+    pub run: Duration,
+    /// The connections that the workers of one load share.
+    pub connections: usize,
+    pub target: BenchTarget,
+}
+
+/// The node whose checkouts are measured.
+#[derive(Clone, Debug)]
+pub enum BenchTarget {
+    /// A node that is started for this benchmark, compared with an echo.
+    Embedded { tls: bool },
+    /// A node of a running cluster that grants `feature`. It is not compared with an echo.
+    Running { endpoint: Endpoint, security: Security, feature: String },
+}
+
+/// How long a load runs before it is measured. Opening connections, filling pools and loading code
+/// are not part of a checkout's cost.
+const WARM_UP: Duration = Duration::from_millis(500);
+/// One caller is measured beside this load, to see whether it has to wait behind others.
+const BACKGROUND_LOAD: Load = Load { concurrency: 256, items: 1 };
+/// The feature that the embedded node grants.
+const FEATURE: &str = "asr.tier1";
+
+/// Measures and returns the report. `progress` gets the name of each round before it starts.
+///
+/// # Errors
+/// If the node or the echo can't be started, or if the node does not grant the units.
+pub async fn run(plan: &Plan, mut progress: impl FnMut(&str)) -> anyhow::Result<BenchReport> {
+    match &plan.target {
+        BenchTarget::Embedded { tls } => {
+            let most = plan
+                .loads
+                .iter()
+                .chain([&BACKGROUND_LOAD])
+                .map(|load| load.concurrency * load.items)
+                .max();
+            // Ten times the units that are in use at a time, so that the node can always grant.
+            let units = 10 * most.context("there is no load to measure")? as u64;
+            let node = EmbeddedNode::start(*tls, plan.connections, units, None).await?;
+            let echo = EchoServer::start(&node).await?;
+            let measured = compare_with_echo(plan, &node, &echo, &mut progress).await;
+            drop(echo);
+            node.stop().await;
+            measured
+        }
+        BenchTarget::Running { endpoint, security, feature } => {
+            let node = open_connections(endpoint, security, plan.connections)?;
+            let mut runs = Vec::new();
+            for load in &plan.loads {
+                let mut rounds = Vec::new();
+                for round in 1..=plan.rounds {
+                    progress(&format!("{load}, round {round} of {}", plan.rounds));
+                    rounds.push(
+                        load.measure(MeasuredServer::External, &node, feature, WARM_UP, plan.run)
+                            .await?,
+                    );
+                }
+                runs.push(Run::without_echo(load, &rounds));
+            }
+            let is_encrypted = !matches!(security, Security::Plain);
+            Ok(BenchReport::new(plan, Some(endpoint.address.clone()), is_encrypted, runs, None))
+        }
+    }
+}
+
+async fn compare_with_echo(
+    plan: &Plan,
+    node: &EmbeddedNode,
+    echo: &EchoServer,
+    progress: &mut impl FnMut(&str),
+) -> anyhow::Result<BenchReport> {
+    let fleet: Vec<Security> = (0..plan.connections).map(|engine| node.security(engine)).collect();
+    let on = |server, load| {
+        let endpoint =
+            if matches!(server, MeasuredServer::Echo) { echo.endpoint() } else { node.endpoint() };
+        measure(server, endpoint, fleet.clone(), load, plan.run)
+    };
+    let mut runs = Vec::new();
+    for load in &plan.loads {
+        // For each round: the result of the node, and the result of the echo.
+        let mut rounds: Vec<(LoadMeasurement, LoadMeasurement)> = Vec::new();
+        for round in 1..=plan.rounds {
+            progress(&format!("{load}, round {round} of {}", plan.rounds));
+            let (of_node, of_echo) =
+                (on(MeasuredServer::Node, *load), on(MeasuredServer::Echo, *load));
+            // The first run may change the speed of the machine for the second run. So node and
+            // echo take turns to run first.
+            rounds.push(if round % 2 == 1 {
+                let first = of_node.await?;
+                (first, of_echo.await?)
+            } else {
+                let first = of_echo.await?;
+                (of_node.await?, first)
+            });
+        }
+        runs.push(Run::with_echo(load, &rounds));
+    }
+    // Without certificates, all connections are one client.
+    let is_encrypted = !matches!(node.security(0), Security::Plain);
+    let mut beside_crowd = LatencySamples::default();
+    for round in (1..=plan.rounds).filter(|_| is_encrypted) {
+        progress(&format!("one caller beside a crowd, round {round} of {}", plan.rounds));
+        let (own, isolated) =
+            (vec![node.security(plan.connections)], Load { concurrency: 1, items: 1 });
+        let caller = measure(MeasuredServer::Node, node.endpoint(), own, isolated, plan.run);
+        let (of_caller, of_crowd) = tokio::join!(caller, on(MeasuredServer::Node, BACKGROUND_LOAD));
+        beside_crowd.append(of_crowd.and(of_caller)?.latencies);
+    }
+    Ok(BenchReport::new(
+        plan,
+        None,
+        is_encrypted,
+        runs,
+        is_encrypted.then(|| beside_crowd.percentiles()),
+    ))
+}
+
+/// Runs a load with one connection for each engine of `fleet`.
+async fn measure(
+    server: MeasuredServer,
+    endpoint: Endpoint,
+    fleet: Vec<Security>,
+    load: Load,
+    run: Duration,
+) -> anyhow::Result<LoadMeasurement> {
+    run_on_engine_threads(core_count().min(load.concurrency), async move {
+        let mut all = Vec::new();
+        for security in &fleet {
+            all.extend(open_connections(&endpoint, security, 1)?);
+        }
+        load.measure(server, &all, FEATURE, WARM_UP, run).await
+    })
+    .await
+}
+
+fn core_count() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
+fn open_connections(
+    endpoint: &Endpoint,
+    security: &Security,
+    count: usize,
+) -> anyhow::Result<Vec<Connection>> {
+    let config = ClientConfig {
+        endpoints: vec![endpoint.clone()],
+        learns_nodes: false,
+        site: String::new(),
+        security: security.clone(),
+        deadlines: Deadlines::default(),
+    };
+    let mut all = Vec::new();
+    // `to_all` opens one connection for each endpoint, and rejects a configuration that names an
+    // endpoint twice. So each connection needs its own call.
+    for _ in 0..count {
+        all.extend(Connection::to_all(&config)?);
+    }
+    Ok(all)
+}

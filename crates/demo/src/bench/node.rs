@@ -1,0 +1,142 @@
+//! A complete node in this process, with a cluster and an entitlement, in a temporary directory.
+
+use std::time::{Duration, Instant};
+
+use leasehold_client::{Endpoint, Security, TlsFiles};
+use leasehold_local_cluster::ca::{DevelopmentCertificates, ValidityPeriod, tls_files_of};
+use leasehold_local_cluster::cluster::ClusterProcesses;
+use leasehold_local_cluster::layout::{NodeLayout, NodePorts, PlainTextListeners};
+use leasehold_local_cluster::operator::OperatorClient;
+use leasehold_local_cluster::vendor;
+use leasehold_proto::v1;
+use leasehold_server::config::NodeConfig;
+use leasehold_server::{Node, StartOptions, Telemetry};
+use leasehold_transport::{Credentials, ListenerKind, Role, Transport};
+use leasehold_types::names::NodeId;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use super::{FEATURE, load, open_connections};
+
+/// A node that grants `FEATURE`.
+pub(super) struct EmbeddedNode {
+    config: NodeConfig,
+    layout: NodeLayout,
+    /// Keeps the temporary directory until `EmbeddedNode` is dropped. No process is started with
+    /// it.
+    _temp_dir: ClusterProcesses,
+    stop: CancellationToken,
+    task: JoinHandle<Result<(), leasehold_server::RunError>>,
+}
+
+/// The longest time from the start to the first lease: an election, a commit and a heartbeat.
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const CERTIFICATE_DAYS: u32 = 2;
+
+impl EmbeddedNode {
+    /// Starts a node that can grant `units`. The engines from 0 to `last_engine` get a certificate
+    /// each. `checkout_ttl_ms` replaces the default lifetime of checkouts.
+    pub(super) async fn start(
+        tls: bool,
+        last_engine: usize,
+        units: u64,
+        checkout_ttl_ms: Option<u64>,
+    ) -> anyhow::Result<Self> {
+        let what = DevelopmentCertificates {
+            clients: (0..=last_engine).map(|it| (Role::Engine, format!("engine-{it}"))).collect(),
+            nodes: vec![(NodeId(1), "node".to_owned())],
+            hosts: Vec::new(),
+            validity: ValidityPeriod::days(CERTIFICATE_DAYS),
+        };
+        let home = ClusterProcesses::prepare("leasehold-bench-", &what)?;
+        let layout = NodeLayout {
+            id: 1,
+            name: "node".to_owned(),
+            site: "bench".to_owned(),
+            directory: home.path().to_owned(),
+            certificates_dir: home.certificates_dir(),
+            ports: NodePorts::find_free()?,
+            peer_address: None,
+            timings: None,
+            snapshot_every: None,
+            keeps_log: true,
+            cloud_section: String::new(),
+            plain_text: if tls {
+                PlainTextListeners::Http
+            } else {
+                PlainTextListeners::HttpAndEngines
+            },
+        };
+        let config = NodeConfig::parse(&layout.config_text(), &layout.directory)?;
+        // Metrics are recorded here, because a node in production also spends time on them.
+        let telemetry = Telemetry::install()?;
+        let node =
+            Box::pin(Node::start(config.clone(), StartOptions::default(), telemetry)).await?;
+        let stop = CancellationToken::new();
+        let running = tokio::spawn(node.run(stop.clone().cancelled_owned()));
+        let started = Self { config, layout, _temp_dir: home, stop, task: running };
+        started.bootstrap_with_entitlement(units, checkout_ttl_ms).await?;
+        started.wait_until_it_grants().await?;
+        Ok(started)
+    }
+
+    /// Waits until the node has granted a unit.
+    async fn wait_until_it_grants(&self) -> anyhow::Result<()> {
+        let connection = open_connections(&self.endpoint(), &self.security(0), 1)?.remove(0);
+        let began = Instant::now();
+        loop {
+            match load::check_out_and_in(&connection, FEATURE).await {
+                Ok(_) => return Ok(()),
+                Err(error) if began.elapsed() > READY_TIMEOUT => {
+                    return Err(error.context("the node grants nothing"));
+                }
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn bootstrap_with_entitlement(
+        &self,
+        units: u64,
+        checkout_ttl_ms: Option<u64>,
+    ) -> anyhow::Result<()> {
+        let files = tls_files_of(&self.layout.certificates_dir, "admin");
+        let operator = OperatorClient::new(self.layout.ports.admin, files)?;
+        let key = vendor::new_signing_key()?;
+        let timings = checkout_ttl_ms
+            .map(|checkout_ttl_ms| v1::Timings { checkout_ttl_ms, ..v1::Timings::default() });
+        let cluster = operator.bootstrap(timings, key.verifying_key().to_bytes()).await?;
+        let set = vendor::production_set("production", None, [(FEATURE, units)])?;
+        operator.install_entitlement(vendor::entitlement(cluster, 1, vec![set])?.sign(&key)).await
+    }
+
+    pub(super) fn endpoint(&self) -> Endpoint {
+        Endpoint { address: self.config.engines.listen.to_string(), site: "bench".to_owned() }
+    }
+
+    /// Returns the security settings for an engine that connects to this node. They also fit a server
+    /// that uses [`EmbeddedNode::engines_transport`], such as the echo.
+    pub(super) fn security(&self, engine: usize) -> Security {
+        match self.layout.plain_text {
+            PlainTextListeners::Http => {
+                let files =
+                    tls_files_of(&self.layout.certificates_dir, &format!("engine-{engine}"));
+                let identity = Some((files.certificate, files.key));
+                Security::Tls(TlsFiles { ca: files.ca, identity, server_name: None })
+            }
+            PlainTextListeners::HttpAndEngines | PlainTextListeners::All => Security::Plain,
+        }
+    }
+
+    pub(super) fn engines_transport(&self) -> anyhow::Result<Transport> {
+        Ok(self.config.engines.transport(ListenerKind::Engines, Credentials::open)?)
+    }
+
+    pub(super) async fn stop(self) {
+        self.stop.cancel();
+        // An error does not matter here, because all measurements are done and the directory is
+        // deleted.
+        let _ = self.task.await;
+    }
+}

@@ -1,0 +1,273 @@
+//! The demo's nodes, one in each site, the distance between the sites, and the vendor's License
+//! Node.
+
+use std::net::SocketAddr;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::bail;
+use leasehold_client::{Endpoint, Security};
+use leasehold_local_cluster::ca::{
+    DevelopmentCertificates, ValidityPeriod, engine_security, tls_files_of,
+};
+use leasehold_local_cluster::cluster::ClusterProcesses;
+use leasehold_local_cluster::layout::{NodeLayout, NodePorts, PlainTextListeners};
+use leasehold_local_cluster::license_node::LicenseNode;
+use leasehold_local_cluster::operator::{AdminCli, OperatorClient};
+use leasehold_local_cluster::ports::free_address;
+use leasehold_local_cluster::process::serve_command;
+use leasehold_local_cluster::wan::{ReachableAddresses, SimulatedWan};
+use leasehold_proto::v1;
+use leasehold_transport::TlsFiles;
+use leasehold_types::names::{ClusterId, NodeId};
+
+/// Nodes that form one cluster, or will form one. The parameter `index` of a method is the position
+/// of the node's site in the list of sites.
+#[derive(Debug)]
+pub struct Cluster {
+    program: PathBuf,
+    processes: ClusterProcesses,
+    nodes: Vec<NodeLayout>,
+    operators: Vec<OperatorClient>,
+    console: AdminCli,
+    pub vendor: LicenseNode,
+    /// The proxies that delay messages between sites, if the demo has such a delay.
+    latency_proxies: Option<SimulatedWan>,
+}
+
+/// The longest time until a new node answers. It usually binds its ports, opens its disk and
+/// answers well within a second. It takes longer on a machine that compiles at the same time.
+const NODE_START_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long the certificates are valid. No demo is kept running for so long.
+const CERTIFICATE_DAYS: u32 = 30;
+
+impl Cluster {
+    /// Prepares one node in each of `sites`, and starts nothing. `program` is the path of
+    /// `leasehold`. `round_trip` is the time for a request and its answer between two sites.
+    ///
+    /// # Errors
+    /// If the files can't be written, or if no ports are free.
+    pub async fn prepare(
+        program: PathBuf,
+        sites: &[&str],
+        round_trip: Option<Duration>,
+    ) -> anyhow::Result<Self> {
+        let names = sites.iter().map(|site| format!("{site}-1"));
+        let what = DevelopmentCertificates {
+            clients: Vec::new(),
+            nodes: (1..).map(NodeId).zip(names).collect(),
+            hosts: Vec::new(),
+            validity: ValidityPeriod::days(CERTIFICATE_DAYS),
+        };
+        let processes = ClusterProcesses::prepare("leasehold-demo-", &what)?;
+        let certificates = processes.certificates_dir();
+        let mut distance = round_trip.map(SimulatedWan::new);
+        let (mut nodes, mut operators) = (Vec::new(), Vec::new());
+        for ((id, name), site) in what.nodes.into_iter().zip(sites) {
+            let ports = NodePorts { dashboard: Some(free_address()?), ..NodePorts::find_free()? };
+            // Other sites use the addresses in `outside`. If sites are far from each other, a proxy
+            // there delays the traffic and forwards it to the node's own ports.
+            let outside = ReachableAddresses { engines: free_address()?, peers: free_address()? };
+            if let Some(distance) = &mut distance {
+                let here = ReachableAddresses { engines: ports.engines, peers: ports.peers };
+                distance.add_node(outside, here).await?;
+            }
+            let layout = NodeLayout {
+                id: id.0,
+                directory: processes.path().join(&name),
+                name,
+                site: (*site).to_owned(),
+                certificates_dir: certificates.clone(),
+                ports,
+                peer_address: distance.is_some().then_some(outside.peers),
+                timings: None,
+                snapshot_every: None,
+                keeps_log: true,
+                cloud_section: String::new(),
+                plain_text: PlainTextListeners::Http,
+            };
+            layout.write_config()?;
+            operators.push(OperatorClient::new(ports.admin, tls_files_of(&certificates, "admin"))?);
+            nodes.push(layout);
+        }
+        let console = AdminCli::new(&program, tls_files_of(&certificates, "admin"));
+        let vendor = LicenseNode::prepare(&program, processes.path().join("license-node"), None)?;
+        Ok(Self {
+            program,
+            processes,
+            nodes,
+            operators,
+            console,
+            vendor,
+            latency_proxies: distance,
+        })
+    }
+
+    #[must_use]
+    pub fn nodes(&self) -> &[NodeLayout] {
+        &self.nodes
+    }
+
+    /// The operators' API of each node. That of `site` comes first.
+    pub(super) fn operators_preferring(&self, site: &str) -> Vec<OperatorClient> {
+        let mut operators: Vec<_> = self.nodes.iter().zip(&self.operators).collect();
+        operators.sort_by_key(|(node, _)| node.site != site);
+        operators.into_iter().map(|(_, operator)| operator.clone()).collect()
+    }
+
+    #[must_use]
+    pub fn directory(&self) -> &Path {
+        self.processes.path()
+    }
+
+    /// Returns the certificate and key files of `name`, which is `admin`, `engine` or the name of a
+    /// node.
+    #[must_use]
+    pub fn certificates(&self, name: &str) -> TlsFiles {
+        tls_files_of(&self.processes.certificates_dir(), name)
+    }
+
+    /// Returns the addresses and security settings with which an engine at `site` reaches these
+    /// nodes.
+    #[must_use]
+    pub fn for_engines(&self, site: &str) -> (Vec<Endpoint>, Security) {
+        let endpoint = |(index, node): (usize, &NodeLayout)| {
+            let outside = self.proxy_addresses(index).filter(|_| node.site != site);
+            let address = outside.map_or(node.ports.engines, |outside| outside.engines);
+            Endpoint { address: address.to_string(), site: node.site.clone() }
+        };
+        let security = engine_security(&self.processes.certificates_dir());
+        (self.nodes.iter().enumerate().map(endpoint).collect(), security)
+    }
+
+    /// Starts the process of a node. [`Cluster::answers`] waits until it serves.
+    ///
+    /// # Errors
+    /// If the program can't be run.
+    pub fn start(&mut self, index: usize) -> anyhow::Result<()> {
+        let node = &self.nodes[index];
+        let mut command = serve_command(&[], &self.program, &node.config_path());
+        // Ctrl-C in the terminal must reach only this process, which then stops its nodes cleanly.
+        self.processes.start(node, command.process_group(0))
+    }
+
+    /// Kills a node with SIGKILL. This is like a power failure of its machine, except that the disk
+    /// loses nothing.
+    ///
+    /// # Errors
+    /// If there is no process to kill.
+    pub fn kill(&mut self, index: usize) -> anyhow::Result<()> {
+        self.processes.kill(self.nodes[index].id)
+    }
+
+    /// Waits until a node answers its operators.
+    ///
+    /// # Errors
+    /// If the node ends unexpectedly or does not answer in time. The error then holds the end of
+    /// its log.
+    pub async fn answers(&mut self, index: usize) -> anyhow::Result<v1::StatusResponse> {
+        let began = Instant::now();
+        loop {
+            self.still_runs(index)?;
+            match self.status(index).await {
+                Ok(status) => return Ok(status),
+                Err(failure) if began.elapsed() > NODE_START_TIMEOUT => {
+                    let name = &self.nodes[index].name;
+                    bail!(
+                        "{name} does not answer {} s after its start: {failure:#}",
+                        NODE_START_TIMEOUT.as_secs()
+                    );
+                }
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Returns a node's view of the cluster.
+    ///
+    /// # Errors
+    /// If the node does not answer.
+    pub async fn status(&self, index: usize) -> anyhow::Result<v1::StatusResponse> {
+        self.operators[index].status().await
+    }
+
+    /// Returns the events with numbers above `since` that a node knows.
+    ///
+    /// # Errors
+    /// If the node does not answer.
+    pub async fn events(&self, index: usize, since: u64) -> anyhow::Result<Vec<v1::Event>> {
+        self.operators[index].events(since).await
+    }
+
+    /// Returns the usage as a node knows it.
+    ///
+    /// # Errors
+    /// If the node does not answer.
+    pub async fn usage(&self, index: usize) -> anyhow::Result<v1::UsageTotalsResponse> {
+        self.operators[index].usage().await
+    }
+
+    /// Founds the cluster with the first node. The cluster trusts this demo's vendor.
+    ///
+    /// # Errors
+    /// If the node rejects the request or does not answer.
+    pub async fn found(&self) -> anyhow::Result<ClusterId> {
+        self.operators[0].bootstrap(None, self.vendor.root_key()?).await
+    }
+
+    /// Makes a node join the cluster of the first one.
+    ///
+    /// # Errors
+    /// If the node rejects the request or does not answer.
+    pub async fn join(&self, index: usize) -> anyhow::Result<()> {
+        self.operators[index].join(self.peer_address(0)).await
+    }
+
+    /// Runs a `leasehold` command at a node and returns its output.
+    ///
+    /// # Errors
+    /// If the command fails. The error holds what it printed.
+    pub async fn command(&self, index: usize, arguments: &[&str]) -> anyhow::Result<String> {
+        self.console.run(self.nodes[index].ports.admin, arguments).await
+    }
+
+    /// Checks that a node's process is running.
+    ///
+    /// # Errors
+    /// If the process has ended unexpectedly. The error holds the end of its log.
+    pub fn still_runs(&mut self, index: usize) -> anyhow::Result<()> {
+        self.processes.ensure_running(&self.nodes[index])
+    }
+
+    /// Returns the process id of a running node.
+    #[must_use]
+    pub fn process_id(&self, index: usize) -> Option<u32> {
+        self.processes.process_id(self.nodes[index].id)
+    }
+
+    /// Stops the License Node and every node, and deletes the directory.
+    pub async fn stop(mut self) {
+        self.vendor.kill();
+        self.processes.stop().await;
+    }
+
+    /// Like [`Cluster::stop`], but keeps the directory, so that logs and data can be examined.
+    pub async fn stop_and_keep(mut self) -> PathBuf {
+        let path = self.processes.keep_directory().to_owned();
+        self.stop().await;
+        path
+    }
+
+    fn proxy_addresses(&self, index: usize) -> Option<ReachableAddresses> {
+        self.latency_proxies.as_ref()?.proxy_addresses_of(index)
+    }
+
+    /// Returns the address at which the other nodes reach this node. They are all at other sites,
+    /// so this is the address of the delaying proxy, if there is one.
+    fn peer_address(&self, index: usize) -> SocketAddr {
+        let node = &self.nodes[index];
+        node.peer_address.unwrap_or(node.ports.peers)
+    }
+}

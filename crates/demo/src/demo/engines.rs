@@ -1,0 +1,251 @@
+//! Simulated speech engines. Each has its own SDK client and phone calls that arrive at random.
+//!
+//! A call checks out a recognizer and a voice together, runs for a while and checks in. It is lost
+//! if its license lapses before it ends.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use leasehold_client::{CheckoutError, Client, ClientConfig, Guard, Usage};
+use leasehold_clock::Clock;
+use leasehold_display::reason_name;
+use leasehold_local_cluster::rng::SeededRng;
+use leasehold_local_cluster::use_log::UseLog;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use super::licenses::{SCARCE_FEATURE, next_call_features};
+
+/// How long phone calls last. Many outlive a checkout's lifetime of 30 s.
+pub(super) const MIN_CALL_DURATION: Duration = Duration::from_secs(2);
+pub(super) const MAX_CALL_DURATION: Duration = Duration::from_secs(60);
+/// The mean time between two calls of an engine. It equals the mean duration of a call, so that an
+/// engine has one call at a time on average. A call also arrives while another call of the engine
+/// runs.
+const MEAN_ARRIVAL_INTERVAL: Duration = Duration::from_secs(17);
+/// Each engine's first call arrives within this time. Not all arrive at once, because each of them
+/// opens a connection.
+const FIRST_CALL_WINDOW_MS: u64 = 3_000;
+
+/// The running engines. They are all in this process and use the same clock.
+#[derive(Debug)]
+pub struct Engines {
+    pub record: Arc<UseLog>,
+    pub tally: Arc<CallTally>,
+    pub clock: Clock,
+    count: usize,
+    sites: usize,
+    stop: CancellationToken,
+    tasks: JoinSet<()>,
+}
+
+/// The results of the phone calls.
+#[derive(Debug, Default)]
+pub struct CallTally {
+    counts: Mutex<CallCounts>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct CallCounts {
+    pub asked: u64,
+    /// How many calls were denied, by the reason.
+    pub denied: BTreeMap<String, u64>,
+    pub denied_by_feature: BTreeMap<String, u64>,
+    pub ended: u64,
+    /// Of the calls that ended, those that ran longer than a checkout lives without a renewal.
+    pub outlived_a_lifetime: u64,
+    /// Of the calls that ended, those whose license lapsed during the call.
+    pub lost: u64,
+    /// Recognitions that the engines reported to nodes.
+    pub recognitions: u64,
+    pub granted: Vec<GrantedCheckout>,
+}
+
+/// A checkout as its engine saw it. Times are on the engines' clock.
+#[derive(Clone, Copy, Debug)]
+pub struct GrantedCheckout {
+    /// The index of the engine's own site.
+    pub site: usize,
+    /// Whether the engine asked for a feature that has too few units.
+    pub is_scarce: bool,
+    pub asked_ms: u64,
+    pub granted_ms: u64,
+    /// How long the checkout took. This is more precise than the difference of the two times.
+    pub took: Duration,
+}
+
+impl Engines {
+    /// Starts `count` engines, spread over the sites. Their calls begin at once. `configs` holds
+    /// the configuration of an engine at each site.
+    ///
+    /// # Errors
+    /// If the SDK rejects a configuration.
+    pub fn start(count: usize, configs: &[ClientConfig], seed: u64) -> anyhow::Result<Self> {
+        let (record, usage_counts) = (Arc::new(UseLog::default()), Arc::new(CallTally::default()));
+        let (clock, stop) = (Clock::default(), CancellationToken::new());
+        let mut engines = JoinSet::new();
+        for (number, (site, config)) in configs.iter().enumerate().cycle().take(count).enumerate() {
+            let witness = record.observer(number);
+            let client = Client::connect_with(config, clock.clone(), Some(witness))?;
+            let (usage_counts, clock, stop) =
+                (Arc::clone(&usage_counts), clock.clone(), stop.clone());
+            let engine = DemoEngine { client, site, usage_counts, clock, stop };
+            engines.spawn(engine.run(SeededRng::new(seed.wrapping_add(number as u64))));
+        }
+        Ok(Self {
+            record,
+            tally: usage_counts,
+            clock,
+            count,
+            sites: configs.len(),
+            stop,
+            tasks: engines,
+        })
+    }
+
+    /// Returns how many phone calls are running. Clients from [`Engines::idle_client`] have
+    /// higher numbers than the engines, and make no phone calls.
+    #[must_use]
+    pub fn running(&self) -> usize {
+        self.record.calls_running_where(self.clock.now(), |engine| engine < self.count)
+    }
+
+    /// Returns how many phone calls of a site's own engines are running, whichever node granted
+    /// their licenses.
+    #[must_use]
+    pub fn running_at(&self, site: usize) -> usize {
+        // `start` assigns the engines to the sites in turn.
+        let is_there = |engine: usize| engine < self.count && engine % self.sites == site;
+        self.record.calls_running_where(self.clock.now(), is_there)
+    }
+
+    /// Returns an additional client, which makes no phone calls. Its use of units goes into the
+    /// same record. `number` counts these clients from 0.
+    ///
+    /// # Errors
+    /// If the SDK rejects the configuration.
+    pub fn idle_client(&self, number: usize, config: &ClientConfig) -> anyhow::Result<Client> {
+        let witness = self.record.observer(self.count + number);
+        Ok(Client::connect_with(config, self.clock.clone(), Some(witness))?)
+    }
+
+    /// Ends every phone call. No new one begins.
+    pub fn hang_up(&self) {
+        self.stop.cancel();
+    }
+
+    /// Waits until each call has ended and its check-in is done or given up.
+    pub async fn finish(&mut self) {
+        while self.tasks.join_next().await.is_some() {}
+    }
+}
+
+impl CallTally {
+    #[must_use]
+    pub fn counts(&self) -> CallCounts {
+        self.lock().clone()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, CallCounts> {
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[derive(Clone, Debug)]
+struct DemoEngine {
+    client: Client,
+    site: usize,
+    usage_counts: Arc<CallTally>,
+    clock: Clock,
+    stop: CancellationToken,
+}
+
+impl DemoEngine {
+    async fn run(self, mut rng: SeededRng) {
+        let mut calls = JoinSet::new();
+        let first = Duration::from_millis(rng.below(FIRST_CALL_WINDOW_MS));
+        let mut next_at = tokio::time::Instant::now() + first;
+        loop {
+            tokio::select! {
+                biased;
+                () = self.stop.cancelled() => break,
+                () = tokio::time::sleep_until(next_at) => {}
+                Some(_) = calls.join_next() => continue,
+            }
+            next_at += rng.exponential(MEAN_ARRIVAL_INTERVAL);
+            let lines = next_call_features(&mut rng);
+            let lasts = rng.log_uniform(MIN_CALL_DURATION, MAX_CALL_DURATION);
+            calls.spawn(self.clone().run_call(lines, lasts));
+        }
+        while calls.join_next().await.is_some() {}
+        self.client.flush().await;
+    }
+
+    async fn run_call(self, lines: Vec<(&'static str, u64)>, lasts: Duration) {
+        self.usage_counts.lock().asked += 1;
+        let (asked_ms, began) = (self.clock.now(), Instant::now());
+        match self.client.checkout(&lines).await {
+            Ok(guard) => {
+                let (took, granted_ms) = (began.elapsed(), self.clock.now());
+                self.usage_counts.lock().granted.push(GrantedCheckout {
+                    site: self.site,
+                    is_scarce: lines.iter().any(|(feature, _)| *feature == SCARCE_FEATURE),
+                    asked_ms,
+                    granted_ms,
+                    took,
+                });
+                let recognizer = lines.first().map(|(feature, _)| *feature);
+                self.hold_license(guard, recognizer, granted_ms, lasts).await;
+            }
+            Err(error) => self.record_denial(&error),
+        }
+    }
+
+    async fn hold_license(
+        &self,
+        guard: Guard,
+        recognizer: Option<&'static str>,
+        granted_ms: u64,
+        lasts: Duration,
+    ) {
+        // `deadline_ms` returns `None` if the license has lapsed.
+        let is_lost = tokio::select! {
+            biased;
+            _ = guard.lapsed() => true,
+            () = self.stop.cancelled() => guard.deadline_ms().is_none(),
+            () = tokio::time::sleep(lasts) => guard.deadline_ms().is_none(),
+        };
+        if let Some(recognizer) = recognizer {
+            self.usage_counts.lock().recognitions += 1;
+            guard.usage(recognizer, Usage { recognitions: 1, ..Usage::default() });
+        }
+        let lasted_ms = self.clock.now() - granted_ms;
+        {
+            let mut counts = self.usage_counts.lock();
+            counts.ended += 1;
+            counts.lost += u64::from(is_lost);
+            counts.outlived_a_lifetime += u64::from(lasted_ms > CHECKOUT_TTL_MS);
+        }
+        // An error does not matter. The final check shows whether all units are free again.
+        let _ = guard.checkin().await;
+    }
+
+    fn record_denial(&self, error: &CheckoutError) {
+        let mut counts = self.usage_counts.lock();
+        let reason = match error {
+            CheckoutError::Denied(denial) => {
+                if let Some(feature) = &denial.feature {
+                    *counts.denied_by_feature.entry(feature.clone()).or_default() += 1;
+                }
+                reason_name(denial.reason)
+            }
+            CheckoutError::Unavailable { .. } => "no server answered".to_owned(),
+            CheckoutError::Overloaded { .. } | CheckoutError::Stopped => error.to_string(),
+        };
+        *counts.denied.entry(reason).or_default() += 1;
+    }
+}
+
+/// The cluster's default lifetime of a checkout, which the demo uses.
+const CHECKOUT_TTL_MS: u64 = 30_000;

@@ -1,0 +1,202 @@
+//! The license sets that the demo's customer has bought, and the features that phone calls need.
+
+use std::collections::BTreeMap;
+
+use leasehold_local_cluster::rng::SeededRng;
+use leasehold_local_cluster::vendor::{backup_set, production_set};
+use leasehold_types::entitlement::LicenseSet;
+
+use super::SITES;
+
+/// One feature: how many units are bought, and how many of 100 calls need it.
+struct FeatureProfile {
+    feature: &'static str,
+    /// Units for each 1000 engines, which have 1000 calls at a time on average.
+    units_per_1000_engines: u64,
+    percent_of_calls: u32,
+}
+
+/// The site that has its own production set, besides the floating set that all sites share.
+pub(super) const HOME_SITE: &str = "west";
+/// The production set of [`HOME_SITE`]: `(feature, units for each 1000 engines)`. If the engines there
+/// need more units, they get them from the floating set.
+const HOME_SET_UNITS: (&str, u64) = (SCARCE_FEATURE, 30);
+/// A feature with too few units, so that some checkouts are denied. Its units move between nodes
+/// all the time.
+pub(super) const SCARCE_FEATURE: &str = "asr.tier4";
+/// The backup set for the other sites: `(feature, units for each 1000 engines)`. Engines need these
+/// units as soon as the set is active, because the feature is scarce.
+const BACKUP_SET_UNITS: (&str, u64) = (SCARCE_FEATURE, 50);
+/// The name of the backup set.
+pub(super) const BACKUP_SET_NAME: &str = "backup";
+/// The name of the floating set.
+const FLOATING_SET_NAME: &str = "production";
+/// The feature and the units that are ordered later, while calls run.
+pub(super) const LATER_ORDER: (&str, u64) = ("cpa", 20);
+/// Features that are used only to measure draws: the first while all nodes are healthy, the second
+/// when a node was killed. There are two features, because a node keeps some units after a draw.
+/// With these units, it might not need to draw again when a node is killed.
+pub(super) const PROBE_FEATURES: [&str; 2] = ["asr.batch", "tts.batch"];
+const PROBE_FEATURE_UNITS: u64 = 40;
+
+const fn feature_profile(
+    feature: &'static str,
+    units_per_mille: u64,
+    calls_per_cent: u32,
+) -> FeatureProfile {
+    FeatureProfile {
+        feature,
+        units_per_1000_engines: units_per_mille,
+        percent_of_calls: calls_per_cent,
+    }
+}
+
+/// A phone call needs one of these. Except for the scarce feature, each has more than twice the
+/// units that are in use on average. The additional units are needed after a node is killed: if a
+/// call ends before the lease of the node that granted its license, its units stay frozen for up to
+/// 31 s.
+const RECOGNIZERS: [FeatureProfile; 4] = [
+    feature_profile("asr.tier1", 1_100, 45),
+    feature_profile("asr.tier2", 650, 25),
+    feature_profile("asr.tier3", 500, 18),
+    feature_profile(SCARCE_FEATURE, 110, 12),
+];
+/// A phone call also needs one of these.
+const VOICES: [FeatureProfile; 3] = [
+    feature_profile("tts.chris", 1_100, 45),
+    feature_profile("tts.emma", 900, 35),
+    feature_profile("tts.lena", 550, 20),
+];
+/// Some phone calls also need this: call progress analysis.
+const CALL_PROGRESS_ANALYSIS: FeatureProfile = feature_profile("cpa", 750, 30);
+
+fn all_profiles() -> impl Iterator<Item = &'static FeatureProfile> {
+    RECOGNIZERS.iter().chain(&VOICES).chain(std::iter::once(&CALL_PROGRESS_ANALYSIS))
+}
+
+/// Returns the later order in the form in which the vendor's staff enters it.
+pub(super) fn later_order_argument() -> String {
+    let (feature, units) = LATER_ORDER;
+    format!("{FLOATING_SET_NAME}:{feature}=+{units}")
+}
+
+/// Returns the units of the production sets after all orders, by feature. Unlike the backup set's
+/// units, they are available without an outage.
+pub(super) fn entitled_after_all_orders(engines: usize) -> BTreeMap<String, u64> {
+    with_later_order(entitled(engines))
+}
+
+fn with_later_order(mut entitled: BTreeMap<String, u64>) -> BTreeMap<String, u64> {
+    let (feature, units) = LATER_ORDER;
+    *entitled.entry(feature.to_owned()).or_default() += units;
+    entitled
+}
+
+/// Returns the units of the production sets after the first order, by feature.
+#[must_use]
+pub fn entitled(engines: usize) -> BTreeMap<String, u64> {
+    let mut entitled = floating_set_units(engines);
+    let (feature, units) = scale_to_engines(HOME_SET_UNITS, engines);
+    *entitled.entry(feature).or_default() += units;
+    entitled
+}
+
+/// Returns the units after all orders, including the backup set. More units than these may never be
+/// in use.
+pub(super) fn entitled_with_backup(engines: usize) -> BTreeMap<String, u64> {
+    let mut entitled = entitled_after_all_orders(engines);
+    let (feature, units) = scale_to_engines(BACKUP_SET_UNITS, engines);
+    *entitled.entry(feature).or_default() += units;
+    entitled
+}
+
+fn floating_set_units(engines: usize) -> BTreeMap<String, u64> {
+    let units =
+        |offer: &FeatureProfile| (engines as u64 * offer.units_per_1000_engines / 1_000).max(1);
+    let shared = all_profiles().map(|offer| (offer.feature.to_owned(), units(offer)));
+    shared.chain(PROBE_FEATURES.map(|feature| (feature.to_owned(), PROBE_FEATURE_UNITS))).collect()
+}
+
+fn scale_to_engines((feature, units_per_mille): (&str, u64), engines: usize) -> (String, u64) {
+    (feature.to_owned(), (engines as u64 * units_per_mille / 1_000).max(1))
+}
+
+/// Returns the features of the next phone call: a recognizer and a voice, and sometimes call
+/// progress analysis.
+pub(super) fn next_call_features(rng: &mut SeededRng) -> Vec<(&'static str, u64)> {
+    let mut lines = vec![(pick_feature(&RECOGNIZERS, rng), 1), (pick_feature(&VOICES, rng), 1)];
+    if rng.below(100) < u64::from(CALL_PROGRESS_ANALYSIS.percent_of_calls) {
+        lines.push((CALL_PROGRESS_ANALYSIS.feature, 1));
+    }
+    lines
+}
+
+fn pick_feature(offers: &'static [FeatureProfile], rng: &mut SeededRng) -> &'static str {
+    let mut left = rng.below(100);
+    for offer in offers {
+        let share = u64::from(offer.percent_of_calls);
+        if left < share {
+            return offer.feature;
+        }
+        left -= share;
+    }
+    offers[0].feature
+}
+
+/// Returns the first order: a floating production set, one for `west`, and a backup set for the
+/// other sites.
+///
+/// # Errors
+/// If this machine's date is out of range.
+pub fn sets(engines: usize) -> anyhow::Result<Vec<LicenseSet>> {
+    let (floating, homed, spare) = (
+        floating_set_units(engines),
+        scale_to_engines(HOME_SET_UNITS, engines),
+        scale_to_engines(BACKUP_SET_UNITS, engines),
+    );
+    let covers: Vec<&str> = SITES.into_iter().filter(|site| *site != HOME_SITE).collect();
+    let shared = floating.iter().map(|(feature, units)| (feature.as_str(), *units));
+    Ok(vec![
+        production_set(FLOATING_SET_NAME, None, shared)?,
+        production_set(HOME_SITE, Some(HOME_SITE), [(homed.0.as_str(), homed.1)])?,
+        backup_set(BACKUP_SET_NAME, &covers, [(spare.0.as_str(), spare.1)])?,
+    ])
+}
+
+#[cfg(test)]
+mod tests {
+    use leasehold_local_cluster::vendor::entitlement;
+    use leasehold_types::names::ClusterId;
+
+    use super::*;
+
+    #[test]
+    fn a_cluster_accepts_the_entitlement_of_the_demo() {
+        for engines in [1, 200, 5_000] {
+            let ordered = entitlement(ClusterId([3; 16]), 1, sets(engines).unwrap()).unwrap();
+            let mut units: BTreeMap<String, u64> = BTreeMap::new();
+            for line in ordered.sets.iter().flat_map(|set| &set.features) {
+                *units.entry(line.feature.to_string()).or_default() += line.units;
+            }
+            assert_eq!(
+                with_later_order(units),
+                entitled_with_backup(engines),
+                "the verdict uses the units that were bought"
+            );
+        }
+    }
+
+    #[test]
+    fn each_call_needs_a_recognizer_and_a_voice_in_the_configured_proportions() {
+        let mut rng = SeededRng::new(1);
+        let mut asked: BTreeMap<&str, u64> = BTreeMap::new();
+        for _ in 0..10_000 {
+            let lines = next_call_features(&mut rng);
+            assert!(lines[0].0.starts_with("asr.") && lines[1].0.starts_with("tts."));
+            lines.iter().for_each(|(feature, units)| *asked.entry(feature).or_default() += units);
+        }
+        assert_eq!(asked.len(), 8);
+        assert!((4_200..4_800).contains(&asked["asr.tier1"]), "{asked:?}");
+        assert!((2_700..3_300).contains(&asked["cpa"]), "{asked:?}");
+    }
+}

@@ -1,0 +1,160 @@
+//! `leasehold demo`: three sites as real processes, with simulated engines. Two nodes are killed,
+//! and the verdict comes from the engines' own records.
+//!
+//! ```text
+//!  Cluster ── starts, kills ──▶ 3 × `leasehold serve` ◀──SDK, TLS── Engines ──observer──▶ Record
+//!     ▲                               │ status, events, /metrics                            │
+//!     ├── Story: what happens when ◀──┴── Watch                                             │
+//!     └── LicenseNode: orders, reports                                                      │
+//!           └─▶ Screen, twice a second                      Summary ◀── verdict ◀───────────┘
+//! ```
+
+mod backup_activity;
+mod billing_check;
+mod bootstrap;
+mod cluster;
+mod dashboard_redirect;
+mod draws;
+mod engines;
+mod guide;
+mod licenses;
+mod observer;
+mod screen;
+mod summary;
+mod timeline;
+
+use std::future::Future;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+pub use backup_activity::Relief;
+pub use billing_check::Metered;
+pub use cluster::Cluster;
+use dashboard_redirect::DashboardRedirect;
+pub use draws::Draw;
+use draws::DrawProbes;
+pub use engines::{CallCounts, CallTally, Engines, GrantedCheckout};
+pub use licenses::{entitled, sets};
+pub use observer::MovedCalls;
+pub use screen::{Frame, Role, Screen, SiteRow};
+use summary::DemoObservations;
+pub use summary::{OutageSummary, Summary};
+pub use timeline::NodeOutage;
+use timeline::{DemoTimeline, TimelineResults};
+
+/// The settings of a demo.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    pub program: PathBuf,
+    /// For how long engines make phone calls. The start and the final check take additional time.
+    pub traffic: Duration,
+    pub engines: usize,
+    /// The time for a request and its answer between two sites. `None` if there is no delay.
+    pub round_trip: Option<Duration>,
+    /// Whether the nodes keep running after the summary, until the user interrupts the demo.
+    pub keep: bool,
+}
+
+/// How the demo ended.
+#[derive(Debug)]
+pub enum Ending {
+    Finished(Box<Summary>),
+    Interrupted,
+}
+
+/// Each site has one node.
+const SITES: [&str; 3] = ["east", "west", "central"];
+
+/// Runs the demo. On `interrupt` it stops the nodes and deletes the files that it wrote.
+///
+/// # Errors
+/// If a step of the demo was impossible. Then there is no verdict.
+pub async fn run(
+    plan: &Plan,
+    screen: &mut Screen,
+    interrupt: impl Future<Output = ()>,
+) -> anyhow::Result<Ending> {
+    screen.note(&guide::announcement(plan))?;
+    let mut cluster = Cluster::prepare(plan.program.clone(), &SITES, plan.round_trip).await?;
+    // The demo spares the node of this site if it can, so a page stays live to the end.
+    let entrance = DashboardRedirect::start(cluster.operators_preferring(licenses::HOME_SITE))?;
+    screen.note(&format!("Watch it in your browser: {}\n", entrance.url))?;
+    let mut interrupt = std::pin::pin!(interrupt);
+    let summary = tokio::select! {
+        biased;
+        () = &mut interrupt => {
+            screen.note("Interrupted: the nodes are stopped, and their files deleted.")?;
+            cluster.stop().await;
+            return Ok(Ending::Interrupted);
+        }
+        summary = Box::pin(run_scenario(plan, &mut cluster, screen)) => summary,
+    };
+    match summary {
+        Ok(summary) => {
+            screen.note(&summary.text())?;
+            if plan.keep {
+                screen.note(&guide::suggested_commands(plan, &cluster, &entrance.url))?;
+                interrupt.await;
+                screen.note("The nodes are stopped, and their files deleted.")?;
+            }
+            if summary.is_good || plan.keep {
+                cluster.stop().await;
+            } else {
+                let path = cluster.stop_and_keep().await;
+                screen.note(&format!("Logs and data are in {}", path.display()))?;
+            }
+            Ok(Ending::Finished(Box::new(summary)))
+        }
+        Err(error) => {
+            let path = cluster.stop_and_keep().await;
+            Err(error.context(format!("the demo failed; logs and data are in {}", path.display())))
+        }
+    }
+}
+
+async fn run_scenario(
+    plan: &Plan,
+    cluster: &mut Cluster,
+    screen: &mut Screen,
+) -> anyhow::Result<Summary> {
+    let began = Instant::now();
+    let configs = bootstrap::bootstrap_cluster(plan, cluster, screen).await?;
+    let mut seed = [0; 8];
+    getrandom::fill(&mut seed).context("the system gives no random numbers")?;
+    let mut engines = Engines::start(plan.engines, &configs, u64::from_be_bytes(seed))?;
+    let mut draws = DrawProbes::new(&engines, &configs)?;
+    let entitled = licenses::entitled_after_all_orders(plan.engines);
+    let mut story = DemoTimeline::new(cluster, &engines, &mut draws, screen, entitled.clone());
+    story.begin().await;
+    story.run_timeline(plan.traffic).await?;
+    engines.hang_up();
+    story.wait_until_settled().await?;
+    let TimelineResults { outages, moved, backup_activity: relief, later_order_at_ms: sold_ms } =
+        story.into_results();
+    draws.finish().await;
+    engines.finish().await;
+    // These are the uses before the final check, which uses all units at the same time.
+    let calls = engines.record.intervals();
+    let noted = engines.tally.counts().recognitions;
+    let not_free_again = draws::check_out_all_units(&engines, &configs, &entitled).await?;
+    let metered = Metered::report_and_collect(noted, cluster).await?;
+    Ok(Summary::from_observations(DemoObservations {
+        took: began.elapsed(),
+        engines: plan.engines,
+        round_trip: plan.round_trip,
+        sites: SITES.len(),
+        counts: &engines.tally.counts(),
+        call_intervals: &calls,
+        all_intervals: &engines.record.intervals(),
+        entitled: &licenses::entitled_with_backup(plan.engines),
+        production_units: [&licenses::entitled(plan.engines), &entitled],
+        later_order_at_ms: sold_ms,
+        outages,
+        backup_activity: relief,
+        billing_check: metered,
+        moved,
+        draws: &draws.recorded(),
+        not_free_again,
+    }))
+}

@@ -1,0 +1,536 @@
+//! A development authority that issues certificates for tests and demos.
+//!
+//! Not for production: the authority's key is stored unencrypted beside the certificates.
+
+use std::collections::BTreeSet;
+use std::fs::{self, DirBuilder, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use leasehold_client::Security;
+use leasehold_transport::{Identity, Role, TlsFiles};
+use leasehold_types::names::NodeId;
+use rcgen::string::Ia5String;
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
+    RevokedCertParams, SanType, SerialNumber,
+};
+
+/// A certificate authority in memory.
+pub struct DevelopmentCa {
+    issuer: Issuer<'static, KeyPair>,
+    /// Its own certificate.
+    pem: String,
+}
+
+/// The time in which a certificate is valid.
+#[derive(Clone, Copy, Debug)]
+pub struct ValidityPeriod {
+    pub from: SystemTime,
+    pub until: SystemTime,
+}
+
+/// The contents of a certificate.
+#[derive(Clone, Debug)]
+pub struct CertificateSubject {
+    pub identity: Identity,
+    /// Names and addresses at which the holder is a server. A client has none.
+    pub hosts: Vec<String>,
+    pub validity: ValidityPeriod,
+}
+
+/// A certificate and its key, as PEM.
+#[derive(Clone)]
+pub struct IssuedCertificate {
+    pub certificate: String,
+    pub key: String,
+}
+
+/// The certificates that [`write_development_certificates`] makes.
+#[derive(Clone, Debug)]
+pub struct DevelopmentCertificates {
+    /// The id and the name of each node. A node's certificate names the id. It is valid for the
+    /// node's own listeners, and for its connections to other nodes.
+    pub nodes: Vec<(NodeId, String)>,
+    /// The role and the name of each further client.
+    pub clients: Vec<(Role, String)>,
+    /// Hosts in addition to those of the loopback interface.
+    pub hosts: Vec<String>,
+    pub validity: ValidityPeriod,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum CertificatesError {
+    #[error("`{host}` can't be part of a certificate: expected a DNS name or an IP address")]
+    InvalidHost { host: String },
+    #[error("`{name}` can't be part of a certificate: expected ASCII without spaces and slashes")]
+    InvalidName { name: String },
+    #[error("the certificate can't be made")]
+    Generate(#[from] rcgen::Error),
+    #[error("{} exists: remove it, or name another directory", path.display())]
+    Exists { path: PathBuf },
+    #[error("{} can't be read: it must come from `leasehold certs dev`", path.display())]
+    Read { path: PathBuf, source: io::Error },
+    #[error("two certificates have the name `{name}`: give each its own")]
+    DuplicateName { name: String },
+    #[error("`{name}` can't be the name of a node or client, because another file has it")]
+    ReservedName { name: String },
+    #[error("{} can't be written", path.display())]
+    Write { path: PathBuf, source: io::Error },
+}
+
+/// Writes an authority and certificates for nodes, an admin and an engine into `directory`. Creates
+/// the directory if it is missing. Only their owner can read the keys.
+///
+/// Each holder `x` gets `x.pem` and `x-key.pem`. The authority's files are `ca.pem`, `ca-key.pem`.
+///
+/// # Errors
+/// If a file already exists, or if anything can't be made or written.
+pub fn write_development_certificates(
+    directory: &Path,
+    what: &DevelopmentCertificates,
+) -> Result<(), CertificatesError> {
+    write_ca_and_certificates(what, &CertificateFolders { directory, are_separate: false })
+}
+
+/// Like [`write_development_certificates`], with a folder in `directory` for each holder, named
+/// like the holder. So each machine can get its own files and no others. `ca.pem` is in all
+/// folders, and its key is in the folder `ca`.
+///
+/// # Errors
+/// Like [`write_development_certificates`].
+pub fn write_separate_certificates(
+    directory: &Path,
+    what: &DevelopmentCertificates,
+) -> Result<(), CertificatesError> {
+    write_ca_and_certificates(what, &CertificateFolders { directory, are_separate: true })
+}
+
+/// Writes certificates for more nodes. They come from the authority that one of the functions above
+/// has written into `directory`.
+///
+/// # Errors
+/// If there is no such authority, if a file already exists, or if anything can't be made or written.
+pub fn add_development_certificates(
+    directory: &Path,
+    what: &DevelopmentCertificates,
+) -> Result<(), CertificatesError> {
+    let places = CertificateFolders { directory, are_separate: !directory.join("ca.pem").exists() };
+    let holders: Vec<&str> = what.names().collect();
+    what.check_conflicts(&holders, &places)?;
+    let authority = DevelopmentCa::open(&places.folder_of("ca"))?;
+    for (name, subject) in what.subjects() {
+        let issued = authority.issue(&subject)?;
+        if places.are_separate {
+            places.create_folder(&authority, name)?;
+        }
+        issued.write(&places.folder_of(name), name)?;
+    }
+    Ok(())
+}
+
+/// Where the files of each holder are.
+struct CertificateFolders<'a> {
+    directory: &'a Path,
+    are_separate: bool,
+}
+
+impl CertificateFolders<'_> {
+    fn folder_of(&self, holder: &str) -> PathBuf {
+        if self.are_separate { self.directory.join(holder) } else { self.directory.to_owned() }
+    }
+
+    /// Creates a holder's folder, with the authority's certificate.
+    fn create_folder(
+        &self,
+        authority: &DevelopmentCa,
+        holder: &str,
+    ) -> Result<(), CertificatesError> {
+        let path = self.folder_of(holder);
+        let made = DirBuilder::new().recursive(true).mode(0o700).create(&path);
+        made.map_err(|source| CertificatesError::Write { path: path.clone(), source })?;
+        write_new_file(&path.join("ca.pem"), &authority.pem(), CERTIFICATE_MODE)
+    }
+}
+
+fn write_ca_and_certificates(
+    what: &DevelopmentCertificates,
+    places: &CertificateFolders<'_>,
+) -> Result<(), CertificatesError> {
+    let holders: Vec<&str> = BUILT_IN_HOLDERS.into_iter().chain(what.names()).collect();
+    what.check_conflicts(&holders, places)?;
+    let authority = DevelopmentCa::create("Leasehold development authority", what.validity)?;
+    let usual = [("admin", Role::Admin), ("engine", Role::Engine)];
+    let usual = usual.map(|(name, role)| (name, what.client_subject(role, name)));
+    let mut issued = Vec::new();
+    for (name, subject) in what.subjects().chain(usual) {
+        issued.push((name, authority.issue(&subject)?));
+    }
+    let separate = if places.are_separate { &holders[..] } else { &holders[..1] };
+    separate.iter().try_for_each(|holder| places.create_folder(&authority, holder))?;
+    write_new_file(&places.folder_of("ca").join("ca-key.pem"), &authority.key_pem(), KEY_MODE)?;
+    issued
+        .iter()
+        .try_for_each(|(name, issued)| issued.write(&places.folder_of(name), name).map(drop))
+}
+
+impl DevelopmentCertificates {
+    /// Checks names and that no file would be overwritten, before anything is written. So an error
+    /// leaves no files behind.
+    fn check_conflicts(
+        &self,
+        holders: &[&str],
+        places: &CertificateFolders<'_>,
+    ) -> Result<(), CertificatesError> {
+        let mut names = BTreeSet::new();
+        for name in self.names() {
+            if BUILT_IN_HOLDERS.contains(&name) {
+                return Err(CertificatesError::ReservedName { name: name.to_owned() });
+            }
+            if !names.insert(name) {
+                return Err(CertificatesError::DuplicateName { name: name.to_owned() });
+            }
+        }
+        let files = holders.iter().flat_map(|holder| {
+            let own = [format!("{holder}.pem"), format!("{holder}-key.pem")];
+            let shared = places.are_separate.then(|| "ca.pem".to_owned());
+            own.into_iter().chain(shared).map(|file| places.folder_of(holder).join(file))
+        });
+        match files.into_iter().find(|path| path.exists()) {
+            Some(path) => Err(CertificatesError::Exists { path }),
+            None => Ok(()),
+        }
+    }
+
+    /// The names of the nodes and the further clients.
+    fn names(&self) -> impl Iterator<Item = &str> {
+        let clients = self.clients.iter().map(|(_, name)| name.as_str());
+        self.nodes.iter().map(|(_, name)| name.as_str()).chain(clients)
+    }
+
+    /// What their certificates contain.
+    fn subjects(&self) -> impl Iterator<Item = (&str, CertificateSubject)> {
+        let nodes =
+            self.nodes.iter().map(|(node, name)| (name.as_str(), self.node_subject(*node, name)));
+        let clients = self.clients.iter();
+        nodes.chain(clients.map(|(role, name)| (name.as_str(), self.client_subject(*role, name))))
+    }
+
+    fn client_subject(&self, role: Role, name: &str) -> CertificateSubject {
+        let (identity, validity) = (Identity::new(role, name), self.validity);
+        CertificateSubject { identity, hosts: Vec::new(), validity }
+    }
+
+    fn node_subject(&self, node: NodeId, name: &str) -> CertificateSubject {
+        let loopback = LOOPBACK_HOSTS.map(str::to_owned);
+        let hosts = loopback.into_iter().chain(self.hosts.iter().cloned()).collect();
+        CertificateSubject {
+            identity: Identity::for_node(node, name),
+            hosts,
+            validity: self.validity,
+        }
+    }
+}
+
+impl ValidityPeriod {
+    /// Valid for `days` days from now. It begins an hour ago, so that a clock that is a little
+    /// behind accepts the certificate.
+    #[must_use]
+    pub fn days(days: u32) -> Self {
+        let from = SystemTime::now() - Duration::from_secs(3_600);
+        Self { from, until: SystemTime::now() + Duration::from_secs(u64::from(days) * 86_400) }
+    }
+}
+
+impl DevelopmentCa {
+    /// Makes an authority with a new key.
+    ///
+    /// # Errors
+    /// If the system provides no random numbers.
+    pub fn create(name: &str, validity: ValidityPeriod) -> Result<Self, CertificatesError> {
+        let mut params = certificate_params(name, validity);
+        // No other authority below this one.
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let key = KeyPair::generate()?;
+        let pem = params.self_signed(&key)?.pem();
+        Ok(Self { issuer: Issuer::new(params, key), pem })
+    }
+
+    /// Reads an authority that [`write_development_certificates`] has written into `directory`.
+    ///
+    /// # Errors
+    /// If a file can't be read.
+    pub fn open(directory: &Path) -> Result<Self, CertificatesError> {
+        let read = |name: &str| {
+            let path = directory.join(name);
+            fs::read_to_string(&path).map_err(|source| CertificatesError::Read { path, source })
+        };
+        let (pem, key) = (read("ca.pem")?, KeyPair::from_pem(&read("ca-key.pem")?)?);
+        Ok(Self { issuer: Issuer::from_ca_cert_pem(&pem, key)?, pem })
+    }
+
+    /// Issues a certificate with a new key.
+    ///
+    /// # Errors
+    /// If a name or a host is not allowed in a certificate.
+    pub fn issue(
+        &self,
+        subject: &CertificateSubject,
+    ) -> Result<IssuedCertificate, CertificatesError> {
+        let name = subject.identity.name.as_deref().unwrap_or("nameless");
+        if name.is_empty() || name.contains(|c: char| !c.is_ascii_graphic() || c == '/') {
+            return Err(CertificatesError::InvalidName { name: name.to_owned() });
+        }
+        let mut params = certificate_params(name, subject.validity);
+        for uri in subject.identity.uris() {
+            params.subject_alt_names.push(SanType::URI(Ia5String::try_from(uri)?));
+        }
+        for host in &subject.hosts {
+            params.subject_alt_names.push(subject_alt_name(host)?);
+        }
+        // Clients with OpenSSL need this to tell an old authority from a new one of the same name.
+        params.use_authority_key_identifier_extension = true;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        if !subject.hosts.is_empty() {
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        }
+        let key = KeyPair::generate()?;
+        let certificate = params.signed_by(&key, &self.issuer)?;
+        Ok(IssuedCertificate { certificate: certificate.pem(), key: key.serialize_pem() })
+    }
+
+    /// Revokes the certificates with these serial numbers. Returns a revocation list in PEM that is
+    /// current for a day.
+    ///
+    /// # Errors
+    /// If the list can't be signed.
+    pub fn revoke(&self, serials: &[&[u8]]) -> Result<String, CertificatesError> {
+        let ValidityPeriod { from, until } = ValidityPeriod::days(1);
+        let revoked = |serial: &&[u8]| RevokedCertParams {
+            serial_number: SerialNumber::from_slice(serial),
+            revocation_time: from.into(),
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let list = CertificateRevocationListParams {
+            this_update: from.into(),
+            next_update: until.into(),
+            crl_number: SerialNumber::from(1),
+            issuing_distribution_point: None,
+            revoked_certs: serials.iter().map(revoked).collect(),
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        Ok(list.signed_by(&self.issuer)?.pem()?)
+    }
+
+    #[must_use]
+    pub fn pem(&self) -> String {
+        self.pem.clone()
+    }
+
+    fn key_pem(&self) -> String {
+        self.issuer.key().serialize_pem()
+    }
+}
+
+impl IssuedCertificate {
+    /// Writes `<name>.pem` and `<name>-key.pem`. Returns their paths, together with that of the
+    /// authority's `ca.pem` in the same directory.
+    ///
+    /// # Errors
+    /// If a file already exists or can't be written.
+    pub fn write(&self, directory: &Path, name: &str) -> Result<TlsFiles, CertificatesError> {
+        let files = tls_files_of(directory, name);
+        write_new_file(&files.key, &self.key, KEY_MODE)?;
+        write_new_file(&files.certificate, &self.certificate, CERTIFICATE_MODE)?;
+        Ok(files)
+    }
+}
+
+/// Returns the files of the holder `name` in a directory that this authority wrote.
+#[must_use]
+pub fn tls_files_of(directory: &Path, name: &str) -> TlsFiles {
+    TlsFiles {
+        ca: directory.join("ca.pem"),
+        certificate: directory.join(format!("{name}.pem")),
+        key: directory.join(format!("{name}-key.pem")),
+        revoked: None,
+    }
+}
+
+/// Returns the security settings of an engine's SDK, with the files in the same directory.
+#[must_use]
+pub fn engine_security(directory: &Path) -> Security {
+    let TlsFiles { ca, certificate, key, .. } = tls_files_of(directory, "engine");
+    let identity = Some((certificate, key));
+    Security::Tls(leasehold_client::TlsFiles { ca, identity, server_name: None })
+}
+
+/// The holders besides nodes.
+const BUILT_IN_HOLDERS: [&str; 3] = ["ca", "admin", "engine"];
+const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+const KEY_MODE: u32 = 0o600;
+const CERTIFICATE_MODE: u32 = 0o644;
+
+fn certificate_params(name: &str, validity: ValidityPeriod) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = rcgen::DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, name);
+    let unix_epoch = rcgen::date_time_ymd(1970, 1, 1);
+    let since_epoch =
+        |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    params.not_before = unix_epoch + since_epoch(validity.from);
+    params.not_after = unix_epoch + since_epoch(validity.until);
+    params
+}
+
+fn subject_alt_name(host: &str) -> Result<SanType, CertificatesError> {
+    if let Ok(address) = host.parse() {
+        return Ok(SanType::IpAddress(address));
+    }
+    let is_dns_name = !host.is_empty()
+        && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._*".contains(&byte));
+    let invalid = || CertificatesError::InvalidHost { host: host.to_owned() };
+    if !is_dns_name {
+        return Err(invalid());
+    }
+    Ia5String::try_from(host).map(SanType::DnsName).map_err(|_| invalid())
+}
+
+fn write_new_file(path: &Path, text: &str, mode: u32) -> Result<(), CertificatesError> {
+    let opened = OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
+    opened.and_then(|mut file| file.write_all(text.as_bytes())).map_err(|source| {
+        let path = path.to_owned();
+        if source.kind() == io::ErrorKind::AlreadyExists {
+            return CertificatesError::Exists { path };
+        }
+        CertificatesError::Write { path, source }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    fn sample_certificates() -> DevelopmentCertificates {
+        DevelopmentCertificates {
+            nodes: vec![(NodeId(1), "east-1".to_owned())],
+            clients: Vec::new(),
+            hosts: vec!["license.example.com".to_owned()],
+            validity: ValidityPeriod::days(7),
+        }
+    }
+
+    #[test]
+    fn keys_are_for_their_owner_only_and_nothing_is_overwritten() {
+        let directory = tempfile::tempdir().unwrap();
+        write_development_certificates(directory.path(), &sample_certificates()).unwrap();
+        for name in ["ca-key.pem", "east-1-key.pem", "admin-key.pem", "engine-key.pem"] {
+            let mode = directory.path().join(name).metadata().unwrap().permissions().mode();
+            assert_eq!(mode & 0o777, 0o600, "{name}");
+        }
+        let again = write_development_certificates(directory.path(), &sample_certificates());
+        assert!(matches!(again, Err(CertificatesError::Exists { .. })), "{again:?}");
+
+        let other = tempfile::tempdir().unwrap();
+        fs::write(other.path().join("engine.pem"), "mine").unwrap();
+        let refused = write_development_certificates(other.path(), &sample_certificates());
+        assert!(matches!(refused, Err(CertificatesError::Exists { .. })), "{refused:?}");
+        let refused = write_separate_certificates(other.path(), &sample_certificates());
+        assert!(refused.is_ok(), "each holder has a folder: {refused:?}");
+
+        let other = tempfile::tempdir().unwrap();
+        fs::create_dir(other.path().join("engine")).unwrap();
+        fs::write(other.path().join("engine/ca.pem"), "mine").unwrap();
+        let refused = write_separate_certificates(other.path(), &sample_certificates());
+        assert!(matches!(refused, Err(CertificatesError::Exists { .. })), "{refused:?}");
+        assert_eq!(other.path().read_dir().unwrap().count(), 1, "the failure left no files");
+    }
+
+    /// While the authority changes, clients trust both. Regression: OpenSSL took the wrong one of the
+    /// two, because both have the same name.
+    #[test]
+    fn openssl_finds_the_authority_of_a_certificate_among_two_with_the_same_name() {
+        let directory = tempfile::tempdir().unwrap();
+        let folders = ["old", "new"].map(|name| directory.path().join(name));
+        for folder in &folders {
+            write_development_certificates(folder, &sample_certificates()).unwrap();
+        }
+        let authorities = folders.each_ref().map(|it| fs::read(it.join("ca.pem")).unwrap());
+        let both = directory.path().join("both.pem");
+        fs::write(&both, authorities.concat()).unwrap();
+        for folder in &folders {
+            let mut openssl = std::process::Command::new("openssl");
+            openssl.args(["verify", "-purpose", "sslserver", "-CAfile"]).arg(&both);
+            let output = openssl.arg(folder.join("east-1.pem")).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+        }
+    }
+
+    #[test]
+    fn a_new_node_gets_a_certificate_of_the_same_authority() {
+        for write in [write_development_certificates, write_separate_certificates] {
+            let directory = tempfile::tempdir().unwrap();
+            write(directory.path(), &sample_certificates()).unwrap();
+            let nodes = vec![(NodeId(4), "west-1".to_owned())];
+            let more = DevelopmentCertificates { nodes, ..sample_certificates() };
+            add_development_certificates(directory.path(), &more).unwrap();
+            let folder = |name| directory.path().join(name);
+            let folder = if folder("west-1").exists() { folder("west-1") } else { folder("") };
+            let mut openssl = std::process::Command::new("openssl");
+            openssl.arg("verify").arg("-CAfile").arg(folder.join("ca.pem"));
+            let output = openssl.arg(folder.join("west-1.pem")).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+            let again = add_development_certificates(directory.path(), &more);
+            assert!(matches!(again, Err(CertificatesError::Exists { .. })), "{again:?}");
+        }
+    }
+
+    #[test]
+    fn two_nodes_need_different_names() {
+        let directory = tempfile::tempdir().unwrap();
+        for nodes in [[(1, "a"), (2, "a")], [(1, "a"), (2, "admin")]] {
+            let nodes = nodes.map(|(id, name)| (NodeId(id), name.to_owned())).to_vec();
+            let what = DevelopmentCertificates { nodes, ..sample_certificates() };
+            assert!(write_development_certificates(directory.path(), &what).is_err());
+        }
+        assert_eq!(directory.path().read_dir().unwrap().count(), 0, "the failures left no files");
+    }
+
+    #[test]
+    fn each_holder_gets_a_folder_with_only_its_own_files() {
+        let directory = tempfile::tempdir().unwrap();
+        write_separate_certificates(directory.path(), &sample_certificates()).unwrap();
+        let files = |holder| {
+            let files = directory.path().join(holder).read_dir().unwrap();
+            let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
+            names.collect::<BTreeSet<_>>()
+        };
+        assert!(files("east-1").iter().eq(["ca.pem", "east-1-key.pem", "east-1.pem"]));
+        assert!(files("admin").iter().eq(["admin-key.pem", "admin.pem", "ca.pem"]));
+        assert!(files("ca").iter().eq(["ca-key.pem", "ca.pem"]));
+    }
+
+    #[test]
+    fn names_that_can_not_stand_in_a_certificate_are_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        for name in ["", "a/b", "a b", "ä"] {
+            let nodes = vec![(NodeId(1), name.to_owned())];
+            let what = DevelopmentCertificates { nodes, ..sample_certificates() };
+            let refused = write_development_certificates(directory.path(), &what);
+            assert!(matches!(refused, Err(CertificatesError::InvalidName { .. })), "{name}");
+        }
+        let what =
+            DevelopmentCertificates { hosts: vec!["a host".to_owned()], ..sample_certificates() };
+        let refused = write_development_certificates(directory.path(), &what);
+        assert!(matches!(refused, Err(CertificatesError::InvalidHost { .. })), "{refused:?}");
+        assert_eq!(directory.path().read_dir().unwrap().count(), 0, "the failures left no files");
+    }
+}

@@ -1,0 +1,258 @@
+//! What a checkout would be told now, at each site.
+
+use std::collections::BTreeMap;
+
+use leasehold_core::entitlement::{Date, SetKind};
+use leasehold_core::grantor::message::FeatureUnits;
+use leasehold_core::grantor::{DryRun, DryRunVerdict, SetUnavailableReason};
+use leasehold_core::id::{FeatureId, SiteName};
+use leasehold_core::ledger::{Ledger, SetState};
+use leasehold_core::usage::UsageCounter;
+use leasehold_proto::v1;
+use tonic::Status;
+
+use super::{NodeResponses, silent_node_ids, site_of};
+use crate::actors::node_context::NodeContext;
+use crate::peers::parse_field;
+use crate::services::licensing::wire_reason;
+
+/// What this node would tell an engine. An unspecified reason says that it depends on the units of
+/// other nodes. `None`: the grantor is too busy, or the request is not valid.
+pub(crate) async fn local_response(
+    reach: &NodeContext,
+    request: &v1::ExplainRequest,
+) -> Option<v1::ExplainResponse> {
+    let site = site_of(reach, reach.node)?;
+    if !request.site.is_empty() && request.site != site.as_str() {
+        return Some(v1::ExplainResponse::default());
+    }
+    let feature = request.feature.parse().ok()?;
+    let wanted = FeatureUnits { feature, units: request.units.max(1) };
+    let build = Some(&request.engine_build_date).filter(|date| !date.is_empty());
+    let build = build.map(|date| date.parse()).transpose().ok()?;
+    let DryRun { answer, sets } = reach.grantor.dry_run(wanted, build).await.ok()?;
+    let (granted, reason) = match answer {
+        DryRunVerdict::Granted => (true, v1::Reason::Unspecified),
+        DryRunVerdict::DependsOnOtherNodes => (false, v1::Reason::Unspecified),
+        DryRunVerdict::Denied(denial) => (false, wire_reason(denial.reason)),
+    };
+    let sets = sets.into_iter().map(|set| v1::SetOutlook {
+        set: set.set.into(),
+        units_free: set.free,
+        obstacle: wire_obstacle(set.obstacle).into(),
+        ..v1::SetOutlook::default()
+    });
+    let site = v1::SiteOutlook {
+        site: site.into(),
+        node_id: reach.node.0,
+        granted,
+        reason: reason.into(),
+        sets: sets.collect(),
+        ..v1::SiteOutlook::default()
+    };
+    Some(v1::ExplainResponse { sites: vec![site], silent_nodes: Vec::new() })
+}
+
+/// Puts the answers of all nodes together. `pools` has the figures of the whole cluster.
+///
+/// # Errors
+/// `INVALID_ARGUMENT`: a field is malformed. `NOT_FOUND`: no node is at the site.
+pub fn merge_responses(
+    answers: NodeResponses<v1::ExplainResponse>,
+    request: &v1::ExplainRequest,
+    ledger: &Ledger,
+    pools: &[v1::PoolStatus],
+) -> Result<v1::ExplainResponse, Status> {
+    let feature: FeatureId = parse_field("feature", &request.feature)?;
+    if !request.engine_build_date.is_empty() {
+        parse_field::<Date>("engine_build_date", &request.engine_build_date)?;
+    }
+    let silent_nodes = silent_node_ids(&answers);
+    let members = ledger.nodes().filter(|(_, node)| !node.removed);
+    let sites = members.map(|(_, node)| node.site.clone());
+    let is_asked = |site: &SiteName| request.site.is_empty() || request.site == site.as_str();
+    // A site whose nodes are all silent is shown, too.
+    let mut sites: BTreeMap<SiteName, v1::SiteOutlook> =
+        sites.filter(is_asked).map(|site| (site, v1::SiteOutlook::default())).collect();
+    if sites.is_empty() {
+        return Err(Status::not_found(format!("no node is at the site `{}`", request.site)));
+    }
+    for outlook in answers.into_values().flatten().flat_map(|answer| answer.sites) {
+        let Some(best) = sites.get_mut(outlook.site.as_str()) else { continue };
+        // Engines ask another node if one can't serve them.
+        if best.node_id == 0 || rank(&outlook) > rank(best) {
+            *best = outlook;
+        }
+    }
+    let sites = sites.into_iter().map(|(site, mut outlook)| {
+        site.as_str().clone_into(&mut outlook.site);
+        add_cluster_totals(&mut outlook, &feature, pools);
+        resolve_undecided(&mut outlook, request.units.max(1));
+        if outlook.reason() == v1::Reason::Exhausted {
+            let expected = estimate_next_free(ledger, &site, &feature, &outlook);
+            outlook.expected_in_ms = expected.map(|(in_ms, _)| in_ms);
+            outlook.expectation = expected.map_or(0, |(_, kind)| kind.into());
+        }
+        outlook
+    });
+    Ok(v1::ExplainResponse { sites: sites.collect(), silent_nodes })
+}
+
+/// A better answer has a higher rank.
+fn rank(outlook: &v1::SiteOutlook) -> u8 {
+    match (outlook.granted, outlook.reason()) {
+        (true, _) => 2,
+        (false, v1::Reason::Unspecified) => 1,
+        (false, _) => 0,
+    }
+}
+
+/// Adds the figures of the whole cluster to the sets.
+fn add_cluster_totals(
+    outlook: &mut v1::SiteOutlook,
+    feature: &FeatureId,
+    pools: &[v1::PoolStatus],
+) {
+    let of_feature = pools.iter().filter(|pool| pool.feature == feature.as_str());
+    for pool in of_feature {
+        outlook.units_waiting = pool.waiting;
+        let Some(set) = outlook.sets.iter_mut().find(|set| set.set == pool.set) else { continue };
+        set.kind = pool.kind;
+        set.units_entitled = pool.entitled;
+        set.units_in_use = pool.in_use;
+        set.units_frozen = pool.frozen;
+        if set.obstacle() == v1::SetObstacle::None {
+            let reserve = u64::try_from(pool.reserve).unwrap_or(0);
+            set.units_free = set.units_free.max(reserve.saturating_add(pool.free_at_nodes));
+        }
+    }
+}
+
+/// Decides an answer that depended on the units of other nodes.
+fn resolve_undecided(outlook: &mut v1::SiteOutlook, wanted: u64) {
+    let is_open = outlook.node_id > 0 && !outlook.granted;
+    if is_open && outlook.reason() == v1::Reason::Unspecified {
+        let free = outlook.sets.iter().map(|set| set.units_free).fold(0, u64::saturating_add);
+        outlook.granted = free >= wanted;
+        if !outlook.granted {
+            outlook.reason = v1::Reason::Exhausted.into();
+        }
+    }
+}
+
+/// When the next unit is expected to be free, and why.
+fn estimate_next_free(
+    ledger: &Ledger,
+    site: &SiteName,
+    feature: &FeatureId,
+    outlook: &v1::SiteOutlook,
+) -> Option<(u64, v1::Expectation)> {
+    let serving = || outlook.sets.iter().filter(|set| set.obstacle() == v1::SetObstacle::None);
+    let in_use = serving().map(|set| set.units_in_use).fold(0, u64::saturating_add);
+    let is_frozen = serving().any(|set| set.units_frozen > 0);
+    let released =
+        ledger.wait_timings().filter(|_| is_frozen).map(|promised| promised.unfreeze_after_ms());
+    let call_ends = average_use_ms(ledger, feature).and_then(|ms| ms.checked_div(in_use));
+    let all = [
+        (call_ends, v1::Expectation::CallsEnd),
+        (released, v1::Expectation::UnitsReleased),
+        (backup_activation_in_ms(ledger, site, feature), v1::Expectation::BackupActivated),
+    ];
+    let known = all.into_iter().filter_map(|(in_ms, kind)| Some((in_ms?, kind)));
+    known.min_by_key(|(in_ms, _)| *in_ms)
+}
+
+/// With fewer checkouts, an average says nothing.
+const MIN_CHECKOUTS_FOR_AVERAGE: u64 = 10;
+
+/// For how long a checkout uses its units on average.
+fn average_use_ms(ledger: &Ledger, feature: &FeatureId) -> Option<u64> {
+    let counted = &ledger.usage().totals.counted;
+    let kinds = [SetKind::Production, SetKind::Backup].map(|kind| counted.get(feature, kind));
+    let sum = |counter| kinds.iter().map(|it| it.get(counter)).fold(0, u64::saturating_add);
+    let checkouts =
+        Some(sum(UsageCounter::Checkouts)).filter(|it| *it >= MIN_CHECKOUTS_FOR_AVERAGE)?;
+    Some(sum(UsageCounter::UnitMilliseconds) / checkouts)
+}
+
+/// In how many milliseconds an outage activates a backup set that serves the site.
+fn backup_activation_in_ms(ledger: &Ledger, site: &SiteName, feature: &FeatureId) -> Option<u64> {
+    let pools = ledger.pools().values().filter(|pool| pool.spec.feature == *feature);
+    let due = pools.filter_map(|pool| {
+        let set = ledger.sets().get(&pool.spec.set)?;
+        let is_near = set.state == SetState::Standby && set.serves_at(site);
+        Some(ledger.next_activation(&pool.spec.set).filter(|_| is_near)?.1)
+    });
+    due.min().map(|due_ms| due_ms.saturating_sub(ledger.clock_ms()))
+}
+
+fn wire_obstacle(obstacle: Option<SetUnavailableReason>) -> v1::SetObstacle {
+    match obstacle {
+        None => v1::SetObstacle::None,
+        Some(SetUnavailableReason::NotEntitled) => v1::SetObstacle::NotEntitled,
+        Some(SetUnavailableReason::NotStarted) => v1::SetObstacle::NotStarted,
+        Some(SetUnavailableReason::ContractEnded) => v1::SetObstacle::ContractEnded,
+        Some(SetUnavailableReason::MaintenanceEnded) => v1::SetObstacle::MaintenanceEnded,
+        Some(SetUnavailableReason::Standby) => v1::SetObstacle::Standby,
+        Some(SetUnavailableReason::AwayFromHome) => v1::SetObstacle::AwayFromHome,
+        Some(SetUnavailableReason::SiteDrained) => v1::SetObstacle::SiteDrained,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use leasehold_core::id::NodeId;
+
+    use super::*;
+    use crate::testing::ledgers::cluster_ledger;
+
+    fn answer(node_id: u64, site: &str, reason: v1::Reason) -> Option<v1::ExplainResponse> {
+        let set = v1::SetOutlook {
+            set: "main".to_owned(),
+            obstacle: v1::SetObstacle::None.into(),
+            ..v1::SetOutlook::default()
+        };
+        let site = v1::SiteOutlook {
+            site: site.to_owned(),
+            node_id,
+            reason: reason.into(),
+            sets: vec![set],
+            ..v1::SiteOutlook::default()
+        };
+        Some(v1::ExplainResponse { sites: vec![site], silent_nodes: Vec::new() })
+    }
+
+    /// One of two nodes in the east is draining, and the only node in the west is silent.
+    #[test]
+    fn a_site_gets_the_answer_of_its_best_node_and_a_silent_site_is_shown_too() {
+        let ledger = cluster_ledger(&["east", "east", "west"]);
+        let answers: NodeResponses<_> = [
+            (1, answer(1, "east", v1::Reason::Draining)),
+            (2, answer(2, "east", v1::Reason::Unspecified)),
+            (3, None),
+        ]
+        .map(|(node, answer)| (NodeId(node), answer))
+        .into();
+        let explain = |site: &str, free: i64| {
+            let (feature, set) = ("cpa".to_owned(), "main".to_owned());
+            let pool = v1::PoolStatus { set, feature, reserve: free, ..v1::PoolStatus::default() };
+            let request = v1::ExplainRequest {
+                feature: "cpa".to_owned(),
+                site: site.to_owned(),
+                units: 2,
+                ..v1::ExplainRequest::default()
+            };
+            let joined = merge_responses(answers.clone(), &request, &ledger, &[pool])?;
+            assert_eq!(joined.silent_nodes, [3]);
+            let sites = joined.sites.into_iter();
+            Ok::<_, Status>(
+                sites.map(|it| (it.node_id, it.granted, it.reason())).collect::<Vec<_>>(),
+            )
+        };
+        let unknown = (0, false, v1::Reason::Unspecified);
+        let granted = (2, true, v1::Reason::Unspecified);
+        assert_eq!(explain("", 2).unwrap(), [granted, unknown]);
+        assert_eq!(explain("east", 1).unwrap(), [(2, false, v1::Reason::Exhausted)]);
+        assert_eq!(explain("north", 1).unwrap_err().code(), tonic::Code::NotFound);
+    }
+}

@@ -1,0 +1,82 @@
+//! Small ledgers for tests.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap is how a test helper fails its test")]
+
+use leasehold_core::entitlement::{
+    Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
+};
+use leasehold_core::id::{ClusterId, Epoch, NodeId, ProcessId};
+use leasehold_core::ledger::command::{BootstrapConfig, Command, CommandOutcome};
+use leasehold_core::ledger::{Ledger, Level};
+use leasehold_core::time::Timings;
+
+pub const CLUSTER: ClusterId = ClusterId([0x11; 16]);
+
+fn vendor_key() -> SigningKey {
+    SigningKey::from_bytes(&[7; 32])
+}
+
+/// A cluster on 2026-12-20. Each node has a live lease; `sites` has the site of node 1, 2 and so on.
+pub fn cluster_ledger(sites: &[&str]) -> Ledger {
+    let mut ledger = Ledger::default();
+    let founding = BootstrapConfig {
+        cluster: CLUSTER,
+        timings: Timings::default(),
+        receipt_key: [3; 32],
+        trusted_keys: vec![vendor_key().verifying_key().to_bytes()],
+        level: Level(1),
+        contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
+    };
+    apply(&mut ledger, &Command::Bootstrap(founding));
+    apply(&mut ledger, &Command::SetDay { day: "2026-12-20".parse().unwrap() });
+    for (node, site) in (1..).map(NodeId).zip(sites) {
+        let site = site.parse().unwrap();
+        apply(&mut ledger, &Command::Admit { node, site, name: node.into() });
+        let (process, after) = (ProcessId([1; 16]), Epoch::default());
+        let (gone, contest) = (Vec::new(), None);
+        apply(
+            &mut ledger,
+            &Command::OpenLease {
+                node,
+                process,
+                after,
+                dead_processes: gone,
+                takeover_seq: contest,
+            },
+        );
+    }
+    ledger
+}
+
+/// A production set with units of the feature `cpa`.
+pub fn production_set(name: &str, starts: &str, end: &str, units: u64) -> LicenseSet {
+    LicenseSet {
+        name: name.parse().unwrap(),
+        kind: SetKind::Production,
+        home: None,
+        covers: Vec::new(),
+        starts: starts.parse().unwrap(),
+        contract_end: end.parse().unwrap(),
+        maintenance_until: end.parse().unwrap(),
+        autonomy_s: None,
+        features: vec![FeatureLine { feature: "cpa".parse().unwrap(), units }],
+    }
+}
+
+pub fn install_command(serial: u64, sets: Vec<LicenseSet>) -> Command {
+    let entitlement = Entitlement {
+        format: FORMAT,
+        cluster: CLUSTER,
+        serial,
+        issued: "2026-11-25".parse().unwrap(),
+        customer: "Example Bank".to_owned(),
+        contact_days: 60,
+        sets,
+    };
+    Command::install_entitlement(entitlement.sign(&vendor_key()))
+}
+
+pub fn apply(ledger: &mut Ledger, command: &Command) {
+    let outcome = ledger.apply(command);
+    assert!(!matches!(outcome, CommandOutcome::Refused(_)), "{command:?}: {outcome:?}");
+}

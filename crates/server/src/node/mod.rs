@@ -1,0 +1,172 @@
+//! A whole node, from data directory to listeners.
+//!
+//! ```text
+//!  listeners      state           member            tasks          listeners       stop
+//!  bind ────────▶ open_state ───▶ Member::new ────▶ run_… ───────▶ serve ────────▶ Node::run
+//!  ports,         directory,      handles and       actors, and    gRPC, HTTP      ordered stop
+//!  certificates   consensus       actors            upkeep
+//! ```
+
+mod listeners;
+mod shutdown;
+mod state;
+mod tasks;
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use leasehold_actor::ActorSystem;
+use leasehold_admin::http::{HttpState, Readiness, Telemetry};
+use leasehold_admin::monitor::{DependencyMonitor, Monitor, READINESS_CHECKS, publish_not_serving};
+use leasehold_consensus::EntrySkip;
+use leasehold_host::Watchdog;
+use leasehold_node::address_check::AddressChecker;
+use leasehold_node::certificates::Certificates;
+use leasehold_node::config::NodeConfig;
+use leasehold_node::dependencies::Dependency;
+use leasehold_node::member::Member;
+use leasehold_node::peers::Dialer;
+use leasehold_storage::{DataDirectory, OpenError};
+use leasehold_transport::{BindError, TlsError};
+use tokio::sync::Mutex;
+use tonic_health::server::health_reporter;
+
+use self::listeners::Listeners;
+pub use self::listeners::check_files;
+pub use self::shutdown::{RunError, serve_as_removed};
+use self::state::{OpenedState, open_state};
+use self::tasks::ShutdownStages;
+use crate::liveness;
+
+/// Why a node could not be started.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error(transparent)]
+    Directory(#[from] OpenError),
+    #[error(transparent)]
+    Consensus(#[from] leasehold_consensus::ConsensusStartError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error(transparent)]
+    Bind(#[from] BindError),
+    #[error(
+        "the data directory was restored, but this node is not alone in its cluster: as far as it \
+         knows, the members are {members:?}. The others know what this node has forgotten. Remove \
+         this node there, and let it join under a new id with an empty data directory"
+    )]
+    RestoredWithOtherMembers { members: Vec<u64> },
+    #[error("the operating system gave no random bytes")]
+    Random(#[from] getrandom::Error),
+    #[error("the node has too few threads: raise their limit (TasksMax=, ulimit -u)")]
+    Threads(#[source] std::io::Error),
+}
+
+/// The flags that the operator gives for this one start.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StartOptions {
+    /// The data directory was moved here, and its former place is out of use for good.
+    pub was_moved: bool,
+    /// The data directory was restored to an earlier state. The node then starts only if it is the
+    /// only member of its cluster.
+    pub was_restored: bool,
+    /// With `was_restored`: the longest lifetime that checkouts have had since the backup. `None`:
+    /// the default.
+    pub longest_checkout_ms: Option<u64>,
+    /// The restore is a rehearsal: the original still runs elsewhere. So this node never reports to the
+    /// vendor, also after later starts.
+    pub is_rehearsal: bool,
+    /// A log entry to skip, because it can't be applied.
+    pub skip: Option<EntrySkip>,
+}
+
+/// A started node.
+pub struct Node {
+    system: ActorSystem,
+    watchdog: Watchdog,
+    member: Member,
+    certificates: Certificates,
+    /// Kept until everything has stopped, because it holds the lock of the data directory.
+    directory: Arc<Mutex<DataDirectory>>,
+}
+
+impl Node {
+    /// Binds every listener, opens the state on disk and starts to serve.
+    ///
+    /// # Errors
+    /// Something that the node needs can't be used, such as a port or a file. The error says what
+    /// to do about it.
+    pub fn start(
+        config: NodeConfig,
+        start: StartOptions,
+        telemetry: Telemetry,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        // Boxed, because otherwise each crate that starts a node would compile this
+        // whole future again.
+        Box::pin(Self::start_inner(config, start, telemetry))
+    }
+
+    async fn start_inner(
+        config: NodeConfig,
+        start: StartOptions,
+        telemetry: Telemetry,
+    ) -> Result<Self, StartError> {
+        // Binding comes before anything is written: if a port is in use, the disk stays as it is.
+        let (listeners, certificates, connector) = Listeners::bind(&config)?;
+        let dialer = Dialer::Network(connector.clone());
+        let opened = open_state(&config, start, dialer).await?;
+        let OpenedState { member_parts: materials, directory, announcement } = opened;
+        let clock = materials.clock.clone();
+        let (member, mut tasks) = Member::new(materials);
+        tasks.grantor.report_connections(listeners.engine_connection_budget());
+
+        let mut system = ActorSystem::new();
+        let stages = ShutdownStages::new(&mut system);
+        let (usage, history) = {
+            let directory = directory.lock().await;
+            (directory.usage_store(), directory.history())
+        };
+        stages
+            .spawn_actors(tasks, member.context.clone(), usage, &config, history)
+            .map_err(StartError::Threads)?;
+        let dependencies = member.context.observations.dependencies.clone();
+        certificates.spawn_watchers(&stages.edge, &dependencies);
+        let log = telemetry.log().cloned();
+        log.iter().for_each(|log| dependencies.add(Dependency::Log, log.health()));
+        let readiness = Readiness::requiring(&READINESS_CHECKS);
+        liveness::start(&stages.watchdog, member.consensus.clone(), readiness.clone(), log)
+            .map_err(StartError::Threads)?;
+        let pages = HttpState { telemetry: telemetry.clone(), readiness: readiness.clone() };
+        let (health, health_service) = health_reporter();
+        publish_not_serving(&health).await;
+        let monitor = Monitor {
+            clock: clock.clone(),
+            context: member.context.clone(),
+            readiness,
+            telemetry,
+            dependencies: DependencyMonitor::new(
+                dependencies,
+                connector,
+                listeners.http_rejections(),
+            ),
+            certificates: certificates.clone(),
+            rejected_engines: listeners.rejected_engines(),
+            data_dir: config.node.data_dir.clone(),
+        };
+        let announcer = member.announcer(announcement);
+        let cloud = config.cloud.clone();
+        let as_engine = certificates.engine_connector(&config.engines);
+        let own_addresses =
+            AddressChecker::new(&config, member.context.observations.clone(), as_engine);
+        let membership = member.membership.clone();
+        stages.spawn_background_tasks(monitor, health, announcer, membership, cloud, own_addresses);
+        let founder = member.bootstrapper(config.timings);
+        listeners.serve(&stages, &member, founder, clock, pages, health_service);
+        Ok(Self { system, watchdog: stages.watchdog, member, certificates, directory })
+    }
+
+    /// The certificates in use.
+    #[must_use]
+    pub fn certificates(&self) -> Certificates {
+        self.certificates.clone()
+    }
+}

@@ -1,0 +1,127 @@
+//! The ordered stop of a node, and what is left of a removed one.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use leasehold_actor::{ActorFailure, CancellationToken};
+use leasehold_node::config::NodeConfig;
+use leasehold_node::member::Member;
+use leasehold_transport::serve_grpc;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http;
+use tower::service_fn;
+
+use super::listeners::Listeners;
+use super::{Node, StartError};
+
+/// The longest time from the signal to the exit. Service managers allow more.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long to wait for the commit that ends the lease. A node that can't reach a majority must not
+/// delay its stop for longer.
+const LEASE_CLOSE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How long to wait until the log is closed and a snapshot is written. All that the node has
+/// acknowledged is on the disk before that.
+const LOG_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Why a node has ended.
+#[derive(Debug, thiserror::Error)]
+pub enum RunError {
+    #[error("the node's consensus has failed, so the process must end")]
+    Consensus(#[from] leasehold_consensus::FatalError),
+    #[error(transparent)]
+    Actor(#[from] ActorFailure),
+    #[error("{reason}")]
+    Removed { reason: String },
+}
+
+impl Node {
+    /// Runs until `signal` completes or a vital part fails. After a signal, the node first gives up
+    /// its lease. Then it stops in order: health, the services, the journal, the grantor, the log, the
+    /// disk.
+    ///
+    /// # Errors
+    /// A vital part has failed, or the node was removed from the cluster.
+    pub async fn run(self, signal: impl Future<Output = ()>) -> Result<(), RunError> {
+        let mut failed = None;
+        let ended = {
+            let failed = &mut failed;
+            let member = &self.member;
+            let end = async move {
+                tokio::select! {
+                    biased;
+                    cause = member.consensus.wait_for_failure() => *failed = Some(cause.into()),
+                    reason = member.wait_until_removed() => *failed = Some(RunError::Removed { reason }),
+                    () = signal => {
+                        drain(member).await;
+                    }
+                }
+            };
+            self.watchdog
+                .watch("supervisor", Box::pin(self.system.run(end, SHUTDOWN_TIMEOUT)))
+                .await
+        };
+        // When the consensus fails, an actor that uses it may end first, with an error of its own.
+        // The failure of the consensus is the cause, so this function returns that.
+        let failed = failed.or_else(|| self.member.consensus.failure().map(RunError::from));
+        if tokio::time::timeout(LOG_CLOSE_TIMEOUT, self.member.consensus.shutdown()).await.is_err()
+        {
+            tracing::error!("this node could not close its log in time, and ends without that");
+        }
+        drop(self.directory);
+        failed.map_or_else(|| ended.map_err(RunError::from), Err)
+    }
+}
+
+/// Gives up the lease, so that running calls can move to other nodes at once. Then adds this node's
+/// usage to the totals. Then hands over leadership, so that no node has to wait for an election.
+async fn drain(Member { grantor, membership, context: reach, .. }: &Member) {
+    membership.mark_stopping();
+    let close = grantor.retire().await;
+    if let Ok(Some(close)) = close {
+        let closed = reach.propose(vec![close]);
+        match tokio::time::timeout(LEASE_CLOSE_TIMEOUT, closed).await {
+            Ok(Ok(_)) => tracing::info!("this node has given up its lease"),
+            // Without a majority, the lease expires by itself.
+            Ok(Err(error)) => {
+                tracing::info!(%error, "this node could not give up its lease: the lease will expire")
+            }
+            Err(_) => {
+                tracing::info!(
+                    "this node could not give up its lease in time: the lease will expire"
+                )
+            }
+        }
+    }
+    reach.journal.flush().await;
+    membership.transfer_leadership().await;
+}
+
+/// Keeps the process of a removed node alive in a container. If the process ended, the container
+/// would restart it again and again. Instead, the process tells engines, and the container's health
+/// check, why the node does nothing.
+///
+/// Answers every request of engines with the error `UNAVAILABLE` and `reason`, until `signal`
+/// completes. After such an error, engines use other nodes.
+///
+/// # Errors
+/// The port or the certificates can't be used.
+pub async fn serve_as_removed(
+    config: &NodeConfig,
+    reason: &str,
+    signal: impl Future<Output = ()>,
+) -> Result<(), StartError> {
+    let (listeners, ..) = Listeners::bind(config)?;
+    let status = Status::unavailable(reason);
+    let answer = service_fn(move |_: http::Request<Body>| {
+        let answer = status.clone().into_http::<Body>();
+        async move { Ok::<_, Infallible>(answer) }
+    });
+    let stop = CancellationToken::new();
+    let served = serve_grpc(listeners.into_engines(), answer, stop.clone());
+    tokio::select! {
+        () = served => {}
+        () = signal => stop.cancel(),
+    }
+    Ok(())
+}

@@ -1,0 +1,192 @@
+//! The state that a node opens when it starts: its data directory, and the consensus that uses it.
+
+use std::sync::Arc;
+
+use leasehold_clock::Clock;
+use leasehold_consensus::{Consensus, ConsensusConfig, ConsensusStatus, Peer};
+use leasehold_core::grantor::GrantorConfig;
+use leasehold_core::id::{Incarnation, NodeId, ProcessId};
+use leasehold_core::ledger::command::{Announcement, Provenance};
+use leasehold_core::time::LOST_CHECKOUT_TTL_MS;
+use leasehold_node::actors::grantor::{GrantorIdentity, RecordLeaseOpened};
+use leasehold_node::config::NodeConfig;
+use leasehold_node::member::MemberParts;
+use leasehold_node::peers::Dialer;
+use leasehold_node::random::random;
+use leasehold_storage::{DataDirectory, DirectoryOpenOptions, MembershipStore, RecoveryFlag};
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+
+use super::{StartError, StartOptions};
+
+pub(super) struct OpenedState {
+    pub(super) member_parts: MemberParts,
+    pub(super) directory: Arc<Mutex<DataDirectory>>,
+    /// What this node announces to the cluster about this start.
+    pub(super) announcement: Announcement,
+}
+
+/// Opens the data directory, records in it that this process uses it, and starts the consensus.
+pub(super) async fn open_state(
+    config: &NodeConfig,
+    start: StartOptions,
+    dialer: Dialer,
+) -> Result<OpenedState, StartError> {
+    let (node, process) = (config.node.id(), ProcessId(random()?));
+    let mut directory = open_directory(config, start)?;
+    let former_processes = directory.record_process(process)?;
+    let clock = Clock::Steady;
+    let consensus = Consensus::start(
+        ConsensusConfig { skip: start.skip, ..consensus_config(config) },
+        &directory,
+        clock.clone(),
+        dialer.clone().transport(),
+    )
+    .await?;
+    // True if the operator gave `--restored` at this start, or at an earlier start after which the
+    // node has opened no lease.
+    let was_restored = directory.is_restored();
+    if was_restored {
+        require_only_member(node, &consensus).await?;
+    }
+    let lost_checkout_ttl_ms =
+        was_restored.then(|| confirm_restored(&mut directory, start)).transpose()?;
+    let is_rehearsal = directory.is_rehearsal();
+    if is_rehearsal {
+        tracing::warn!(
+            "this node is a rehearsal of a restore: it never reports to the vendor. To use its data in \
+             production, restore the backup again without `--rehearsal`"
+        );
+    }
+    let ignored_flag = directory.ignored_flag();
+    let was_moved = start.was_moved && ignored_flag != Some(RecoveryFlag::Moved);
+    let provenance = match (was_restored, was_moved) {
+        (true, _) => Provenance::Restored,
+        (false, true) => Provenance::Moved,
+        (false, false) => Provenance::InPlace,
+    };
+    let peer = local_peer(config, directory.incarnation());
+    let directory = Arc::new(Mutex::new(directory));
+    let identity = GrantorIdentity {
+        config: GrantorConfig {
+            node,
+            site: config.node.site.clone(),
+            max_units_per_client: config.engines.units_max(),
+        },
+        process,
+        former_processes,
+        lost_checkout_ttl_ms,
+        record_lease_opened: lease_opened_recorder(&directory),
+    };
+    let stamp = directory.clone();
+    // The configuration was checked, so the time zone exists.
+    let calendar = config.node.calendar().unwrap_or_default();
+    let materials = MemberParts {
+        peer,
+        identity,
+        is_rehearsal,
+        clock,
+        calendar,
+        consensus,
+        dialer,
+        directory: stamp,
+    };
+    let has_old_flag = ignored_flag.is_some();
+    let announcement = Announcement {
+        has_stale_start_flag: has_old_flag,
+        ..config.announcement(process, provenance)
+    };
+    Ok(OpenedState { member_parts: materials, directory, announcement })
+}
+
+fn open_directory(config: &NodeConfig, start: StartOptions) -> Result<DataDirectory, StartError> {
+    let StartOptions { was_moved, was_restored, is_rehearsal, .. } = start;
+    let incarnation = Incarnation(random()?);
+    let by = DirectoryOpenOptions {
+        node: config.node.id(),
+        incarnation,
+        was_moved,
+        was_restored,
+        is_rehearsal,
+    };
+    let directory = DataDirectory::open(&config.node.data_dir, by)?;
+    if let Some(flag) = directory.ignored_flag() {
+        tracing::warn!(
+            "this start ignores `{0}`, because an earlier start has applied it: remove it from the start \
+             command",
+            flag.name()
+        );
+    } else if was_moved {
+        tracing::warn!(
+            "`--moved`: the operator states that the data directory was moved here, that its \
+             former place is out of use for good, and that no earlier state was restored"
+        );
+    }
+    Ok(directory)
+}
+
+/// Records the restore. Returns how long a checkout that was granted after the backup may last.
+fn confirm_restored(directory: &mut DataDirectory, start: StartOptions) -> Result<u64, StartError> {
+    let given_ms = start.longest_checkout_ms.unwrap_or(LOST_CHECKOUT_TTL_MS);
+    let longest_ms = directory.confirm_restored(start.was_restored.then_some(given_ms))?;
+    let longest_ms = longest_ms.unwrap_or(LOST_CHECKOUT_TTL_MS);
+    tracing::warn!(
+        "the data directory was restored: the node grants nothing for {} s, or for as long as a \
+         checkout lasts by the timings in the backup. If checkouts have lasted longer since the \
+         backup, stop the node now, and start it with `--restored --longest-checkout TIME`",
+        longest_ms.div_ceil(1_000)
+    );
+    Ok(longest_ms)
+}
+
+/// Returns the function with which the grantor records on disk that this process has opened a lease.
+/// The grantor runs it in the background, because the function waits for the disk.
+fn lease_opened_recorder(directory: &Arc<Mutex<DataDirectory>>) -> RecordLeaseOpened {
+    let directory = Arc::clone(directory);
+    Arc::new(move |process| {
+        let directory = Arc::clone(&directory);
+        Box::pin(async move {
+            let directory = directory.lock_owned().await;
+            let recorded = spawn_blocking(move || directory.record_lease_opened(process)).await;
+            if let Ok(Err(error)) = recorded {
+                tracing::warn!(%error, "this node could not record on its disk that it has a lease: check the disk");
+            }
+        })
+    })
+}
+
+/// Requires that a restored node is the only member of its cluster. A restored node has forgotten
+/// what it did after the backup, so it must neither grant licenses nor vote together with other
+/// nodes. Learners count as members: after the backup, a learner may have got a vote. A node that
+/// knows no cluster is rejected as well, because it may have joined one after the backup.
+async fn require_only_member(node: NodeId, consensus: &Consensus) -> Result<(), StartError> {
+    // `is_initialized` waits for the answer of the Raft core. `status` has the members only after
+    // that.
+    let is_known = consensus.is_initialized().await.is_ok();
+    let ConsensusStatus { voters, learners, .. } = consensus.status();
+    let members: Vec<u64> = voters.keys().chain(learners.keys()).map(|member| member.0).collect();
+    // The last condition rejects a node that is only a learner: its cluster has other members.
+    if is_known && members == [node.0] && learners.is_empty() {
+        return Ok(());
+    }
+    consensus.shutdown().await;
+    Err(StartError::RestoredWithOtherMembers { members })
+}
+
+fn consensus_config(config: &NodeConfig) -> ConsensusConfig {
+    let election_max_ms = config.timings.election_max_ms;
+    ConsensusConfig {
+        // A follower starts an election when four or five heartbeats are missing.
+        heartbeat_ms: election_max_ms / 5,
+        election_min_ms: election_max_ms * 3 / 4,
+        election_max_ms,
+        snapshot_after_entries: config.snapshots.every_entries,
+        retained_entries: config.snapshots.keep_entries,
+        ..ConsensusConfig::new(config.node.id())
+    }
+}
+
+fn local_peer(config: &NodeConfig, incarnation: Incarnation) -> Peer {
+    let address = config.peer_address();
+    Peer { address, site: config.node.site.clone(), name: config.node.name(), incarnation }
+}

@@ -1,0 +1,202 @@
+//! The gRPC servers: which services each listener serves.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use futures::future::Either;
+use leasehold_actor::{BoxError, CancellationToken};
+use leasehold_admin::access::{ADMIN_SERVICES, AccessLayer, required_role};
+use leasehold_admin::doctor::service::DoctorService;
+use leasehold_admin::monitor::LICENSING_SERVICE;
+use leasehold_admin::service::AdminService;
+use leasehold_admin::service::audit::AuditService;
+use leasehold_admin::service::cloud::CloudService;
+use leasehold_admin::service::dashboard::DashboardService;
+use leasehold_admin::service::engines::EnginesService;
+use leasehold_admin::service::failover::FailoverService;
+use leasehold_admin::service::history::HistoryService;
+use leasehold_admin::service::usage::UsageService;
+use leasehold_core::limits::ENGINE_CALL_BYTES_MAX;
+use leasehold_dashboard::{AdminServices, DashboardBackend, SessionStore};
+use leasehold_node::services::licensing::LicensingService;
+use leasehold_proto::FILE_DESCRIPTOR_SET;
+use leasehold_proto::v1::admin_server::AdminServer;
+use leasehold_proto::v1::audit_server::AuditServer;
+use leasehold_proto::v1::cloud_server::CloudServer;
+use leasehold_proto::v1::dashboard_server::DashboardServer;
+use leasehold_proto::v1::diagnostics_server::DiagnosticsServer;
+use leasehold_proto::v1::engines_server::EnginesServer;
+use leasehold_proto::v1::failover_server::FailoverServer;
+use leasehold_proto::v1::history_server::HistoryServer;
+use leasehold_proto::v1::licensing_server::LicensingServer;
+use leasehold_proto::v1::usage_server::UsageServer;
+use leasehold_transport::{Listener, MeteringLayer, serve_grpc, serve_http};
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
+use tonic::service::Routes;
+use tonic::{Code, Status};
+use tonic_health::pb::health_server::{Health, HealthServer};
+use tower::util::MapResponseLayer;
+use tower::{Layer, Service, ServiceBuilder};
+
+const HEALTH_SERVICE: &str = "grpc.health.v1.Health";
+const REFLECTION_SERVICES: [&str; 2] =
+    ["grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection"];
+
+pub(crate) async fn serve_engines<H: Health>(
+    listener: Listener,
+    licensing: LicensingService,
+    health: HealthServer<H>,
+    stop: CancellationToken,
+) -> Result<(), BoxError> {
+    let licensing =
+        LicensingServer::new(licensing).max_decoding_message_size(ENGINE_CALL_BYTES_MAX);
+    let services = [LICENSING_SERVICE, HEALTH_SERVICE];
+    let others = Routes::new(health)
+        .add_service(reflection(&services).build_v1()?)
+        .add_service(reflection(&services).build_v1alpha()?)
+        .prepare();
+    // Requests for licenses don't pass the router, which costs several allocations for each.
+    let routes = tower::service_fn(move |request: Request<Body>| {
+        if request.uri().path().split('/').nth(1) == Some(LICENSING_SERVICE) {
+            Either::Left(licensing.clone().call(request))
+        } else {
+            Either::Right(others.clone().call(request))
+        }
+    });
+    serve_with_explanations(listener, routes, stop).await;
+    Ok(())
+}
+
+/// The services for operators, behind the check of roles. Commands and the dashboard use the same ones.
+#[derive(Clone)]
+pub(crate) struct OperatorsApi {
+    services: AdminServices,
+    access: AccessLayer,
+    sessions: SessionStore,
+}
+
+impl OperatorsApi {
+    pub(crate) fn new(
+        admin: AdminService,
+        dashboard: DashboardService,
+        doctor: DoctorService,
+    ) -> Result<Self, BoxError> {
+        let (clock, reach) = (admin.clock.clone(), admin.context.clone());
+        let access =
+            AccessLayer { node: reach.node, clock: clock.clone(), audit: reach.audit.clone() };
+        let sessions = dashboard.sessions.clone();
+        let failover = FailoverService { clock: clock.clone(), context: reach.clone() };
+        let routes = Routes::new(AdminServer::new(admin))
+            .add_service(FailoverServer::new(failover))
+            .add_service(UsageServer::new(UsageService { context: reach.clone() }))
+            .add_service(AuditServer::new(AuditService { context: reach.clone() }))
+            .add_service(EnginesServer::new(EnginesService { context: reach.clone() }))
+            .add_service(HistoryServer::new(HistoryService { context: reach.clone() }))
+            .add_service(CloudServer::new(CloudService { clock, context: reach }))
+            .add_service(DashboardServer::new(dashboard))
+            .add_service(DiagnosticsServer::new(doctor))
+            .add_service(reflection(&ADMIN_SERVICES).build_v1()?)
+            .add_service(reflection(&ADMIN_SERVICES).build_v1alpha()?);
+        Ok(Self { services: AdminServices::new(access.layer(routes.prepare())), access, sessions })
+    }
+
+    pub(crate) async fn serve(
+        self,
+        listener: Listener,
+        stop: CancellationToken,
+    ) -> Result<(), BoxError> {
+        listener
+            .report_rejections(Box::new(move |peer, why| self.access.record_rejected(peer, why)));
+        serve_with_explanations(listener, self.services, stop).await;
+        Ok(())
+    }
+
+    pub(crate) async fn serve_dashboard(
+        self,
+        listener: Listener,
+        stop: CancellationToken,
+    ) -> Result<(), BoxError> {
+        let Self { services, access, sessions } = self;
+        let pages = leasehold_dashboard::router(DashboardBackend {
+            services,
+            required_role,
+            node_id: access.node.0,
+            record_audit: Arc::new(move |entry| access.record(entry)),
+            sessions,
+            port: listener.address().port(),
+            is_encrypted: listener.is_encrypted(),
+            shutdown: stop.clone(),
+        });
+        serve_http(listener, pages, stop).await;
+        Ok(())
+    }
+}
+
+/// Serves engines or operators. If they send a malformed request, the response explains their
+/// mistake. Other nodes don't need that ([`serve_peers`]).
+async fn serve_with_explanations<S>(listener: Listener, services: S, stop: CancellationToken)
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+    S: Clone + Send + 'static,
+    S::Future: Send + 'static,
+{
+    let service = ServiceBuilder::new()
+        // Counts each request's bytes and time against its client's share.
+        .layer(MeteringLayer)
+        .layer(MapResponseLayer::new(explain_client_errors))
+        .service(services);
+    serve_grpc(listener, service, stop).await;
+}
+
+pub(crate) async fn serve_peers(
+    listener: Listener,
+    routes: Routes,
+    stop: CancellationToken,
+) -> Result<(), BoxError> {
+    let service = ServiceBuilder::new().layer(MeteringLayer).service(routes.prepare());
+    serve_grpc(listener, service, stop).await;
+    Ok(())
+}
+
+/// Describes the API of a port to clients: its `services`, and reflection itself. Each port answers
+/// in both versions of the reflection API, because many clients know only the older one, v1alpha.
+fn reflection(services: &[&str]) -> tonic_reflection::server::Builder<'static> {
+    let builder = tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+        .register_encoded_file_descriptor_set(tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET)
+        .register_encoded_file_descriptor_set(tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET);
+    let names = services.iter().chain(&REFLECTION_SERVICES);
+    names.fold(builder, |builder, name| builder.with_service_name(*name))
+}
+
+/// For each mistake, the code and the words of the gRPC library, and the words for the client.
+const CLIENT_ERROR_EXPLANATIONS: [(Code, &str, &str); 3] = [
+    (Code::Internal, "failed to decode Protobuf message", "the request can't be read"),
+    (Code::OutOfRange, "decoded message length too large", "the request is too large: split it"),
+    (
+        Code::Unimplemented,
+        "Content is compressed",
+        "this node accepts no compressed requests: turn compression off",
+    ),
+];
+
+/// Explains the client's mistake in a response, if the gRPC library has rejected the request. The
+/// library does so before any service sees it, with codes that blame the node: an internal error,
+/// or a version that is too old. This function returns `INVALID_ARGUMENT` instead, and is applied
+/// to every response.
+fn explain_client_errors<B>(mut response: Response<B>) -> Response<B> {
+    // Most responses have no status in their headers, because the status follows the body. The
+    // errors that are explained here have no body.
+    let Some(status) = Status::from_header_map(response.headers()) else { return response };
+    let mistake = CLIENT_ERROR_EXPLANATIONS
+        .iter()
+        .find(|(code, words, _)| *code == status.code() && status.message().contains(words));
+    if let Some((.., explanation)) = mistake {
+        let status = Status::invalid_argument(format!("{explanation}: {}", status.message()));
+        // This can't fail, because the text has only characters that a header may have.
+        let _ = status.add_header(response.headers_mut());
+    }
+    response
+}

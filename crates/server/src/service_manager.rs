@@ -1,0 +1,132 @@
+//! Reports the node's state to systemd, by the protocol of sd_notify(3): that the node serves, that
+//! it still works, and that it stops. If the node no longer reports that it works, systemd ends and
+//! restarts it.
+//!
+//! The socket is opened once, so a node that can open no more files still reports. It never blocks,
+//! so a systemd that reads nothing delays nothing.
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::time::Duration;
+
+use leasehold_actor::{BoxError, CancellationToken};
+use leasehold_admin::http::Readiness;
+use leasehold_host::DependencyHealth;
+use sd_notify::{NotifyState, watchdog_enabled};
+
+/// The longest pause between two attempts. So a failure of the socket shows soon, and so does its end.
+const MAX_NOTIFY_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(crate) struct ServiceManager {
+    pub(crate) readiness: Readiness,
+    pub(crate) health: DependencyHealth,
+}
+
+struct NotifySocket {
+    socket: UnixDatagram,
+    address: SocketAddr,
+}
+
+impl ServiceManager {
+    /// # Errors
+    /// None. This runs until `stop`.
+    pub(crate) async fn run(self, stop: CancellationToken) -> Result<(), BoxError> {
+        let opened = std::env::var_os("NOTIFY_SOCKET").map(|name| NotifySocket::open(&name));
+        if let Some(Ok(socket)) = &opened {
+            stop.run_until_cancelled(self.report(socket, watchdog_enabled())).await;
+            self.health.record(&socket.send(&NotifyState::Stopping));
+        } else if let Some(failed) = &opened {
+            self.health.record(failed);
+        }
+        stop.cancelled().await;
+        Ok(())
+    }
+
+    /// Reports that the node serves, until that has arrived. Then feeds systemd's watchdog, which
+    /// restarts the node after the time `watchdog` without a report, for as long as no loop hangs.
+    async fn report(&self, socket: &NotifySocket, watchdog: Option<Duration>) {
+        let pause =
+            watchdog.map_or(MAX_NOTIFY_INTERVAL, |within| MAX_NOTIFY_INTERVAL.min(within / 4));
+        while !self.notify(socket, &NotifyState::Ready) {
+            tokio::time::sleep(pause).await;
+        }
+        if watchdog.is_none() {
+            return std::future::pending().await;
+        }
+        loop {
+            if self.readiness.hang_detail().is_none() {
+                self.notify(socket, &NotifyState::Watchdog);
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Returns whether the message was sent.
+    fn notify(&self, socket: &NotifySocket, state: &NotifyState<'_>) -> bool {
+        let sent = socket.send(state);
+        self.health.record(&sent);
+        sent.is_ok()
+    }
+}
+
+impl NotifySocket {
+    /// `name` is a path, or `@` and a name in the abstract namespace.
+    fn open(name: &OsStr) -> io::Result<Self> {
+        let address = match name.as_bytes().strip_prefix(b"@") {
+            Some(name) => SocketAddr::from_abstract_name(name)?,
+            None => SocketAddr::from_pathname(name)?,
+        };
+        let socket = UnixDatagram::unbound()?;
+        socket.set_nonblocking(true)?;
+        Ok(Self { socket, address })
+    }
+
+    fn send(&self, state: &NotifyState<'_>) -> io::Result<()> {
+        match self.socket.send_to_addr(format!("{state}\n").as_bytes(), &self.address) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                Err(io::Error::other("the socket in NOTIFY_SOCKET is not read"))
+            }
+            sent => sent.map(drop),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use leasehold_admin::http::RESPONSIVE_CHECK;
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn the_watchdog_is_fed_only_while_no_loop_hangs_and_a_full_socket_blocks_nothing() {
+        let home = tempfile::tempdir().unwrap();
+        let path = home.path().join("notify");
+        let systemd = UnixDatagram::bind(&path).unwrap();
+        systemd.set_nonblocking(true).unwrap();
+        let (readiness, health) = (Readiness::requiring(&["lending"]), DependencyHealth::default());
+        let manager = ServiceManager { readiness: readiness.clone(), health: health.clone() };
+        let socket = NotifySocket::open(path.as_os_str()).unwrap();
+        let messages_in = async |seconds: u32| {
+            tokio::time::sleep(seconds * SECOND).await;
+            std::iter::from_fn(|| systemd.recv(&mut [0; 64]).ok()).count()
+        };
+        let story = async {
+            assert!(messages_in(5).await >= 5, "a node that is not ready is still alive");
+            readiness.set(RESPONSIVE_CHECK, false, "desk hangs");
+            assert_eq!(messages_in(60).await, 0);
+            readiness.set(RESPONSIVE_CHECK, true, "yes");
+            messages_in(10_000).await;
+            assert_eq!(health.failure().unwrap(), "the socket in NOTIFY_SOCKET is not read");
+            assert!(messages_in(2).await > 0 && health.failure().is_none());
+        };
+        tokio::select! {
+            () = manager.report(&socket, Some(4 * SECOND)) => panic!("the reports have ended"),
+            () = story => {}
+        }
+    }
+}

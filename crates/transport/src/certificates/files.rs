@@ -1,0 +1,222 @@
+//! The files with certificates, keys and authorities, and what can be wrong with them.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use leasehold_types::names::NodeId;
+use rustls::client::verify_server_name;
+use rustls::pki_types::ServerName;
+use rustls::server::ParsedCertificate;
+use serde::Deserialize;
+
+use crate::certificates::pem::parse_certificates;
+use crate::certificates::revocation::RevocationSet;
+
+/// PEM files of a certificate's holder. Anyone who can read `key` can impersonate the holder, and
+/// anyone who can write `ca` decides whom the holder trusts.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TlsFiles {
+    /// The trusted authorities. The holder's certificate and the other side's certificate must both
+    /// come from one of them.
+    pub ca: PathBuf,
+    /// The holder's certificate, then the certificates between it and its authority.
+    pub certificate: PathBuf,
+    /// The certificate's key.
+    pub key: PathBuf,
+    /// Revoked certificates. The file has any number of revocation lists in PEM or DER, and of lines
+    /// with the SHA-256 fingerprint of a certificate.
+    #[serde(default)]
+    pub revoked: Option<PathBuf>,
+}
+
+impl TlsFiles {
+    /// Whether clients accept the certificate of a server at this host.
+    ///
+    /// # Errors
+    /// The certificate can't be read.
+    pub fn is_valid_for_host(&self, host: &str) -> Result<bool, TlsError> {
+        let chain = parse_certificates(&self.certificate, &read_file(&self.certificate)?)?;
+        let parsed = ParsedCertificate::try_from(&chain[0]);
+        let name = ServerName::try_from(host.trim_start_matches('[').trim_end_matches(']'));
+        Ok(parsed
+            .ok()
+            .zip(name.ok())
+            .is_some_and(|(it, name)| verify_server_name(&it, &name).is_ok()))
+    }
+
+    /// # Errors
+    /// The revocation lists can't be used.
+    pub fn validate_revocation_file(&self) -> Result<(), TlsError> {
+        let Some(file) = &self.revoked else { return Ok(()) };
+        RevocationSet::parse(file, &read_file(file)?).map(drop)
+    }
+}
+
+/// The same files for a program that may have no certificate of its own, such as an engine.
+/// [`TlsFiles`] is for programs that must have one, and converts to this type.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CredentialPaths {
+    pub ca: PathBuf,
+    /// The files with the certificate and with its key, in this order.
+    pub certificate_and_key: Option<(PathBuf, PathBuf)>,
+    pub revoked: Option<PathBuf>,
+    /// Where a node keeps a copy of `revoked` as it was last in use. If the file can't be used at a
+    /// start, the copy is.
+    pub revoked_copy: Option<PathBuf>,
+}
+
+/// Why certificates can't be used.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    #[error("{} can't be read: check the path, and that this user may read it", file.display())]
+    Unreadable { file: PathBuf, source: io::Error },
+    #[error("{} holds no {expected}: expected a block `-----BEGIN …-----`, or DER", file.display())]
+    NotPem { file: PathBuf, expected: &'static str },
+    #[error("{} holds no {expected}, but {found}", file.display())]
+    AnotherFile { file: PathBuf, expected: &'static str, found: &'static str },
+    #[error("block {block} of {} is damaged: {reason}; get the file again", file.display())]
+    DamagedPem { file: PathBuf, block: usize, reason: &'static str },
+    #[error("line {line} of {} is not understood: it has {found}", file.display())]
+    UnknownPart { file: PathBuf, line: usize, found: &'static str },
+    #[error(
+        "{0} is encrypted, and no one can enter its password here: write the key without a \
+         password, with `openssl pkey -in {0} -out NEW-FILE`",
+        file.display()
+    )]
+    EncryptedKey { file: PathBuf },
+    #[error(
+        "{} has a line with an invalid fingerprint, line {line}: expected a line of its own, as \
+         `openssl x509 -noout -fingerprint -sha256 -in CERTIFICATE` prints it",
+        file.display()
+    )]
+    NoFingerprint { file: PathBuf, line: usize },
+    #[error("{} holds a block that is no valid certificate: get the file again", file.display())]
+    NotACertificate { file: PathBuf },
+    #[error(
+        "the first certificate in {} is an authority's: the holder's own comes first, then those \
+         between it and the authority",
+        file.display()
+    )]
+    AuthorityFirst { file: PathBuf },
+    #[error(
+        "{} is not the key of {}: use the pair that was issued together",
+        key.display(), certificate.display()
+    )]
+    KeyMismatch { key: PathBuf, certificate: PathBuf },
+    #[error("{} expired on {not_after}: renew it", file.display())]
+    Expired { file: PathBuf, not_after: String },
+    #[error(
+        "{}: a certificate between the holder's own and its authority has expired: get a new chain \
+         from the authority",
+        file.display()
+    )]
+    ExpiredIssuer { file: PathBuf },
+    #[error("{} is valid from {not_before} only: check this machine's date", file.display())]
+    NotYetValid { file: PathBuf, not_before: String },
+    #[error(
+        "{} was not issued by an authority in {}: use the one that issued it, or add that to the \
+         file",
+        certificate.display(), ca.display()
+    )]
+    WrongAuthority { certificate: PathBuf, ca: PathBuf },
+    #[error(
+        "{} may not be used as a {purpose} certificate: issue one whose extended key usage says so",
+        file.display()
+    )]
+    WrongPurpose { file: PathBuf, purpose: &'static str },
+    #[error(
+        "{} is that of {holder}, and other nodes would refuse it: node {node} needs one with the URIs \
+         leasehold://role/peer and leasehold://node/{node}",
+        file.display()
+    )]
+    NotThisNode { file: PathBuf, holder: String, node: NodeId },
+    #[error(
+        "revocation list {number} in {} names certificates of several authorities: get a list of each \
+         authority",
+        file.display()
+    )]
+    IndirectList { file: PathBuf, number: usize },
+    #[error(
+        "{} has an extension that is marked as critical and can't be checked here: {extension}. Ask the \
+         authority for a certificate without that mark",
+        file.display()
+    )]
+    CriticalExtension { file: PathBuf, extension: String },
+    #[error("{} can't be used", file.display())]
+    Refused { file: PathBuf, source: rustls::Error },
+}
+
+/// What the files held at one moment, to compare with what they hold later.
+#[derive(PartialEq, Eq)]
+pub(crate) struct CredentialBytes {
+    pub(crate) ca: Vec<u8>,
+    /// The contents of the certificate file and of the key file, in this order.
+    pub(crate) certificate_and_key: Option<(Vec<u8>, Vec<u8>)>,
+    pub(crate) revoked: Option<Vec<u8>>,
+}
+
+impl CredentialPaths {
+    pub(crate) fn read(&self) -> Result<CredentialBytes, TlsError> {
+        let revoked = self.revoked.as_deref().map(read_file).transpose()?;
+        Ok(CredentialBytes { revoked, ..self.read_without_revocations()? })
+    }
+
+    /// Reads the files for a start. If the revocation lists can't be used, this returns those that were
+    /// last in use, and the error: a mistake in a list must not stop a node.
+    pub(crate) fn read_at_start(&self) -> Result<(CredentialBytes, Option<TlsError>), TlsError> {
+        let Some(file) = &self.revoked else { return Ok((self.read()?, None)) };
+        let found =
+            read_file(file).and_then(|lists| RevocationSet::parse(file, &lists).map(|_| lists));
+        let copy = || {
+            let lists = read_file(self.revoked_copy.as_deref()?).ok()?;
+            RevocationSet::parse(file, &lists).is_ok().then_some(lists)
+        };
+        let (revoked, error) = match found {
+            Ok(lists) => (lists, None),
+            Err(error) => match copy() {
+                Some(lists) => (lists, Some(error)),
+                None => return Err(error),
+            },
+        };
+        Ok((CredentialBytes { revoked: Some(revoked), ..self.read_without_revocations()? }, error))
+    }
+
+    fn read_without_revocations(&self) -> Result<CredentialBytes, TlsError> {
+        let own = self.certificate_and_key.as_ref();
+        let own = own
+            .map(|(certificate, key)| Ok((read_file(certificate)?, read_file(key)?)))
+            .transpose()?;
+        Ok(CredentialBytes { ca: read_file(&self.ca)?, certificate_and_key: own, revoked: None })
+    }
+
+    /// Keeps a copy of the revocation lists, because they are in use now.
+    pub(crate) fn save_revocation_copy(&self, contents: &CredentialBytes) {
+        let (Some(copy), Some(lists)) = (&self.revoked_copy, &contents.revoked) else { return };
+        // A new node has no folder for the copy yet.
+        let has_folder = copy.parent().is_some_and(Path::is_dir);
+        if !has_folder || std::fs::read(copy).is_ok_and(|kept| kept == *lists) {
+            return;
+        }
+        let new = copy.with_extension("new");
+        let written = std::fs::write(&new, lists).and_then(|()| std::fs::rename(&new, copy));
+        if let Err(error) = written {
+            tracing::warn!(
+                target: crate::SDK_LOG_TARGET,
+                %error, copy = %copy.display(),
+                "the revocation lists can't be copied. Without the copy, a mistake in the lists would \
+                 stop the next start: check the disk"
+            );
+        }
+    }
+}
+
+impl From<TlsFiles> for CredentialPaths {
+    fn from(TlsFiles { ca, certificate, key, revoked }: TlsFiles) -> Self {
+        Self { ca, certificate_and_key: Some((certificate, key)), revoked, revoked_copy: None }
+    }
+}
+
+fn read_file(file: &Path) -> Result<Vec<u8>, TlsError> {
+    std::fs::read(file).map_err(|source| TlsError::Unreadable { file: file.to_owned(), source })
+}

@@ -1,0 +1,252 @@
+//! The contents of the certificate files, after they were parsed and the dates were checked.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use leasehold_types::certificate::CertificateExpiry;
+use leasehold_types::names::NodeId;
+use rustls::RootCertStore;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::VerifierBuilderError;
+use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::time::ASN1Time;
+
+use crate::certificates::ca;
+use crate::certificates::files::{CredentialBytes, CredentialPaths, TlsError};
+use crate::certificates::pem::{parse_certificates, parse_private_key, warn_if_contains_crls};
+use crate::certificates::revocation::RevocationSet;
+use crate::{Identity, Role};
+
+pub(crate) struct TlsMaterial {
+    files: CredentialPaths,
+    pub(crate) roots: RootCertStore,
+    ca_certificates: Vec<CertificateDer<'static>>,
+    pub(crate) own: Option<OwnCertificate>,
+    pub(crate) revoked: Arc<RevocationSet>,
+    /// When the certificates in the holder's chain of trust expire.
+    pub(crate) expiries: Vec<CertificateExpiry>,
+}
+
+/// The certificate and key with which the holder identifies itself.
+pub(crate) struct OwnCertificate {
+    /// The holder's certificate, then those between it and its authority. Not empty.
+    pub(crate) chain: Vec<CertificateDer<'static>>,
+    pub(crate) key: PrivateKeyDer<'static>,
+    /// Unix time at which the holder's own certificate expires.
+    pub(crate) not_after_unix_s: i64,
+}
+
+impl TlsMaterial {
+    /// Parses and checks the files. If `node` is given, the certificate must identify that node.
+    pub(crate) fn parse(
+        files: &CredentialPaths,
+        contents: &CredentialBytes,
+        node: Option<NodeId>,
+    ) -> Result<Self, TlsError> {
+        let authorities = parse_certificates(&files.ca, &contents.ca)?;
+        if contents.revoked.as_ref() != Some(&contents.ca) {
+            warn_if_contains_crls(&files.ca, &contents.ca);
+        }
+        let mut roots = RootCertStore::empty();
+        for authority in &authorities {
+            let refused = |source| TlsError::Refused { file: files.ca.clone(), source };
+            roots.add(authority.clone()).map_err(refused)?;
+        }
+        let own = match (&files.certificate_and_key, &contents.certificate_and_key) {
+            (Some((file, key_file)), Some((certificate, key))) => {
+                let chain = parse_certificates(file, certificate)?;
+                let key = parse_private_key(key_file, key)?;
+                warn_if_world_readable(key_file);
+                let not_after_unix_s = check_validity_period(file, &chain[0])?;
+                if let Some(node) = node {
+                    check_node_identity(file, &chain[0], node)?;
+                }
+                Some(OwnCertificate { chain, key, not_after_unix_s })
+            }
+            _ => None,
+        };
+        let revoked = match (&files.revoked, &contents.revoked) {
+            (Some(file), Some(lists)) => {
+                RevocationSet::parse(file, lists)?.with_trusted_cas(file, &authorities)
+            }
+            _ => RevocationSet::default(),
+        };
+        // Without a certificate of its own, the holder depends only on the authorities.
+        let shown = own.as_ref().map_or(&authorities[..], |own| &own.chain);
+        let expiries = chain_expiries(shown, &authorities);
+        let (files, revoked) = (files.clone(), Arc::new(revoked));
+        Ok(Self { files, roots, ca_certificates: authorities, own, revoked, expiries })
+    }
+
+    /// Returns the authorities that may make administrators, or `None` if all of them may.
+    pub(crate) fn admin_roots(&self) -> Option<RootCertStore> {
+        ca::admin_roots(&self.ca_certificates, self.own_chain())
+    }
+
+    /// Logs a warning if some clients may take another authority for that of the holder, or if the
+    /// holder does not accept the administrators of an authority.
+    pub(crate) fn warn_about_cas(&self) {
+        let Some((file, _)) = &self.files.certificate_and_key else { return };
+        ca::warn_if_issuer_ambiguous(file, &self.ca_certificates, self.own_chain());
+        ca::warn_about_non_admin_cas(&self.files.ca, &self.ca_certificates, self.own_chain());
+    }
+
+    /// The holder's certificate, then those between it and its authority.
+    fn own_chain(&self) -> &[CertificateDer<'static>] {
+        self.own.as_ref().map(|own| &own.chain[..]).unwrap_or_default()
+    }
+
+    pub(crate) fn invalid_ca_error(&self, error: &VerifierBuilderError) -> TlsError {
+        let source = rustls::Error::General(error.to_string());
+        TlsError::Refused { file: self.files.ca.clone(), source }
+    }
+
+    /// Turns rustls's error about the holder's own certificate into one that names the file.
+    #[allow(clippy::wildcard_enum_match_arm, reason = "rustls's enums are open")]
+    pub(crate) fn to_tls_error(&self, purpose: &'static str, error: rustls::Error) -> TlsError {
+        use rustls::{CertificateError, Error};
+        let Some((certificate, key)) = self.files.certificate_and_key.clone() else {
+            return TlsError::Refused { file: self.files.ca.clone(), source: error };
+        };
+        match &error {
+            // `BadSignature` means that the issuer is another authority of the same name.
+            Error::InvalidCertificate(
+                CertificateError::UnknownIssuer | CertificateError::BadSignature,
+            ) => TlsError::WrongAuthority { certificate, ca: self.files.ca.clone() },
+            Error::InvalidCertificate(
+                CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
+            ) => TlsError::WrongPurpose { file: certificate, purpose },
+            // An authority has expired. The holder's own dates were checked before.
+            Error::InvalidCertificate(
+                CertificateError::Expired | CertificateError::ExpiredContext { .. },
+            ) => TlsError::ExpiredIssuer { file: certificate },
+            // This error has no variant in rustls, so its text is searched.
+            Error::InvalidCertificate(CertificateError::Other(other))
+                if format!("{other:?}").contains("CaUsedAsEndEntity") =>
+            {
+                TlsError::AuthorityFirst { file: certificate }
+            }
+            Error::InvalidCertificate(CertificateError::Other(other))
+                if format!("{other:?}").contains("UnsupportedCriticalExtension") =>
+            {
+                let extension = describe_unknown_critical_extension(self.own_chain());
+                TlsError::CriticalExtension { file: certificate, extension }
+            }
+            Error::InconsistentKeys(_) => TlsError::KeyMismatch { key, certificate },
+            _ => TlsError::Refused { file: certificate, source: error },
+        }
+    }
+}
+
+/// The critical extensions that webpki knows.
+const KNOWN_CRITICAL_OIDS: [&str; 5] =
+    ["2.5.29.15", "2.5.29.17", "2.5.29.19", "2.5.29.30", "2.5.29.37"];
+/// Authorities of companies often mark this extension as critical.
+const CERTIFICATE_POLICIES_OID: &str = "2.5.29.32";
+
+/// The first critical extension in these certificates that webpki doesn't know, for people.
+fn describe_unknown_critical_extension(shown: &[CertificateDer<'_>]) -> String {
+    let parsed = shown.iter().filter_map(|it| X509Certificate::from_der(it).ok());
+    let critical = parsed.flat_map(|(_, certificate)| {
+        let extensions = certificate.extensions().iter().filter(|it| it.critical);
+        extensions.map(|it| it.oid.to_id_string()).collect::<Vec<_>>()
+    });
+    let unknown = critical.into_iter().find(|oid| !KNOWN_CRITICAL_OIDS.contains(&oid.as_str()));
+    match unknown.as_deref() {
+        Some(CERTIFICATE_POLICIES_OID) => "the certificate policies".to_owned(),
+        Some(oid) => format!("the one with the number {oid}"),
+        None => "which one is not known".to_owned(),
+    }
+}
+
+impl OwnCertificate {
+    /// Returns the holder's certificate, and those between it and its authority.
+    pub(crate) fn leaf_and_intermediates(
+        &self,
+    ) -> (&CertificateDer<'static>, &[CertificateDer<'static>]) {
+        (&self.chain[0], &self.chain[1..])
+    }
+}
+
+/// Warns if every user can read the private key, because anyone with the key can impersonate the
+/// holder. This is no error, because some systems provide keys with such permissions, but let no
+/// other user access them.
+fn warn_if_world_readable(key_file: &Path) {
+    const OTHERS: u32 = 0o007;
+    if std::fs::metadata(key_file).is_ok_and(|it| it.permissions().mode() & OTHERS != 0) {
+        tracing::warn!(
+            target: crate::SDK_LOG_TARGET,
+            file = %key_file.display(),
+            "all users of this machine can read this private key: run `chmod 600` on it, and consider a new key"
+        );
+    }
+}
+
+/// Checks that a certificate is valid now. Returns the Unix time at which it expires.
+fn check_validity_period(file: &Path, certificate: &CertificateDer<'_>) -> Result<i64, TlsError> {
+    let file = file.to_owned();
+    let Ok((_, parsed)) = X509Certificate::from_der(certificate) else {
+        return Err(TlsError::NotACertificate { file });
+    };
+    let validity = parsed.validity();
+    let now = ASN1Time::now();
+    if now > validity.not_after {
+        return Err(TlsError::Expired { file, not_after: format_utc(validity.not_after) });
+    }
+    if now < validity.not_before {
+        return Err(TlsError::NotYetValid { file, not_before: format_utc(validity.not_before) });
+    }
+    Ok(validity.not_after.timestamp())
+}
+
+/// Formats a time to the minute, in UTC.
+pub(crate) fn format_utc(time: ASN1Time) -> String {
+    let time = time.to_datetime();
+    format!("{} {:02}:{:02} UTC", time.date(), time.hour(), time.minute())
+}
+
+/// Checks that the certificate identifies `node`, as another node would check it.
+fn check_node_identity(
+    file: &Path,
+    own: &CertificateDer<'_>,
+    node: NodeId,
+) -> Result<(), TlsError> {
+    let identity = Identity::from_certificate(own)
+        .map_err(|_| TlsError::NotACertificate { file: file.to_owned() })?;
+    if identity.has_any_role(&[Role::Peer]) && identity.node == Some(node) {
+        return Ok(());
+    }
+    let holder = match identity.node {
+        Some(node) => format!("{identity}, node {node}"),
+        None => format!("{identity}, no node"),
+    };
+    Err(TlsError::NotThisNode { file: file.to_owned(), holder, node })
+}
+
+/// Returns when the shown certificates and their authorities expire. If several authorities have the
+/// same name, the one that expires last counts. Certificates that have expired already are ignored,
+/// because the holder does not depend on them.
+fn chain_expiries(
+    shown: &[CertificateDer<'_>],
+    authorities: &[CertificateDer<'_>],
+) -> Vec<CertificateExpiry> {
+    let now = ASN1Time::now();
+    let unix_s = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
+    // Returns the expiry, the subject and the issuer of a certificate, or `None` if it has expired.
+    let parsed = |der: &CertificateDer<'_>| {
+        let (_, it) = X509Certificate::from_der(der).ok()?;
+        let (not_before, not_after) = (it.validity().not_before, it.validity().not_after);
+        let expiry = CertificateExpiry::from_validity(unix_s(not_before), unix_s(not_after));
+        let [subject, issuer] = [it.subject(), it.issuer()].map(|name| name.as_raw().to_vec());
+        (not_after >= now).then_some((expiry, subject, issuer))
+    };
+    let authorities: Vec<_> = authorities.iter().filter_map(parsed).collect();
+    let mut expiries = Vec::new();
+    for (expiry, _, issuer) in shown.iter().filter_map(parsed) {
+        let issuers = authorities.iter().filter(|(_, subject, _)| *subject == issuer);
+        expiries.push(expiry);
+        expiries.extend(issuers.map(|(expiry, ..)| *expiry).max_by_key(|it| it.ends_s));
+    }
+    expiries
+}

@@ -1,0 +1,467 @@
+//! Accepts connections. There are limits for the number of connections, for the handshakes in
+//! progress, and for the time until a client has finished its handshake and sent a request.
+//!
+//! A task accepts connections and passes them on after their handshake. A slow handshake does not
+//! delay the others. If there are too many, the task drops one whose client has stopped answering.
+//! Dropping [`IncomingConnections`] ends the task and the handshakes in progress. The socket closes, too,
+//! unless a clone of the [`Listener`] still exists.
+
+pub(crate) mod connection_state;
+pub(crate) mod fair_queue;
+pub(crate) mod fair_scheduler;
+pub(crate) mod fair_semaphore;
+pub(crate) mod framing;
+mod handshakes;
+pub(crate) mod http;
+pub(crate) mod metering;
+pub(crate) mod open_files;
+mod rejections;
+pub(crate) mod server;
+pub(crate) mod workers;
+
+use std::cell::RefCell;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use connection_state::{ConnectionState, ConnectionTimeouts, ListenerState};
+use fair_scheduler::{ScheduledTaskKind, SchedulerHandle};
+use fair_semaphore::{FairPermit, FairSemaphore};
+use handshakes::{HandshakeSlot, HandshakeTable, StallTimer};
+use http::reject_over_limit;
+use leasehold_host::Watchdog;
+use leasehold_types::names::ClientId;
+use metrics::Gauge;
+use rejections::{ConnectionRejection, RejectionLog};
+pub use rejections::{RecentRejections, RejectedClient, RejectionCallback};
+use rustls::ServerConfig;
+use rustls::server::Acceptor;
+use server::ROLE_REFUSAL;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::mpsc;
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::server::TlsStream;
+use workers::{ListenerWorkers, WorkerBalancer};
+
+use crate::certificates::identity::certificate_expiry;
+use crate::connection::{ClientVerification, Socket};
+use crate::{Connection, Identity, ListenerKind, PeerInfo, Role, Transport};
+
+/// How long, and how many bytes, a rejected client may still send before the node closes the
+/// connection. This is enough for a first request, and for the client to read why it was rejected.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_DRAIN_BYTES: u64 = 1 << 20;
+
+/// A bound socket that does not accept yet. Clones share the socket, so that a server that failed
+/// can start again without binding the address again. The socket closes with the last clone.
+#[derive(Clone, Debug)]
+pub struct Listener {
+    socket: Arc<TcpListener>,
+    address: SocketAddr,
+    admission_control: AdmissionControl,
+    /// Watches the listener's own threads. `None`: it has none.
+    thread_watchdog: Option<Watchdog>,
+}
+
+/// The limits of a listener.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ListenerLimits {
+    /// Open connections. Each takes some 50 kB of memory. A client gets at most half of the places
+    /// that the other clients leave.
+    pub connections_max: usize,
+    /// Handshakes in progress. If an address has its full share and begins another handshake, the
+    /// listener drops an older one whose client has stopped answering.
+    pub handshakes_max: usize,
+    /// Time from accepting a connection to the end of its handshake. Three round trips around the
+    /// globe take 1 s.
+    pub handshake_timeout: Duration,
+    /// Bytes of all requests in progress, and of answers that clients have not read yet.
+    pub bytes_max: usize,
+    pub timeouts: ConnectionTimeouts,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum BindError {
+    #[error(
+        "{listener} can't listen in plain text on {address}: that is for loopback addresses such \
+         as 127.0.0.1 only; add certificates as [{listener}.tls]"
+    )]
+    PlainTextBeyondLoopback { listener: &'static str, address: SocketAddr },
+    #[error(
+        "{listener} can't listen on {address}: another process does; choose another port, or find \
+         that process with `ss -ltnp`"
+    )]
+    InUse { listener: &'static str, address: SocketAddr },
+    #[error("{listener} can't listen on {address}: check that it is an address of this machine")]
+    Refused { listener: &'static str, address: SocketAddr, source: io::Error },
+}
+
+/// The connections that a listener has accepted.
+#[derive(Debug)]
+pub struct IncomingConnections {
+    connections: mpsc::Receiver<Connection>,
+    workers: ListenerWorkers,
+}
+
+/// The place of an open connection. Dropping it frees the place.
+#[derive(Debug)]
+pub(crate) struct ConnectionPermit {
+    _slot: FairPermit,
+    _gauge: OpenConnectionGuard,
+}
+
+/// Counts an open socket in the metrics.
+#[derive(Debug)]
+struct OpenConnectionGuard(Gauge);
+
+/// The checks and limits that a connection must pass.
+#[derive(Clone, Debug)]
+struct AdmissionControl {
+    transport: Transport,
+    limits: ListenerLimits,
+    connection_slots: FairSemaphore,
+    listener_state: ListenerState,
+    rejections: Arc<RejectionLog>,
+    open_connections: Gauge,
+    kind: ListenerKind,
+}
+
+/// Connections that the kernel may complete before the node accepts them. All engines of a large
+/// site connect at once when a node comes back. The kernel lowers this to its own limit.
+const BACKLOG: u32 = 4_096;
+/// Connections that wait to be served after their handshake. A few places are enough, because the
+/// server takes connections at once.
+const ACCEPT_QUEUE_CAPACITY: usize = 64;
+/// How long to accept nothing after an error of the system, such as too many open files.
+const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(100);
+
+impl ListenerLimits {
+    /// Returns the usual limits for a kind of listener: what it needs, and some more.
+    #[must_use]
+    pub fn for_kind(kind: ListenerKind) -> Self {
+        let (connections_max, handshakes_max, bytes_max) = match kind {
+            // Each engine process has one connection. After a restart of the node, all engines
+            // connect at once.
+            ListenerKind::Engines => (16_384, 4_096, 128 << 20),
+            ListenerKind::Admin => (512, 128, 64 << 20),
+            // A node may send the largest possible snapshot and everything else at the same time.
+            ListenerKind::Peers => (1_024, 256, 4 << 30),
+            // A few scrapers and probes.
+            ListenerKind::Http => (256, 64, 1 << 20),
+            // A browser opens up to six connections.
+            ListenerKind::Dashboard => (256, 64, 1 << 20),
+            ListenerKind::Exchange => (1_024, 256, 64 << 20),
+        };
+        Self {
+            connections_max,
+            handshakes_max,
+            handshake_timeout: Duration::from_secs(5),
+            bytes_max,
+            timeouts: ConnectionTimeouts::default(),
+        }
+    }
+
+    /// How many open files the listener may need.
+    #[must_use]
+    pub fn max_open_files(&self) -> usize {
+        self.connections_max.saturating_add(self.handshakes_max)
+    }
+}
+
+impl Listener {
+    /// Binds `address`. Port 0 chooses a free port.
+    ///
+    /// # Errors
+    /// If the address can't be bound, or if plain text would leave this machine.
+    pub fn bind(
+        kind: ListenerKind,
+        address: SocketAddr,
+        transport: Transport,
+        limits: ListenerLimits,
+    ) -> Result<Self, BindError> {
+        let listener = kind.as_str();
+        let may_be_plain = address.ip().is_loopback() || kind == ListenerKind::Exchange;
+        if matches!(transport, Transport::PlainText) && !may_be_plain {
+            return Err(BindError::PlainTextBeyondLoopback { listener, address });
+        }
+        let bound = listen(address).and_then(|socket| Ok((socket.local_addr()?, socket)));
+        let (address, socket) = bound.map_err(|source| {
+            if source.kind() == io::ErrorKind::AddrInUse {
+                return BindError::InUse { listener, address };
+            }
+            BindError::Refused { listener, address, source }
+        })?;
+        let open = metrics::gauge!("leasehold_connections_open", "listener" => listener);
+        open.set(0.0);
+        let bytes = FairSemaphore::new(limits.bytes_max, listener, "bytes");
+        let gate = AdmissionControl {
+            transport,
+            limits,
+            connection_slots: FairSemaphore::new(limits.connections_max, listener, "connections"),
+            listener_state: ListenerState { bytes, listener },
+            rejections: Arc::new(RejectionLog::new(kind)),
+            open_connections: open,
+            kind,
+        };
+        Ok(Self {
+            socket: Arc::new(socket),
+            address,
+            admission_control: gate,
+            thread_watchdog: None,
+        })
+    }
+
+    /// Gives the listener a thread for each processor. Otherwise it works on the runtime that serves it.
+    #[must_use]
+    pub fn with_own_threads(self, watchdog: Watchdog) -> Self {
+        Self { thread_watchdog: Some(watchdog), ..self }
+    }
+
+    /// The address that the listener is bound to.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// The places for connections, which clients share.
+    #[must_use]
+    pub fn connection_slots(&self) -> FairSemaphore {
+        self.admission_control.connection_slots.clone()
+    }
+
+    /// Passes rejected connections to `on_rejected`, for each address at most one in a minute. Only
+    /// the first call has an effect.
+    pub fn report_rejections(&self, on_rejected: RejectionCallback) {
+        let _ = self.admission_control.rejections.on_logged.set(on_rejected);
+    }
+
+    /// The clients that this listener has rejected in the last minute.
+    #[must_use]
+    pub fn recent_rejections(&self) -> RecentRejections {
+        RecentRejections(Arc::clone(&self.admission_control.rejections))
+    }
+
+    /// Whether the listener uses TLS.
+    #[must_use]
+    pub fn is_encrypted(&self) -> bool {
+        matches!(self.admission_control.transport, Transport::Tls(_))
+    }
+
+    /// Starts to accept connections. Must be called on a runtime.
+    #[must_use]
+    pub fn incoming(self) -> IncomingConnections {
+        let workers = ListenerWorkers::start(
+            self.admission_control.kind.as_str(),
+            self.thread_watchdog.as_ref(),
+        );
+        let (sender, connections) = mpsc::channel(ACCEPT_QUEUE_CAPACITY);
+        tokio::spawn(self.accept_until_dropped(sender, workers.balancer.clone()));
+        IncomingConnections { connections, workers }
+    }
+
+    async fn accept_until_dropped(self, sender: mpsc::Sender<Connection>, workers: WorkerBalancer) {
+        let mut handshakes = HandshakeTable::default();
+        loop {
+            tokio::select! {
+                biased;
+                () = sender.closed() => return,
+                Some(()) = handshakes.join_next() => {}
+                accepted = self.socket.accept() => match accepted {
+                    Ok((stream, address)) => {
+                        let client = ClientId::from_address(address.ip());
+                        let rejections = &self.admission_control.rejections;
+                        let most = self.admission_control.limits.handshakes_max;
+                        let place = tokio::select! {
+                            () = sender.closed() => return,
+                            place = handshakes.acquire_slot(client, most) => place,
+                        };
+                        match place {
+                            HandshakeSlot::Free => {}
+                            HandshakeSlot::Evicted(silent) => {
+                                rejections.record(silent, &ConnectionRejection::HandshakeTimedOut);
+                            }
+                            HandshakeSlot::Unavailable => {
+                                rejections.record(address, &ConnectionRejection::TooManyConnections);
+                                continue;
+                            }
+                        }
+                        let Ok(stream) = stream.into_std() else { continue };
+                        let (gate, sender, turns) = (self.admission_control.clone(), sender.clone(), workers.least_loaded());
+                        let (silence, own) = (StallTimer::default(), turns.clone());
+                        let opening = async move {
+                            if let Some(connection) = gate.establish(stream, address, own).await {
+                                // An error means that the listener is stopping.
+                                let _ = sender.send(connection).await;
+                            }
+                        };
+                        // The client's name is not known yet, so its address takes the turns.
+                        let urgency = ScheduledTaskKind::Handshake(silence.clone());
+                        let opening = turns.spawn_abort_on_drop(client, urgency, opening);
+                        handshakes.spawn(client, address, silence, opening);
+                    }
+                    Err(error) => back_off_after_accept_error(&error).await,
+                }
+            }
+        }
+    }
+}
+
+impl IncomingConnections {
+    /// Returns the next connection, or `None` when the runtime is shutting down.
+    pub async fn next(&mut self) -> Option<Connection> {
+        self.connections.recv().await
+    }
+
+    /// Stops accepting. The workers go on with the connections that they have.
+    pub(crate) fn into_workers(self) -> ListenerWorkers {
+        self.workers
+    }
+}
+
+impl AdmissionControl {
+    /// Runs on the worker that has `turns`, whose runtime then watches the socket.
+    async fn establish(
+        &self,
+        stream: std::net::TcpStream,
+        address: SocketAddr,
+        turns: SchedulerHandle,
+    ) -> Option<Connection> {
+        let stream = TcpStream::from_std(stream).ok()?;
+        // Requests are small and wait for their answers, so Nagle's algorithm would only delay
+        // them.
+        let _ = stream.set_nodelay(true);
+        let counted = OpenConnectionGuard::new(&self.open_connections);
+        let trust = match &self.transport {
+            Transport::PlainText => None,
+            Transport::Tls(tls) => Some(ClientVerification::new(tls)),
+        };
+        let (stream, identity, expires) = match &trust {
+            None => (Socket::Plain(stream), None, None),
+            Some(trust) => match self.tls_handshake(trust.config(), stream).await {
+                Ok(stream) => {
+                    let (mut identity, expires) = peer_identity_and_expiry(&stream).unzip();
+                    let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
+                    let admin = identity.as_mut().filter(|it| it.has_any_role(&[Role::Admin]));
+                    if let Some(admin) = admin.filter(|_| !trust.may_be_admin(shown)) {
+                        admin.roles.remove(&Role::Admin);
+                    }
+                    (Socket::Tls(Box::new(stream.into())), identity.map(Arc::new), expires)
+                }
+                Err((rejection, stream)) => {
+                    self.rejections.record(address, &rejection);
+                    if let Some(stream) = stream {
+                        drain_before_close(stream).await;
+                    }
+                    return None;
+                }
+            },
+        };
+        let name = identity.as_ref().and_then(|identity| identity.name.as_deref());
+        let client = name.map_or_else(|| ClientId::from_address(address.ip()), ClientId::from_name);
+        // Requests of other nodes don't wait for a turn, because a node must follow the Raft log,
+        // whatever else there is to do.
+        let turns = (self.kind != ListenerKind::Peers).then_some(turns);
+        let visit = ConnectionState::new(
+            client,
+            self.listener_state.clone(),
+            turns,
+            self.limits.timeouts,
+            expires,
+        );
+        let Some(place) = self.connection_slots.try_acquire(client, 1) else {
+            self.rejections.record(address, &ConnectionRejection::TooManyConnections);
+            // Meanwhile, the connection keeps its place among the handshakes.
+            reject_over_limit(stream, self.kind, &visit).await;
+            return None;
+        };
+        let admission = ConnectionPermit { _slot: place, _gauge: counted };
+        let next_check = Box::pin(tokio::time::sleep(Duration::ZERO));
+        let of_operator = trust.as_ref().filter(|_| self.kind == ListenerKind::Admin);
+        let certificate =
+            of_operator.map(|trust| trust.client_certificate(stream.peer_certificates()));
+        let peer = PeerInfo { address, identity, certificate, client, connection_state: visit };
+        Some(Connection { stream, peer, verification: trust, next_check, _admission: admission })
+    }
+
+    /// Does the TLS handshake. If it fails, returns the reason and the socket, on which the client
+    /// may still read the reason. After a timeout there is no socket.
+    async fn tls_handshake(
+        &self,
+        config: Arc<ServerConfig>,
+        stream: TcpStream,
+    ) -> Result<TlsStream<TcpStream>, (ConnectionRejection, Option<TcpStream>)> {
+        let handshake = async move {
+            let refusal = || ROLE_REFUSAL.with(RefCell::take);
+            let mut hello = pin!(LazyConfigAcceptor::new(Acceptor::default(), stream));
+            let started = match hello.as_mut().await {
+                Ok(started) => started,
+                Err(error) => {
+                    return Err((
+                        ConnectionRejection::from_handshake_error(&error, refusal()),
+                        hello.take_io(),
+                    ));
+                }
+            };
+            let accepted = started.into_stream(config).into_fallible().await;
+            accepted.map_err(|(error, stream)| {
+                (ConnectionRejection::from_handshake_error(&error, refusal()), Some(stream))
+            })
+        };
+        let handshake = ROLE_REFUSAL.scope(RefCell::new(None), handshake);
+        // Boxed, because the state of a handshake takes kilobytes and this future is moved around.
+        tokio::time::timeout(self.limits.handshake_timeout, Box::pin(handshake))
+            .await
+            .unwrap_or(Err((ConnectionRejection::HandshakeTimedOut, None)))
+    }
+}
+
+impl OpenConnectionGuard {
+    fn new(open: &Gauge) -> Self {
+        open.increment(1.0);
+        Self(open.clone())
+    }
+}
+
+impl Drop for OpenConnectionGuard {
+    fn drop(&mut self) {
+        self.0.decrement(1.0);
+    }
+}
+
+/// Reads what a rejected client still sends. Otherwise the kernel would reset the connection, and a
+/// client that can't write gives up before it has read why it was rejected.
+async fn drain_before_close(mut stream: TcpStream) {
+    let read_on = async {
+        stream.shutdown().await?;
+        tokio::io::copy(&mut stream.take(MAX_DRAIN_BYTES), &mut tokio::io::sink()).await
+    };
+    // The result does not matter: the client has read the reason by now, or never will.
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, read_on).await;
+}
+
+fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    // This lets a restarted node bind its port while old connections are in TIME_WAIT.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+/// Returns who the client is and when its certificate expires, or `None` if the client showed no
+/// certificate. The verifier has read the certificate before, so reading it again can't fail here.
+fn peer_identity_and_expiry(stream: &TlsStream<TcpStream>) -> Option<(Identity, SystemTime)> {
+    let certificate = stream.get_ref().1.peer_certificates()?.first()?;
+    Some((Identity::from_certificate(certificate).ok()?, certificate_expiry(certificate)?))
+}
+
+async fn back_off_after_accept_error(error: &io::Error) {
+    // The client is gone already, which is no reason to pause.
+    if matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) {
+        return;
+    }
+    tracing::error!(%error, "this process can't accept connections: check its limit of open files");
+    tokio::time::sleep(ACCEPT_ERROR_BACKOFF).await;
+}
