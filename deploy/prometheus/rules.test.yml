@@ -538,7 +538,7 @@ tests:
         exp_samples:
           - { labels: 'ALERTS{alertname="LeaseholdVendorNotHeard",alertstate="firing",severity="warning",job="leasehold"}', value: 1 }
 
-  - name: LeaseholdContactEnds ten days before nothing new is lent
+  - name: LeaseholdContactEnds ten days before nothing new is granted
     interval: 10s
     input_series:
       - { series: 'leasehold_contact_age_seconds{job="leasehold",instance="east"}', values: '4384000x60' }
