@@ -1,4 +1,8 @@
-//! What a checkout would be told at this moment, without making one.
+//! A dry run of a checkout: how this node would answer an engine's request for one feature right
+//! now, and which license sets could serve it. Operators use it to diagnose denials.
+//!
+//! The grantor (the part of a node that grants license units to engines) runs its normal admission
+//! checks, but grants, counts and queues nothing.
 
 use crate::entitlement::Date;
 use crate::grantor::Grantor;
@@ -8,7 +12,7 @@ pub use crate::grantor::units::pool_directory::SetUnavailableReason;
 use crate::id::{PoolId, SetName};
 use crate::time::Now;
 
-/// What a grantor would tell an engine that asks for a feature now.
+/// The result of a dry run: the overall verdict, and the details for each license set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DryRun {
     pub answer: DryRunVerdict,
@@ -17,16 +21,17 @@ pub struct DryRun {
     pub sets: Vec<SetDryRun>,
 }
 
+/// How the grantor would answer the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DryRunVerdict {
-    /// The grantor has free units.
+    /// The grantor has enough free units.
     Granted,
     Denied(Denial),
-    /// The grantor would ask the leader for units of other nodes.
+    /// The grantor has too few free units, and would request more from the leader.
     DependsOnOtherNodes,
 }
 
-/// What a license set has for engines of this site.
+/// What one license set offers to engines at this site.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetDryRun {
     pub set: SetName,
@@ -38,16 +43,21 @@ pub struct SetDryRun {
 }
 
 impl Grantor {
-    /// What an engine would be told that asks for these units now. Nothing is granted, counted or
-    /// put into the queue.
-    pub fn dry_run(&mut self, now: Now, wanted: &FeatureUnits, build: Option<Date>) -> DryRun {
+    /// Predicts the answer to a request for these units, from an engine built on the date
+    /// `engine_build`. Nothing is granted, counted or queued.
+    pub fn dry_run(
+        &mut self,
+        now: Now,
+        requested: &FeatureUnits,
+        engine_build: Option<Date>,
+    ) -> DryRun {
         let right = self.granting_right(now);
-        let lines = std::slice::from_ref(wanted);
-        let denial = self.immediate_denial(now, right, lines, build);
+        let lines = std::slice::from_ref(requested);
+        let denial = self.immediate_denial(now, right, lines, engine_build);
         let sets: Vec<SetDryRun> = self
             .catalog
             .directory
-            .sets_of(&wanted.feature, build)
+            .sets_of(&requested.feature, engine_build)
             .map(|(set, pool, obstacle)| {
                 let free = if obstacle.is_none() { self.grantable_in_pools(&[pool]) } else { 0 };
                 SetDryRun { set: set.clone(), pool, free, obstacle }
@@ -56,8 +66,9 @@ impl Grantor {
         let free: u64 = sets.iter().map(|set| set.free).sum();
         let answer = match denial {
             Some(denial) => DryRunVerdict::Denied(denial),
-            None if free >= wanted.units => DryRunVerdict::Granted,
+            None if free >= requested.units => DryRunVerdict::Granted,
             None if right == GrantingRight::Leased => DryRunVerdict::DependsOnOtherNodes,
+            // An isolated node can't get more units from the leader.
             None => DryRunVerdict::Denied(DenialKind::CutOff.into()),
         };
         DryRun { answer, sets }

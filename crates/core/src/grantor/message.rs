@@ -1,4 +1,16 @@
-//! Messages between a grantor and engines, other nodes and the allocator.
+//! The message types of the grantor, the part of a node that grants license units to engines.
+//!
+//! The grantor is a state machine without I/O. It talks to three parties:
+//!
+//! * Engines send a [`CheckoutItem`], a renewal or a check-in, and get a [`GrantorResponse`].
+//! * The allocator runs on the Raft leader and divides units among nodes. It gets heartbeats and
+//!   [`LedgerOperation`]s. Its responses carry a *view*: what this node holds according to the
+//!   ledger, the replicated state machine.
+//! * Other grantors are asked to hand over or end a checkout whose engine has switched nodes.
+//!
+//! The last two use [`PeerRequest`] and [`PeerResponse`]. Units are counted by *pool*: one feature
+//! of one license set. A node's lease is identified by its *epoch*, which rises with each new
+//! lease.
 
 use std::collections::BTreeMap;
 
@@ -16,30 +28,31 @@ use crate::ledger::command::{ActionOutcome, AllocationAction};
 use crate::time::{Moment, Timings};
 use crate::usage::UsageCounts;
 
-/// Identifies a request whose answer comes later. The caller chooses it.
+/// A correlation id that matches a deferred response to its request. The caller chooses it.
 pub type ResponseTicket = u64;
 
 /// One all-or-nothing request for units of several features.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct CheckoutItem {
+    /// The idempotency key: a retry with the same id gets the same grant.
     pub request: RequestId,
     pub client: ClientId,
     pub lines: Vec<FeatureUnits>,
-    /// How long the engine wants to wait for units. 0: it wants an answer at once.
+    /// How long the engine is willing to wait for units. 0: it expects an answer at once.
     pub wait_ms: u64,
     /// When the engine's software was built. License sets whose maintenance ended before that day
     /// don't serve the engine. `None`: not checked.
     pub engine_build: Option<Date>,
 }
 
-/// One line of a request: so many units of one feature.
+/// One line of a request: a number of units of one feature.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FeatureUnits {
     pub feature: FeatureId,
     pub units: u64,
 }
 
-/// What an engine reports as done under a checkout since its last report.
+/// The work that an engine has done under a checkout since its last report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EngineUsage {
     pub work: Vec<FeatureWork>,
@@ -47,15 +60,17 @@ pub struct EngineUsage {
     pub overrun_ms: u64,
 }
 
+/// The work done with one feature.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FeatureWork {
     pub feature: FeatureId,
     pub recognitions: u64,
     pub syntheses: u64,
+    /// Results of call progress analysis.
     pub cpa_results: u64,
 }
 
-/// What an engine's report counts for.
+/// An engine's usage report, attributed to the features of its checkout.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AssignedWork {
     pub counted: UsageCounts,
@@ -63,22 +78,24 @@ pub struct AssignedWork {
     pub unknown_features: Vec<FeatureId>,
 }
 
+/// The grantor's response to a request from an engine or another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GrantorResponse {
+    /// A new checkout. The engine presents `receipt` to renew it or to check it in, at any node.
     Granted {
         receipt: Vec<u8>,
         lifetime: CheckoutLifetime,
     },
     /// The checkout has a new deadline. `receipt` is set only if it differs from the one that the
-    /// engine showed.
+    /// engine presented.
     Renewed {
         receipt: Option<Vec<u8>>,
         lifetime: CheckoutLifetime,
     },
-    /// The checkout that an engine gives back has ended.
+    /// The check-in succeeded: the checkout has ended.
     Accepted,
     Denied(Denial),
-    /// The answer to another node that asked for a checkout.
+    /// The response to another node that asked for a checkout.
     HandOver(HandOverOutcome),
 }
 
@@ -97,7 +114,7 @@ impl CheckoutLifetime {
     /// counts from an earlier moment: when it sent the request.
     #[must_use]
     pub fn valid_for_ms(&self, now: Moment) -> u64 {
-        // `promise` and `stretch` depend on no other value of the timings.
+        // `ttl_for_engine` and `extend_for_drift` depend on no other value of the timings.
         let timings = Timings { clock_drift_ppm: self.clock_drift_ppm, ..Timings::default() };
         timings.ttl_for_engine(
             self.ttl_ms.saturating_sub(timings.extend_for_drift(now.since(self.starts_at))),
@@ -105,7 +122,7 @@ impl CheckoutLifetime {
     }
 }
 
-/// The answer to another node that asks for one of this grantor's checkouts.
+/// The response to another node that asks for one of this grantor's checkouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HandOverOutcome {
     /// The ledger has moved the checkout. The next view contains it.
@@ -123,8 +140,8 @@ pub struct GrantorReport {
     pub pools: UseByPool,
     /// Units that waiting requests need, by feature.
     pub waiting: BTreeMap<FeatureId, u64>,
-    /// The number of the newest change of the timings that the grantor knows. The grantor promises
-    /// nothing by older timings.
+    /// The sequence number of the newest change of the cluster's timings (lease duration, checkout
+    /// TTL) that the grantor knows. The grantor makes no new promises based on older timings.
     #[serde(rename = "lives_by", default)]
     pub timings_change: u64,
     /// Running checkouts. Like `denied` and `overrun_ms`, this number is only for operators.
@@ -133,45 +150,48 @@ pub struct GrantorReport {
     /// Denials since the node's process started, by feature.
     #[serde(default)]
     pub denied: BTreeMap<FeatureId, u64>,
-    /// Callers that went without a license since the node's process started, by feature.
+    /// Callers that were denied and got no license soon after, since the node's process started, by
+    /// feature.
     #[serde(rename = "went_without", default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unserved_callers: BTreeMap<FeatureId, u64>,
-    /// Milliseconds of overrun since the node's process started, by pool.
+    /// Milliseconds of overrun (work without a valid checkout) since the node's process started, by
+    /// pool.
     #[serde(default)]
     pub overrun_ms: BTreeMap<PoolId, u64>,
     #[serde(default)]
     pub clock: WallClockReport,
-    /// The most units that were in use at the same time in the last seconds, for pools of which
-    /// fewer are in use now.
+    /// Peak units in use during the last few seconds, for pools that are below their peak now.
     #[serde(default)]
     pub peaks: BTreeMap<PoolId, u64>,
     /// For sites that engines have named as their own: how many milliseconds ago such an engine
-    /// last asked this node. The grantor does not know this, so its caller adds it, as the next field.
+    /// last asked this node. The grantor does not know this, so the node fills in this field and
+    /// the next one.
     #[serde(default)]
     pub engine_sites: BTreeMap<SiteName, u64>,
     /// The earliest expiry among the node's certificates, as Unix time. 0: it has none, or runs
     /// older software, which does not report it.
     #[serde(default)]
     pub certificate_ends_s: u64,
-    /// The certificate of the node that operators are warned of, now or next. `None`: it has none, or
+    /// The node's certificate whose expiry warning is active or comes next. `None`: it has none, or
     /// runs older software. Read it with [`GrantorReport::certificate_to_renew`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub urgent_certificate: Option<CertificateExpiry>,
-    /// Addresses that the node announces but at which it can't be reached, each in a sentence. The node
-    /// adds them.
+    /// Addresses that the node announces but at which it can't be reached, each described in a
+    /// sentence. The node adds them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub wrong_addresses: Vec<ShortText>,
     /// Connections of engines. The grantor does not know them: the node adds them. `None`: the node
     /// runs older software, which does not report them.
     #[serde(default)]
     pub connections: Option<ConnectionUse>,
-    /// Microseconds within which the disk completed 9 of 10 of the last syncs. The node adds this, and the
-    /// next field.
+    /// The 90th percentile of the latency of recent disk syncs, in microseconds. The node fills in
+    /// this field and the next one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_sync_us: Option<u64>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rejected_engines: Vec<RejectedEngines>,
-    /// Things around the node that fail, such as its resolver, each with the cause. The node adds them.
+    /// The node's failing dependencies, such as its DNS resolver, each with the cause. The node
+    /// adds them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub failing_dependencies: BTreeMap<ShortText, ShortText>,
 }
@@ -180,14 +200,16 @@ pub struct GrantorReport {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RejectedEngines {
     pub address: ShortText,
-    /// The newest reason, for programs and for people.
+    /// The latest reason, in machine-readable form.
     pub reason: ShortText,
+    /// The same reason, explained for people.
     pub why: ShortText,
+    /// How many connections were rejected.
     pub times: u64,
 }
 
 impl GrantorReport {
-    /// The certificate of the node that operators are warned of, now or next. Older software reports
+    /// The node's certificate whose expiry warning is active or comes next. Older software reports
     /// no lifetime, so its certificates count as long-lived.
     #[must_use]
     pub fn certificate_to_renew(&self) -> Option<CertificateExpiry> {
@@ -196,7 +218,7 @@ impl GrantorReport {
             .or_else(|| (ends_s > 0).then(|| CertificateExpiry::from_validity(0, ends_s)))
     }
 
-    /// The most units of a pool that were in use at the same time in the last seconds.
+    /// A pool's peak units in use during the last few seconds.
     #[must_use]
     pub fn peak(&self, pool: PoolId) -> u64 {
         let in_use = self.pools.get_or_default(pool).in_use;
@@ -222,21 +244,22 @@ pub struct WallClockReport {
     pub jumped_ms: i64,
 }
 
-/// An [`LedgerOperation`] with this number or a higher one is an inquiry: it only asks, and changes
-/// nothing. The ledger's count of operations never gets this far.
+/// A [`LedgerOperation`] with this number or a higher one is an inquiry: a read-only request. The
+/// ledger's count of operations never gets this far.
 pub const FIRST_INQUIRY_NUMBER: u64 = 1 << 63;
 
-/// A grantor's request to the allocator: actions for the ledger, and wants. The allocator turns the wants
-/// into draws, which follow the actions.
+/// A grantor's request to the allocator: actions for the ledger, and requests for units. The
+/// allocator turns those into draws from the unallocated reserve, which it appends to the actions.
 ///
-/// An inquiry (see [`FIRST_INQUIRY_NUMBER`]) only asks whether units that were scarce recently are still
-/// unavailable. It costs no commit, because nothing is applied.
+/// An inquiry (see [`FIRST_INQUIRY_NUMBER`]) only asks whether units that were scarce recently are
+/// still unavailable. It costs no commit, because nothing is applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LedgerOperation {
     pub epoch: Epoch,
+    /// The sequence number within the epoch. It makes retries idempotent.
     pub number: u64,
-    /// The ledger version up to which the grantor knows what it holds. This field is updated each time
-    /// the operation is sent.
+    /// The ledger version up to which the grantor knows what it holds. This field is updated each
+    /// time the operation is sent.
     pub since: u64,
     pub actions: Vec<AllocationAction>,
     #[serde(rename = "wants")]
@@ -246,8 +269,8 @@ pub struct LedgerOperation {
 /// Units that a grantor asks for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AllocationRequest {
-    /// The pools that can serve the need, the preferred one first. A want lists pools and not a
-    /// feature, because engines of different builds may use different pools of one feature.
+    /// The pools that can supply the units, the preferred one first. The request lists pools and
+    /// not a feature, because engines of different builds may use different pools of one feature.
     pub pools: Vec<PoolId>,
     /// Units for requests that wait now.
     #[serde(rename = "need")]
@@ -270,24 +293,26 @@ pub struct Recall {
 
 /// Whether a request that has waited for `waited_ms` goes before a request at another node that has
 /// waited for `other_waited_ms`. It does only if it has waited much longer. Otherwise units would
-/// move back and forth between requests that have waited about equally long.
+/// move back and forth between requests that have waited about equally long. For example, it takes
+/// more than 2.5 s to overtake a request that has waited for 1 s.
 #[must_use]
 pub fn has_priority_over(waited_ms: u64, other_waited_ms: u64) -> bool {
     waited_ms > other_waited_ms.saturating_mul(2).saturating_add(500)
 }
 
-/// The answer to an [`LedgerOperation`].
+/// The response to a [`LedgerOperation`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OperationResponse {
     Applied {
         /// One outcome for each action of the operation.
         outcomes: Vec<ActionOutcome>,
-        /// One supply for each want of the operation.
+        /// One result for each allocation request of the operation.
         #[serde(rename = "supplies")]
         results: Vec<AllocationResult>,
         view: NodeView,
     },
-    /// The answer to an inquiry. Here, [`AllocationResult::Fulfilled`] means that an operation can draw units now.
+    /// The response to an inquiry. Here, [`AllocationResult::Fulfilled`] means that an operation
+    /// can draw units now.
     #[serde(rename = "Unapplied")]
     InquiryAnswered {
         #[serde(rename = "supplies")]
@@ -298,13 +323,13 @@ pub enum OperationResponse {
     Refused { view: NodeView },
 }
 
-/// How a want was met.
+/// The allocator's result for one [`AllocationRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AllocationResult {
     /// The node got all units that it needed.
     #[serde(rename = "Met")]
     Fulfilled,
-    /// Other nodes were asked to return idle units. Ask again shortly.
+    /// Other nodes were asked to return idle units. Retry shortly.
     Recalling(UnitBreakdown),
     /// No unit is free anywhere.
     Exhausted(UnitBreakdown),
@@ -320,6 +345,7 @@ pub struct UnitBreakdown {
     /// Units of leases that have ended. They are unavailable until every checkout under these
     /// leases must have ended.
     pub frozen: u64,
+    /// Units that the customer has licensed.
     pub entitled: u64,
     /// Time until a backup set adds units, unless the site that is down recovers first. 0: no
     /// backup set is about to add any.
@@ -327,6 +353,7 @@ pub struct UnitBreakdown {
     pub backup_activates_in_ms: u64,
 }
 
+/// The response to [`PeerRequest::OpenLease`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenLeaseResponse {
     #[serde(rename = "opening")]
@@ -337,16 +364,16 @@ pub struct OpenLeaseResponse {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OpenLeaseOutcome {
     Opened(Epoch),
-    /// Nothing was opened, for example because the request did not name the newest epoch. Ask again
+    /// Nothing was opened, for example because the request did not name the newest epoch. Retry
     /// with the newest epoch of the view.
     Outdated,
-    /// Another process of this node has a live lease, and may still run. Ask again once that lease
-    /// has ended.
+    /// Another process of this node has a live lease, and may still run. Retry once that lease has
+    /// ended.
     #[serde(rename = "Held")]
     HeldByOtherProcess,
 }
 
-/// The answer to a heartbeat.
+/// The response to a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatAck {
     /// Whether the lease of the heartbeat's epoch is live.
@@ -358,26 +385,24 @@ pub struct HeartbeatAck {
     pub view: NodeView,
 }
 
-/// What a grantor asks its caller to do.
+/// The I/O that a grantor asks its caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GrantorEffect {
-    Answer {
-        ticket: ResponseTicket,
-        answer: GrantorResponse,
-    },
-    /// The caller passes the reply to [`super::Grantor::on_peer_response`].
+    /// Send the response to the request with this ticket.
+    Answer { ticket: ResponseTicket, answer: GrantorResponse },
+    /// Send a request, and pass the response to [`super::Grantor::on_peer_response`].
     SendRequest(PeerRequest),
 }
 
-/// A question to the allocator. `HandOverOutcome` and `PassCheckin` go to the node that has a checkout.
+/// A request that a grantor sends. `HandOver` and `ForwardCheckin` go to the node that has the
+/// checkout, and the others go to the allocator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerRequest {
     /// Open a lease, which replaces the one with epoch `after`.
-    OpenLease {
-        after: Epoch,
-    },
-    /// Renew the lease with heartbeat number `seq`. `heard` is the number of the newest heartbeat
-    /// that was answered. `since` is the ledger version up to which the grantor knows what it holds.
+    OpenLease { after: Epoch },
+    /// Renew the lease with heartbeat number `seq`. `last_answered_seq` is the number of the newest
+    /// heartbeat that was answered. `since` is the ledger version up to which the grantor knows
+    /// what it holds.
     Heartbeat {
         epoch: Epoch,
         seq: u64,
@@ -385,22 +410,15 @@ pub enum PeerRequest {
         since: u64,
         report: Box<GrantorReport>,
     },
+    /// Change what this node holds, or ask whether units are available.
     Operate(LedgerOperation),
-    /// Move a checkout here, because its engine shows the receipt here.
-    HandOver {
-        from: NodeId,
-        checkout: CheckoutId,
-        receipt: Vec<u8>,
-    },
-    /// End a checkout of the other node, because its engine gives it back here.
-    ForwardCheckin {
-        to: NodeId,
-        checkout: CheckoutId,
-        receipt: Vec<u8>,
-    },
+    /// Move a checkout here, because its engine presents the receipt here.
+    HandOver { from: NodeId, checkout: CheckoutId, receipt: Vec<u8> },
+    /// End a checkout of the other node, because its engine checks it in here.
+    ForwardCheckin { to: NodeId, checkout: CheckoutId, receipt: Vec<u8> },
 }
 
-/// Identifies a grantor's question, to match the reply to it.
+/// Identifies a [`PeerRequest`], so that its response can be matched to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PeerRequestKey {
     OpenLease,
@@ -418,8 +436,8 @@ impl PeerRequest {
             PeerRequest::Heartbeat { epoch, seq, .. } => {
                 PeerRequestKey::Heartbeat { epoch: *epoch, seq: *seq }
             }
-            PeerRequest::Operate(it) => {
-                PeerRequestKey::Operate { epoch: it.epoch, number: it.number }
+            PeerRequest::Operate(operation) => {
+                PeerRequestKey::Operate { epoch: operation.epoch, number: operation.number }
             }
             PeerRequest::HandOver { checkout, .. } => PeerRequestKey::HandOver(*checkout),
             PeerRequest::ForwardCheckin { checkout, .. } => {
@@ -429,7 +447,7 @@ impl PeerRequest {
     }
 }
 
-/// The reply to a [`PeerRequest`].
+/// The response to a [`PeerRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerResponse {
     OpenLease(OpenLeaseResponse),
@@ -438,16 +456,16 @@ pub enum PeerResponse {
     HandOver(HandOverOutcome),
     /// Whether the checkout has ended at the other node, now or earlier.
     ForwardCheckin(bool),
-    /// No answer came. The question may or may not have had an effect, so the grantor asks again.
+    /// No response arrived. The request may or may not have taken effect, so the grantor retries.
     NoResponse,
 }
 
 impl PeerResponse {
-    /// Converts another grantor's answer into a reply.
+    /// Converts another grantor's response to a `HandOver` or `ForwardCheckin` request.
     #[must_use]
-    pub fn from_grantor_response(answer: &GrantorResponse) -> Self {
-        match answer {
-            GrantorResponse::HandOver(answer) => Self::HandOver(*answer),
+    pub fn from_grantor_response(response: &GrantorResponse) -> Self {
+        match response {
+            GrantorResponse::HandOver(outcome) => Self::HandOver(*outcome),
             GrantorResponse::Accepted => Self::ForwardCheckin(true),
             GrantorResponse::Granted { .. }
             | GrantorResponse::Renewed { .. }
@@ -455,7 +473,7 @@ impl PeerResponse {
         }
     }
 
-    /// The view of the ledger that the reply contains, if any.
+    /// The view of the ledger that the response contains, if any.
     #[must_use]
     pub fn view(&self) -> Option<&NodeView> {
         match self {

@@ -1,18 +1,21 @@
-//! Counts usage (grants, time and work) by pool, until the journal takes the counts.
+//! Usage metering for billing. The grantor (the part of a node that grants license units to
+//! engines) counts grants, time and work in memory, by pool: one feature of one license set. The
+//! node collects the counts with [`Grantor::take_usage`] and writes them to its usage journal on
+//! disk.
 //!
 //! | what | how it is counted |
 //! |---|---|
 //! | grant | once for each feature; repeated answers and checkouts from other nodes don't count |
 //! | time | at each renewal, check-in and hand-over: the time since the last grant or renewal |
-//! | work, overrun | as engines report it, with each accepted report |
+//! | work | as engines report it, with each accepted report |
+//! | overrun (work without a valid checkout) | like work |
 //! | denial | if it shows demand for a feature that the cluster has |
 //!
 //! If a checkout expires, the time since its last renewal is not counted, because its engine may
 //! have continued at another node, which counts the time there.
 //!
-//! An engine that gets no answer may repeat its check-in with the whole report. Only the first
-//! check-in counts. To recognize repeats, the node remembers a check-in for longer than engines
-//! repeat it.
+//! An engine that gets no response may retry its check-in with the whole report. Only the first
+//! check-in counts: [`CheckinDeduplicator`] remembers it for longer than engines retry.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -27,8 +30,8 @@ use crate::receipt::{Receipt, ReceiptLine};
 use crate::time::{Moment, Now};
 use crate::usage::{CounterValues, UsageCounter, UsageCounts};
 
-/// Counts by pool. There are only a few at a time, because the journal takes them several times a
-/// second.
+/// Usage that the journal has not collected yet. The maps stay small, because the journal collects
+/// several times a second.
 #[derive(Debug, Default)]
 pub(crate) struct UsageMeter {
     by_pool: BTreeMap<PoolId, CounterValues>,
@@ -37,13 +40,13 @@ pub(crate) struct UsageMeter {
 }
 
 impl UsageMeter {
-    fn count(&mut self, pool: PoolId, counter: UsageCounter, more: u64) {
-        if more > 0 {
-            self.by_pool.entry(pool).or_default().increment(counter, more);
+    fn count(&mut self, pool: PoolId, counter: UsageCounter, amount: u64) {
+        if amount > 0 {
+            self.by_pool.entry(pool).or_default().increment(counter, amount);
         }
     }
 
-    /// Adds the counts of pools to the tally of their features. Call this before the catalog
+    /// Adds the counts of pools to the usage counts of their features. Call this before the catalog
     /// changes, because the next catalog may have other pools and sets.
     pub(crate) fn assign_to_features(&mut self, catalog: &CatalogCache) {
         for (pool, counts) in std::mem::take(&mut self.by_pool) {
@@ -61,13 +64,13 @@ impl Grantor {
         std::mem::take(&mut self.meter.by_feature)
     }
 
-    /// Adds counts again that were lost on their way to the journal.
-    pub fn put_back_usage(&mut self, taken: &UsageCounts) {
-        self.meter.by_feature.add_all(taken);
+    /// Puts back counts from [`Grantor::take_usage`] that did not reach the journal.
+    pub fn put_back_usage(&mut self, counts: &UsageCounts) {
+        self.meter.by_feature.add_all(counts);
     }
 
     /// Creates counters for the features of a catalog. Counters last as long as the process. Their
-    /// number stays small, because requests of engines create none.
+    /// number stays small, because an engine's request can't create one.
     pub(crate) fn register_feature_counters(&mut self, catalog: &Catalog) {
         for pool in catalog.pools.values() {
             self.counters.features.entry(pool.feature.clone()).or_default();
@@ -102,22 +105,27 @@ impl Grantor {
     /// One pool for each feature in these lines. A grant counts once for each feature, even if
     /// several pools serve it.
     fn first_pool_per_feature(&self, lines: &[ReceiptLine]) -> Vec<PoolId> {
-        let feature = |line: &ReceiptLine| Some(&self.catalog.pools().get(&line.pool)?.feature);
-        let is_first = |at: usize| !lines[..at].iter().any(|it| feature(it) == feature(&lines[at]));
-        (0..lines.len()).filter(|at| *at == 0 || is_first(*at)).map(|at| lines[at].pool).collect()
+        let feature_of = |line: &ReceiptLine| Some(&self.catalog.pools().get(&line.pool)?.feature);
+        let is_first_of_feature = |index: usize| {
+            !lines[..index].iter().any(|earlier| feature_of(earlier) == feature_of(&lines[index]))
+        };
+        (0..lines.len())
+            .filter(|index| *index == 0 || is_first_of_feature(*index))
+            .map(|index| lines[index].pool)
+            .collect()
     }
 
     /// Counts the time from `from` until `until`, in which an engine has used these units. If
-    /// another node made the receipt, the engine was at that node in the meantime, and that node
-    /// counted the time.
+    /// another node issued the `presented` receipt, the engine was at that node in the meantime,
+    /// and that node counted the time.
     pub(crate) fn count_time(
         &mut self,
-        shown: &Receipt,
+        presented: &Receipt,
         lines: &[ReceiptLine],
         from: Moment,
         until: Moment,
     ) {
-        if !self.is_from_current_epoch(shown) {
+        if !self.is_from_current_epoch(presented) {
             return;
         }
         for line in lines {
@@ -128,14 +136,17 @@ impl Grantor {
 
     /// Counts the work that an engine reports for features of these lines.
     pub(crate) fn count_work(&mut self, lines: &[ReceiptLine], usage: &EngineUsage) {
-        for done in &usage.work {
-            let serves = |line: &&ReceiptLine| {
-                self.catalog.pools().get(&line.pool).is_some_and(|it| it.feature == done.feature)
+        for work in &usage.work {
+            let has_feature = |line: &&ReceiptLine| {
+                self.catalog
+                    .pools()
+                    .get(&line.pool)
+                    .is_some_and(|spec| spec.feature == work.feature)
             };
-            let Some(pool) = lines.iter().find(serves).map(|line| line.pool) else { continue };
-            self.meter.count(pool, UsageCounter::Recognitions, done.recognitions);
-            self.meter.count(pool, UsageCounter::Syntheses, done.syntheses);
-            self.meter.count(pool, UsageCounter::CpaResults, done.cpa_results);
+            let Some(pool) = lines.iter().find(has_feature).map(|line| line.pool) else { continue };
+            self.meter.count(pool, UsageCounter::Recognitions, work.recognitions);
+            self.meter.count(pool, UsageCounter::Syntheses, work.syntheses);
+            self.meter.count(pool, UsageCounter::CpaResults, work.cpa_results);
         }
         self.count_overrun(lines, usage.overrun_ms);
     }
@@ -160,44 +171,48 @@ impl Grantor {
         }
     }
 
-    /// Finds out what an engine's numbered report counts for. The grantor does not count it: the caller
-    /// passes it to the ledger, which counts each number once.
+    /// Attributes an engine's numbered usage report to the features of its checkout. The grantor
+    /// does not count the result: the caller passes it to the ledger (the replicated state
+    /// machine), which counts each report number once.
     ///
     /// # Errors
-    /// The receipt is invalid, or this node may lack its key: see [`DenialKind::is_node_specific`].
+    /// The receipt is invalid, or this node may lack its key: see
+    /// [`DenialKind::is_node_specific`].
     pub fn assign_work(
         &mut self,
         now: Now,
-        by: ClientId,
-        shown: &[u8],
+        client: ClientId,
+        receipt_bytes: &[u8],
         usage: &EngineUsage,
     ) -> Result<AssignedWork, DenialKind> {
-        let receipt = self.open_receipt(now, by, shown)?;
+        let receipt = self.open_receipt(now, client, receipt_bytes)?;
         let overrun_ms = usage.overrun_ms.min(OVERRUN_MS_PER_REPORT_MAX);
         self.add_overrun_to_status(&receipt.lines, overrun_ms);
-        let billed = receipt.lines.iter().map(|line| self.catalog.billing_key(line.pool));
-        let billed: Vec<Option<(&FeatureId, SetKind)>> = billed.collect();
+        // A key is `None` if the line's pool is not in the catalog.
+        let billing_keys: Vec<Option<(&FeatureId, SetKind)>> =
+            receipt.lines.iter().map(|line| self.catalog.billing_key(line.pool)).collect();
         let mut assigned = AssignedWork::default();
-        for (feature, kind) in billed.iter().flatten() {
+        for (feature, kind) in billing_keys.iter().flatten() {
             let overrun = CounterValues::single(UsageCounter::OverrunMilliseconds, overrun_ms);
             assigned.counted.add(feature, *kind, &overrun);
         }
-        for done in &usage.work {
-            let line = billed.iter().flatten().find(|(feature, _)| **feature == done.feature);
-            let kind = match line {
+        for work in &usage.work {
+            let billing_key =
+                billing_keys.iter().flatten().find(|(feature, _)| **feature == work.feature);
+            let kind = match billing_key {
                 Some((_, kind)) => *kind,
-                // The report comes late, and a set of the checkout was replaced meanwhile. The ledger
-                // counts the work if the cluster ever had the feature.
-                None if billed.contains(&None) => SetKind::Production,
+                // The report comes late, and a set of the checkout was replaced meanwhile. The
+                // ledger counts the work if the cluster ever had the feature.
+                None if billing_keys.contains(&None) => SetKind::Production,
                 None => {
-                    assigned.unknown_features.push(done.feature.clone());
+                    assigned.unknown_features.push(work.feature.clone());
                     continue;
                 }
             };
-            let counts = CounterValues::single(UsageCounter::Recognitions, done.recognitions)
-                .plus(&CounterValues::single(UsageCounter::Syntheses, done.syntheses))
-                .plus(&CounterValues::single(UsageCounter::CpaResults, done.cpa_results));
-            assigned.counted.add(&done.feature, kind, &counts);
+            let counts = CounterValues::single(UsageCounter::Recognitions, work.recognitions)
+                .plus(&CounterValues::single(UsageCounter::Syntheses, work.syntheses))
+                .plus(&CounterValues::single(UsageCounter::CpaResults, work.cpa_results));
+            assigned.counted.add(&work.feature, kind, &counts);
         }
         Ok(assigned)
     }
@@ -219,34 +234,34 @@ impl Grantor {
     }
 }
 
-/// The most check-ins that are remembered: 3,000 a second for a minute, at about 50 bytes each.
-/// Above this limit, a check-in counts only if it ends a checkout here.
+/// The capacity of the deduplicator: 3,000 a second for a minute, at about 50 bytes each. Above
+/// this limit, a check-in counts only if it ends a checkout here.
 const MAX_REMEMBERED_CHECKINS: usize = 200_000;
-/// Engines repeat a check-in for this long: the default lifetime of a checkout, even if checkouts
-/// of this cluster have another lifetime.
+/// Engines retry a check-in for this long: the default lifetime of a checkout, even if checkouts of
+/// this cluster have another lifetime.
 const CHECKIN_RETRY_WINDOW_MS: u64 = 30_000;
 
 impl Grantor {
-    /// Counts the usage of a check-in, unless the check-in is a repeat. `ends_it`: the check-in
-    /// ends a checkout that runs here.
+    /// Counts the usage that a check-in reports, unless the check-in is a duplicate.
+    /// `ends_checkout`: the check-in ends a checkout that runs here.
     pub(crate) fn count_checkin(
         &mut self,
         now: Now,
         receipt: &Receipt,
         usage: &EngineUsage,
-        ends_it: bool,
+        ends_checkout: bool,
     ) {
         if *usage == EngineUsage::default() {
             return;
         }
-        let repeated_for_ms = self.catalog.timings().checkout_ttl_ms.max(CHECKIN_RETRY_WINDOW_MS);
-        // Remember the check-in for twice as long as engines repeat it.
-        let forget_at = now.steady + repeated_for_ms.saturating_mul(2);
+        let retry_window_ms = self.catalog.timings().checkout_ttl_ms.max(CHECKIN_RETRY_WINDOW_MS);
+        // Remember the check-in for twice as long as engines retry it.
+        let forget_at = now.steady + retry_window_ms.saturating_mul(2);
         if !self.checkin_deduplicator.record_if_first(
             now.steady,
             forget_at,
             receipt.checkout,
-            ends_it,
+            ends_checkout,
         ) {
             return;
         }
@@ -260,29 +275,29 @@ pub(crate) struct CheckinDeduplicator {
     checkouts: BTreeSet<CheckoutId>,
     /// When to forget each checkout, in the order of their check-ins.
     expiry_queue: VecDeque<(Moment, CheckoutId)>,
-    /// Until this moment, a check-in may be the repeat of one that was counted while there was no
-    /// room to remember it.
+    /// Until this moment, `checkouts` is incomplete: a check-in was counted while the set was full,
+    /// and its duplicate may still arrive.
     incomplete_until: Moment,
 }
 
 impl CheckinDeduplicator {
-    /// Whether to count a check-in. If it counts, no other check-in of the same checkout counts
-    /// until `forget_at`.
+    /// Returns whether to count a check-in. If it counts, no other check-in of the same checkout
+    /// counts until `forget_at`.
     fn record_if_first(
         &mut self,
         now: Moment,
         forget_at: Moment,
         id: CheckoutId,
-        ends_it: bool,
+        ends_checkout: bool,
     ) -> bool {
         // Remove at most two old entries for each new one, so that the queue shrinks and no
         // check-in takes long.
         for _ in 0..2 {
-            if let Some((_, due)) = self.expiry_queue.pop_front_if(|(at, _)| *at <= now) {
-                self.checkouts.remove(&due);
+            if let Some((_, expired)) = self.expiry_queue.pop_front_if(|(at, _)| *at <= now) {
+                self.checkouts.remove(&expired);
             }
         }
-        if self.checkouts.contains(&id) || (!ends_it && now < self.incomplete_until) {
+        if self.checkouts.contains(&id) || (!ends_checkout && now < self.incomplete_until) {
             return false;
         }
         if self.checkouts.len() < MAX_REMEMBERED_CHECKINS {
@@ -290,13 +305,13 @@ impl CheckinDeduplicator {
             self.expiry_queue.push_back((forget_at, id));
             return true;
         }
-        // There is no room to remember this check-in. If it ends a checkout here, it is certainly
-        // the first one, and counts. Its repeat would end nothing, so until `forget_at` no check-in
-        // counts that ends nothing.
-        if ends_it {
+        // The set is full. A check-in that ends a checkout here is certainly the first one, so it
+        // counts. Its duplicate would end nothing. So until `forget_at`, only check-ins that end a
+        // checkout are counted.
+        if ends_checkout {
             self.incomplete_until = self.incomplete_until.max(forget_at);
         }
-        ends_it
+        ends_checkout
     }
 }
 
@@ -307,42 +322,67 @@ mod tests {
 
     #[test]
     fn with_a_full_list_only_check_ins_that_end_a_checkout_count() {
-        let mut counted = CheckinDeduplicator::default();
-        let (now, forget_at) = (Moment(1_000), Moment(61_000));
+        let mut deduplicator = CheckinDeduplicator::default();
+        let now = Moment(1_000);
+        let forget_at = Moment(61_000);
         let id = |counter| CheckoutId::new(Epoch(1), counter);
-        let most = MAX_REMEMBERED_CHECKINS as u64;
-        assert!((0..most).all(|it| counted.record_if_first(now, forget_at, id(it), it % 2 == 0)));
-        assert!(!counted.record_if_first(now, forget_at, id(most), false), "perhaps a repeat");
-        assert!(counted.record_if_first(now, forget_at, id(most + 1), true), "surely the first");
-        assert!(!counted.record_if_first(now, forget_at, id(most + 1), false), "a repeat");
+        let capacity = MAX_REMEMBERED_CHECKINS as u64;
+        assert!((0..capacity).all(|counter| deduplicator.record_if_first(
+            now,
+            forget_at,
+            id(counter),
+            counter % 2 == 0
+        )));
+        assert!(
+            !deduplicator.record_if_first(now, forget_at, id(capacity), false),
+            "perhaps a repeat"
+        );
+        assert!(
+            deduplicator.record_if_first(now, forget_at, id(capacity + 1), true),
+            "surely the first"
+        );
+        assert!(!deduplicator.record_if_first(now, forget_at, id(capacity + 1), false), "a repeat");
         assert_eq!(
-            (counted.checkouts.len(), counted.expiry_queue.len()),
+            (deduplicator.checkouts.len(), deduplicator.expiry_queue.len()),
             (MAX_REMEMBERED_CHECKINS, MAX_REMEMBERED_CHECKINS)
         );
 
         let before = Moment(60_999);
         assert!(
-            !counted.record_if_first(before, Moment(120_999), id(0), true),
+            !deduplicator.record_if_first(before, Moment(120_999), id(0), true),
             "still in the list"
         );
-        assert!(counted.record_if_first(forget_at, Moment(121_000), id(0), false), "forgotten");
+        assert!(
+            deduplicator.record_if_first(forget_at, Moment(121_000), id(0), false),
+            "forgotten"
+        );
     }
 
     /// The check-in is counted while the list is full. Room becomes free before the repeat arrives.
     #[test]
     fn a_check_in_counted_with_a_full_list_is_not_counted_again_when_there_is_room() {
-        let mut counted = CheckinDeduplicator::default();
+        let mut deduplicator = CheckinDeduplicator::default();
         let id = |counter| CheckoutId::new(Epoch(1), counter);
-        let most = MAX_REMEMBERED_CHECKINS as u64;
-        assert!((0..most).all(|it| counted.record_if_first(
+        let capacity = MAX_REMEMBERED_CHECKINS as u64;
+        assert!((0..capacity).all(|counter| deduplicator.record_if_first(
             Moment(0),
             Moment(60_000),
-            id(it),
+            id(counter),
             true
         )));
-        assert!(counted.record_if_first(Moment(59_000), Moment(119_000), id(most), true));
-        assert!(!counted.record_if_first(Moment(60_000), Moment(120_000), id(most), false));
-        assert!(counted.checkouts.len() < MAX_REMEMBERED_CHECKINS);
-        assert!(counted.record_if_first(Moment(119_000), Moment(179_000), id(most + 1), false));
+        assert!(deduplicator.record_if_first(Moment(59_000), Moment(119_000), id(capacity), true));
+        assert!(!deduplicator.record_if_first(
+            Moment(60_000),
+            Moment(120_000),
+            id(capacity),
+            false
+        ));
+        assert!(deduplicator.checkouts.len() < MAX_REMEMBERED_CHECKINS);
+        assert!(deduplicator.record_if_first(
+            Moment(119_000),
+            Moment(179_000),
+            id(capacity + 1),
+            false
+        ));
     }
 }

@@ -1,33 +1,39 @@
-//! The grantor grants units to engines out of its node's allocations. It works in memory.
+//! The grantor: the state machine on each node that grants license units to engines (the programs
+//! that need licenses). It works in memory and does no I/O.
 //!
-//! A grantor grants units only while its lease runs. The lease counts from when the grantor *sent* the
-//! newest heartbeat that was acknowledged. If the node is isolated, the grantor may grant units with
-//! an autonomy for longer. The grantor grants only units that the ledger's views list, never units
-//! that it expects to get. It writes nothing to disk: after a restart, it learns of running
-//! checkouts when engines show their receipts again.
+//! The *ledger*, a Raft-replicated record, says how many units each node holds. These holdings are
+//! *allocations*, and the *allocator* on the leader decides them. The grantor learns its own from
+//! *views* of the ledger, and grants out of them without a round trip to the leader. A grant is a
+//! *checkout*, which the engine renews and checks in by presenting its *receipt* at any node.
 //!
-//! | file | decides |
+//! A grantor grants units only while its node lease is valid, counted from when it *sent* the
+//! newest acknowledged heartbeat. If the node is isolated, it may grant units that have an
+//! *autonomy* (a grace period for partitions) for longer. It grants only units that a view lists,
+//! never units that it expects to get. It writes nothing to disk: after a restart, it learns of
+//! running checkouts when engines present their receipts again.
+//!
+//! | module | decides |
 //! |---|---|
-//! | `calls/engine` | how an engine's checkout or renewal is answered |
-//! | `calls/check_in` | how a checkout ends that its engine gives back |
-//! | `calls/lending` | which request gets which units, in which order, and when a checkout ends |
-//! | `calls/moving_in`, `claims`, `covering` | how a checkout of another node continues here |
-//! | `calls/hand_over` | which checkouts leave for other nodes |
-//! | `calls/merging` | when the units of a checkout that moved here join the node's own |
-//! | `queue/waiting`, `queue/denial` | which request is next; when and why one is denied |
-//! | `queue/denied`, `calls/holders`, `outlook` | what operators see of denials and checkouts |
-//! | `lease/renewal`, `lease/tenure` | when the lease is opened and renewed, and when it ends |
-//! | `lease/granting_right` | which units may be granted at this moment |
-//! | `lease/freshness` | whether the catalog is recent enough for a final denial |
-//! | `lease/catalog`, `units/directory` | which pools serve this site, and which timings hold |
-//! | `units/headroom` | what to keep for requests to come, and what to give back |
-//! | `units/mend` | when a running call continues on units of another set |
-//! | `units/operations`, `units/post` | what to ask of the allocator, a part of the leader |
-//! | `metering` | what is counted, and which check-ins were counted before |
+//! | `calls::engine_requests` | how a checkout request or a renewal is answered |
+//! | `calls::check_in` | how a check-in ends a checkout |
+//! | `calls::granting` | who gets which units, and when a checkout ends or switches pools |
+//! | `calls::{incoming_moves, checkout_moves}` | how a checkout of another node continues here |
+//! | `calls::substitution` | how such a checkout gets free units if its own are unavailable |
+//! | `calls::hand_over` | which checkouts leave for other nodes |
+//! | `calls::merging` | when the units of a checkout that moved here join the node's own |
+//! | `queue::{wait_queue, denial}` | which request is next; when and why one is denied |
+//! | `queue::denial_log`, `calls::holders`, `dry_run` | what operators see of requests |
+//! | `lease::{renewal, local_lease}` | when the lease is opened and renewed, and when it ends |
+//! | `lease::granting_right` | which units may be granted at this moment |
+//! | `lease::freshness` | whether the catalog is recent enough for a final denial |
+//! | `lease::catalog`, `units::pool_directory` | which pools serve this site; which timings apply |
+//! | `units::headroom` | how many free units to keep, and which to return |
+//! | `units::{operations, operation_queue}` | what to request from the allocator |
+//! | `metering` | what usage is counted, and which check-ins are duplicates |
 //!
 //! Methods take the current time and queue [`GrantorEffect`]s, which the caller collects with
-//! [`Grantor::take_effects`]. The caller must call [`Grantor::on_tick`] at [`Grantor::next_wake`] at the
-//! latest.
+//! [`Grantor::take_effects`]. The caller must call [`Grantor::on_tick`] no later than
+//! [`Grantor::next_wake`].
 
 mod calls;
 mod dry_run;
@@ -44,7 +50,7 @@ mod use_by_pool;
 
 use std::collections::VecDeque;
 
-use calls::check_in::CheckinLog;
+use calls::check_in::{CheckinLog, ForwardCheckinOutcome};
 use calls::checkout_moves::CheckoutMoves;
 use calls::checkout_table::CheckoutTable;
 use calls::hand_over::OutgoingMoves;
@@ -74,8 +80,8 @@ use crate::receipt::{Receipt, ReceiptKey, ReceiptLines};
 use crate::time::{Moment, Now};
 use crate::usage::peaks::PeakTracker;
 
-/// Longer than the time between two heartbeats, and between two published states of the grantor. So
-/// each of these tells of every peak.
+/// How long a peak of units in use is remembered. This is longer than the time between two
+/// heartbeats, and between two published states of the grantor, so neither misses a peak.
 const PEAKS_WINDOW_MS: u64 = 2_000;
 
 /// The node that a grantor belongs to, and its limits.
@@ -88,24 +94,29 @@ pub struct GrantorConfig {
     pub max_units_per_client: Option<u64>,
 }
 
-/// The state of a node's grantor. Code outside a part's own file changes that part only through its
-/// methods, except for the counters. [`Grantor::check_invariants`] checks the invariants.
+/// The state of a node's grantor. Code outside a component's own file changes that component only
+/// through its methods, except for the counters. [`Grantor::check_invariants`] checks the
+/// invariants.
 #[derive(Debug)]
 pub struct Grantor {
     config: GrantorConfig,
+    /// The cluster's pools, license sets, timings and receipt keys.
     catalog: CatalogCache,
     lease: LeaseRenewer,
+    /// The units that this node holds, and how many of them are in use.
     balances: PoolBalances,
     checkouts: CheckoutTable,
-    /// The book of the last lease, until the caller takes it.
+    /// The checkout table of the previous lease, until [`Grantor::take_discarded`] takes it.
     discarded_checkouts: Option<CheckoutTable>,
     queue: WaitQueue,
     denials: DenialLog,
+    /// Checkouts that are moving here from other nodes.
     moves: CheckoutMoves,
     outgoing_moves: OutgoingMoves,
     merges: MergeSchedule,
     headroom: HeadroomState,
     peaks: PeakTracker,
+    /// Requests to the allocator, queued and in flight.
     operations: OperationQueue,
     counters: GrantorCounters,
     checkin_deduplicator: CheckinDeduplicator,
@@ -149,13 +160,13 @@ impl Grantor {
         std::mem::take(&mut self.effects)
     }
 
-    /// Like [`Grantor::take_effects`], one by one. This keeps the memory for the next ones.
+    /// Like [`Grantor::take_effects`], but one effect at a time, so that the buffer is reused.
     pub fn next_effect(&mut self) -> Option<GrantorEffect> {
         self.effects.pop_front()
     }
 
-    /// The checkouts of a lease that has ended, if they are many. To free a million of them takes tens of milliseconds,
-    /// so the caller drops them where no engine waits for that.
+    /// Takes the checkout table of an ended lease, if it was large. Freeing a million checkouts
+    /// takes tens of milliseconds, so the caller drops the table where that delays no engine.
     pub fn take_discarded(&mut self) -> Option<impl Send + use<>> {
         self.discarded_checkouts.take()
     }
@@ -185,8 +196,8 @@ impl Grantor {
         self.catalog.version()
     }
 
-    /// The grantor knows what it holds up to this version of the ledger, so a view needs to list only
-    /// later changes. 0: the grantor knows nothing, and needs a complete view.
+    /// The grantor knows what it holds up to this version of the ledger, so a view needs to list
+    /// only later changes. 0: the grantor knows nothing, and needs a complete view.
     #[must_use]
     pub fn synced_version(&self) -> u64 {
         self.lease.synced_version
@@ -203,17 +214,20 @@ impl Grantor {
     /// When to call [`Grantor::on_tick`] next, at the latest.
     #[must_use]
     pub fn next_wake(&self) -> Moment {
-        let may_ask = self.operations.is_idle() && self.lease.grant_until().is_some();
-        let ask = self.operations.next_wake(may_ask && self.queue.len() > 0);
-        let merge = self.merges.next_wake().filter(|_| may_ask);
-        let (check, answer) = (self.checkouts.next_expiry_check(), self.queue.next_wake());
-        [ask, merge, check, answer, self.moves.next_deadline()]
+        // Only one operation may be in flight, and none before a heartbeat is acknowledged.
+        let may_send = self.operations.is_idle() && self.lease.grant_until().is_some();
+        let operation_at = self.operations.next_wake(may_send && self.queue.len() > 0);
+        let merge_at = if may_send { self.merges.next_wake() } else { None };
+        let expiry_at = self.checkouts.next_expiry_check();
+        let queue_at = self.queue.next_wake();
+        [operation_at, merge_at, expiry_at, queue_at, self.moves.next_deadline()]
             .into_iter()
             .flatten()
             .fold(self.lease.next_wake(), Moment::min)
     }
 
-    /// Whether [`Grantor::on_tick`] has checkouts to check. It checks only some at a time.
+    /// Whether [`Grantor::on_tick`] has checkouts to check for expiry. Each tick checks only a
+    /// bounded batch.
     #[must_use]
     pub fn has_due_checkouts(&self, now: Now) -> bool {
         self.checkouts.next_expiry_check().is_some_and(|at| at <= now.steady)
@@ -236,42 +250,53 @@ impl Grantor {
         self.send_next_operation(now);
     }
 
-    /// Handles the reply to a question. A reply of the wrong kind counts as no answer.
-    pub fn on_peer_response(&mut self, now: Now, asked: PeerRequestKey, reply: PeerResponse) {
-        match (asked, reply) {
-            (PeerRequestKey::OpenLease, PeerResponse::OpenLease(answer)) => {
-                self.on_open_response(now, Some(answer))
+    /// Handles the response to a [`PeerRequest`]. A response of the wrong kind counts as no
+    /// response.
+    pub fn on_peer_response(
+        &mut self,
+        now: Now,
+        request_key: PeerRequestKey,
+        response: PeerResponse,
+    ) {
+        match (request_key, response) {
+            (PeerRequestKey::OpenLease, PeerResponse::OpenLease(payload)) => {
+                self.on_open_response(now, Some(payload))
             }
             (PeerRequestKey::OpenLease, _) => self.on_open_response(now, None),
-            (PeerRequestKey::Heartbeat { epoch, seq }, PeerResponse::Heartbeat(answer)) => {
-                self.on_heartbeat_response(now, epoch, seq, Some(answer));
+            (PeerRequestKey::Heartbeat { epoch, seq }, PeerResponse::Heartbeat(payload)) => {
+                self.on_heartbeat_response(now, epoch, seq, Some(payload));
             }
             (PeerRequestKey::Heartbeat { epoch, seq }, _) => {
                 self.on_heartbeat_response(now, epoch, seq, None)
             }
-            (PeerRequestKey::Operate { epoch, number }, PeerResponse::Operated(answer)) => {
-                self.on_operation_response(now, epoch, number, Some(answer));
+            (PeerRequestKey::Operate { epoch, number }, PeerResponse::Operated(payload)) => {
+                self.on_operation_response(now, epoch, number, Some(payload));
             }
             (PeerRequestKey::Operate { epoch, number }, _) => {
                 self.on_operation_response(now, epoch, number, None)
             }
-            (PeerRequestKey::HandOver(checkout), PeerResponse::HandOver(answer)) => {
-                self.on_hand_over_response(now, checkout, Some(answer));
+            (PeerRequestKey::HandOver(checkout), PeerResponse::HandOver(payload)) => {
+                self.on_hand_over_response(now, checkout, Some(payload));
             }
             (PeerRequestKey::HandOver(checkout), _) => {
                 self.on_hand_over_response(now, checkout, None)
             }
             (PeerRequestKey::ForwardCheckin(checkout), PeerResponse::ForwardCheckin(has_ended)) => {
-                self.on_forward_checkin_response(now, checkout, Some(has_ended));
+                let outcome = if has_ended {
+                    ForwardCheckinOutcome::Ended
+                } else {
+                    ForwardCheckinOutcome::NotEnded
+                };
+                self.on_forward_checkin_response(now, checkout, outcome);
             }
             (PeerRequestKey::ForwardCheckin(checkout), _) => {
-                self.on_forward_checkin_response(now, checkout, None)
+                self.on_forward_checkin_response(now, checkout, ForwardCheckinOutcome::NoResponse)
             }
         }
     }
 
-    fn send_peer_request(&mut self, question: PeerRequest) {
-        self.effects.push_back(GrantorEffect::SendRequest(question));
+    fn send_peer_request(&mut self, request: PeerRequest) {
+        self.effects.push_back(GrantorEffect::SendRequest(request));
     }
 
     fn answer(&mut self, ticket: ResponseTicket, answer: GrantorResponse) {
@@ -285,30 +310,30 @@ impl Grantor {
         self.answer(ticket, GrantorResponse::Denied(denial.into()));
     }
 
-    /// Makes the receipt of a checkout. The key is the one that was the newest at the time
-    /// `issued`, so that a repeated request gets the same bytes.
+    /// Builds and authenticates the receipt of a checkout. It uses the key that was the newest at
+    /// `issued_at`, so that a retried request gets the same bytes.
     fn seal_receipt(
         &self,
         checkout: CheckoutId,
-        issued: Moment,
+        issued_at: Moment,
         client: ClientId,
         lines: &ReceiptLines,
     ) -> Vec<u8> {
         self.seal_receipt_with_key(
-            self.catalog.receipt_keys.key_at(issued),
+            self.catalog.receipt_keys.key_at(issued_at),
             checkout,
-            issued,
+            issued_at,
             client,
             lines,
         )
     }
 
-    /// Makes a receipt with this key.
+    /// Builds a receipt and authenticates it with this key.
     fn seal_receipt_with_key(
         &self,
         key: Option<&ReceiptKey>,
         checkout: CheckoutId,
-        issued: Moment,
+        issued_at: Moment,
         client: ClientId,
         lines: &ReceiptLines,
     ) -> Vec<u8> {
@@ -316,7 +341,7 @@ impl Grantor {
             checkout,
             node: self.config.node,
             epoch: self.lease.epoch().unwrap_or_default(),
-            issued_ms: issued.0,
+            issued_ms: issued_at.0,
             client,
             lines: lines.clone(),
         };

@@ -1,4 +1,8 @@
-//! A grantor's status, for operators, tests and metrics.
+//! A snapshot of the grantor's state and counters, for operators, tests and metrics.
+//!
+//! The grantor is the part of a node that grants license units to engines, as long as the node's
+//! lease is valid. Some units have an *autonomy*: a grace period during which a node may keep
+//! granting them while it is isolated from the leader.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +20,7 @@ pub struct GrantorCounters {
     pub expired: u64,
     /// Checkouts of other nodes that moved here with their units.
     pub reclaimed: u64,
-    /// Running calls of other nodes that got free units of this node, because their own units were
+    /// Checkouts of other nodes that got free units of this node, because their own units were
     /// unavailable.
     pub substituted: u64,
     /// Checkouts that moved from here to another node while both nodes were up.
@@ -41,12 +45,12 @@ pub struct FeatureCounters {
 /// What a grantor holds and does at this moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GrantorStatus {
-    /// The epoch of the lease. `None`: the grantor has no lease.
+    /// The epoch (sequence number) of the lease. `None`: the grantor has no lease.
     pub epoch: Option<Epoch>,
     /// Until when the lease allows the grantor to grant units, on the grantor's own clock.
     pub grant_until: Option<Moment>,
-    /// Until when the grantor may grant units with an autonomy if its node is isolated. `None`: it may
-    /// grant none, or has no such units.
+    /// Until when the grantor may grant units with an autonomy if its node is isolated. `None`: it
+    /// may grant none, or has no such units.
     pub grant_isolated_until: Option<Moment>,
     /// Free units with an autonomy.
     pub free_with_autonomy: u64,
@@ -54,13 +58,13 @@ pub struct GrantorStatus {
     pub running: usize,
     /// Clients that hold running checkouts.
     pub clients: usize,
-    /// Entries in the queue. Running calls that need the same units share one.
+    /// Entries in the wait queue. Checkouts from other nodes that need the same units share one
+    /// entry.
     pub waiting: usize,
-    /// Checkouts of other nodes whose receipts engines have shown here, and that wait for
-    /// something.
+    /// Checkouts that are moving here, because their engines renewed or checked in at this node.
     pub moves: usize,
-    /// Lines (units of one pool) that running checkouts exchanged for units of another license set.
-    /// These lines count as in use until every receipt that names them has expired.
+    /// Receipt lines (units of one pool) that running checkouts have replaced with units of another
+    /// license set. They count as in use until every receipt that names them has expired.
     pub replaced_lines: usize,
     /// Another process of this node has a lease. This process waits until that lease has ended.
     pub is_blocked_by_other_process: bool,
@@ -69,10 +73,12 @@ pub struct GrantorStatus {
     pub restore_wait_until: Option<Moment>,
     /// An operator blocks this node from granting units.
     pub is_fenced: bool,
-    /// This node's ledger does not match those of a majority. While that is so, nothing is granted.
+    /// This node's ledger (the replicated state machine) does not match those of a majority. While
+    /// that is so, nothing is granted.
     pub is_diverged: bool,
     /// A broken invariant, which means a bug.
     pub invariant_violation: Option<GrantorInvariantError>,
+    /// What the node reports to the leader with its heartbeats.
     pub report: GrantorReport,
     pub counters: GrantorCounters,
 }
@@ -88,13 +94,14 @@ impl GrantorStatus {
 
 impl Grantor {
     fn grant_isolated_until(&self) -> Option<Moment> {
-        let longest_ms = self.balances.max_autonomy_ms();
-        self.lease
-            .grant_isolated_until(self.catalog.timings(), longest_ms)
-            .filter(|_| longest_ms > 0)
+        let max_autonomy_ms = self.balances.max_autonomy_ms();
+        if max_autonomy_ms == 0 {
+            return None;
+        }
+        self.lease.grant_isolated_until(self.catalog.timings(), max_autonomy_ms)
     }
 
-    /// The grantor's present status. This also checks its invariants.
+    /// The grantor's current status. This also checks its invariants.
     #[must_use]
     pub fn status(&self) -> GrantorStatus {
         GrantorStatus {

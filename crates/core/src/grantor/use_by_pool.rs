@@ -1,4 +1,6 @@
-//! The part of a grantor's report that says how many units of each pool it has.
+//! A flat map (a sorted vector) from each pool to a node's used and free license units. A pool is
+//! one feature of one license set. Nodes send this map to the leader with every heartbeat, as part
+//! of their `GrantorReport`. It is serialized as an ordinary map.
 
 use std::collections::BTreeMap;
 
@@ -13,14 +15,14 @@ pub struct PoolUse {
     pub free: u64,
 }
 
-/// A map that is one sorted list. The leader copies and reads 100,000 entries for each status of a large
-/// cluster, which takes several times as long with a tree.
+/// Sorted by pool, without duplicates. The leader copies and reads 100,000 entries for each status
+/// request in a large cluster, which takes several times as long with a `BTreeMap`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "BTreeMap<PoolId, PoolUse>")]
 pub struct UseByPool(Vec<(PoolId, PoolUse)>);
 
 impl UseByPool {
-    /// No units, if the node has not reported the pool.
+    /// The units of a pool. Both counts are 0 if the node has not reported the pool.
     #[must_use]
     pub fn get_or_default(&self, pool: PoolId) -> PoolUse {
         self.position(pool).map_or_else(PoolUse::default, |index| self.0[index].1)
@@ -30,9 +32,9 @@ impl UseByPool {
         self.position(pool).map(|index| &mut self.0[index].1)
     }
 
-    /// In the order of the pools.
+    /// Iterates in the order of pool ids.
     pub fn iter(&self) -> impl Iterator<Item = (&PoolId, &PoolUse)> + Clone {
-        self.0.iter().map(|(pool, used)| (pool, used))
+        self.0.iter().map(|(pool, pool_use)| (pool, pool_use))
     }
 
     fn position(&self, pool: PoolId) -> Option<usize> {
@@ -41,17 +43,17 @@ impl UseByPool {
 }
 
 impl FromIterator<(PoolId, PoolUse)> for UseByPool {
-    fn from_iter<All: IntoIterator<Item = (PoolId, PoolUse)>>(all: All) -> Self {
-        let mut all = Vec::from_iter(all);
-        all.sort_by_key(|(pool, _)| *pool);
-        all.dedup_by_key(|(pool, _)| *pool);
-        Self(all)
+    fn from_iter<I: IntoIterator<Item = (PoolId, PoolUse)>>(entries: I) -> Self {
+        let mut entries = Vec::from_iter(entries);
+        entries.sort_by_key(|(pool, _)| *pool);
+        entries.dedup_by_key(|(pool, _)| *pool);
+        Self(entries)
     }
 }
 
 impl From<BTreeMap<PoolId, PoolUse>> for UseByPool {
-    fn from(all: BTreeMap<PoolId, PoolUse>) -> Self {
-        Self(all.into_iter().collect())
+    fn from(entries: BTreeMap<PoolId, PoolUse>) -> Self {
+        Self(entries.into_iter().collect())
     }
 }
 

@@ -1,9 +1,11 @@
-//! Check-ins: engines give checkouts back. The answer "accepted" means that the checkout has ended,
-//! so that it can't be renewed afterwards and keeps no units in use.
+//! Handles check-ins: an engine ends a checkout by presenting its receipt at any node. The response
+//! "accepted" means that the checkout has ended, so it can't be renewed and keeps no units in use.
 //!
-//! A checkout that runs at another node is ended there. If that node's lease has ended, there is
-//! nothing to do: the checkout's units stay frozen until every checkout under that lease must have
-//! ended, given back or not.
+//! * A checkout that runs at this node ends at once.
+//! * For a checkout at another node, the grantor registers a *move* (see `checkout_moves.rs`),
+//!   which tracks the request, and forwards the check-in to that node.
+//! * If that node's lease has ended, there is nothing to do. Its units stay *frozen*, so that no
+//!   node grants them, until every checkout under that lease must have expired, checked in or not.
 
 use std::collections::BTreeSet;
 
@@ -20,15 +22,26 @@ use crate::limits::CHECKED_IN_MAX;
 use crate::receipt::Receipt;
 use crate::time::{Moment, Now};
 
-/// Checkouts that engines have given back. The node keeps them on disk, because its next process can't
-/// tell an ended checkout from a running one by its receipt.
+/// The ids of checkouts that engines have checked in. The node stores them on disk, because after a
+/// restart it can't tell an ended checkout from a running one by its receipt.
 #[derive(Debug, Default)]
 pub(crate) struct CheckinLog {
-    /// Those that are not on disk yet.
+    /// Check-ins that are not on disk yet.
     unsaved: Vec<CheckoutId>,
-    /// Those of the process before this one, until their receipts have expired.
+    /// Check-ins from before the restart. They are dropped at `previous_expire_at`, when their
+    /// receipts have expired.
     from_previous_process: BTreeSet<CheckoutId>,
     previous_expire_at: Moment,
+}
+
+/// The result of forwarding a check-in to the node that has the checkout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ForwardCheckinOutcome {
+    /// The checkout has ended there, now or earlier.
+    Ended,
+    /// The node responded, but did not end the checkout.
+    NotEnded,
+    NoResponse,
 }
 
 impl CheckinLog {
@@ -48,14 +61,14 @@ impl CheckinLog {
 }
 
 impl Grantor {
-    /// Returns the checkouts that were given back since the last call.
+    /// Returns the checkouts that were checked in since the last call, for the node to store.
     pub fn take_checked_in(&mut self) -> Vec<CheckoutId> {
         std::mem::take(&mut self.checkin_log.unsaved)
     }
 
-    /// Learns which checkouts were given back to the process before this one.
-    pub fn restore_checked_in(&mut self, now: Now, before: BTreeSet<CheckoutId>) {
-        self.checkin_log.from_previous_process = before;
+    /// Loads the check-ins that the node's previous process has stored.
+    pub fn restore_checked_in(&mut self, now: Now, checked_in: BTreeSet<CheckoutId>) {
+        self.checkin_log.from_previous_process = checked_in;
         self.checkin_log.previous_expire_at = self.catalog.held_until(now.steady);
     }
 
@@ -63,12 +76,12 @@ impl Grantor {
     pub fn handle_checkin(
         &mut self,
         now: Now,
-        by: ClientId,
-        shown: &[u8],
+        client: ClientId,
+        receipt_bytes: &[u8],
         usage: &EngineUsage,
         ticket: ResponseTicket,
     ) {
-        match self.try_checkin(now, by, shown, usage, ticket) {
+        match self.try_checkin(now, client, receipt_bytes, usage, ticket) {
             Ok(true) => self.answer(ticket, GrantorResponse::Accepted),
             Ok(false) => {}
             Err(reason) => self.deny(ticket, reason),
@@ -76,54 +89,56 @@ impl Grantor {
         self.send_next_operation(now);
     }
 
-    /// Returns whether the checkout has ended. If not, the request waits until the checkout has
-    /// ended.
+    /// Returns whether the checkout has ended. `false`: the response is deferred until the checkout
+    /// has ended at another node.
     fn try_checkin(
         &mut self,
         now: Now,
-        by: ClientId,
-        shown: &[u8],
+        client: ClientId,
+        receipt_bytes: &[u8],
         usage: &EngineUsage,
         ticket: ResponseTicket,
     ) -> Result<bool, DenialKind> {
-        let receipt = self.open_receipt(now, by, shown)?;
+        let receipt = self.open_receipt(now, client, receipt_bytes)?;
         // Without a lease, the units of an ended checkout would not become available to others. An
-        // isolated grantor that still grants units with an autonomy is the exception.
+        // isolated grantor is the exception, as long as it still grants units with an autonomy (a
+        // grace period for partitions).
         if let Some(reason) = self.no_lease_reason(now)
             && !matches!(self.granting_right(now), GrantingRight::Isolated { .. })
         {
             return Err(reason);
         }
-        let known = self.checkouts.get(receipt.checkout);
-        let ends_it = known.is_some_and(|it| it.state == CheckoutState::Running);
+        let checkout = self.checkouts.get(receipt.checkout);
+        let ends_checkout =
+            checkout.is_some_and(|checkout| checkout.state == CheckoutState::Running);
         if self.end_local_checkout(now, &receipt)? || self.is_frozen(&receipt) {
-            self.count_checkin(now, &receipt, usage, ends_it);
+            self.count_checkin(now, &receipt, usage, ends_checkout);
             return Ok(true);
         }
-        self.end_remote_checkout(now, receipt, shown, usage, ticket)?;
+        self.end_remote_checkout(now, receipt, receipt_bytes, usage, ticket)?;
         Ok(false)
     }
 
-    /// Whether the lease under which the checkout was granted has ended, and no request claims the
-    /// checkout here.
+    /// Whether the lease under which the checkout was granted has ended, and the checkout is not
+    /// moving to this node.
     fn is_frozen(&self, receipt: &Receipt) -> bool {
-        let is_claimed = self.moves.get(receipt.checkout).is_some();
-        !is_claimed && !self.moves.may_have_live_lease(SourceNode::from_receipt(receipt))
+        let is_moving = self.moves.get(receipt.checkout).is_some();
+        !is_moving && !self.moves.may_have_live_lease(SourceNode::from_receipt(receipt))
     }
 
     /// Handles a grant that did not reach its client, because the client was gone. If no other
-    /// client received the grant, the grantor forgets the checkout, and a repeated request with the
-    /// same id gets a new grant.
+    /// client received the grant, the grantor forgets the checkout, and a retry with the same id
+    /// gets a new grant.
     pub fn on_grant_undelivered(&mut self, now: Now, receipt: &[u8]) {
         let Ok(Receipt { checkout: id, .. }) = self.catalog.receipt_keys.open(receipt) else {
             return;
         };
-        let Some(known) = self.checkouts.get_mut(id) else { return };
-        known.receivers = known.receivers.saturating_sub(1);
-        if known.receivers > 0 || known.state != CheckoutState::Running {
+        let Some(checkout) = self.checkouts.get_mut(id) else { return };
+        checkout.receivers = checkout.receivers.saturating_sub(1);
+        if checkout.receivers > 0 || checkout.state != CheckoutState::Running {
             return;
         }
-        let lines = known.lines.clone();
+        let lines = checkout.lines.clone();
         self.uncount_grant(&lines);
         self.end_checkout(now, id);
         self.checkouts.remove_ended(id);
@@ -132,10 +147,17 @@ impl Grantor {
 
     /// Ends a checkout at the request of another node, where its engine checked it in. That node
     /// counts the usage. The request is denied if the checkout is not here.
-    pub fn handle_forwarded_checkin(&mut self, now: Now, shown: &[u8], ticket: ResponseTicket) {
-        let receipt = self.catalog.receipt_keys.open(shown).ok();
-        let receipt = receipt.filter(|_| self.no_lease_reason(now).is_none());
-        let has_ended = receipt.is_some_and(|it| self.end_local_checkout(now, &it) == Ok(true));
+    pub fn handle_forwarded_checkin(
+        &mut self,
+        now: Now,
+        receipt_bytes: &[u8],
+        ticket: ResponseTicket,
+    ) {
+        let receipt = self.catalog.receipt_keys.open(receipt_bytes).ok();
+        let has_ended = receipt.is_some_and(|receipt| {
+            self.no_lease_reason(now).is_none()
+                && self.end_local_checkout(now, &receipt) == Ok(true)
+        });
         if has_ended {
             self.answer(ticket, GrantorResponse::Accepted);
         } else {
@@ -146,52 +168,59 @@ impl Grantor {
 
     /// Ends the checkout if it runs here. Returns whether it has ended here, now or earlier.
     fn end_local_checkout(&mut self, now: Now, receipt: &Receipt) -> Result<bool, DenialKind> {
-        let known = self.checkouts.get(receipt.checkout);
-        match known.map(|known| known.state) {
+        let checkout = self.checkouts.get(receipt.checkout);
+        match checkout.map(|checkout| checkout.state) {
             Some(CheckoutState::Running) => {
                 self.counters.checked_in += 1;
-                if let Some((lines, renewed)) = known.map(|it| (it.lines.clone(), it.renewed_at)) {
+                if let Some((lines, renewed_at)) =
+                    checkout.map(|checkout| (checkout.lines.clone(), checkout.renewed_at))
+                {
                     // If very many checkouts are due at once, this one may have expired long ago.
-                    let until = now.steady.min(self.catalog.held_until(renewed) + EXPIRY_BUCKET_MS);
-                    self.count_time(receipt, &lines, renewed, until);
+                    // So count its time only up to when it should have been expired.
+                    let until =
+                        now.steady.min(self.catalog.held_until(renewed_at) + EXPIRY_BUCKET_MS);
+                    self.count_time(receipt, &lines, renewed_at, until);
                 }
                 self.end_checkout(now, receipt.checkout);
                 self.checkin_log.record(receipt.checkout);
                 Ok(true)
             }
             Some(CheckoutState::Ended) => Ok(true),
-            // The new node is known only once the ledger has moved the checkout.
+            // The checkout is being handed over. Its new node is known only once the ledger (the
+            // replicated state machine) has moved it.
             Some(CheckoutState::Departing) => Err(DenialKind::NotReady),
             None => Ok(self.has_ended_here(receipt)),
         }
     }
 
-    /// Claims a checkout that runs at another node, to have it ended there. The request waits for
-    /// that.
+    /// Starts to end a checkout that runs at another node. The response is deferred until the
+    /// checkout has ended, or the move times out.
     fn end_remote_checkout(
         &mut self,
         now: Now,
         receipt: Receipt,
-        shown: &[u8],
+        receipt_bytes: &[u8],
         usage: &EngineUsage,
         ticket: ResponseTicket,
     ) -> Result<(), DenialKind> {
-        let (id, from) = (receipt.checkout, SourceNode::from_receipt(&receipt));
-        let is_new = self.register_move(now, receipt, shown, 0)?;
-        let phase = self.moves.update(id, |claim| {
-            claim.set_response_deadline(now.steady + MOVE_RESPONSE_TIMEOUT_MS);
-            let checkin = claim.checkin.get_or_insert_default();
+        let id = receipt.checkout;
+        let source = SourceNode::from_receipt(&receipt);
+        let is_new_move = self.register_move(now, receipt, receipt_bytes, 0)?;
+        let phase = self.moves.update(id, |checkout_move| {
+            checkout_move.set_response_deadline(now.steady + MOVE_RESPONSE_TIMEOUT_MS);
+            let checkin = checkout_move.checkin.get_or_insert_default();
             checkin.tickets.push(ticket);
+            // Retries repeat the report, so keep only the first one.
             if checkin.usage == EngineUsage::default() {
                 checkin.usage = usage.clone();
             }
-            claim.phase.clone()
+            checkout_move.phase.clone()
         });
         match phase {
-            _ if is_new => self.forward_checkin(now, id, from),
-            Some(MovePhase::ForwardingCheckin(from)) => self.forward_checkin(now, id, from),
-            // The claim waited for units, to continue the checkout here. That is not needed any
-            // more.
+            _ if is_new_move => self.forward_checkin(now, id, source),
+            Some(MovePhase::ForwardingCheckin(source)) => self.forward_checkin(now, id, source),
+            // The move waited for substitute units, to continue the checkout here. They are not
+            // needed any more.
             Some(MovePhase::AwaitingSubstitute { .. }) => {
                 self.moves.set_phase(id, MovePhase::ReclaimPending)
             }
@@ -207,36 +236,38 @@ impl Grantor {
     }
 
     /// Asks the node where the checkout runs to end it.
-    pub(crate) fn forward_checkin(&mut self, now: Now, id: CheckoutId, from: SourceNode) {
-        self.moves.set_phase(id, MovePhase::ForwardingCheckin(from));
-        if self.moves.should_skip_request(now.steady, from, id) {
+    pub(crate) fn forward_checkin(&mut self, now: Now, id: CheckoutId, source: SourceNode) {
+        self.moves.set_phase(id, MovePhase::ForwardingCheckin(source));
+        if self.moves.should_skip_request(now.steady, source, id) {
             return;
         }
-        let receipt =
-            self.moves.get(id).map(|claim| claim.receipt_bytes.clone()).unwrap_or_default();
+        let receipt = self
+            .moves
+            .get(id)
+            .map(|checkout_move| checkout_move.receipt_bytes.clone())
+            .unwrap_or_default();
         self.send_peer_request(PeerRequest::ForwardCheckin {
-            to: from.node,
+            to: source.node,
             checkout: id,
             receipt,
         });
     }
 
-    /// Handles the other node's answer: whether the checkout has ended there. `None`: the node
-    /// could not be reached.
+    /// Handles the other node's response to a forwarded check-in.
     pub(crate) fn on_forward_checkin_response(
         &mut self,
         now: Now,
         id: CheckoutId,
-        has_ended: Option<bool>,
+        outcome: ForwardCheckinOutcome,
     ) {
-        let phase = self.moves.get(id).map(|claim| &claim.phase);
-        let Some(MovePhase::ForwardingCheckin(from)) = phase.cloned() else { return };
-        let Some(has_ended) = has_ended else {
-            self.moves.mark_unresponsive(now.steady, from, id);
+        let phase = self.moves.get(id).map(|checkout_move| &checkout_move.phase);
+        let Some(MovePhase::ForwardingCheckin(source)) = phase.cloned() else { return };
+        if outcome == ForwardCheckinOutcome::NoResponse {
+            self.moves.mark_unresponsive(now.steady, source, id);
             return;
-        };
-        self.moves.mark_responsive(from.node);
-        if has_ended {
+        }
+        self.moves.mark_responsive(source.node);
+        if outcome == ForwardCheckinOutcome::Ended {
             self.finish_move_as_ended(now, id);
         } else {
             // The checkout may have moved to yet another node. The ledger knows where it is.
@@ -245,19 +276,24 @@ impl Grantor {
         self.on_tick(now);
     }
 
-    /// Whether the engine gives this claimed checkout back.
+    /// Whether the engine has checked in this moving checkout.
     pub(crate) fn has_pending_checkin(&self, id: CheckoutId) -> bool {
-        self.moves.get(id).is_some_and(|claim| claim.checkin.is_some())
+        self.moves.get(id).is_some_and(|checkout_move| checkout_move.checkin.is_some())
     }
 
-    /// The claimed checkout has ended: renewals of it are denied, and check-ins are accepted.
+    /// Finishes a move whose checkout has ended: denies the waiting renewals, and accepts the
+    /// waiting check-ins.
     pub(crate) fn finish_move_as_ended(&mut self, now: Now, id: CheckoutId) {
-        let Some(claim) = self.moves.remove(id) else { return };
-        claim.tickets.into_iter().for_each(|ticket| self.deny(ticket, DenialKind::ReceiptExpired));
-        let Some(PendingCheckin { tickets, usage }) = claim.checkin else { return };
-        // If no request waits, the engine was denied, and reports its usage again.
+        let Some(checkout_move) = self.moves.remove(id) else { return };
+        checkout_move
+            .tickets
+            .into_iter()
+            .for_each(|ticket| self.deny(ticket, DenialKind::ReceiptExpired));
+        let Some(PendingCheckin { tickets, usage }) = checkout_move.checkin else { return };
+        // If no check-in waits any longer, the engine has got a denial, and will report its usage
+        // again.
         if !tickets.is_empty() {
-            self.count_checkin(now, &claim.receipt, &usage, false);
+            self.count_checkin(now, &checkout_move.receipt, &usage, false);
         }
         tickets.into_iter().for_each(|ticket| self.answer(ticket, GrantorResponse::Accepted));
     }

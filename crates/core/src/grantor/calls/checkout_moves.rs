@@ -1,5 +1,13 @@
-//! Claims: checkouts that other nodes granted and whose receipts engines show here. An index finds
-//! the claims by what they wait for.
+//! The table of checkout *moves*. A move begins when an engine renews or checks in a checkout at
+//! this node that another node, the *source node*, has granted. It ends when the checkout runs here
+//! or has ended, or when the engine gets a denial. `incoming_moves.rs` drives each move through its
+//! [`MovePhase`]s. This file stores the moves, and indexes them by what they wait for.
+//!
+//! There are three ways to get a checkout's units. The ledger (the replicated state machine) lets
+//! this node *reclaim* them if the source node's lease has ended. A live source node can *hand
+//! over* the checkout. Otherwise free units of this node are used as a *substitute*.
+//!
+//! The table also has a circuit breaker for each source node that does not respond.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,10 +19,11 @@ use crate::id::{CheckoutId, Epoch, NodeId};
 use crate::receipt::{Receipt, ReceiptLine, ReceiptLines};
 use crate::time::Moment;
 
-/// The pause between two requests to a node that does not answer. It is short, so that the node's
-/// engines lose little time when the node answers again.
+/// The interval between probes of an unresponsive node. It is short, so that the node's engines
+/// lose little time when the node answers again.
 const PROBE_INTERVAL_MS: u64 = 250;
 
+/// One move in progress.
 #[derive(Debug)]
 pub(crate) struct CheckoutMove {
     pub(crate) receipt: Receipt,
@@ -27,11 +36,11 @@ pub(crate) struct CheckoutMove {
     pub(crate) phase: MovePhase,
     /// When waiting requests are answered at the latest.
     pub(crate) response_deadline: Moment,
-    /// When the receipt expires, and the claim with it.
+    /// When the receipt expires, and the move with it.
     pub(crate) expires_at: Moment,
-    /// Set if the engine gives the checkout back. Then the checkout must end, not continue.
+    /// Set if the engine has checked the checkout in. Then the checkout must end, not continue.
     pub(crate) checkin: Option<PendingCheckin>,
-    /// Some lines of the checkout are already here. The claim's receipt names only the missing
+    /// Some lines of the checkout are already here. The move's receipt names only the missing
     /// lines.
     pub(crate) is_partly_here: bool,
 }
@@ -45,27 +54,29 @@ pub(crate) struct PendingCheckin {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum MovePhase {
-    /// The next operation asks the ledger to move the units here.
+    /// The grantor's next operation (its next batch of ledger actions) will reclaim the units.
     ReclaimPending,
-    /// The ledger was asked.
+    /// The reclaim was sent to the ledger.
     ReclaimInFlight,
     /// The node that has the checkout was asked to hand it over.
     HandingOver(SourceNode),
-    /// The ledger has moved the units. The next view contains them.
+    /// The ledger has moved the units. This node's next view of the ledger contains them.
     Arriving,
-    /// The claim waits for free units (`wish`), which replace lines that are unavailable now.
-    /// `reclaimable`: the other lines, which are reclaimed afterwards. `from`: the node that may
-    /// still have the checkout. The ledger is asked again when that node answers or its lease ends.
+    /// The move waits for free units of this node, to replace lines that are unavailable now.
     AwaitingSubstitute {
         substitute: SubstituteUnits,
+        /// The node that may still have the checkout. The reclaim is retried when that node
+        /// responds or its lease ends.
         from: Option<SourceNode>,
+        /// The checkout's other lines, which are reclaimed afterwards.
         reclaimable: Vec<ReceiptLine>,
     },
     /// The node where the checkout runs was asked to end it.
     ForwardingCheckin(SourceNode),
 }
 
-/// The node where a checkout runs, with the lease that it had when the ledger reported this.
+/// The node where a checkout runs, with the epoch of the lease that it had when the ledger reported
+/// this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SourceNode {
     pub(crate) node: NodeId,
@@ -73,20 +84,21 @@ pub(crate) struct SourceNode {
 }
 
 impl SourceNode {
-    /// The node that made a receipt.
+    /// The node that issued a receipt.
     pub(crate) fn from_receipt(receipt: &Receipt) -> Self {
         Self { node: receipt.node, epoch: Some(receipt.epoch) }
     }
 }
 
-/// The units that a checkout needs. Claims with equal wishes share one place in the queue.
+/// The units that a moving checkout needs in place of its own. Moves that need the same units share
+/// one entry in the wait queue.
 pub(crate) type SubstituteUnits = Vec<FeatureUnits>;
 
 /// A node that did not answer when it was asked for a checkout.
 #[derive(Debug)]
 struct UnresponsiveNode {
     epoch: Option<Epoch>,
-    /// The checkout that the node is still asked for.
+    /// The one checkout for which requests still go to the node, as a probe.
     probe_checkout: CheckoutId,
     next_probe_at: Moment,
 }
@@ -101,31 +113,34 @@ pub(crate) struct CheckoutMoves {
     /// Lines that moved here although their checkouts already run on other units, and when to
     /// return them.
     superseded: VecDeque<(Moment, Vec<ReceiptLine>)>,
-    /// Checkouts whose receipts engines have shown without an age. Each is remembered for a lifetime.
+    /// Checkouts whose receipts engines have presented without an age. Each is remembered for one
+    /// checkout TTL: see `Grantor::should_defer_reclaim`.
     pub(crate) receipts_without_age: ExpiringCheckoutSet,
 }
 
-/// The claims by what they wait for, derived from `CheckoutMoves::by_checkout`.
+/// Secondary indexes, derived from `CheckoutMoves::by_checkout`.
 #[derive(Debug, Default)]
 struct MoveIndex {
     pending_reclaims: BTreeSet<CheckoutId>,
     deadlines: BTreeSet<(Moment, CheckoutId)>,
-    /// Claims that wait for free units, by wish. Those whose receipts expire first come first.
+    /// Moves that wait for free units, by the units that they need. Those whose receipts expire
+    /// first come first.
     awaiting_substitute: BTreeMap<SubstituteUnits, BTreeSet<(Moment, CheckoutId)>>,
-    /// Wishes that lost their last claim since `take_abandoned_substitutes` was last called.
+    /// Keys of `awaiting_substitute` that lost their last move since `take_abandoned_substitutes`
+    /// was last called.
     abandoned_substitutes: Vec<SubstituteUnits>,
 }
 
 impl CheckoutMove {
-    /// When the claim must be answered or removed.
+    /// When the move must be answered or removed.
     fn deadline(&self) -> Moment {
         if self.has_waiting_requests() { self.response_deadline } else { self.expires_at }
     }
 
-    /// Whether a request waits for the result of this claim.
+    /// Whether a request waits for the result of this move.
     pub(crate) fn has_waiting_requests(&self) -> bool {
-        let is_awaited = |checkin: &PendingCheckin| !checkin.tickets.is_empty();
-        !self.tickets.is_empty() || self.checkin.as_ref().is_some_and(is_awaited)
+        let has_tickets = |checkin: &PendingCheckin| !checkin.tickets.is_empty();
+        !self.tickets.is_empty() || self.checkin.as_ref().is_some_and(has_tickets)
     }
 
     /// Sets the deadline for a request that is about to be added. An earlier deadline stays.
@@ -139,7 +154,10 @@ impl CheckoutMove {
     pub(crate) fn take_tickets(&mut self) -> Vec<ResponseTicket> {
         self.usage = EngineUsage::default();
         let mut tickets = std::mem::take(&mut self.tickets);
-        tickets.extend(self.checkin.as_mut().map(std::mem::take).unwrap_or_default().tickets);
+        if let Some(checkin) = &mut self.checkin {
+            // `checkin` stays set, because the checkout must still end.
+            tickets.extend(std::mem::take(checkin).tickets);
+        }
         tickets
     }
 }
@@ -149,20 +167,22 @@ impl CheckoutMoves {
         self.by_checkout.len()
     }
 
-    /// Checks that every claim has a deadline, and that every wish has a place in the queue. The
-    /// cost grows with the number of different wishes.
+    /// Checks that every move has a deadline, and that the wait queue has an entry for all awaited
+    /// substitute units. The cost grows with the number of these entries.
     pub(crate) fn check_invariants(&self, queue: &WaitQueue) -> Result<(), GrantorInvariantError> {
         if self.index.deadlines.len() != self.by_checkout.len() {
-            let (claims, deadlines) = (self.by_checkout.len(), self.index.deadlines.len());
-            return Err(GrantorInvariantError::MoveWithoutDeadline { moves: claims, deadlines });
+            return Err(GrantorInvariantError::MoveWithoutDeadline {
+                moves: self.by_checkout.len(),
+                deadlines: self.index.deadlines.len(),
+            });
         }
-        let unserved = self
+        let not_queued = self
             .index
             .awaiting_substitute
             .keys()
-            .find(|wish| queue.substitute_waiter(wish).is_none());
-        unserved.map_or(Ok(()), |wish| {
-            Err(GrantorInvariantError::SubstituteNotQueued { substitute: wish.clone() })
+            .find(|substitute| queue.substitute_waiter(substitute).is_none());
+        not_queued.map_or(Ok(()), |substitute| {
+            Err(GrantorInvariantError::SubstituteNotQueued { substitute: substitute.clone() })
         })
     }
 
@@ -174,59 +194,61 @@ impl CheckoutMoves {
         self.by_checkout.get(&id)
     }
 
-    pub(crate) fn insert(&mut self, claim: CheckoutMove) {
-        let id = claim.receipt.checkout;
+    pub(crate) fn insert(&mut self, checkout_move: CheckoutMove) {
+        let id = checkout_move.receipt.checkout;
         debug_assert!(!self.by_checkout.contains_key(&id), "each checkout has at most one claim");
-        self.index.deadlines.insert((claim.deadline(), id));
-        self.index.enter_phase(id, &claim);
-        self.by_checkout.insert(id, claim);
+        self.index.deadlines.insert((checkout_move.deadline(), id));
+        self.index.enter_phase(id, &checkout_move);
+        self.by_checkout.insert(id, checkout_move);
     }
 
     pub(crate) fn remove(&mut self, id: CheckoutId) -> Option<CheckoutMove> {
-        let claim = self.by_checkout.remove(&id)?;
-        self.index.deadlines.remove(&(claim.deadline(), id));
-        self.index.leave_phase(id, &claim);
-        Some(claim)
+        let checkout_move = self.by_checkout.remove(&id)?;
+        self.index.deadlines.remove(&(checkout_move.deadline(), id));
+        self.index.leave_phase(id, &checkout_move);
+        Some(checkout_move)
     }
 
-    /// Changes which requests wait for a claim, and until when.
+    /// Changes which requests wait for a move, and until when. The deadline index is kept in sync.
+    /// To change the phase, use `set_phase`.
     pub(crate) fn update<R>(
         &mut self,
         id: CheckoutId,
         change: impl FnOnce(&mut CheckoutMove) -> R,
     ) -> Option<R> {
-        let claim = self.by_checkout.get_mut(&id)?;
-        self.index.deadlines.remove(&(claim.deadline(), id));
-        let result = change(claim);
-        self.index.deadlines.insert((claim.deadline(), id));
+        let checkout_move = self.by_checkout.get_mut(&id)?;
+        self.index.deadlines.remove(&(checkout_move.deadline(), id));
+        let result = change(checkout_move);
+        self.index.deadlines.insert((checkout_move.deadline(), id));
         Some(result)
     }
 
-    /// Moves a claim to its next phase.
+    /// Sets the phase of a move, and updates the indexes.
     pub(crate) fn set_phase(&mut self, id: CheckoutId, phase: MovePhase) {
-        if let Some(claim) = self.by_checkout.get_mut(&id) {
-            self.index.leave_phase(id, claim);
-            claim.phase = phase;
-            self.index.enter_phase(id, claim);
+        if let Some(checkout_move) = self.by_checkout.get_mut(&id) {
+            self.index.leave_phase(id, checkout_move);
+            checkout_move.phase = phase;
+            self.index.enter_phase(id, checkout_move);
         }
     }
 
-    /// Continues the claim for these lines, which are still missing.
+    /// Continues the move for these lines, which are still missing.
     pub(crate) fn reclaim_missing(&mut self, id: CheckoutId, lines: ReceiptLines) {
-        if let Some(claim) = self.by_checkout.get_mut(&id) {
-            (claim.receipt.lines, claim.is_partly_here) = (lines, true);
+        if let Some(checkout_move) = self.by_checkout.get_mut(&id) {
+            checkout_move.receipt.lines = lines;
+            checkout_move.is_partly_here = true;
         }
         self.set_phase(id, MovePhase::ReclaimPending);
     }
 
     /// When the next request must be answered, or the next superseded line returned.
     pub(crate) fn next_deadline(&self) -> Option<Moment> {
-        let claim = self.index.deadlines.first().map(|(at, _)| *at);
+        let first_move = self.index.deadlines.first().map(|(at, _)| *at);
         let superseded = self.superseded.front().map(|(at, _)| *at);
-        claim.into_iter().chain(superseded).min()
+        first_move.into_iter().chain(superseded).min()
     }
 
-    /// Notes that the checkout for which these lines came already runs on other units. No engine
+    /// Records that the checkout for which these lines came already runs on other units. No engine
     /// uses these lines from `at` on.
     pub(crate) fn supersede(&mut self, at: Moment, lines: Vec<ReceiptLine>) {
         self.superseded.push_back((at, lines));
@@ -238,45 +260,48 @@ impl CheckoutMoves {
         Some(lines)
     }
 
-    /// Claims whose deadline has passed, ordered by checkout.
+    /// Moves whose deadline has passed, ordered by checkout.
     pub(crate) fn overdue(&self, now: Moment) -> BTreeSet<CheckoutId> {
         let due = self.index.deadlines.iter().take_while(|(at, _)| *at <= now);
         due.map(|(_, id)| *id).collect()
     }
 
-    /// Claims for which the next operation asks the ledger, at most `most`.
-    pub(crate) fn pending_reclaims(&self, most: usize) -> Vec<CheckoutId> {
-        self.index.pending_reclaims.iter().take(most).copied().collect()
+    /// Up to `limit` moves whose reclaim has yet to be sent.
+    pub(crate) fn pending_reclaims(&self, limit: usize) -> Vec<CheckoutId> {
+        self.index.pending_reclaims.iter().take(limit).copied().collect()
     }
 
-    /// How many claims have this wish.
-    pub(crate) fn count_awaiting_substitute(&self, wish: &[FeatureUnits]) -> usize {
-        self.index.awaiting_substitute.get(wish).map_or(0, BTreeSet::len)
+    /// How many moves wait for these substitute units.
+    pub(crate) fn count_awaiting_substitute(&self, substitute: &[FeatureUnits]) -> usize {
+        self.index.awaiting_substitute.get(substitute).map_or(0, BTreeSet::len)
     }
 
-    /// The claim with this wish whose receipt expires first.
-    pub(crate) fn first_awaiting_substitute(&self, wish: &SubstituteUnits) -> Option<CheckoutId> {
-        self.index.awaiting_substitute.get(wish)?.first().map(|(_, id)| *id)
+    /// Of the moves that wait for these substitute units, the one whose receipt expires first.
+    pub(crate) fn first_awaiting_substitute(
+        &self,
+        substitute: &SubstituteUnits,
+    ) -> Option<CheckoutId> {
+        self.index.awaiting_substitute.get(substitute)?.first().map(|(_, id)| *id)
     }
 
-    /// Wishes that no claim has any longer.
+    /// Takes the substitute units that no move waits for any longer.
     pub(crate) fn take_abandoned_substitutes(&mut self) -> Vec<SubstituteUnits> {
         let mut abandoned = std::mem::take(&mut self.index.abandoned_substitutes);
-        abandoned.retain(|wish| !self.index.awaiting_substitute.contains_key(wish));
+        abandoned.retain(|substitute| !self.index.awaiting_substitute.contains_key(substitute));
         abandoned
     }
 
-    /// Claimed checkouts of which some lines are already here.
+    /// Moving checkouts of which some lines are already here.
     pub(crate) fn partly_here(&self) -> Vec<CheckoutId> {
         self.by_checkout
             .iter()
-            .filter(|(_, claim)| claim.is_partly_here)
+            .filter(|(_, checkout_move)| checkout_move.is_partly_here)
             .map(|(id, _)| *id)
             .collect()
     }
 
-    /// Prepares the claims for a new epoch. All questions must be asked again, and the grantor holds
-    /// none of its former units.
+    /// Prepares the moves for a new lease of this node. All requests must be sent again, and the
+    /// grantor holds none of its former units.
     pub(crate) fn reset_for_new_epoch(&mut self) {
         self.superseded.clear();
         for id in self.ids() {
@@ -284,16 +309,16 @@ impl CheckoutMoves {
         }
     }
 
-    /// Applies the list of live leases. If the lease of a silent node has ended, the ledger is
-    /// asked again for the checkouts of that node. The ledger can move them now, and their engines
-    /// have little time left. The cost grows with the number of claims, and arises only when a
-    /// lease has ended or begun.
+    /// Applies the list of live leases. If the lease of a source node has ended, the reclaims of
+    /// that node's checkouts are retried. The ledger can move them now, and their engines have
+    /// little time left. The cost grows with the number of moves, and arises only when a lease has
+    /// ended or begun.
     pub(crate) fn apply_live_epochs(&mut self, live_epochs: &BTreeMap<NodeId, Epoch>) {
         if self.live_epochs == *live_epochs {
             return;
         }
         self.live_epochs.clone_from(live_epochs);
-        self.unresponsive.retain(|node, silence| live_epochs.get(node).copied() == silence.epoch);
+        self.unresponsive.retain(|node, breaker| live_epochs.get(node).copied() == breaker.epoch);
         self.retry_reclaims(|from| live_epochs.get(&from.node).copied() != from.epoch);
     }
 
@@ -302,77 +327,82 @@ impl CheckoutMoves {
         SourceNode { node, epoch: self.live_epochs.get(&node).copied() }
     }
 
-    /// Whether the lease of `lessor` is live, or newer than the one known here.
-    pub(crate) fn may_have_live_lease(&self, lessor: SourceNode) -> bool {
-        self.live_epochs.get(&lessor.node).is_some_and(|live| Some(*live) <= lessor.epoch)
+    /// Whether the lease of `source` is live, or newer than the one known here.
+    pub(crate) fn may_have_live_lease(&self, source: SourceNode) -> bool {
+        self.live_epochs.get(&source.node).is_some_and(|live| Some(*live) <= source.epoch)
     }
 
-    /// Asks the ledger again for checkouts at the nodes that match. The cost grows with the number
-    /// of claims.
-    fn retry_reclaims(&mut self, is_at: impl Fn(&SourceNode) -> bool) {
-        let is_meant = |claim: &CheckoutMove| match &claim.phase {
+    /// Retries the reclaims of moves that wait on a source node that `is_source` selects. The cost
+    /// grows with the number of moves.
+    fn retry_reclaims(&mut self, is_source: impl Fn(&SourceNode) -> bool) {
+        let is_affected = |checkout_move: &CheckoutMove| match &checkout_move.phase {
             MovePhase::HandingOver(from)
-            | MovePhase::AwaitingSubstitute { from: Some(from), .. } => is_at(from),
+            | MovePhase::AwaitingSubstitute { from: Some(from), .. } => is_source(from),
             MovePhase::ReclaimPending
             | MovePhase::ReclaimInFlight
             | MovePhase::Arriving
             | MovePhase::ForwardingCheckin(_)
             | MovePhase::AwaitingSubstitute { from: None, .. } => false,
         };
-        let meant = self.by_checkout.iter().filter(|(_, claim)| is_meant(claim));
-        for id in meant.map(|(id, _)| *id).collect::<Vec<_>>() {
+        let affected =
+            self.by_checkout.iter().filter(|(_, checkout_move)| is_affected(checkout_move));
+        for id in affected.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.set_phase(id, MovePhase::ReclaimPending);
         }
     }
 
-    /// Notes that a node did not answer when it was asked for this checkout.
-    pub(crate) fn mark_unresponsive(&mut self, now: Moment, from: SourceNode, probe: CheckoutId) {
-        let SourceNode { node, epoch } = from;
-        let silence = UnresponsiveNode {
+    /// Opens the circuit breaker of a node that did not respond to a request for the checkout
+    /// `probe`.
+    pub(crate) fn mark_unresponsive(&mut self, now: Moment, source: SourceNode, probe: CheckoutId) {
+        let SourceNode { node, epoch } = source;
+        let breaker = UnresponsiveNode {
             epoch,
             probe_checkout: probe,
             next_probe_at: now + PROBE_INTERVAL_MS,
         };
-        self.unresponsive.entry(node).or_insert(silence);
+        self.unresponsive.entry(node).or_insert(breaker);
     }
 
-    /// Notes that a node has answered. If it was silent before, the grantor asks again for all
-    /// checkouts at that node.
+    /// Closes the circuit breaker of a node that has responded. If it was open, the reclaims of all
+    /// checkouts at that node are retried.
     pub(crate) fn mark_responsive(&mut self, node: NodeId) {
         if self.unresponsive.remove(&node).is_some() {
-            self.retry_reclaims(|lessor| lessor.node == node);
+            self.retry_reclaims(|source| source.node == node);
         }
     }
 
-    /// Whether it is useless to ask this node for this checkout now, because the node did not
-    /// answer recently. Every `PROBE_INTERVAL_MS`, the grantor asks for one checkout all the same, to notice
-    /// when the node answers again.
+    /// Whether to skip a request for this checkout, because the node's circuit breaker is open.
+    /// Every `PROBE_INTERVAL_MS`, one checkout becomes the probe, whose requests are let through to
+    /// detect when the node responds again.
     pub(crate) fn should_skip_request(
         &mut self,
         now: Moment,
-        from: SourceNode,
+        source: SourceNode,
         id: CheckoutId,
     ) -> bool {
-        let silence = self.unresponsive.get_mut(&from.node).filter(|it| it.epoch == from.epoch);
-        let Some(silence) = silence else { return false };
-        if silence.next_probe_at <= now {
-            silence.next_probe_at = now + PROBE_INTERVAL_MS;
-            silence.probe_checkout = id;
+        let breaker =
+            self.unresponsive.get_mut(&source.node).filter(|breaker| breaker.epoch == source.epoch);
+        let Some(breaker) = breaker else { return false };
+        if breaker.next_probe_at <= now {
+            breaker.next_probe_at = now + PROBE_INTERVAL_MS;
+            breaker.probe_checkout = id;
         }
-        silence.probe_checkout != id
+        breaker.probe_checkout != id
     }
 }
 
 impl MoveIndex {
-    fn enter_phase(&mut self, id: CheckoutId, claim: &CheckoutMove) {
-        match &claim.phase {
+    fn enter_phase(&mut self, id: CheckoutId, checkout_move: &CheckoutMove) {
+        match &checkout_move.phase {
             MovePhase::ReclaimPending => drop(self.pending_reclaims.insert(id)),
-            MovePhase::AwaitingSubstitute { substitute: wish, .. } => {
-                if let Some(equal) = self.awaiting_substitute.get_mut(wish) {
-                    equal.insert((claim.expires_at, id));
+            MovePhase::AwaitingSubstitute { substitute, .. } => {
+                if let Some(waiting) = self.awaiting_substitute.get_mut(substitute) {
+                    waiting.insert((checkout_move.expires_at, id));
                 } else {
-                    self.awaiting_substitute
-                        .insert(wish.clone(), BTreeSet::from([(claim.expires_at, id)]));
+                    self.awaiting_substitute.insert(
+                        substitute.clone(),
+                        BTreeSet::from([(checkout_move.expires_at, id)]),
+                    );
                 }
             }
             MovePhase::ReclaimInFlight
@@ -382,15 +412,18 @@ impl MoveIndex {
         }
     }
 
-    fn leave_phase(&mut self, id: CheckoutId, claim: &CheckoutMove) {
-        match &claim.phase {
+    fn leave_phase(&mut self, id: CheckoutId, checkout_move: &CheckoutMove) {
+        match &checkout_move.phase {
             MovePhase::ReclaimPending => drop(self.pending_reclaims.remove(&id)),
-            MovePhase::AwaitingSubstitute { substitute: wish, .. } => {
-                let Some(equal) = self.awaiting_substitute.get_mut(wish) else { return };
-                equal.remove(&(claim.expires_at, id));
-                if equal.is_empty() {
-                    self.abandoned_substitutes
-                        .extend(self.awaiting_substitute.remove_entry(wish).map(|(wish, _)| wish));
+            MovePhase::AwaitingSubstitute { substitute, .. } => {
+                let Some(waiting) = self.awaiting_substitute.get_mut(substitute) else { return };
+                waiting.remove(&(checkout_move.expires_at, id));
+                if waiting.is_empty() {
+                    self.abandoned_substitutes.extend(
+                        self.awaiting_substitute
+                            .remove_entry(substitute)
+                            .map(|(substitute, _)| substitute),
+                    );
                 }
             }
             MovePhase::ReclaimInFlight

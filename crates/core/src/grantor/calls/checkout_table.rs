@@ -1,9 +1,14 @@
-//! The book: all checkouts of a grantor, found by checkout id or request id, and when to check whether
-//! each of them has expired.
+//! The in-memory table of all checkouts at this node, with hash indexes by checkout id and by
+//! request id, and a bucketed timer queue for expiry. A checkout is a grant of license units to an
+//! engine, with one *line* for each allocation (a block of units that this node holds) that it
+//! uses.
 //!
-//! A million checkouts must fit into 200 MB. So two tables of indices lead to the records, and
-//! receipts are rebuilt when needed, not stored. Records are never visited in hash order, because
-//! that order is random.
+//! An ended checkout stays in the table for a while, so that a late retry of its request is
+//! recognized and not granted again.
+//!
+//! A million checkouts must fit into 200 MB. So the indexes store only record numbers, and receipts
+//! are rebuilt when needed, not stored. Records are never visited in hash order, because that order
+//! is random.
 
 use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -21,8 +26,8 @@ use crate::units::Units;
 /// Expiry is checked in steps of this time: late by at most one step, never early.
 pub(crate) const EXPIRY_BUCKET_MS: u64 = 64;
 
-/// How many checkouts are checked in one step, which takes about a millisecond. After a pause of the
-/// process, all may be due. The others stay due, so the next step follows at once.
+/// How many checkouts are checked for expiry in one tick, which takes about a millisecond. After a
+/// pause of the process, all may be due. The others stay due, so the next tick follows at once.
 const MAX_EXPIRY_CHECKS_PER_TICK: usize = 1_024;
 
 // With one line, a checkout's record needs no memory outside itself.
@@ -42,12 +47,12 @@ pub(crate) struct CheckoutOrigin {
 pub(crate) struct Checkout {
     pub id: CheckoutId,
     pub origin: CheckoutOrigin,
-    /// When the receipt was made.
+    /// When the receipt was issued.
     pub issued_at: Moment,
     /// When the checkout was last granted or renewed. For an ended checkout: when it ended.
     pub renewed_at: Moment,
-    /// The lifetime promised to the engine at the time `renewed`. It is stored because a repeated
-    /// request gets the same answer.
+    /// The lifetime promised to the engine at `renewed_at`. It is stored because a retried request
+    /// gets the same answer.
     pub ttl_ms: u32,
     pub lines: ReceiptLines,
     pub state: CheckoutState,
@@ -59,7 +64,7 @@ pub(crate) struct Checkout {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CheckoutState {
     Running,
-    /// The ledger has been asked to move the checkout to another node.
+    /// The checkout is being handed over to another node, and the outcome is not known yet.
     Departing,
     Ended,
 }
@@ -78,8 +83,8 @@ pub(crate) struct CheckoutTable {
     by_request: ShardedIndex,
     /// Random for each process, so no client can choose ids that collide. No order depends on it.
     hasher: RandomState,
-    /// Which checkouts to check at which time, in steps of `EXPIRY_BUCKET_MS`. Each checkout has at least
-    /// one entry, whether it runs or has ended.
+    /// Which checkouts to check at which time, in steps of `EXPIRY_BUCKET_MS`. Each checkout has at
+    /// least one entry, whether it runs or has ended.
     expiry_buckets: BTreeMap<u64, VecDeque<CheckoutId>>,
     /// How many checkouts were granted under the current lease. The newest one has this number in
     /// its id.
@@ -87,10 +92,11 @@ pub(crate) struct CheckoutTable {
     running_count: usize,
     /// What each client holds. Clients without a running checkout have no entry.
     by_client: BTreeMap<ClientId, ClientHoldings>,
-    /// Units in running checkouts and in `exchanged`, by allocation. The tills count the same units.
+    /// Units in running checkouts and in `replaced_lines`, by allocation. `PoolBalances` counts the
+    /// same units.
     units_in_use: BTreeMap<AllocationId, Units>,
-    /// Lines that running checkouts exchanged for others, and until when an engine may show a
-    /// receipt that names the line.
+    /// Lines that running checkouts replaced with units of other pools, and until when an engine
+    /// may present a receipt that names the line.
     replaced_lines: VecDeque<(Moment, ReceiptLine)>,
 }
 
@@ -102,7 +108,7 @@ impl CheckoutTable {
 
     /// Units in a client's running checkouts.
     pub(crate) fn units_held_by(&self, client: ClientId) -> u64 {
-        self.by_client.get(&client).map_or(0, |held| held.units)
+        self.by_client.get(&client).map_or(0, |holdings| holdings.units)
     }
 
     /// Running checkouts, and ended ones whose request ids are still remembered.
@@ -110,19 +116,19 @@ impl CheckoutTable {
         self.records.len()
     }
 
-    /// Reads up to `most` records that begin at `from`. Also returns where to go on, unless these are
-    /// the last ones. A record never changes its place.
+    /// Reads the records in `page_size` slots, starting at slot `from`. Also returns where the next
+    /// page starts, unless this is the last one. A record never changes its slot.
     pub(crate) fn page(
         &self,
         from: usize,
-        most: usize,
+        page_size: usize,
     ) -> (impl Iterator<Item = &Checkout>, Option<usize>) {
-        let end = from.saturating_add(most);
+        let end = from.saturating_add(page_size);
         let records = (from..end).filter_map(|index| self.records.get(index));
         (records, (end < self.records.slot_count()).then_some(end))
     }
 
-    /// Whether it would take a noticeable time to free the book.
+    /// Whether it would take a noticeable time to free the table.
     pub(crate) fn is_large(&self) -> bool {
         self.records.slot_count() > 16 * MAX_EXPIRY_CHECKS_PER_TICK
     }
@@ -149,24 +155,25 @@ impl CheckoutTable {
     /// The checkout that was granted to this request, while its id is remembered.
     pub(crate) fn by_request(&self, request: RequestId) -> Option<&Checkout> {
         let hash = self.hasher.hash_one(request);
-        let found = self
+        let index = self
             .by_request
             .find(hash, |index| self.records[index as usize].origin.request == request)?;
-        Some(&self.records[found as usize])
+        Some(&self.records[index as usize])
     }
 
-    /// Notes that `more` further clients were answered with the grant of this request.
-    pub(crate) fn add_receivers(&mut self, request: RequestId, more: usize) {
-        let Some(id) = self.by_request(request).map(|known| known.id) else { return };
-        let more = u16::try_from(more).unwrap_or(u16::MAX);
-        if let Some(known) = self.get_mut(id) {
-            known.receivers = known.receivers.saturating_add(more);
+    /// Records that `count` more clients were answered with the grant of this request.
+    pub(crate) fn add_receivers(&mut self, request: RequestId, count: usize) {
+        let Some(id) = self.by_request(request).map(|checkout| checkout.id) else { return };
+        let count = u16::try_from(count).unwrap_or(u16::MAX);
+        if let Some(checkout) = self.get_mut(id) {
+            checkout.receivers = checkout.receivers.saturating_add(count);
         }
     }
 
-    /// Adds a running checkout. [`CheckoutTable::take_due`] returns it once `schedule_expiry_check` has come.
+    /// Adds a running checkout. [`CheckoutTable::take_due`] returns it once `check_at` has come.
     pub(crate) fn insert(&mut self, checkout: Checkout, check_at: Moment) {
-        let (id, CheckoutOrigin { request, client, .. }) = (checkout.id, checkout.origin);
+        let id = checkout.id;
+        let CheckoutOrigin { request, client, .. } = checkout.origin;
         self.add_units_in_use(&checkout.lines);
         let units = total_units(&checkout.lines);
         // Every index fits, because memory ends long before 2^32 records.
@@ -174,14 +181,15 @@ impl CheckoutTable {
         let records = &self.records;
         let hasher = &self.hasher;
         self.by_checkout.insert(index, |index| hasher.hash_one(records[index as usize].id));
+        // A checkout that moved here from another node has no request id.
         if request != RequestId::default() {
             let hash_of = |index| hasher.hash_one(records[index as usize].origin.request);
             self.by_request.insert(index, hash_of);
         }
         self.running_count += 1;
-        let held = self.by_client.entry(client).or_default();
-        held.checkouts += 1;
-        held.units = held.units.saturating_add(units);
+        let holdings = self.by_client.entry(client).or_default();
+        holdings.checkouts += 1;
+        holdings.units = holdings.units.saturating_add(units);
         self.schedule_expiry_check(id, check_at);
     }
 
@@ -190,7 +198,8 @@ impl CheckoutTable {
         self.expiry_buckets.entry(at.0.div_ceil(EXPIRY_BUCKET_MS)).or_default().push_back(id);
     }
 
-    /// When [`CheckoutTable::take_due`] or [`CheckoutTable::take_expired_replaced_line`] next has something to return.
+    /// When [`CheckoutTable::take_due`] or [`CheckoutTable::take_expired_replaced_line`] next has
+    /// something to return.
     pub(crate) fn next_expiry_check(&self) -> Option<Moment> {
         let bucket = self.expiry_buckets.keys().next();
         let bucket = bucket.map(|bucket| Moment(bucket.saturating_mul(EXPIRY_BUCKET_MS)));
@@ -214,13 +223,15 @@ impl CheckoutTable {
         due
     }
 
-    /// Marks a checkout as ended, and returns its lines. Its request id stays known until the
-    /// checkout is forgotten.
+    /// Marks a checkout as ended, and returns its lines. Its request id stays known until
+    /// `remove_ended` is called.
     pub(crate) fn end(&mut self, id: CheckoutId, now: Moment) -> Option<ReceiptLines> {
-        let checkout = self.get_mut(id).filter(|it| it.state != CheckoutState::Ended)?;
+        let checkout =
+            self.get_mut(id).filter(|checkout| checkout.state != CheckoutState::Ended)?;
         checkout.state = CheckoutState::Ended;
         checkout.renewed_at = now;
-        let (lines, client) = (checkout.lines.clone(), checkout.origin.client);
+        let lines = checkout.lines.clone();
+        let client = checkout.origin.client;
         self.subtract_ended_checkout(client, &lines);
         Some(lines)
     }
@@ -228,50 +239,50 @@ impl CheckoutTable {
     /// Replaces the lines of a running checkout.
     pub(crate) fn replace_lines(&mut self, id: CheckoutId, lines: ReceiptLines) {
         let Some(checkout) = self.get_mut(id) else { return };
-        let before = std::mem::replace(&mut checkout.lines, lines.clone());
-        self.subtract_units_in_use(&before);
+        let old_lines = std::mem::replace(&mut checkout.lines, lines.clone());
+        self.subtract_units_in_use(&old_lines);
         self.add_units_in_use(&lines);
     }
 
-    /// Notes that a running checkout has exchanged this line for others. The line's units stay in
-    /// use until `until`, because the engine may show a receipt that names the line.
+    /// Records that a running checkout has replaced this line with others. The line's units stay in
+    /// use until `until`, because the engine may present a receipt that names the line.
     pub(crate) fn record_replaced_line(&mut self, until: Moment, line: ReceiptLine) {
         self.add_units_in_use(&[line]);
         self.replaced_lines.push_back((until, line));
     }
 
-    /// How many lines were exchanged and may still be named by a valid receipt.
+    /// How many lines were replaced and may still be named by a valid receipt.
     pub(crate) fn replaced_lines(&self) -> usize {
         self.replaced_lines.len()
     }
 
-    /// Removes a line that was exchanged and that no valid receipt names any longer.
+    /// Removes a line that was replaced and that no valid receipt names any longer.
     pub(crate) fn take_expired_replaced_line(&mut self, now: Moment) -> Option<ReceiptLine> {
         let (_, line) = self.replaced_lines.pop_front_if(|(until, _)| *until <= now)?;
         self.subtract_units_in_use(&[line]);
         Some(line)
     }
 
-    /// Units of an allocation in running checkouts, and in lines that these have exchanged.
+    /// Units of an allocation in running checkouts, and in lines that these have replaced.
     pub(crate) fn units_in_use(&self, allocation: AllocationId) -> Units {
         self.units_in_use.get(&allocation).copied().unwrap_or_default()
     }
 
     fn add_units_in_use(&mut self, lines: &[ReceiptLine]) {
         for line in lines {
-            let lent = self.units_in_use.entry(line.allocation).or_default();
-            *lent = lent.checked_add(line.units).unwrap_or(Units::MAX);
+            let in_use = self.units_in_use.entry(line.allocation).or_default();
+            *in_use = in_use.checked_add(line.units).unwrap_or(Units::MAX);
         }
     }
 
     fn subtract_units_in_use(&mut self, lines: &[ReceiptLine]) {
         for line in lines {
-            let Entry::Occupied(mut lent) = self.units_in_use.entry(line.allocation) else {
+            let Entry::Occupied(mut in_use) = self.units_in_use.entry(line.allocation) else {
                 continue;
             };
-            match lent.get().checked_sub(line.units) {
-                Some(left) if !left.is_zero() => *lent.get_mut() = left,
-                Some(_) | None => drop(lent.remove()),
+            match in_use.get().checked_sub(line.units) {
+                Some(remaining) if !remaining.is_zero() => *in_use.get_mut() = remaining,
+                Some(_) | None => drop(in_use.remove()),
             }
         }
     }
@@ -280,22 +291,22 @@ impl CheckoutTable {
         debug_assert!(self.running_count > 0, "a checkout ends only once");
         self.subtract_units_in_use(lines);
         self.running_count -= 1;
-        if let Entry::Occupied(mut held) = self.by_client.entry(client) {
-            held.get_mut().checkouts -= 1;
-            held.get_mut().units = held.get().units.saturating_sub(total_units(lines));
-            if held.get().checkouts == 0 {
-                held.remove();
+        if let Entry::Occupied(mut holdings) = self.by_client.entry(client) {
+            holdings.get_mut().checkouts -= 1;
+            holdings.get_mut().units = holdings.get().units.saturating_sub(total_units(lines));
+            if holdings.get().checkouts == 0 {
+                holdings.remove();
             }
         }
     }
 
     fn find_index(&self, id: CheckoutId) -> Option<usize> {
         let hash = self.hasher.hash_one(id);
-        let found = self.by_checkout.find(hash, |index| self.records[index as usize].id == id)?;
-        Some(found as usize)
+        let index = self.by_checkout.find(hash, |index| self.records[index as usize].id == id)?;
+        Some(index as usize)
     }
 
-    /// Forgets a checkout that has ended, and its request id.
+    /// Removes a checkout that has ended, and its request id.
     pub(crate) fn remove_ended(&mut self, id: CheckoutId) {
         let Some(index) = self.find_index(id) else { return };
         if self.records[index].state != CheckoutState::Ended {
@@ -320,7 +331,8 @@ mod tests {
 
     /// The running checkout that was granted as number `counter`.
     fn checkout(counter: u64) -> Checkout {
-        let (pool, allocation) = (PoolId(0), AllocationId(2));
+        let pool = PoolId(0);
+        let allocation = AllocationId(2);
         let line = ReceiptLine { pool, allocation, units: Units::ONE };
         Checkout {
             id: CheckoutId::new(Epoch(1), counter),
@@ -340,51 +352,54 @@ mod tests {
 
     #[test]
     fn a_client_counts_for_as_long_as_it_holds_a_checkout() {
-        let mut book = CheckoutTable::default();
+        let mut table = CheckoutTable::default();
         let of_client = |counter, client| {
             let origin = CheckoutOrigin { client: ClientId(client), ..checkout(counter).origin };
             Checkout { origin, ..checkout(counter) }
         };
         for (counter, client) in [(1, 7), (2, 7), (3, 8)] {
-            book.insert(of_client(counter, client), Moment(0));
+            table.insert(of_client(counter, client), Moment(0));
         }
         let id = |counter| CheckoutId::new(Epoch(1), counter);
-        assert_eq!(book.client_count(), 2);
-        book.end(id(1), Moment(9)).unwrap();
-        assert_eq!(book.end(id(1), Moment(9)), None);
-        assert_eq!(book.client_count(), 2, "client 7 still has a checkout");
-        book.end(id(2), Moment(9)).unwrap();
-        assert_eq!(book.client_count(), 1);
-        book.end(id(3), Moment(9)).unwrap();
-        assert_eq!((book.client_count(), book.running_count()), (0, 0));
+        assert_eq!(table.client_count(), 2);
+        table.end(id(1), Moment(9)).unwrap();
+        assert_eq!(table.end(id(1), Moment(9)), None);
+        assert_eq!(table.client_count(), 2, "client 7 still has a checkout");
+        table.end(id(2), Moment(9)).unwrap();
+        assert_eq!(table.client_count(), 1);
+        table.end(id(3), Moment(9)).unwrap();
+        assert_eq!((table.client_count(), table.running_count()), (0, 0));
     }
 
     #[test]
     fn checkouts_are_found_by_checkout_id_and_request_id_until_they_are_forgotten() {
-        let mut book = CheckoutTable::default();
+        let mut table = CheckoutTable::default();
         for counter in 1..=10_000 {
-            book.insert(checkout(counter), Moment(counter));
+            table.insert(checkout(counter), Moment(counter));
         }
         for counter in 1..=10_000 {
-            let it = checkout(counter);
-            assert_eq!(book.get(it.id).unwrap().origin.content_hash, counter);
-            assert_eq!(book.by_request(it.origin.request).unwrap().id, it.id);
-            book.remove_ended(it.id); // no effect, because the checkout runs
-            book.end(it.id, Moment(20_000)).expect("a running checkout is never forgotten");
-            assert!(book.end(it.id, Moment(20_000)).is_none(), "a checkout ends only once");
-            assert_eq!(book.by_request(it.origin.request).unwrap().id, it.id);
-            book.remove_ended(it.id);
-            assert!(book.get(it.id).is_none() && book.by_request(it.origin.request).is_none());
+            let expected = checkout(counter);
+            assert_eq!(table.get(expected.id).unwrap().origin.content_hash, counter);
+            assert_eq!(table.by_request(expected.origin.request).unwrap().id, expected.id);
+            table.remove_ended(expected.id); // no effect, because the checkout runs
+            table.end(expected.id, Moment(20_000)).expect("a running checkout is never forgotten");
+            assert!(table.end(expected.id, Moment(20_000)).is_none(), "a checkout ends only once");
+            assert_eq!(table.by_request(expected.origin.request).unwrap().id, expected.id);
+            table.remove_ended(expected.id);
+            assert!(
+                table.get(expected.id).is_none()
+                    && table.by_request(expected.origin.request).is_none()
+            );
         }
-        assert_eq!(book.running_count(), 0);
-        assert!(book.records.len() == 0 && book.by_request.is_empty());
+        assert_eq!(table.running_count(), 0);
+        assert!(table.records.len() == 0 && table.by_request.is_empty());
     }
 
     #[test]
     fn checkouts_that_are_due_together_are_returned_in_small_steps() {
-        let mut book = CheckoutTable::default();
-        (1..=2_500).for_each(|counter| book.insert(checkout(counter), Moment(counter % 100)));
-        let step = || book.next_expiry_check().map(|_| book.take_due(Moment(1_000)).len());
+        let mut table = CheckoutTable::default();
+        (1..=2_500).for_each(|counter| table.insert(checkout(counter), Moment(counter % 100)));
+        let step = || table.next_expiry_check().map(|_| table.take_due(Moment(1_000)).len());
         assert_eq!(
             std::iter::from_fn(step).collect::<Vec<_>>(),
             [MAX_EXPIRY_CHECKS_PER_TICK, MAX_EXPIRY_CHECKS_PER_TICK, 452]
@@ -393,15 +408,15 @@ mod tests {
 
     #[test]
     fn no_checkout_is_due_before_its_time() {
-        let mut book = CheckoutTable::default();
+        let mut table = CheckoutTable::default();
         for counter in 1..=1_000 {
-            book.insert(checkout(counter), Moment(counter));
+            table.insert(checkout(counter), Moment(counter));
         }
         for now in 0..2_000 {
-            for id in book.take_due(Moment(now)) {
-                assert!(book.get(id).unwrap().origin.content_hash <= now);
+            for id in table.take_due(Moment(now)) {
+                assert!(table.get(id).unwrap().origin.content_hash <= now);
             }
         }
-        assert_eq!(book.next_expiry_check(), None);
+        assert_eq!(table.next_expiry_check(), None);
     }
 }

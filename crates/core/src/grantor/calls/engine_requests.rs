@@ -1,4 +1,13 @@
-//! Handles the requests of engines to check out and to renew.
+//! The request handlers for checkouts and renewals. They are methods of the grantor, the in-memory
+//! state machine that grants this node's license units to engines.
+//!
+//! A checkout request is validated, deduplicated by its request id, and checked against the node's
+//! lease, the entitlement and the client's quota. It is then granted from free units, or queued
+//! until more units arrive.
+//!
+//! A grant comes with a *receipt*, an authenticated token that the engine presents to renew, at any
+//! node. If the checkout does not run here, the renewal starts a *move* (see `incoming_moves.rs`).
+//! Responses are not returned but queued as effects, under the request's `ticket`.
 
 use std::hash::BuildHasher;
 
@@ -22,10 +31,10 @@ use crate::receipt::{Receipt, ReceiptError};
 use crate::time::Now;
 
 /// A request without a waiting time gets its answer within this time, even if it is still uncertain
-/// whether units will come. Callers notice a pause of more than half a second.
+/// whether units will come. Phone callers notice a pause of more than half a second.
 const NO_WAIT_TIMEOUT_MS: u64 = 450;
 
-/// A receipt that an engine shows, and what the engine reports with it.
+/// A receipt that an engine presents, and what the engine reports with it.
 #[derive(Clone, Copy)]
 pub(crate) struct RenewalInput<'a> {
     pub(crate) bytes: &'a [u8],
@@ -59,16 +68,16 @@ impl Grantor {
     ) -> Result<(), Denial> {
         validate_item(item)?;
         let right = self.granting_right(now);
-        // If the steady clock stood still, the grantor can't tell how much of a checkout's lifetime is
-        // left. So it can't even repeat an earlier answer.
-        let is_known = self.checkouts.by_request(item.request).is_some();
+        // If the steady (monotonic) clock stood still, the grantor can't tell how much of a
+        // checkout's lifetime is left. So it can't even repeat an earlier response.
+        let was_granted = self.checkouts.by_request(item.request).is_some();
         if self.has_unconfirmed_pause(now)
-            && (is_known || matches!(right, GrantingRight::Denied(_)))
+            && (was_granted || matches!(right, GrantingRight::Denied(_)))
         {
             return Err(DenialKind::CutOff.into());
         }
-        let content = FixedState::default().hash_one((&item.lines, item.engine_build));
-        if self.handle_duplicate_request(item.request, content, ticket)? {
+        let content_hash = FixedState::default().hash_one((&item.lines, item.engine_build));
+        if self.handle_duplicate_request(item.request, content_hash, ticket)? {
             return Ok(());
         }
         if let Some(denial) = self.immediate_denial(now, right, &item.lines, item.engine_build) {
@@ -77,11 +86,13 @@ impl Grantor {
         if self.exceeds_quota(item) {
             return Err(DenialKind::Quota.into());
         }
+        // `Denied` was handled above, so any right but `Leased` means that the node is isolated
+        // from the leader.
         let is_isolated = right != GrantingRight::Leased;
         if (is_isolated || self.can_bypass_queue(now, item))
             && let Ok(lines) = self.take_units(now, &item.lines, item.engine_build)
         {
-            let answer = self.grant(now, origin_of(item, content), lines);
+            let answer = self.grant(now, origin_of(item, content_hash), lines);
             self.answer(ticket, answer);
             return Ok(());
         }
@@ -89,16 +100,17 @@ impl Grantor {
             // An isolated grantor queues no requests, because other sites may have free units now.
             return Err(DenialKind::CutOff.into());
         }
-        self.enqueue(now, item, content, ticket)
+        self.enqueue(now, item, content_hash, ticket)
     }
 
-    /// Why the grantor would deny any client these units at this moment, even if all of them were free.
+    /// Why the grantor would deny any client these units at this moment, even if all of them were
+    /// free.
     pub(crate) fn immediate_denial(
         &mut self,
         now: Now,
         right: GrantingRight,
         lines: &[FeatureUnits],
-        build: Option<Date>,
+        engine_build: Option<Date>,
     ) -> Option<Denial> {
         if self.is_draining {
             return Some(DenialKind::Draining.into());
@@ -106,50 +118,56 @@ impl Grantor {
         if let GrantingRight::Denied(reason) = right {
             return Some(reason.into());
         }
-        let refusal = self.catalog.directory.request_denial(lines, build);
-        let refusal = refusal.map(|denial| self.soften_catalog_denial(now, denial));
-        refusal.or_else(|| {
-            (self.checkouts.len() >= CHECKOUTS_MAX).then(|| DenialKind::NotReady.into())
-        })
+        if let Some(denial) = self.catalog.directory.request_denial(lines, engine_build) {
+            return Some(self.soften_catalog_denial(now, denial));
+        }
+        if self.checkouts.len() >= CHECKOUTS_MAX {
+            return Some(DenialKind::NotReady.into());
+        }
+        None
     }
 
     /// Whether the request exceeds the client's limit. Units that the client waits for count, too,
     /// because the client may get all of them.
     fn exceeds_quota(&self, item: &CheckoutItem) -> bool {
-        self.config.max_units_per_client.is_some_and(|most| {
-            let held = self.checkouts.units_held_by(item.client)
+        self.config.max_units_per_client.is_some_and(|max_units| {
+            let held_or_awaited = self.checkouts.units_held_by(item.client)
                 + self.queue.units_awaited_by(item.client);
-            held.saturating_add(total_units(&item.lines)) > most
+            held_or_awaited.saturating_add(total_units(&item.lines)) > max_units
         })
     }
 
-    /// Handles a request whose id is known here: repeats the identical answer, adds the client to
-    /// the waiting request, or denies. Returns `false` if the id is new.
+    /// Makes retries idempotent. If the request id is known, this repeats the earlier grant or
+    /// joins the waiting request. It denies the request if the id was used with other content.
+    /// Returns `false` if the id is new.
     fn handle_duplicate_request(
         &mut self,
         request: RequestId,
-        content: u64,
+        content_hash: u64,
         ticket: ResponseTicket,
     ) -> Result<bool, Denial> {
-        if let Some(known) = self.checkouts.by_request(request) {
-            if known.origin.content_hash != content {
+        if let Some(checkout) = self.checkouts.by_request(request) {
+            if checkout.origin.content_hash != content_hash {
                 return Err(DenialKind::RequestReused.into());
             }
-            let (id, issued, ttl_ms) = (known.id, known.issued_at, known.ttl_ms);
-            let ended = known.state == CheckoutState::Ended;
-            let receipt = self.seal_receipt(id, issued, known.origin.client, &known.lines);
+            let receipt = self.seal_receipt(
+                checkout.id,
+                checkout.issued_at,
+                checkout.origin.client,
+                &checkout.lines,
+            );
             // A checkout that has ended has no lifetime left.
-            let ttl_ms = if ended { 0 } else { ttl_ms.into() };
-            let life = CheckoutLifetime { ttl_ms, ..self.catalog.lifetime_from(known.renewed_at) };
+            let ttl_ms =
+                if checkout.state == CheckoutState::Ended { 0 } else { checkout.ttl_ms.into() };
+            let lifetime =
+                CheckoutLifetime { ttl_ms, ..self.catalog.lifetime_from(checkout.renewed_at) };
             self.checkouts.add_receivers(request, 1);
-            self.answer(ticket, GrantorResponse::Granted { receipt, lifetime: life });
+            self.answer(ticket, GrantorResponse::Granted { receipt, lifetime });
             return Ok(true);
         }
         let Some(waiter) = self.queue.by_request(request) else { return Ok(false) };
-        match waiter.purpose {
-            WaiterKind::NewCheckout(CheckoutOrigin { content_hash: known, .. })
-                if known == content =>
-            {
+        match waiter.kind {
+            WaiterKind::NewCheckout(origin) if origin.content_hash == content_hash => {
                 if waiter.tickets.len() >= WAITING_RETRIES_PER_REQUEST_MAX {
                     return Err(DenialKind::NotReady.into());
                 }
@@ -167,15 +185,16 @@ impl Grantor {
         &mut self,
         now: Now,
         item: &CheckoutItem,
-        content: u64,
+        content_hash: u64,
         ticket: ResponseTicket,
     ) -> Result<(), Denial> {
         if !self.queue.has_capacity(item.client, &item.lines, item.engine_build) {
             return Err(DenialKind::Exhausted.into());
         }
+        // Even a no-wait request waits briefly, so that the leader can supply free units.
         let wait_ms = item.wait_ms.clamp(NO_WAIT_TIMEOUT_MS, WAIT_MS_MAX).min(self.max_wait_ms());
         self.queue.push(Waiter {
-            purpose: WaiterKind::NewCheckout(origin_of(item, content)),
+            kind: WaiterKind::NewCheckout(origin_of(item, content_hash)),
             lines: item.lines.clone(),
             engine_build: item.engine_build,
             tickets: vec![ticket],
@@ -193,9 +212,9 @@ impl Grantor {
     pub fn remove_disconnected_waiters(
         &mut self,
         now: Now,
-        is_gone: impl Fn(ResponseTicket) -> bool,
+        is_disconnected: impl Fn(ResponseTicket) -> bool,
     ) {
-        for ticket in self.queue.remove_disconnected(is_gone) {
+        for ticket in self.queue.remove_disconnected(is_disconnected) {
             // This answer reaches no client, so it is not counted as a denial.
             let answer = GrantorResponse::Denied(DenialKind::NotReady.into());
             self.effects.push_back(GrantorEffect::Answer { ticket, answer });
@@ -205,24 +224,29 @@ impl Grantor {
 
     /// The longest time that a request may wait: half a checkout's lifetime. The engine counts the
     /// lifetime from when it sent the request, so after the longest wait the other half is left. An
-    /// engine that wants to wait longer asks again.
+    /// engine that needs to wait longer retries.
     fn max_wait_ms(&self) -> u64 {
         self.catalog.timings().checkout_ttl_ms / 2
     }
 
-    /// Renews a checkout. If the checkout runs at another node, it moves here. `by`: the client
-    /// that shows the receipt. `age_ms`: the receipt's age on the engine's clock. `usage`: counted
-    /// unless the renewal is denied.
+    /// Renews a checkout. If the checkout runs at another node, it moves here. `client`: the client
+    /// that presents the receipt. `age_ms`: the receipt's age on the engine's clock. `usage`:
+    /// counted unless the renewal is denied.
     pub fn handle_renew(
         &mut self,
         now: Now,
-        by: ClientId,
-        shown: &[u8],
+        client: ClientId,
+        receipt_bytes: &[u8],
         age_ms: u64,
         usage: &EngineUsage,
         ticket: ResponseTicket,
     ) {
-        match self.try_renew(now, by, RenewalInput { bytes: shown, age_ms, usage }, ticket) {
+        match self.try_renew(
+            now,
+            client,
+            RenewalInput { bytes: receipt_bytes, age_ms, usage },
+            ticket,
+        ) {
             Ok(Some(answer)) => self.answer(ticket, answer),
             Ok(None) => {}
             Err(reason) => self.deny(ticket, reason),
@@ -234,114 +258,125 @@ impl Grantor {
     fn try_renew(
         &mut self,
         now: Now,
-        by: ClientId,
-        shown: RenewalInput<'_>,
+        client: ClientId,
+        renewal: RenewalInput<'_>,
         ticket: ResponseTicket,
     ) -> Result<Option<GrantorResponse>, DenialKind> {
-        let receipt = self.open_receipt(now, by, shown.bytes)?;
-        if shown.age_ms > self.catalog.promised().checkout_ttl_ms {
+        let receipt = self.open_receipt(now, client, renewal.bytes)?;
+        if renewal.age_ms > self.catalog.promised().checkout_ttl_ms {
             return Err(self.stale_catalog_reason(now).unwrap_or(DenialKind::ReceiptExpired));
         }
-        // A grantor whose lease has ended can't tell which checkouts still run here: other nodes may
-        // have taken them over.
+        // A grantor without a valid lease can't tell which checkouts still run here: other nodes
+        // may have taken them over.
         let right = self.granting_right(now);
         if let GrantingRight::Denied(reason) = right {
             return Err(reason);
         }
-        let Some(known) = self.checkouts.get(receipt.checkout) else {
-            return self.renew_unknown(now, receipt, shown, ticket);
+        let Some(checkout) = self.checkouts.get(receipt.checkout) else {
+            return self.renew_unknown(now, receipt, renewal, ticket);
         };
-        let (state, renewed) = (known.state, known.renewed_at);
+        let state = checkout.state;
+        let renewed_at = checkout.renewed_at;
         match state {
-            // The receipt is from another node or an earlier epoch, so the checkout may have
-            // continued elsewhere after it ended here.
+            // The receipt is from another node or an earlier lease of this node, so the checkout
+            // may have continued elsewhere after it ended here.
             CheckoutState::Ended if !self.is_from_current_epoch(&receipt) => {
-                return self.renew_unknown(now, receipt, shown, ticket);
+                return self.renew_unknown(now, receipt, renewal, ticket);
             }
             CheckoutState::Ended => return Err(DenialKind::ReceiptExpired),
+            // The checkout is being handed over to another node, and the outcome is not known yet.
             CheckoutState::Departing => return Err(DenialKind::NotReady),
             CheckoutState::Running => {}
         }
         // If the checkout has expired since the last tick, it ends now.
-        if self.catalog.held_until(renewed) <= now.steady {
+        if self.catalog.held_until(renewed_at) <= now.steady {
             self.end_checkout(now, receipt.checkout);
             if !self.is_from_current_epoch(&receipt) {
-                return self.renew_unknown(now, receipt, shown, ticket);
+                return self.renew_unknown(now, receipt, renewal, ticket);
             }
             return Err(DenialKind::ReceiptExpired);
         }
-        let used = self.switch_pool(now, right, receipt.checkout);
+        let old_lines = self.switch_pool(now, right, receipt.checkout);
         if let Some(lines) = self.missing_lines(right, receipt.checkout) {
             if right != GrantingRight::Leased {
                 return Err(DenialKind::CutOff);
             }
-            // The ledger froze the units of these lines while this node was isolated. A reclaim
-            // brings them back.
-            self.start_move(now, Receipt { lines, ..receipt }, shown, ticket)?;
+            // The cluster took the units of these lines from this node (froze them) while it was
+            // isolated. A move reclaims them.
+            self.start_move(now, Receipt { lines, ..receipt }, renewal, ticket)?;
             return Ok(None);
         }
-        // Until now, the engine has used the lines that the checkout had before `mend`.
-        if let Some(lines) =
-            used.or_else(|| Some(self.checkouts.get(receipt.checkout)?.lines.clone()))
-        {
-            self.count_time(&receipt, &lines, renewed, now.steady);
-            self.count_work(&lines, shown.usage);
+        // Until now, the engine has used the lines that the checkout had before `switch_pool`.
+        let used_lines =
+            old_lines.or_else(|| Some(self.checkouts.get(receipt.checkout)?.lines.clone()));
+        if let Some(lines) = used_lines {
+            self.count_time(&receipt, &lines, renewed_at, now.steady);
+            self.count_work(&lines, renewal.usage);
         }
-        let is_under_newest = self.catalog.receipt_keys.uses_newest_key(shown.bytes);
-        Ok(Some(self.extend_checkout(now, &receipt, is_under_newest)))
+        let uses_newest_key = self.catalog.receipt_keys.uses_newest_key(renewal.bytes);
+        Ok(Some(self.extend_checkout(now, &receipt, uses_newest_key)))
     }
 
-    /// Reads a receipt that the client `by` shows. The receipt of a named client is valid for this
-    /// client only, because others may have seen it in a log. An administrator (`ANYONE`) may show
-    /// any receipt.
+    /// Verifies and decodes a receipt that `client` presents. The receipt of a named client is
+    /// valid for this client only, because others may have seen it in a log. An administrator
+    /// (`ANYONE`) may present any receipt.
     pub(crate) fn open_receipt(
         &mut self,
         now: Now,
-        by: ClientId,
-        shown: &[u8],
+        client: ClientId,
+        receipt_bytes: &[u8],
     ) -> Result<Receipt, DenialKind> {
         if self.catalog.version() == 0 {
             return Err(DenialKind::NotReady);
         }
-        let receipt = self.catalog.receipt_keys.open(shown).map_err(|error| {
-            // A newer catalog may have the key. Its id is one byte, which another key may share.
-            let lacks_key = matches!(error, ReceiptError::UnknownKey { .. } | ReceiptError::Forged);
-            let doubt = self.stale_catalog_reason(now).filter(|_| lacks_key);
-            doubt.unwrap_or(DenialKind::ReceiptInvalid)
+        let receipt = self.catalog.receipt_keys.open(receipt_bytes).map_err(|error| {
+            // A newer catalog (the cluster-wide configuration) may have the key. That holds even if
+            // the receipt looks forged, because a key's id is one byte, which another key may
+            // share.
+            let may_lack_key =
+                matches!(error, ReceiptError::UnknownKey { .. } | ReceiptError::Forged);
+            match self.stale_catalog_reason(now) {
+                Some(reason) if may_lack_key => reason,
+                Some(_) | None => DenialKind::ReceiptInvalid,
+            }
         })?;
-        let may_show = !receipt.client.is_named() || by == receipt.client || by == ClientId::ANYONE;
-        if may_show { Ok(receipt) } else { Err(DenialKind::ReceiptInvalid) }
+        let may_present =
+            !receipt.client.is_named() || client == receipt.client || client == ClientId::ANYONE;
+        if may_present { Ok(receipt) } else { Err(DenialKind::ReceiptInvalid) }
     }
 
-    /// Renews a running checkout. Its deadline never moves back.
+    /// Renews a running checkout. Its deadline never moves back. The response has a new receipt
+    /// only if the `presented` one is out of date.
     fn extend_checkout(
         &mut self,
         now: Now,
-        shown: &Receipt,
-        is_under_newest_key: bool,
+        presented: &Receipt,
+        uses_newest_key: bool,
     ) -> GrantorResponse {
         self.counters.renewed += 1;
         let epoch = self.lease.epoch();
         let node = self.config.node;
-        let mut renewed = now.steady;
-        let mut changed = None;
+        let mut renewed_at = now.steady;
+        let mut reissue = None;
         let ttl_ms = self.catalog.ttl_ms();
-        if let Some(known) = self.checkouts.get_mut(shown.checkout) {
-            known.renewed_at = known.renewed_at.max(now.steady);
-            known.ttl_ms = ttl_ms;
-            renewed = known.renewed_at;
-            let is_same = is_under_newest_key
-                && shown.node == node
-                && Some(shown.epoch) == epoch
-                && shown.lines[..] == known.lines[..];
-            let (issued, client) = (known.issued_at, known.origin.client);
-            changed = (!is_same).then(|| (issued, client, known.lines.clone()));
+        if let Some(checkout) = self.checkouts.get_mut(presented.checkout) {
+            checkout.renewed_at = checkout.renewed_at.max(now.steady);
+            checkout.ttl_ms = ttl_ms;
+            renewed_at = checkout.renewed_at;
+            let is_up_to_date = uses_newest_key
+                && presented.node == node
+                && Some(presented.epoch) == epoch
+                && presented.lines[..] == checkout.lines[..];
+            if !is_up_to_date {
+                reissue =
+                    Some((checkout.issued_at, checkout.origin.client, checkout.lines.clone()));
+            }
         }
-        let newest = self.catalog.receipt_keys.newest();
-        let receipt = changed.map(|(issued, client, lines)| {
-            self.seal_receipt_with_key(newest, shown.checkout, issued, client, &lines)
+        let newest_key = self.catalog.receipt_keys.newest();
+        let receipt = reissue.map(|(issued_at, client, lines)| {
+            self.seal_receipt_with_key(newest_key, presented.checkout, issued_at, client, &lines)
         });
-        GrantorResponse::Renewed { receipt, lifetime: self.catalog.lifetime_from(renewed) }
+        GrantorResponse::Renewed { receipt, lifetime: self.catalog.lifetime_from(renewed_at) }
     }
 
     /// Handles the renewal of a checkout that does not run here. The checkout continues here,
@@ -350,7 +385,7 @@ impl Grantor {
         &mut self,
         now: Now,
         receipt: Receipt,
-        shown: RenewalInput<'_>,
+        renewal: RenewalInput<'_>,
         ticket: ResponseTicket,
     ) -> Result<Option<GrantorResponse>, DenialKind> {
         if self.has_ended_here(&receipt)
@@ -358,13 +393,13 @@ impl Grantor {
         {
             return Err(DenialKind::ReceiptExpired);
         }
-        self.start_move(now, receipt, shown, ticket)?;
+        self.start_move(now, receipt, renewal, ticket)?;
         Ok(None)
     }
 }
 
-fn origin_of(item: &CheckoutItem, content: u64) -> CheckoutOrigin {
-    CheckoutOrigin { request: item.request, content_hash: content, client: item.client }
+fn origin_of(item: &CheckoutItem, content_hash: u64) -> CheckoutOrigin {
+    CheckoutOrigin { request: item.request, content_hash, client: item.client }
 }
 
 /// Checks the limits of all fields. The denial names the first field that is outside its limits.
@@ -379,15 +414,15 @@ fn validate_item(item: &CheckoutItem) -> Result<(), Denial> {
         return Err(InvalidRequestField::new("wait_ms", "0 to 60000").into());
     }
     for (index, line) in item.lines.iter().enumerate() {
-        let of_line = |fault: InvalidRequestField| {
+        let deny_line = |invalid_field: InvalidRequestField| {
             let feature = Some(line.feature.clone());
-            Denial { feature, ..fault.in_line(index).into() }
+            Denial { feature, ..invalid_field.in_line(index).into() }
         };
         if !(1..=UNITS_PER_LINE_MAX).contains(&line.units) {
-            return Err(of_line(InvalidRequestField::new("units", "1 to 1000000")));
+            return Err(deny_line(InvalidRequestField::new("units", "1 to 1000000")));
         }
         if item.lines[..index].iter().any(|earlier| earlier.feature == line.feature) {
-            return Err(of_line(InvalidRequestField::new("feature", "another one in each line")));
+            return Err(deny_line(InvalidRequestField::new("feature", "another one in each line")));
         }
     }
     Ok(())

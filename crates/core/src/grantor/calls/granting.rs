@@ -1,4 +1,12 @@
-//! Which request gets which units, in which order, and when a checkout ends.
+//! The core of the grantor, the in-memory state machine that grants this node's license units to
+//! engines. It picks the pools for a request, records the checkout, serves the wait queue, and
+//! releases the units when a checkout ends or expires. `engine_requests.rs` calls it for each
+//! request, and `Grantor::on_tick` for timed work.
+//!
+//! A *pool* is one feature of one license set, and a feature may have several. A checkout's receipt
+//! has one *line* for each pool that it uses, and holds only a few lines. The node gets its units
+//! from the *ledger*, the replicated state machine, and returns them to it. A *running call* is a
+//! checkout that an engine is already using.
 
 use std::collections::BTreeMap;
 
@@ -17,19 +25,19 @@ use crate::limits::LINES_PER_RECEIPT_MAX;
 use crate::receipt::{ReceiptLine, ReceiptLines};
 use crate::time::{Moment, Now};
 
-/// A departing checkout is checked again after this time, because the operation that moves it will
-/// be answered soon.
+/// A checkout that is being handed over to another node is checked again after this time, because
+/// the operation that moves it will be answered soon.
 const DEPARTING_RECHECK_MS: u64 = 1_000;
 
 /// Units of each feature that are reserved for waiting requests.
 type ReservedUnits = BTreeMap<FeatureId, u64>;
 
-/// Units of some pools. Most requests need few, and so no allocation.
+/// Units of some pools. Most requests need few, so the list stays on the stack.
 type UnitsByPool = SmallVec<[(PoolId, u64); 4]>;
 
-fn add_reserved(reserved: &mut ReservedUnits, line: &FeatureUnits, times: u64) {
+fn add_reserved(reserved: &mut ReservedUnits, line: &FeatureUnits, checkout_count: u64) {
     let units = reserved.entry(line.feature.clone()).or_default();
-    *units = units.saturating_add(line.units.saturating_mul(times));
+    *units = units.saturating_add(line.units.saturating_mul(checkout_count));
 }
 
 /// Too few units are free for some line, or they are in more pools than one receipt can name.
@@ -47,7 +55,7 @@ enum PoolOrder {
 }
 
 impl Grantor {
-    /// Takes all the requested units out of the tills, or none.
+    /// Takes all the requested units out of the pool balances, or none.
     pub(crate) fn take_units(
         &mut self,
         now: Now,
@@ -63,7 +71,7 @@ impl Grantor {
         if plan.len() > LINES_PER_RECEIPT_MAX {
             return Err(NotEnoughFreeUnits);
         }
-        let lent: Vec<ReceiptLine> = plan
+        let granted: Vec<ReceiptLine> = plan
             .into_iter()
             .filter_map(|(pool, units)| {
                 self.mark_feature_dirty(pool);
@@ -72,7 +80,7 @@ impl Grantor {
                 line
             })
             .collect();
-        ReceiptLines::new(lent).ok_or(NotEnoughFreeUnits)
+        ReceiptLines::new(granted).ok_or(NotEnoughFreeUnits)
     }
 
     /// Decides how many free units to take from which pools.
@@ -84,15 +92,17 @@ impl Grantor {
         order: PoolOrder,
     ) -> Result<UnitsByPool, NotEnoughFreeUnits> {
         let mut plan = UnitsByPool::new();
+        // Fill each line greedily from the pools of its feature, in the given order.
         for line in lines {
             let pools = self.catalog.directory.open_pools(&line.feature, engine_build);
-            let may_lend = |pool: &PoolId| {
+            let may_grant = |pool: &PoolId| {
                 let autonomy_ms = || self.balances.get(*pool).map_or(0, PoolBalance::autonomy_ms);
                 right == GrantingRight::Leased || self.may_grant(right, autonomy_ms())
             };
-            let free = pools.filter(may_lend).map(|pool| match right {
+            let free = pools.filter(may_grant).map(|pool| match right {
                 GrantingRight::Leased => (pool, self.grantable_in_pool(pool)),
-                // Recalled units count, too, because an isolated node can't return them now.
+                // Units that the leader has recalled count, too, because an isolated node can't
+                // return them now.
                 GrantingRight::Isolated { .. } | GrantingRight::Denied(_) => {
                     (pool, self.free_unless_overdrawn(pool))
                 }
@@ -116,8 +126,7 @@ impl Grantor {
         Ok(plan)
     }
 
-    /// Grants these units to the client of a request: enters the checkout in the book and makes its
-    /// receipt.
+    /// Grants these units to the client of a request: records the checkout and issues its receipt.
     pub(crate) fn grant(
         &mut self,
         now: Now,
@@ -133,7 +142,7 @@ impl Grantor {
         GrantorResponse::Granted { receipt, lifetime: self.catalog.lifetime_from(now.steady) }
     }
 
-    /// Adds a running checkout to the book.
+    /// Adds a running checkout to the checkout table.
     pub(crate) fn record_checkout(
         &mut self,
         now: Now,
@@ -158,8 +167,10 @@ impl Grantor {
     /// Ends a checkout. Its units become free. Units that moved here with the checkout go back to
     /// the ledger instead.
     pub(crate) fn end_checkout(&mut self, now: Now, id: CheckoutId) {
-        let is_departing =
-            self.checkouts.get(id).is_some_and(|known| known.state == CheckoutState::Departing);
+        let is_departing = self
+            .checkouts
+            .get(id)
+            .is_some_and(|checkout| checkout.state == CheckoutState::Departing);
         if is_departing {
             // The ledger may have moved the units already. In that case, the new node ends the
             // checkout.
@@ -171,8 +182,9 @@ impl Grantor {
         }
     }
 
-    /// Takes back the units of a line that no engine uses any longer. Units that moved here with a
-    /// checkout, and units that other nodes need more, go back to the ledger.
+    /// Releases the units of a line that no engine uses any longer. They normally become free here.
+    /// They go back to the ledger if they moved here with the checkout, if the pool is overdrawn
+    /// (more units are allocated than entitled), or if a request at another node has priority.
     pub(crate) fn release_line(&mut self, now: Now, line: &ReceiptLine) {
         self.queue.on_units_freed(now.steady);
         match self.balances.release(line) {
@@ -189,17 +201,18 @@ impl Grantor {
         }
     }
 
-    /// Ends checkouts whose lifetime is over, and forgets those that ended long ago.
+    /// Ends checkouts whose lifetime is over, and removes those that ended long ago.
     pub(crate) fn expire_checkouts(&mut self, now: Now) {
         for id in self.checkouts.take_due(now.steady) {
-            let Some(known) = self.checkouts.get(id) else { continue };
-            // If the checkout has ended, `renewed` is when it ended. The checkout's request id is
-            // remembered for as long as a running checkout is held.
-            let held_until = self.catalog.held_until(known.renewed_at);
-            match known.state {
+            let Some(checkout) = self.checkouts.get(id) else { continue };
+            // If the checkout has ended, `renewed_at` is when it ended. The checkout's request id
+            // is remembered for as long as a running checkout is held.
+            let held_until = self.catalog.held_until(checkout.renewed_at);
+            match checkout.state {
                 CheckoutState::Departing => {
                     self.checkouts.schedule_expiry_check(id, now.steady + DEPARTING_RECHECK_MS)
                 }
+                // The checkout was renewed or has ended since this check was scheduled.
                 _ if held_until > now.steady => {
                     self.checkouts.schedule_expiry_check(id, held_until)
                 }
@@ -213,8 +226,8 @@ impl Grantor {
         }
     }
 
-    /// Serves waiting requests as far as free units last. The cost grows with the number of
-    /// different needs.
+    /// Serves waiting requests as far as free units last. The cost grows with the number of groups
+    /// of identical requests.
     pub(crate) fn serve_queue(&mut self, now: Now) {
         self.remove_abandoned_substitutes();
         self.queue.begin_serving(now.steady);
@@ -225,29 +238,31 @@ impl Grantor {
         if !matches!(right, GrantingRight::Denied(_)) {
             self.serve_in_order(now, right);
         }
-        let is_over = self.lease.grant_until().is_some_and(|until| until <= now.steady);
-        if right != GrantingRight::Leased && is_over {
+        let is_lease_expired = self.lease.grant_until().is_some_and(|until| until <= now.steady);
+        if right != GrantingRight::Leased && is_lease_expired {
             // This node can't grant its units any longer, but other nodes may have free units.
             self.deny_new_waiters(now.steady, DenialKind::CutOff);
         }
     }
 
-    /// Serves the queue by the rules in `queue/waiting.rs`. Requests that can't be served may
+    /// Serves the queue by the rules in `queue/wait_queue.rs`. Requests that can't be served may
     /// reserve units.
     fn serve_in_order(&mut self, now: Now, right: GrantingRight) {
         let mut reserved = ReservedUnits::new();
-        let mut order = self.queue.group_heads();
-        while let Some(place) = order.pop_first() {
-            let Some(waiter) = self.queue.get(place.id) else { continue };
-            let (lines, build) = (waiter.lines.clone(), waiter.engine_build);
-            if self.has_unreserved_units(&reserved, &lines, build)
-                && let Ok(lent) = self.take_units(now, &lines, build)
-                && let Some(waiter) = self.queue.remove(place.id)
+        let mut heads = self.queue.group_heads();
+        while let Some(position) = heads.pop_first() {
+            let Some(waiter) = self.queue.get(position.id) else { continue };
+            let lines = waiter.lines.clone();
+            let engine_build = waiter.engine_build;
+            if self.has_unreserved_units(&reserved, &lines, engine_build)
+                && let Ok(granted) = self.take_units(now, &lines, engine_build)
+                && let Some(waiter) = self.queue.remove(position.id)
             {
-                self.serve_waiter(now, waiter, lent);
-                order.extend(self.queue.group_head(&lines, build));
+                self.serve_waiter(now, waiter, granted);
+                // The next request of the same group competes at its own position.
+                heads.extend(self.queue.group_head(&lines, engine_build));
             } else if right == GrantingRight::Leased {
-                self.reserve_for_waiter(now.steady, place, &lines, &mut reserved);
+                self.reserve_for_waiter(now.steady, position, &lines, &mut reserved);
             }
         }
     }
@@ -255,16 +270,16 @@ impl Grantor {
     /// Whether a new request can be served now without taking units reserved for waiting ones.
     pub(crate) fn can_bypass_queue(&self, now: Now, item: &CheckoutItem) -> bool {
         let mut reserved = ReservedUnits::new();
-        let is_wanted = |demand: &GroupDemand<'_>| {
+        let shares_feature = |demand: &GroupDemand<'_>| {
             item.lines.iter().any(|line| demand.units_of(&line.feature) > 0)
         };
-        for demand in self.queue.demands().filter(is_wanted) {
+        for demand in self.queue.demands().filter(shares_feature) {
             self.reserve_for_waiter(now.steady, demand.head, demand.lines, &mut reserved);
             if self.queue.has_freed_units() {
-                // Units just became free, perhaps enough for all requests with this need. So
-                // reserve units for the requests behind the first one, too.
-                let others = self.waiting_checkout_count(&demand).saturating_sub(1);
-                demand.lines.iter().for_each(|line| add_reserved(&mut reserved, line, others));
+                // Units just became free, perhaps enough for all requests of this group. So reserve
+                // units for the requests behind the first one, too.
+                let behind_head = self.waiting_checkout_count(&demand).saturating_sub(1);
+                demand.lines.iter().for_each(|line| add_reserved(&mut reserved, line, behind_head));
             }
         }
         self.has_unreserved_units(&reserved, &item.lines, item.engine_build)
@@ -274,17 +289,17 @@ impl Grantor {
     fn reserve_for_waiter(
         &self,
         now: Moment,
-        place: QueuePosition,
+        position: QueuePosition,
         lines: &[FeatureUnits],
         reserved: &mut ReservedUnits,
     ) {
-        if !self.queue.is_reserving(place, now) {
+        if !self.queue.is_reserving(position, now) {
             return;
         }
-        // All running calls with the same wish share one place in the queue.
-        let times =
-            if place.is_new { 1 } else { self.moves.count_awaiting_substitute(lines) as u64 };
-        lines.iter().for_each(|line| add_reserved(reserved, line, times));
+        // All running calls that need the same substitute units share one position in the queue.
+        let checkout_count =
+            if position.is_new { 1 } else { self.moves.count_awaiting_substitute(lines) as u64 };
+        lines.iter().for_each(|line| add_reserved(reserved, line, checkout_count));
     }
 
     /// Whether enough units are free to leave the reserved ones untouched.
@@ -292,11 +307,11 @@ impl Grantor {
         &self,
         reserved: &ReservedUnits,
         lines: &[FeatureUnits],
-        build: Option<Date>,
+        engine_build: Option<Date>,
     ) -> bool {
         lines.iter().all(|line| {
             reserved.get(&line.feature).is_none_or(|reserved| {
-                let free = self.grantable_in_pools(&self.pools_for(&line.feature, build));
+                let free = self.grantable_in_pools(&self.pools_for(&line.feature, engine_build));
                 free >= reserved.saturating_add(line.units)
             })
         })
@@ -304,7 +319,7 @@ impl Grantor {
 
     /// Gives these units to a request from the queue, or to the running calls that it stands for.
     fn serve_waiter(&mut self, now: Now, waiter: Waiter, lines: ReceiptLines) {
-        match waiter.purpose {
+        match waiter.kind {
             WaiterKind::NewCheckout(origin) => {
                 let answer = self.grant(now, origin, lines);
                 self.checkouts
@@ -316,8 +331,8 @@ impl Grantor {
             WaiterKind::Substitute => {
                 self.complete_substitution(now, &waiter.lines, lines);
                 if self.moves.count_awaiting_substitute(&waiter.lines) > 0 {
-                    // The next claim with this wish gets a new place, behind the wishes of other
-                    // running calls.
+                    // More running calls wait for the same units. Their entry goes behind those of
+                    // other running calls.
                     self.queue.push(waiter);
                 }
             }
@@ -326,15 +341,15 @@ impl Grantor {
 
     /// Units of each feature that waiting requests need.
     pub(crate) fn waiting_units_by_feature(&self) -> BTreeMap<FeatureId, u64> {
-        let mut wanted: BTreeMap<FeatureId, u64> = BTreeMap::new();
+        let mut waiting_units: BTreeMap<FeatureId, u64> = BTreeMap::new();
         for demand in self.queue.demands() {
-            let times = self.waiting_checkout_count(&demand);
+            let checkout_count = self.waiting_checkout_count(&demand);
             for line in demand.lines {
-                let units = wanted.entry(line.feature.clone()).or_default();
-                *units = units.saturating_add(line.units.saturating_mul(times));
+                let units = waiting_units.entry(line.feature.clone()).or_default();
+                *units = units.saturating_add(line.units.saturating_mul(checkout_count));
             }
         }
-        wanted
+        waiting_units
     }
 
     /// How many checkouts wait for these units: new ones, and running calls of other nodes.
@@ -366,14 +381,15 @@ impl Grantor {
     }
 }
 
-/// Moves running calls to units of another license set if this site must give up their own units.
-/// This happens with a renewal, if enough other units are free. These units are given up:
+/// Pool switching: moves a running call to units of another license set if this site must give up
+/// the call's current units. This happens at a renewal, if enough other units are free. These units
+/// are given up:
 ///
-/// * units of a backup set that is no longer needed, of a set whose home is up again, or of a set
-///   whose contract has ended, once no request is waiting
-/// * units that this node may no longer grant while it is isolated
+/// * units of a backup set that is no longer needed, of a set whose home site is up again, or of a
+///   set whose contract has ended, once no request is waiting
+/// * units that this node may no longer grant while it is isolated from the leader
 ///
-/// Until the engine has certainly received its new receipt, it may show the old one, here or, if
+/// Until the engine has certainly received its new receipt, it may present the old one, here or, if
 /// this node dies, at another node. So the units of the old line stay in use until the old receipt
 /// must have expired.
 impl Grantor {
@@ -385,34 +401,38 @@ impl Grantor {
         right: GrantingRight,
         id: CheckoutId,
     ) -> Option<ReceiptLines> {
-        let known = self.checkouts.get(id)?;
-        // Most calls have nothing to leave, and every renewal checks this.
-        if !known.lines.iter().any(|line| self.should_switch_pool(right, line)) {
+        let checkout = self.checkouts.get(id)?;
+        // Fast path: every renewal runs this check, and few checkouts have to switch.
+        if !checkout.lines.iter().any(|line| self.should_switch_pool(right, line)) {
             return None;
         }
-        let before = known.lines.clone();
+        let old_lines = checkout.lines.clone();
         let (leaving, staying): (Vec<ReceiptLine>, Vec<ReceiptLine>) =
-            known.lines.iter().partition(|line| self.should_switch_pool(right, line));
+            checkout.lines.iter().partition(|line| self.should_switch_pool(right, line));
         let mut lines = staying;
-        let mut left = Vec::new();
+        let mut replaced = Vec::new();
         for line in leaving {
             match self.take_replacement(now, &line) {
                 Some(replacement) if lines.len() + replacement.len() <= LINES_PER_RECEIPT_MAX => {
                     lines.extend(replacement.iter().copied());
-                    left.push(line);
+                    replaced.push(line);
                 }
                 Some(replacement) => {
+                    // The replacement does not fit into the receipt, so keep the old line.
                     replacement.iter().for_each(|line| self.release_line(now, line));
                     lines.push(line);
                 }
                 None => lines.push(line),
             }
         }
-        let lines = ReceiptLines::coalesce(lines).filter(|_| !left.is_empty())?;
+        if replaced.is_empty() {
+            return None;
+        }
+        let lines = ReceiptLines::coalesce(lines)?;
         self.checkouts.replace_lines(id, lines);
         let until = self.catalog.held_until(now.steady);
-        left.into_iter().for_each(|line| self.checkouts.record_replaced_line(until, line));
-        Some(before)
+        replaced.into_iter().for_each(|line| self.checkouts.record_replaced_line(until, line));
+        Some(old_lines)
     }
 
     /// Lines of a checkout that this grantor does not hold, or may not grant now.
@@ -422,24 +442,25 @@ impl Grantor {
         id: CheckoutId,
     ) -> Option<ReceiptLines> {
         let lines = self.checkouts.get(id)?.lines.iter();
-        let lacking: Vec<ReceiptLine> =
-            lines.filter(|it| !self.may_grant_line(right, it)).copied().collect();
-        ReceiptLines::new(lacking)
+        let missing: Vec<ReceiptLine> =
+            lines.filter(|line| !self.may_grant_line(right, line)).copied().collect();
+        ReceiptLines::new(missing)
     }
 
     fn may_grant_line(&self, right: GrantingRight, line: &ReceiptLine) -> bool {
-        let held = self.balances.autonomy_of(line.allocation);
-        held.is_some_and(|autonomy_ms| self.may_grant(right, autonomy_ms))
+        let autonomy_ms = self.balances.autonomy_of(line.allocation);
+        autonomy_ms.is_some_and(|autonomy_ms| self.may_grant(right, autonomy_ms))
     }
 
-    /// Whether a checkout should leave this line, because the line's pool is closed here, or
-    /// because an isolated node may no longer grant its units. Units that came with a checkout stay
-    /// with it until they are merged. If a grantor with a lease lacks a line, it does not replace the
-    /// line but reclaims it.
+    /// Whether a checkout should leave this line, because the line's pool is closed to this site,
+    /// or because an isolated node may no longer grant its units. Units that came with a checkout
+    /// stay with it until they are merged. If a grantor with a lease lacks a line, it does not
+    /// replace the line but reclaims it.
     fn should_switch_pool(&self, right: GrantingRight, line: &ReceiptLine) -> bool {
-        let is_over = right != GrantingRight::Leased && !self.may_grant_line(right, line);
+        let is_out_of_autonomy =
+            right != GrantingRight::Leased && !self.may_grant_line(right, line);
         let is_closed = || self.catalog.directory.open_feature_of(line.pool).is_none();
-        is_over
+        is_out_of_autonomy
             || (self.queue.len() == 0 && is_closed() && !self.balances.is_bound(line.allocation))
     }
 
@@ -452,7 +473,8 @@ impl Grantor {
         self.take_units(now, &[FeatureUnits { feature, units }], Some(newest_build)).ok()
     }
 
-    /// Takes back lines that calls exchanged for others and that no valid receipt names any longer.
+    /// Releases the lines that `switch_pool` has replaced and that no valid receipt names any
+    /// longer.
     pub(crate) fn release_replaced_lines(&mut self, now: Now) {
         while let Some(line) = self.checkouts.take_expired_replaced_line(now.steady) {
             self.release_line(now, &line);

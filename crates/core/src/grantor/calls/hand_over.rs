@@ -1,6 +1,14 @@
-//! Checkouts that leave this grantor: their engines show the receipts at another node, and that node
-//! asks this grantor for the checkouts. The grantor remembers checkouts that have left until their old
-//! receipts have expired.
+//! The sending side of a checkout's move between two live nodes. When an engine renews at another
+//! node, that node asks this grantor to *hand over* the checkout (see `incoming_moves.rs`).
+//!
+//! 1. The grantor marks the checkout as *departing*, and stops renewing it.
+//! 2. It asks the ledger (the Raft-replicated record of which node holds which license units) to
+//!    move the checkout's units to the other node.
+//! 3. It reports the outcome to that node. If the ledger has refused, the checkout keeps running
+//!    here.
+//!
+//! The grantor remembers a *departed* checkout until its old receipts have expired, so that it does
+//! not mistake it for one that has ended.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,7 +21,7 @@ use crate::ledger::command::{ActionOutcome, AllocationAction, AllocationLine};
 use crate::receipt::{Receipt, ReceiptLine};
 use crate::time::{Moment, Now};
 
-/// Checkouts that leave, and those that have left.
+/// Checkouts that are leaving this node, and those that have left.
 #[derive(Debug, Default)]
 pub(crate) struct OutgoingMoves {
     /// Checkouts that the ledger was asked to move.
@@ -27,9 +35,10 @@ struct PendingHandOver {
     to: NodeId,
     /// Requests that wait for the result.
     tickets: Vec<ResponseTicket>,
-    /// The receipt that the engine showed at the other node, and when that node asked for the
-    /// checkout.
-    presented: (Receipt, Moment),
+    /// The receipt that the engine presented at the other node.
+    receipt: Receipt,
+    /// When that node asked for the checkout.
+    requested_at: Moment,
 }
 
 impl OutgoingMoves {
@@ -37,11 +46,11 @@ impl OutgoingMoves {
     /// cost grows with these checkouts.
     pub(crate) fn check_invariants(
         &self,
-        book: &CheckoutTable,
+        checkouts: &CheckoutTable,
     ) -> Result<(), GrantorInvariantError> {
-        let state = |id: &CheckoutId| book.get(*id).map(|known| known.state);
-        let stays = self.departing.keys().find(|id| state(id) != Some(CheckoutState::Departing));
-        stays.map_or(Ok(()), |id| Err(GrantorInvariantError::NotDeparting { checkout: *id }))
+        let state = |id: &CheckoutId| checkouts.get(*id).map(|checkout| checkout.state);
+        let unmarked = self.departing.keys().find(|id| state(id) != Some(CheckoutState::Departing));
+        unmarked.map_or(Ok(()), |id| Err(GrantorInvariantError::NotDeparting { checkout: *id }))
     }
 
     /// Forgets all departures, because the lease has ended. Returns the requests that still wait
@@ -49,27 +58,35 @@ impl OutgoingMoves {
     pub(crate) fn clear(&mut self) -> Vec<ResponseTicket> {
         self.departed.clear();
         let departing = std::mem::take(&mut self.departing);
-        departing.into_values().flat_map(|it| it.tickets).collect()
+        departing.into_values().flat_map(|hand_over| hand_over.tickets).collect()
     }
 }
 
 impl Grantor {
     /// Handles the request of another node for a checkout whose engine now uses that node.
-    pub fn handle_hand_over(&mut self, now: Now, shown: &[u8], to: NodeId, ticket: ResponseTicket) {
-        let answer = match self.catalog.receipt_keys.open(shown) {
-            // A grantor whose lease has ended can't tell which checkouts still run here: other nodes
-            // may have taken them over.
+    pub fn handle_hand_over(
+        &mut self,
+        now: Now,
+        receipt_bytes: &[u8],
+        to: NodeId,
+        ticket: ResponseTicket,
+    ) {
+        let outcome = match self.catalog.receipt_keys.open(receipt_bytes) {
+            // A grantor whose lease has ended can't tell which checkouts still run here: other
+            // nodes may have taken them over.
             Ok(_) if self.no_lease_reason(now).is_some() => Some(HandOverOutcome::NotNow),
             Ok(receipt) => self.start_hand_over(now, receipt, to, ticket),
             // The other node has verified the receipt, so this grantor may only lack its key.
             Err(_) => Some(HandOverOutcome::NotNow),
         };
-        if let Some(answer) = answer {
-            self.answer(ticket, GrantorResponse::HandOver(answer));
+        if let Some(outcome) = outcome {
+            self.answer(ticket, GrantorResponse::HandOver(outcome));
         }
         self.send_next_operation(now);
     }
 
+    /// Returns the outcome if it is known at once. `None`: the response is deferred until the
+    /// ledger has decided.
     fn start_hand_over(
         &mut self,
         now: Now,
@@ -79,27 +96,29 @@ impl Grantor {
     ) -> Option<HandOverOutcome> {
         let id = receipt.checkout;
         if self.checkouts.get(id).is_none() && !self.has_ended_here(&receipt) {
-            // The checkout may have run under an earlier epoch of this node. Don't report it as
-            // ended: once the units of that epoch are frozen, the other node can take the call
-            // over.
+            // The checkout may have run under an earlier lease (epoch) of this node. Don't report
+            // it as ended: once the ledger has frozen the units of that lease, the other node can
+            // reclaim the checkout.
             return Some(HandOverOutcome::NotNow);
         }
-        let Some(known) = self.checkouts.get_mut(id) else { return Some(HandOverOutcome::Ended) };
-        match known.state {
+        let Some(checkout) = self.checkouts.get_mut(id) else {
+            return Some(HandOverOutcome::Ended);
+        };
+        match checkout.state {
             CheckoutState::Ended => return Some(HandOverOutcome::Ended),
             CheckoutState::Departing => return self.join_hand_over(id, to, ticket),
             CheckoutState::Running => {}
         }
-        known.state = CheckoutState::Departing;
-        let lines = to_allocation_lines(&known.lines);
+        checkout.state = CheckoutState::Departing;
+        let lines = to_allocation_lines(&checkout.lines);
         let departing =
-            PendingHandOver { to, tickets: vec![ticket], presented: (receipt, now.steady) };
+            PendingHandOver { to, tickets: vec![ticket], receipt, requested_at: now.steady };
         self.outgoing_moves.departing.insert(id, departing);
         self.operations.push(AllocationAction::HandOver { checkout: id, to, lines });
         None
     }
 
-    /// Handles a request for a checkout that is already departing. If the same node repeats its
+    /// Handles a request for a checkout that is already departing. If the same node retries its
     /// request, it waits for the same answer.
     fn join_hand_over(
         &mut self,
@@ -116,38 +135,38 @@ impl Grantor {
         }
     }
 
-    /// Handles the ledger's answer to a hand-over.
+    /// Handles the ledger's response to a hand-over.
     pub(crate) fn on_hand_over_outcome(
         &mut self,
         now: Now,
         id: CheckoutId,
         outcome: &ActionOutcome,
     ) {
-        let is_done = *outcome == ActionOutcome::Done;
-        let answer = if is_done { HandOverOutcome::Moved } else { HandOverOutcome::NotNow };
-        let departing = self.outgoing_moves.departing.remove(&id);
-        let (tickets, shown) =
-            departing.map_or((Vec::new(), None), |it| (it.tickets, Some(it.presented)));
-        for ticket in tickets {
+        let has_moved = *outcome == ActionOutcome::Done;
+        let answer = if has_moved { HandOverOutcome::Moved } else { HandOverOutcome::NotNow };
+        let hand_over = self.outgoing_moves.departing.remove(&id);
+        for &ticket in hand_over.iter().flat_map(|hand_over| &hand_over.tickets) {
             self.answer(ticket, GrantorResponse::HandOver(answer));
         }
-        let Some(known) = self.checkouts.get_mut(id) else { return };
+        let Some(checkout) = self.checkouts.get_mut(id) else { return };
         // If the ledger refused the move, the checkout keeps running here. Otherwise it is removed
         // below.
-        known.state = CheckoutState::Running;
-        if !is_done {
+        checkout.state = CheckoutState::Running;
+        if !has_moved {
             return;
         }
-        // This grantor counts the time until the other node asked for the checkout. That node counts
+        // This grantor bills the time until the other node asked for the checkout. That node bills
         // the time after that.
-        if let Some((receipt, at)) = shown {
-            let (lines, renewed) = (known.lines.clone(), known.renewed_at);
-            self.count_time(&receipt, &lines, renewed, at);
+        if let Some(PendingHandOver { receipt, requested_at, .. }) = hand_over {
+            let lines = checkout.lines.clone();
+            let renewed_at = checkout.renewed_at;
+            self.count_time(&receipt, &lines, renewed_at, requested_at);
         }
         self.counters.handed_over += 1;
         let forget_at = self.catalog.old_receipts_expired_at(now.steady);
-        // The trace of a merge is needed for as long as the trace of the departure, and both are
-        // forgotten together.
+        // If the checkout was merged here, the ledger's forwarding record of that merge is needed
+        // for as long as the one of this departure. Both are deleted together, so cancel the
+        // earlier deletion.
         self.merges.merged.remove(id);
         if let Some(lines) = self.checkouts.end(id, now.steady) {
             lines.iter().for_each(|line| self.balances.remove_moved(line));
@@ -156,14 +175,14 @@ impl Grantor {
         self.outgoing_moves.departed.insert(id, forget_at);
     }
 
-    /// Whether a checkout that is not in the book has ended here: this grantor granted it in its
-    /// present epoch and has not handed it over.
+    /// Whether a checkout that is not in the checkout table has ended here: this grantor granted it
+    /// in its current epoch and has not handed it over.
     pub(crate) fn has_ended_here(&self, receipt: &Receipt) -> bool {
         self.is_from_current_epoch(receipt)
             && !self.outgoing_moves.departed.contains(receipt.checkout)
     }
 
-    /// Whether this grantor made the receipt, in its present epoch.
+    /// Whether this grantor issued the receipt, in its current epoch.
     pub(crate) fn is_from_current_epoch(&self, receipt: &Receipt) -> bool {
         receipt.node == self.config.node && Some(receipt.epoch) == self.lease.epoch()
     }
@@ -177,13 +196,13 @@ pub(crate) fn to_allocation_lines(lines: &[ReceiptLine]) -> Vec<AllocationLine> 
         .collect()
 }
 
-/// Checkouts that left or were merged, each remembered until a given time.
+/// A set of checkout ids in which each entry has an expiry time.
 #[derive(Debug, Default)]
 pub(crate) struct ExpiringCheckoutSet {
     /// When each checkout may be forgotten.
     expires_at: BTreeMap<CheckoutId, Moment>,
-    /// The same checkouts, ordered by time. If the time differs from the one in `until`, the entry
-    /// belongs to an earlier departure of the checkout.
+    /// The same checkouts, ordered by time. If the time differs from the one in `expires_at`, the
+    /// entry is stale: the checkout was inserted again or removed.
     expiry_queue: VecDeque<(Moment, CheckoutId)>,
 }
 
@@ -206,20 +225,20 @@ impl ExpiringCheckoutSet {
         self.expires_at.get(&id).copied()
     }
 
-    /// Removes checkouts whose time has come, at most `most`.
-    pub(crate) fn take_expired(&mut self, now: Moment, most: usize) -> Vec<CheckoutId> {
-        let mut due = Vec::new();
-        while due.len() < most
+    /// Removes and returns up to `limit` expired checkouts.
+    pub(crate) fn take_expired(&mut self, now: Moment, limit: usize) -> Vec<CheckoutId> {
+        let mut expired = Vec::new();
+        while expired.len() < limit
             && let Some((at, id)) = self.expiry_queue.front().copied()
             && at <= now
         {
             self.expiry_queue.pop_front();
             if self.expires_at.get(&id) == Some(&at) {
                 self.expires_at.remove(&id);
-                due.push(id);
+                expired.push(id);
             }
         }
-        due
+        expired
     }
 
     pub(crate) fn clear(&mut self) {
@@ -233,8 +252,8 @@ mod tests {
     use super::*;
 
     /// A second departure counts anew. Regression: a checkout left, came back and left again. The
-    /// grantor forgot it when the receipts of the first departure had expired. The engine still held a
-    /// receipt from the second stay, and was told that its running call had ended.
+    /// grantor forgot it when the receipts of the first departure had expired. The engine still
+    /// held a receipt from the second stay, and was told that its running call had ended.
     #[test]
     fn a_checkout_that_left_twice_is_remembered_from_its_second_departure() {
         let [twice, once] = [1, 2].map(|byte| CheckoutId([byte; 16]));

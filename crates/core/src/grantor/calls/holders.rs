@@ -1,4 +1,6 @@
-//! Reads which clients hold which units, for operators.
+//! Lists the running checkouts of this node, so that operators can see which clients hold which
+//! license units. The list is paginated, because the grantor serves no engine while it reads its
+//! checkout table.
 
 use crate::grantor::Grantor;
 use crate::grantor::calls::checkout_table::CheckoutState;
@@ -6,8 +8,8 @@ use crate::id::ClientId;
 use crate::receipt::ReceiptLines;
 use crate::time::Moment;
 
-/// How many records of the book are read at a time. This takes a fraction of a millisecond, and
-/// engines wait for it.
+/// How many records of the checkout table are read at a time. This takes a fraction of a
+/// millisecond, and engines wait for it.
 const MAX_RECORDS_PER_PAGE: usize = 4_096;
 
 /// A running checkout.
@@ -19,27 +21,27 @@ pub struct RunningCheckout {
     pub since: Moment,
 }
 
-/// A part of the book.
+/// One page of the running checkouts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckoutPage {
     pub checkouts: Vec<RunningCheckout>,
-    /// Where the next part begins. `None`: this is the last part.
+    /// Where the next page begins. `None`: this is the last page.
     pub next: Option<usize>,
 }
 
 impl Grantor {
-    /// Reads the part of the book that begins at `from`. The first part begins at 0. A checkout that
-    /// runs during the whole reading is in exactly one part.
+    /// Reads the page that begins at `from`. The first page begins at 0. A checkout that runs
+    /// during the whole scan appears in exactly one page.
     #[must_use]
     pub fn read_checkout_page(&self, from: usize) -> CheckoutPage {
         let (records, next) = self.checkouts.page(from, MAX_RECORDS_PER_PAGE);
         let running = records.filter(|checkout| checkout.state != CheckoutState::Ended);
-        let held = running.map(|checkout| RunningCheckout {
+        let checkouts = running.map(|checkout| RunningCheckout {
             client: checkout.origin.client,
             lines: checkout.lines.clone(),
             since: checkout.issued_at,
         });
-        CheckoutPage { checkouts: held.collect(), next }
+        CheckoutPage { checkouts: checkouts.collect(), next }
     }
 
     /// Whether a client holds or awaits anything here, or is named in one of the last denials.

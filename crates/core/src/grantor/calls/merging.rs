@@ -1,10 +1,12 @@
-//! Merges checkouts that moved here and stay: adds their units to those that this node draws
-//! itself. So only checkouts that moved recently need a row of their own in the ledger.
+//! Compaction after a failover. A checkout that moved here from another node has its own rows
+//! (*bound allocations*) in the ledger, the Raft-replicated record of which node holds which
+//! license units. If the checkout stays, the grantor asks the ledger to *merge* these units into
+//! the node's own allocation of the same pool. So only recently moved checkouts need extra rows.
 //!
-//! The ledger merges a checkout once no valid receipt can name an allocation that the checkout had
-//! at an earlier node. After the merge, a renewal returns a receipt that names the new allocation. A
-//! trace leads from the old allocation to the new one until all receipts that name the old one have
-//! expired.
+//! A merge must wait until no valid receipt can name an allocation that the checkout had at an
+//! earlier node: about 33 s with the default checkout TTL of 30 s. After the merge, a renewal
+//! returns a receipt that names the new allocation. A *forwarding record* in the ledger leads from
+//! the old allocation to the new one until all receipts that name the old one have expired.
 
 use std::collections::VecDeque;
 
@@ -16,17 +18,17 @@ use crate::ledger::command::{ActionOutcome, AllocationAction, AllocationLine};
 use crate::receipt::{ReceiptLine, ReceiptLines};
 use crate::time::{Moment, Now};
 
-/// Traces (the ledger's notes where a checkout went) may exist for this long after the checkout's
-/// old receipts have expired. The former node or the leader removes them only with its next
-/// heartbeat or tick.
+/// A checkout's forwarding records may exist for this long after the checkout's old receipts have
+/// expired. The former node or the leader removes them only with its next heartbeat or tick.
 const FORWARDING_RECORD_GRACE_MS: u64 = 2_000;
-/// Checkouts merged in one operation. This takes a ledger less than a millisecond, and other
-/// operations may wait for it.
+/// The maximum number of merges in one operation (one batch of actions for the ledger). This takes
+/// a ledger less than a millisecond, and other operations may wait for it.
 const MAX_MERGES_PER_OPERATION: usize = 128;
-/// The pause before the next merges. With this pause, 100,000 calls from a dead node are merged
+/// The interval between batches of merges. At this rate, 100,000 calls from a dead node are merged
 /// within a minute.
 const MERGE_INTERVAL_MS: u64 = 50;
 
+/// Which checkouts to merge when, and which were merged recently.
 #[derive(Debug, Default)]
 pub(crate) struct MergeSchedule {
     /// Checkouts that moved here, and when to merge them.
@@ -55,19 +57,19 @@ impl Grantor {
         self.merges.due.push_back((at, id));
     }
 
-    /// The merges that are due, as actions for the ledger, at most `most`. The cost grows with the
+    /// Builds the ledger actions for up to `limit` merges that are due. The cost grows with the
     /// number of checkouts that are due.
-    pub(crate) fn take_merge_actions(&mut self, now: Now, most: usize) -> Vec<AllocationAction> {
+    pub(crate) fn take_merge_actions(&mut self, now: Now, limit: usize) -> Vec<AllocationAction> {
         let mut merges = Vec::new();
-        while merges.len() < most.min(MAX_MERGES_PER_OPERATION)
+        while merges.len() < limit.min(MAX_MERGES_PER_OPERATION)
             && self.merges.next_wake().is_some_and(|at| at <= now.steady)
             && let Some((_, checkout)) = self.merges.due.pop_front()
         {
-            let known = self.checkouts.get(checkout);
-            let Some(known) = known.filter(|it| it.state == CheckoutState::Running) else {
+            let Some(record) = self.checkouts.get(checkout) else { continue };
+            if record.state != CheckoutState::Running {
                 continue;
-            };
-            let allocations = known.lines.iter().map(|line| line.allocation);
+            }
+            let allocations = record.lines.iter().map(|line| line.allocation);
             let allocations: Vec<AllocationId> =
                 allocations.filter(|id| self.balances.is_bound(*id)).collect();
             if !allocations.is_empty() {
@@ -80,7 +82,7 @@ impl Grantor {
         merges
     }
 
-    /// Handles the ledger's answer to a merge. The view in that answer is applied afterwards.
+    /// Handles the ledger's response to a merge. The view in that response is applied afterwards.
     pub(crate) fn on_merge_outcome(
         &mut self,
         now: Now,
@@ -89,30 +91,35 @@ impl Grantor {
         outcome: &ActionOutcome,
     ) {
         let ActionOutcome::Merged { into } = outcome else {
-            // The ledger refuses a merge while it has an earlier trace of the checkout. Try again
-            // later.
+            // The ledger refuses a merge while it has an earlier forwarding record of the checkout.
+            // Try again later.
             self.schedule_merge(now, id);
             return;
         };
-        let runs = self.checkouts.get(id).is_some_and(|known| known.state != CheckoutState::Ended);
+        let is_running =
+            self.checkouts.get(id).is_some_and(|checkout| checkout.state != CheckoutState::Ended);
         for (from, into) in allocations.iter().zip(into) {
-            self.balances.merge(*from, *into, runs);
+            self.balances.merge(*from, *into, is_running);
         }
-        if let Some(known) = self.checkouts.get(id).filter(|_| runs) {
-            let place = |line: &ReceiptLine| {
-                let mut merged = allocations.iter().zip(into);
-                let merged = merged.find(|(from, _)| **from == line.allocation);
-                merged.map_or(line.allocation, |(_, into)| *into)
+        // Point the checkout's lines at the allocations that have their units after the merge.
+        if is_running && let Some(checkout) = self.checkouts.get(id) {
+            let allocation_after_merge = |line: &ReceiptLine| {
+                let merge =
+                    allocations.iter().zip(into).find(|(from, _)| **from == line.allocation);
+                merge.map_or(line.allocation, |(_, into)| *into)
             };
-            let moved = known.lines.iter().map(|it| ReceiptLine { allocation: place(it), ..*it });
-            if let Some(lines) = ReceiptLines::coalesce(moved.collect()) {
+            let merged_lines = checkout
+                .lines
+                .iter()
+                .map(|line| ReceiptLine { allocation: allocation_after_merge(line), ..*line });
+            if let Some(lines) = ReceiptLines::coalesce(merged_lines.collect()) {
                 self.checkouts.replace_lines(id, lines);
             }
         }
         self.merges.merged.insert(id, self.catalog.old_receipts_expired_at(now.steady));
     }
 
-    /// Units of checkouts whose merge is unanswered. The ledger may have these units in the old or
+    /// Units of checkouts whose merge is in flight. The ledger may have these units in the old or
     /// in the new allocation.
     pub(crate) fn units_being_merged(&self) -> Vec<AllocationLine> {
         let checkouts = self.operations.in_flight_actions().filter_map(|action| match action {
@@ -123,8 +130,8 @@ impl Grantor {
             | AllocationAction::HandOver { .. }
             | AllocationAction::Forget { .. } => None,
         });
-        let running = checkouts.filter(|known| known.state != CheckoutState::Ended);
-        let lines = running.flat_map(|known| to_allocation_lines(&known.lines));
+        let running = checkouts.filter(|checkout| checkout.state != CheckoutState::Ended);
+        let lines = running.flat_map(|checkout| to_allocation_lines(&checkout.lines));
         lines.filter(|line| self.balances.is_bound(line.allocation)).collect()
     }
 }

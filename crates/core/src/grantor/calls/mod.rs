@@ -1,5 +1,5 @@
-//! Running calls: how their checkouts begin, are renewed, come from other nodes or leave for them,
-//! and end.
+//! The life cycle of checkouts, the grants of license units that engines hold for their calls: how
+//! they are granted, renewed, moved between nodes and ended.
 
 pub(super) mod check_in;
 pub(super) mod checkout_moves;
@@ -12,3 +12,4 @@ pub(super) mod incoming_moves;
 pub(super) mod merging;
 mod paged_slab;
 mod sharded_index;
+mod substitution;

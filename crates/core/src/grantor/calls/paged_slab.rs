@@ -1,27 +1,28 @@
-//! Records by their number, in memory that grows in small steps.
+//! A slab (a vector of slots with a free list) that grows page by page. The checkout table stores
+//! its records in it, and refers to them by slot number.
 //!
-//! A list that grows may be copied as a whole, which takes tens of milliseconds for a million records.
-//! So the records are kept in pages.
+//! A single `Vec` may be copied as a whole when it grows. For a million records that takes tens of
+//! milliseconds, during which the node would serve no request. A full page is never copied.
 
 use std::ops::{Index, IndexMut};
 
-/// A page of checkouts has less than a megabyte.
+/// A page of checkouts takes less than a megabyte.
 const RECORDS_PER_PAGE: usize = 8_192;
 
 /// A record keeps its number until it is removed. Then the next new record gets that number.
 #[derive(Clone, Debug)]
 pub(super) struct PagedSlab<T> {
-    /// All but the last one are full.
+    /// All pages but the last one are full.
     pages: Vec<Vec<SlabSlot<T>>>,
     len: usize,
-    /// The number of the record that was removed last.
+    /// The head of the free list: the slot that was vacated last.
     first_vacant: Option<usize>,
 }
 
 #[derive(Clone, Debug)]
 enum SlabSlot<T> {
     Occupied(T),
-    /// Has the next vacant number.
+    /// Links to the next slot of the free list.
     Vacant(Option<usize>),
 }
 
@@ -36,7 +37,7 @@ impl<T> PagedSlab<T> {
         self.len
     }
 
-    /// All numbers are below this one.
+    /// The number of slots, occupied or vacant. All record numbers are below it.
     pub(super) fn slot_count(&self) -> usize {
         self.pages.last().map_or(0, |last| (self.pages.len() - 1) * RECORDS_PER_PAGE + last.len())
     }
@@ -52,14 +53,14 @@ impl<T> PagedSlab<T> {
     pub(super) fn insert(&mut self, record: T) -> usize {
         self.len += 1;
         let Some(number) = self.first_vacant else {
+            // The free list is empty, so append a slot, in a new page if the last one is full.
             let number = self.slot_count();
             self.pages.resize_with(number / RECORDS_PER_PAGE + 1, Vec::new);
             self.pages[number / RECORDS_PER_PAGE].push(SlabSlot::Occupied(record));
             return number;
         };
-        if let SlabSlot::Vacant(next) =
-            std::mem::replace(self.slot_mut(number), SlabSlot::Occupied(record))
-        {
+        let vacant_slot = std::mem::replace(self.slot_mut(number), SlabSlot::Occupied(record));
+        if let SlabSlot::Vacant(next) = vacant_slot {
             self.first_vacant = next;
         }
         number
@@ -67,7 +68,8 @@ impl<T> PagedSlab<T> {
 
     pub(super) fn remove(&mut self, number: usize) {
         if self.get(number).is_some() {
-            *self.slot_mut(number) = SlabSlot::Vacant(self.first_vacant.replace(number));
+            let next_vacant = self.first_vacant.replace(number);
+            *self.slot_mut(number) = SlabSlot::Vacant(next_vacant);
             self.len -= 1;
         }
     }

@@ -1,5 +1,10 @@
-//! The newest catalog that a grantor knows, and what follows from it: which pools serve this site, the
-//! timings, and the keys that receipts are made with.
+//! The grantor's cached copy of the catalog: the cluster-wide configuration from the replicated
+//! ledger, with pools (one feature of one license set), timings and receipt keys. The grantor,
+//! which grants license units to engines, reads it for every request.
+//!
+//! Operators can shorten the timings at run time, but leases and checkouts that began earlier still
+//! rely on the old values. So the cache also has the *promised* timings, the longest that may still
+//! be in force. Waits for a checkout's expiry use those.
 
 use std::collections::BTreeMap;
 
@@ -17,9 +22,11 @@ pub(crate) struct CatalogCache {
     /// Which pools serve this node's site, derived from the catalog.
     pub(crate) directory: PoolDirectory,
     pub(crate) receipt_keys: ReceiptKeyring,
-    /// The version of a catalog, and the longest timings that nodes or engines may still rely on by
-    /// that catalog. `None`: the current timings are the longest.
-    promised: (u64, Option<Timings>),
+    /// The longest timings that nodes or engines may still rely on. `None`: the current timings are
+    /// the longest.
+    promised_timings: Option<Timings>,
+    /// The version of the catalog that `promised_timings` comes from.
+    promised_version: u64,
 }
 
 impl CatalogCache {
@@ -39,7 +46,7 @@ impl CatalogCache {
 
     /// Whether a view of the ledger has named a newer catalog.
     pub(crate) fn is_outdated(&self) -> bool {
-        self.promised.0 > self.catalog.version
+        self.promised_version > self.catalog.version
     }
 
     pub(crate) fn timings(&self) -> &Timings {
@@ -49,18 +56,19 @@ impl CatalogCache {
     /// The longest value of each timing that any engine or node may rely on.
     pub(crate) fn promised(&self) -> Timings {
         let timings = *self.timings();
-        self.promised.1.map_or(timings, |promised| promised.fieldwise_max(timings))
+        self.promised_timings.map_or(timings, |promised| promised.fieldwise_max(timings))
     }
 
     /// Adopts the promised timings of a catalog, unless they are from an older catalog than the
-    /// present ones. A view of the ledger may contain them before the catalog itself arrives here.
+    /// stored ones. A view of the ledger may contain them before the catalog itself arrives here.
     pub(crate) fn apply_promised(&mut self, catalog_version: u64, promised: Option<Timings>) {
-        if catalog_version >= self.promised.0 {
-            self.promised = (catalog_version, promised);
+        if catalog_version >= self.promised_version {
+            self.promised_version = catalog_version;
+            self.promised_timings = promised;
         }
     }
 
-    /// The number of the newest change of the timings that this grantor knows.
+    /// The sequence number of the newest change of the timings that this grantor knows.
     pub(crate) fn timings_change(&self) -> u64 {
         self.catalog.timings_change
     }
@@ -77,14 +85,14 @@ impl CatalogCache {
 
     /// The feature and the kind of set for which a pool's use is counted.
     pub(crate) fn billing_key(&self, pool: PoolId) -> Option<(&FeatureId, SetKind)> {
-        let terms = self.catalog.pools.get(&pool)?;
-        Some((&terms.feature, self.catalog.sets.get(&terms.set)?.kind))
+        let spec = self.catalog.pools.get(&pool)?;
+        Some((&spec.feature, self.catalog.sets.get(&spec.set)?.kind))
     }
 
-    /// The lifetime of a checkout that is granted or renewed at `from`.
-    pub(crate) fn lifetime_from(&self, from: Moment) -> CheckoutLifetime {
+    /// The lifetime of a checkout that is granted or renewed at `starts_at`.
+    pub(crate) fn lifetime_from(&self, starts_at: Moment) -> CheckoutLifetime {
         let Timings { checkout_ttl_ms, clock_drift_ppm, .. } = *self.timings();
-        CheckoutLifetime { starts_at: from, ttl_ms: checkout_ttl_ms, clock_drift_ppm }
+        CheckoutLifetime { starts_at, ttl_ms: checkout_ttl_ms, clock_drift_ppm }
     }
 
     /// The TTL in the type that a checkout stores. Every valid TTL fits.
@@ -92,16 +100,19 @@ impl CatalogCache {
         u32::try_from(self.timings().checkout_ttl_ms).unwrap_or(u32::MAX)
     }
 
-    /// Until when a checkout renewed at `renewed` is held for its engine: for TTL(1+ρ) + 1 ms. The
-    /// engine's clock may be slow while this one is fast, and a clock of whole milliseconds can lag
-    /// by up to 1 ms. The longest promised TTL counts, because an earlier renewal or another node
-    /// may have promised more than the current TTL.
-    pub(crate) fn held_until(&self, renewed: Moment) -> Moment {
+    /// Until when the units of a checkout stay reserved for its engine after a renewal: for
+    /// TTL(1+ρ) + 1 ms, where ρ is the maximum clock drift. With the defaults (30 s, 1 %) that is
+    /// 30,301 ms.
+    ///
+    /// The engine's clock may be slow while this one is fast, and a clock of whole milliseconds can
+    /// lag by up to 1 ms. The longest promised TTL counts, because an earlier renewal or another
+    /// node may have promised more than the current TTL.
+    pub(crate) fn held_until(&self, renewed_at: Moment) -> Moment {
         let promised = self.promised();
-        renewed + promised.extend_for_drift(promised.checkout_ttl_ms) + 1
+        renewed_at + promised.extend_for_drift(promised.checkout_ttl_ms) + 1
     }
 
-    /// When every receipt made before `now` has expired, unless its checkout was renewed since.
+    /// When every receipt issued before `now` has expired, unless its checkout was renewed since.
     pub(crate) fn old_receipts_expired_at(&self, now: Moment) -> Moment {
         self.held_until(now) + self.timings().margin_ms
     }

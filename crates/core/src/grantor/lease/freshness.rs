@@ -1,24 +1,27 @@
-//! Whether the grantor's catalog is recent enough for a final denial.
+//! A guard against stale reads: decides whether the grantor's copy of the catalog (the cluster's
+//! license sets, receipt keys and timings) is recent enough to deny an engine's request for good.
 //!
-//! An engine that gets a final denial asks no other node. But a node that lags behind may not know
-//! of a new entitlement, receipt key or TTL. So a denial that rests on the catalog needs a lease,
-//! a heartbeat that was acknowledged lately, and the catalog that the answer to it has named.
-//! Otherwise the engine gets a reason that sends it to another node.
+//! An engine that gets a final denial, such as "not entitled", tries no other node. But a node that
+//! lags behind may not know of a new entitlement, receipt key or TTL. So a denial that is based on
+//! the catalog needs a valid lease, a recently acknowledged heartbeat, and the catalog version that
+//! the acknowledgement named. Otherwise the denial is *softened*: the engine gets a node-specific
+//! reason, such as "not ready", which makes it retry at another node.
 
 use crate::grantor::Grantor;
 use crate::grantor::message::{Denial, DenialKind};
 use crate::time::Now;
 
 impl Grantor {
-    /// Why the catalog may be old, as a reason that is not final. `None`: it is recent.
+    /// If the catalog may be stale, returns the node-specific reason to give instead of a final
+    /// one. `None`: the catalog is recent.
     pub(crate) fn stale_catalog_reason(&mut self, now: Now) -> Option<DenialKind> {
         self.not_granting_reason(now).or_else(|| {
-            let is_silent = self.lease.is_response_overdue(now.steady, self.catalog.timings());
-            (is_silent || self.catalog.is_outdated()).then_some(DenialKind::NotReady)
+            let is_ack_overdue = self.lease.is_response_overdue(now.steady, self.catalog.timings());
+            (is_ack_overdue || self.catalog.is_outdated()).then_some(DenialKind::NotReady)
         })
     }
 
-    /// Returns a denial that follows from the catalog, unless the catalog may be old.
+    /// Softens a denial that is based on the catalog, if the catalog may be stale.
     pub(crate) fn soften_catalog_denial(&mut self, now: Now, denial: Denial) -> Denial {
         if denial.reason.is_node_specific() {
             return denial;
@@ -26,10 +29,10 @@ impl Grantor {
         self.stale_catalog_reason(now).map_or(denial, Denial::from)
     }
 
-    /// Returns a denial that follows from the leader's answer about some pools, unless a newer
-    /// catalog exists. That catalog may have other pools for the request.
+    /// Softens a denial that is based on the leader's response about some pools, if a newer catalog
+    /// exists. That catalog may have other pools that can serve the request.
     pub(crate) fn soften_allocation_denial(&self, denial: Denial) -> Denial {
-        let is_doubtful = self.catalog.is_outdated() && !denial.reason.is_node_specific();
-        if is_doubtful { DenialKind::NotReady.into() } else { denial }
+        let may_be_stale = self.catalog.is_outdated() && !denial.reason.is_node_specific();
+        if may_be_stale { DenialKind::NotReady.into() } else { denial }
     }
 }

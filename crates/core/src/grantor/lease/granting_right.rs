@@ -1,12 +1,19 @@
-//! Which units a grantor may grant at a moment: all that it holds while its lease runs, only units
-//! with an autonomy while the node is isolated, or none, for a reason that engines are told.
+//! The lease check that the grantor runs before it grants or renews license units for an engine.
+//!
+//! * While the node's lease is valid, the grantor may grant all units that it holds.
+//! * If heartbeats go unacknowledged for longer than a lease, the node is *isolated*. It may then
+//!   grant only units whose *autonomy*, a grace period for partitions, has not run out.
+//! * Otherwise it may grant nothing, and engines get a denial with the reason.
+//!
+//! The checks take `&mut self` because each one also compares the clocks, and records a pause of
+//! the machine if it finds one.
 
 use crate::grantor::Grantor;
 use crate::grantor::message::DenialKind;
 use crate::id::AllocationId;
 use crate::time::Now;
 
-/// Which units a grantor may grant at some moment.
+/// Which units a grantor may grant at a given moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum GrantingRight {
     /// All units that it holds.
@@ -19,11 +26,12 @@ pub(crate) enum GrantingRight {
 }
 
 impl Grantor {
-    /// Whether the grantor would grant units at this moment if it had any: its lease runs, its clocks
-    /// agree, and its ledger does not differ from the others'. This check changes nothing.
+    /// Whether the grantor would grant units at this moment if it had any: its lease is valid, its
+    /// clocks agree, and its replica of the ledger has not diverged. This check changes nothing.
     #[must_use]
     pub fn would_grant(&self, now: Now) -> bool {
         let lease = &self.lease;
+        // `may_grant` records its clock readings, so call it on a copy.
         !lease.is_diverged && lease.local.clone().may_grant(now, self.catalog.timings())
     }
 
@@ -32,24 +40,26 @@ impl Grantor {
     pub fn would_grant_from(&self, now: Now, allocation: AllocationId) -> bool {
         let Some(autonomy_ms) = self.balances.autonomy_of(allocation) else { return false };
         let silent_ms = self.lease.local.clone().silent_ms(now, self.catalog.timings());
-        let may_lend_isolated = || {
+        let may_grant_isolated = || {
             silent_ms.is_some_and(|silent_ms| {
                 self.may_grant(GrantingRight::Isolated { silent_ms }, autonomy_ms)
             })
         };
-        self.would_grant(now) || (!self.lease.is_granting_disabled() && may_lend_isolated())
+        self.would_grant(now) || (!self.lease.is_granting_disabled() && may_grant_isolated())
     }
 
     /// Which units the grantor may grant now.
     pub(crate) fn granting_right(&mut self, now: Now) -> GrantingRight {
         let Some(reason) = self.not_granting_reason(now) else { return GrantingRight::Leased };
         let silent_ms = self.lease.local.silent_ms(now, self.catalog.timings());
-        let Some(silent_ms) = silent_ms.filter(|_| !self.lease.is_granting_disabled()) else {
+        // Without a valid lease, only units with an autonomy may be left to grant.
+        let Some(silent_ms) = silent_ms else { return GrantingRight::Denied(reason) };
+        if self.lease.is_granting_disabled() {
             return GrantingRight::Denied(reason);
-        };
+        }
         let isolated = GrantingRight::Isolated { silent_ms };
-        let may_lend_isolated = self.may_grant(isolated, self.balances.max_autonomy_ms());
-        if may_lend_isolated { isolated } else { GrantingRight::Denied(reason) }
+        let may_grant_isolated = self.may_grant(isolated, self.balances.max_autonomy_ms());
+        if may_grant_isolated { isolated } else { GrantingRight::Denied(reason) }
     }
 
     /// Whether this right includes units with an autonomy of `autonomy_ms`.
@@ -68,8 +78,8 @@ impl Grantor {
         self.no_lease_reason(now).or(self.lease.is_diverged.then_some(DenialKind::NotReady))
     }
 
-    /// Whether the steady clock stood still, and no heartbeat sent after that pause has been
-    /// acknowledged.
+    /// Whether the steady (monotonic) clock stood still, as in a frozen virtual machine, and no
+    /// heartbeat sent after that pause has been acknowledged.
     pub(crate) fn has_unconfirmed_pause(&mut self, now: Now) -> bool {
         self.lease.local.has_unconfirmed_pause(now, self.catalog.timings())
     }
@@ -85,7 +95,9 @@ impl Grantor {
         if self.lease.is_fenced {
             return Some(DenialKind::Quarantined);
         }
-        let was_lending = self.lease.grant_until().is_some();
-        Some(if was_lending { DenialKind::CutOff } else { DenialKind::NotReady })
+        // If a heartbeat of this lease was acknowledged before, the node has lost contact.
+        // Otherwise it is still starting its lease.
+        let was_granting = self.lease.grant_until().is_some();
+        Some(if was_granting { DenialKind::CutOff } else { DenialKind::NotReady })
     }
 }

@@ -1,5 +1,14 @@
-//! The lease as its holder sees it. It counts from when heartbeats were sent, and is checked at
-//! each use.
+//! A node lease as its holder sees it: until when this node may grant license units. The grantor
+//! checks it before every grant and renewal, and `renewal.rs` reports heartbeats to it.
+//!
+//! The lease counts from when the newest acknowledged heartbeat was *sent*, so it ends here before
+//! it ends at the leader. It lasts T(1−ρ) − m, with lease duration T, maximum clock drift ρ and
+//! margin m. With the defaults (10 s, 1 %, 250 ms), a heartbeat that was sent at 1.00 s allows
+//! granting until 10.65 s, however late its acknowledgement arrives.
+//!
+//! Time is measured on the steady (monotonic) clock, which may stand still while a virtual machine
+//! is frozen. The wall clock serves only to detect such a pause. After a pause, the lease is
+//! invalid until a heartbeat that was sent after the pause is acknowledged.
 
 use std::collections::VecDeque;
 
@@ -10,11 +19,12 @@ use crate::time::{Moment, Now, Timings};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LocalLease {
     open: Option<OpenLeaseState>,
-    /// Set if the steady clock stood still, as the wall clock has shown: the number of the newest
-    /// heartbeat sent before the grantor noticed that pause. Nothing is granted until a heartbeat with
-    /// a higher number is acknowledged. Earlier heartbeats prove nothing, because the steady clock
-    /// may still show the time at which they were sent.
+    /// Set after a pause of the steady clock: the sequence number of the newest heartbeat sent
+    /// before the grantor noticed that pause. Nothing is granted until a heartbeat with a higher
+    /// number is acknowledged. Earlier heartbeats prove nothing, because the steady clock may still
+    /// show the time at which they were sent.
     paused_after_seq: Option<u64>,
+    /// Both clocks at the last call of `detect_pause`.
     last_clock_check: Option<Now>,
     /// Both clocks when the newest acknowledged heartbeat was sent.
     last_confirmed: Option<Now>,
@@ -22,7 +32,8 @@ pub(crate) struct LocalLease {
 }
 
 /// Time that the steady clock has missed since the newest acknowledged heartbeat was sent. This
-/// time uses up autonomy, too, because an isolated node has no later heartbeat to count from.
+/// time also uses up the autonomy (the grace period in which an isolated node may keep granting),
+/// because an isolated node has no later heartbeat to count from.
 #[derive(Clone, Copy, Debug, Default)]
 struct MissedTime {
     /// Both clocks when that heartbeat was sent. The wall clock is moved forward by `ms`, so that
@@ -37,13 +48,20 @@ struct OpenLeaseState {
     last_seq: u64,
     /// The number of the newest heartbeat that was answered.
     last_answered_seq: u64,
-    /// Unanswered heartbeats: number, time of sending, and until when an answer would allow
-    /// granting. That end is calculated with the timings known at sending, because a leader that
-    /// knows no newer timings ends the lease by these. Heartbeats are removed when their end has
+    /// Unacknowledged heartbeats, the oldest first. Each is removed when its `grant_until` has
     /// passed, so there are only as many as are sent in the time of a lease.
-    in_flight: VecDeque<(u64, Now, Moment)>,
+    in_flight: VecDeque<SentHeartbeat>,
     /// Until when the newest acknowledged heartbeat allows granting.
     grant_until: Option<Moment>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct SentHeartbeat {
+    seq: u64,
+    sent_at: Now,
+    /// Until when an acknowledgement would allow granting. This is calculated with the timings
+    /// known at sending, because a leader that knows no newer timings ends the lease by these.
+    grant_until: Moment,
 }
 
 impl LocalLease {
@@ -53,12 +71,12 @@ impl LocalLease {
 
     pub(crate) fn start(&mut self, epoch: Epoch) {
         debug_assert!(self.open.is_none(), "the previous lease must have ended");
-        let sent = VecDeque::new();
+
         self.open = Some(OpenLeaseState {
             epoch,
             last_seq: 0,
             last_answered_seq: 0,
-            in_flight: sent,
+            in_flight: VecDeque::new(),
             grant_until: None,
         });
         // The new epoch numbers its heartbeats from 1. If the steady clock stood still, each of
@@ -73,27 +91,33 @@ impl LocalLease {
     /// Whether units may be granted at this moment.
     pub(crate) fn may_grant(&mut self, now: Now, timings: &Timings) -> bool {
         self.detect_pause(now, timings);
-        // `until` was calculated with the timings known when the heartbeat was sent. If the margin
-        // has become larger since, it counts at once, because `detect_pause` already tolerates
-        // longer pauses.
-        let is_within = |sent: Now| now.steady < sent.steady + timings.grant_window_ms();
+        // `grant_until` was calculated with the timings known when the heartbeat was sent. If the
+        // margin has become larger since, it counts at once, because `detect_pause` already
+        // tolerates longer pauses.
+        let is_within_window =
+            |sent_at: Now| now.steady < sent_at.steady + timings.grant_window_ms();
         self.paused_after_seq.is_none()
             && self.grant_until().is_some_and(|until| now.steady < until)
-            && self.last_confirmed.is_some_and(is_within)
+            && self.last_confirmed.is_some_and(is_within_window)
     }
 
     /// How long ago the newest acknowledged heartbeat was sent, including pauses that the steady
     /// clock missed. `None`: no heartbeat of this lease was acknowledged yet.
     pub(crate) fn silent_ms(&mut self, now: Now, timings: &Timings) -> Option<u64> {
         self.detect_pause(now, timings);
-        let sent = self.last_confirmed.filter(|_| self.grant_until().is_some())?;
-        Some(now.steady.since(sent.steady).saturating_add(self.missed_time.ms))
+        let sent_at = self.last_confirmed_in_epoch()?;
+        Some(now.steady.since(sent_at.steady).saturating_add(self.missed_time.ms))
     }
 
-    /// When `silent_ms` reaches `for_ms`.
-    pub(crate) fn silence_deadline(&self, for_ms: u64) -> Option<Moment> {
-        let sent = self.last_confirmed.filter(|_| self.grant_until().is_some())?;
-        Some(sent.steady + for_ms.saturating_sub(self.missed_time.ms))
+    /// When `silent_ms` reaches `duration_ms`.
+    pub(crate) fn silence_deadline(&self, duration_ms: u64) -> Option<Moment> {
+        let sent_at = self.last_confirmed_in_epoch()?;
+        Some(sent_at.steady + duration_ms.saturating_sub(self.missed_time.ms))
+    }
+
+    /// Like `last_confirmed`, but `None` if that heartbeat belongs to an earlier lease.
+    fn last_confirmed_in_epoch(&self) -> Option<Now> {
+        if self.grant_until().is_some() { self.last_confirmed } else { None }
     }
 
     /// Whether to send a heartbeat now, because no heartbeat sent so far can confirm the lease
@@ -115,7 +139,7 @@ impl LocalLease {
 
     /// When the newest acknowledged heartbeat was sent.
     pub(crate) fn confirmed_at(&self) -> Option<Moment> {
-        self.last_confirmed.map(|sent| sent.steady)
+        self.last_confirmed.map(|sent_at| sent_at.steady)
     }
 
     /// Whether a heartbeat may still get an answer that extends the lease.
@@ -128,8 +152,9 @@ impl LocalLease {
     pub(crate) fn record_sent(&mut self, now: Now, timings: &Timings) -> Option<(Epoch, u64, u64)> {
         let open = self.open.as_mut()?;
         open.last_seq += 1;
-        open.in_flight.push_back((open.last_seq, now, now.steady + timings.grant_window_ms()));
-        while open.in_flight.front().is_some_and(|(.., until)| *until <= now.steady) {
+        let grant_until = now.steady + timings.grant_window_ms();
+        open.in_flight.push_back(SentHeartbeat { seq: open.last_seq, sent_at: now, grant_until });
+        while open.in_flight.front().is_some_and(|oldest| oldest.grant_until <= now.steady) {
             open.in_flight.pop_front();
         }
         Some((open.epoch, open.last_seq, open.last_answered_seq))
@@ -144,48 +169,52 @@ impl LocalLease {
 
     /// When this heartbeat was sent, if its answer would still extend the lease.
     pub(crate) fn sent_at(&self, seq: u64) -> Option<Moment> {
-        let mut sent = self.open.as_ref()?.in_flight.iter();
-        sent.find(|(sent, ..)| *sent == seq).map(|(_, sent, _)| sent.steady)
+        let in_flight = &self.open.as_ref()?.in_flight;
+        let heartbeat = in_flight.iter().find(|heartbeat| heartbeat.seq == seq)?;
+        Some(heartbeat.sent_at.steady)
     }
 
-    /// Records that a heartbeat was committed, and that the lease is live. The grantor may grant units
-    /// until T(1−ρ) − m after it *sent* that heartbeat.
+    /// Records that a heartbeat was committed, and that the lease is live. The grantor may grant
+    /// units until T(1−ρ) − m after it *sent* that heartbeat.
     pub(crate) fn acknowledge(&mut self, seq: u64) {
         let Some(open) = &mut self.open else { return };
-        let known = open.in_flight.iter().find(|(sent, ..)| *sent == seq).copied();
-        let Some((_, sent, until)) = known else { return };
-        open.in_flight.retain(|(sent, ..)| *sent > seq);
-        open.grant_until = Some(until);
-        if self.paused_after_seq.is_some_and(|after| seq > after) {
+        let heartbeat = open.in_flight.iter().find(|heartbeat| heartbeat.seq == seq).copied();
+        let Some(SentHeartbeat { sent_at, grant_until, .. }) = heartbeat else { return };
+        // Drop older heartbeats, too, so that their late acknowledgements can't shorten the lease.
+        open.in_flight.retain(|heartbeat| heartbeat.seq > seq);
+        open.grant_until = Some(grant_until);
+        if self.paused_after_seq.is_some_and(|paused_after| seq > paused_after) {
             self.paused_after_seq = None;
         }
-        if self.last_confirmed.is_none_or(|known| known.steady < sent.steady) {
-            self.last_confirmed = Some(sent);
-            self.missed_time = MissedTime { since: Some(sent), ms: 0 };
+        if self.last_confirmed.is_none_or(|previous| previous.steady < sent_at.steady) {
+            self.last_confirmed = Some(sent_at);
+            self.missed_time = MissedTime { since: Some(sent_at), ms: 0 };
         }
     }
 
-    /// Notices pauses of the machine that the steady clock did not count. There was such a pause if
+    /// Detects pauses of the machine that the steady clock did not count. There was such a pause if
     /// the wall clock ran ahead of the steady clock by more than the margin and the difference of
     /// their rates. Both clocks are compared with the last check, and with the heartbeat that the
-    /// lease rests on, because several short pauses may add up.
+    /// lease is based on, because several short pauses may add up.
     fn detect_pause(&mut self, now: Now, timings: &Timings) {
         // If the wall clock was set back, set the earlier readings back, too. Otherwise the step
         // would hide a later pause of the same length.
-        let sent =
-            self.open.iter_mut().flat_map(|open| &mut open.in_flight).map(|(_, known, _)| known);
-        for known in self.last_confirmed.iter_mut().chain(sent).chain(&mut self.missed_time.since) {
-            let passed_ms = i64::try_from(now.steady.since(known.steady)).unwrap_or(i64::MAX);
-            known.wall_ms = known.wall_ms.min(now.wall_ms.saturating_sub(passed_ms));
+        let in_flight = self.open.iter_mut().flat_map(|open| &mut open.in_flight);
+        let send_times = in_flight.map(|heartbeat| &mut heartbeat.sent_at);
+        let readings =
+            self.last_confirmed.iter_mut().chain(send_times).chain(&mut self.missed_time.since);
+        for reading in readings {
+            let elapsed_ms = i64::try_from(now.steady.since(reading.steady)).unwrap_or(i64::MAX);
+            reading.wall_ms = reading.wall_ms.min(now.wall_ms.saturating_sub(elapsed_ms));
         }
-        let has_stood_still = |past: Option<Now>| {
+        let was_paused_since = |past: Option<Now>| {
             past.is_some_and(|past| was_steady_clock_paused(past, now, timings))
         };
-        // Note a pause since the confirmed heartbeat only once. Otherwise each check would demand a
-        // later heartbeat, and no answer would be enough.
-        let is_noticed = self.paused_after_seq.is_some();
-        if has_stood_still(self.last_clock_check)
-            || (!is_noticed && has_stood_still(self.last_confirmed))
+        // Record a pause since the confirmed heartbeat only once. Otherwise each check would demand
+        // a later heartbeat, and no answer would be enough.
+        let is_pause_recorded = self.paused_after_seq.is_some();
+        if was_paused_since(self.last_clock_check)
+            || (!is_pause_recorded && was_paused_since(self.last_confirmed))
         {
             self.paused_after_seq = Some(self.open.as_ref().map_or(0, |open| open.last_seq));
         }
@@ -198,11 +227,12 @@ impl MissedTime {
     /// Adds what the steady clock has missed since the last call, if that is more than clock errors
     /// explain.
     fn accumulate(&mut self, now: Now, timings: &Timings) {
-        let since =
-            self.since.as_mut().filter(|since| was_steady_clock_paused(**since, now, timings));
-        let Some(since) = since else { return };
-        let passed_ms = i64::try_from(now.steady.since(since.steady)).unwrap_or(i64::MAX);
-        let missed_ms = now.wall_ms.saturating_sub(since.wall_ms).saturating_sub(passed_ms);
+        let Some(since) = &mut self.since else { return };
+        if !was_steady_clock_paused(*since, now, timings) {
+            return;
+        }
+        let elapsed_ms = i64::try_from(now.steady.since(since.steady)).unwrap_or(i64::MAX);
+        let missed_ms = now.wall_ms.saturating_sub(since.wall_ms).saturating_sub(elapsed_ms);
         since.wall_ms = since.wall_ms.saturating_add(missed_ms);
         self.ms = self.ms.saturating_add(missed_ms.unsigned_abs());
     }
@@ -211,8 +241,8 @@ impl MissedTime {
 /// Whether more time has passed on the wall clock than the steady clock and its errors explain.
 fn was_steady_clock_paused(past: Now, now: Now, timings: &Timings) -> bool {
     let wall_ms = now.wall_ms.saturating_sub(past.wall_ms);
-    let passed_ms = timings.extend_for_drift(now.steady.since(past.steady));
-    let explained_ms = passed_ms.saturating_add(timings.margin_ms);
+    let elapsed_ms = timings.extend_for_drift(now.steady.since(past.steady));
+    let explained_ms = elapsed_ms.saturating_add(timings.margin_ms);
     wall_ms > i64::try_from(explained_ms).unwrap_or(i64::MAX)
 }
 
@@ -226,84 +256,85 @@ mod tests {
     }
 
     fn open() -> LocalLease {
-        let mut tenure = LocalLease::default();
-        tenure.start(Epoch(1));
-        tenure
+        let mut lease = LocalLease::default();
+        lease.start(Epoch(1));
+        lease
     }
 
     #[test]
-    fn the_right_to_lend_counts_from_the_sending_of_the_heartbeat() {
+    fn the_right_to_grant_counts_from_the_sending_of_the_heartbeat() {
         let timings = Timings::default();
-        let mut tenure = open();
-        assert!(!tenure.may_grant(at(0), &timings), "no heartbeat was acknowledged yet");
-        tenure.record_sent(at(1_000), &timings);
-        tenure.acknowledge(1);
+        let mut lease = open();
+        assert!(!lease.may_grant(at(0), &timings), "no heartbeat was acknowledged yet");
+        lease.record_sent(at(1_000), &timings);
+        lease.acknowledge(1);
         let end = 1_000 + timings.grant_window_ms();
-        assert!(tenure.may_grant(at(end - 1), &timings));
-        assert!(!tenure.may_grant(at(end), &timings));
+        assert!(lease.may_grant(at(end - 1), &timings));
+        assert!(!lease.may_grant(at(end), &timings));
     }
 
     #[test]
     fn a_late_acknowledgement_never_shortens_the_lease() {
         let timings = Timings::default();
-        let mut tenure = open();
-        tenure.record_sent(at(1_000), &timings);
-        tenure.record_sent(at(2_000), &timings);
-        tenure.acknowledge(2);
-        tenure.acknowledge(1);
-        assert_eq!(tenure.grant_until(), Some(Moment(2_000 + timings.grant_window_ms())));
+        let mut lease = open();
+        lease.record_sent(at(1_000), &timings);
+        lease.record_sent(at(2_000), &timings);
+        lease.acknowledge(2);
+        lease.acknowledge(1);
+        assert_eq!(lease.grant_until(), Some(Moment(2_000 + timings.grant_window_ms())));
     }
 
-    /// The grantor remembers each heartbeat whose answer could still extend the lease. Regression: it
-    /// remembered only the newest 32. If a commit took longer than sending 32 heartbeats, no answer
-    /// ever counted, and the node never got a lease.
+    /// The grantor remembers each heartbeat whose answer could still extend the lease. Regression:
+    /// it remembered only the newest 32. If a commit took longer than sending 32 heartbeats, no
+    /// answer ever counted, and the node never got a lease.
     #[test]
     fn an_answer_counts_even_if_a_hundred_later_heartbeats_were_sent() {
         let timings = Timings { heartbeat_ms: 10, ..Timings::default() };
-        let mut tenure = open();
+        let mut lease = open();
         for heartbeat in 0..100 {
-            tenure.record_sent(at(1_000 + 10 * heartbeat), &timings);
+            lease.record_sent(at(1_000 + 10 * heartbeat), &timings);
         }
-        assert_eq!(tenure.sent_at(1), Some(Moment(1_000)));
-        tenure.acknowledge(1);
-        assert!(tenure.may_grant(at(2_000), &timings));
-        tenure.record_sent(at(1_990 + timings.grant_window_ms()), &timings);
-        let known = tenure.open.as_ref().unwrap().in_flight.len();
-        assert_eq!(known, 1, "an answer to an older heartbeat would come too late");
+        assert_eq!(lease.sent_at(1), Some(Moment(1_000)));
+        lease.acknowledge(1);
+        assert!(lease.may_grant(at(2_000), &timings));
+        lease.record_sent(at(1_990 + timings.grant_window_ms()), &timings);
+        let in_flight = lease.open.as_ref().unwrap().in_flight.len();
+        assert_eq!(in_flight, 1, "an answer to an older heartbeat would come too late");
     }
 
     #[test]
-    fn a_wall_clock_that_ran_ahead_stops_lending_until_a_later_heartbeat_is_acknowledged() {
+    fn a_wall_clock_that_ran_ahead_stops_granting_until_a_later_heartbeat_is_acknowledged() {
         let timings = Timings::default();
-        let mut tenure = open();
-        tenure.record_sent(at(1_000), &timings);
-        tenure.acknowledge(1);
-        assert!(tenure.may_grant(at(1_100), &timings));
-        tenure.record_sent(at(1_150), &timings);
+        let mut lease = open();
+        lease.record_sent(at(1_000), &timings);
+        lease.acknowledge(1);
+        assert!(lease.may_grant(at(1_100), &timings));
+        lease.record_sent(at(1_150), &timings);
         let jumped = Now { steady: Moment(1_200), wall_ms: at(1_200).wall_ms + 60_000 };
-        assert!(!tenure.may_grant(jumped, &timings));
-        tenure.acknowledge(2);
-        assert!(!tenure.may_grant(jumped, &timings), "heartbeat 2 was sent before the jump");
+        assert!(!lease.may_grant(jumped, &timings));
+        lease.acknowledge(2);
+        assert!(!lease.may_grant(jumped, &timings), "heartbeat 2 was sent before the jump");
         let later = Now { steady: Moment(1_300), wall_ms: jumped.wall_ms + 100 };
-        tenure.record_sent(later, &timings);
-        tenure.acknowledge(3);
-        assert!(tenure.may_grant(later, &timings));
+        lease.record_sent(later, &timings);
+        lease.acknowledge(3);
+        assert!(lease.may_grant(later, &timings));
     }
 
     /// The wall clock may run ahead of the steady clock by as much as ρ explains. Regression: a
-    /// steady clock was slow by ρ, and the grantor checked it rarely. The wall clock had run ahead by
-    /// more than the margin, so the grantor waited for a confirmation. Each further check demanded a
-    /// later heartbeat, and the wait did not end.
+    /// steady clock was slow by ρ, and the grantor checked it rarely. The wall clock had run ahead
+    /// by more than the margin, so the grantor waited for a confirmation. Each further check
+    /// demanded a later heartbeat, and the wait did not end.
     #[test]
     fn a_slow_steady_clock_is_not_taken_for_a_pause() {
         let timings = Timings { clock_drift_ppm: 60_000, margin_ms: 20, ..Timings::default() };
-        let mut tenure = open();
-        tenure.record_sent(at(1_000), &timings);
-        tenure.acknowledge(1);
+        let mut lease = open();
+        lease.record_sent(at(1_000), &timings);
+        lease.acknowledge(1);
         for seconds in 0..9 {
-            let (steady_ms, true_ms) = (seconds * 944, seconds * 1_000);
+            let steady_ms = seconds * 944;
+            let true_ms = seconds * 1_000;
             let now = Now { steady: Moment(1_000 + steady_ms), ..at(1_000 + true_ms) };
-            assert!(tenure.may_grant(now, &timings), "after {seconds} s");
+            assert!(lease.may_grant(now, &timings), "after {seconds} s");
         }
     }
 
@@ -313,17 +344,17 @@ mod tests {
     #[test]
     fn pauses_below_the_margin_add_up() {
         let timings = Timings::default();
-        let mut tenure = open();
-        tenure.record_sent(at(1_000), &timings);
-        tenure.acknowledge(1);
+        let mut lease = open();
+        lease.record_sent(at(1_000), &timings);
+        lease.acknowledge(1);
         let mut now = at(1_000);
-        let mut may_lend = Vec::new();
+        let mut may_grant = Vec::new();
         for _ in 0..3 {
             now.steady = now.steady + 10;
             now.wall_ms += 10 + 100; // paused for 100 ms
-            may_lend.push(tenure.may_grant(now, &timings));
+            may_grant.push(lease.may_grant(now, &timings));
         }
-        assert_eq!(may_lend, [true, true, false]);
+        assert_eq!(may_grant, [true, true, false]);
     }
 
     /// A pause counts in full, even if the wall clock was set back before. Regression: the wall
@@ -333,33 +364,33 @@ mod tests {
     fn a_small_step_back_of_the_wall_clock_does_not_hide_a_later_pause() {
         let timings = Timings::default();
         let step_ms = i64::try_from(timings.margin_ms * 9 / 10).unwrap();
-        let mut tenure = open();
-        tenure.record_sent(at(1_000), &timings);
-        tenure.acknowledge(1);
+        let mut lease = open();
+        lease.record_sent(at(1_000), &timings);
+        lease.acknowledge(1);
         let mut now = at(1_100);
-        let mut may_lend = Vec::new();
+        let mut may_grant = Vec::new();
         for by_ms in [-step_ms, step_ms, step_ms] {
             now.wall_ms += by_ms;
-            may_lend.push(tenure.may_grant(now, &timings));
+            may_grant.push(lease.may_grant(now, &timings));
         }
-        assert_eq!(may_lend, [true, true, false]);
+        assert_eq!(may_grant, [true, true, false]);
     }
 
     #[test]
     fn a_pause_is_noticed_though_the_wall_clock_was_set_back_before() {
         let timings = Timings::default();
-        let mut tenure = open();
-        tenure.record_sent(at(1_000), &timings);
-        tenure.acknowledge(1);
-        assert!(tenure.may_grant(at(1_000), &timings));
+        let mut lease = open();
+        lease.record_sent(at(1_000), &timings);
+        lease.acknowledge(1);
+        assert!(lease.may_grant(at(1_000), &timings));
         let set_back = |ms: u64| Now { wall_ms: at(ms).wall_ms - 60_000, ..at(ms) };
-        assert!(tenure.may_grant(set_back(1_100), &timings));
+        assert!(lease.may_grant(set_back(1_100), &timings));
         let mut now = set_back(1_100);
-        let mut may_lend = true;
+        let mut may_grant = true;
         for _ in 0..3 {
             now.wall_ms += 100;
-            may_lend = tenure.may_grant(now, &timings);
+            may_grant = lease.may_grant(now, &timings);
         }
-        assert!(!may_lend);
+        assert!(!may_grant);
     }
 }

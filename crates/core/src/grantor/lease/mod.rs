@@ -1,5 +1,5 @@
-//! Whether this node may grant anything: its lease, the clocks on which the lease is counted, and
-//! the catalog, which has the timings.
+//! Decides whether this node may grant license units at all: its lease, the clocks on which the
+//! lease is measured, and the catalog (the cluster-wide configuration), which has the timings.
 
 pub(super) mod catalog;
 mod freshness;

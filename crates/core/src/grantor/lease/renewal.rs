@@ -1,7 +1,14 @@
-//! Opens the grantor's lease, renews it with heartbeats, and drops it when the ledger has ended it.
+//! The client side of the node lease protocol. The grantor (the part of a node that grants license
+//! units to engines) opens a lease at the leader, renews it with heartbeats, and drops all its
+//! units when the lease ends. `local_lease.rs` calculates until when the lease is valid.
+//!
+//! Each lease has an *epoch*, a number that only rises. A request for a new lease names the epoch
+//! that it replaces, like a compare-and-swap, so a late or duplicate request ends nothing.
+//!
+//! The leader's responses carry a *view*: the lease and the units of this node according to the
+//! *ledger*, the Raft-replicated state machine. [`Grantor::on_view`] applies it.
 
 use crate::grantor::Grantor;
-use crate::grantor::calls::checkout_table::CheckoutTable;
 use crate::grantor::invariant::GrantorInvariantError;
 use crate::grantor::lease::local_lease::LocalLease;
 use crate::grantor::message::{
@@ -14,45 +21,54 @@ use crate::ledger::NodeView;
 use crate::ledger::command::Command;
 use crate::time::{Moment, Now, Timings};
 
-/// While another process of this node has the lease, the pause between attempts to open one doubles
+/// While another process of this node has the lease, the delay between attempts to open one doubles
 /// this many times, up to 2.4 s.
 const MAX_BACKOFF_DOUBLINGS: u32 = 4;
-/// The pause between a failed heartbeat and the next one.
+/// The delay between a failed heartbeat and the next one.
 const HEARTBEAT_RETRY_MS: u64 = 250;
 
 /// What a grantor knows about its lease, and when to open or renew it.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseRenewer {
     pub(crate) local: LocalLease,
+    /// The highest epoch of this node that the grantor has seen.
     newest_epoch: Epoch,
-    /// The newest epoch that has ended, or that this process has asked to replace. The grantor accepts
-    /// only later epochs.
+    /// The newest epoch that has ended, or that this process has asked to replace. The grantor
+    /// accepts only later epochs.
     closed_epoch: Epoch,
     /// The version of the newest view that was applied.
     view_version: u64,
-    /// The ledger version up to which the tills contain all that this node holds. 0 without a
-    /// lease.
+    /// The ledger version up to which the pool balances contain all that this node holds. 0 without
+    /// a lease.
     pub(crate) synced_version: u64,
     /// Set when this grantor has given up its lease for good.
     pub(crate) is_retired: bool,
     /// An operator blocks this node from opening leases.
     pub(crate) is_fenced: bool,
-    /// The grantor has dropped the units of its last lease, and the ledger does not know that yet. The
-    /// next request for a lease tells the ledger: see `dropped` in `steward/overdue.rs`.
+    /// The grantor has dropped the units of its last lease, and the ledger does not know that yet.
+    /// The next request for a lease tells the ledger: see `lapse_dropped_allocations` in
+    /// `allocator/due_commands.rs`.
     has_unreported_drop: bool,
     /// This node's ledger is known to differ from the others'.
     pub(crate) is_diverged: bool,
     /// How many times in a row the leader refused a lease because another process of this node has
     /// one.
     open_refusals: u32,
-    /// When this process started with a ledger that was restored to an earlier state, and the
-    /// longest TTL since that state. Nothing is granted until every checkout that the ledger has
-    /// lost must have ended.
-    restored: Option<(Moment, u64)>,
+    /// Set if this process started with a ledger that was restored to an earlier state. Nothing is
+    /// granted until every checkout that the ledger has lost must have ended.
+    restored: Option<RestoreWait>,
     next_open_at: Moment,
     next_heartbeat_at: Moment,
     /// When to send a heartbeat before `next_heartbeat_at`, because its answer brings a newer view.
     early_heartbeat_at: Option<Moment>,
+}
+
+/// The wait for checkouts that a restored ledger has lost.
+#[derive(Clone, Copy, Debug)]
+struct RestoreWait {
+    started_at: Moment,
+    /// The longest checkout TTL that was in force since the restored state.
+    longest_ttl_ms: u64,
 }
 
 impl LeaseRenewer {
@@ -65,7 +81,8 @@ impl LeaseRenewer {
         self.local.grant_until()
     }
 
-    /// Whether the grantor grants nothing at all, not even units with an autonomy.
+    /// Whether the grantor grants nothing at all, not even units with an autonomy (a grace period
+    /// during which an isolated node may keep granting them).
     pub(crate) fn is_granting_disabled(&self) -> bool {
         self.is_diverged || self.is_fenced || self.is_retired
     }
@@ -76,22 +93,24 @@ impl LeaseRenewer {
         timings: &Timings,
         autonomy_ms: u64,
     ) -> Option<Moment> {
-        let for_ms = timings.isolated_grant_window_ms(autonomy_ms);
-        self.local.silence_deadline(for_ms).filter(|_| !self.is_granting_disabled())
+        if self.is_granting_disabled() {
+            return None;
+        }
+        self.local.silence_deadline(timings.isolated_grant_window_ms(autonomy_ms))
     }
 
     /// Whether a leader has confirmed a recent heartbeat.
     pub(crate) fn has_leader(&self, now: Moment, timings: &Timings) -> bool {
-        let confirmed = self.local.confirmed_at();
-        confirmed.is_some_and(|at| now.since(at) <= timings.heartbeat_ms.saturating_mul(2))
+        let confirmed_at = self.local.confirmed_at();
+        confirmed_at.is_some_and(|at| now.since(at) <= timings.heartbeat_ms.saturating_mul(2))
     }
 
     /// Whether heartbeats have gone unanswered for longer than a lost one and a slow commit
     /// explain. Nodes start an election if a leader is slower than `election_max_ms`.
     pub(crate) fn is_response_overdue(&self, now: Moment, timings: &Timings) -> bool {
-        let usual_ms =
+        let max_normal_ms =
             timings.heartbeat_ms.saturating_mul(2).saturating_add(timings.election_max_ms);
-        self.local.confirmed_at().is_none_or(|at| now.since(at) > usual_ms)
+        self.local.confirmed_at().is_none_or(|at| now.since(at) > max_normal_ms)
     }
 
     /// Whether another process of this node has a lease.
@@ -101,8 +120,8 @@ impl LeaseRenewer {
 
     /// Until when the grantor waits for the end of checkouts that a restored ledger has lost.
     pub(crate) fn restore_wait_until(&self, promised: &Timings) -> Option<Moment> {
-        self.restored
-            .map(|(at, longest_ttl_ms)| at + promised.wait_after_restore_ms(longest_ttl_ms))
+        let RestoreWait { started_at, longest_ttl_ms } = self.restored?;
+        Some(started_at + promised.wait_after_restore_ms(longest_ttl_ms))
     }
 
     pub(crate) fn next_wake(&self) -> Moment {
@@ -132,7 +151,7 @@ impl LeaseRenewer {
     /// When to send a heartbeat early. `None` while another heartbeat is unanswered, because each
     /// heartbeat costs a commit, and would delay a slow leader further.
     fn early_heartbeat_at(&self) -> Option<Moment> {
-        self.early_heartbeat_at.filter(|_| !self.local.has_heartbeat_in_flight())
+        if self.local.has_heartbeat_in_flight() { None } else { self.early_heartbeat_at }
     }
 
     fn is_heartbeat_due(&self, now: Moment) -> bool {
@@ -140,9 +159,9 @@ impl LeaseRenewer {
         is_early || self.next_heartbeat_at <= now || self.local.needs_heartbeat()
     }
 
-    /// Plans the next attempt to open a lease, because another process of this node has one. The
-    /// pause doubles each time, so that two processes with one node id cause the other nodes little
-    /// work.
+    /// Schedules the next attempt to open a lease, because another process of this node has one.
+    /// The delay doubles each time, so that two processes with one node id cause the other nodes
+    /// little work.
     fn back_off_for_other_process(&mut self, now: Moment) {
         self.next_open_at = now + (RETRY_DELAY_MS << self.open_refusals.min(MAX_BACKOFF_DOUBLINGS));
         self.open_refusals = self.open_refusals.saturating_add(1);
@@ -196,13 +215,14 @@ impl LeaseRenewer {
     }
 
     pub(crate) fn check_invariants(&self) -> Result<(), GrantorInvariantError> {
-        let (newest, known) = (self.newest_epoch, self.synced_version);
+        let newest = self.newest_epoch;
+        let view_version = self.synced_version;
         match self.epoch() {
             Some(epoch) if epoch > newest || epoch <= self.closed_epoch => {
                 Err(GrantorInvariantError::WrongEpoch { epoch, newest, closed: self.closed_epoch })
             }
-            None if known > 0 => {
-                Err(GrantorInvariantError::UnitsWithoutLease { view_version: known })
+            None if view_version > 0 => {
+                Err(GrantorInvariantError::UnitsWithoutLease { view_version })
             }
             Some(_) | None => Ok(()),
         }
@@ -221,24 +241,24 @@ impl LeaseRenewer {
 }
 
 impl Grantor {
-    /// Handles the answer to an opening. `None`: it is unknown whether a lease was opened.
-    pub(crate) fn on_open_response(&mut self, now: Now, answer: Option<OpenLeaseResponse>) {
+    /// Handles the response to a request for a lease. `None`: it is unknown whether a lease was
+    /// opened.
+    pub(crate) fn on_open_response(&mut self, now: Now, response: Option<OpenLeaseResponse>) {
         self.lease.next_open_at = now.steady + RETRY_DELAY_MS;
         // A lease that was opened after a change of the catalog must follow that change. So the
-        // grantor accepts the lease only when its own ledger has delivered that catalog. Until then it
-        // asks again, and gets the same lease.
-        let is_catalog_known = |it: &OpenLeaseResponse| {
-            let is_opened = matches!(it.outcome, OpenLeaseOutcome::Opened(_));
-            !is_opened || it.view.catalog_version <= self.catalog.version()
+        // grantor accepts the lease only when its own ledger has delivered that catalog. Until then
+        // it retries, and gets the same lease.
+        let is_catalog_known = |response: &OpenLeaseResponse| {
+            let is_opened = matches!(response.outcome, OpenLeaseOutcome::Opened(_));
+            !is_opened || response.view.catalog_version <= self.catalog.version()
         };
-        let Some(OpenLeaseResponse { outcome: opening, view }) = answer.filter(is_catalog_known)
-        else {
+        let Some(OpenLeaseResponse { outcome, view }) = response.filter(is_catalog_known) else {
             self.on_tick(now);
             return;
         };
         self.lease.observe_epoch(view.newest_epoch);
         self.lease.has_unreported_drop = false;
-        match opening {
+        match outcome {
             OpenLeaseOutcome::Opened(epoch) if self.lease.may_accept(epoch) => {
                 self.lease.open(now.steady, epoch);
                 self.operations.reset_for_new_epoch();
@@ -252,12 +272,14 @@ impl Grantor {
         self.on_tick(now);
     }
 
-    /// The lease has ended, so the grantor drops all that it held. Engines show their receipts again.
+    /// Drops all units and checkouts, because the lease has ended. Running checkouts are recovered
+    /// when engines present their receipts again.
     pub(crate) fn on_lease_ended(&mut self, now: Now) {
         self.lease.close(now.steady);
         self.balances.clear();
-        self.discarded_checkouts =
-            Some(std::mem::take(&mut self.checkouts)).filter(CheckoutTable::is_large);
+        // A large table takes long to free, so the caller does that: see `take_discarded`.
+        let checkouts = std::mem::take(&mut self.checkouts);
+        self.discarded_checkouts = checkouts.is_large().then_some(checkouts);
         self.operations.clear();
         self.headroom.clear();
         self.merges.clear();
@@ -266,51 +288,55 @@ impl Grantor {
         }
         self.queue.mark_all_unreported();
         for id in self.moves.partly_here() {
-            // This claim names only the missing lines of its checkout. The other lines were here,
-            // and are gone with the lease. So the engine must show its whole receipt again.
+            // This move names only the missing lines of its checkout. The other lines were here,
+            // and are gone with the lease. So the engine must present its whole receipt again.
             self.abort_move(id, &DenialKind::NotReady.into());
         }
         self.moves.reset_for_new_epoch();
     }
 
-    /// Stops granting and renewing for good. Engines show their receipts at other nodes. Returns
+    /// Stops granting and renewing for good. Engines present their receipts at other nodes. Returns
     /// the command that ends the lease in the ledger, if there is one.
     pub fn retire(&mut self, now: Now) -> Option<Command> {
         self.drain(now);
-        let (node, mut used) = (self.config.node, self.balances.lines_in_use());
+        let node = self.config.node;
+        let mut used = self.balances.lines_in_use();
         used.extend(self.units_being_merged());
-        let close = self.lease.epoch().map(|epoch| Command::CloseLease { node, epoch, used });
+        let close_command =
+            self.lease.epoch().map(|epoch| Command::CloseLease { node, epoch, used });
         self.lease.is_retired = true;
         self.on_lease_ended(now);
         self.abort_all_moves(DenialKind::Draining);
-        close
+        close_command
     }
 
-    /// Notes that the ledger was restored to an earlier state, and has lost the checkouts granted
-    /// after that state. From now on, nothing is granted for TTL(1+ρ) + m. After that time, all
-    /// lost checkouts must have ended.
+    /// Records that the ledger was restored to an earlier state, and has lost the checkouts granted
+    /// after that state. From this call on, nothing is granted for TTL(1+ρ) + m: a checkout's
+    /// lifetime, extended by clock drift and a margin. After that time, all lost checkouts must
+    /// have ended.
     ///
     /// The ledger has also lost later changes of the timings. So TTL is `longest_ttl_ms`, unless
     /// the ledger's is longer. Leases and autonomies don't count, because the only node that had
     /// them has stopped, and they never lengthen a checkout.
     pub fn on_restored(&mut self, now: Now, longest_ttl_ms: u64) {
-        self.lease.restored = Some((now.steady, longest_ttl_ms));
+        self.lease.restored = Some(RestoreWait { started_at: now.steady, longest_ttl_ms });
     }
 
-    /// Handles the result of comparing ledgers. `differs`: this node's ledger does not match those
-    /// of a majority. While it differs, it can't be relied on, and this grantor grants and renews
-    /// nothing. Engines show their receipts at other nodes, which take over the running checkouts.
-    /// Idle units go back to the reserve.
+    /// Handles the result of comparing ledgers. `is_diverged`: this node's ledger does not match
+    /// those of a majority. While it differs, it can't be relied on, and this grantor grants and
+    /// renews nothing. Engines present their receipts at other nodes, which take over the running
+    /// checkouts. Idle units go back to the cluster's unallocated reserve.
     ///
     /// If ledgers really differ, they never agree again. But there are apparent differences, which
     /// end. After a start, a node reads its log again, and compares its ledger with the heartbeats
     /// in that log. If all nodes have skipped a log entry on an operator's order, heartbeats from
     /// before the skip differ, and later ones agree.
-    pub fn on_ledger_compared(&mut self, now: Now, differs: bool) {
-        if std::mem::replace(&mut self.lease.is_diverged, differs) == differs {
+    pub fn on_ledger_compared(&mut self, now: Now, is_diverged: bool) {
+        if self.lease.is_diverged == is_diverged {
             return;
         }
-        if differs {
+        self.lease.is_diverged = is_diverged;
+        if is_diverged {
             self.deny_all_waiters(now.steady, DenialKind::NotReady);
             self.abort_all_moves(DenialKind::NotReady);
         }
@@ -319,12 +345,12 @@ impl Grantor {
 
     /// Asks for a lease or renews it, if that is due.
     pub(crate) fn open_or_renew_lease(&mut self, now: Now) {
-        // `not_granting_reason` checks the clocks. Call it here, too, so that a pause is noticed even
-        // if no engine sends a request.
+        // `not_granting_reason` checks the clocks. Call it here, too, so that a pause is noticed
+        // even if no engine sends a request.
         let _ = self.not_granting_reason(now);
         if self.lease.epoch().is_none() {
-            let known = (self.catalog.version() > 0).then(|| self.catalog.promised());
-            if let Some(after) = self.lease.epoch_to_replace(now.steady, known.as_ref()) {
+            let promised = (self.catalog.version() > 0).then(|| self.catalog.promised());
+            if let Some(after) = self.lease.epoch_to_replace(now.steady, promised.as_ref()) {
                 self.send_peer_request(PeerRequest::OpenLease { after });
             }
         } else if self.lease.is_heartbeat_due(now.steady) {
@@ -339,55 +365,54 @@ impl Grantor {
         self.headroom.schedule_idle_return();
         self.wall_clock.observe(now);
         let report = self.build_report();
-        if let Some((epoch, seq, heard)) = self.lease.local.record_sent(now, &timings) {
+        if let Some((epoch, seq, last_answered_seq)) = self.lease.local.record_sent(now, &timings) {
             let since = self.lease.synced_version;
             let report = Box::new(report);
             self.send_peer_request(PeerRequest::Heartbeat {
                 epoch,
                 seq,
-                last_answered_seq: heard,
+                last_answered_seq,
                 since,
                 report,
             });
         }
     }
 
-    /// Handles the answer to a heartbeat. `None`: no answer came.
+    /// Handles the response to a heartbeat. `None`: no response arrived.
     pub(crate) fn on_heartbeat_response(
         &mut self,
         now: Now,
         epoch: Epoch,
         seq: u64,
-        answer: Option<HeartbeatAck>,
+        response: Option<HeartbeatAck>,
     ) {
         if self.lease.epoch() != Some(epoch) {
             return;
         }
-        match answer {
-            Some(answer) if answer.live => {
+        match response {
+            Some(response) if response.live => {
                 self.lease.local.record_response(seq);
                 if let Some(sent_at) = self.lease.local.sent_at(seq) {
                     self.operations.on_leader_answered(now.steady, sent_at);
                 }
-                // While this node was isolated, the ledger may have frozen some of its units. This
-                // heartbeat does not renew frozen units, so it counts only once the grantor knows
-                // which units are frozen. If the grantor does not know that yet, `on_view` learns it
-                // from the answer's view.
-                let is_known = self.lease.synced_version >= answer.view.partial_freeze_version;
-                if is_known && answer.is_renewed {
+                // While this node was isolated, the ledger may have frozen some of its units, so
+                // that no node may grant them. This heartbeat does not renew frozen units, so it
+                // counts only once the grantor knows which units are frozen. If the grantor does
+                // not know that yet, `on_view` learns it from the answer's view.
+                let freeze_version = response.view.partial_freeze_version;
+                let knew_of_freeze = self.lease.synced_version >= freeze_version;
+                if knew_of_freeze && response.is_renewed {
                     self.lease.local.acknowledge(seq);
                 }
-                self.on_view(now, &answer.view);
-                if !is_known
-                    && answer.is_renewed
-                    && self.lease.synced_version >= answer.view.partial_freeze_version
-                {
+                self.on_view(now, &response.view);
+                let knows_of_freeze = self.lease.synced_version >= freeze_version;
+                if !knew_of_freeze && knows_of_freeze && response.is_renewed {
                     self.lease.local.acknowledge(seq);
                 }
             }
-            Some(answer) => {
+            Some(response) => {
                 // The lease of that heartbeat's epoch has ended, whatever newer views say.
-                self.lease.observe_epoch(answer.view.newest_epoch);
+                self.lease.observe_epoch(response.view.newest_epoch);
                 self.on_lease_ended(now);
             }
             None => {
@@ -426,10 +451,10 @@ impl Grantor {
             // The view lists only changes after a version that this grantor has not reached.
             return;
         }
-        (self.lease.view_version, self.lease.synced_version) = (view.version, view.version);
-        for (checkout, lines) in
-            self.balances.apply_view(now.steady, view, self.operations.is_idle())
-        {
+        self.lease.view_version = view.version;
+        self.lease.synced_version = view.version;
+        let moved_here = self.balances.apply_view(now.steady, view, self.operations.is_idle());
+        for (checkout, lines) in moved_here {
             self.on_units_arrived(now, checkout, lines);
         }
         self.moves.apply_live_epochs(&view.live_epochs);

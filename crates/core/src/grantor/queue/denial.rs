@@ -1,4 +1,10 @@
-//! Why a request is denied, and when a waiting request is denied.
+//! Denials: the reasons why a node rejects an engine's request for license units, and the rules for
+//! denying a request that is in the wait queue.
+//!
+//! A request waits there while the grantor (the part of a node that grants units) asks the
+//! allocator on the leader for more. It is denied when its deadline passes, or when a new catalog
+//! (the cluster-wide configuration) rules it out. A *no-wait* request is denied as soon as the
+//! allocator reports that no unit is free anywhere.
 
 use crate::entitlement::Date;
 use crate::grantor::Grantor;
@@ -12,7 +18,7 @@ use crate::usage::UsageCounter;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Denial {
     pub reason: DenialKind,
-    /// After how many milliseconds it may help to ask this node again. 0: it does not help.
+    /// After how many milliseconds a retry at this node may succeed. 0: a retry does not help.
     pub retry_after_ms: u64,
     /// The feature that can't be granted, if it is the cause.
     pub feature: Option<FeatureId>,
@@ -38,29 +44,40 @@ pub struct InvalidRequestField {
 /// Why a request is denied. The API's documentation tells engines what to do for each reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DenialKind {
+    /// Too few units are free, or the wait queue is full.
     Exhausted,
+    /// The client would exceed its limit of units at this node.
     Quota,
+    /// The cluster has no entitlement (the vendor's signed list of license sets).
     NoEntitlement,
+    /// No license set offers that many units of the feature at this site now.
     NotEntitled,
     ContractEnded,
+    /// The engine was built after the license set's maintenance ended.
     MaintenanceEnded,
+    /// The cluster has not reached the vendor for too long.
     ContactLapsed,
+    /// This node can't reach a leader.
     CutOff,
+    /// This node is stopping, or an operator has drained its site.
     Draining,
+    /// An operator has fenced this node.
     Quarantined,
+    /// This node can't decide yet, for example because it has just started.
     NotReady,
     ReceiptInvalid,
     ReceiptExpired,
+    /// The request id was already used for a different request.
     RequestReused,
     BadRequest,
 }
 
-/// What holds for a reason.
+/// The fixed properties of a [`DenialKind`].
 struct DenialKindProperties {
     name: &'static str,
     retry_after_ms: u64,
     /// The usage counter for denials with this reason. `None`: the denial shows no demand, because
-    /// the engine asks again or elsewhere, is at fault, or nothing is licensed yet.
+    /// the engine retries here or elsewhere, is at fault, or nothing is licensed yet.
     counter: Option<UsageCounter>,
 }
 
@@ -89,7 +106,7 @@ impl DenialKind {
         DenialKindProperties { name, retry_after_ms, counter }
     }
 
-    /// After which time it may help to ask the same node again. 0: never.
+    /// After how many milliseconds a retry at the same node may succeed. 0: never.
     #[must_use]
     pub fn retry_after_ms(self) -> u64 {
         self.properties().retry_after_ms
@@ -101,7 +118,7 @@ impl DenialKind {
         self.properties().name
     }
 
-    /// Whether another node may give another answer, so that clients ask it at once.
+    /// Whether another node may give another answer, so that clients fail over at once.
     #[must_use]
     pub fn is_node_specific(self) -> bool {
         matches!(self, Self::CutOff | Self::Draining | Self::Quarantined | Self::NotReady)
@@ -146,16 +163,17 @@ impl From<DenialKind> for Denial {
 }
 
 impl From<InvalidRequestField> for Denial {
-    fn from(fault: InvalidRequestField) -> Self {
-        Self { invalid_field: Some(fault), ..DenialKind::BadRequest.into() }
+    fn from(invalid_field: InvalidRequestField) -> Self {
+        Self { invalid_field: Some(invalid_field), ..DenialKind::BadRequest.into() }
     }
 }
 
 impl Grantor {
-    /// Denies one entry of the queue: a request, or the running calls that the entry stands for.
+    /// Denies one entry of the queue: a request for a new checkout, or all running checkouts from
+    /// other nodes that wait for the same substitute units.
     pub(crate) fn deny_waiter(&mut self, now: Moment, id: WaiterId, denial: Denial) {
         let Some(waiter) = self.queue.remove(id) else { return };
-        match waiter.purpose {
+        match waiter.kind {
             WaiterKind::NewCheckout(origin) => {
                 for ticket in waiter.tickets {
                     self.deny(ticket, denial.clone());
@@ -166,11 +184,12 @@ impl Grantor {
         }
     }
 
-    /// Denies requests for new checkouts. Running calls keep waiting for units.
+    /// Denies requests for new checkouts. Running checkouts from other nodes keep waiting for
+    /// units.
     pub(crate) fn deny_new_waiters(&mut self, now: Moment, reason: DenialKind) {
-        let new =
-            self.queue.iter().filter(|(_, it)| matches!(it.purpose, WaiterKind::NewCheckout(_)));
-        for id in new.map(|(id, _)| id).collect::<Vec<_>>() {
+        let is_new_checkout = |waiter: &Waiter| matches!(waiter.kind, WaiterKind::NewCheckout(_));
+        let new_checkouts = self.queue.iter().filter(|(_, waiter)| is_new_checkout(waiter));
+        for id in new_checkouts.map(|(id, _)| id).collect::<Vec<_>>() {
             self.deny_waiter(now, id, reason.into());
         }
     }
@@ -181,45 +200,52 @@ impl Grantor {
         }
     }
 
-    /// Denies requests that want an answer at once, if it is certain that no units come for them
-    /// now.
+    /// Denies no-wait requests if it is certain that no units are available for them now.
     pub(crate) fn deny_no_wait_requests(&mut self, now: Moment) {
         let is_answered = |id: &&WaiterId| {
             self.queue
                 .get(**id)
                 .is_some_and(|waiter| self.operations.is_answered(waiter.reported_in))
         };
-        let mut certain: Vec<(WaiterId, Denial)> = Vec::new();
+        let mut denials: Vec<(WaiterId, Denial)> = Vec::new();
         for demand in self.queue.demands().filter(|demand| !demand.no_wait.is_empty()) {
             let denial = self.definite_denial(demand.lines, demand.engine_build);
-            let Some(denial) = denial.map(|it| self.soften_allocation_denial(it)) else { continue };
+            let Some(denial) = denial else { continue };
+            let denial = self.soften_allocation_denial(denial);
+            // The denial applies only to requests that the allocator has already answered.
             let answered = demand.no_wait.iter().filter(is_answered);
-            certain.extend(answered.map(|id| (*id, denial.clone())));
+            denials.extend(answered.map(|id| (*id, denial.clone())));
         }
-        for (id, denial) in certain {
+        for (id, denial) in denials {
             self.deny_waiter(now, id, denial);
         }
     }
 
     /// The denial that is certain now. `None`: units may still come.
-    fn definite_denial(&self, lines: &[FeatureUnits], build: Option<Date>) -> Option<Denial> {
+    fn definite_denial(
+        &self,
+        lines: &[FeatureUnits],
+        engine_build: Option<Date>,
+    ) -> Option<Denial> {
         lines.iter().find_map(|line| {
-            let pools = self.pools_for(&line.feature, build);
+            let pools = self.pools_for(&line.feature, engine_build);
             if pools.is_empty() {
-                return self.catalog.directory.feature_denial(&line.feature, build);
+                return self.catalog.directory.feature_denial(&line.feature, engine_build);
             }
             let free = self.grantable_in_pools(&pools);
             // Enough units of this feature are free. The request lacks another feature, or earlier
-            // requests have reserved these units for the rest of their turn (see
-            // `queue/waiting.rs`).
+            // requests have reserved these units for the rest of the priority window (see
+            // `wait_queue.rs`).
             if free >= line.units {
                 return None;
             }
             match self.operations.last_result(&pools)? {
-                AllocationResult::Exhausted(holdings) => {
-                    Some(exhausted_denial(&line.feature, *holdings, free))
+                AllocationResult::Exhausted(breakdown) => {
+                    Some(exhausted_denial(&line.feature, *breakdown, free))
                 }
-                // The leader's ledger is newer than this grantor's catalog, which will say why.
+                // `NotServed` means that the leader's ledger is newer than this grantor's catalog,
+                // and the next catalog will give the reason. In the other cases, units may still
+                // come.
                 AllocationResult::NotServed
                 | AllocationResult::Fulfilled
                 | AllocationResult::Recalling { .. } => None,
@@ -227,8 +253,8 @@ impl Grantor {
         })
     }
 
-    /// Denies requests whose waiting time is over. If the allocator has not answered a question about
-    /// the request, the reason is a slow leader (`NotReady`) or no leader (`CutOff`).
+    /// Denies requests whose deadline has passed. If the allocator has not answered the message
+    /// that reported the request, the reason is a slow leader (`NotReady`) or no leader (`CutOff`).
     pub(crate) fn time_out_waiters(&mut self, now: Now) {
         for id in self.queue.overdue(now.steady) {
             let Some(waiter) = self.queue.get(id) else { continue };
@@ -236,7 +262,7 @@ impl Grantor {
             let denial = match self.definite_denial(&waiter.lines, waiter.engine_build) {
                 Some(denial) if was_answered => denial,
                 Some(_) | None if was_answered => self.timeout_denial(waiter),
-                // A leader that answered recently is only slow, and may answer the next question.
+                // A leader that answered recently is only slow, and may answer the next message.
                 Some(_) | None if self.lease.has_leader(now.steady, self.catalog.timings()) => {
                     DenialKind::NotReady.into()
                 }
@@ -248,42 +274,41 @@ impl Grantor {
 
     /// The denial of a request whose units are still on their way, or went to earlier requests.
     fn timeout_denial(&self, waiter: &Waiter) -> Denial {
-        let short = waiter.lines.iter().find(|line| {
+        let missing_line = waiter.lines.iter().find(|line| {
             self.grantable_in_pools(&self.pools_for(&line.feature, waiter.engine_build))
                 < line.units
         });
-        let Some(line) = short.or(waiter.lines.first()) else {
+        let Some(line) = missing_line.or(waiter.lines.first()) else {
             return DenialKind::Exhausted.into();
         };
         let pools = self.pools_for(&line.feature, waiter.engine_build);
         let free = self.grantable_in_pools(&pools);
         let entitled = self.catalog.directory.entitled_units(&line.feature, waiter.engine_build);
-        let holdings = match self.operations.last_result(&pools) {
-            Some(AllocationResult::Recalling(holdings) | AllocationResult::Exhausted(holdings)) => {
-                *holdings
-            }
+        let breakdown = match self.operations.last_result(&pools) {
+            Some(
+                AllocationResult::Recalling(breakdown) | AllocationResult::Exhausted(breakdown),
+            ) => *breakdown,
             Some(AllocationResult::NotServed) => return DenialKind::NotReady.into(),
             // This node does not know how many units are in use.
             Some(AllocationResult::Fulfilled) | None => UnitBreakdown::default(),
         };
-        exhausted_denial(&line.feature, UnitBreakdown { entitled, ..holdings }, free)
+        exhausted_denial(&line.feature, UnitBreakdown { entitled, ..breakdown }, free)
     }
 
     /// Denies waiting requests that no pool may serve under a new catalog.
     pub(crate) fn deny_unservable_waiters(&mut self, now: Now) {
-        let hopeless: Vec<(WaiterId, Denial)> = self
-            .queue
-            .iter()
-            .filter_map(|(id, waiter)| {
-                // Only requests for new checkouts are denied. A running call still has its old
-                // units, and another site may serve it.
-                let is_new = matches!(waiter.purpose, WaiterKind::NewCheckout(_));
-                let denial =
-                    || self.catalog.directory.request_denial(&waiter.lines, waiter.engine_build);
-                Some((id, is_new.then(denial)??))
-            })
-            .collect();
-        for (id, denial) in hopeless {
+        let mut unservable: Vec<(WaiterId, Denial)> = Vec::new();
+        for (id, waiter) in self.queue.iter() {
+            // Only requests for new checkouts are denied. A running checkout still has its old
+            // units, and another site may serve it.
+            if matches!(waiter.kind, WaiterKind::NewCheckout(_))
+                && let Some(denial) =
+                    self.catalog.directory.request_denial(&waiter.lines, waiter.engine_build)
+            {
+                unservable.push((id, denial));
+            }
+        }
+        for (id, denial) in unservable {
             let denial = self.soften_catalog_denial(now, denial);
             self.deny_waiter(now.steady, id, denial);
         }
@@ -292,18 +317,19 @@ impl Grantor {
 
 /// The denial if too few units are free. `free`: units that are free at this grantor, although the
 /// leader counts them as in use.
-fn exhausted_denial(feature: &FeatureId, holdings: UnitBreakdown, free: u64) -> Denial {
+fn exhausted_denial(feature: &FeatureId, breakdown: UnitBreakdown, free: u64) -> Denial {
     let denial: Denial = DenialKind::Exhausted.into();
-    let retry_after_ms = match holdings.backup_activates_in_ms {
+    // If a backup set is about to add units, tell the engine to wait at least until then.
+    let retry_after_ms = match breakdown.backup_activates_in_ms {
         0 => denial.retry_after_ms,
-        more_in_ms => denial.retry_after_ms.max(more_in_ms),
+        activates_in_ms => denial.retry_after_ms.max(activates_in_ms),
     };
     Denial {
         retry_after_ms,
         feature: Some(feature.clone()),
-        units_in_use: holdings.in_use.saturating_sub(free),
-        units_frozen: holdings.frozen,
-        units_entitled: holdings.entitled,
+        units_in_use: breakdown.in_use.saturating_sub(free),
+        units_frozen: breakdown.frozen,
+        units_entitled: breakdown.entitled,
         ..denial
     }
 }

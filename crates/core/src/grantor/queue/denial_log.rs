@@ -1,8 +1,10 @@
-//! The last denied checkouts, for operators, and which of their callers got a license soon after.
+//! A bounded in-memory log of the checkout requests that this node has denied, for operators. It
+//! also tracks whether each denied *caller* got a license on a retry or went unserved.
 //!
-//! Each request id counts as one caller. The caller got its license if the grantor grants this id soon
-//! after. Many engines ask again with a new id, so the caller also got it if its client held nothing
-//! at the denial, and gets the feature with its next grant.
+//! Each request id counts as one caller. The caller was served if this node grants the same id
+//! within 10 s of its last denial. Many engines retry with a new id, so the caller also counts as
+//! served if its client was *idle* (held and awaited nothing) at the denial, and gets the missing
+//! feature with its next grant.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -17,7 +19,7 @@ use crate::time::Moment;
 
 /// A caller that gets its license within this time after the last denial did not go without one.
 const RETRY_WINDOW_MS: u64 = 10_000;
-/// How many denials are kept. They take a few hundred kilobytes.
+/// How many denials are stored. They take a few hundred kilobytes.
 const MAX_STORED_DENIALS: usize = 1_000;
 
 /// A checkout that was denied, once or several times.
@@ -26,7 +28,7 @@ pub struct DeniedCheckout {
     pub client: ClientId,
     pub request: RequestId,
     pub lines: Vec<FeatureUnits>,
-    /// The newest answer: the reason, with the figures of that moment.
+    /// The latest denial: the reason, with the figures of that moment.
     pub denial: Denial,
     pub first_at: Moment,
     pub last_at: Moment,
@@ -39,26 +41,28 @@ pub struct DeniedCheckout {
 pub enum CallerOutcome {
     /// The caller may still get its license soon.
     Undecided,
+    /// The caller did not get its license in time.
     Unserved,
-    /// The caller got the feature at this node, so many milliseconds after the first denial.
+    /// The caller got the feature at this node, this many milliseconds after the first denial.
     GrantedAfterMs(u64),
-    /// The reason concerns only this node, so the client asked another one.
+    /// The reason concerns only this node, so the client has failed over to another one.
     RetriedElsewhere,
 }
 
-/// The last denials of a grantor. They are numbered from 0.
+/// A FIFO of the latest denials, with indexes. Entries are numbered from 0 in the order of
+/// insertion, and the indexes refer to them by that number.
 #[derive(Debug, Default)]
 pub(crate) struct DenialLog {
     entries: VecDeque<DeniedCheckout>,
-    /// The number of the first denial that is kept.
+    /// The number of the oldest stored denial.
     first_number: u64,
-    /// How many of the kept denials each client has.
+    /// How many of the stored denials each client has.
     count_by_client: BTreeMap<ClientId, usize>,
     /// The denials with undecided callers, by request.
     undecided: BTreeMap<(ClientId, RequestId), u64>,
     /// The same denials, by the time of their last answer.
     undecided_by_time: BTreeSet<(Moment, u64)>,
-    /// Those of them whose client has held nothing since.
+    /// Those undecided denials whose client was idle, and has had no grant since.
     undecided_of_idle_clients: BTreeSet<(ClientId, u64)>,
     /// Callers that went without a license since the process started, by feature. Only features of
     /// the cluster have an entry, so that no client can create any.
@@ -74,8 +78,8 @@ impl Grantor {
 
     /// Callers that went without a license since the process started, by feature.
     pub(crate) fn unserved_callers(&self) -> BTreeMap<FeatureId, u64> {
-        let without = self.denials.unserved_by_feature.iter().filter(|(_, callers)| **callers > 0);
-        without.map(|(feature, callers)| (feature.clone(), *callers)).collect()
+        let unserved = self.denials.unserved_by_feature.iter().filter(|(_, callers)| **callers > 0);
+        unserved.map(|(feature, callers)| (feature.clone(), *callers)).collect()
     }
 
     pub(crate) fn record_denial(
@@ -90,21 +94,21 @@ impl Grantor {
         lines.shrink_to_fit();
         let is_idle =
             self.checkouts.units_held_by(client) == 0 && self.queue.units_awaited_by(client) == 0;
-        let (first_at, last_at, times, caller) = (now, now, 1, CallerOutcome::Undecided);
         let denied = DeniedCheckout {
             client,
             request,
             lines,
             denial,
-            first_at,
-            last_at,
-            denial_count: times,
-            outcome: caller,
+            first_at: now,
+            last_at: now,
+            denial_count: 1,
+            outcome: CallerOutcome::Undecided,
         };
         self.denials.add(denied, is_idle);
     }
 
-    /// Notes that a request was granted, perhaps soon after a denial.
+    /// Marks earlier denied callers as served, if this grant gives them the feature that they
+    /// lacked.
     pub(crate) fn resolve_denials_on_grant(
         &mut self,
         now: Moment,
@@ -112,25 +116,29 @@ impl Grantor {
         lines: &[ReceiptLine],
     ) {
         let log = &mut self.denials;
-        // This is nearly always so, and every checkout comes here.
+        // Fast path: every grant runs this function, and there is rarely an undecided denial.
         if log.undecided.is_empty() {
             return;
         }
-        let of_client = (origin.client, 0)..=(origin.client, u64::MAX);
-        let idle =
-            log.undecided_of_idle_clients.extract_if(of_client, |_| true).map(|(_, number)| number);
+        // The client is no longer idle, so remove all its entries from that index.
+        let client_range = (origin.client, 0)..=(origin.client, u64::MAX);
+        let while_idle = log
+            .undecided_of_idle_clients
+            .extract_if(client_range, |_| true)
+            .map(|(_, number)| number);
         let same_request = log.undecided.get(&(origin.client, origin.request)).copied();
         let pools = self.catalog.pools();
-        let granted = || lines.iter().filter_map(|line| Some(&pools.get(&line.pool)?.feature));
-        for number in idle.chain(same_request).collect::<Vec<_>>() {
-            let lacked = log.get(number).and_then(|denied| denied.missing_feature());
-            if lacked.is_some_and(|lacked| granted().any(|feature| feature == lacked)) {
+        let granted_features =
+            || lines.iter().filter_map(|line| Some(&pools.get(&line.pool)?.feature));
+        for number in while_idle.chain(same_request).collect::<Vec<_>>() {
+            let missing = log.get(number).and_then(|denied| denied.missing_feature());
+            if missing.is_some_and(|missing| granted_features().any(|feature| feature == missing)) {
                 log.resolve_caller(number, Some(now));
             }
         }
     }
 
-    /// Decides about callers that did not come back in time.
+    /// Resolves the callers that were not served within the retry window.
     pub(crate) fn resolve_timed_out_callers(&mut self, now: Moment) {
         while let Some((at, number)) = self.denials.undecided_by_time.first().copied()
             && now.since(at) >= RETRY_WINDOW_MS
@@ -146,7 +154,7 @@ impl DenialLog {
         self.unserved_by_feature.entry(feature.clone()).or_default();
     }
 
-    /// Whether one of the kept denials is for this client.
+    /// Whether one of the stored denials is for this client.
     pub(crate) fn has_client(&self, client: ClientId) -> bool {
         self.count_by_client.contains_key(&client)
     }
@@ -161,13 +169,15 @@ impl DenialLog {
 
     fn add(&mut self, denied: DeniedCheckout, is_idle: bool) {
         let request = (denied.client, denied.request);
+        // A retry of an undecided request updates its entry.
         if let Some(number) = self.undecided.get(&request).copied()
-            && let Some(before) = self.index_of(number).and_then(|it| self.entries.get_mut(it))
+            && let Some(existing) =
+                self.index_of(number).and_then(|index| self.entries.get_mut(index))
         {
-            self.undecided_by_time.remove(&(before.last_at, number));
+            self.undecided_by_time.remove(&(existing.last_at, number));
             self.undecided_by_time.insert((denied.last_at, number));
-            let (first_at, times) = (before.first_at, before.denial_count.saturating_add(1));
-            *before = DeniedCheckout { first_at, denial_count: times, ..denied };
+            let denial_count = existing.denial_count.saturating_add(1);
+            *existing = DeniedCheckout { first_at: existing.first_at, denial_count, ..denied };
             return;
         }
         if self.entries.len() >= MAX_STORED_DENIALS {
@@ -177,7 +187,9 @@ impl DenialLog {
         *self.count_by_client.entry(denied.client).or_default() += 1;
         self.undecided.insert(request, number);
         self.undecided_by_time.insert((denied.last_at, number));
-        self.undecided_of_idle_clients.extend(is_idle.then_some((denied.client, number)));
+        if is_idle {
+            self.undecided_of_idle_clients.insert((denied.client, number));
+        }
         self.entries.push_back(denied);
     }
 
@@ -185,32 +197,34 @@ impl DenialLog {
         self.resolve_caller(self.first_number, None);
         let Some(oldest) = self.entries.pop_front() else { return };
         self.first_number += 1;
-        if let Entry::Occupied(mut denials) = self.count_by_client.entry(oldest.client) {
-            *denials.get_mut() -= 1;
-            if *denials.get() == 0 {
-                denials.remove();
+        if let Entry::Occupied(mut count) = self.count_by_client.entry(oldest.client) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
             }
         }
     }
 
-    /// Decides what became of an undecided caller. `got_it_at`: when the caller got its license.
-    /// `None`: it did not come back.
-    fn resolve_caller(&mut self, number: u64, got_it_at: Option<Moment>) {
+    /// Sets the outcome of an undecided caller. `granted_at`: when the caller got its license.
+    /// `None`: it got none.
+    fn resolve_caller(&mut self, number: u64, granted_at: Option<Moment>) {
         let denied = self.index_of(number).and_then(|index| self.entries.get_mut(index));
-        let Some(denied) = denied.filter(|it| it.outcome == CallerOutcome::Undecided) else {
+        let Some(denied) = denied.filter(|denied| denied.outcome == CallerOutcome::Undecided)
+        else {
             return;
         };
         self.undecided.remove(&(denied.client, denied.request));
         self.undecided_by_time.remove(&(denied.last_at, number));
         self.undecided_of_idle_clients.remove(&(denied.client, number));
-        denied.outcome = match got_it_at {
+        denied.outcome = match granted_at {
             Some(at) => CallerOutcome::GrantedAfterMs(at.since(denied.first_at)),
             None if denied.denial.reason.is_node_specific() => CallerOutcome::RetriedElsewhere,
             None => CallerOutcome::Unserved,
         };
         if denied.outcome == CallerOutcome::Unserved
-            && let Some(callers) =
-                denied.missing_feature().and_then(|it| self.unserved_by_feature.get_mut(it))
+            && let Some(callers) = denied
+                .missing_feature()
+                .and_then(|feature| self.unserved_by_feature.get_mut(feature))
         {
             *callers += 1;
         }

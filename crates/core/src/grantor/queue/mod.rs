@@ -1,4 +1,5 @@
-//! Requests that wait for units: which is served next, and why a request is denied.
+//! Engine requests that wait for license units: which one is served next, when and why one is
+//! denied, and the log of denials for operators.
 
 pub(super) mod denial;
 pub(super) mod denial_log;

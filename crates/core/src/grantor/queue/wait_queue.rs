@@ -1,16 +1,29 @@
-//! The queue of requests that wait for units.
+//! The queue of requests that wait for license units at this node: FIFO with backfilling, and a
+//! periodic priority window against starvation. This file has the data structure, and
+//! `Grantor::serve_in_order` in `calls/granting.rs` serves it.
 //!
-//! * Running calls go first, because they have little time and no other way to continue. Then
-//!   requests are served in the order of arrival.
+//! * *Running calls* go first, because they have little time and no other way to continue. These
+//!   are checkouts from other nodes whose own units are unavailable, so they need *substitute*
+//!   units. Requests for new checkouts follow in the order of arrival.
 //! * Units that become free go to the first request that can use them. So a request that lacks one
 //!   feature keeps no other feature idle.
-//! * This rule alone would starve requests for many units, or for several features. So for
-//!   [`PRIORITY_WINDOW_MS`] of every [`PRIORITY_PERIOD_MS`], a request that can't be served reserves what it needs of
-//!   each feature, and units that become free collect for it. It is served at the latest at the end
-//!   of the first turn in which enough units of each of its features are free or become free.
-//!   Running calls reserve what they need all the time.
-//! * Equal requests wait behind each other. Only the first of them is considered, and only it
-//!   reserves units. There are at most [`QUEUE_KEYS_MAX`] different needs.
+//! * That rule alone would starve requests for many units, or for several features. So during the
+//!   *priority window*, the first second of every four, a request that can't be served reserves
+//!   what it needs of each feature, and freed units accumulate for it. It is served at the latest
+//!   at the end of the first window in which enough units of each of its features are free or
+//!   become free. Running calls reserve what they need all the time.
+//! * Identical requests form a *group*. Only the head of a group is considered, and only it
+//!   reserves units. There are at most [`QUEUE_KEYS_MAX`] groups.
+//!
+//! For example, A waits for 3 units. Behind it, B and C wait for 1 unit each of the same feature:
+//!
+//! | time | event | result |
+//! |---|---|---|
+//! | 2.0 s | 1 unit is freed, outside a window | A can't use it, so B gets it |
+//! | 4.2 s | 1 unit is freed, in the window from 4 s to 5 s | it is reserved for A, so C waits |
+//! | 4.6 s | 2 more units are freed | A gets all 3 |
+//!
+//! Without the last event, the reservation would end at 5.0 s, and C would get the idle unit.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,19 +39,20 @@ use crate::time::Moment;
 /// Rises with each new request in the queue.
 pub(crate) type WaiterId = u64;
 
-/// The length of a turn. In this part of each round, the requests that have waited longest come
-/// first, even if units stay idle.
+/// The length of the priority window, in which the requests that have waited longest come first,
+/// even if units stay idle.
 pub(crate) const PRIORITY_WINDOW_MS: u64 = 1_000;
-/// From the beginning of one turn to the next.
+/// The time from the start of one priority window to the start of the next.
 pub(crate) const PRIORITY_PERIOD_MS: u64 = 4_000;
 
 /// A request that could not be served at once.
 #[derive(Clone, Debug)]
 pub(crate) struct Waiter {
-    pub purpose: WaiterKind,
+    pub kind: WaiterKind,
     pub lines: Vec<FeatureUnits>,
     pub engine_build: Option<Date>,
-    /// The clients that wait for the answer. A repeated request adds its client here.
+    /// One ticket for each RPC that waits for the response. A retry of the request adds its ticket
+    /// here.
     pub tickets: Vec<ResponseTicket>,
     /// When the wait began. For running calls this is 0, so that they count as the longest wait.
     pub waiting_since: Moment,
@@ -46,8 +60,8 @@ pub(crate) struct Waiter {
     pub deadline: Moment,
     /// Deny the request as soon as a denial is certain, without waiting for units in use.
     pub is_no_wait: bool,
-    /// The number of the question that reported this request to the allocator. `None`: not reported
-    /// yet.
+    /// The sequence number of the message that reported this request to the allocator, the part of
+    /// the leader that supplies more units. `None`: not reported yet.
     pub reported_in: Option<u64>,
 }
 
@@ -56,7 +70,7 @@ pub(crate) enum WaiterKind {
     /// A request for a new checkout.
     NewCheckout(CheckoutOrigin),
     /// Running calls from other nodes, which need free units because their own are unavailable. All
-    /// calls that need the same units share one place, because a dead node may have had very many.
+    /// calls that need the same units share one entry, because a dead node may have had very many.
     Substitute,
 }
 
@@ -70,7 +84,7 @@ pub(crate) struct WaitQueue {
     /// The entries for running calls, by the units that these calls need.
     substitute_waiter: BTreeMap<Vec<FeatureUnits>, WaiterId>,
     by_client: BTreeMap<ClientId, ClientQueueShare>,
-    /// The end of the current turn, in which a request may have been held back.
+    /// The end of the current priority window, in which a request may have been held back.
     priority_window_ends_at: Option<Moment>,
     /// When units became free that a waiting request may need. `None`: no units became free since
     /// the queue was last served.
@@ -83,19 +97,18 @@ struct ClientQueueShare {
     waiters: usize,
     /// Units that the client waits for.
     units: u64,
-    /// Different needs that count toward this client's limit: those that no other request had when
-    /// the client's request came.
+    /// The groups that this client's requests have opened. They count toward the client's limit.
     groups: usize,
 }
 
-/// What a request needs. Requests with equal needs are served one after the other.
+/// What a request needs. Requests with equal keys form a group, and are served one after the other.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct QueueKey {
     lines: Vec<FeatureUnits>,
     engine_build: Option<Date>,
 }
 
-/// Requests with the same need.
+/// Requests with the same [`QueueKey`].
 #[derive(Clone, Debug, Default)]
 struct WaiterGroup {
     /// Running calls first, then in the order of arrival.
@@ -104,11 +117,11 @@ struct WaiterGroup {
     unreported: BTreeSet<WaiterId>,
     /// Requests that are denied as soon as a denial is certain.
     no_wait: BTreeSet<WaiterId>,
-    /// The client that was the first to have this need. `None` for running calls.
+    /// The client whose request opened the group. `None` for running calls.
     opened_by: Option<ClientId>,
 }
 
-/// What requests with the same need wait for.
+/// A read-only summary of one group: what its requests wait for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct GroupDemand<'a> {
     pub lines: &'a [FeatureUnits],
@@ -122,7 +135,7 @@ pub(crate) struct GroupDemand<'a> {
     pub no_wait: &'a BTreeSet<WaiterId>,
 }
 
-/// A place in the queue.
+/// A position in the queue. The derived order is the order of service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct QueuePosition {
     /// `false` for running calls, which come first.
@@ -132,10 +145,10 @@ pub(crate) struct QueuePosition {
 
 impl QueuePosition {
     fn new(id: WaiterId, waiter: &Waiter) -> Self {
-        Self { is_new: matches!(waiter.purpose, WaiterKind::NewCheckout(_)), id }
+        Self { is_new: matches!(waiter.kind, WaiterKind::NewCheckout(_)), id }
     }
 
-    /// Whether this place reserves what its request needs, although the request can't be served
+    /// Whether this position reserves what its request needs, although the request can't be served
     /// yet.
     fn is_reserving(self, now: Moment) -> bool {
         !self.is_new || priority_window_end(now).is_some()
@@ -143,10 +156,10 @@ impl QueuePosition {
 }
 
 impl WaiterGroup {
-    fn remove(&mut self, place: QueuePosition) {
-        self.positions.remove(&place);
-        self.unreported.remove(&place.id);
-        self.no_wait.remove(&place.id);
+    fn remove(&mut self, position: QueuePosition) {
+        self.positions.remove(&position);
+        self.unreported.remove(&position.id);
+        self.no_wait.remove(&position.id);
     }
 }
 
@@ -167,10 +180,10 @@ pub(crate) fn total_units(lines: &[FeatureUnits]) -> u64 {
     lines.iter().map(|line| line.units).fold(0, u64::saturating_add)
 }
 
-/// The end of the current turn. `None` between turns.
+/// The end of the current priority window. `None` outside a window.
 fn priority_window_end(now: Moment) -> Option<Moment> {
-    let into_round = now.0 % PRIORITY_PERIOD_MS;
-    (into_round < PRIORITY_WINDOW_MS).then(|| now + (PRIORITY_WINDOW_MS - into_round))
+    let into_period = now.0 % PRIORITY_PERIOD_MS;
+    (into_period < PRIORITY_WINDOW_MS).then(|| now + (PRIORITY_WINDOW_MS - into_period))
 }
 
 impl WaitQueue {
@@ -178,17 +191,14 @@ impl WaitQueue {
         self.waiters.len()
     }
 
-    /// Checks that every waiting request has one place and one deadline. The cost grows with the
-    /// number of different needs.
+    /// Checks that every waiting request has one position and one deadline. The cost grows with the
+    /// number of groups.
     pub(crate) fn check_invariants(&self) -> Result<(), GrantorInvariantError> {
-        let (waiting, deadlines) = (self.waiters.len(), self.deadlines.len());
-        let places: usize = self.groups.values().map(|group| group.positions.len()).sum();
-        if places != waiting || deadlines != waiting {
-            return Err(GrantorInvariantError::QueueMismatch {
-                waiting,
-                positions: places,
-                deadlines,
-            });
+        let waiting = self.waiters.len();
+        let deadlines = self.deadlines.len();
+        let positions: usize = self.groups.values().map(|group| group.positions.len()).sum();
+        if positions != waiting || deadlines != waiting {
+            return Err(GrantorInvariantError::QueueMismatch { waiting, positions, deadlines });
         }
         Ok(())
     }
@@ -197,7 +207,7 @@ impl WaitQueue {
         self.last_id += 1;
         let id = self.last_id;
         let group = self.groups.entry(waiter.queue_key()).or_default();
-        let is_first = group.positions.is_empty();
+        let is_new_group = group.positions.is_empty();
         group.positions.insert(QueuePosition::new(id, &waiter));
         if waiter.reported_in.is_none() {
             group.unreported.insert(id);
@@ -205,12 +215,12 @@ impl WaitQueue {
         if waiter.is_no_wait {
             group.no_wait.insert(id);
         }
-        let known = match &waiter.purpose {
+        let previous = match &waiter.kind {
             WaiterKind::NewCheckout(CheckoutOrigin { request, client, .. }) => {
                 let share = self.by_client.entry(*client).or_default();
                 share.waiters += 1;
                 share.units = share.units.saturating_add(total_units(&waiter.lines));
-                if is_first {
+                if is_new_group {
                     share.groups += 1;
                     group.opened_by = Some(*client);
                 }
@@ -218,7 +228,7 @@ impl WaitQueue {
             }
             WaiterKind::Substitute => self.substitute_waiter.insert(waiter.lines.clone(), id),
         };
-        debug_assert!(known.is_none(), "each request has one place, and so have equal wishes");
+        debug_assert!(previous.is_none(), "each request has one place, and so have equal wishes");
         self.deadlines.insert((waiter.deadline, id));
         self.waiters.insert(id, waiter);
         id
@@ -238,18 +248,18 @@ impl WaitQueue {
         self.waiters.get(&id)
     }
 
-    /// Notes that question `number` reports this request to the allocator, unless an earlier question
-    /// did.
-    pub(crate) fn mark_reported(&mut self, id: WaiterId, number: u64) {
+    /// Records that the message with sequence number `seq` reports this request to the allocator,
+    /// unless an earlier message did.
+    pub(crate) fn mark_reported(&mut self, id: WaiterId, seq: u64) {
         let Some(waiter) = self.waiters.get_mut(&id) else { return };
-        waiter.reported_in.get_or_insert(number);
+        waiter.reported_in.get_or_insert(seq);
         if let Some(group) = self.groups.get_mut(&waiter.queue_key()) {
             group.unreported.remove(&id);
         }
     }
 
-    /// Notes that the allocator must be asked again for this entry, because more running calls need
-    /// its units.
+    /// Records that the allocator must be asked again for this entry, because more running calls
+    /// need its units.
     pub(crate) fn mark_unreported(&mut self, id: WaiterId) {
         let Some(waiter) = self.waiters.get_mut(&id) else { return };
         waiter.reported_in = None;
@@ -258,31 +268,31 @@ impl WaitQueue {
         }
     }
 
-    /// Notes that all requests must be reported again, because earlier questions may have been
+    /// Records that all requests must be reported again, because earlier messages may have been
     /// lost.
     pub(crate) fn mark_all_unreported(&mut self) {
         self.waiters.values_mut().for_each(|waiter| waiter.reported_in = None);
         for group in self.groups.values_mut() {
-            group.unreported = group.positions.iter().map(|place| place.id).collect();
+            group.unreported = group.positions.iter().map(|position| position.id).collect();
         }
     }
 
-    /// Whether the allocator must be told of a request.
+    /// Whether any request has yet to be reported to the allocator.
     pub(crate) fn has_unreported(&self) -> bool {
         self.groups.values().any(|group| !group.unreported.is_empty())
     }
 
-    /// One demand for each need.
+    /// One demand for each group.
     pub(crate) fn demands(&self) -> impl Iterator<Item = GroupDemand<'_>> {
-        self.groups.iter().filter_map(|(need, group)| {
-            let first = *group.positions.first()?;
+        self.groups.iter().filter_map(|(key, group)| {
+            let head = *group.positions.first()?;
             Some(GroupDemand {
-                lines: &need.lines,
-                engine_build: need.engine_build,
-                head: first,
-                waiting_since: self.waiters.get(&first.id)?.waiting_since,
-                // Running calls with the same need share one place, which is the first.
-                new_checkouts: (group.positions.len() - usize::from(!first.is_new)) as u64,
+                lines: &key.lines,
+                engine_build: key.engine_build,
+                head,
+                waiting_since: self.waiters.get(&head.id)?.waiting_since,
+                // Running calls of a group share one entry, which is the first.
+                new_checkouts: (group.positions.len() - usize::from(!head.is_new)) as u64,
                 unreported: &group.unreported,
                 no_wait: &group.no_wait,
             })
@@ -305,10 +315,12 @@ impl WaitQueue {
             group.get_mut().remove(QueuePosition::new(id, &waiter));
             if group.get().positions.is_empty() {
                 let opened_by = group.remove().opened_by;
-                opened_by.iter().for_each(|client| self.change_share(*client, |it| it.groups -= 1));
+                if let Some(client) = opened_by {
+                    self.change_share(client, |share| share.groups -= 1);
+                }
             }
         }
-        match &waiter.purpose {
+        match &waiter.kind {
             WaiterKind::NewCheckout(CheckoutOrigin { request, client, .. }) => {
                 self.change_share(*client, |share| {
                     share.waiters -= 1;
@@ -322,6 +334,7 @@ impl WaitQueue {
         Some(waiter)
     }
 
+    /// Changes a client's share, and removes the share once it is empty.
     fn change_share(&mut self, client: ClientId, change: impl FnOnce(&mut ClientQueueShare)) {
         let Entry::Occupied(mut share) = self.by_client.entry(client) else { return };
         change(share.get_mut());
@@ -335,35 +348,36 @@ impl WaitQueue {
         self.by_client.get(&client).map_or(0, |share| share.units)
     }
 
-    /// Whether the queue has room for a request of this client. `fair_share_limit` divides the queue
-    /// between clients.
+    /// Whether the queue has room for a request of this client. `fair_share_limit` divides the
+    /// queue between clients.
     pub(crate) fn has_capacity(
         &self,
         client: ClientId,
         lines: &[FeatureUnits],
-        build: Option<Date>,
+        engine_build: Option<Date>,
     ) -> bool {
         let share = self.by_client.get(&client).copied().unwrap_or_default();
-        let may_have_more =
-            |most, all: usize, own| own < fair_share_limit(most, all.saturating_sub(own));
-        let has_place = may_have_more(WAITERS_MAX, self.len(), share.waiters);
-        let has_need = || may_have_more(QUEUE_KEYS_MAX, self.groups.len(), share.groups);
-        has_place && (has_need() || self.group_head(lines, build).is_some())
+        let is_below_fair_share =
+            |max, total: usize, own| own < fair_share_limit(max, total.saturating_sub(own));
+        let may_add_waiter = is_below_fair_share(WAITERS_MAX, self.len(), share.waiters);
+        let may_add_group = || is_below_fair_share(QUEUE_KEYS_MAX, self.groups.len(), share.groups);
+        // A request that joins an existing group needs no room for a new one.
+        may_add_waiter && (may_add_group() || self.group_head(lines, engine_build).is_some())
     }
 
-    /// The first request of each need.
+    /// The first request of each group.
     pub(crate) fn group_heads(&self) -> BTreeSet<QueuePosition> {
         self.demands().map(|demand| demand.head).collect()
     }
 
-    /// The first request with this need.
+    /// The first request of the group with this key.
     pub(crate) fn group_head(
         &self,
         lines: &[FeatureUnits],
-        build: Option<Date>,
+        engine_build: Option<Date>,
     ) -> Option<QueuePosition> {
-        let need = QueueKey { lines: lines.to_vec(), engine_build: build };
-        self.groups.get(&need)?.positions.first().copied()
+        let key = QueueKey { lines: lines.to_vec(), engine_build };
+        self.groups.get(&key)?.positions.first().copied()
     }
 
     /// Whether units became free that a waiting request may need, so that the queue must be served.
@@ -371,14 +385,14 @@ impl WaitQueue {
         self.units_free_since.is_some()
     }
 
-    /// Whether this place reserves the units that its request needs. Units that just became free
+    /// Whether this position reserves the units that its request needs. Units that just became free
     /// are reserved for waiting requests until the queue is served.
-    pub(crate) fn is_reserving(&self, place: QueuePosition, now: Moment) -> bool {
-        self.has_freed_units() || place.is_reserving(now)
+    pub(crate) fn is_reserving(&self, position: QueuePosition, now: Moment) -> bool {
+        self.has_freed_units() || position.is_reserving(now)
     }
 
-    /// Notes that units became free. The next tick, which is due now, serves the requests that wait
-    /// for them.
+    /// Records that units became free. The next tick, which is due now, serves the requests that
+    /// wait for them.
     pub(crate) fn on_units_freed(&mut self, now: Moment) {
         if !self.waiters.is_empty() {
             self.units_free_since.get_or_insert(now);
@@ -391,41 +405,48 @@ impl WaitQueue {
         self.wake_after_priority_window(now);
     }
 
-    /// Makes sure that the queue is served again at the end of the turn, because a request may have
-    /// been held back.
+    /// Makes sure that the queue is served again at the end of the priority window, because a
+    /// request may have been held back.
     pub(crate) fn wake_after_priority_window(&mut self, now: Moment) {
         self.priority_window_ends_at =
-            priority_window_end(now).filter(|_| !self.waiters.is_empty());
+            if self.waiters.is_empty() { None } else { priority_window_end(now) };
     }
 
     /// Removes the tickets of clients that no longer wait, and requests without a ticket. Returns
     /// the removed tickets.
     pub(crate) fn remove_disconnected(
         &mut self,
-        is_gone: impl Fn(ResponseTicket) -> bool,
+        is_disconnected: impl Fn(ResponseTicket) -> bool,
     ) -> Vec<ResponseTicket> {
-        let (mut gone, mut left) = (Vec::new(), Vec::new());
+        let mut removed_tickets = Vec::new();
+        let mut abandoned = Vec::new();
         for (id, waiter) in &mut self.waiters {
-            let before = gone.len();
-            gone.extend(waiter.tickets.extract_if(.., |ticket| is_gone(*ticket)));
-            if gone.len() > before && waiter.tickets.is_empty() {
-                left.push(*id);
+            let removed_before = removed_tickets.len();
+            removed_tickets
+                .extend(waiter.tickets.extract_if(.., |ticket| is_disconnected(*ticket)));
+            // The entry for running calls never has tickets, and must stay.
+            if removed_tickets.len() > removed_before && waiter.tickets.is_empty() {
+                abandoned.push(*id);
             }
         }
-        for id in left {
+        for id in abandoned {
             self.remove(id);
         }
-        gone
+        removed_tickets
     }
 
     /// When the queue next has something to do: a request must be answered, or may be served.
     pub(crate) fn next_wake(&self) -> Option<Moment> {
-        let deadline = self.deadlines.first().map(|(until, _)| *until);
+        let deadline = self.deadlines.first().map(|(deadline, _)| *deadline);
         deadline.into_iter().chain(self.priority_window_ends_at).chain(self.units_free_since).min()
     }
 
     /// Requests that must be answered now.
     pub(crate) fn overdue(&self, now: Moment) -> Vec<WaiterId> {
-        self.deadlines.iter().take_while(|(until, _)| *until <= now).map(|(_, id)| *id).collect()
+        self.deadlines
+            .iter()
+            .take_while(|(deadline, _)| *deadline <= now)
+            .map(|(_, id)| *id)
+            .collect()
     }
 }

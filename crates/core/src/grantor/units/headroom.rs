@@ -1,8 +1,22 @@
-//! Headroom: units that a grantor keeps free for requests that are likely to come. The grantor returns
-//! free units beyond the headroom.
+//! Prefetching of license units, with a low and a high watermark. The grantor (the part of a node
+//! that grants units to engines) keeps some units free, its *headroom*, so that a new request need
+//! not wait for the leader. It draws them from the cluster's unallocated *reserve*, and returns
+//! idle ones to it. Both happen in the next *operation* that `operations.rs` sends to the leader.
+//!
+//! The target is the largest of: 2 units, a tenth of the units in use, and the units granted in the
+//! last 3 to 6 s. With 200 units in use and 12 granted recently, the target is 20:
+//!
+//! | free units | what the grantor does |
+//! |---|---|
+//! | under 10 (half the target) | refills to the target: with 9 free, it requests 11 |
+//! | 10 to 40 | nothing |
+//! | over 40 (twice the target) | returns the excess at a heartbeat: with 50 free, it returns 30 |
+//!
+//! Units also go back when the leader *recalls* them for another node, and when their pool (one
+//! feature of one license set) is *closed*, which means that this site may not draw from it now.
 //!
 //! Headroom is counted by feature, over all pools that serve the feature. If it were counted by
-//! pool, a grantor would fill the headroom of one pool from another pool and give those units back
+//! pool, a grantor would fill the headroom of one pool from another pool and return those units
 //! with its next heartbeat, forever.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,26 +30,26 @@ use crate::ledger::command::AllocationAction;
 use crate::time::{Moment, Now};
 use crate::units::Units;
 
-/// The least time between two requests for headroom.
+/// The minimum time between two requests for headroom.
 const MIN_HEADROOM_REQUEST_INTERVAL_MS: u64 = 250;
-/// How often all features are checked. Features whose stock has changed are checked at once.
+/// How often all features are checked. Features whose balance has changed are checked at once.
 const HEADROOM_CHECK_INTERVAL_MS: u64 = 250;
-/// If the reserve had no headroom for a feature, the grantor asks again only after this time. Each
-/// question costs a commit, and a call that needs units may have to wait for that commit. Such a
-/// call asks for headroom, too, so little is lost.
+/// The backoff after a request for a feature's headroom brought no units. Each request costs a
+/// commit, and a checkout that needs units may have to wait for that commit. Little is lost by
+/// backing off, because the request for such a checkout includes headroom, too.
 const HEADROOM_BACKOFF_MS: u64 = 8_000;
 
 /// How long a node remembers that requests at other nodes wait for units that it uses. The leader
-/// asks again within this time if they still wait. If the time were much longer, the node would
-/// give up units that no request waits for.
+/// repeats its recall within this time if they still wait. If the time were much longer, the node
+/// would give up units that no request waits for.
 const REMOTE_WAITERS_TTL_MS: u64 = 600;
 
-/// An earlier request for headroom.
+/// The last request for a feature's headroom.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LastHeadroomRequest {
     sent_at: Moment,
-    /// The grantor's units of the feature at that time. If the grantor has no more units now, the request
-    /// brought none.
+    /// The grantor's units of the feature at that time. If the grantor has no more units now, the
+    /// request brought none.
     units_held: u64,
 }
 
@@ -50,16 +64,16 @@ struct RemoteWaiters {
     expires_at: Moment,
 }
 
-/// Which units to give back, and which features may have too few.
+/// Which units to return, and which features may have too few.
 #[derive(Debug, Default)]
 pub(crate) struct HeadroomState {
-    /// Units that go back with the next operation if they are free, by pool. The allocator has asked
-    /// for them, or the pool is overdrawn.
+    /// Units that go back with the next operation if they are free, by pool. The allocator has
+    /// asked for them, or the pool is overdrawn.
     recalled: BTreeMap<PoolId, u64>,
     /// Requests at other nodes, by pool. These requests get the units that become free here, unless
     /// a request here has waited long enough.
     remote_waiters: BTreeMap<PoolId, RemoteWaiters>,
-    /// Pools with more units allocated than entitled, after a reduction.
+    /// Pools with more units allocated than entitled, because the entitlement was reduced.
     overdrawn: BTreeSet<PoolId>,
     /// The ledger version that `overdrawn` comes from.
     overdrawn_version: u64,
@@ -67,7 +81,7 @@ pub(crate) struct HeadroomState {
     is_return_due: bool,
     next_request_at: Moment,
     next_check_at: Moment,
-    /// Features whose stock has changed since it was last checked.
+    /// Features whose balance has changed since it was last checked.
     dirty_features: BTreeSet<FeatureId>,
     last_requests: BTreeMap<FeatureId, LastHeadroomRequest>,
 }
@@ -77,37 +91,37 @@ impl HeadroomState {
         self.overdrawn.contains(&pool)
     }
 
-    /// Makes the next operation return up to `units` units of the pool, as far as they are free.
+    /// Makes the next operation return up to `units` units of the pool, if they are free.
     pub(crate) fn recall(&mut self, pool: PoolId, units: u64) {
         self.recalled.insert(pool, units);
     }
 
-    /// Notes that requests at another node still need `units` units after a recall.
+    /// Records that requests at another node still need `units` units after a recall.
     pub(crate) fn record_remote_waiters(&mut self, now: Moment, recall: Recall, units: u64) {
-        let since = Moment(now.0.saturating_sub(recall.waited_ms));
+        let waiting_since = Moment(now.0.saturating_sub(recall.waited_ms));
         self.remote_waiters.insert(
             recall.pool,
-            RemoteWaiters { units, waiting_since: since, expires_at: now + REMOTE_WAITERS_TTL_MS },
+            RemoteWaiters { units, waiting_since, expires_at: now + REMOTE_WAITERS_TTL_MS },
         );
     }
 
     /// How long a request at another node has waited for units of the pool, if there is one.
     pub(crate) fn remote_wait_ms(&self, now: Moment, pool: PoolId) -> Option<u64> {
-        let rival = self.remote_waiters.get(&pool).filter(|rival| now < rival.expires_at)?;
-        Some(now.since(rival.waiting_since))
+        let waiters = self.remote_waiters.get(&pool).filter(|waiters| now < waiters.expires_at)?;
+        Some(now.since(waiters.waiting_since))
     }
 
     /// Makes the next operation return units that became free, as far as requests at another node
     /// still need them.
     pub(crate) fn yield_to_remote_waiters(&mut self, pool: PoolId, units: u64) {
-        let Some(rival) = self.remote_waiters.get_mut(&pool) else { return };
-        let given = units.min(rival.units);
-        rival.units -= given;
-        if rival.units == 0 {
+        let Some(waiters) = self.remote_waiters.get_mut(&pool) else { return };
+        let yielded = units.min(waiters.units);
+        waiters.units -= yielded;
+        if waiters.units == 0 {
             self.remote_waiters.remove(&pool);
         }
         let recalled = self.recalled.entry(pool).or_default();
-        *recalled = recalled.saturating_add(given);
+        *recalled = recalled.saturating_add(yielded);
     }
 
     /// Units of the pool that go back with the next operation, so no request here gets them.
@@ -130,10 +144,11 @@ impl HeadroomState {
         if self.overdrawn.iter().eq(overdrawn) {
             return;
         }
-        let now_overdrawn: BTreeSet<PoolId> = overdrawn.iter().copied().collect();
-        let new = now_overdrawn.difference(&self.overdrawn);
-        self.recalled.extend(new.map(|pool| (*pool, u64::MAX)));
-        self.overdrawn = now_overdrawn;
+        let updated: BTreeSet<PoolId> = overdrawn.iter().copied().collect();
+        let newly_overdrawn = updated.difference(&self.overdrawn);
+        // `u64::MAX` recalls every free unit.
+        self.recalled.extend(newly_overdrawn.map(|pool| (*pool, u64::MAX)));
+        self.overdrawn = updated;
     }
 
     pub(crate) fn clear(&mut self) {
@@ -148,52 +163,55 @@ impl HeadroomState {
 pub(crate) struct FeatureBalance {
     pub free: u64,
     pub in_use: u64,
+    /// The target number of free units.
     pub headroom: u64,
     recently_granted: u64,
-    /// Units in use from pools that are closed here. The calls that use them are to continue on
-    /// units of other pools.
+    /// Units in use from pools that are closed here. Their checkouts will switch to units of open
+    /// pools, so these units are added to the target.
     in_closed_pools: u64,
 }
 
 impl FeatureBalance {
-    fn add(&mut self, now: Moment, till: &PoolBalance, is_open: bool) {
+    fn add(&mut self, now: Moment, pool_balance: &PoolBalance, is_open: bool) {
         if is_open {
-            self.free += till.free();
-            self.in_use += till.in_use();
-            self.recently_granted += till.recently_granted(now);
+            self.free += pool_balance.free();
+            self.in_use += pool_balance.in_use();
+            self.recently_granted += pool_balance.recently_granted(now);
         } else {
-            self.in_closed_pools += till.in_use();
+            self.in_closed_pools += pool_balance.in_use();
         }
         self.headroom = target_headroom(self.in_use, self.recently_granted) + self.in_closed_pools;
     }
 }
 
 impl Grantor {
-    /// The stock of each feature of which the grantor has a till.
+    /// The balance of each feature for which the grantor has a pool balance.
     pub(crate) fn feature_balances(&self, now: Moment) -> BTreeMap<FeatureId, FeatureBalance> {
-        let mut stocks: BTreeMap<FeatureId, FeatureBalance> = BTreeMap::new();
-        for (pool, till) in self.balances.iter() {
+        let mut by_feature: BTreeMap<FeatureId, FeatureBalance> = BTreeMap::new();
+        for (pool, pool_balance) in self.balances.iter() {
             let Some(feature) = self.catalog.directory.feature_of(pool) else { continue };
-            stocks.entry(feature.clone()).or_default().add(now, till, self.is_pool_open(pool));
+            by_feature.entry(feature.clone()).or_default().add(
+                now,
+                pool_balance,
+                self.is_pool_open(pool),
+            );
         }
-        stocks
+        by_feature
     }
 
-    /// The stock of one feature. `None`: the grantor has no till for it. The cost grows with the
-    /// number of pools of the feature.
+    /// The balance of one feature. `None`: the grantor has no pool balance for it. The cost grows
+    /// with the number of pools of the feature.
     pub(crate) fn feature_balance(
         &self,
         now: Moment,
         feature: &FeatureId,
     ) -> Option<FeatureBalance> {
-        let pools = self.catalog.directory.pools_of(feature);
-        let tills =
-            pools.filter_map(|pool| Some((self.is_pool_open(pool), self.balances.get(pool)?)));
-        tills.fold(None, |stock, (is_open, till)| {
-            let mut stock = stock.unwrap_or_else(FeatureBalance::default);
-            stock.add(now, till, is_open);
-            Some(stock)
-        })
+        let mut total: Option<FeatureBalance> = None;
+        for pool in self.catalog.directory.pools_of(feature) {
+            let Some(pool_balance) = self.balances.get(pool) else { continue };
+            total.get_or_insert_default().add(now, pool_balance, self.is_pool_open(pool));
+        }
+        total
     }
 
     /// Whether this site may draw from the pool now.
@@ -201,60 +219,69 @@ impl Grantor {
         self.catalog.directory.open_feature_of(pool).is_some()
     }
 
-    /// Returns units that other nodes may need more: recalled units, free units of pools that are
-    /// overdrawn or closed here, and, with each heartbeat, idle units if there are more than twice
-    /// the headroom.
+    /// Builds the actions that return units to the reserve: recalled units, free units of pools
+    /// that are overdrawn or closed here, and, after each heartbeat, idle units if more than twice
+    /// the headroom is free.
     ///
-    /// Returns units of at most `most` pools at once. The rest follows with the next operation. The
-    /// cost grows with the number of recalled pools. Once a second, with the heartbeat, it grows
-    /// with the number of all pools of which the grantor holds units.
-    pub(crate) fn take_return_actions(&mut self, now: Now, most: usize) -> Vec<AllocationAction> {
-        let is_due = std::mem::take(&mut self.headroom.is_return_due);
+    /// Builds at most `max_actions`, one for each pool. The rest follows with the next operation.
+    /// The cost grows with the number of recalled pools. Once a second, with the heartbeat, it
+    /// grows with the number of all pools of which the grantor holds units.
+    pub(crate) fn take_return_actions(
+        &mut self,
+        now: Now,
+        max_actions: usize,
+    ) -> Vec<AllocationAction> {
+        let is_return_due = std::mem::take(&mut self.headroom.is_return_due);
         let mut recalled = std::mem::take(&mut self.headroom.recalled);
-        if !is_due && recalled.is_empty() {
+        if !is_return_due && recalled.is_empty() {
             return Vec::new();
         }
-        let mut stocks = if is_due { self.feature_balances(now.steady) } else { BTreeMap::new() };
-        // Units that waiting requests need don't count as free. If the grantor gave them back, the
-        // same operation would ask for them again.
+        let mut by_feature =
+            if is_return_due { self.feature_balances(now.steady) } else { BTreeMap::new() };
+        // Units that waiting requests need don't count as free. If the grantor returned them, the
+        // same operation would request them again.
         for (feature, units) in self.waiting_units_by_feature() {
-            if let Some(stock) = stocks.get_mut(&feature) {
-                stock.free = stock.free.saturating_sub(units);
+            if let Some(balance) = by_feature.get_mut(&feature) {
+                balance.free = balance.free.saturating_sub(units);
             }
         }
-        let checked: Vec<PoolId> = if is_due {
+        let pools_to_check: Vec<PoolId> = if is_return_due {
             self.balances.iter().map(|(pool, _)| pool).collect()
         } else {
             recalled.keys().copied().collect()
         };
-        let (mut actions, directory) = (Vec::new(), &self.catalog.directory);
-        for pool in checked {
-            if actions.len() == most {
-                self.headroom.is_return_due = is_due;
+        let mut actions = Vec::new();
+        let directory = &self.catalog.directory;
+        for pool in pools_to_check {
+            if actions.len() == max_actions {
+                // This operation is full, so the next one continues.
+                self.headroom.is_return_due = is_return_due;
                 break;
             }
-            let asked = recalled.remove(&pool).unwrap_or(0);
-            let Some(till) = self.balances.get(pool) else { continue };
-            let free = till.free();
-            let feature = directory.open_feature_of(pool).filter(|_| !self.lease.is_diverged);
-            let stock = feature.and_then(|it| stocks.get_mut(it));
-            let idle = match stock {
-                _ if !is_due => 0,
-                // All free units go back, because the pool is closed here or this node's ledger
-                // differs from the others'.
+            let recalled_units = recalled.remove(&pool).unwrap_or(0);
+            let Some(pool_balance) = self.balances.get(pool) else { continue };
+            let free = pool_balance.free();
+            let open_feature =
+                if self.lease.is_diverged { None } else { directory.open_feature_of(pool) };
+            let balance = open_feature.and_then(|feature| by_feature.get_mut(feature));
+            let idle = match balance {
+                _ if !is_return_due => 0,
+                // All free units go back, because the pool is closed here or this node's replica of
+                // the ledger has diverged.
                 None => free,
-                // Sets with an autonomy keep their idle units here in case this site is cut off.
-                Some(_) if till.autonomy_ms() > 0 => 0,
-                Some(stock) if stock.free > 2 * stock.headroom => {
-                    let idle = free.min(stock.free - stock.headroom);
-                    stock.free -= idle;
+                // These units may be granted even while this site is cut off, so they stay here.
+                Some(_) if pool_balance.autonomy_ms() > 0 => 0,
+                Some(balance) if balance.free > 2 * balance.headroom => {
+                    let idle = free.min(balance.free - balance.headroom);
+                    // The feature's other pools must not return the same excess again.
+                    balance.free -= idle;
                     idle
                 }
                 Some(_) => 0,
             };
             let overdrawn = if self.headroom.is_overdrawn(pool) { free } else { 0 };
-            let returning = idle.max(asked.min(free)).max(overdrawn);
-            // This can't fail, because no till has more units than it was allocated.
+            let returning = idle.max(recalled_units.min(free)).max(overdrawn);
+            // This can't fail, because no pool has more free units than were allocated.
             let units = Units::new(returning).unwrap_or_default();
             if !units.is_zero() {
                 actions.extend(self.balances.start_return(pool, units));
@@ -265,8 +292,8 @@ impl Grantor {
         actions
     }
 
-    /// Notes that the stock of a feature has changed, so that the next operation checks its
-    /// headroom.
+    /// Records that the balance of this pool's feature has changed, so that the next operation
+    /// checks its headroom.
     pub(crate) fn mark_feature_dirty(&mut self, pool: PoolId) {
         if let Some(feature) = self.catalog.directory.feature_of(pool)
             && !self.headroom.dirty_features.contains(feature)
@@ -275,53 +302,57 @@ impl Grantor {
         }
     }
 
-    /// Returns wants that fill up headroom before it is needed, so that calls don't wait for the
-    /// leader. Headroom is filled up when less than half of it is left. Features are checked when
-    /// their stock has changed, and all of them now and then, because headroom also changes with
-    /// time.
+    /// Builds the requests that refill the headroom of features with less than half of it left. A
+    /// feature is checked when its balance has changed. All features in use are also checked
+    /// periodically, because the target changes with time, too.
     pub(crate) fn headroom_requests(&mut self, now: Now) -> Vec<AllocationRequest> {
-        let mut wants = Vec::new();
+        let mut requests = Vec::new();
         if self.lease.is_diverged || now.steady < self.headroom.next_request_at {
-            return wants;
+            return requests;
         }
         if self.headroom.next_check_at <= now.steady {
             self.headroom.next_check_at = now.steady + HEADROOM_CHECK_INTERVAL_MS;
-            let used = self.balances.iter().filter(|(_, till)| till.in_use() > 0);
-            let features = used.filter_map(|(pool, _)| self.catalog.directory.feature_of(pool));
+            let pools_in_use =
+                self.balances.iter().filter(|(_, pool_balance)| pool_balance.in_use() > 0);
+            let features =
+                pools_in_use.filter_map(|(pool, _)| self.catalog.directory.feature_of(pool));
             self.headroom.dirty_features.extend(features.cloned());
         }
-        while wants.len() < MAX_REQUESTS_PER_OPERATION
+        while requests.len() < MAX_REQUESTS_PER_OPERATION
             && let Some(feature) = self.headroom.dirty_features.pop_first()
         {
-            let Some(stock) = self.feature_balance(now.steady, &feature) else { continue };
-            let is_used = stock.in_use + stock.in_closed_pools > 0;
-            if !is_used || stock.free >= stock.headroom.div_ceil(2) {
+            let Some(balance) = self.feature_balance(now.steady, &feature) else { continue };
+            let is_in_use = balance.in_use + balance.in_closed_pools > 0;
+            if !is_in_use || balance.free >= balance.headroom.div_ceil(2) {
                 continue;
             }
-            let (pools, units) = (self.pools_for(&feature, None), stock.free + stock.in_use);
+            let pools = self.pools_for(&feature, None);
+            let units_held = balance.free + balance.in_use;
             if pools.is_empty() {
                 continue;
             }
-            let brought_nothing = self.headroom.last_requests.get(&feature).is_some_and(|asked| {
-                units <= asked.units_held && now.steady < asked.sent_at + HEADROOM_BACKOFF_MS
-            });
-            if !self.operations.is_scarce(&pools) && !brought_nothing {
-                let spare = stock.headroom - stock.free;
-                wants.push(AllocationRequest {
+            // Back off if the last request was recent and brought no units.
+            let is_backing_off =
+                self.headroom.last_requests.get(&feature).is_some_and(|last_request| {
+                    units_held <= last_request.units_held
+                        && now.steady < last_request.sent_at + HEADROOM_BACKOFF_MS
+                });
+            if !self.operations.is_scarce(&pools) && !is_backing_off {
+                let headroom_units = balance.headroom - balance.free;
+                requests.push(AllocationRequest {
                     pools,
                     needed_units: 0,
-                    headroom_units: spare,
+                    headroom_units,
                     waited_ms: 0,
                 });
-                self.headroom.last_requests.insert(
-                    feature,
-                    LastHeadroomRequest { sent_at: now.steady, units_held: units },
-                );
+                self.headroom
+                    .last_requests
+                    .insert(feature, LastHeadroomRequest { sent_at: now.steady, units_held });
             }
         }
-        if !wants.is_empty() {
+        if !requests.is_empty() {
             self.headroom.next_request_at = now.steady + MIN_HEADROOM_REQUEST_INTERVAL_MS;
         }
-        wants
+        requests
     }
 }

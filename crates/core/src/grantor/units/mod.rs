@@ -1,5 +1,5 @@
-//! The units that this node may grant: what it holds, draws, gives back, and from which license
-//! sets they come.
+//! The license units that this node may grant: how many it holds, which license sets they come
+//! from, and how it draws more from the cluster's unallocated reserve and returns idle ones.
 
 pub(super) mod headroom;
 pub(super) mod operation_queue;

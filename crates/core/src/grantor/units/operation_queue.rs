@@ -1,9 +1,14 @@
-//! What a grantor sends to the allocator: what is still to be sent, what is in progress, and what was
-//! answered.
+//! A stop-and-wait outbox for the grantor's requests to the allocator, the part of the Raft leader
+//! that divides license units among nodes. `operations.rs` builds the requests. This file numbers
+//! them, and keeps the retry timers and the latest results.
 //!
-//! At most one operation is in progress. Its actions and wants never change, and its number is one
-//! higher than that of the operation before it. So a repeated operation is applied only once, and
-//! every view can be placed before or after the operation.
+//! An *operation* is a batch of changes to this node's units in the *ledger*, the replicated state
+//! machine. At most one is in flight. Its content never changes, and its number is one higher than
+//! that of the previous operation. So retries are idempotent, and every view of the ledger can be
+//! placed before or after the operation.
+//!
+//! An *inquiry* is the read-only variant, which needs no commit. The grantor polls with inquiries
+//! while the units that it needs are scarce.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,21 +19,21 @@ use crate::id::PoolId;
 use crate::ledger::command::AllocationAction;
 use crate::time::Moment;
 
-/// The pause after which a failed operation or opening is sent again. It is longer than a round
+/// The delay before a failed operation or request for a lease is retried. It is longer than a round
 /// trip between sites plus a disk sync, and short enough for several attempts while an engine
 /// waits.
 pub(crate) const RETRY_DELAY_MS: u64 = 150;
-/// The pause after which an operation or opening is sent again if neither an answer nor an error
-/// has come. The request may have gone to a leader that is dead or cut off, and its deadline is
-/// longer than a call can wait. The pause doubles each time, up to that deadline, so that a slow
-/// leader is not flooded.
+/// The timeout after which an operation or a request for a lease is resent if neither a response
+/// nor an error has arrived. The request may have gone to a leader that is dead or cut off, and its
+/// RPC deadline is longer than a call can wait. An operation's timeout doubles each time, up to
+/// that deadline, so that a slow leader is not flooded.
 pub(crate) const INITIAL_RESEND_TIMEOUT_MS: u64 = 500;
 const MAX_RESEND_TIMEOUT_MS: u64 = 4_000;
-/// The pause between questions to the allocator while requests wait, because units may become free at
-/// other nodes.
+/// How often the allocator is polled while requests wait, because units may become free at other
+/// nodes.
 const POLL_INTERVAL_MS: u64 = 200;
-/// The allocator is asked again this soon after it has recalled units for this grantor. The units arrive
-/// within a round trip or two.
+/// The allocator is polled this soon after it has recalled units from other nodes for this grantor.
+/// The units arrive within a round trip or two.
 const POLL_AFTER_RECALL_MS: u64 = 50;
 
 #[derive(Debug, Default)]
@@ -38,14 +43,14 @@ pub(crate) struct OperationQueue {
     in_flight: Option<InFlightOperation>,
     /// The number of the newest operation whose answer was processed.
     last_applied_number: u64,
-    /// The number of the newest question to the allocator. A question is an operation, which changes
-    /// the ledger, or an inquiry, which only asks. Operations also have numbers of their own.
+    /// The sequence number of the last message sent. It counts both operations and inquiries,
+    /// unlike an operation's own number.
     last_sent_seq: u64,
-    /// The number of the newest question that was answered.
+    /// The sequence number of the last message that was answered.
     last_answered_seq: u64,
-    /// When to ask the allocator again for waiting requests.
+    /// When to poll the allocator on behalf of waiting requests.
     next_poll_at: Moment,
-    /// How the newest want for each list of pools was met.
+    /// The allocator's latest result for each list of pools.
     last_results: BTreeMap<Vec<PoolId>, AllocationResult>,
 }
 
@@ -54,8 +59,9 @@ pub(crate) struct OperationQueue {
 struct InFlightOperation {
     operation: LedgerOperation,
     sent_at: Moment,
-    /// When to send it again, and the pause after that.
+    /// When to resend it.
     retry_at: Moment,
+    /// The timeout that applies after that resend.
     backoff_ms: u64,
 }
 
@@ -86,29 +92,30 @@ impl OperationQueue {
     }
 
     pub(crate) fn is_in_flight(&self, number: u64) -> bool {
-        self.in_flight.as_ref().is_some_and(|it| it.operation.number == number)
+        self.in_flight.as_ref().is_some_and(|in_flight| in_flight.operation.number == number)
     }
 
     /// Actions that the ledger may or may not have applied.
     pub(crate) fn in_flight_actions(&self) -> impl Iterator<Item = &AllocationAction> {
-        self.in_flight.iter().flat_map(|it| &it.operation.actions)
+        self.in_flight.iter().flat_map(|in_flight| &in_flight.operation.actions)
     }
 
     /// Whether this is the number of the newest operation whose answer was processed.
-    pub(crate) fn is_last_applied(&self, operation: u64) -> bool {
-        self.last_applied_number == operation
+    pub(crate) fn is_last_applied(&self, number: u64) -> bool {
+        self.last_applied_number == number
     }
 
-    /// Whether the allocator has answered this question or a later one. `None`: nothing was asked.
-    pub(crate) fn is_answered(&self, question: Option<u64>) -> bool {
-        question.is_some_and(|question| question <= self.last_answered_seq)
+    /// Whether the allocator has answered the message with this sequence number, or a later one.
+    /// `None` stands for a message that was not sent yet.
+    pub(crate) fn is_answered(&self, seq: Option<u64>) -> bool {
+        seq.is_some_and(|seq| seq <= self.last_answered_seq)
     }
 
-    /// When to send the operation again, or to ask for waiting requests.
-    pub(crate) fn next_wake(&self, may_ask: bool) -> Option<Moment> {
+    /// When to resend the operation in flight or, if there is none, to poll.
+    pub(crate) fn next_wake(&self, may_poll: bool) -> Option<Moment> {
         match &self.in_flight {
-            Some(under_way) => Some(under_way.retry_at),
-            None => may_ask.then_some(self.next_poll_at),
+            Some(in_flight) => Some(in_flight.retry_at),
+            None => may_poll.then_some(self.next_poll_at),
         }
     }
 
@@ -124,7 +131,7 @@ impl OperationQueue {
         self.next_poll_at = now;
     }
 
-    /// Numbers an operation and marks it as in progress. Also returns the number of the question.
+    /// Numbers an operation and marks it as in flight. Also returns the message's sequence number.
     pub(crate) fn begin(
         &mut self,
         now: Moment,
@@ -134,7 +141,7 @@ impl OperationQueue {
         self.last_sent_seq += 1;
         // If no units were available recently, only ask whether that is still so.
         let is_inquiry = operation.actions.is_empty()
-            && operation.requests.iter().all(|want| self.is_scarce(&want.pools));
+            && operation.requests.iter().all(|request| self.is_scarce(&request.pools));
         let number = if is_inquiry {
             FIRST_INQUIRY_NUMBER + self.last_sent_seq
         } else {
@@ -150,34 +157,38 @@ impl OperationQueue {
         (operation, self.last_sent_seq)
     }
 
-    /// The operation to send again now. `since`: up to which version the grantor knows what it holds.
+    /// Returns the operation in flight if it must be resent now. `since`: the ledger version up to
+    /// which the grantor knows what it holds.
     pub(crate) fn resend_if_due(&mut self, now: Moment, since: u64) -> Option<LedgerOperation> {
-        let under_way = self.in_flight.as_mut().filter(|it| it.retry_at <= now)?;
-        under_way.sent_at = now;
-        under_way.retry_at = now + under_way.backoff_ms;
-        under_way.backoff_ms = (2 * under_way.backoff_ms).min(MAX_RESEND_TIMEOUT_MS);
-        under_way.operation.since = since;
-        Some(under_way.operation.clone())
+        let in_flight = self.in_flight.as_mut().filter(|in_flight| in_flight.retry_at <= now)?;
+        in_flight.sent_at = now;
+        in_flight.retry_at = now + in_flight.backoff_ms;
+        in_flight.backoff_ms = (2 * in_flight.backoff_ms).min(MAX_RESEND_TIMEOUT_MS);
+        in_flight.operation.since = since;
+        Some(in_flight.operation.clone())
     }
 
-    /// Sends the operation in progress again soon, because it failed or its answer was lost.
+    /// Schedules an early retry of the operation in flight, because it failed or its answer was
+    /// lost.
     pub(crate) fn retry_soon(&mut self, now: Moment) {
-        if let Some(under_way) = &mut self.in_flight {
-            under_way.retry_at = under_way.retry_at.min(now + RETRY_DELAY_MS);
+        if let Some(in_flight) = &mut self.in_flight {
+            in_flight.retry_at = in_flight.retry_at.min(now + RETRY_DELAY_MS);
         }
     }
 
-    /// Notes that a leader has answered a message that was sent at `sent_at`. If the operation in
-    /// progress was sent before that message, it went to another leader or was lost. So it is sent
-    /// again soon.
+    /// Records that a leader has answered a message that was sent at `sent_at`. If the operation in
+    /// flight was sent before that message, it went to another leader or was lost. So it is retried
+    /// soon.
     pub(crate) fn on_leader_answered(&mut self, now: Moment, sent_at: Moment) {
-        if let Some(under_way) = self.in_flight.as_mut().filter(|it| it.sent_at < sent_at) {
-            under_way.retry_at = under_way.retry_at.min(now + RETRY_DELAY_MS);
-            under_way.backoff_ms = INITIAL_RESEND_TIMEOUT_MS;
+        if let Some(in_flight) =
+            self.in_flight.as_mut().filter(|in_flight| in_flight.sent_at < sent_at)
+        {
+            in_flight.retry_at = in_flight.retry_at.min(now + RETRY_DELAY_MS);
+            in_flight.backoff_ms = INITIAL_RESEND_TIMEOUT_MS;
         }
     }
 
-    /// Ends the operation in progress, because the ledger has applied it.
+    /// Ends the operation in flight, because the ledger has applied it.
     pub(crate) fn take_applied(&mut self) -> Option<LedgerOperation> {
         let operation = self.take_answered()?;
         // The ledger does not count inquiries.
@@ -191,29 +202,29 @@ impl OperationQueue {
         Some(operation)
     }
 
-    /// Ends the operation or inquiry in progress, because it was answered.
+    /// Ends the operation or inquiry in flight, because it was answered.
     pub(crate) fn take_answered(&mut self) -> Option<LedgerOperation> {
-        let under_way = self.in_flight.take()?;
+        let in_flight = self.in_flight.take()?;
         self.last_answered_seq = self.last_sent_seq;
-        Some(under_way.operation)
+        Some(in_flight.operation)
     }
 
-    /// Notes how each want was met.
+    /// Records the allocator's result for each request.
     pub(crate) fn record_results(
         &mut self,
         now: Moment,
-        wants: &[AllocationRequest],
-        supplies: &[AllocationResult],
+        requests: &[AllocationRequest],
+        results: &[AllocationResult],
     ) {
-        if supplies.iter().any(|supply| matches!(supply, AllocationResult::Recalling(_))) {
+        if results.iter().any(|result| matches!(result, AllocationResult::Recalling(_))) {
             self.next_poll_at = now + POLL_AFTER_RECALL_MS;
         }
-        for (want, supply) in wants.iter().zip(supplies) {
-            self.last_results.insert(want.pools.clone(), *supply);
+        for (request, result) in requests.iter().zip(results) {
+            self.last_results.insert(request.pools.clone(), *result);
         }
     }
 
-    /// Forgets how earlier wants were met, because the pools have changed.
+    /// Forgets earlier results, because the pools have changed.
     pub(crate) fn clear_results(&mut self) {
         self.last_results.clear();
     }

@@ -1,4 +1,16 @@
-//! What a grantor requests from the ledger through the allocator, one operation at a time.
+//! Builds the grantor's requests to the allocator, and applies the responses. The grantor grants
+//! license units to engines at one node. The allocator runs on the Raft leader and divides the
+//! units among nodes, by pool (one feature of one license set).
+//!
+//! The grantor batches everything that it needs into one *operation*, and has at most one in flight
+//! (see `operation_queue.rs`). An operation has two parts:
+//!
+//! * *Actions*, which the ledger (the replicated state machine) applies as they are: return units,
+//!   hand a checkout over to another node, reclaim one from a dead node, and clean up after that.
+//! * *Allocation requests* for more units: for waiting engines, or for *headroom*, the free units
+//!   that a node keeps for requests to come.
+//!
+//! This file also handles the leader's recalls of idle units, and builds the report for heartbeats.
 
 use std::collections::BTreeMap;
 
@@ -14,57 +26,63 @@ use crate::ledger::command::{ActionOutcome, AllocationAction};
 use crate::limits::{ACTIONS_PER_OPERATION_MAX, WAIT_MS_MAX};
 use crate::time::{Moment, Now};
 
-/// A grantor's own actions in one operation. The rest of the limit is left for the allocator's draws.
+/// The maximum number of the grantor's own actions in one operation. The rest of the limit is left
+/// for the draws by which the allocator fulfills the allocation requests.
 const MAX_GRANTOR_ACTIONS: usize = ACTIONS_PER_OPERATION_MAX - 64;
-/// The most wants in one operation. Each may need draws from several pools.
+/// The maximum number of allocation requests in one operation. Each may need draws from several
+/// pools.
 pub(crate) const MAX_REQUESTS_PER_OPERATION: usize = 32;
 
 impl Grantor {
-    /// Handles a request of the leader, which needs units for other nodes. Returns the units, by
-    /// pool, that go back with the next operation.
-    pub fn handle_recall(&mut self, now: Now, wanted: &[Recall]) -> Vec<(PoolId, u64)> {
+    /// Handles a recall: the leader asks for idle units, because other nodes need them. Returns the
+    /// units, by pool, that go back with the next operation.
+    pub fn handle_recall(&mut self, now: Now, recalls: &[Recall]) -> Vec<(PoolId, u64)> {
         let mut returning = Vec::new();
-        for recall in wanted {
-            let free = self.recallable_units(now.steady, recall.pool).min(recall.units);
-            if free > 0 {
-                self.headroom.recall(recall.pool, free);
-                returning.push((recall.pool, free));
+        for recall in recalls {
+            let recallable = self.recallable_units(now.steady, recall.pool).min(recall.units);
+            if recallable > 0 {
+                self.headroom.recall(recall.pool, recallable);
+                returning.push((recall.pool, recallable));
             }
-            if free < recall.units {
-                self.headroom.record_remote_waiters(now.steady, *recall, recall.units - free);
+            if recallable < recall.units {
+                // Remember the shortfall, so that units which become free soon can go to that node.
+                self.headroom.record_remote_waiters(now.steady, *recall, recall.units - recallable);
             }
         }
         self.send_next_operation(now);
         returning
     }
 
-    /// Free units of the pool, without those that came just now for requests waiting here.
+    /// Free units of the pool, except those that have just arrived for requests waiting here.
     fn recallable_units(&self, now: Moment, pool: PoolId) -> u64 {
-        let Some(till) = self.balances.get(pool) else { return 0 };
-        let feature =
-            self.catalog.directory.open_feature_of(pool).filter(|_| till.has_grown_recently(now));
-        let kept = feature
-            .and_then(|feature| self.waiting_units_by_feature().remove(feature))
-            .unwrap_or(0);
-        till.free().saturating_sub(kept)
+        let Some(balance) = self.balances.get(pool) else { return 0 };
+        let reserved = match self.catalog.directory.open_feature_of(pool) {
+            Some(feature) if balance.has_grown_recently(now) => {
+                self.waiting_units_by_feature().remove(feature).unwrap_or(0)
+            }
+            Some(_) | None => 0,
+        };
+        balance.free().saturating_sub(reserved)
     }
 
     /// Whether a request at another node goes before all requests that wait here for this pool's
     /// feature.
     pub(crate) fn has_remote_waiter_priority(&self, now: Moment, pool: PoolId) -> bool {
-        let Some(waited_ms) = self.headroom.remote_wait_ms(now, pool) else { return false };
-        // Requests here can't use the units of a closed pool.
+        let Some(remote_waited_ms) = self.headroom.remote_wait_ms(now, pool) else { return false };
+        // Requests here can't use the units of a pool that is closed to this site.
         let Some(feature) = self.catalog.directory.open_feature_of(pool) else { return true };
-        let since = self.queue.oldest_waiting_since(feature).unwrap_or(now);
-        has_priority_over(waited_ms, now.since(since))
+        let local_waiting_since = self.queue.oldest_waiting_since(feature).unwrap_or(now);
+        has_priority_over(remote_waited_ms, now.since(local_waiting_since))
     }
 
-    /// Sends the next operation, unless one is in progress. If units just became free, the
-    /// operation waits for the next tick, which first gives these units to waiting requests.
+    /// Sends the next operation, or resends the one in flight if that is due. If units just became
+    /// free, the operation waits for the next tick, which first gives these units to waiting
+    /// requests.
     pub(crate) fn send_next_operation(&mut self, now: Now) {
-        let Some(epoch) = self.lease.epoch().filter(|_| !self.queue.has_freed_units()) else {
+        let Some(epoch) = self.lease.epoch() else { return };
+        if self.queue.has_freed_units() {
             return;
-        };
+        }
         let since = self.lease.synced_version;
         if !self.operations.is_idle() {
             if let Some(operation) = self.operations.resend_if_due(now.steady, since) {
@@ -76,15 +94,16 @@ impl Grantor {
         if self.lease.grant_until().is_none() {
             return;
         }
-        let (wants, asked) = self.collect_allocation_requests(now);
+        let (requests, reported_waiters) = self.collect_allocation_requests(now);
         let actions = self.collect_actions(now);
-        if wants.is_empty() && actions.is_empty() {
+        if requests.is_empty() && actions.is_empty() {
             return;
         }
-        let operation = LedgerOperation { epoch, number: 0, since, actions, requests: wants };
-        let (operation, question) = self.operations.begin(now.steady, operation);
-        for id in asked {
-            self.queue.mark_reported(id, question);
+        // `begin` assigns the number.
+        let operation = LedgerOperation { epoch, number: 0, since, actions, requests };
+        let (operation, seq) = self.operations.begin(now.steady, operation);
+        for id in reported_waiters {
+            self.queue.mark_reported(id, seq);
         }
         self.send_peer_request(PeerRequest::Operate(operation));
     }
@@ -94,7 +113,8 @@ impl Grantor {
     fn collect_actions(&mut self, now: Now) -> Vec<AllocationAction> {
         let mut actions = Vec::new();
         // `Forget` comes before all others. A checkout that left earlier may leave again in this
-        // operation, and `Forget` must not remove its new trace.
+        // operation, and `Forget` must not remove its new forwarding record, the ledger's pointer
+        // to where the checkout went.
         let mut checkouts =
             self.outgoing_moves.departed.take_expired(now.steady, MAX_GRANTOR_ACTIONS);
         checkouts.extend(self.merges.merged.take_expired(now.steady, MAX_GRANTOR_ACTIONS));
@@ -112,16 +132,16 @@ impl Grantor {
         actions
     }
 
-    /// Adjusts a queued action to the merges that were answered in the meantime. `None`: the action
-    /// is not needed any more.
+    /// Adjusts a queued action to the merges that completed while it waited, because a merge moves
+    /// a checkout's units into another allocation. `None`: the action is not needed any more.
     fn adjust_for_merges(&self, action: AllocationAction) -> Option<AllocationAction> {
         match action {
             AllocationAction::Return { allocation, .. } if !self.balances.is_bound(allocation) => {
                 None
             }
             AllocationAction::HandOver { checkout, to, lines } => {
-                let known = self.checkouts.get(checkout);
-                let lines = known.map_or(lines, |known| to_allocation_lines(&known.lines));
+                let record = self.checkouts.get(checkout);
+                let lines = record.map_or(lines, |record| to_allocation_lines(&record.lines));
                 Some(AllocationAction::HandOver { checkout, to, lines })
             }
             AllocationAction::Draw { .. }
@@ -132,28 +152,33 @@ impl Grantor {
         }
     }
 
-    /// What to ask the allocator for, and for which waiting requests.
+    /// The allocation requests of the next operation, and the waiters that these report for the
+    /// first time. Waiters come first: headroom alone is requested only if there is no request for
+    /// them.
     fn collect_allocation_requests(&mut self, now: Now) -> (Vec<AllocationRequest>, Vec<WaiterId>) {
-        let is_new = self.queue.has_unreported();
-        let (mut wants, mut asked) = (Vec::new(), Vec::new());
-        if is_new || (self.queue.len() > 0 && self.operations.is_poll_due(now.steady)) {
-            (wants, asked) = self.requests_for_waiters(now.steady);
+        let has_unreported = self.queue.has_unreported();
+        let mut requests = Vec::new();
+        let mut reported_waiters = Vec::new();
+        if has_unreported || (self.queue.len() > 0 && self.operations.is_poll_due(now.steady)) {
+            (requests, reported_waiters) = self.requests_for_waiters(now.steady);
             self.operations.schedule_next_poll(now.steady);
         }
-        if wants.is_empty() {
-            wants = self.headroom_requests(now);
+        if requests.is_empty() {
+            requests = self.headroom_requests(now);
         }
-        (wants, asked)
+        (requests, reported_waiters)
     }
 
-    /// The wants of waiting requests, as many as fit into one operation. Requests that the allocator
-    /// does not know yet come first, then those that have waited longest.
+    /// Builds the allocation requests for the wait queue, one for each list of pools, as many as
+    /// fit into one operation. Also returns the waiters that are reported for the first time.
     fn requests_for_waiters(&self, now: Moment) -> (Vec<AllocationRequest>, Vec<WaiterId>) {
-        let mut wants: BTreeMap<Vec<PoolId>, AllocationRequest> = BTreeMap::new();
-        let mut asked = Vec::new();
+        let mut requests: BTreeMap<Vec<PoolId>, AllocationRequest> = BTreeMap::new();
+        let mut reported_waiters = Vec::new();
         let mut demands: Vec<GroupDemand<'_>> = self.queue.demands().collect();
+        // Waiters that the allocator does not know yet come first, then those that have waited
+        // longest.
         demands.sort_by_key(|demand| match demand.unreported.first() {
-            Some(first) => (false, *first),
+            Some(first_unreported) => (false, *first_unreported),
             None => (true, demand.head.id),
         });
         for demand in demands {
@@ -161,78 +186,84 @@ impl Grantor {
                 (self.pools_for(&line.feature, demand.engine_build), &line.feature, line.units)
             });
             let lines: Vec<_> = lines.filter(|(pools, ..)| !pools.is_empty()).collect();
-            let new = lines.iter().filter(|(pools, ..)| !wants.contains_key(pools)).count();
-            if wants.len() + new > MAX_REQUESTS_PER_OPERATION {
+            let added_requests =
+                lines.iter().filter(|(pools, ..)| !requests.contains_key(pools)).count();
+            if requests.len() + added_requests > MAX_REQUESTS_PER_OPERATION {
                 continue;
             }
-            let times = self.waiting_checkout_count(&demand);
+            let checkout_count = self.waiting_checkout_count(&demand);
             for (pools, feature, units) in lines {
-                let want = wants.entry(pools).or_insert_with_key(|pools| {
-                    // Headroom is for engines of any build, so only the want with all open pools of
-                    // the feature includes it.
-                    let is_widest = self.pools_for(feature, None) == *pools;
-                    let stock = self.feature_balance(now, feature).filter(|_| is_widest);
-                    let spare = stock.map_or(0, |stock| stock.headroom);
+                let request = requests.entry(pools).or_insert_with_key(|pools| {
+                    // Headroom is for engines of any build, so only the request with all open pools
+                    // of the feature includes it.
+                    let has_all_open_pools = self.pools_for(feature, None) == *pools;
+                    let headroom_units = if has_all_open_pools {
+                        self.feature_balance(now, feature).map_or(0, |balance| balance.headroom)
+                    } else {
+                        0
+                    };
                     AllocationRequest {
                         pools: pools.clone(),
                         needed_units: 0,
-                        headroom_units: spare,
+                        headroom_units,
                         waited_ms: 0,
                     }
                 });
-                want.needed_units = want.needed_units.saturating_add(units.saturating_mul(times));
-                // Running calls count as waiting since time 0. The limit makes them equal to
-                // running calls at other nodes.
+                request.needed_units =
+                    request.needed_units.saturating_add(units.saturating_mul(checkout_count));
+                // Running checkouts that wait for substitute units count as waiting since time 0.
+                // The cap makes them equal to such checkouts at other nodes.
                 let waited_ms = now.since(demand.waiting_since).min(WAIT_MS_MAX);
-                want.waited_ms = want.waited_ms.max(waited_ms);
+                request.waited_ms = request.waited_ms.max(waited_ms);
             }
-            asked.extend(demand.unreported);
+            reported_waiters.extend(demand.unreported);
         }
-        let mut wants: Vec<AllocationRequest> = wants.into_values().collect();
-        for want in &mut wants {
-            let free = self.grantable_in_pools(&want.pools);
+        let mut requests: Vec<AllocationRequest> = requests.into_values().collect();
+        for request in &mut requests {
+            let free = self.grantable_in_pools(&request.pools);
             // Free units that are left when all requests are served count as headroom. Otherwise
-            // the grantor would draw too many units and give them back.
-            want.headroom_units =
-                want.headroom_units.saturating_sub(free.saturating_sub(want.needed_units));
-            want.needed_units = want.needed_units.saturating_sub(free);
+            // the grantor would draw too many units and return them.
+            let left_over = free.saturating_sub(request.needed_units);
+            request.headroom_units = request.headroom_units.saturating_sub(left_over);
+            request.needed_units = request.needed_units.saturating_sub(free);
         }
-        (wants, asked)
+        (requests, reported_waiters)
     }
 
-    /// Handles the answer to operation `number` of `epoch`. `None`: no answer came. The operation
-    /// may have been applied, so it is sent again unchanged.
+    /// Handles the response to operation `number` of `epoch`. `None`: no response arrived. The
+    /// operation may have been applied, so it is retried unchanged.
     pub(crate) fn on_operation_response(
         &mut self,
         now: Now,
         epoch: Epoch,
         number: u64,
-        answer: Option<OperationResponse>,
+        response: Option<OperationResponse>,
     ) {
         if self.lease.epoch() != Some(epoch) || !self.operations.is_in_flight(number) {
             return;
         }
-        match answer {
+        match response {
             None => self.operations.retry_soon(now.steady),
             Some(OperationResponse::Refused { view }) => {
                 self.lease.observe_epoch(view.newest_epoch);
                 self.on_lease_ended(now);
             }
-            Some(OperationResponse::Applied { outcomes, results: supplies, view }) => {
+            Some(OperationResponse::Applied { outcomes, results, view }) => {
                 let Some(operation) = self.operations.take_applied() else { return };
                 // An outcome may say that a checkout runs at another node. This view contains the
-                // current lease of that node, so take it over first.
+                // current lease of that node, so apply its list of live leases first.
                 self.moves.apply_live_epochs(&view.live_epochs);
-                let claimed = self.apply_outcomes(now, &operation.actions, &outcomes);
-                self.operations.record_results(now.steady, &operation.requests, &supplies);
+                let reclaims = self.apply_outcomes(now, &operation.actions, &outcomes);
+                self.operations.record_results(now.steady, &operation.requests, &results);
                 self.on_view(now, &view);
-                self.end_moves_without_units(now, &claimed);
+                self.end_moves_without_units(now, &reclaims);
                 self.deny_no_wait_requests(now.steady);
             }
-            Some(OperationResponse::InquiryAnswered { results: supplies, view }) => {
+            Some(OperationResponse::InquiryAnswered { results, view }) => {
                 let Some(operation) = self.operations.take_answered() else { return };
-                self.operations.record_results(now.steady, &operation.requests, &supplies);
-                if supplies.contains(&AllocationResult::Fulfilled) {
+                self.operations.record_results(now.steady, &operation.requests, &results);
+                if results.contains(&AllocationResult::Fulfilled) {
+                    // Units are available again, so draw them with a real operation at once.
                     self.operations.poll_now(now.steady);
                 }
                 self.on_view(now, &view);
@@ -249,12 +280,12 @@ impl Grantor {
         actions: &[AllocationAction],
         outcomes: &[ActionOutcome],
     ) -> Vec<CheckoutId> {
-        let mut claimed = Vec::new();
+        let mut reclaims = Vec::new();
         for (action, outcome) in actions.iter().zip(outcomes) {
             match action {
                 AllocationAction::Reclaim { checkout, .. } => {
                     self.on_reclaim_outcome(now, *checkout, outcome);
-                    claimed.push(*checkout);
+                    reclaims.push(*checkout);
                 }
                 AllocationAction::HandOver { checkout, .. } => {
                     self.on_hand_over_outcome(now, *checkout, outcome)
@@ -267,7 +298,7 @@ impl Grantor {
                 | AllocationAction::Forget { .. } => {}
             }
         }
-        claimed
+        reclaims
     }
 
     /// What this node uses and needs, for the next heartbeat.
@@ -277,21 +308,23 @@ impl Grantor {
             waiting: self.waiting_units_by_feature(),
             timings_change: self.catalog.timings_change(),
             running: self.checkouts.running_count() as u64,
-            denied: denied.map(|(feature, it)| (feature.clone(), it.denied)).collect(),
+            denied: denied.map(|(feature, counters)| (feature.clone(), counters.denied)).collect(),
             unserved_callers: self.unserved_callers(),
             overrun_ms: self.counters.pool_overrun_ms.clone(),
             clock: self.wall_clock.reading(),
             ..GrantorReport::default()
         };
         let mut pools = BTreeMap::new();
-        for (pool, till) in self.balances.iter() {
-            pools.insert(pool, PoolUse { in_use: till.in_use(), free: till.free() });
+        for (pool, balance) in self.balances.iter() {
+            pools.insert(pool, PoolUse { in_use: balance.in_use(), free: balance.free() });
         }
         for (pool, units) in self.balances.bound_units() {
+            // Units that moved here with a checkout are bound to it, so they are never free.
             pools.entry(pool).or_default().in_use += units;
         }
         report.pools = pools.into();
         let mut peaks = self.peaks.by_pool();
+        // Report only peaks above the current use.
         peaks.retain(|pool, peak| *peak > report.peak(*pool));
         GrantorReport { peaks, ..report }
     }

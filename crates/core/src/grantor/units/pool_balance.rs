@@ -1,5 +1,14 @@
-//! The units that a grantor may grant: those of its allocations, without units in use or being
-//! returned.
+//! The grantor's accounts of license units: for each pool (one feature of one license set), how
+//! many units this node holds, how many are in use, and how many it is returning. The rest is free
+//! to grant to engines.
+//!
+//! The *ledger*, the Raft-replicated state machine, gives units to a node as *allocations*, and the
+//! grantor learns of them from *views* of the ledger. There are two kinds:
+//!
+//! * The node's *own* allocation of a pool has the units that it has drawn itself
+//!   ([`PoolBalance`]).
+//! * A *bound* allocation has the units that came with one checkout from another node. No other
+//!   checkout may use them ([`BoundUnits`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,11 +20,11 @@ use crate::receipt::ReceiptLine;
 use crate::time::Moment;
 use crate::units::Units;
 
-/// Grants are counted in windows of this length. Headroom covers as many units as were granted in
-/// the last two windows. More units arrive long before these are used up, because a draw takes far
-/// less time than a window.
+/// Grants are counted in windows of this length. The headroom (free units kept for future requests)
+/// is at least as many units as were granted in the last two windows. More units arrive long before
+/// these are used up, because a draw takes far less time than a window.
 const GRANT_WINDOW_MS: u64 = 3_000;
-/// The least headroom: a unit for the next call, and one for the call after it.
+/// The minimum headroom: a unit for the next call, and one for the call after it.
 const MIN_HEADROOM_UNITS: u64 = 2;
 /// Headroom is at least a tenth of the units in use.
 const HEADROOM_DIVISOR: u64 = 10;
@@ -24,18 +33,16 @@ const HEADROOM_DIVISOR: u64 = 10;
 /// nodes at most four times a second.
 const MIN_RESIDENCE_MS: u64 = 250;
 
-/// The units of one pool that this node has drawn itself. They are in one allocation, the node's
-/// *own* one of this pool. Units that moved here with checkouts are in other allocations, which are
-/// *bound*.
+/// The balance of the node's own allocation of one pool.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PoolBalance {
     allocation: AllocationId,
     allocated: Units,
     in_use: Units,
-    /// Units that the operation in progress returns.
+    /// Units that the operation in flight returns.
     returning: Units,
-    /// How long after its last heartbeat the node may grant these units, if that is longer than a
-    /// lease.
+    /// The autonomy: how long after its last heartbeat an isolated node may keep granting these
+    /// units, if that is longer than a lease.
     autonomy_ms: u64,
     recent_grants: RecentGrants,
     /// When the allocation last grew.
@@ -45,8 +52,8 @@ pub(crate) struct PoolBalance {
 impl PoolBalance {
     /// Free units. 0 if more are in use or being returned than were allocated.
     pub(crate) fn free(&self) -> u64 {
-        let left = self.allocated.checked_sub(self.in_use);
-        left.and_then(|left| left.checked_sub(self.returning)).unwrap_or_default().get()
+        let unused = self.allocated.checked_sub(self.in_use);
+        unused.and_then(|unused| unused.checked_sub(self.returning)).unwrap_or_default().get()
     }
 
     pub(crate) fn in_use(&self) -> u64 {
@@ -57,24 +64,23 @@ impl PoolBalance {
         self.autonomy_ms
     }
 
-    /// Takes back units in use. If the till counts fewer units in use, it takes back none. A unit
-    /// that is wrongly counted as in use does no harm, but a unit in use must never be granted
-    /// again.
+    /// Marks units in use as free. If fewer than `units` are in use, it frees none. A unit that is
+    /// wrongly counted as in use does no harm, but a unit in use must never be granted again.
     fn release(&mut self, units: Units) {
         self.in_use = self.in_use.checked_sub(units).unwrap_or(self.in_use);
     }
 
-    /// Whether units came within the last `MIN_RESIDENCE_MS`. If such units are idle, the requests that they
-    /// came for may still lack another feature. Requests at other nodes may lack that feature, too,
-    /// and the units would only move back and forth.
+    /// Whether units came within the last `MIN_RESIDENCE_MS`. If such units are idle, the requests
+    /// that they came for may still lack another feature. Requests at other nodes may lack that
+    /// feature, too, and the units would only move back and forth.
     pub(crate) fn has_grown_recently(&self, now: Moment) -> bool {
         now.since(self.grown_at) < MIN_RESIDENCE_MS
     }
 
     fn check_invariants(&self) -> Result<(), GrantorInvariantError> {
         let Self { allocation, allocated: units, in_use: used, returning, .. } = *self;
-        let gone = used.checked_add(returning);
-        if gone.is_none_or(|gone| gone > units) {
+        let unavailable = used.checked_add(returning);
+        if unavailable.is_none_or(|unavailable| unavailable > units) {
             return Err(GrantorInvariantError::MoreThanAllocated {
                 allocation,
                 units,
@@ -91,12 +97,12 @@ impl PoolBalance {
     }
 }
 
-/// Units to keep for requests that are likely to come.
-pub(crate) fn target_headroom(used: u64, granted_lately: u64) -> u64 {
-    MIN_HEADROOM_UNITS.max(used / HEADROOM_DIVISOR).max(granted_lately)
+/// The number of free units to keep for requests that are likely to come.
+pub(crate) fn target_headroom(in_use: u64, recently_granted: u64) -> u64 {
+    MIN_HEADROOM_UNITS.max(in_use / HEADROOM_DIVISOR).max(recently_granted)
 }
 
-/// Units granted in the last two windows.
+/// A sliding-window counter of the units granted in the current and the previous window.
 #[derive(Clone, Debug, Default)]
 struct RecentGrants {
     /// The number of the newest window in which units were granted. `current` counts the units of
@@ -134,6 +140,7 @@ pub(crate) struct BoundUnits {
     autonomy_ms: u64,
 }
 
+/// All allocations of this node, own and bound.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PoolBalances {
     pools: BTreeMap<PoolId, PoolBalance>,
@@ -148,7 +155,7 @@ pub(crate) struct PoolBalances {
 
 impl PoolBalances {
     pub(crate) fn iter(&self) -> impl Iterator<Item = (PoolId, &PoolBalance)> {
-        self.pools.iter().map(|(pool, till)| (*pool, till))
+        self.pools.iter().map(|(pool, balance)| (*pool, balance))
     }
 
     pub(crate) fn get(&self, pool: PoolId) -> Option<&PoolBalance> {
@@ -160,13 +167,12 @@ impl PoolBalances {
         self.bound_units.iter().map(|(pool, units)| (*pool, *units))
     }
 
-    /// Sets units aside, and returns the action by which the next operation returns them to the
-    /// ledger.
+    /// Sets free units aside, and builds the action that returns them to the ledger.
     pub(crate) fn start_return(&mut self, pool: PoolId, units: Units) -> Option<AllocationAction> {
-        let till = self.pools.get_mut(&pool)?;
-        till.returning = units;
+        let balance = self.pools.get_mut(&pool)?;
+        balance.returning = units;
         self.returning_pools.insert(pool);
-        Some(AllocationAction::Return { allocation: till.allocation, units })
+        Some(AllocationAction::Return { allocation: balance.allocation, units })
     }
 
     pub(crate) fn free(&self, pool: PoolId) -> u64 {
@@ -181,29 +187,30 @@ impl PoolBalances {
 
     /// Units in use, by allocation, without those that moved here with their checkouts.
     pub(crate) fn lines_in_use(&self) -> Vec<AllocationLine> {
-        let used = self.pools.values().filter(|till| !till.in_use.is_zero());
-        used.map(|till| AllocationLine { allocation: till.allocation, units: till.in_use })
+        let in_use = self.pools.values().filter(|balance| !balance.in_use.is_zero());
+        in_use
+            .map(|balance| AllocationLine { allocation: balance.allocation, units: balance.in_use })
             .collect()
     }
 
     /// Takes `units` out of the pool's free ones. The caller has checked that there are enough.
     pub(crate) fn grant(&mut self, now: Moment, pool: PoolId, units: u64) -> Option<ReceiptLine> {
-        let till = self.pools.get_mut(&pool).filter(|till| till.free() >= units)?;
-        let lent = Units::new(units).ok()?;
-        till.in_use = till.in_use.checked_add(lent)?;
-        till.recent_grants.record(now, units);
-        Some(ReceiptLine { pool, allocation: till.allocation, units: lent })
+        let balance = self.pools.get_mut(&pool).filter(|balance| balance.free() >= units)?;
+        let granted = Units::new(units).ok()?;
+        balance.in_use = balance.in_use.checked_add(granted)?;
+        balance.recent_grants.record(now, units);
+        Some(ReceiptLine { pool, allocation: balance.allocation, units: granted })
     }
 
-    /// Takes back the units of a line. Returns the pool whose free units have grown, or the bound
-    /// allocation to return to the ledger.
+    /// Releases the units of one line of a receipt. Returns the pool whose free units have grown,
+    /// or the bound allocation to return to the ledger.
     pub(crate) fn release(&mut self, line: &ReceiptLine) -> ReleasedUnits {
         if let Some(bound) = self.bound.get(&line.allocation) {
             return ReleasedUnits::Bound { allocation: line.allocation, units: bound.units };
         }
         match self.pools.get_mut(&line.pool) {
-            Some(till) if till.allocation == line.allocation => {
-                till.release(line.units);
+            Some(balance) if balance.allocation == line.allocation => {
+                balance.release(line.units);
                 ReleasedUnits::Free(line.pool)
             }
             Some(_) | None => ReleasedUnits::NotHeld,
@@ -213,10 +220,10 @@ impl PoolBalances {
     /// How long an isolated node may keep granting from an allocation. `None`: this node does not
     /// hold the allocation.
     pub(crate) fn autonomy_of(&self, allocation: AllocationId) -> Option<u64> {
-        let till =
+        let balance =
             self.pool_by_own_allocation.get(&allocation).and_then(|pool| self.pools.get(pool));
         let bound = || self.bound.get(&allocation).map(|bound| bound.autonomy_ms);
-        till.map(PoolBalance::autonomy_ms).or_else(bound)
+        balance.map(PoolBalance::autonomy_ms).or_else(bound)
     }
 
     /// The longest autonomy of all allocations.
@@ -227,8 +234,8 @@ impl PoolBalances {
 
     /// Free units that an isolated node may keep granting.
     pub(crate) fn free_with_autonomy(&self) -> u64 {
-        let kept = self.pools.values().filter(|till| till.autonomy_ms > 0);
-        kept.map(PoolBalance::free).fold(0, u64::saturating_add)
+        let with_autonomy = self.pools.values().filter(|balance| balance.autonomy_ms > 0);
+        with_autonomy.map(PoolBalance::free).fold(0, u64::saturating_add)
     }
 
     /// Whether the units of this allocation came with a checkout.
@@ -236,31 +243,32 @@ impl PoolBalances {
         self.bound.contains_key(&allocation)
     }
 
-    /// Applies a merge: the ledger has moved units that came with a checkout into the own allocation
-    /// `into`. If the checkout still runs, these units count as in use there. Right after this, the
-    /// caller applies the view that shows the larger allocation.
-    pub(crate) fn merge(&mut self, from: AllocationId, into: AllocationId, is_used: bool) {
+    /// Applies a merge: the ledger has moved units that came with a checkout into the own
+    /// allocation `into`. If the checkout still runs, these units count as in use there. Right
+    /// after this, the caller applies the view that shows the larger allocation.
+    pub(crate) fn merge(&mut self, from: AllocationId, into: AllocationId, is_in_use: bool) {
         let Some(BoundUnits { pool, units, .. }) = self.bound.get(&from).copied() else { return };
-        // If the ledger could not move the units, `into` is the allocation that they were in before.
+        // If the ledger could not move the units, `into` is the allocation that they were in
+        // before.
         if from == into {
             return;
         }
         self.unbind(from);
-        let till = self.set_own_allocation(pool, into);
-        if is_used {
-            till.in_use = till.in_use.checked_add(units).unwrap_or(Units::MAX);
+        let balance = self.set_own_allocation(pool, into);
+        if is_in_use {
+            balance.in_use = balance.in_use.checked_add(units).unwrap_or(Units::MAX);
         }
     }
 
-    /// Returns the pool's till, and makes this allocation the own one.
+    /// Makes `allocation` the node's own allocation of the pool, and returns the pool's balance.
     fn set_own_allocation(&mut self, pool: PoolId, allocation: AllocationId) -> &mut PoolBalance {
-        if let Some(till) = self.pools.get(&pool) {
-            self.pool_by_own_allocation.remove(&till.allocation);
+        if let Some(balance) = self.pools.get(&pool) {
+            self.pool_by_own_allocation.remove(&balance.allocation);
         }
         self.pool_by_own_allocation.insert(allocation, pool);
-        let till = self.pools.entry(pool).or_default();
-        till.allocation = allocation;
-        till
+        let balance = self.pools.entry(pool).or_default();
+        balance.allocation = allocation;
+        balance
     }
 
     /// Forgets a line whose units the ledger has moved to another node.
@@ -268,13 +276,13 @@ impl PoolBalances {
         if self.unbind(line.allocation) {
             return;
         }
-        if let Some(till) = self.pools.get_mut(&line.pool) {
-            till.release(line.units);
+        if let Some(balance) = self.pools.get_mut(&line.pool) {
+            balance.release(line.units);
         }
     }
 
     /// Applies a view of the ledger. Returns the checkouts that moved here, with their lines.
-    /// `is_idle`: no operation is in progress, so no units are set aside any longer. The cost grows
+    /// `is_idle`: no operation is in flight, so no units are set aside any longer. The cost grows
     /// with the size of the view, times a logarithm, and for a complete view also with what this
     /// node holds.
     pub(crate) fn apply_view(
@@ -285,17 +293,17 @@ impl PoolBalances {
     ) -> BTreeMap<CheckoutId, Vec<ReceiptLine>> {
         if view.since == 0 {
             // The view is complete, so what it does not list is gone.
-            let held: BTreeSet<AllocationId> =
-                view.allocations.iter().map(|it| it.allocation).collect();
-            let known = self.pool_by_own_allocation.keys().chain(self.bound.keys()).copied();
-            let gone: Vec<AllocationId> = known.filter(|id| !held.contains(id)).collect();
-            gone.into_iter().for_each(|id| self.drop_allocation(id));
+            let listed: BTreeSet<AllocationId> =
+                view.allocations.iter().map(|listed| listed.allocation).collect();
+            let stored = self.pool_by_own_allocation.keys().chain(self.bound.keys()).copied();
+            let removed: Vec<AllocationId> = stored.filter(|id| !listed.contains(id)).collect();
+            removed.into_iter().for_each(|id| self.drop_allocation(id));
         }
         view.removed.iter().for_each(|id| self.drop_allocation(*id));
         if is_idle {
             for pool in std::mem::take(&mut self.returning_pools) {
-                if let Some(till) = self.pools.get_mut(&pool) {
-                    till.returning = Units::ZERO;
+                if let Some(balance) = self.pools.get_mut(&pool) {
+                    balance.returning = Units::ZERO;
                 }
             }
         }
@@ -305,11 +313,12 @@ impl PoolBalances {
                 self.apply_bound(held, checkout, &mut moved_in);
                 continue;
             }
-            let till = self.set_own_allocation(held.pool, held.allocation);
-            if held.units > till.allocated {
-                till.grown_at = now;
+            let balance = self.set_own_allocation(held.pool, held.allocation);
+            if held.units > balance.allocated {
+                balance.grown_at = now;
             }
-            (till.allocated, till.autonomy_ms) = (held.units, held.autonomy_ms);
+            balance.allocated = held.units;
+            balance.autonomy_ms = held.autonomy_ms;
         }
         moved_in
     }
@@ -322,6 +331,7 @@ impl PoolBalances {
         self.unbind(id);
     }
 
+    /// Removes a bound allocation. Returns `false` if there is none with this id.
     fn unbind(&mut self, id: AllocationId) -> bool {
         let Some(BoundUnits { pool, units, .. }) = self.bound.remove(&id) else { return false };
         if let Some(sum) = self.bound_units.get_mut(&pool) {
@@ -333,20 +343,21 @@ impl PoolBalances {
         true
     }
 
+    /// Stores a bound allocation from a view. If it is new, adds its line to `moved_in`.
     fn apply_bound(
         &mut self,
         held: &AllocationView,
         checkout: CheckoutId,
         moved_in: &mut BTreeMap<CheckoutId, Vec<ReceiptLine>>,
     ) {
-        // An allocation without units is only a trace: its units were merged, or moved on to another
-        // node.
+        // An allocation without units is only a forwarding record: its units were merged, or moved
+        // on to another node.
         if held.units.is_zero() {
             return;
         }
         let AllocationView { allocation, pool, units, autonomy_ms, .. } = *held;
-        let known = self.bound.insert(allocation, BoundUnits { pool, units, autonomy_ms });
-        if known.is_some() {
+        let previous = self.bound.insert(allocation, BoundUnits { pool, units, autonomy_ms });
+        if previous.is_some() {
             return;
         }
         let sum = self.bound_units.entry(pool).or_default();
@@ -358,34 +369,33 @@ impl PoolBalances {
         *self = Self::default();
     }
 
-    /// Checks that no till has more units in use than allocated, and that the book counts the same
-    /// units in use. `lent`: the book's count for an allocation. The cost grows with the number of
-    /// pools and of checkouts that moved here.
+    /// Checks that no pool has more units in use than allocated, and that the checkout table counts
+    /// the same units in use. `units_in_checkouts` returns the table's count for an allocation. The
+    /// cost grows with the number of pools and of checkouts that moved here.
     pub(crate) fn check_invariants(
         &self,
-        lent: impl Fn(AllocationId) -> Units,
+        units_in_checkouts: impl Fn(AllocationId) -> Units,
     ) -> Result<(), GrantorInvariantError> {
-        for till in self.pools.values() {
-            till.check_invariants()?;
-            let (allocation, used, lent) = (till.allocation, till.in_use, lent(till.allocation));
-            if used != lent {
+        for balance in self.pools.values() {
+            balance.check_invariants()?;
+            let in_checkouts = units_in_checkouts(balance.allocation);
+            if balance.in_use != in_checkouts {
                 return Err(GrantorInvariantError::UsedUnitsDiffer {
-                    allocation,
-                    used,
-                    in_checkouts: lent,
+                    allocation: balance.allocation,
+                    used: balance.in_use,
+                    in_checkouts,
                 });
             }
         }
         for (allocation, BoundUnits { units, .. }) in &self.bound {
-            // If the book counts none, the checkout has ended or runs on other units, and these
-            // units are about to go back.
-            let lent = lent(*allocation);
-            if !lent.is_zero() && lent != *units {
-                let (allocation, used) = (*allocation, *units);
+            // If the checkout table counts none, the checkout has ended or runs on other units, and
+            // these units are about to go back.
+            let in_checkouts = units_in_checkouts(*allocation);
+            if !in_checkouts.is_zero() && in_checkouts != *units {
                 return Err(GrantorInvariantError::UsedUnitsDiffer {
-                    allocation,
-                    used,
-                    in_checkouts: lent,
+                    allocation: *allocation,
+                    used: *units,
+                    in_checkouts,
                 });
             }
         }
@@ -414,12 +424,13 @@ mod tests {
     use super::*;
 
     /// Allocations that a ledger may list for a node: at most one own allocation for each pool.
-    fn held() -> impl Strategy<Value = BTreeMap<AllocationId, AllocationView>> {
+    fn any_allocations() -> impl Strategy<Value = BTreeMap<AllocationId, AllocationView>> {
         let bound = prop::option::of((0..6_u8).prop_map(|number| CheckoutId([number; 16])));
         btree_map(0..12_u64, (0..5_u32, bound), 0..9).prop_map(|rows| {
             let mut own = BTreeSet::new();
             let rows = rows.into_iter().map(|(id, (units, bound))| {
-                let (allocation, pool) = (AllocationId(id), PoolId(u32::try_from(id % 3).unwrap()));
+                let allocation = AllocationId(id);
+                let pool = PoolId(u32::try_from(id % 3).unwrap());
                 (
                     allocation,
                     AllocationView {
@@ -443,28 +454,30 @@ mod tests {
     proptest! {
         #[test]
         fn a_view_of_changes_has_the_effect_of_a_complete_view(
-            states in prop::collection::vec((held(), any::<bool>(), 0..4_u64), 1..12),
+            states in prop::collection::vec((any_allocations(), any::<bool>(), 0..4_u64), 1..12),
         ) {
-            let (mut by_changes, mut by_all) = (PoolBalances::default(), PoolBalances::default());
+            let mut by_changes = PoolBalances::default();
+            let mut by_full_views = PoolBalances::default();
             let mut before: BTreeMap<AllocationId, AllocationView> = BTreeMap::new();
-            for (since, (mut after, is_idle, lent)) in (1..).zip(states) {
+            for (since, (mut after, is_idle, granted)) in (1..).zip(states) {
                 // An allocation stays the node's own, or stays bound to the same checkout.
-                after.retain(|id, it| before.get(id).is_none_or(|was| was.bound == it.bound));
-                let changed = after.iter().filter(|(id, it)| before.get(id) != Some(it));
-                let gone = before.keys().filter(|id| !after.contains_key(id));
+                after.retain(|id, new| before.get(id).is_none_or(|old| old.bound == new.bound));
+                let changed = after.iter().filter(|(id, new)| before.get(id) != Some(new));
+                let removed = before.keys().filter(|id| !after.contains_key(id));
                 let changes = NodeView {
                     since,
                     allocations: changed.map(|(_, held)| *held).collect(),
-                    removed: gone.copied().collect(),
+                    removed: removed.copied().collect(),
                     ..NodeView::default()
                 };
                 let moved_in = by_changes.apply_view(Moment(since), &changes, is_idle);
-                prop_assert_eq!(moved_in, by_all.apply_view(Moment(since), &view(&after), is_idle));
-                for tills in [&mut by_changes, &mut by_all] {
-                    tills.grant(Moment(since), PoolId(0), lent);
-                    tills.start_return(PoolId(1), Units::ONE);
+                let expected = by_full_views.apply_view(Moment(since), &view(&after), is_idle);
+                prop_assert_eq!(moved_in, expected);
+                for balances in [&mut by_changes, &mut by_full_views] {
+                    balances.grant(Moment(since), PoolId(0), granted);
+                    balances.start_return(PoolId(1), Units::ONE);
                 }
-                prop_assert_eq!(format!("{by_changes:?}"), format!("{by_all:?}"));
+                prop_assert_eq!(format!("{by_changes:?}"), format!("{by_full_views:?}"));
                 before = after;
             }
         }

@@ -1,5 +1,10 @@
-//! Which pools serve a feature at this node's site, or why none does and what the engine is told. A
-//! pool is *open* if this site may draw from it now, and *closed* otherwise.
+//! A lookup table from a feature to the pools that serve it at this node's site, in order of
+//! preference. If no pool does, it gives the reason for the engine's denial. The grantor rebuilds
+//! the table from each new catalog (the cluster-wide configuration), and uses it for each checkout.
+//!
+//! A *pool* is one feature of one license set. It is *open* if this site may draw units from it
+//! now, and *closed* otherwise. For example, a backup set is closed until an outage activates it,
+//! and a set with a *home* site may be closed to other sites while its home is up.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +21,8 @@ pub(crate) struct PoolDirectory {
     has_entitlement: bool,
     /// Contact with the vendor has lapsed. So nothing new is granted, and running checkouts
     /// continue.
-    has_lapsed: bool,
+    has_contact_lapsed: bool,
+    /// The pools of each feature, the preferred one first.
     features: BTreeMap<FeatureId, Vec<CandidatePool>>,
     /// The feature of each pool, and whether the pool is open.
     pools: BTreeMap<PoolId, (FeatureId, bool)>,
@@ -37,29 +43,41 @@ struct CandidatePool {
 impl PoolDirectory {
     pub(crate) fn new(catalog: &Catalog, site: &SiteName) -> Self {
         let mut features: BTreeMap<FeatureId, Vec<CandidatePool>> = BTreeMap::new();
-        for (pool, terms) in &catalog.pools {
-            let mut may_draw = catalog.sets.check_draw(terms, site);
+        for (pool, spec) in &catalog.pools {
+            let mut may_draw = catalog.sets.check_draw(spec, site);
             if may_draw == Err(NotServedReason::AwayFromHome) {
                 // The home site can't use the set either if its contract has ended.
-                may_draw = catalog.sets.check_grantable(terms).and(may_draw);
+                may_draw = catalog.sets.check_grantable(spec).and(may_draw);
             }
-            let set = catalog.sets.get(&terms.set).cloned();
-            if let Some(set) = set.filter(|_| may_draw != Err(NotServedReason::OtherSites)) {
-                let (pool, entitled, name) = (*pool, terms.entitled, terms.set.clone());
-                let rank = preference_rank(&set, site);
-                let serving = CandidatePool { pool, rank, entitled, set_name: name, set, may_draw };
-                features.entry(terms.feature.clone()).or_default().push(serving);
+            // A set that is only for other sites never serves this one.
+            if may_draw == Err(NotServedReason::OtherSites) {
+                continue;
             }
+            let Some(set) = catalog.sets.get(&spec.set).cloned() else { continue };
+            let candidate = CandidatePool {
+                pool: *pool,
+                rank: preference_rank(&set, site),
+                entitled: spec.entitled,
+                set_name: spec.set.clone(),
+                set,
+                may_draw,
+            };
+            features.entry(spec.feature.clone()).or_default().push(candidate);
         }
         let mut pools = BTreeMap::new();
-        for (feature, servings) in &mut features {
-            servings.sort_by(|one, other| one.sort_key().cmp(&other.sort_key()));
-            pools.extend(servings.iter().map(|serving| {
-                (serving.pool, (feature.clone(), serving.obstacle(None).is_none()))
-            }));
+        for (feature, candidates) in &mut features {
+            candidates.sort_by(|left, right| left.sort_key().cmp(&right.sort_key()));
+            for candidate in candidates.iter() {
+                let is_open = candidate.unavailable_reason(None).is_none();
+                pools.insert(candidate.pool, (feature.clone(), is_open));
+            }
         }
-        let Catalog { entitled: has_entitlement, has_contact_lapsed: has_lapsed, .. } = *catalog;
-        Self { has_entitlement, has_lapsed, features, pools }
+        Self {
+            has_entitlement: catalog.entitled,
+            has_contact_lapsed: catalog.has_contact_lapsed,
+            features,
+            pools,
+        }
     }
 
     /// Pools that may serve this engine, the preferred one first.
@@ -68,12 +86,12 @@ impl PoolDirectory {
         feature: &FeatureId,
         engine_build: Option<Date>,
     ) -> impl Iterator<Item = PoolId> {
-        self.open_candidates(feature, engine_build).map(|serving| serving.pool)
+        self.open_candidates(feature, engine_build).map(|candidate| candidate.pool)
     }
 
     /// Entitled units of the pools that may serve this engine.
     pub(crate) fn entitled_units(&self, feature: &FeatureId, engine_build: Option<Date>) -> u64 {
-        self.open_candidates(feature, engine_build).map(|serving| serving.entitled.get()).sum()
+        self.open_candidates(feature, engine_build).map(|candidate| candidate.entitled.get()).sum()
     }
 
     /// The sets with this feature that this site may use, now or at other times, and why they don't
@@ -83,16 +101,20 @@ impl PoolDirectory {
         feature: &FeatureId,
         engine_build: Option<Date>,
     ) -> impl Iterator<Item = (&SetName, PoolId, Option<SetUnavailableReason>)> {
-        let servings = self.candidates(feature).iter();
-        servings.map(move |it| (&it.set_name, it.pool, it.obstacle(engine_build)))
+        let candidates = self.candidates(feature).iter();
+        candidates.map(move |candidate| {
+            (&candidate.set_name, candidate.pool, candidate.unavailable_reason(engine_build))
+        })
     }
 
     fn open_candidates(
         &self,
         feature: &FeatureId,
-        build: Option<Date>,
+        engine_build: Option<Date>,
     ) -> impl Iterator<Item = &CandidatePool> {
-        self.candidates(feature).iter().filter(move |serving| serving.obstacle(build).is_none())
+        self.candidates(feature)
+            .iter()
+            .filter(move |candidate| candidate.unavailable_reason(engine_build).is_none())
     }
 
     fn candidates(&self, feature: &FeatureId) -> &[CandidatePool] {
@@ -105,33 +127,36 @@ impl PoolDirectory {
     pub(crate) fn request_denial(
         &self,
         lines: &[FeatureUnits],
-        build: Option<Date>,
+        engine_build: Option<Date>,
     ) -> Option<Denial> {
-        if self.has_entitlement && self.has_lapsed {
+        if self.has_entitlement && self.has_contact_lapsed {
             return Some(DenialKind::ContactLapsed.into());
         }
-        let mut pieces_left = LINES_PER_RECEIPT_MAX;
+        // A receipt has one line for each pool that it uses, and all features share its line limit.
+        let mut receipt_lines_left = LINES_PER_RECEIPT_MAX;
         lines.iter().find_map(|line| {
-            let refusal = self.feature_denial(&line.feature, build);
-            if refusal.is_some() {
-                return refusal;
+            let denial = self.feature_denial(&line.feature, engine_build);
+            if denial.is_some() {
+                return denial;
             }
-            let open = self.open_candidates(&line.feature, build);
-            let mut sizes: Vec<u64> = open.map(|serving| serving.entitled.get()).collect();
+            // Add up the largest pools until they have enough units or the receipt is full.
+            let open = self.open_candidates(&line.feature, engine_build);
+            let mut sizes: Vec<u64> = open.map(|candidate| candidate.entitled.get()).collect();
             sizes.sort_by_key(|size| std::cmp::Reverse(*size));
-            let (mut total, mut pieces) = (0_u64, 0);
-            for size in sizes.into_iter().take(pieces_left) {
+            let mut total = 0_u64;
+            let mut pools_used = 0;
+            for size in sizes.into_iter().take(receipt_lines_left) {
                 if total >= line.units {
                     break;
                 }
                 total = total.saturating_add(size);
-                pieces += 1;
+                pools_used += 1;
             }
-            pieces_left -= pieces;
+            receipt_lines_left -= pools_used;
             let feature = Some(line.feature.clone());
-            let too_much =
+            let not_entitled =
                 Denial { feature, units_entitled: total, ..DenialKind::NotEntitled.into() };
-            (total < line.units).then_some(too_much)
+            (total < line.units).then_some(not_entitled)
         })
     }
 
@@ -139,17 +164,19 @@ impl PoolDirectory {
     pub(crate) fn feature_denial(
         &self,
         feature: &FeatureId,
-        build: Option<Date>,
+        engine_build: Option<Date>,
     ) -> Option<Denial> {
         if !self.has_entitlement {
             return Some(DenialKind::NoEntitlement.into());
         }
-        let servings = self.candidates(feature);
-        let obstacles = servings.iter().map(|it| Some((&it.set, it.obstacle(build)?)));
-        // Without an obstacle, a pool may serve the engine.
-        let obstacles = obstacles.collect::<Option<Vec<(&SetRecord, SetUnavailableReason)>>>()?;
-        let entitled = servings.iter().map(|serving| serving.entitled.get()).sum();
-        let denial = SetUnavailableReason::most_helpful(obstacles.into_iter()).to_denial(entitled);
+        let candidates = self.candidates(feature);
+        let reasons = candidates
+            .iter()
+            .map(|candidate| Some((&candidate.set, candidate.unavailable_reason(engine_build)?)));
+        // `collect` yields `None` as soon as one pool is available, and then nothing is denied.
+        let reasons = reasons.collect::<Option<Vec<(&SetRecord, SetUnavailableReason)>>>()?;
+        let entitled = candidates.iter().map(|candidate| candidate.entitled.get()).sum();
+        let denial = SetUnavailableReason::most_helpful(reasons.into_iter()).to_denial(entitled);
         Some(Denial { feature: Some(feature.clone()), ..denial })
     }
 
@@ -166,7 +193,7 @@ impl PoolDirectory {
 
     /// The pools of a feature that this site may draw from, now or at other times.
     pub(crate) fn pools_of(&self, feature: &FeatureId) -> impl Iterator<Item = PoolId> {
-        self.candidates(feature).iter().map(|serving| serving.pool)
+        self.candidates(feature).iter().map(|candidate| candidate.pool)
     }
 }
 
@@ -180,7 +207,7 @@ impl CandidatePool {
     }
 
     /// Why this pool may not serve the engine now. `None`: it may.
-    fn obstacle(&self, engine_build: Option<Date>) -> Option<SetUnavailableReason> {
+    fn unavailable_reason(&self, engine_build: Option<Date>) -> Option<SetUnavailableReason> {
         SetUnavailableReason::for_set(&self.set, self.may_draw, engine_build)
     }
 }
@@ -195,11 +222,12 @@ fn preference_rank(set: &SetRecord, site: &SiteName) -> u8 {
     }
 }
 
-/// After this time, an outage may have opened another site's set or a backup set to this site.
+/// The retry hint for a denial that an outage could lift. After this time, an outage may have
+/// opened another site's set or a backup set to this site.
 const OUTAGE_RETRY_AFTER_MS: u64 = 1_000;
 
-/// Why a set does not serve an engine. If every set with the feature has an obstacle, the engine is
-/// told the last one in this order, because it is the easiest to overcome.
+/// Why a set does not serve an engine. If every set with the feature is unavailable, the engine
+/// gets the last of their reasons in this order, because it is the easiest to overcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SetUnavailableReason {
     /// The entitlement no longer includes the set, or only for other sites.
@@ -219,14 +247,14 @@ pub enum SetUnavailableReason {
 }
 
 impl SetUnavailableReason {
-    /// `check_draw`: whether this site may draw from the set. `None`: the set serves the engine.
+    /// `may_draw`: whether this site may draw from the set. `None`: the set serves the engine.
     fn for_set(
         set: &SetRecord,
         may_draw: Result<(), NotServedReason>,
         engine_build: Option<Date>,
     ) -> Option<Self> {
         let is_too_new = engine_build.is_some_and(|build| build > set.maintenance_until);
-        let obstacle = match may_draw {
+        let reason = match may_draw {
             Ok(()) => None,
             Err(NotServedReason::OtherSites | NotServedReason::NotEntitled) => {
                 return Some(Self::NotEntitled);
@@ -238,18 +266,19 @@ impl SetUnavailableReason {
             Err(NotServedReason::SiteDrained) => Some(Self::SiteDrained),
         };
         // Neither an outage nor another site would help an engine that is too new for the set.
-        if is_too_new { Some(Self::MaintenanceEnded) } else { obstacle }
+        if is_too_new { Some(Self::MaintenanceEnded) } else { reason }
     }
 
-    /// The obstacle to report if none of the sets serves the engine. Backup sets count only if they
+    /// The reason to report if none of the sets serves the engine. Backup sets count only if they
     /// are active, or if no other set has the feature: an engine whose contract has ended must not
     /// wait for an outage.
     fn most_helpful<'a>(sets: impl Iterator<Item = (&'a SetRecord, Self)> + Clone) -> Self {
         let is_in_use =
             |set: &SetRecord| set.kind == SetKind::Production || set.state == SetState::Active;
-        let in_use = sets.clone().filter(|(set, _)| is_in_use(set)).map(|(_, obstacle)| obstacle);
-        let any = sets.map(|(_, obstacle)| obstacle);
-        in_use.max().or_else(|| any.max()).unwrap_or(Self::NotEntitled)
+        let of_sets_in_use =
+            sets.clone().filter(|(set, _)| is_in_use(set)).map(|(_, reason)| reason);
+        let of_all_sets = sets.map(|(_, reason)| reason);
+        of_sets_in_use.max().or_else(|| of_all_sets.max()).unwrap_or(Self::NotEntitled)
     }
 
     /// The denial, without its feature. `entitled`: the units of all sets with the feature.

@@ -1,0 +1,135 @@
+//! The fallback for a checkout that fails over to this node while its own license units are
+//! unavailable, for example because the node that granted it is unreachable but still has a lease.
+//! The checkout then gets free units of this node as a *substitute*.
+//!
+//! `incoming_moves.rs` tracks such a checkout as a *move*, and calls this file when neither the
+//! ledger (the replicated record of which node holds which units) nor the old node can transfer the
+//! units. The move then waits in the wait queue, ahead of requests for new checkouts.
+//!
+//! Until the checkout has expired at its old node, both its old and its new units count as in use.
+//! That takes more units, but no unit is granted twice.
+
+use std::collections::BTreeMap;
+
+use crate::grantor::Grantor;
+use crate::grantor::calls::checkout_moves::{MovePhase, SourceNode, SubstituteUnits};
+use crate::grantor::message::{Denial, DenialKind, FeatureUnits};
+use crate::grantor::queue::wait_queue::{Waiter, WaiterKind};
+use crate::id::{AllocationId, CheckoutId, FeatureId};
+use crate::receipt::{ReceiptLine, ReceiptLines};
+use crate::time::{Moment, Now};
+
+impl Grantor {
+    /// Makes a move wait for free units of this node, which replace all its lines.
+    pub(crate) fn start_substitution(&mut self, id: CheckoutId, source: Option<SourceNode>) {
+        let Some(checkout_move) = self.moves.get(id) else { return };
+        let lines = checkout_move.receipt.lines.to_vec();
+        self.substitute_lines(id, source, &lines, Vec::new());
+    }
+
+    /// Makes a move wait for free units that replace its `withheld` lines. The ledger withholds
+    /// their units because an unreachable node may still be granting them. The other lines are
+    /// reclaimed afterwards.
+    pub(crate) fn substitute_withheld_lines(&mut self, id: CheckoutId, withheld: &[AllocationId]) {
+        let Some(checkout_move) = self.moves.get(id) else { return };
+        let lines = checkout_move.receipt.lines.iter().copied();
+        let (lines, reclaimable): (Vec<_>, Vec<_>) =
+            lines.partition(|line| withheld.contains(&line.allocation));
+        self.substitute_lines(id, None, &lines, reclaimable);
+    }
+
+    /// Queues a move for free units of the same features as `lines`. `source`: the node that may
+    /// still have the checkout. `reclaimable`: the checkout's other lines.
+    fn substitute_lines(
+        &mut self,
+        id: CheckoutId,
+        source: Option<SourceNode>,
+        lines: &[ReceiptLine],
+        reclaimable: Vec<ReceiptLine>,
+    ) {
+        if self.outgoing_moves.departed.contains(id) {
+            // The checkout ran here, and moved to another node. The ledger's forwarding record
+            // leads receipts for its old allocation there. A new receipt might name the same
+            // allocation, and would lead there, too.
+            self.abort_move(id, &DenialKind::NotReady.into());
+            return;
+        }
+        let mut units: BTreeMap<FeatureId, u64> = BTreeMap::new();
+        for line in lines {
+            // Search the pools of all sites, because the license set may serve only another site.
+            // Even then, the checkout may continue there, or here once the ledger has moved its
+            // units.
+            let Some(spec) = self.catalog.pools().get(&line.pool) else {
+                self.abort_move(id, &DenialKind::NotReady.into());
+                return;
+            };
+            *units.entry(spec.feature.clone()).or_default() += line.units.get();
+        }
+        let lines = units.into_iter().map(|(feature, units)| FeatureUnits { feature, units });
+        let substitute: SubstituteUnits = lines.collect();
+        self.enqueue_substitute(&substitute);
+        self.moves
+            .set_phase(id, MovePhase::AwaitingSubstitute { substitute, from: source, reclaimable });
+    }
+
+    /// Makes sure that the wait queue has an entry for these substitute units. The grantor requests
+    /// them from the leader at once or, if they were scarce recently, with the next regular poll.
+    fn enqueue_substitute(&mut self, substitute: &SubstituteUnits) {
+        let Some(waiter) = self.queue.substitute_waiter(substitute) else {
+            self.queue.push(Waiter {
+                kind: WaiterKind::Substitute,
+                lines: substitute.clone(),
+                engine_build: None,
+                tickets: Vec::new(),
+                // A wait since time 0 also puts the call before new checkouts at other nodes.
+                waiting_since: Moment::default(),
+                // The entry never times out, because each move has its own deadline.
+                deadline: Moment(u64::MAX),
+                is_no_wait: false,
+                reported_in: None,
+            });
+            return;
+        };
+        let is_scarce =
+            |line: &FeatureUnits| self.operations.is_scarce(&self.pools_for(&line.feature, None));
+        if !substitute.iter().any(is_scarce) {
+            self.queue.mark_unreported(waiter);
+        }
+    }
+
+    /// Removes the queue entries for substitute units that no move waits for any longer.
+    pub(crate) fn remove_abandoned_substitutes(&mut self) {
+        for substitute in self.moves.take_abandoned_substitutes() {
+            if let Some(waiter) = self.queue.substitute_waiter(&substitute) {
+                self.queue.remove(waiter);
+            }
+        }
+    }
+
+    /// Gives the `lines` that the wait queue has found to one of the moves that wait for these
+    /// substitute units: the one whose receipt expires first.
+    pub(crate) fn complete_substitution(
+        &mut self,
+        now: Now,
+        substitute: &SubstituteUnits,
+        lines: ReceiptLines,
+    ) {
+        let Some(id) = self.moves.first_awaiting_substitute(substitute) else {
+            lines.iter().for_each(|line| self.release_line(now, line));
+            return;
+        };
+        self.counters.substituted += 1;
+        let reclaimable = match self.moves.get(id).map(|checkout_move| &checkout_move.phase) {
+            Some(MovePhase::AwaitingSubstitute { reclaimable, .. }) => reclaimable.clone(),
+            Some(_) | None => Vec::new(),
+        };
+        self.record_moved_checkout(now, id, lines.to_vec(), reclaimable);
+    }
+
+    /// Denies all moves that wait for these substitute units, because this node can't provide them.
+    pub(crate) fn abort_substitutions(&mut self, substitute: &SubstituteUnits, denial: &Denial) {
+        while let Some(id) = self.moves.first_awaiting_substitute(substitute) {
+            self.abort_move(id, denial);
+        }
+    }
+}
