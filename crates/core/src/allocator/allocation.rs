@@ -1,4 +1,18 @@
-//! Decides how many units a node gets, and what to answer if there are not enough.
+//! How the allocator, which runs at the Raft leader, supplies nodes with license units.
+//!
+//! Units are counted by *pool* (one feature of one license set). Those that are allocated to no
+//! node are the pool's *reserve*. A node that runs short sends an [`AllocationRequest`], with the
+//! units that its waiting checkouts need and the *headroom* that it expects to need soon.
+//!
+//! 1. [`Allocator::plan_draws`] turns the request into *draws*: ledger actions that move units
+//!    from the reserve to the node. The node with the longest wait is served first.
+//! 2. After the commit, [`Allocator::resolve_requests`] checks whether the draws were enough. If
+//!    not, it sends *recalls*, which ask other nodes to return idle units to the reserve.
+//! 3. The node gets the result `Fulfilled`, `Recalling` (retry shortly), `Exhausted` (no unit is
+//!    free anywhere) or `NotServed` (it may draw from none of the pools).
+//!
+//! The allocator has no queue: a node retries as long as its checkouts wait. The state in this file
+//! only serves fairness and rate limits. The ledger checks each draw when it applies it.
 
 use std::collections::BTreeMap;
 
@@ -14,22 +28,29 @@ use crate::limits::WAIT_MS_MAX;
 use crate::time::{Moment, Now};
 use crate::units::Units;
 
-/// The shortest time between two recalls of a pool from the same node. Without this pause, the last
-/// unit would move back and forth all the time.
+/// The shortest time between two recalls of a pool from the same node. Without this rate limit, the
+/// last unit would move back and forth all the time.
 const MIN_RECALL_INTERVAL_MS: u64 = 250;
 
-/// Heartbeats are committed all the time. If no commit came for one interval plus this time,
-/// another node may be the leader.
+/// A leader commits heartbeats all the time. If it has committed nothing for one heartbeat interval
+/// plus this time, another node may be the leader.
 const MAX_COMMIT_LATENCY_MS: u64 = 500;
 
-/// Recalls that are under way or were answered lately.
+/// How long a node's allocation requests are remembered. A node with waiting checkouts retries
+/// within this time.
+const REQUEST_RETENTION_MS: u64 = 300;
+
+/// Recalls that are in flight or were answered recently, by the node that was asked and the pool.
 pub(super) type RecentRecalls = BTreeMap<(NodeId, PoolId), RecallState>;
+
+/// Recalls that are about to be sent, grouped so that each node gets one message.
+type OutgoingRecalls = BTreeMap<NodeId, Vec<Recall>>;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RecallState {
     sent_at: Moment,
-    /// Whether no units are expected from this recall any longer.
-    is_answered: bool,
+    /// Whether this recall may still bring units into the reserve.
+    expects_units: bool,
 }
 
 /// What the leader knows about idle units of one pool at one node.
@@ -37,7 +58,7 @@ pub(super) struct RecallState {
 enum IdleUnitsEstimate {
     /// The node reported idle units, or has not reported yet.
     Likely,
-    /// The node reported no idle units, but a call may have ended since. Nodes report with each
+    /// The node reported no idle units, but a checkout may have ended since. Nodes report with each
     /// heartbeat.
     Possible,
     /// All units of the node were in use a moment ago.
@@ -47,21 +68,27 @@ enum IdleUnitsEstimate {
 }
 
 impl IdleUnitsEstimate {
-    fn from_report(known: Option<&NodeReport>, has_drawn: bool, pool: PoolId, now: Moment) -> Self {
-        match known {
-            None => Self::Likely,
-            Some(known) if known.free_units(pool) > 0 => Self::Likely,
-            Some(_) if !has_drawn => Self::NoUnits,
-            Some(known) if now.since(known.received_at) < MIN_RECALL_INTERVAL_MS => Self::AllInUse,
-            Some(_) => Self::Possible,
+    fn from_report(
+        report: Option<&NodeReport>,
+        has_drawn: bool,
+        pool: PoolId,
+        now: Moment,
+    ) -> Self {
+        let Some(report) = report else { return Self::Likely };
+        if report.free_units(pool) > 0 {
+            Self::Likely
+        } else if !has_drawn {
+            Self::NoUnits
+        } else if now.since(report.received_at) < MIN_RECALL_INTERVAL_MS {
+            Self::AllInUse
+        } else {
+            Self::Possible
         }
     }
 }
 
-/// How long a node's wants are remembered. A node where requests wait asks again within this time.
-const REQUEST_RETENTION_MS: u64 = 300;
-
-/// The nodes where requests wait, with what each asked for last.
+/// The latest allocation requests of each node that has waiting checkouts. They tell the allocator
+/// which nodes compete for a pool, and which of them has waited longest.
 #[derive(Debug, Default)]
 pub(super) struct RecentAllocationRequests {
     by_node: BTreeMap<NodeId, NodeAllocationRequests>,
@@ -73,46 +100,60 @@ struct NodeAllocationRequests {
     requests: Vec<AllocationRequest>,
 }
 
+/// Units that checkouts at one node are waiting for, and how long the oldest of them has waited.
+struct WaitingDemand {
+    units: u64,
+    waited_ms: u64,
+}
+
 impl RecentAllocationRequests {
-    pub(super) fn record(&mut self, at: Moment, node: NodeId, wants: &[AllocationRequest]) {
-        let wants: Vec<AllocationRequest> =
-            wants.iter().filter(|want| want.needed_units > 0).cloned().collect();
-        // An operation without needs may be about other things only, so the last needs stay.
-        if !wants.is_empty() {
-            self.by_node.insert(node, NodeAllocationRequests { received_at: at, requests: wants });
+    /// Replaces the stored requests of `node`. Requests for headroom only are left out.
+    pub(super) fn record(&mut self, now: Moment, node: NodeId, requests: &[AllocationRequest]) {
+        let requests: Vec<AllocationRequest> =
+            requests.iter().filter(|request| request.needed_units > 0).cloned().collect();
+        // An operation that needs no units may have another purpose. It doesn't show that the wait
+        // is over, so the stored requests stay.
+        if !requests.is_empty() {
+            self.by_node.insert(node, NodeAllocationRequests { received_at: now, requests });
         }
     }
 
-    /// Notes that the node got some of the units that it had asked for.
+    /// Subtracts the units that `node` has drawn from its stored request for these pools.
     fn on_drawn(&mut self, node: NodeId, pools: &[PoolId], units: u64) {
-        let wants = self.by_node.get_mut(&node).into_iter().flat_map(|asked| &mut asked.requests);
-        for want in wants.filter(|want| want.pools == pools) {
-            want.needed_units = want.needed_units.saturating_sub(units);
+        let Some(stored) = self.by_node.get_mut(&node) else { return };
+        for request in &mut stored.requests {
+            if request.pools == pools {
+                request.needed_units = request.needed_units.saturating_sub(units);
+            }
         }
     }
 
-    /// For each recent want of other nodes that includes the pool: the units needed, and how long a
-    /// request has waited for them. Takes time in proportion to all recent wants.
-    fn at_other_nodes(
+    /// The demand for `pool` at all nodes except `node`: one item for each recent request that
+    /// lists the pool. Takes time in proportion to all recent requests.
+    fn demand_at_other_nodes(
         &self,
         now: Moment,
         node: NodeId,
         pool: PoolId,
-    ) -> impl Iterator<Item = (u64, u64)> {
-        let others = self.by_node.iter().filter(move |(other, _)| **other != node);
-        let lately = others.map(move |(_, asked)| (now.since(asked.received_at), &asked.requests));
-        lately.filter(|(ago_ms, _)| *ago_ms <= REQUEST_RETENTION_MS).flat_map(
-            move |(ago_ms, wants)| {
-                let needed =
-                    wants.iter().filter(move |it| it.needed_units > 0 && it.pools.contains(&pool));
-                needed.map(move |want| {
-                    (want.needed_units, want.waited_ms.saturating_add(ago_ms).min(WAIT_MS_MAX))
+    ) -> impl Iterator<Item = WaitingDemand> {
+        self.by_node
+            .iter()
+            .filter(move |(other_node, _)| **other_node != node)
+            .map(move |(_, stored)| (now.since(stored.received_at), &stored.requests))
+            .filter(|(age_ms, _)| *age_ms <= REQUEST_RETENTION_MS)
+            .flat_map(move |(age_ms, requests)| {
+                let for_pool = requests.iter().filter(move |request| {
+                    request.needed_units > 0 && request.pools.contains(&pool)
+                });
+                for_pool.map(move |request| WaitingDemand {
+                    units: request.needed_units,
+                    // The checkout has kept waiting since the request arrived.
+                    waited_ms: request.waited_ms.saturating_add(age_ms).min(WAIT_MS_MAX),
                 })
-            },
-        )
+            })
     }
 
-    /// Units of the pool to keep for other nodes, where requests have waited longer than
+    /// Units of the pool to hold back for other nodes, where checkouts have waited longer than
     /// `waited_ms`.
     fn reserved_for_older_waiters(
         &self,
@@ -121,92 +162,120 @@ impl RecentAllocationRequests {
         waited_ms: u64,
         pool: PoolId,
     ) -> u64 {
-        let before = self.at_other_nodes(now, node, pool).filter(|(_, ms)| *ms > waited_ms);
-        before.map(|(need, _)| need).fold(0, u64::saturating_add)
+        self.demand_at_other_nodes(now, node, pool)
+            .filter(|demand| demand.waited_ms > waited_ms)
+            .map(|demand| demand.units)
+            .fold(0, u64::saturating_add)
     }
 
-    /// Units of the pool that requests wait for at any node but `node`.
+    /// Units of the pool that checkouts wait for at all nodes except `node`.
     fn needed_at_other_nodes(&self, now: Moment, node: NodeId, pool: PoolId) -> u64 {
-        self.at_other_nodes(now, node, pool).map(|(need, _)| need).fold(0, u64::saturating_add)
+        self.demand_at_other_nodes(now, node, pool)
+            .map(|demand| demand.units)
+            .fold(0, u64::saturating_add)
     }
 
-    /// The longest time that a request has waited for units of the pool at any node but `node`.
+    /// The longest time that a checkout has waited for units of the pool at any node except `node`.
     fn max_wait_ms(&self, now: Moment, node: NodeId, pool: PoolId) -> u64 {
-        self.at_other_nodes(now, node, pool).map(|(_, waited_ms)| waited_ms).max().unwrap_or(0)
+        let demands = self.demand_at_other_nodes(now, node, pool);
+        demands.map(|demand| demand.waited_ms).max().unwrap_or(0)
     }
 
     fn prune(&mut self, now: Moment) {
-        self.by_node.retain(|_, asked| now.since(asked.received_at) <= REQUEST_RETENTION_MS);
+        self.by_node.retain(|_, stored| now.since(stored.received_at) <= REQUEST_RETENTION_MS);
     }
 }
 
-/// The wanted pools that `node` may draw from now, in the order of its preference.
+/// The requested pools that `node` may draw from now, in the node's order of preference.
 fn drawable_pools<'a>(
     ledger: &'a Ledger,
     node: NodeId,
-    want: &'a AllocationRequest,
+    request: &'a AllocationRequest,
 ) -> impl Iterator<Item = PoolId> + use<'a> {
-    want.pools.iter().copied().filter(move |pool| ledger.check_draw(node, *pool).is_ok())
+    request.pools.iter().copied().filter(move |pool| ledger.check_draw(node, *pool).is_ok())
 }
 
-/// In how many milliseconds a backup set will offer more units of the pool's feature at a node. 0:
-/// no backup set is about to, for example because no site is down. Takes time in proportion to the
-/// pools.
+/// In how many milliseconds a backup set will offer more units of the pool's feature at `node`. 0
+/// if no backup set is about to, for example because no site is down. Takes time in proportion to
+/// the pools.
 fn backup_activates_in_ms(ledger: &Ledger, node: NodeId, pool: PoolId) -> u64 {
     let has_outage = ledger.sites().any(|(_, site)| site.outage.is_some());
-    let feature = ledger.pools().get(&pool).filter(|_| has_outage).map(|pool| &pool.spec.feature);
-    let same = ledger.pools().values().filter(|it| Some(&it.spec.feature) == feature);
-    let due = same.filter_map(|it| {
-        let set = ledger.sets().get(&it.spec.set)?;
-        let is_near = set.state == SetState::Standby && set.serves_at(ledger.site_of(node)?);
-        Some(ledger.next_activation(&it.spec.set).filter(|_| is_near)?.1)
+    if !has_outage {
+        return 0;
+    }
+    let Some(requested_pool) = ledger.pools().get(&pool) else { return 0 };
+    let feature = &requested_pool.spec.feature;
+    let pools_of_feature = ledger.pools().values().filter(|pool| pool.spec.feature == *feature);
+    let activation_times = pools_of_feature.filter_map(|pool| {
+        let set = ledger.sets().get(&pool.spec.set)?;
+        if set.state != SetState::Standby || !set.serves_at(ledger.site_of(node)?) {
+            return None;
+        }
+        let (_site, activates_at_ms) = ledger.next_activation(&pool.spec.set)?;
+        Some(activates_at_ms)
     });
-    due.min().map_or(0, |due_ms| due_ms.saturating_sub(ledger.clock_ms()).max(1))
+    // An activation that is already due counts as 1 ms, because 0 means that none is coming.
+    activation_times.min().map_or(0, |at_ms| at_ms.saturating_sub(ledger.clock_ms()).max(1))
 }
 
-/// Units drawn for each want, by the want's index. `None`: the outcomes are those of an earlier
-/// attempt of the same operation, which may have had other draws.
+/// Sums the outcomes of an operation's draws by the index of the request that each draw was for.
+///
+/// Returns `None` if the outcomes don't match the draws. The operation was then a retry, and the
+/// ledger has repeated the outcomes of the earlier attempt, which may have had other draws.
 pub(super) fn drawn_units_by_request(
-    outcomes: &[ActionOutcome],
-    draws: &[usize],
+    draw_outcomes: &[ActionOutcome],
+    request_index_by_draw: &[usize],
 ) -> Option<BTreeMap<usize, u64>> {
-    if outcomes.len() != draws.len() {
+    if draw_outcomes.len() != request_index_by_draw.len() {
         return None;
     }
-    let mut drawn: BTreeMap<usize, u64> = BTreeMap::new();
-    for (outcome, want) in outcomes.iter().zip(draws) {
+    let mut drawn_by_request: BTreeMap<usize, u64> = BTreeMap::new();
+    for (outcome, request_index) in draw_outcomes.iter().zip(request_index_by_draw) {
         if let ActionOutcome::Drawn { units } = outcome {
-            let sum = drawn.entry(*want).or_default();
-            *sum = sum.saturating_add(units.get());
+            let total = drawn_by_request.entry(*request_index).or_default();
+            *total = total.saturating_add(units.get());
         }
     }
-    Some(drawn)
+    Some(drawn_by_request)
 }
 
 impl Allocator {
-    /// The draws that meet a want, as far as the reserve goes. For calls that are only likely to
-    /// come, a node gets at most an equal part of the units that no request waits for.
+    /// Plans the draws that meet a request, as far as the reserve allows.
+    ///
+    /// Needed units come first, from the part of the reserve that no node with a longer wait needs.
+    /// As headroom, a node gets at most an equal share of the units that no checkout waits for.
+    /// What one pool can't provide is carried over to the next.
+    ///
+    /// Example: three nodes are live, and the reserve has 100 units. Node 1 needs 10 units, has
+    /// waited for 200 ms, and asks for a headroom of 40.
+    ///
+    /// * Node 2 has waited 500 ms for 20 units, so these are held back. Node 1 gets the 10 units
+    ///   that it needs from the other 80.
+    /// * Node 3 has waited 100 ms for 10 units. So no checkout waits for 100 - 20 - 10 - 10 = 60
+    ///   units, and node 1 gets a third of them as headroom.
+    /// * The result is one draw of 10 + 20 = 30 units.
     pub(super) fn plan_draws(
         &self,
         ledger: &Ledger,
         node: NodeId,
-        want: &AllocationRequest,
+        request: &AllocationRequest,
     ) -> Vec<AllocationAction> {
-        let live =
+        let live_node_count =
             ledger.leases().filter(|(_, lease)| lease.is_live_and_connected()).count() as u64;
-        let mut need = want.needed_units;
-        let mut spare = want.headroom_units;
+        let mut remaining_need = request.needed_units;
+        let mut remaining_headroom = request.headroom_units;
         let mut draws = Vec::new();
-        for pool in drawable_pools(ledger, node, want) {
-            let reserve = self.available_reserve(ledger, node, want.waited_ms, pool);
-            let for_need = need.min(reserve);
-            // With a wait of 0, this leaves out all units that requests at other nodes wait for.
-            let unwanted = self.available_reserve(ledger, node, 0, pool).saturating_sub(for_need);
-            let for_spare = spare.min(unwanted / live.max(1));
-            need -= for_need;
-            spare -= for_spare;
-            // The sum fits: it is at most the reserve.
-            let units = Units::new(for_need + for_spare).unwrap_or_default();
+        for pool in drawable_pools(ledger, node, request) {
+            let available = self.available_reserve(ledger, node, request.waited_ms, pool);
+            let for_need = remaining_need.min(available);
+            // With a wait of 0, this leaves out all units that checkouts at other nodes wait for.
+            let uncontended =
+                self.available_reserve(ledger, node, 0, pool).saturating_sub(for_need);
+            let for_headroom = remaining_headroom.min(uncontended / live_node_count.max(1));
+            remaining_need -= for_need;
+            remaining_headroom -= for_headroom;
+            // The sum fits into `Units`, because it is at most the reserve.
+            let units = Units::new(for_need + for_headroom).unwrap_or_default();
             if !units.is_zero() {
                 draws.push(AllocationAction::Draw { pool, units });
             }
@@ -214,8 +283,8 @@ impl Allocator {
         draws
     }
 
-    /// The reserve, without the units that are kept for requests at other nodes which have waited
-    /// for longer than `waited_ms`.
+    /// The reserve that the site of `node` may draw from, minus the units that are held back for
+    /// other nodes, where checkouts have waited longer than `waited_ms`.
     fn available_reserve(
         &self,
         ledger: &Ledger,
@@ -223,216 +292,225 @@ impl Allocator {
         waited_ms: u64,
         pool: PoolId,
     ) -> u64 {
-        let kept = self.recent_requests.reserved_for_older_waiters(
-            self.last_tick.0.steady,
-            node,
-            waited_ms,
-            pool,
-        );
+        let now = self.last_tick.time.steady;
+        let held_back = self.recent_requests.reserved_for_older_waiters(now, node, waited_ms, pool);
         let reserve =
             ledger.site_of(node).map_or(0, |site| ledger.reserve_available_to(site, pool).get());
-        reserve.saturating_sub(kept)
+        reserve.saturating_sub(held_back)
     }
 
-    /// Answers an inquiry: whether these wants can still not be met. The answer is [`AllocationResult::Fulfilled`]
-    /// if units can be drawn, or if this process may no longer lead. In both cases the node sends
-    /// an operation next, and gets a certain answer.
+    /// Answers an inquiry: a read-only check, without a commit, of whether units are still short.
+    ///
+    /// The answer is [`AllocationResult::Fulfilled`] if units can be drawn, or if this process may
+    /// no longer be the leader. In both cases the node sends a real operation next, which is
+    /// committed and gets a definite answer.
     pub(super) fn answer_inquiry(
         &mut self,
         ledger: &Ledger,
         node: NodeId,
-        wants: &[AllocationRequest],
+        requests: &[AllocationRequest],
     ) -> Vec<AllocationResult> {
-        let now = self.last_tick.0;
-        let known_for_ms =
-            ledger.wait_timings().map_or(0, |it| it.heartbeat_ms + MAX_COMMIT_LATENCY_MS);
-        let leads = now.steady <= self.leadership_confirmed_at + known_for_ms;
-        let has_any = |want: &AllocationRequest| {
-            drawable_pools(ledger, node, want)
-                .any(|pool| self.available_reserve(ledger, node, want.waited_ms, pool) > 0)
+        let now = self.last_tick.time;
+        let confirmation_valid_ms =
+            ledger.wait_timings().map_or(0, |timings| timings.heartbeat_ms + MAX_COMMIT_LATENCY_MS);
+        let is_leadership_confirmed =
+            now.steady <= self.leadership_confirmed_at + confirmation_valid_ms;
+        let can_draw = |request: &AllocationRequest| {
+            drawable_pools(ledger, node, request)
+                .any(|pool| self.available_reserve(ledger, node, request.waited_ms, pool) > 0)
         };
-        if !leads || wants.iter().any(has_any) {
-            return vec![AllocationResult::Fulfilled; wants.len()];
+        if !is_leadership_confirmed || requests.iter().any(can_draw) {
+            return vec![AllocationResult::Fulfilled; requests.len()];
         }
-        self.resolve_requests(now, ledger, node, wants, Some(&BTreeMap::new()))
+        let nothing_drawn = BTreeMap::new();
+        self.resolve_requests(now, ledger, node, requests, Some(&nothing_drawn))
     }
 
-    /// Returns how each want was met. If units are missing, this asks other nodes for idle units,
-    /// each node once. Takes time in proportion to the pools of these wants, times the nodes.
+    /// Returns the result of each request, given what [`drawn_units_by_request`] has returned. If
+    /// units are missing, this also recalls idle units, with one message for each other node. Takes
+    /// time in proportion to the pools of these requests, times the nodes.
     pub(super) fn resolve_requests(
         &mut self,
         now: Now,
         ledger: &Ledger,
         node: NodeId,
-        wants: &[AllocationRequest],
-        drawn: Option<&BTreeMap<usize, u64>>,
+        requests: &[AllocationRequest],
+        drawn_by_request: Option<&BTreeMap<usize, u64>>,
     ) -> Vec<AllocationResult> {
-        let mut supplies = Vec::with_capacity(wants.len());
-        let mut recalls = BTreeMap::new();
-        for (index, want) in wants.iter().enumerate() {
-            let got = drawn.map(|drawn| drawn.get(&index).copied().unwrap_or(0));
-            self.recent_requests.on_drawn(node, &want.pools, got.unwrap_or(0));
-            supplies.push(match got {
-                _ if want.needed_units == 0 => AllocationResult::Fulfilled,
-                Some(got) if got >= want.needed_units => AllocationResult::Fulfilled,
-                // These are the outcomes of an earlier attempt. The node asks again and gets a
-                // clear answer.
+        let mut results = Vec::with_capacity(requests.len());
+        let mut outgoing = OutgoingRecalls::new();
+        for (index, request) in requests.iter().enumerate() {
+            let drawn = drawn_by_request.map(|by_index| by_index.get(&index).copied().unwrap_or(0));
+            self.recent_requests.on_drawn(node, &request.pools, drawn.unwrap_or(0));
+            let result = match drawn {
+                // Headroom is optional, so a request for headroom only never fails.
+                _ if request.needed_units == 0 => AllocationResult::Fulfilled,
+                Some(drawn) if drawn >= request.needed_units => AllocationResult::Fulfilled,
+                Some(drawn) => {
+                    let missing = request.needed_units - drawn;
+                    self.handle_shortage(now, ledger, node, request, missing, &mut outgoing)
+                }
+                // The outcomes are those of an earlier attempt, so it is unknown what this request
+                // got. `Recalling` makes the node retry, and the retry gets a clear answer.
                 None => {
-                    let pools: Vec<PoolId> = drawable_pools(ledger, node, want).collect();
+                    let pools: Vec<PoolId> = drawable_pools(ledger, node, request).collect();
                     AllocationResult::Recalling(self.unit_breakdown(ledger, node, &pools))
                 }
-                Some(got) => self.handle_shortage(
-                    now,
-                    ledger,
-                    node,
-                    want,
-                    want.needed_units - got,
-                    &mut recalls,
-                ),
-            });
+            };
+            results.push(result);
         }
-        for (node, recalls) in recalls {
+        for (node, recalls) in outgoing {
             self.effects.push_back(AllocatorEffect::Recall { node, recalls });
         }
-        supplies
+        results
     }
 
+    /// Recalls the missing units of a request, and decides whether its node should retry.
     fn handle_shortage(
         &mut self,
         now: Now,
         ledger: &Ledger,
         node: NodeId,
-        want: &AllocationRequest,
-        missing: u64,
-        recalls: &mut BTreeMap<NodeId, Vec<Recall>>,
+        request: &AllocationRequest,
+        missing_units: u64,
+        outgoing: &mut OutgoingRecalls,
     ) -> AllocationResult {
-        let pools: Vec<PoolId> = drawable_pools(ledger, node, want).collect();
+        let pools: Vec<PoolId> = drawable_pools(ledger, node, request).collect();
         if pools.is_empty() {
             return AllocationResult::NotServed;
         }
-        let reserve =
-            |pool: &PoolId| Some(ledger.reserve_available_to(ledger.site_of(node)?, *pool));
-        // Units that are in the reserve can be drawn later, even if they are kept for other nodes
-        // now.
-        let mut is_coming = pools.iter().any(|pool| reserve(pool).is_some_and(|it| !it.is_zero()));
+        let has_reserve = |pool: &PoolId| {
+            let site = ledger.site_of(node);
+            site.is_some_and(|site| !ledger.reserve_available_to(site, *pool).is_zero())
+        };
+        // Units in the reserve can be drawn later, even if they are held back for other nodes now.
+        let mut expects_units = pools.iter().any(has_reserve);
         for pool in &pools {
-            let recall = Recall { pool: *pool, units: missing, waited_ms: want.waited_ms };
-            is_coming |= self.recall_idle_units(now, ledger, node, recall, recalls);
+            let recall = Recall { pool: *pool, units: missing_units, waited_ms: request.waited_ms };
+            expects_units |= self.recall_idle_units(now, ledger, node, recall, outgoing);
         }
-        let holdings = self.unit_breakdown(ledger, node, &pools);
-        if is_coming {
-            AllocationResult::Recalling(holdings)
+        let breakdown = self.unit_breakdown(ledger, node, &pools);
+        if expects_units {
+            AllocationResult::Recalling(breakdown)
         } else {
-            AllocationResult::Exhausted(holdings)
+            AllocationResult::Exhausted(breakdown)
         }
     }
 
-    /// Where the units of these pools are, to explain a denial. Units that are free at `asker`
-    /// count as in use here: `asker` knows them best, and subtracts them itself.
-    fn unit_breakdown(&self, ledger: &Ledger, asker: NodeId, pools: &[PoolId]) -> UnitBreakdown {
-        let mut sum = UnitBreakdown::default();
-        // Reported numbers and the number of pools in a want have no limit, so the sums saturate.
-        // They only explain a denial to engines.
+    /// Where the units of these pools are, to explain a denial. Units that are free at `requester`
+    /// count as in use here, because that node knows them best and subtracts them itself.
+    fn unit_breakdown(
+        &self,
+        ledger: &Ledger,
+        requester: NodeId,
+        pools: &[PoolId],
+    ) -> UnitBreakdown {
+        let mut breakdown = UnitBreakdown::default();
+        // Reported numbers and the number of pools in a request have no limit, so the sums
+        // saturate. They only explain a denial to the requesting client.
         for pool in pools {
-            let Some(total) = ledger.pool_totals(*pool) else { continue };
-            let others = self.other_live_nodes(ledger, asker);
-            let idle = others
-                .filter_map(|(_, known)| Some(known?.free_units(*pool)))
+            let Some(totals) = ledger.pool_totals(*pool) else { continue };
+            let idle_at_other_nodes = self
+                .other_live_nodes(ledger, requester)
+                .filter_map(|(_, report)| Some(report?.free_units(*pool)))
                 .fold(0, u64::saturating_add);
-            let in_use = total.live.get().saturating_sub(idle);
-            sum.in_use = sum.in_use.saturating_add(in_use);
-            sum.frozen = sum.frozen.saturating_add(total.frozen.get());
-            sum.entitled = sum.entitled.saturating_add(total.entitled.get());
+            let in_use = totals.live.get().saturating_sub(idle_at_other_nodes);
+            breakdown.in_use = breakdown.in_use.saturating_add(in_use);
+            breakdown.frozen = breakdown.frozen.saturating_add(totals.frozen.get());
+            breakdown.entitled = breakdown.entitled.saturating_add(totals.entitled.get());
         }
-        sum.backup_activates_in_ms =
-            pools.first().map_or(0, |pool| backup_activates_in_ms(ledger, asker, *pool));
-        sum
+        breakdown.backup_activates_in_ms =
+            pools.first().map_or(0, |pool| backup_activates_in_ms(ledger, requester, *pool));
+        breakdown
     }
 
-    /// The other nodes that have a live lease and are not isolated, with what each last reported
-    /// under that lease. `None`: the node has not reported since this leader took over, so it may
-    /// have idle units. Reports from under an earlier lease don't count.
+    /// The other nodes that have a live lease and are not isolated, each with its last report under
+    /// that lease. A node without such a report may have idle units.
     fn other_live_nodes<'a>(
         &'a self,
         ledger: &'a Ledger,
-        asker: NodeId,
+        requester: NodeId,
     ) -> impl Iterator<Item = (NodeId, Option<&'a NodeReport>)> {
-        let live = ledger
+        ledger
             .leases()
-            .filter(move |(node, lease)| lease.is_live_and_connected() && *node != asker);
-        live.map(|(node, lease)| {
-            (node, self.node_reports.get(&node).filter(|known| known.epoch == lease.epoch))
-        })
+            .filter(move |(node, lease)| lease.is_live_and_connected() && *node != requester)
+            .map(|(node, lease)| (node, self.report_in_epoch(node, lease.epoch)))
     }
 
-    /// Asks the other nodes for idle units of a pool, and tells them how long a request has waited
-    /// for these units. Units that become free at those nodes go to that request, unless requests
-    /// there have waited as long. Returns whether units may come.
+    /// Asks the other nodes for idle units of a pool, and returns whether units may come back.
+    ///
+    /// A recall also says how long a checkout has waited. Units that become free at the recalled
+    /// node later go to that checkout, if it has priority over those that wait there (see
+    /// [`has_priority_over`]).
+    ///
+    /// Example: node 1 needs 6 units and could draw 2. Node 2 has reported 5 idle units. Node 3
+    /// reported 100 ms ago that all of its units are in use.
+    ///
+    /// * Node 2 gets a recall for 4 units, and node 1 gets the result `Recalling`.
+    /// * Node 3 gets no recall. It would get one if its report were at least 250 ms old, or if a
+    ///   checkout had waited for more than 500 ms.
+    /// * If node 2 returns the 4 units to the reserve, node 1 draws them when it retries.
+    /// * If node 2 has used its units meanwhile, it answers with 0. A retry 50 ms after the recall
+    ///   then causes no new recall, and gets the result `Exhausted`.
     fn recall_idle_units(
         &mut self,
         now: Now,
         ledger: &Ledger,
-        asker: NodeId,
+        requester: NodeId,
         recall: Recall,
-        recalls: &mut BTreeMap<NodeId, Vec<Recall>>,
+        outgoing: &mut OutgoingRecalls,
     ) -> bool {
         let pool = recall.pool;
-        let others: Vec<(NodeId, IdleUnitsEstimate)> = self
-            .other_live_nodes(ledger, asker)
-            .map(|(node, known)| {
-                (
-                    node,
-                    IdleUnitsEstimate::from_report(
-                        known,
-                        ledger.has_drawn(node, pool),
-                        pool,
-                        now.steady,
-                    ),
-                )
+        let estimates: Vec<(NodeId, IdleUnitsEstimate)> = self
+            .other_live_nodes(ledger, requester)
+            .map(|(node, report)| {
+                let has_drawn = ledger.has_drawn(node, pool);
+                (node, IdleUnitsEstimate::from_report(report, has_drawn, pool, now.steady))
             })
             .collect();
-        let mut is_coming = false;
-        for (node, idle) in others {
-            let recent = self
-                .recalls
-                .get(&(node, pool))
-                .filter(|recall| now.steady.since(recall.sent_at) < MIN_RECALL_INTERVAL_MS);
-            if let Some(recall) = recent {
-                is_coming |= !recall.is_answered;
+        let mut expects_units = false;
+        for (node, estimate) in estimates {
+            // Rate limit: if the node was asked a moment ago, rely on that recall.
+            if let Some(previous) = self.recalls.get(&(node, pool))
+                && now.steady.since(previous.sent_at) < MIN_RECALL_INTERVAL_MS
+            {
+                expects_units |= previous.expects_units;
                 continue;
             }
             let waited_ms =
                 self.recent_requests.max_wait_ms(now.steady, node, pool).max(recall.waited_ms);
-            let may_have_idle =
-                matches!(idle, IdleUnitsEstimate::Likely | IdleUnitsEstimate::Possible);
-            // All units were in use a moment ago. If a request has waited for long, ask all the
-            // same, so that the node gives up units as they become free.
-            let gives_way = idle == IdleUnitsEstimate::AllInUse && has_priority_over(waited_ms, 0);
-            if !may_have_idle && !gives_way {
+            let may_have_idle_units =
+                matches!(estimate, IdleUnitsEstimate::Likely | IdleUnitsEstimate::Possible);
+            // After a long wait, also ask a node whose units were all in use a moment ago, so that
+            // it gives up units as they become free.
+            let should_yield =
+                estimate == IdleUnitsEstimate::AllInUse && has_priority_over(waited_ms, 0);
+            if !may_have_idle_units && !should_yield {
                 continue;
             }
-            is_coming |= may_have_idle;
-            let recalled = RecallState { sent_at: now.steady, is_answered: !may_have_idle };
-            self.recalls.insert((node, pool), recalled);
-            // Ask for the needs of all other nodes together, because this node is not asked again
-            // so soon.
+            expects_units |= may_have_idle_units;
+            let state = RecallState { sent_at: now.steady, expects_units: may_have_idle_units };
+            self.recalls.insert((node, pool), state);
+            // Recall enough for all other nodes together, because the rate limit prevents a second
+            // recall from this node.
             let units = self
                 .recent_requests
                 .needed_at_other_nodes(now.steady, node, pool)
                 .max(recall.units);
-            recalls.entry(node).or_default().push(Recall { pool, units, waited_ms });
+            outgoing.entry(node).or_default().push(Recall { pool, units, waited_ms });
         }
-        is_coming
+        expects_units
     }
 
-    /// Removes recalls that are old enough to be repeated, and needs that are too old.
+    /// Forgets expired requests, and recalls that are old enough to be repeated.
     pub(super) fn prune_recalls_and_requests(&mut self, now: Now) {
         self.recent_requests.prune(now.steady);
         self.recalls.retain(|_, recall| now.steady.since(recall.sent_at) < MIN_RECALL_INTERVAL_MS);
     }
 
-    /// Takes a node's answer to a recall of `pools`: the units of each pool that the node returns
-    /// with its next operation. `None`: the node could not be reached, so it returns nothing.
+    /// Handles a node's response to a recall of `pools`. `returning` lists the units of each pool
+    /// that the node will return with its next operation. It is `None` if the node could not be
+    /// reached, which counts as returning nothing.
     pub fn on_recall_response(
         &mut self,
         node: NodeId,
@@ -440,17 +518,19 @@ impl Allocator {
         returning: Option<&[(PoolId, u64)]>,
     ) {
         for pool in pools {
-            let units = returning
+            let returned_units = returning
                 .and_then(|returning| returning.iter().find(|(id, _)| id == pool))
                 .map_or(0, |(_, units)| *units);
             if let Some(recall) = self.recalls.get_mut(&(node, *pool)) {
-                // If units are on their way, requests wait for them until the next recall may be
-                // sent.
-                recall.is_answered = units == 0;
+                // If units are on their way, requesters keep waiting for them until the next recall
+                // may be sent.
+                recall.expects_units = returned_units > 0;
             }
-            let known = self.node_reports.get_mut(&node);
-            if let Some(pool_use) = known.and_then(|known| known.report.pools.get_mut(*pool)) {
-                pool_use.free = pool_use.free.min(units);
+            // Until its next report, assume that the node has no more idle units than it returns.
+            if let Some(node_report) = self.node_reports.get_mut(&node)
+                && let Some(pool_use) = node_report.report.pools.get_mut(*pool)
+            {
+                pool_use.free = pool_use.free.min(returned_units);
             }
         }
     }

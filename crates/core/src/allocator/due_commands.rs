@@ -1,4 +1,12 @@
-//! What is due by this process's own notes: leases to end, units to release, a new day.
+//! The leader's timers. On each tick, the allocator calls these functions to get the Raft commands
+//! that are due, such as the expiry of a node's lease. Waits count from when this process applied a
+//! log entry (`Replica::applied_times`), on its own steady clock.
+//!
+//! When a lease expires, the node's *allocations* (the license units that it holds) are *frozen*:
+//! no node grants them, because clients may still use them. They are unfrozen, and return to their
+//! pools, once every checkout must have ended.
+//!
+//! T is the duration of a node lease, TTL that of a checkout, and ρ the maximum clock drift.
 
 use super::Allocator;
 use super::message::OpenLeaseRequest;
@@ -12,48 +20,51 @@ use crate::time::{Moment, Now};
 /// the same entry also ends leases.
 const MAX_FROZEN_PER_ENTRY: usize = 4_096;
 
-/// How long after an upgrade the format level rises. Until then, operators can go back to the
-/// former version. Most faults show in that time.
+/// How long after an upgrade the format level rises. Until then, operators can roll back to the
+/// previous version. Most faults show in that time.
 pub const RAISE_LEVEL_AFTER_MS: u64 = 24 * 60 * 60 * 1_000;
 
 /// Ends the leases whose holders must have stopped: T(1+ρ) after this process applied their newest
-/// heartbeat. Units with an autonomy are frozen later, at their own time.
+/// heartbeat. Units with an autonomy, which an isolated node may keep granting for some time, are
+/// frozen later, when that time is over.
 pub(super) fn freeze_expired_leases(now: Now, replica: &Replica) -> Vec<Command> {
-    let Some(promised) = replica.ledger.wait_timings() else { return Vec::new() };
-    let live = replica.ledger.leases().filter(|(_, lease)| lease.live);
-    live.filter_map(|(node, lease)| {
-        let (seq, at) = replica.applied_times.last_heartbeat(node, lease.epoch)?;
-        let silent_ms = replica.ledger.next_freeze_after_ms(node, lease);
-        let freeze = Command::Freeze { node, epoch: lease.epoch, seq, silent_ms };
-        (at + promised.extend_for_drift(silent_ms) <= now.steady).then_some(freeze)
-    })
-    .collect()
+    let Some(timings) = replica.ledger.wait_timings() else { return Vec::new() };
+    let live_leases = replica.ledger.leases().filter(|(_, lease)| lease.live);
+    live_leases
+        .filter_map(|(node, lease)| {
+            let (seq, applied_at) = replica.applied_times.last_heartbeat(node, lease.epoch)?;
+            let silent_ms = replica.ledger.next_freeze_after_ms(node, lease);
+            let is_expired = applied_at + timings.extend_for_drift(silent_ms) <= now.steady;
+            is_expired.then_some(Command::Freeze { node, epoch: lease.epoch, seq, silent_ms })
+        })
+        .collect()
 }
 
-/// Reports that the leases of some frozen allocations have ended by now. When these allocations
-/// froze, their leases might still run.
-pub(super) fn lapse_if_due(now: Now, replica: &Replica) -> Option<Command> {
+/// Some allocations are frozen while their lease may still run, for example when an operator
+/// removes a node. This confirms that such leases have expired by now.
+pub(super) fn confirm_lease_end_if_due(now: Now, replica: &Replica) -> Option<Command> {
     let allocations = allocations_frozen_for(now, replica, FrozenLease::MaybeLive, 0);
     (!allocations.is_empty()).then_some(Command::ConfirmLeaseEnd { allocations })
 }
 
-/// Reports that a process no longer uses its frozen allocations. The process was fenced, and its
-/// request for a new lease shows that it has dropped its units. So there is no need to wait until
-/// its old lease must have ended.
-pub(super) fn lapse_dropped_allocations(
+/// Confirms the end of a lease early. If a fenced process requests a new lease, that shows that it
+/// has dropped its units. So there is no need to wait until its old lease must have expired.
+pub(super) fn confirm_end_of_dropped_lease(
     replica: &Replica,
-    asked: &OpenLeaseRequest,
+    request: &OpenLeaseRequest,
 ) -> Option<Command> {
-    let lease = replica.ledger.lease(asked.node)?;
-    if lease.live || (lease.process, lease.epoch) != (asked.process, asked.after) {
+    let lease = replica.ledger.lease(request.node)?;
+    let is_from_holder = lease.process == request.process && lease.epoch == request.after;
+    if lease.live || !is_from_holder {
         return None;
     }
-    let may_run =
-        replica.applied_times.frozen_at_or_before(FrozenLease::MaybeLive, Moment(u64::MAX));
-    let its = may_run.filter(|id| {
+    let belongs_to_lease = |id: &AllocationId| {
         replica.ledger.allocation(*id).is_some_and(|allocation| allocation.epoch == lease.epoch)
-    });
-    let allocations: Vec<AllocationId> = its.take(MAX_FROZEN_PER_ENTRY).collect();
+    };
+    let allocations: Vec<AllocationId> = frozen_with_maybe_live_lease(replica)
+        .filter(belongs_to_lease)
+        .take(MAX_FROZEN_PER_ENTRY)
+        .collect();
     (!allocations.is_empty()).then_some(Command::ConfirmLeaseEnd { allocations })
 }
 
@@ -64,87 +75,125 @@ pub(super) fn unfreeze_if_due(now: Now, replica: &Replica) -> Option<Command> {
     (!allocations.is_empty()).then_some(Command::Unfreeze { allocations })
 }
 
-/// Allocations frozen in this lease state whose wait began at least `ms` milliseconds ago, as many
-/// as one entry takes. The others follow with the next ticks. Takes time in proportion to the
+/// Frozen allocations in this lease state whose wait began at least `wait_ms` ago, as many as fit
+/// into one log entry. The rest follows with the next ticks. Takes time in proportion to the
 /// result.
 fn allocations_frozen_for(
     now: Now,
     replica: &Replica,
-    lease: FrozenLease,
-    ms: u64,
+    lease_state: FrozenLease,
+    wait_ms: u64,
 ) -> Vec<AllocationId> {
-    let Some(from) = now.steady.0.checked_sub(ms) else { return Vec::new() };
+    let Some(cutoff) = now.steady.0.checked_sub(wait_ms) else { return Vec::new() };
     replica
         .applied_times
-        .frozen_at_or_before(lease, Moment(from))
+        .frozen_at_or_before(lease_state, Moment(cutoff))
         .take(MAX_FROZEN_PER_ENTRY)
         .collect()
 }
 
-/// Raises the format level once every member has been able to apply a higher one for long enough.
-/// This process must be able to apply that level, too: its node may have announced a higher one
-/// before its last start.
+/// All frozen allocations whose lease is not yet confirmed to have ended.
+fn frozen_with_maybe_live_lease(replica: &Replica) -> impl Iterator<Item = AllocationId> {
+    replica.applied_times.frozen_at_or_before(FrozenLease::MaybeLive, Moment(u64::MAX))
+}
+
+/// Raises the format level (the cluster-wide version of the log's format) once every member has
+/// supported a higher one for long enough.
 pub(super) fn raise_level_if_due(now: Now, replica: &Replica) -> Option<Command> {
-    let (next, since) = replica.applied_times.next_level()?;
-    let (from, to) = (replica.ledger.level(), next.min(replica.supported_levels.highest));
-    let is_due = since + RAISE_LEVEL_AFTER_MS <= now.steady;
+    let (next_level, supported_since) = replica.applied_times.next_level()?;
+    let from = replica.ledger.level();
+    // This process must support the level, too. Its node may have announced a higher one before its
+    // last start.
+    let to = next_level.min(replica.supported_levels.highest);
+    let is_due = supported_since + RAISE_LEVEL_AFTER_MS <= now.steady;
     (is_due && to > from).then_some(Command::RaiseLevel { from, to })
 }
 
+/// Since when every node with a lease has had a change: a receipt key, or new timings.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CompletedRollout {
+    /// The number of the key, or of the change of the timings.
+    number: u64,
+    since: Moment,
+}
+
+/// Records that every node has the change `number`. Returns when this leader first saw that.
+fn record_rollout(rollout: &mut Option<CompletedRollout>, number: u64, now: Now) -> Moment {
+    let since = match *rollout {
+        Some(recorded) if recorded.number == number => recorded.since,
+        Some(_) | None => now.steady,
+    };
+    *rollout = Some(CompletedRollout { number, since });
+    since
+}
+
 impl Allocator {
-    /// Retires the receipt keys before the newest one, once the receipts made with them have
-    /// expired. Nodes may have made some of these receipts after the newest key was made, because
-    /// they were cut off or received the key late.
+    /// Finishes a rotation of the key that authenticates receipts (a client's proof of a checkout).
+    /// The older keys are retired once the receipts made with them have expired. Nodes may have
+    /// made such receipts after the rotation, because they were cut off or received the key late.
     pub(super) fn retire_keys_if_due(&mut self, now: Now, replica: &Replica) -> Option<Command> {
         let ttl_ms = replica.ledger.wait_timings()?.unfreeze_after_ms();
-        let (newest, known_since) = replica.applied_times.newest_receipt_key()?;
-        let mut live = replica.ledger.leases().filter(|(_, lease)| lease.live);
-        let all_have_it = live.all(|(node, lease)| {
-            let report = self.node_reports.get(&node).filter(|report| report.epoch == lease.epoch);
-            report.is_some_and(|report| report.applied_version >= newest)
+        let (newest_key, key_applied_at) = replica.applied_times.newest_receipt_key()?;
+        let mut live_leases = replica.ledger.leases().filter(|(_, lease)| lease.live);
+        // A key's number is a ledger version, so a node that has applied that version has the key.
+        let every_node_has_key = live_leases.all(|(node, lease)| {
+            let report = self.report_in_epoch(node, lease.epoch);
+            report.is_some_and(|report| report.applied_version >= newest_key)
         });
-        if !all_have_it || !replica.ledger.has_old_receipt_keys() {
-            self.newest_key_everywhere = None;
+        if !every_node_has_key || !replica.ledger.has_old_receipt_keys() {
+            self.key_rollout = None;
             return None;
         }
-        let known = self.newest_key_everywhere.filter(|(key, _)| *key == newest);
-        let (_, had_since) = known.unwrap_or((newest, now.steady));
-        self.newest_key_everywhere = Some((newest, had_since));
-        // The first wait is for nodes that were cut off when the key was made. Such a node grants
-        // until its lease ends, and its last receipts live for a TTL. The second wait is for nodes
-        // with a lease that received the key late.
-        let is_due = known_since + 2 * ttl_ms <= now.steady && had_since + ttl_ms <= now.steady;
-        is_due.then_some(Command::RetireKeys { before: newest })
+        let rolled_out_at = record_rollout(&mut self.key_rollout, newest_key, now);
+        // A node that was cut off at the rotation grants until its lease ends, and its last
+        // receipts live for a TTL after that.
+        let cut_off_nodes_done_at = key_applied_at + 2 * ttl_ms;
+        // A node with a lease may have used an old key until it received the new one.
+        let live_nodes_done_at = rolled_out_at + ttl_ms;
+        let is_due = cut_off_nodes_done_at <= now.steady && live_nodes_done_at <= now.steady;
+        is_due.then_some(Command::RetireKeys { before: newest_key })
     }
 
-    /// Ends the wait that follows a change of the timings. All nodes with a lease must follow the
-    /// change, and since then a checkout's longest life must have passed. Then all earlier promises
-    /// have expired. Only leases older than the change are checked, if they are live or may still
-    /// run: under a newer lease, a grantor grants nothing before it has the catalog with the change.
-    pub(super) fn settle_timings_if_due(&mut self, now: Now, replica: &Replica) -> Option<Command> {
-        let (change, promised) = replica.ledger.pending_timings_change()?;
-        // Epochs and changes of the timings have numbers from one sequence.
-        let is_older = |epoch: Epoch| epoch.0 < change;
-        let follows_change = |(node, epoch): (NodeId, Epoch)| {
-            let known = self.node_reports.get(&node).filter(|known| known.epoch == epoch);
-            known.is_some_and(|known| known.report.timings_change >= change)
+    /// Ends the transition after a change of the timings, in which the longer of each old and new
+    /// value counts. All nodes with a lease must use the new timings, and a checkout's longest
+    /// lifetime must have passed since. Then all promises made under the old timings have expired.
+    pub(super) fn finish_timings_change_if_due(
+        &mut self,
+        now: Now,
+        replica: &Replica,
+    ) -> Option<Command> {
+        let (change, promised_timings) = replica.ledger.pending_timings_change()?;
+        // Only leases older than the change need a check. Under a newer lease, a node grants
+        // nothing before it has the new timings. Epochs (the numbers of leases) and changes of the
+        // timings come from one sequence, so they can be compared.
+        let predates_change = |epoch: Epoch| epoch.0 < change;
+        let uses_new_timings = |node: NodeId, epoch: Epoch| {
+            let node_report = self.report_in_epoch(node, epoch);
+            node_report.is_some_and(|node_report| node_report.report.timings_change >= change)
         };
-        let live = replica.ledger.leases().filter(|(_, lease)| lease.live);
-        let mut older = live.map(|(node, lease)| (node, lease.epoch)).filter(|it| is_older(it.1));
-        let may_run =
-            replica.applied_times.frozen_at_or_before(FrozenLease::MaybeLive, Moment(u64::MAX));
-        let mut may_run = may_run.filter_map(|id| replica.ledger.allocation(id));
-        if !older.all(follows_change) || may_run.any(|it| is_older(it.epoch)) {
+        let live_nodes_are_updated = replica
+            .ledger
+            .leases()
+            .filter(|(_, lease)| lease.live && predates_change(lease.epoch))
+            .all(|(node, lease)| uses_new_timings(node, lease.epoch));
+        if !live_nodes_are_updated {
             return None;
         }
-        let known = self.timings_everywhere.filter(|(known, _)| *known == change);
-        let (_, since) = *self.timings_everywhere.insert(known.unwrap_or((change, now.steady)));
-        let is_over = since + promised.unfreeze_after_ms() <= now.steady;
-        is_over.then_some(Command::FinishTimingsChange { change })
+        let older_lease_may_run = frozen_with_maybe_live_lease(replica)
+            .filter_map(|id| replica.ledger.allocation(id))
+            .any(|allocation| predates_change(allocation.epoch));
+        if older_lease_may_run {
+            return None;
+        }
+        let rolled_out_at = record_rollout(&mut self.timings_rollout, change, now);
+        let is_due = rolled_out_at + promised_timings.unfreeze_after_ms() <= now.steady;
+        is_due.then_some(Command::FinishTimingsChange { change })
     }
 }
 
+/// Sets the ledger's date, by which contracts start and end, if `wall_ms` is on another day.
 pub(super) fn change_day_if_due(wall_ms: i64, replica: &Replica) -> Option<Command> {
+    // Propose nothing before the cluster is bootstrapped.
     replica.ledger.bootstrap_config()?;
     let day = Date::from_unix_ms(wall_ms)?;
     (replica.ledger.today() != Some(day)).then_some(Command::SetDay { day })

@@ -1,4 +1,8 @@
-//! What nodes ask of the allocator, and what the allocator asks for.
+//! Messages of the allocator, the lease manager at the Raft leader: the requests by which nodes
+//! open and renew their leases, and the effects that the allocator asks its caller to perform.
+//!
+//! An *epoch* identifies one lease of a node, and rises with each new lease. The *ledger* is the
+//! replicated state machine that records leases, and which node holds which license units.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,14 +11,15 @@ use crate::id::{Epoch, NodeId, ProcessId};
 use crate::ledger::Checkpoint;
 use crate::ledger::command::Command;
 
-/// A node asks for a lease.
+/// A node requests a lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenLeaseRequest {
     pub node: NodeId,
     pub process: ProcessId,
-    /// The node's newest epoch that the sender knows.
+    /// The node's newest epoch that the sender knows. If the ledger has a newer one, the request is
+    /// refused, so a late duplicate opens nothing.
     pub after: Epoch,
-    /// Processes of this node that have ended, as the lock of the data directory proves.
+    /// Earlier processes of this node that have ended, as the lock on its data directory proves.
     #[serde(rename = "gone")]
     pub ended_processes: Vec<ProcessId>,
 }
@@ -25,31 +30,27 @@ pub struct HeartbeatRequest {
     pub node: NodeId,
     pub epoch: Epoch,
     pub seq: u64,
-    /// The newest heartbeat of this epoch for which the sender received an answer.
+    /// The newest heartbeat of this epoch for which the sender received a response. The leader uses
+    /// it to detect a one-way partition.
     #[serde(rename = "heard")]
     pub last_answered_seq: u64,
-    /// The version of the ledger up to which the sender knows what it holds.
+    /// The version of the ledger up to which the sender knows which units it holds. The response
+    /// lists the changes after it.
     pub since: u64,
     /// The state that the sender's replica has reached.
     pub applied: Option<Checkpoint>,
     pub report: GrantorReport,
 }
 
+/// What the allocator, which does no I/O itself, asks its caller to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AllocatorEffect {
-    Respond {
-        ticket: ResponseTicket,
-        response: PeerResponse,
-    },
-    /// Put these commands into one log entry, and pass the result to
+    /// Send the response to the request that was passed in with this ticket.
+    Respond { ticket: ResponseTicket, response: PeerResponse },
+    /// Propose these commands as one Raft log entry, and pass the result with the same token to
     /// [`super::Allocator::on_proposed`].
-    Propose {
-        token: u64,
-        commands: Vec<Command>,
-    },
-    /// Ask a node for idle units, and pass the answer to [`super::Allocator::on_recall_response`].
-    Recall {
-        node: NodeId,
-        recalls: Vec<Recall>,
-    },
+    Propose { token: u64, commands: Vec<Command> },
+    /// Ask a node to return idle units, and pass its response to
+    /// [`super::Allocator::on_recall_response`].
+    Recall { node: NodeId, recalls: Vec<Recall> },
 }

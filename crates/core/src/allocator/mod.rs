@@ -1,20 +1,26 @@
-//! The allocator: the leader's allocator. It gives nodes the units that they need, and ends the
-//! leases of silent nodes.
+//! The allocator: the lease manager at the Raft leader. It opens, renews and expires the leases of
+//! nodes, and allocates license units to them. Each node's *grantor* then grants these units to
+//! clients. The *ledger*, the replicated state machine, records which node holds which units.
 //!
-//! An allocator exists only at a leader that has applied an entry of its own term. It starts empty.
-//! All that it needs for safety is in the ledger and in this process's own
-//! [`AppliedTimes`](crate::ledger::Notes). Nodes also report their idle units, but these numbers are only
-//! a hint for recalls and for people.
+//! This is a state machine without I/O. Its caller passes in requests, ticks and the outcomes of
+//! proposals, and performs the [`AllocatorEffect`]s. An allocator exists only at a leader that has
+//! applied an entry of its own term, and it starts empty. All that it needs for safety is in the
+//! ledger and in [`Replica::applied_times`], the local times at which this process applied entries.
+//! Nodes also report their idle units, but only as a hint for recalls and for operators.
+//!
+//! The safety rules follow. T is the duration of a node lease, TTL that of a client's checkout, ρ
+//! the maximum clock drift, and m a margin.
 //!
 //! * A lease is ended T(1+ρ) after this process applied its newest heartbeat. The command names
-//!   that heartbeat, and does nothing if a newer one was applied. Units with an autonomy are frozen
-//!   later, when their own time is over.
-//! * Frozen units are released TTL(1+ρ) + m after this process noted the freeze.
+//!   that heartbeat, and does nothing if a newer one was applied. The node's units are then
+//!   *frozen*: no node grants them, because clients may still use them. Units with an *autonomy*,
+//!   which an isolated node may keep granting for some time, are frozen when that time is over.
+//! * Frozen units are released TTL(1+ρ) + m after this process applied the freeze.
 //! * After a change of the timings, the longer of each old and new value counts until every promise
 //!   made under the old values has expired.
 //! * Heartbeats are acknowledged only once they are committed and applied. If a node receives no
-//!   acknowledgements, its heartbeats are not committed. Otherwise its lease would keep units that
-//!   it can't grant.
+//!   acknowledgements (a one-way partition), its heartbeats are not committed. Otherwise its lease
+//!   would hold units that it can't grant.
 
 mod allocation;
 mod due_commands;
@@ -26,11 +32,11 @@ mod time_of_day;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use allocation::{RecentAllocationRequests, RecentRecalls};
+use allocation::{RecentAllocationRequests, RecentRecalls, drawn_units_by_request};
 pub use due_commands::RAISE_LEVEL_AFTER_MS;
 use due_commands::{
-    change_day_if_due, freeze_expired_leases, lapse_dropped_allocations, lapse_if_due,
-    raise_level_if_due, unfreeze_if_due,
+    CompletedRollout, change_day_if_due, confirm_end_of_dropped_lease, confirm_lease_end_if_due,
+    freeze_expired_leases, raise_level_if_due, unfreeze_if_due,
 };
 use message::{AllocatorEffect, HeartbeatRequest, OpenLeaseRequest};
 use time_of_day::ClusterWallClock;
@@ -46,16 +52,17 @@ use crate::ledger::command::{Command, CommandOutcome, Heartbeat};
 use crate::limits::ACTIONS_PER_OPERATION_MAX;
 use crate::time::{Moment, Now};
 
-/// For this long, heartbeats are gathered into one log entry. That is short compared with a lease,
+/// For this long, heartbeats are batched into one log entry. That is short compared with a lease,
 /// and long compared with a disk sync.
 const HEARTBEAT_BATCH_WINDOW_MS: u64 = 50;
 /// How often leases and freezes are checked. The delay is small compared with a lease.
 const TICK_INTERVAL_MS: u64 = 100;
-/// How long the allocator waits for the result of its own proposal before it gives that up.
+/// How long the allocator waits for the outcome of a tick's proposal before it proposes again.
 const TICK_PROPOSAL_TIMEOUT_MS: u64 = 2_000;
 
 #[derive(Debug, Default)]
 pub struct Allocator {
+    /// The token of the newest proposal. Tokens count up, and match outcomes to proposals.
     last_token: u64,
     pending_proposals: BTreeMap<u64, AllocatorProposal>,
     heartbeat_batch: Vec<BatchedHeartbeat>,
@@ -63,43 +70,50 @@ pub struct Allocator {
     node_reports: BTreeMap<NodeId, NodeReport>,
     recalls: RecentRecalls,
     recent_requests: RecentAllocationRequests,
-    /// The token of the allocator's own proposal in progress, and when the allocator gives that up.
+    /// The token and the deadline of the tick proposal in flight. There is at most one.
     tick_proposal: Option<(u64, Moment)>,
     /// Whether this leader has reported the time to the ledger.
     has_reported_time: bool,
     elapsed_time: ElapsedTimeTracker,
     time_of_day: ClusterWallClock,
-    /// When to check next whether idle units lie at their home sites.
+    /// When to check next whether idle units should move to their home sites.
     next_preallocation_at: Moment,
-    /// The newest receipt key, and since when every node with a lease has had it.
-    newest_key_everywhere: Option<(u64, Moment)>,
-    /// The newest change of the timings, and since when every node with a lease has followed it.
-    timings_everywhere: Option<(u64, Moment)>,
+    /// Since when every node with a lease has had the newest receipt key.
+    key_rollout: Option<CompletedRollout>,
+    /// Since when every node with a lease has used the newest timings.
+    timings_rollout: Option<CompletedRollout>,
     next_tick_at: Moment,
-    /// The time of the last tick, and the token of the newest proposal at that time.
-    last_tick: (Now, u64),
-    /// A time at which this process certainly led, because a proposal that it made later was
-    /// committed.
+    last_tick: LastTick,
+    /// A time at which this process was certainly the leader, because a proposal that it made later
+    /// was committed.
     leadership_confirmed_at: Moment,
     effects: VecDeque<AllocatorEffect>,
 }
 
-/// A node's last report about itself.
+#[derive(Debug, Default)]
+struct LastTick {
+    time: Now,
+    /// The token of the newest proposal at that time.
+    newest_token: u64,
+}
+
+/// What the leader knows about a node from its last heartbeat.
 #[derive(Clone, Debug)]
 pub struct NodeReport {
+    /// Identifies the lease under which the node reported. Each new lease has a higher epoch.
     pub epoch: Epoch,
     pub received_at: Moment,
     pub report: GrantorReport,
-    /// The number of the newest heartbeat for which the node has received an answer.
+    /// The number of the newest heartbeat for which the node has received a response.
     last_answered_seq: u64,
-    /// For how long heartbeats have come from the node without a sign that it receives answers.
+    /// For how long heartbeats have come from the node without a sign that it receives responses.
     one_way_ms: u64,
     /// The version of the ledger that the node had applied.
     applied_version: u64,
 }
 
-/// A heartbeat that waits for its commit. The answer will list what has changed for its node since
-/// version `since` of the ledger.
+/// A heartbeat that waits for its commit. The response will list what has changed for its node
+/// after version `since` of the ledger.
 #[derive(Debug)]
 struct BatchedHeartbeat {
     heartbeat: Heartbeat,
@@ -107,24 +121,25 @@ struct BatchedHeartbeat {
     ticket: ResponseTicket,
 }
 
+/// A proposal in flight, with all that is needed to respond once it is applied.
 #[derive(Debug)]
 enum AllocatorProposal {
-    OpenLease {
-        node: NodeId,
-        ticket: ResponseTicket,
-    },
+    OpenLease { node: NodeId, ticket: ResponseTicket },
     Heartbeats(Vec<BatchedHeartbeat>),
-    Operate {
-        node: NodeId,
-        since: u64,
-        ticket: ResponseTicket,
-        /// How many of the actions the node itself asked for. The allocator's draws follow them.
-        grantor_action_count: usize,
-        requests: Vec<AllocationRequest>,
-        /// For each draw, the index of the want that it is for.
-        request_index_by_draw: Vec<usize>,
-    },
+    Operate(ProposedOperation),
     Tick,
+}
+
+#[derive(Debug)]
+struct ProposedOperation {
+    node: NodeId,
+    since: u64,
+    ticket: ResponseTicket,
+    /// How many of the actions came from the node itself. The allocator's draws follow them.
+    grantor_action_count: usize,
+    requests: Vec<AllocationRequest>,
+    /// For each draw, the index of the request that it is for.
+    request_index_by_draw: Vec<usize>,
 }
 
 impl NodeReport {
@@ -152,10 +167,16 @@ impl Allocator {
         &self.node_reports
     }
 
+    /// The node's last report under the lease `epoch`. `None` if this leader has received none.
+    fn report_in_epoch(&self, node: NodeId, epoch: Epoch) -> Option<&NodeReport> {
+        self.node_reports.get(&node).filter(|report| report.epoch == epoch)
+    }
+
     /// When [`Allocator::on_tick`] has something to do.
     #[must_use]
     pub fn next_wake(&self) -> Moment {
-        self.flush_heartbeats_at.map_or(self.next_tick_at, |at| at.min(self.next_tick_at))
+        self.flush_heartbeats_at
+            .map_or(self.next_tick_at, |flush_at| flush_at.min(self.next_tick_at))
     }
 
     /// Handles a node's request for a lease.
@@ -166,36 +187,30 @@ impl Allocator {
         request: OpenLeaseRequest,
         ticket: ResponseTicket,
     ) {
-        let dropped = lapse_dropped_allocations(replica, &request);
-        let OpenLeaseRequest { node, process, after, ended_processes: gone } = request;
-        let lease = replica.ledger.lease(node);
-        let held = lease.filter(|lease| !lease.can_be_replaced_by(process, &gone));
-        // If the lease's holder has been silent for long, the asking process may replace it: see
-        // `contest` in `Command::OpenLease`.
-        let contest =
-            held.and_then(|lease| last_heartbeat_if_silent(now, replica, node, lease.epoch));
-        if contest.is_none() && held.is_some_and(|lease| lease.competing_process.is_some()) {
-            // The ledger has already recorded that a second process of this node (a rival) asks for
-            // the lease. Answer without a command, so that the log does not grow however often the
-            // rival asks.
+        let confirm_lease_end = confirm_end_of_dropped_lease(replica, &request);
+        let OpenLeaseRequest { node, process, after, ended_processes } = request;
+        // Another process with the same node id may still hold a lease.
+        let blocking_lease = replica
+            .ledger
+            .lease(node)
+            .filter(|lease| !lease.can_be_replaced_by(process, &ended_processes));
+        // If that process has been silent for long, the requester may take over: see `takeover_seq`
+        // in `Command::OpenLease`.
+        let takeover_seq = blocking_lease
+            .and_then(|lease| last_heartbeat_if_silent(now, replica, node, lease.epoch));
+        let is_conflict_recorded =
+            blocking_lease.is_some_and(|lease| lease.competing_process.is_some());
+        if takeover_seq.is_none() && is_conflict_recorded {
+            // The ledger already knows that a second process competes for the lease. Respond
+            // without a command, so that the retries of that process don't grow the log.
+            let outcome = OpenLeaseOutcome::HeldByOtherProcess;
             let view = replica.ledger.view(node);
-            self.respond(
-                ticket,
-                PeerResponse::OpenLease(OpenLeaseResponse {
-                    outcome: OpenLeaseOutcome::HeldByOtherProcess,
-                    view,
-                }),
-            );
+            self.respond(ticket, PeerResponse::OpenLease(OpenLeaseResponse { outcome, view }));
             return;
         }
-        let open = Command::OpenLease {
-            node,
-            process,
-            after,
-            dead_processes: gone,
-            takeover_seq: contest,
-        };
-        let token = self.propose([open].into_iter().chain(dropped).collect());
+        let dead_processes = ended_processes;
+        let open = Command::OpenLease { node, process, after, dead_processes, takeover_seq };
+        let token = self.propose([open].into_iter().chain(confirm_lease_end).collect());
         self.pending_proposals.insert(token, AllocatorProposal::OpenLease { node, ticket });
     }
 
@@ -207,68 +222,68 @@ impl Allocator {
         request: HeartbeatRequest,
         ticket: ResponseTicket,
     ) {
-        let HeartbeatRequest { node, epoch, seq, last_answered_seq: heard, since, applied, report } =
+        let HeartbeatRequest { node, epoch, seq, last_answered_seq, since, applied, report } =
             request;
-        let (lease_ms, heartbeat_ms) =
-            replica.ledger.wait_timings().map_or((0, 0), |it| (it.lease_ms, it.heartbeat_ms));
-        let known = self.node_reports.get(&node).filter(|known| known.epoch == epoch);
-        let deaf_ms = match known {
+        let timings = replica.ledger.wait_timings();
+        let lease_ms = timings.map_or(0, |timings| timings.lease_ms);
+        let heartbeat_ms = timings.map_or(0, |timings| timings.heartbeat_ms);
+        // Detect a one-way partition: heartbeats arrive, but `last_answered_seq` does not rise.
+        let previous = self.report_in_epoch(node, epoch);
+        let one_way_ms = match previous {
             // However long the gap between two heartbeats is, it counts as two intervals at most. A
-            // node that was cut off for long got no answers because none of its heartbeats arrived,
-            // not because it can't receive.
-            Some(known) if known.last_answered_seq >= heard => {
-                known.one_way_ms + now.steady.since(known.received_at).min(2 * heartbeat_ms)
+            // node that was cut off for long got no responses because none of its heartbeats
+            // arrived, not because it can't receive.
+            Some(previous) if previous.last_answered_seq >= last_answered_seq => {
+                previous.one_way_ms + now.steady.since(previous.received_at).min(2 * heartbeat_ms)
             }
             Some(_) | None => 0,
         };
-        let is_deaf = deaf_ms > lease_ms;
-        // Heartbeats may overtake each other. If a late one lowered `heard`, the next one would
-        // look as if the node had received another answer.
-        let heard = known.map_or(heard, |known| known.last_answered_seq.max(heard));
-        let applied_version = applied.map_or(0, |checkpoint| checkpoint.version);
-        let at = now.steady;
-        let noted = NodeReport {
+        // Heartbeats may arrive out of order. If a late one lowered `last_answered_seq`, the next
+        // one would look as if the node had received another response.
+        let last_answered_seq = previous.map_or(last_answered_seq, |previous| {
+            previous.last_answered_seq.max(last_answered_seq)
+        });
+        let node_report = NodeReport {
             epoch,
-            received_at: at,
+            received_at: now.steady,
             report,
-            last_answered_seq: heard,
-            one_way_ms: deaf_ms,
-            applied_version,
+            last_answered_seq,
+            one_way_ms,
+            applied_version: applied.map_or(0, |checkpoint| checkpoint.version),
         };
-        self.node_reports.insert(node, noted);
-        if is_deaf {
-            // Let the node's lease expire. But if the node receives this answer, its next heartbeat
-            // shows that, and is committed again.
+        self.node_reports.insert(node, node_report);
+        if one_way_ms > lease_ms {
+            // Don't commit, so that the node's lease expires. But respond: if the node receives
+            // this response, its next heartbeat shows that, and is committed again.
             let view = replica.ledger.view_since(node, since);
             let live = view.live && view.newest_epoch == epoch;
-            self.respond(
-                ticket,
-                PeerResponse::Heartbeat(HeartbeatAck { live, is_renewed: false, view }),
-            );
+            let ack = HeartbeatAck { live, is_renewed: false, view };
+            self.respond(ticket, PeerResponse::Heartbeat(ack));
             return;
         }
         let heartbeat = Heartbeat { node, epoch, seq, view_version: since, applied };
         self.heartbeat_batch.push(BatchedHeartbeat { heartbeat, since, ticket });
-        let live =
+        let live_node_count =
             replica.ledger.leases().filter(|(_, lease)| lease.is_live_and_connected()).count();
         // If all nodes with a lease have sent a heartbeat, there is nothing more to wait for.
-        if self.heartbeat_batch.len() >= live {
+        if self.heartbeat_batch.len() >= live_node_count {
             self.flush_heartbeats(now, replica);
         } else {
             self.flush_heartbeats_at.get_or_insert(now.steady + HEARTBEAT_BATCH_WINDOW_MS);
         }
     }
 
+    /// Proposes the batched heartbeats as one command.
     fn flush_heartbeats(&mut self, now: Now, replica: &Replica) {
         self.flush_heartbeats_at = None;
         if self.heartbeat_batch.is_empty() {
             return;
         }
-        let heartbeats = std::mem::take(&mut self.heartbeat_batch);
-        let entry = heartbeats.iter().map(|gathered| gathered.heartbeat).collect();
-        let heartbeat = self.heartbeat_command(now, replica, entry);
-        let token = self.propose(vec![heartbeat]);
-        self.pending_proposals.insert(token, AllocatorProposal::Heartbeats(heartbeats));
+        let batch = std::mem::take(&mut self.heartbeat_batch);
+        let heartbeats = batch.iter().map(|batched| batched.heartbeat).collect();
+        let command = self.heartbeat_command(now, replica, heartbeats);
+        let token = self.propose(vec![command]);
+        self.pending_proposals.insert(token, AllocatorProposal::Heartbeats(batch));
     }
 
     /// A command with these heartbeats, the time of day, and the time that has passed since the
@@ -284,55 +299,53 @@ impl Allocator {
         Command::Heartbeat { heartbeats, wall_ms, elapsed_ms }
     }
 
-    /// Handles an operation of a grantor. Adds draws for the units that the grantor wants, and proposes
-    /// all actions together. An inquiry is answered at once.
+    /// Handles an operation: a grantor's numbered batch of ledger actions and requests for units.
+    /// The allocator turns the requests into draws (actions that allocate units to the node), and
+    /// proposes all actions together.
     pub fn handle_operate(
         &mut self,
         replica: &Replica,
         node: NodeId,
-        asked: LedgerOperation,
+        operation: LedgerOperation,
         ticket: ResponseTicket,
     ) {
-        let LedgerOperation { epoch, number, since, mut actions, requests: wants } = asked;
-        self.recent_requests.record(self.last_tick.0.steady, node, &wants);
-        if number >= FIRST_INQUIRY_NUMBER && actions.is_empty() {
-            let supplies = self.answer_inquiry(&replica.ledger, node, &wants);
+        let LedgerOperation { epoch, number, since, mut actions, requests } = operation;
+        self.recent_requests.record(self.last_tick.time.steady, node, &requests);
+        // An inquiry only asks whether units are still short, so it needs no commit.
+        let is_inquiry = number >= FIRST_INQUIRY_NUMBER && actions.is_empty();
+        if is_inquiry {
+            let results = self.answer_inquiry(&replica.ledger, node, &requests);
             let view = replica.ledger.view_since(node, since);
-            self.respond(
-                ticket,
-                PeerResponse::Operated(OperationResponse::InquiryAnswered {
-                    results: supplies,
-                    view,
-                }),
-            );
+            let response = OperationResponse::InquiryAnswered { results, view };
+            self.respond(ticket, PeerResponse::Operated(response));
             return;
         }
-        let own_actions = actions.len();
-        let room = ACTIONS_PER_OPERATION_MAX.saturating_sub(own_actions);
-        let mut draws = Vec::new();
-        for (index, want) in wants.iter().enumerate() {
-            for draw in self.plan_draws(&replica.ledger, node, want) {
-                if draws.len() < room {
+        let grantor_action_count = actions.len();
+        let max_draws = ACTIONS_PER_OPERATION_MAX.saturating_sub(grantor_action_count);
+        let mut request_index_by_draw = Vec::new();
+        for (index, request) in requests.iter().enumerate() {
+            for draw in self.plan_draws(&replica.ledger, node, request) {
+                if request_index_by_draw.len() < max_draws {
                     actions.push(draw);
-                    draws.push(index);
+                    request_index_by_draw.push(index);
                 }
             }
         }
         let token =
             self.propose(vec![Command::Operate { node, epoch, operation: number, actions }]);
-        let pending = AllocatorProposal::Operate {
+        let proposed = ProposedOperation {
             node,
             since,
             ticket,
-            grantor_action_count: own_actions,
-            requests: wants,
-            request_index_by_draw: draws,
+            grantor_action_count,
+            requests,
+            request_index_by_draw,
         };
-        self.pending_proposals.insert(token, pending);
+        self.pending_proposals.insert(token, AllocatorProposal::Operate(proposed));
     }
 
-    /// Takes the outcomes of a proposal that was applied. `None`: it is unknown whether it was
-    /// applied.
+    /// Handles the result of a proposal: one outcome for each of its commands, or `None` if it is
+    /// unknown whether the proposal was applied.
     pub fn on_proposed(
         &mut self,
         now: Now,
@@ -340,109 +353,108 @@ impl Allocator {
         token: u64,
         outcomes: Option<&[CommandOutcome]>,
     ) {
-        // This proposal was made after the last tick, so this process certainly led at that tick.
-        if outcomes.is_some() && token > self.last_tick.1 {
-            self.leadership_confirmed_at = self.last_tick.0.steady;
+        // If a proposal from after the last tick was committed, this process led at that tick.
+        if outcomes.is_some() && token > self.last_tick.newest_token {
+            self.leadership_confirmed_at = self.last_tick.time.steady;
         }
-        let Some(pending) = self.pending_proposals.remove(&token) else { return };
+        let Some(proposal) = self.pending_proposals.remove(&token) else { return };
+        // Responses depend only on the first command of a proposal.
         let outcome = outcomes.and_then(<[CommandOutcome]>::first);
-        match pending {
+        match proposal {
             AllocatorProposal::Tick => {
                 self.tick_proposal = None;
                 self.has_reported_time |= outcome.is_some();
             }
             AllocatorProposal::OpenLease { node, ticket } => {
-                let reply = open_lease_response(replica, node, outcome);
-                self.respond(ticket, reply);
+                self.respond(ticket, open_lease_response(replica, node, outcome));
             }
-            AllocatorProposal::Heartbeats(heartbeats) => {
-                self.respond_to_heartbeats(replica, &heartbeats, outcome)
+            AllocatorProposal::Heartbeats(batch) => {
+                self.respond_to_heartbeats(replica, &batch, outcome);
             }
-            AllocatorProposal::Operate {
-                node,
-                since,
-                ticket,
-                grantor_action_count: own_actions,
-                requests: wants,
-                request_index_by_draw: draws,
-            } => {
-                let reply = match outcome {
-                    Some(CommandOutcome::Operated(outcomes)) => {
-                        let drawn = allocation::drawn_units_by_request(
-                            &outcomes[own_actions.min(outcomes.len())..],
-                            &draws,
-                        );
-                        let supplies = self.resolve_requests(
-                            now,
-                            &replica.ledger,
-                            node,
-                            &wants,
-                            drawn.as_ref(),
-                        );
-                        let own = outcomes[..own_actions.min(outcomes.len())].to_vec();
-                        let view = replica.ledger.view_since(node, since);
-                        PeerResponse::Operated(OperationResponse::Applied {
-                            outcomes: own,
-                            results: supplies,
-                            view,
-                        })
-                    }
-                    Some(_) => PeerResponse::Operated(OperationResponse::Refused {
-                        view: replica.ledger.view(node),
-                    }),
-                    None => PeerResponse::NoResponse,
-                };
-                self.respond(ticket, reply);
+            AllocatorProposal::Operate(operation) => {
+                self.respond_to_operation(now, replica, &operation, outcome);
             }
         }
+    }
+
+    fn respond_to_operation(
+        &mut self,
+        now: Now,
+        replica: &Replica,
+        operation: &ProposedOperation,
+        outcome: Option<&CommandOutcome>,
+    ) {
+        let ledger = &replica.ledger;
+        let node = operation.node;
+        let response = match outcome {
+            Some(CommandOutcome::Operated(outcomes)) => {
+                // The grantor gets the outcomes of its own actions, and in place of those of the
+                // draws, one result for each of its requests.
+                let (grantor_outcomes, draw_outcomes) =
+                    outcomes.split_at(operation.grantor_action_count.min(outcomes.len()));
+                let drawn = drawn_units_by_request(draw_outcomes, &operation.request_index_by_draw);
+                let results =
+                    self.resolve_requests(now, ledger, node, &operation.requests, drawn.as_ref());
+                PeerResponse::Operated(OperationResponse::Applied {
+                    outcomes: grantor_outcomes.to_vec(),
+                    results,
+                    view: ledger.view_since(node, operation.since),
+                })
+            }
+            Some(_) => {
+                PeerResponse::Operated(OperationResponse::Refused { view: ledger.view(node) })
+            }
+            None => PeerResponse::NoResponse,
+        };
+        self.respond(operation.ticket, response);
     }
 
     fn respond_to_heartbeats(
         &mut self,
         replica: &Replica,
-        heartbeats: &[BatchedHeartbeat],
+        batch: &[BatchedHeartbeat],
         outcome: Option<&CommandOutcome>,
     ) {
-        for (index, BatchedHeartbeat { heartbeat, since, ticket }) in heartbeats.iter().enumerate()
-        {
-            let reply = match outcome {
-                Some(CommandOutcome::LeasesRenewed(live)) => {
+        for (index, BatchedHeartbeat { heartbeat, since, ticket }) in batch.iter().enumerate() {
+            let response = match outcome {
+                Some(CommandOutcome::LeasesRenewed(is_live_by_index)) => {
                     PeerResponse::Heartbeat(HeartbeatAck {
                         is_renewed: true,
-                        live: live.get(index).copied().unwrap_or(false),
+                        live: is_live_by_index.get(index).copied().unwrap_or(false),
                         view: replica.ledger.view_since(heartbeat.node, *since),
                     })
                 }
                 Some(_) | None => PeerResponse::NoResponse,
             };
-            self.respond(*ticket, reply);
+            self.respond(*ticket, response);
         }
     }
 
-    /// Commits the gathered heartbeats, and proposes everything that is due, such as the end of
+    /// Proposes the batched heartbeats and everything else that is due, such as the expiry of
     /// leases and the release of frozen units.
     pub fn on_tick(&mut self, now: Now, replica: &Replica) {
-        if self.flush_heartbeats_at.is_some_and(|at| at <= now.steady) {
+        if self.flush_heartbeats_at.is_some_and(|flush_at| flush_at <= now.steady) {
             self.flush_heartbeats(now, replica);
         }
         if self.next_tick_at > now.steady {
             return;
         }
         self.next_tick_at = now.steady + TICK_INTERVAL_MS;
-        self.last_tick = (now, self.last_token);
+        self.last_tick = LastTick { time: now, newest_token: self.last_token };
         self.prune_recalls_and_requests(now);
-        if let Some((token, give_up_at)) = self.tick_proposal {
-            if give_up_at > now.steady {
+        // Wait for the previous tick's proposal: until it is applied, its commands are still due.
+        if let Some((token, deadline)) = self.tick_proposal {
+            if deadline > now.steady {
                 return;
             }
             self.pending_proposals.remove(&token);
             self.tick_proposal = None;
         }
         let mut commands = freeze_expired_leases(now, replica);
-        commands.extend(lapse_if_due(now, replica));
+        commands.extend(confirm_lease_end_if_due(now, replica));
         commands.extend(unfreeze_if_due(now, replica));
         commands.extend(self.retire_keys_if_due(now, replica));
-        commands.extend(self.settle_timings_if_due(now, replica));
+        commands.extend(self.finish_timings_change_if_due(now, replica));
         commands.extend(self.preallocate(now, replica));
         let wall_ms = self.time_of_day.wall_ms(now, replica, &self.node_reports);
         // At first, a new leader knows only its own clock. So it does not change the day before it
@@ -452,18 +464,20 @@ impl Allocator {
         }
         commands.extend(self.time_of_day.clock_events(now, replica, &self.node_reports));
         commands.extend(raise_level_if_due(now, replica));
-        let is_founded = replica.ledger.bootstrap_config().is_some();
-        let is_news = !commands.is_empty() || self.elapsed_time.is_due(now, replica);
-        // Even without news, each new leader reports the time to the ledger once.
-        if !is_news && (self.has_reported_time || !is_founded) {
+        let is_anything_due =
+            !commands.is_empty() || self.elapsed_time.is_ledger_deadline_due(now, replica);
+        // Even if nothing is due, each new leader reports the time to the ledger once.
+        let is_bootstrapped = replica.ledger.bootstrap_config().is_some();
+        let must_report_time = is_bootstrapped && !self.has_reported_time;
+        if !is_anything_due && !must_report_time {
             return;
         }
         debug_assert!(
             self.tick_proposal.is_none(),
             "the steward has at most one proposal of its own"
         );
-        // Report the time first, with a `Heartbeat` without heartbeats. The other commands record
-        // events, which are dated by it, and the last heartbeat may be old.
+        // Report the time first, with an empty batch of heartbeats. The other commands record
+        // events with the ledger's time of day, and the last batch may be old.
         commands.insert(0, self.heartbeat_command(now, replica, Vec::new()));
         let token = self.propose(commands);
         self.pending_proposals.insert(token, AllocatorProposal::Tick);
@@ -477,8 +491,8 @@ impl Allocator {
         token
     }
 
-    fn respond(&mut self, ticket: ResponseTicket, reply: PeerResponse) {
-        self.effects.push_back(AllocatorEffect::Respond { ticket, response: reply });
+    fn respond(&mut self, ticket: ResponseTicket, response: PeerResponse) {
+        self.effects.push_back(AllocatorEffect::Respond { ticket, response });
     }
 }
 
@@ -488,25 +502,25 @@ fn open_lease_response(
     outcome: Option<&CommandOutcome>,
 ) -> PeerResponse {
     let view = replica.ledger.view(node);
-    let opening = match outcome {
+    let open_outcome = match outcome {
         Some(CommandOutcome::Opened { epoch }) => OpenLeaseOutcome::Opened(*epoch),
         Some(CommandOutcome::LeaseHeld { .. }) => OpenLeaseOutcome::HeldByOtherProcess,
         Some(_) => OpenLeaseOutcome::Outdated,
         None => return PeerResponse::NoResponse,
     };
-    PeerResponse::OpenLease(OpenLeaseResponse { outcome: opening, view })
+    PeerResponse::OpenLease(OpenLeaseResponse { outcome: open_outcome, view })
 }
 
-/// The newest heartbeat of a lease whose holder has been silent for longer than an election takes.
-/// In that case, a second process of the same node is probably the holder's successor. `None`: the
-/// holder is not silent.
+/// The number of a lease's newest heartbeat, if its holder has been silent for longer than an
+/// election takes. In that case, a second process of the same node is probably the holder's
+/// successor.
 fn last_heartbeat_if_silent(
     now: Now,
     replica: &Replica,
     node: NodeId,
     epoch: Epoch,
 ) -> Option<u64> {
-    let wait_ms = replica.ledger.wait_timings()?.silence_timeout_ms();
-    let (seq, at) = replica.applied_times.last_heartbeat(node, epoch)?;
-    (at + wait_ms <= now.steady).then_some(seq)
+    let timeout_ms = replica.ledger.wait_timings()?.silence_timeout_ms();
+    let (seq, applied_at) = replica.applied_times.last_heartbeat(node, epoch)?;
+    (applied_at + timeout_ms <= now.steady).then_some(seq)
 }

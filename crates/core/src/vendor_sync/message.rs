@@ -1,4 +1,6 @@
-//! What the vendor sync asks for, and the answers that it gets.
+//! Effects and responses of the vendor sync, the state machine at the Raft leader that sends usage
+//! reports to the vendor's servers (*License Nodes*). It does no I/O itself: its caller performs
+//! each [`VendorSyncEffect`] and passes the result back. *Sealed* means signed and encrypted.
 
 use crate::id::{ShortText, Url};
 use crate::ledger::cloud::command::ExchangeStep;
@@ -7,32 +9,33 @@ use crate::ledger::command::Command;
 /// What the vendor sync asks its caller to do. The caller returns the result with the same `token`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VendorSyncEffect {
-    /// Put this command into the log, and pass its outcome to [`super::VendorSync::on_proposed`].
+    /// Propose this command to Raft, and pass its outcome to [`super::VendorSync::on_proposed`].
     Propose { token: u64, command: Command },
-    /// Send a request to a License Node, and pass the answer to [`super::VendorSync::on_response`].
+    /// Send a request to a License Node, and pass its response to
+    /// [`super::VendorSync::on_response`].
     SendRequest { token: u64, url: Url, request: VendorRequest },
 }
 
 #[derive(Clone, PartialEq, Eq)]
 pub enum VendorRequest {
-    /// Fetch the vendor's key set.
+    /// Fetch the vendor's key set: the public keys that encrypt reports and verify replies.
     FetchKeys,
     /// Send this sealed report.
     SendReport(Vec<u8>),
 }
 
-/// The answer of a License Node, or of whatever answered in its place.
+/// The response of a License Node, or of a proxy or other server that responded in its place.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VendorRequestOutcome {
     /// The vendor's key set, as the vendor signed it.
     Keys(Vec<u8>),
-    /// A sealed reply.
+    /// The vendor's sealed reply to a report.
     Reply(Vec<u8>),
     /// The report was sealed to a key that the License Node does not have any more.
     UnknownKey,
-    /// No usable answer. `retry_after_ms` is the pause that the server has asked for, or 0.
+    /// No usable response. `retry_after_ms` is the pause that the server has asked for, or 0.
     Failed { step: ExchangeStep, message: ShortText, retry_after_ms: u64 },
-    /// A proxy on the way has refused the report as too long.
+    /// A proxy on the way has rejected the report as too long.
     TooLong { message: ShortText },
 }
 

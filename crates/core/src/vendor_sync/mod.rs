@@ -1,22 +1,23 @@
-//! The vendor sync: at the leader, it sends reports to the vendor's License Nodes and receives the
-//! replies.
+//! The vendor sync: a daily call-home client with failover and exponential backoff. It runs at the
+//! Raft leader, sends usage reports to the vendor's servers (*License Nodes*), and commits their
+//! signed replies to the *ledger*, the replicated state machine. It does no I/O itself: its caller
+//! performs the [`VendorSyncEffect`]s.
 //!
 //! ```text
-//!            due, or asked            committed               signed reply
-//!  resting ───────────────▶ cutting ───────────▶ calling ───────────────────▶ settling ──▶ resting
-//!     ▲                                            │ no URL gives a good answer
-//!     └────────────────── half a minute to an hour ┘
+//!       due, or requested             committed              signed reply
+//!  Idle ─────────────────▶ Proposing ──────────▶ Requesting ─────────────▶ Proposing ──▶ Idle
+//!   ▲                     (the report)               │                    (the reply)
+//!   └──── every URL failed: back off, 30 s to 1 h ───┘
 //! ```
 //!
-//! *Cutting* writes the content of the next report into the log. After that, it does not change. If a
-//! proxy refuses it as too long, a shorter report takes its place.
-//! *Settling* puts the vendor's reply into the log, which ends the report. In the code, both are
-//! `VendorSyncPhase::Proposing`.
+//! A report is committed before it is sent, and its content does not change after that. If a proxy
+//! rejects it as too long, a shorter report replaces it. It is *pending* until its reply is
+//! committed.
 //!
-//! A vendor sync exists only at a leader that has applied an entry of its own term. Nothing is passed
-//! from one leader's vendor sync to the next, because a report that has no reply yet is in the ledger.
-//! The next leader sends the same report again and gets the same reply. After each proposal,
-//! whatever its outcome, the vendor sync reads the ledger and continues from there.
+//! A vendor sync exists only at a leader that has applied an entry of its own term. A new leader
+//! needs nothing from the old one, because the pending report is in the ledger, and sending it is
+//! idempotent: the same report gets the same reply. After each proposal, whatever its outcome, the
+//! vendor sync reads the ledger and continues from there.
 
 pub mod message;
 #[cfg(test)]
@@ -37,25 +38,27 @@ use crate::usage::Series;
 
 /// How often the vendor sync checks whether there is something to do.
 const POLL_INTERVAL_MS: u64 = 500;
-/// How long to wait for the result of a proposal. After that the vendor sync reads the ledger again.
+/// How long to wait for the outcome of a proposal before reading the ledger again.
 const PROPOSAL_TIMEOUT_MS: u64 = 10_000;
-/// How long to wait for an answer. The sender's own deadline is a minute.
+/// How long to wait for a response. The caller that sends the request has a deadline of a minute.
 const REQUEST_TIMEOUT_MS: u64 = 90_000;
 /// The vendor expects a report each day. The next one is due 23 to 25 hours after the vendor's last
-/// answer. The time within these two hours differs from cluster to cluster, so that clusters which
-/// started together do not report together.
+/// reply. The jitter differs from cluster to cluster, so that clusters which started together do
+/// not report together.
 const REPORT_INTERVAL_MS: u64 = 23 * HOUR_MS;
 const REPORT_JITTER_MS: u64 = 2 * HOUR_MS;
-/// The longest random wait of a new leader that finds a report overdue. The reason may be that a
-/// whole site has just come back. Then many clusters are overdue, and must not report all at once.
+/// The longest random delay of a new leader whose report is overdue. It avoids a thundering herd:
+/// when a whole data center comes back, many clusters are overdue at once.
 const NEW_LEADER_JITTER_MS: u64 = 120_000;
-/// The pause after a round in which no License Node gave a good answer. It is `MIN_RETRY_DELAY_MS` and
-/// a random time. The random time is below `INITIAL_RETRY_JITTER_MS` after the first such round. This limit
+/// The backoff after a round in which every URL failed is `MIN_RETRY_DELAY_MS` plus a random
+/// jitter. The jitter is below `INITIAL_RETRY_JITTER_MS` after the first failed round. This limit
 /// doubles with each further round, up to `MAX_RETRY_JITTER_MS`.
 const MIN_RETRY_DELAY_MS: u64 = 30_000;
 const INITIAL_RETRY_JITTER_MS: u64 = 60_000;
 const MAX_RETRY_JITTER_MS: u64 = HOUR_MS;
-/// The longest pause that a server can ask for. Such an answer is not signed, so it must not
+/// Keeps the doubling from overflowing. `MAX_RETRY_JITTER_MS` is reached earlier.
+const MAX_JITTER_DOUBLINGS: u32 = 10;
+/// The longest pause that a server can ask for. Such a response is not signed, so it must not
 /// silence a cluster for longer.
 const MAX_RETRY_AFTER_MS: u64 = 6 * HOUR_MS;
 const HOUR_MS: u64 = 3_600_000;
@@ -64,37 +67,33 @@ const HOUR_MS: u64 = 3_600_000;
 pub struct VendorSync {
     node: NodeId,
     phase: VendorSyncPhase,
+    /// The token of the newest proposal or request. Tokens match results to effects.
     last_token: u64,
-    /// Rounds without a good answer since the last good answer. An answer is good if the ledger can
-    /// use the reply.
+    /// Failed rounds since the last reply that the ledger could use.
     failed_rounds: u32,
-    /// The URL that gave the last good answer. It is asked first.
+    /// The URL that gave the last usable reply. It is tried first.
     last_good_url: Option<Url>,
-    /// Whether the vendor's keys were requested since the last good answer or failed round. If the
+    /// Whether the vendor's keys were requested since the last usable reply or failed round. If the
     /// newest keys don't help, the attempt has failed.
     has_fetched_keys: bool,
-    /// Operators can ask for a report at once. This is the last such request that the vendor sync has
-    /// noticed, in the form that [`VendorState::exchange_requested_at`] returns.
+    /// Operators can request an immediate report. This is the last such request that the vendor
+    /// sync has seen, in the form that [`VendorState::exchange_requested_at`] returns.
     last_seen_sync_request: Option<u64>,
-    /// The enrolment that the vendor sync uses. When an operator enters another code or URL, the vendor sync
-    /// tries it at once.
-    enrolment: Option<Enrollment>,
-    /// Whether this leader has finished the wait of `NEW_LEADER_JITTER_MS`, or does not need it.
-    is_initial_delay_over: bool,
+    /// The enrollment (the registration with the vendor) in use. When an operator enters another
+    /// activation code or URL, the vendor sync tries it at once.
+    enrollment: Option<Enrollment>,
+    /// Whether this leader has started the delay of `NEW_LEADER_JITTER_MS`, or does not need it.
+    is_initial_delay_handled: bool,
     effects: VecDeque<VendorSyncEffect>,
 }
 
 #[derive(Debug)]
 enum VendorSyncPhase {
-    /// Nothing to do until then, unless an operator asks for a report.
-    Idle {
-        until: Moment,
-    },
-    /// A command is being put into the log.
-    Proposing {
-        token: u64,
-        deadline: Moment,
-    },
+    /// Nothing to do until then, unless an operator requests a report or changes the enrollment.
+    Idle { until: Moment },
+    /// A Raft proposal is in flight.
+    Proposing { token: u64, deadline: Moment },
+    /// A request to a License Node is in flight.
     Requesting(RequestRound),
 }
 
@@ -104,15 +103,15 @@ struct RequestRound {
     token: u64,
     deadline: Moment,
     url: Url,
-    /// The URLs to ask if this one gives no good answer.
+    /// The URLs to fail over to.
     remaining_urls: VecDeque<Url>,
     failures: Vec<FailedAttempt>,
     /// The longest pause that a server has asked for in this round.
     retry_after_ms: u64,
-    /// How many of the failures mean that a proxy has refused the report as too long.
+    /// How many of the failures mean that a proxy has rejected the report as too long.
     too_long_count: usize,
-    /// Why the last reply was rejected. The vendor sync then asks for the vendor's newest keys. If they
-    /// don't help, it reports this reason.
+    /// Why the last reply was rejected. The vendor sync then fetches the vendor's newest keys. If
+    /// they don't help, it records this reason as the failure.
     reply_rejection: Option<String>,
 }
 
@@ -127,8 +126,8 @@ impl VendorSync {
             last_good_url: None,
             has_fetched_keys: false,
             last_seen_sync_request: None,
-            enrolment: None,
-            is_initial_delay_over: false,
+            enrollment: None,
+            is_initial_delay_handled: false,
             effects: VecDeque::new(),
         }
     }
@@ -144,143 +143,155 @@ impl VendorSync {
         now.steady + POLL_INTERVAL_MS
     }
 
-    /// `random` must be new random bytes in each call. The same is true for the other methods.
+    /// Starts the next step if the current wait is over. `random` must be fresh random bytes in
+    /// each call, here and in the other methods.
     pub fn on_tick(&mut self, now: Now, replica: &Replica, random: ReportSeed) {
-        let cloud = replica.ledger.cloud();
-        let asked = cloud.exchange_requested_at();
-        let is_asked_anew = asked.is_some() && asked != self.last_seen_sync_request;
-        let is_enrolled_anew = cloud.enrollment() != self.enrolment.as_ref();
-        let is_busy = match &self.phase {
+        let vendor_state = replica.ledger.cloud();
+        let sync_request = vendor_state.exchange_requested_at();
+        let has_new_sync_request =
+            sync_request.is_some() && sync_request != self.last_seen_sync_request;
+        let has_new_enrollment = vendor_state.enrollment() != self.enrollment.as_ref();
+        let keeps_waiting = match &self.phase {
             VendorSyncPhase::Idle { until } => {
-                *until > now.steady && !is_asked_anew && !is_enrolled_anew
+                *until > now.steady && !has_new_sync_request && !has_new_enrollment
             }
-            VendorSyncPhase::Proposing { deadline: give_up_at, .. } => *give_up_at > now.steady,
-            VendorSyncPhase::Requesting(call) => call.deadline > now.steady && !is_enrolled_anew,
+            VendorSyncPhase::Proposing { deadline, .. } => *deadline > now.steady,
+            // A new enrollment abandons the request in flight, whose URL may have been mistyped.
+            VendorSyncPhase::Requesting(round) => {
+                round.deadline > now.steady && !has_new_enrollment
+            }
         };
-        if !is_busy {
-            self.last_seen_sync_request = asked;
-            if is_enrolled_anew {
-                self.enrolment = cloud.enrollment().cloned();
-                self.failed_rounds = 0;
-            }
-            self.resume_from_ledger(now, &replica.ledger, random);
+        if keeps_waiting {
+            return;
         }
+        self.last_seen_sync_request = sync_request;
+        if has_new_enrollment {
+            self.enrollment = vendor_state.enrollment().cloned();
+            self.failed_rounds = 0;
+        }
+        self.resume_from_ledger(now, &replica.ledger, random);
     }
 
-    /// Takes the outcome of a proposal. `None`: it is unknown whether the command was applied.
+    /// Handles the outcome of a proposal, which is `None` if it is unknown whether the command was
+    /// applied.
     pub fn on_proposed(&mut self, now: Now, token: u64, outcome: Option<&CommandOutcome>) {
-        let VendorSyncPhase::Proposing { token: proposed, .. } = self.phase else { return };
-        if proposed == token {
-            // After a refusal, the vendor sync waits for a moment before it reads the ledger again. By
-            // then, the ledger may show the reason.
-            let is_done = outcome.is_some_and(|it| !matches!(it, CommandOutcome::Refused(_)));
-            let until = now.steady + if is_done { 0 } else { POLL_INTERVAL_MS };
-            self.phase = VendorSyncPhase::Idle { until };
+        let VendorSyncPhase::Proposing { token: expected_token, .. } = self.phase else { return };
+        if token != expected_token {
+            return;
         }
+        let delay_ms = match outcome {
+            // Wait for a moment before reading the ledger again. By then, it may show the reason.
+            Some(CommandOutcome::Refused(_)) | None => POLL_INTERVAL_MS,
+            Some(_) => 0,
+        };
+        self.phase = VendorSyncPhase::Idle { until: now.steady + delay_ms };
     }
 
-    /// Takes the answer to the request with this `token`.
+    /// Handles the response to the request with this `token`. Stale responses are ignored.
     pub fn on_response(
         &mut self,
         now: Now,
         replica: &Replica,
         token: u64,
-        answer: VendorRequestOutcome,
+        response: VendorRequestOutcome,
         random: ReportSeed,
     ) {
-        let VendorSyncPhase::Requesting(call) = &mut self.phase else { return };
-        if call.token != token {
+        let VendorSyncPhase::Requesting(round) = &mut self.phase else { return };
+        if round.token != token {
             return;
         }
         let ledger = &replica.ledger;
-        match answer {
-            VendorRequestOutcome::Keys(envelope) => {
-                self.has_fetched_keys = true;
-                let parser = ledger.exchange_parser();
-                match ledger.verify_newer_keys(&envelope, parser) {
-                    Ok(_) => {
-                        let install = CloudCommand::InstallKeys { envelope, parser };
-                        self.propose(now, install);
-                    }
-                    Err(refusal) => {
-                        let refused_reply = call.reply_rejection.take();
-                        let words = refused_reply.unwrap_or_else(|| refusal.to_string());
-                        self.on_attempt_failed(now, ledger, ExchangeStep::Reply, &words, 0, random);
-                    }
-                }
-            }
-            VendorRequestOutcome::Reply(sealed) => {
-                match ledger.apply_reply_command(&sealed, Series(u64_from_bytes(&random))) {
-                    Ok(settle) => {
-                        self.last_good_url = Some(call.url.clone());
-                        (self.failed_rounds, self.has_fetched_keys) = (0, false);
-                        self.propose(now, settle);
-                    }
-                    // The vendor may have changed the key that signs replies.
-                    Err(refusal) if !self.has_fetched_keys => {
-                        call.reply_rejection = Some(refusal.to_string());
-                        self.has_fetched_keys = true;
-                        self.send_request(now, VendorRequest::FetchKeys);
-                    }
-                    Err(refusal) => {
-                        self.on_attempt_failed(
-                            now,
-                            ledger,
-                            ExchangeStep::Reply,
-                            &refusal.to_string(),
-                            0,
-                            random,
-                        );
-                    }
-                }
-            }
+        match response {
+            VendorRequestOutcome::Keys(envelope) => self.on_keys(now, ledger, envelope, random),
+            VendorRequestOutcome::Reply(sealed) => self.on_reply(now, ledger, &sealed, random),
+            // The vendor no longer has the key that the report was encrypted to.
             VendorRequestOutcome::UnknownKey if !self.has_fetched_keys => {
                 self.has_fetched_keys = true;
                 self.send_request(now, VendorRequest::FetchKeys);
             }
             VendorRequestOutcome::UnknownKey => {
-                let words = "the License Node does not know the key of the newest key set";
-                self.on_attempt_failed(now, ledger, ExchangeStep::Answer, words, 0, random);
+                let message = "the License Node does not know the key of the newest key set";
+                self.on_attempt_failed(now, ledger, ExchangeStep::Answer, message, 0, random);
             }
-            VendorRequestOutcome::Failed { step, message: words, retry_after_ms } => {
-                self.on_attempt_failed(now, ledger, step, words.as_str(), retry_after_ms, random);
+            VendorRequestOutcome::Failed { step, message, retry_after_ms } => {
+                self.on_attempt_failed(now, ledger, step, message.as_str(), retry_after_ms, random);
             }
-            VendorRequestOutcome::TooLong { message: words } => {
-                call.too_long_count += 1;
-                self.on_attempt_failed(now, ledger, ExchangeStep::Proxy, words.as_str(), 0, random);
+            VendorRequestOutcome::TooLong { message } => {
+                round.too_long_count += 1;
+                let step = ExchangeStep::Proxy;
+                self.on_attempt_failed(now, ledger, step, message.as_str(), 0, random);
             }
         }
     }
 
-    /// Continues from what the ledger says now.
+    /// Proposes to install the vendor's key set, if it is valid and newer than the ledger's.
+    fn on_keys(&mut self, now: Now, ledger: &Ledger, envelope: Vec<u8>, random: ReportSeed) {
+        let VendorSyncPhase::Requesting(round) = &mut self.phase else { return };
+        self.has_fetched_keys = true;
+        let parser = ledger.exchange_parser();
+        match ledger.verify_newer_keys(&envelope, parser) {
+            Ok(_) => self.propose(now, CloudCommand::InstallKeys { envelope, parser }),
+            Err(refusal) => {
+                // If the keys were fetched because of a rejected reply, that is the real failure.
+                let message = round.reply_rejection.take().unwrap_or_else(|| refusal.to_string());
+                self.on_attempt_failed(now, ledger, ExchangeStep::Reply, &message, 0, random);
+            }
+        }
+    }
+
+    /// Proposes to apply the vendor's reply to the pending report, if the reply is valid.
+    fn on_reply(&mut self, now: Now, ledger: &Ledger, sealed_reply: &[u8], random: ReportSeed) {
+        let VendorSyncPhase::Requesting(round) = &mut self.phase else { return };
+        match ledger.apply_reply_command(sealed_reply, Series(u64_from_bytes(&random))) {
+            Ok(command) => {
+                self.last_good_url = Some(round.url.clone());
+                self.failed_rounds = 0;
+                self.has_fetched_keys = false;
+                self.propose(now, command);
+            }
+            // The vendor may have rotated the key that signs replies.
+            Err(refusal) if !self.has_fetched_keys => {
+                round.reply_rejection = Some(refusal.to_string());
+                self.has_fetched_keys = true;
+                self.send_request(now, VendorRequest::FetchKeys);
+            }
+            Err(refusal) => {
+                let message = refusal.to_string();
+                self.on_attempt_failed(now, ledger, ExchangeStep::Reply, &message, 0, random);
+            }
+        }
+    }
+
+    /// Chooses the next step from the current state of the ledger.
     fn resume_from_ledger(&mut self, now: Now, ledger: &Ledger, random: ReportSeed) {
-        let cloud = ledger.cloud();
+        let vendor_state = ledger.cloud();
         self.phase = VendorSyncPhase::Idle { until: now.steady + POLL_INTERVAL_MS };
-        let Some(enrolment) = cloud.enrollment().filter(|it| !it.urls().is_empty()) else { return };
-        // `flight` is a report that was cut and has no reply yet: it is sent again. Before the
-        // first report, the vendor sync asks for the vendor's keys.
-        if cloud.pending_report().is_some() || cloud.keys().is_none() {
-            let mut urls: VecDeque<Url> = enrolment.urls().iter().cloned().collect();
-            if let Some(good) = urls.iter().position(|url| Some(url) == self.last_good_url.as_ref())
-            {
-                urls.rotate_left(good);
+        let Some(enrollment) = vendor_state.enrollment() else { return };
+        if enrollment.urls().is_empty() {
+            return;
+        }
+        if vendor_state.pending_report().is_some() || vendor_state.keys().is_none() {
+            // Send or resend the pending report. Before the first report, fetch the vendor's keys.
+            let mut urls: VecDeque<Url> = enrollment.urls().iter().cloned().collect();
+            let last_good_url = self.last_good_url.as_ref();
+            if let Some(index) = urls.iter().position(|url| Some(url) == last_good_url) {
+                urls.rotate_left(index);
             }
             self.begin_round(now, ledger, urls, random);
-        } else if needs_immediate_report(cloud, ledger) {
+        } else if needs_immediate_report(vendor_state, ledger) {
             self.propose(now, ledger.next_report_command(random));
-        } else if is_report_due(cloud, ledger) {
-            if std::mem::replace(&mut self.is_initial_delay_over, true) {
-                self.propose(now, ledger.next_report_command(random));
-            } else {
-                let spread_ms = scale_to_day_length(ledger, NEW_LEADER_JITTER_MS);
-                self.phase = VendorSyncPhase::Idle {
-                    until: now.steady + u64_from_bytes(&random) % spread_ms,
-                };
-            }
+        } else if !is_report_due(vendor_state, ledger) {
+            // The next report becomes due while this leader is running, so the random delay of a
+            // new leader is not needed.
+            self.is_initial_delay_handled = true;
+        } else if self.is_initial_delay_handled {
+            self.propose(now, ledger.next_report_command(random));
         } else {
-            // No report is overdue. The next one becomes due while this leader is running, so the
-            // random wait of a new leader is not needed.
-            self.is_initial_delay_over = true;
+            // The report was already overdue when this leader took over.
+            self.is_initial_delay_handled = true;
+            let max_jitter_ms = scale_to_day_length(ledger, NEW_LEADER_JITTER_MS);
+            let delay_ms = u64_from_bytes(&random) % max_jitter_ms;
+            self.phase = VendorSyncPhase::Idle { until: now.steady + delay_ms };
         }
     }
 
@@ -306,70 +317,73 @@ impl VendorSync {
         self.send_report_or_fetch_keys(now, ledger, random);
     }
 
-    /// Sends the report to the current URL. If the vendor's keys are not known yet, this asks for
-    /// the keys instead, because no report can be sealed without them.
+    /// Sends the report to the current URL. If the vendor's keys are not known yet, this fetches
+    /// them instead, because no report can be encrypted without them.
     fn send_report_or_fetch_keys(&mut self, now: Now, ledger: &Ledger, random: ReportSeed) {
-        let vendor_call = match ledger.sealed_report(random) {
+        let request = match ledger.sealed_report(random) {
             Ok(sealed) => VendorRequest::SendReport(sealed.bytes),
             Err(_) => VendorRequest::FetchKeys,
         };
-        self.send_request(now, vendor_call);
+        self.send_request(now, request);
     }
 
-    fn send_request(&mut self, now: Now, vendor_call: VendorRequest) {
+    fn send_request(&mut self, now: Now, request: VendorRequest) {
         let token = self.next_token();
-        let VendorSyncPhase::Requesting(call) = &mut self.phase else { return };
-        (call.token, call.deadline) = (token, now.steady + REQUEST_TIMEOUT_MS);
-        let url = call.url.clone();
-        self.effects.push_back(VendorSyncEffect::SendRequest { token, url, request: vendor_call });
+        let VendorSyncPhase::Requesting(round) = &mut self.phase else { return };
+        round.token = token;
+        round.deadline = now.steady + REQUEST_TIMEOUT_MS;
+        let url = round.url.clone();
+        self.effects.push_back(VendorSyncEffect::SendRequest { token, url, request });
     }
 
+    /// Fails over to the next URL. After the last one, this shortens the report if it was too long,
+    /// and otherwise records the failures in the ledger and backs off.
     fn on_attempt_failed(
         &mut self,
         now: Now,
         ledger: &Ledger,
         step: ExchangeStep,
-        words: &str,
+        message: &str,
         retry_after_ms: u64,
         random: ReportSeed,
     ) {
-        let node = self.node;
-        let VendorSyncPhase::Requesting(call) = &mut self.phase else { return };
-        call.retry_after_ms = call.retry_after_ms.max(retry_after_ms);
-        call.failures.push(FailedAttempt {
-            node,
-            url: call.url.clone(),
+        let VendorSyncPhase::Requesting(round) = &mut self.phase else { return };
+        round.retry_after_ms = round.retry_after_ms.max(retry_after_ms);
+        round.failures.push(FailedAttempt {
+            node: self.node,
+            url: round.url.clone(),
             step,
-            message: ShortText::from_text_lossy(words),
+            message: ShortText::from_text_lossy(message),
         });
-        if let Some(next) = call.remaining_urls.pop_front() {
-            call.url = next;
+        if let Some(next_url) = round.remaining_urls.pop_front() {
+            round.url = next_url;
             self.send_report_or_fetch_keys(now, ledger, random);
             return;
         }
-        // An activation code works once. If another server has received the first report, and its reply is
-        // lost, only the same report gets that reply.
-        let is_new = ledger.cloud().enrollment().is_some_and(|it| it.is_pending());
-        let enough = if is_new { call.failures.len() } else { 1 };
-        if call.too_long_count >= enough
-            && let Some(shorter) = ledger.shorter_report_command(random)
+        // The first report is replaced only if it was too long for every URL, because an activation
+        // code works once. If one server has received the report and its reply was lost, only the
+        // same report gets that reply.
+        let is_enrolling = ledger.cloud().enrollment().is_some_and(Enrollment::is_pending);
+        let min_too_long_count = if is_enrolling { round.failures.len() } else { 1 };
+        if round.too_long_count >= min_too_long_count
+            && let Some(command) = ledger.shorter_report_command(random)
         {
-            self.propose(now, shorter);
+            self.propose(now, command);
             return;
         }
-        let failures = std::mem::take(&mut call.failures);
-        let retry_after_ms = call.retry_after_ms.min(MAX_RETRY_AFTER_MS);
-        let spread_ms = INITIAL_RETRY_JITTER_MS << self.failed_rounds.min(10);
-        let spread_ms = spread_ms.min(MAX_RETRY_JITTER_MS);
-        let rest_ms = MIN_RETRY_DELAY_MS + u64_from_bytes(&random) % spread_ms;
-        let rest_ms = scale_to_day_length(ledger, rest_ms.max(retry_after_ms));
+        let failures = std::mem::take(&mut round.failures);
+        let retry_after_ms = round.retry_after_ms.min(MAX_RETRY_AFTER_MS);
+        let doublings = self.failed_rounds.min(MAX_JITTER_DOUBLINGS);
+        let max_jitter_ms = (INITIAL_RETRY_JITTER_MS << doublings).min(MAX_RETRY_JITTER_MS);
+        let backoff_ms = MIN_RETRY_DELAY_MS + u64_from_bytes(&random) % max_jitter_ms;
+        let delay_ms = scale_to_day_length(ledger, backoff_ms.max(retry_after_ms));
         self.failed_rounds = self.failed_rounds.saturating_add(1);
         self.has_fetched_keys = false;
         // Nothing depends on the outcome of this proposal, so the vendor sync does not wait for it.
-        let (token, command) = (self.next_token(), CloudCommand::RecordFailures { failures });
-        self.effects
-            .push_back(VendorSyncEffect::Propose { token, command: Command::Cloud(command) });
-        self.phase = VendorSyncPhase::Idle { until: now.steady + rest_ms };
+        let token = self.next_token();
+        let command = Command::Cloud(CloudCommand::RecordFailures { failures });
+        self.effects.push_back(VendorSyncEffect::Propose { token, command });
+        self.phase = VendorSyncPhase::Idle { until: now.steady + delay_ms };
     }
 
     fn propose(&mut self, now: Now, command: CloudCommand) {
@@ -386,32 +400,35 @@ impl VendorSync {
     }
 }
 
-/// Whether to make a report at once, however recent the last one is.
-fn needs_immediate_report(cloud: &VendorState, ledger: &Ledger) -> bool {
-    let is_new = cloud.enrollment().is_some_and(|it| it.is_pending());
-    is_new || cloud.exchange_requested_at().is_some() || ledger.has_report_backlog()
+/// Whether to make a report at once, however recent the last one is: the cluster is enrolling, an
+/// operator has requested a report, or the last one had no room for all usage.
+fn needs_immediate_report(vendor_state: &VendorState, ledger: &Ledger) -> bool {
+    let is_enrolling = vendor_state.enrollment().is_some_and(Enrollment::is_pending);
+    is_enrolling || vendor_state.exchange_requested_at().is_some() || ledger.has_report_backlog()
 }
 
-fn is_report_due(cloud: &VendorState, ledger: &Ledger) -> bool {
-    let Some(answered_ms) = cloud.last_reply_ms() else { return true };
-    let cluster = ledger.bootstrap_config().map(|founding| founding.cluster).unwrap_or_default();
-    // The spread is computed from the cluster's id and the number of the last report, so that each
-    // leader gets the same result.
-    let last = cloud.last_seq().to_be_bytes();
-    let hash = Sha256::new().chain_update(cluster.0).chain_update(last).finalize();
-    let spread_ms = u64_from_bytes(&ReportSeed(hash.into())) % REPORT_JITTER_MS;
-    ledger.clock_ms()
-        >= answered_ms.saturating_add(scale_to_day_length(ledger, REPORT_INTERVAL_MS + spread_ms))
+/// Whether the daily report is due.
+fn is_report_due(vendor_state: &VendorState, ledger: &Ledger) -> bool {
+    let Some(last_reply_ms) = vendor_state.last_reply_ms() else { return true };
+    let cluster = ledger.bootstrap_config().map(|config| config.cluster).unwrap_or_default();
+    // The jitter is a hash of the cluster's id and the number of the last report, so that each
+    // leader computes the same time.
+    let last_seq = vendor_state.last_seq().to_be_bytes();
+    let hash = Sha256::new().chain_update(cluster.0).chain_update(last_seq).finalize();
+    let jitter_ms = u64_from_bytes(&ReportSeed(hash.into())) % REPORT_JITTER_MS;
+    let interval_ms = scale_to_day_length(ledger, REPORT_INTERVAL_MS + jitter_ms);
+    ledger.clock_ms() >= last_reply_ms.saturating_add(interval_ms)
 }
 
-/// Shortens a time for test clusters, whose days are shorter. The result is not shorter than
-/// `POLL_INTERVAL_MS`, unless `ms` is.
-fn scale_to_day_length(ledger: &Ledger, ms: u64) -> u64 {
-    let scaled = u128::from(ms) * u128::from(ledger.day_ms()) / u128::from(DAY_MS);
-    u64::try_from(scaled).unwrap_or(ms).max(POLL_INTERVAL_MS.min(ms)).max(1)
+/// Shortens a duration for test clusters, whose days are shorter. The result is not shorter than
+/// `POLL_INTERVAL_MS`, unless `duration_ms` is, and it is never 0.
+fn scale_to_day_length(ledger: &Ledger, duration_ms: u64) -> u64 {
+    let scaled_ms = u128::from(duration_ms) * u128::from(ledger.day_ms()) / u128::from(DAY_MS);
+    let min_ms = POLL_INTERVAL_MS.min(duration_ms).max(1);
+    u64::try_from(scaled_ms).unwrap_or(duration_ms).max(min_ms)
 }
 
-/// Makes a number from the last 8 bytes.
+/// Reads the last 8 bytes as a little-endian number.
 fn u64_from_bytes(ReportSeed(bytes): &ReportSeed) -> u64 {
     bytes.iter().rev().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte))
 }

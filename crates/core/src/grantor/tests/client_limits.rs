@@ -1,5 +1,9 @@
-//! Limits for one client. `crates/core/tests/machines/costs.rs` measures what the requests of a
-//! client cost the others.
+//! Tests of the per-client limits in the grantor (the part of a node that grants license units to
+//! clients). They keep one client from filling the wait queue or taking all units.
+//!
+//! Each test drives the grantor of node 1 through [`GrantorFixture`], with a real ledger and a
+//! manual clock. `crates/core/tests/machines/costs.rs` measures what the requests of one client
+//! cost the others.
 
 use super::harness::*;
 use crate::grantor::message::{CheckoutItem, DenialKind, GrantorResponse};
@@ -7,75 +11,79 @@ use crate::id::ClientId;
 use crate::ledger::tests::fixture::*;
 use crate::limits::{QUEUE_KEYS_MAX, WAITING_RETRIES_PER_REQUEST_MAX};
 
-/// Each different need in the queue costs the grantor time, so the number of needs is limited. Client
-/// 7 gets half of them, client 8 half of the others, and client 9 still finds room.
+/// Requests for the same features and units share a *queue key*. Each distinct key costs the
+/// grantor time, so their number is limited. Client 7 gets half of them, client 8 half of the rest,
+/// and client 9 still finds room.
 #[test]
-fn a_client_may_have_half_of_the_different_needs_that_others_leave() {
-    let mut bench = GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 1_000)])]);
-    bench.expect_granted(1, &[("cpa", 1_000)]);
-    let mut ask = |client, request, units| {
-        let wanted = checkout_item(client << 32 | request, &[("cpa", units)]);
+fn a_client_may_use_half_of_the_queue_keys_that_others_leave() {
+    let mut fixture = GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 1_000)])]);
+    fixture.expect_granted(1, &[("cpa", 1_000)]);
+    let mut submit = |client, request, units| {
+        let item = checkout_item(client << 32 | request, &[("cpa", units)]);
         let client = ClientId(client);
-        bench.submit(with_wait(10_000, CheckoutItem { client, ..wanted }))
+        fixture.submit(with_wait(10_000, CheckoutItem { client, ..item }))
     };
-    let most = QUEUE_KEYS_MAX as u64 / 2;
-    let waits: Vec<_> = (1..=most).map(|units| ask(7, units, units)).collect();
-    let more = ask(7, most + 1, most + 1);
-    // Another request waits for one unit already, so this is no new need.
-    let again = ask(7, most + 2, 1);
-    let others: Vec<_> = (1..=most / 2).map(|units| ask(8, units, most + units)).collect();
-    let too_much = ask(8, most, 2 * most);
-    let third = ask(9, 1, 2 * most);
-    for refused in [more, too_much] {
-        assert_eq!(bench.expect_denial(refused), plain_denial(DenialKind::Exhausted));
+    let half_of_keys = QUEUE_KEYS_MAX as u64 / 2;
+    let waiting: Vec<_> = (1..=half_of_keys).map(|units| submit(7, units, units)).collect();
+    let over_limit_7 = submit(7, half_of_keys + 1, half_of_keys + 1);
+    // Another request waits for one unit already, so this needs no new queue key.
+    let same_key = submit(7, half_of_keys + 2, 1);
+    let waiting_8: Vec<_> =
+        (1..=half_of_keys / 2).map(|units| submit(8, units, half_of_keys + units)).collect();
+    let over_limit_8 = submit(8, half_of_keys, 2 * half_of_keys);
+    let waiting_9 = submit(9, 1, 2 * half_of_keys);
+    for refused in [over_limit_7, over_limit_8] {
+        assert_eq!(fixture.expect_denial(refused), plain_denial(DenialKind::Exhausted));
     }
-    let mut waits = waits.iter().chain(&others).chain([&again, &third]);
-    assert!(waits.all(|ticket| bench.answer(*ticket).is_none()));
+    let mut waiting = waiting.iter().chain(&waiting_8).chain([&same_key, &waiting_9]);
+    assert!(waiting.all(|ticket| fixture.answer(*ticket).is_none()));
 }
 
 #[test]
-fn only_a_limited_number_of_repeats_may_join_a_waiting_request() {
-    let mut bench = GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 1)])]);
-    let receipt = bench.expect_granted(1, &[("cpa", 1)]);
-    let mut ask = || bench.submit(with_wait(10_000, checkout_item(2, &[("cpa", 1)])));
-    let waits: Vec<_> = (0..WAITING_RETRIES_PER_REQUEST_MAX).map(|_| ask()).collect();
-    let more = ask();
-    assert_eq!(bench.expect_denial(more), plain_denial(DenialKind::NotReady));
-    bench.checkin(&receipt);
-    let is_granted = |ticket| matches!(bench.answer(ticket), Some(GrantorResponse::Granted { .. }));
-    assert!(waits.into_iter().all(is_granted));
+fn only_a_limited_number_of_retries_may_join_a_waiting_request() {
+    let mut fixture = GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 1)])]);
+    let receipt = fixture.expect_granted(1, &[("cpa", 1)]);
+    let mut submit = || fixture.submit(with_wait(10_000, checkout_item(2, &[("cpa", 1)])));
+    let waiting: Vec<_> = (0..WAITING_RETRIES_PER_REQUEST_MAX).map(|_| submit()).collect();
+    let over_limit = submit();
+    assert_eq!(fixture.expect_denial(over_limit), plain_denial(DenialKind::NotReady));
+    fixture.checkin(&receipt);
+    let is_granted =
+        |ticket| matches!(fixture.answer(ticket), Some(GrantorResponse::Granted { .. }));
+    assert!(waiting.into_iter().all(is_granted));
 }
 
-/// All engines with the same name or address count as one client. Without this limit, they could
-/// take all units.
+/// All engines (client programs) with the same name or address count as one client. Without this
+/// limit, they could take all units.
 #[test]
 fn a_client_holds_and_waits_for_at_most_the_configured_units() {
-    let mut bench =
+    let mut fixture =
         GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 9), ("asr", 9)])]);
-    bench.grantor.config.max_units_per_client = Some(6);
-    let mut ask = |client, request, lines: &[(&str, u64)]| {
+    fixture.grantor.config.max_units_per_client = Some(6);
+    let mut submit = |client, request, lines: &[(&str, u64)]| {
         let item = CheckoutItem {
             client: ClientId(client),
             ..checkout_item(client << 32 | request, lines)
         };
-        bench.submit(with_wait(10_000, item))
+        fixture.submit(with_wait(10_000, item))
     };
     // Client 7 holds four units and waits for two.
-    let held = ask(7, 1, &[("cpa", 3), ("asr", 1)]);
-    let other = ask(8, 1, &[("cpa", 6)]);
-    let waits = ask(7, 2, &[("cpa", 2)]);
-    let more = ask(7, 3, &[("asr", 1)]);
-    assert_eq!(bench.expect_denial(more), plain_denial(DenialKind::Quota));
-    let receipt_of = |bench: &GrantorFixture, ticket| match bench.answer(ticket) {
+    let held_by_7 = submit(7, 1, &[("cpa", 3), ("asr", 1)]);
+    let held_by_8 = submit(8, 1, &[("cpa", 6)]);
+    let waiting = submit(7, 2, &[("cpa", 2)]);
+    let over_quota = submit(7, 3, &[("asr", 1)]);
+    assert_eq!(fixture.expect_denial(over_quota), plain_denial(DenialKind::Quota));
+    let receipt_of = |fixture: &GrantorFixture, ticket| match fixture.answer(ticket) {
         Some(GrantorResponse::Granted { receipt, .. }) => receipt.clone(),
         other => panic!("{other:?}"),
     };
-    let [held, other] = [held, other].map(|ticket| receipt_of(&bench, ticket));
-    bench.checkin(&held);
-    let waited = receipt_of(&bench, waits);
-    bench.checkin(&waited);
-    bench.checkin(&other);
+    let [held_by_7, held_by_8] = [held_by_7, held_by_8].map(|ticket| receipt_of(&fixture, ticket));
+    fixture.checkin(&held_by_7);
+    let granted_after_wait = receipt_of(&fixture, waiting);
+    fixture.checkin(&granted_after_wait);
+    fixture.checkin(&held_by_8);
     // Units that the client has given back don't count.
-    let all = bench.submit(CheckoutItem { client: ClientId(7), ..checkout_item(9, &[("cpa", 6)]) });
-    receipt_of(&bench, all);
+    let full_quota =
+        fixture.submit(CheckoutItem { client: ClientId(7), ..checkout_item(9, &[("cpa", 6)]) });
+    receipt_of(&fixture, full_quota);
 }

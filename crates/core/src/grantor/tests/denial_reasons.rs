@@ -1,4 +1,10 @@
-//! Whatever the license sets, dates and sites are, a denial agrees with the ledger.
+//! A differential property test of denials. It generates random license sets, dates and site
+//! states, and requests a checkout from a grantor (the part of a node that grants license units to
+//! clients). The response must agree with `analysis::explain`, which derives the reason for a
+//! denial from the ledger (the replicated state) only.
+//!
+//! The grantor runs in the site east. A set may have a *home* site, with a policy for its use
+//! *away* from there, or be a *backup* set for outages of the site west.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +24,7 @@ use crate::ledger::{AwayPolicy, Placement};
 
 const CASES: usize = 1_000;
 
-/// What may differ between two sets with the feature `cpa`.
+/// A randomly generated license set with the feature `cpa`.
 #[derive(Clone, Debug)]
 struct LicenseSetCase {
     is_backup: bool,
@@ -32,7 +38,7 @@ struct LicenseSetCase {
     is_activated: bool,
 }
 
-/// The rest of a case.
+/// The request of a case, and the state of the cluster when it arrives.
 #[derive(Clone, Debug)]
 struct CheckoutRequestCase {
     units: u64,
@@ -46,16 +52,17 @@ struct CheckoutRequestCase {
 #[test]
 fn each_denial_agrees_with_the_ledger() {
     let mut runner = TestRunner::deterministic();
-    let mut seen: BTreeMap<Option<DenialKind>, u32> = BTreeMap::new();
+    let mut outcome_counts: BTreeMap<Option<DenialKind>, u32> = BTreeMap::new();
     for _ in 0..CASES {
-        let case = (vec(license_set_strategy(), 0..4), request_strategy())
+        let (sets, request) = (vec(license_set_strategy(), 0..4), request_strategy())
             .new_tree(&mut runner)
             .unwrap()
             .current();
-        let reason = check_case(&case.0, &case.1);
-        *seen.entry(reason).or_default() += 1;
+        let reason = check_case(&sets, &request);
+        *outcome_counts.entry(reason).or_default() += 1;
     }
-    let all = [
+    // Guard against a generator that misses outcomes. `None` stands for a grant.
+    let expected_outcomes = [
         None,
         Some(DenialKind::Exhausted),
         Some(DenialKind::NoEntitlement),
@@ -64,28 +71,33 @@ fn each_denial_agrees_with_the_ledger() {
         Some(DenialKind::MaintenanceEnded),
         Some(DenialKind::Draining),
     ];
-    for reason in all {
-        assert!(seen.get(&reason).is_some_and(|times| *times > 5), "{reason:?} is rare: {seen:?}");
+    for reason in expected_outcomes {
+        assert!(
+            outcome_counts.get(&reason).is_some_and(|count| *count > 5),
+            "{reason:?} is rare: {outcome_counts:?}"
+        );
     }
 }
 
 /// Asks for units, and compares the answer with the ledger. Returns the reason of a denial.
 fn check_case(sets: &[LicenseSetCase], request: &CheckoutRequestCase) -> Option<DenialKind> {
-    let named =
-        sets.iter().enumerate().map(|(index, facts)| facts.to_license_set(&format!("set{index}")));
-    let mut bench = GrantorFixture::without_lease(named.collect());
-    bench.deliver_catalog();
-    bench.advance(20);
+    let license_sets = sets
+        .iter()
+        .enumerate()
+        .map(|(index, set_case)| set_case.to_license_set(&format!("set{index}")));
+    let mut fixture = GrantorFixture::without_lease(license_sets.collect());
+    fixture.deliver_catalog();
+    fixture.advance(20);
     if request.is_west_up {
-        open_next_lease(&mut bench.replica.ledger, 2, 1);
+        open_next_lease(&mut fixture.replica.ledger, 2, 1);
     }
-    let ledger = &mut bench.replica.ledger;
-    for (index, facts) in sets.iter().enumerate() {
+    let ledger = &mut fixture.replica.ledger;
+    for (index, set_case) in sets.iter().enumerate() {
         let set = format!("set{index}").parse().unwrap();
-        if facts.is_backup && facts.is_activated {
+        if set_case.is_backup && set_case.is_activated {
             apply_ok(ledger, &Command::Activate { set, for_ms: None, is_drill: false });
-        } else if !facts.is_backup && facts.away.is_some() && facts.home.is_some() {
-            let placement = Placement { away: facts.away, ..Placement::default() };
+        } else if !set_case.is_backup && set_case.away.is_some() && set_case.home.is_some() {
+            let placement = Placement { away: set_case.away, ..Placement::default() };
             apply_ok(ledger, &Command::Place { set, after: 0, placement });
         }
     }
@@ -93,28 +105,30 @@ fn check_case(sets: &[LicenseSetCase], request: &CheckoutRequestCase) -> Option<
         apply_ok(ledger, &Command::DrainSite { site: "east".parse().unwrap(), for_ms: None });
     }
     // The site is up since its node has a lease. That changes the catalog, too.
-    bench.deliver_catalog();
-    bench.advance(AFTER_HEARTBEAT_MS);
+    fixture.deliver_catalog();
+    fixture.advance(AFTER_HEARTBEAT_MS);
     if request.is_unit_in_use {
-        bench.checkout(2, &[("cpa", 1)]);
+        fixture.checkout(2, &[("cpa", 1)]);
     }
     let mut item = checkout_item(1, &[("cpa", request.units)]);
     if let Some(build) = request.build {
         item = with_engine_build(build, item);
     }
-    let (lines, build) = (item.lines.clone(), item.engine_build);
-    let ticket = bench.submit(item);
-    bench.advance(500);
-    let (ledger, east) = (&bench.replica.ledger, "east".parse().unwrap());
-    match bench.answer(ticket) {
+    let lines = item.lines.clone();
+    let build = item.engine_build;
+    let ticket = fixture.submit(item);
+    fixture.advance(500);
+    let ledger = &fixture.replica.ledger;
+    let east = "east".parse().unwrap();
+    match fixture.answer(ticket) {
         Some(GrantorResponse::Granted { .. }) => {
-            let obstacle = explain::denial_reason(ledger, &east, &lines[0].feature, build);
-            assert_eq!(obstacle, None, "{sets:?} {request:?}");
+            let expected_reason = explain::denial_reason(ledger, &east, &lines[0].feature, build);
+            assert_eq!(expected_reason, None, "{sets:?} {request:?}");
             None
         }
         Some(GrantorResponse::Denied(denial)) => {
-            let agrees = explain::check_denial(ledger, &east, &lines, build, denial);
-            assert_eq!(agrees, Ok(()), "{sets:?} {request:?}");
+            let verdict = explain::check_denial(ledger, &east, &lines, build, denial);
+            assert_eq!(verdict, Ok(()), "{sets:?} {request:?}");
             Some(denial.reason)
         }
         other => panic!("{other:?}: {sets:?} {request:?}"),
@@ -144,7 +158,7 @@ fn license_set_strategy() -> impl Strategy<Value = LicenseSetCase> {
         ("2026-01-01", "2026-06-30"),
         ("2027-01-01", "2027-12-31"),
     ];
-    let one_of = |all: Vec<&'static str>| prop::sample::select(all);
+    let one_of = |options: Vec<&'static str>| prop::sample::select(options);
     (
         any::<bool>(),
         option::of(one_of(vec!["east", "west"])),

@@ -1,4 +1,10 @@
-//! Every reason for which a grantor denies a request, with the exact denial.
+//! Table-driven tests of every reason for which a grantor (the part of a node that grants license
+//! units to clients) denies a request.
+//!
+//! [`checkout_cases`] and [`renewal_cases`] build the tables. Each row has a label, a fixture in
+//! the state that causes the denial, the request, and the exact denial to expect. A *receipt* is a
+//! client's proof of a checkout, and the *catalog* is the grantor's copy of the license sets and
+//! keys.
 
 use std::collections::BTreeSet;
 
@@ -16,36 +22,38 @@ use crate::units::Units;
 
 #[test]
 fn each_denial_of_a_checkout_says_what_is_wrong() {
-    for (what, mut bench, item, denial) in checkout_cases() {
-        let before = bench.grantor.status().report;
-        let ticket = bench.submit(item);
-        bench.advance(500);
-        assert_eq!(bench.expect_denial(ticket), denial, "{what}");
-        assert_eq!(bench.grantor.status().waiting, 0, "{what}");
+    for (case, mut fixture, item, denial) in checkout_cases() {
+        let before = fixture.grantor.status().report;
+        let ticket = fixture.submit(item);
+        fixture.advance(500);
+        assert_eq!(fixture.expect_denial(ticket), denial, "{case}");
+        assert_eq!(fixture.grantor.status().waiting, 0, "{case}");
         if denial.reason != DenialKind::Exhausted {
-            assert_eq!(bench.grantor.status().report.waiting, before.waiting, "{what}");
+            assert_eq!(fixture.grantor.status().report.waiting, before.waiting, "{case}");
         }
-        assert_eq!(bench.grantor.status().counters.denied[&denial.reason], 1, "{what}");
+        assert_eq!(fixture.grantor.status().counters.denied[&denial.reason], 1, "{case}");
     }
 }
 
-/// `leasehold explain` shows the outlook.
+/// `leasehold explain` shows the result of such a dry run.
 #[test]
-fn the_outlook_names_the_denial_that_a_checkout_then_gets() {
-    for (what, mut bench, item, denial) in checkout_cases() {
-        let ([wanted], false) = (&item.lines[..], is_about_the_request(denial.reason)) else {
+fn a_dry_run_names_the_denial_that_a_checkout_then_gets() {
+    for (case, mut fixture, item, denial) in checkout_cases() {
+        // A dry run takes one feature, and is not about the validity of a request.
+        let [line] = &item.lines[..] else { continue };
+        if is_about_the_request(denial.reason) {
             continue;
-        };
-        let now = bench.now();
-        match bench.grantor.dry_run(now, wanted, item.engine_build).answer {
-            DryRunVerdict::Denied(expected) => assert_eq!(expected, denial, "{what}"),
+        }
+        let now = fixture.now();
+        match fixture.grantor.dry_run(now, line, item.engine_build).answer {
+            DryRunVerdict::Denied(expected) => assert_eq!(expected, denial, "{case}"),
             DryRunVerdict::DependsOnOtherNodes => {
                 assert!(
                     matches!(denial.reason, DenialKind::Exhausted | DenialKind::NotReady),
-                    "{what}"
+                    "{case}"
                 );
             }
-            DryRunVerdict::Granted => panic!("{what}: denied because of {denial:?}"),
+            DryRunVerdict::Granted => panic!("{case}: denied because of {denial:?}"),
         }
     }
 }
@@ -56,19 +64,19 @@ fn is_about_the_request(reason: DenialKind) -> bool {
 
 #[test]
 fn each_denial_of_a_renewal_says_what_is_wrong() {
-    for (what, mut bench, receipt, age_ms, denial) in renewal_cases() {
-        let ticket = bench.renew(&receipt, age_ms);
-        assert_eq!(bench.expect_denial(ticket), denial, "{what}");
+    for (case, mut fixture, receipt, age_ms, denial) in renewal_cases() {
+        let ticket = fixture.renew(&receipt, age_ms);
+        assert_eq!(fixture.expect_denial(ticket), denial, "{case}");
     }
 }
 
-/// `Quota` is missing, because it needs a configured limit. `crowd.rs` tests it.
+/// `Quota` is missing, because it needs a configured limit. `client_limits.rs` tests it.
 #[test]
 fn each_reason_has_a_row() {
     let checkouts = checkout_cases().into_iter().map(|(_, _, _, denial)| denial.reason);
     let renewals = renewal_cases().into_iter().map(|(_, _, _, _, denial)| denial.reason);
-    let seen: BTreeSet<DenialKind> = checkouts.chain(renewals).collect();
-    let all = [
+    let tested_reasons: BTreeSet<DenialKind> = checkouts.chain(renewals).collect();
+    let all_reasons = [
         DenialKind::Exhausted,
         DenialKind::NoEntitlement,
         DenialKind::NotEntitled,
@@ -84,27 +92,29 @@ fn each_reason_has_a_row() {
         DenialKind::RequestReused,
         DenialKind::BadRequest,
     ];
-    assert_eq!(seen, BTreeSet::from(all));
+    assert_eq!(tested_reasons, BTreeSet::from(all_reasons));
 }
 
 #[test]
 fn a_check_in_is_denied_only_if_its_receipt_can_not_be_verified() {
-    let mut bench = GrantorFixture::with_lease(sets());
-    let receipt = bench.expect_granted(1, &[("cpa", 1)]);
+    let mut fixture = GrantorFixture::with_lease(sets());
+    let receipt = fixture.expect_granted(1, &[("cpa", 1)]);
     // The receipt of a lease that ended long ago.
-    let foreign = make_receipt(2, Epoch(77), 1, &[line(4)]);
-    for (what, receipt) in [("own", &receipt), ("repeated", &receipt), ("of node 2", &foreign)] {
-        let ticket = bench.checkin(receipt);
-        assert_eq!(bench.answer(ticket), Some(&GrantorResponse::Accepted), "{what}");
+    let remote_receipt = make_receipt(2, Epoch(77), 1, &[line(4)]);
+    for (case, receipt) in
+        [("own", &receipt), ("repeated", &receipt), ("of node 2", &remote_receipt)]
+    {
+        let ticket = fixture.checkin(receipt);
+        assert_eq!(fixture.answer(ticket), Some(&GrantorResponse::Accepted), "{case}");
     }
-    let ticket = bench.checkin(&forged(&receipt));
-    assert_eq!(bench.expect_denial(ticket), plain_denial(DenialKind::ReceiptInvalid));
-    assert_eq!(bench.grantor.status().running, 0);
+    let ticket = fixture.checkin(&forged(&receipt));
+    assert_eq!(fixture.expect_denial(ticket), plain_denial(DenialKind::ReceiptInvalid));
+    assert_eq!(fixture.grantor.status().running, 0);
 
-    let mut ignorant = GrantorFixture::without_lease(sets());
-    let ticket = ignorant.checkin(&receipt);
+    let mut without_catalog = GrantorFixture::without_lease(sets());
+    let ticket = without_catalog.checkin(&receipt);
     assert_eq!(
-        ignorant.expect_denial(ticket),
+        without_catalog.expect_denial(ticket),
         plain_denial(DenialKind::NotReady),
         "no key for the receipt"
     );
@@ -112,89 +122,124 @@ fn a_check_in_is_denied_only_if_its_receipt_can_not_be_verified() {
 
 /// Even when contact with the vendor has lapsed, no running call may end because of that.
 #[test]
-fn after_a_lapse_running_calls_continue_and_waiting_requests_are_denied() {
-    let mut bench = GrantorFixture::with_lease(sets());
-    let receipt = bench.expect_granted(1, &[("cpa", 5)]);
-    let waits = bench.submit(with_wait(10_000, checkout_item(2, &[("cpa", 1)])));
-    lapse_vendor_contact(&mut bench);
-    assert_eq!(bench.expect_denial(waits), plain_denial(DenialKind::ContactLapsed));
-    assert!(bench.expect_renewed(&receipt).ttl_ms > 0);
+fn after_vendor_contact_lapses_running_calls_continue_and_waiting_requests_are_denied() {
+    let mut fixture = GrantorFixture::with_lease(sets());
+    let receipt = fixture.expect_granted(1, &[("cpa", 5)]);
+    let waiting = fixture.submit(with_wait(10_000, checkout_item(2, &[("cpa", 1)])));
+    lapse_vendor_contact(&mut fixture);
+    assert_eq!(fixture.expect_denial(waiting), plain_denial(DenialKind::ContactLapsed));
+    assert!(fixture.expect_renewed(&receipt).ttl_ms > 0);
 }
 
-/// Contact with the vendor lapses.
-fn lapse_vendor_contact(bench: &mut GrantorFixture) {
-    let mut catalog = bench.replica.ledger.catalog();
-    (catalog.has_contact_lapsed, catalog.version) = (true, catalog.version + 1);
-    bench.grantor.on_catalog(bench.now(), catalog);
-    bench.run_effects();
+/// Tells the grantor that the vendor has been unreachable for too long.
+fn lapse_vendor_contact(fixture: &mut GrantorFixture) {
+    let mut catalog = fixture.replica.ledger.catalog();
+    catalog.has_contact_lapsed = true;
+    catalog.version += 1;
+    fixture.grantor.on_catalog(fixture.now(), catalog);
+    fixture.run_effects();
 }
 
-/// What is wrong, a grantor, the request, and the expected denial.
+/// A label, the fixture, the request, and the expected denial.
 type CheckoutDenialCase = (&'static str, GrantorFixture, CheckoutItem, Denial);
 
 fn checkout_cases() -> Vec<CheckoutDenialCase> {
-    let one = || checkout_item(1, &[("cpa", 1)]);
-    let open = || GrantorFixture::with_lease(sets());
-    let many: Vec<String> = (0..=FEATURES_PER_CHECKOUT_MAX).map(|it| format!("f{it}")).collect();
-    let many: Vec<(&str, u64)> = many.iter().map(|it| (it.as_str(), 1)).collect();
-    let bad = |field, expected| Denial::from(InvalidRequestField::new(field, expected));
-    let bad_line = |line, field, expected| {
+    let mut rows = malformed_request_cases();
+    rows.extend(node_state_cases());
+    rows.extend(entitlement_cases());
+    rows.extend(cases_with_history());
+    rows
+}
+
+/// Rows in which the request itself is invalid.
+fn malformed_request_cases() -> Vec<CheckoutDenialCase> {
+    let one_unit = || checkout_item(1, &[("cpa", 1)]);
+    let leased = || GrantorFixture::with_lease(sets());
+    let names: Vec<String> =
+        (0..=FEATURES_PER_CHECKOUT_MAX).map(|number| format!("f{number}")).collect();
+    let too_many_lines: Vec<(&str, u64)> = names.iter().map(|name| (name.as_str(), 1)).collect();
+    let invalid = |field, expected| Denial::from(InvalidRequestField::new(field, expected));
+    let invalid_line = |line, field, expected| {
         let fault = InvalidRequestField::new(field, expected).in_line(line);
         Denial { feature: Some("cpa".parse().unwrap()), ..fault.into() }
     };
-    let (features, units) = ("1 to 6 features", "1 to 1000000");
-    let without_id = CheckoutItem { request: RequestId::default(), ..one() };
-    let mut rows = vec![
-        ("no line", open(), checkout_item(1, &[]), bad("lines", features)),
-        ("too many features", open(), checkout_item(1, &many), bad("lines", features)),
-        ("no request id", open(), without_id, bad("request_id", "16 random bytes")),
+    let feature_range = "1 to 6 features";
+    let unit_range = "1 to 1000000";
+    let without_id = CheckoutItem { request: RequestId::default(), ..one_unit() };
+    vec![
+        ("no line", leased(), checkout_item(1, &[]), invalid("lines", feature_range)),
+        (
+            "too many features",
+            leased(),
+            checkout_item(1, &too_many_lines),
+            invalid("lines", feature_range),
+        ),
+        ("no request id", leased(), without_id, invalid("request_id", "16 random bytes")),
         (
             "too long a wait",
-            open(),
-            with_wait(WAIT_MS_MAX + 1, one()),
-            bad("wait_ms", "0 to 60000"),
+            leased(),
+            with_wait(WAIT_MS_MAX + 1, one_unit()),
+            invalid("wait_ms", "0 to 60000"),
         ),
-        ("no units", open(), checkout_item(1, &[("cpa", 0)]), bad_line(0, "units", units)),
+        (
+            "no units",
+            leased(),
+            checkout_item(1, &[("cpa", 0)]),
+            invalid_line(0, "units", unit_range),
+        ),
         (
             "too many units",
-            open(),
+            leased(),
             checkout_item(1, &[("cpa", UNITS_PER_LINE_MAX + 1)]),
-            bad_line(0, "units", units),
+            invalid_line(0, "units", unit_range),
         ),
         (
             "a feature twice",
-            open(),
+            leased(),
             checkout_item(1, &[("cpa", 1), ("cpa", 1)]),
-            bad_line(1, "feature", "another one in each line"),
+            invalid_line(1, "feature", "another one in each line"),
         ),
+    ]
+}
+
+/// Rows in which the node can grant nothing at all.
+fn node_state_cases() -> Vec<CheckoutDenialCase> {
+    let one_unit = || checkout_item(1, &[("cpa", 1)]);
+    vec![
         (
             "no catalog",
             GrantorFixture::without_lease(sets()),
-            one(),
+            one_unit(),
             plain_denial(DenialKind::NotReady),
         ),
-        ("no lease yet", without_lease(), one(), plain_denial(DenialKind::NotReady)),
+        ("no lease yet", without_lease(), one_unit(), plain_denial(DenialKind::NotReady)),
         (
             "no entitlement",
             GrantorFixture::with_lease(vec![]),
-            one(),
+            one_unit(),
             plain_denial(DenialKind::NoEntitlement),
         ),
-        ("lease ran out", with_expired_lease(), one(), plain_denial(DenialKind::CutOff)),
-    ];
-    let entitled = |feature, units| feature_denial(DenialKind::NotEntitled, feature, 0, units);
+        ("lease ran out", with_expired_lease(), one_unit(), plain_denial(DenialKind::CutOff)),
+    ]
+}
+
+/// Rows in which no license set may serve the request.
+fn entitlement_cases() -> Vec<CheckoutDenialCase> {
+    let one_unit = || checkout_item(1, &[("cpa", 1)]);
+    let leased = || GrantorFixture::with_lease(sets());
+    let not_entitled = |feature, units| feature_denial(DenialKind::NotEntitled, feature, 0, units);
     let ended = feature_denial(DenialKind::ContractEnded, "old", 0, 3);
-    // An outage may open these sets to this site.
-    let later = |denial| Denial { retry_after_ms: 1_000, ..denial };
-    let standby = later(entitled("spare", 3));
+    // An outage may make these sets available to this site, so the denial suggests a retry.
+    let retryable = |denial| Denial { retry_after_ms: 1_000, ..denial };
+    let standby = retryable(not_entitled("spare", 3));
     let maintenance = feature_denial(DenialKind::MaintenanceEnded, "cpa", 0, 5);
-    let homed_elsewhere = later(entitled("asr.tier1", 5));
-    rows.extend([
+    let homed_elsewhere = retryable(not_entitled("asr.tier1", 5));
+    vec![
         (
             "no such feature",
-            open(),
+            leased(),
             checkout_item(1, &[("tts.chris", 1)]),
-            entitled("tts.chris", 0),
+            not_entitled("tts.chris", 0),
         ),
         (
             "another site's set",
@@ -202,29 +247,32 @@ fn checkout_cases() -> Vec<CheckoutDenialCase> {
             checkout_item(1, &[("asr.tier1", 1)]),
             homed_elsewhere,
         ),
-        ("a backup on standby", open(), checkout_item(1, &[("spare", 1)]), standby),
-        ("not started", open(), checkout_item(1, &[("soon", 1)]), entitled("soon", 0)),
-        ("contract ended", open(), checkout_item(1, &[("old", 1)]), ended),
+        ("a backup on standby", leased(), checkout_item(1, &[("spare", 1)]), standby),
+        ("not started", leased(), checkout_item(1, &[("soon", 1)]), not_entitled("soon", 0)),
+        ("contract ended", leased(), checkout_item(1, &[("old", 1)]), ended),
         (
             "one of two features",
-            open(),
+            leased(),
             checkout_item(1, &[("cpa", 1), ("soon", 1)]),
-            entitled("soon", 0),
+            not_entitled("soon", 0),
         ),
-        ("too new an engine", open(), with_engine_build("2027-07-01", one()), maintenance),
-        ("more than is entitled", open(), checkout_item(1, &[("cpa", 6)]), entitled("cpa", 5)),
-    ]);
-    rows.extend(cases_with_history());
-    rows
+        ("too new an engine", leased(), with_engine_build("2027-07-01", one_unit()), maintenance),
+        (
+            "more than is entitled",
+            leased(),
+            checkout_item(1, &[("cpa", 6)]),
+            not_entitled("cpa", 5),
+        ),
+    ]
 }
 
 /// Rows in which something has happened before the request.
 fn cases_with_history() -> Vec<CheckoutDenialCase> {
-    let mut used = GrantorFixture::with_lease(sets());
-    used.expect_granted(9, &[("cpa", 4)]);
-    let mut elsewhere = GrantorFixture::with_lease(sets());
-    elsewhere.draw_at(2, FIRST_POOL, 5);
-    elsewhere.deliver_catalog();
+    let mut in_use_here = GrantorFixture::with_lease(sets());
+    in_use_here.expect_granted(9, &[("cpa", 4)]);
+    let mut in_use_elsewhere = GrantorFixture::with_lease(sets());
+    in_use_elsewhere.draw_at(2, FIRST_POOL, 5);
+    in_use_elsewhere.deliver_catalog();
     let mut draining = GrantorFixture::with_lease(sets());
     draining.grantor.drain(draining.now());
     let mut reused = GrantorFixture::with_lease(sets());
@@ -240,66 +288,71 @@ fn cases_with_history() -> Vec<CheckoutDenialCase> {
     apply_ok(&mut fenced.replica.ledger, &fence);
     fenced.grantor.on_view(fenced.now(), &fenced.replica.ledger.view(NodeId(1)));
     // The contract has ended, but the grantor does not have the new catalog yet.
-    let mut closed_meanwhile = GrantorFixture::with_lease(sets());
-    apply_ok(&mut closed_meanwhile.replica.ledger, &Command::SetDay { day: date("2030-01-01") });
+    let mut contract_ended = GrantorFixture::with_lease(sets());
+    apply_ok(&mut contract_ended.replica.ledger, &Command::SetDay { day: date("2030-01-01") });
     let mut lapsed = GrantorFixture::with_lease(sets());
     lapse_vendor_contact(&mut lapsed);
-    let two = || checkout_item(1, &[("cpa", 2)]);
+    let two_units = || checkout_item(1, &[("cpa", 2)]);
     vec![
-        ("contact has lapsed", lapsed, two(), plain_denial(DenialKind::ContactLapsed)),
-        ("all in use here", used, two(), feature_denial(DenialKind::Exhausted, "cpa", 4, 5)),
+        ("contact has lapsed", lapsed, two_units(), plain_denial(DenialKind::ContactLapsed)),
+        (
+            "all in use here",
+            in_use_here,
+            two_units(),
+            feature_denial(DenialKind::Exhausted, "cpa", 4, 5),
+        ),
         (
             "all in use elsewhere",
-            elsewhere,
-            two(),
+            in_use_elsewhere,
+            two_units(),
             feature_denial(DenialKind::Exhausted, "cpa", 5, 5),
         ),
-        ("draining", draining, two(), plain_denial(DenialKind::Draining)),
-        ("reused request id", reused, two(), plain_denial(DenialKind::RequestReused)),
-        ("no leader", unreachable, two(), plain_denial(DenialKind::NotReady)),
-        ("fenced", fenced, two(), plain_denial(DenialKind::Quarantined)),
+        ("draining", draining, two_units(), plain_denial(DenialKind::Draining)),
+        ("reused request id", reused, two_units(), plain_denial(DenialKind::RequestReused)),
+        ("no leader", unreachable, two_units(), plain_denial(DenialKind::NotReady)),
+        ("fenced", fenced, two_units(), plain_denial(DenialKind::Quarantined)),
         (
             "ended, as only the leader knows",
-            closed_meanwhile,
-            two(),
+            contract_ended,
+            two_units(),
             plain_denial(DenialKind::NotReady),
         ),
     ]
 }
 
-/// What is wrong, a grantor, the receipt and its age in milliseconds, and the expected denial.
+/// A label, the fixture, the receipt and its age in milliseconds, and the expected denial.
 type RenewalDenialCase = (&'static str, GrantorFixture, Vec<u8>, u64, Denial);
 
 fn renewal_cases() -> Vec<RenewalDenialCase> {
-    let with_one = || {
-        let mut bench = GrantorFixture::with_lease(sets());
-        let receipt = bench.expect_granted(1, &[("cpa", 1)]);
-        (bench, receipt)
+    let with_checkout = || {
+        let mut fixture = GrantorFixture::with_lease(sets());
+        let receipt = fixture.expect_granted(1, &[("cpa", 1)]);
+        (fixture, receipt)
     };
-    let (_, known) = with_one();
+    let (_, valid_receipt) = with_checkout();
     let ttl_ms = GrantorFixture::without_lease(vec![]).timings().checkout_ttl_ms;
-    let (forged_at, receipt) = with_one();
+    let (forged_fixture, receipt) = with_checkout();
     let forged_row =
-        ("forged", forged_at, forged(&receipt), 1, plain_denial(DenialKind::ReceiptInvalid));
-    let (aged, receipt) = with_one();
+        ("forged", forged_fixture, forged(&receipt), 1, plain_denial(DenialKind::ReceiptInvalid));
+    let (aged, receipt) = with_checkout();
     let aged_row = ("too old", aged, receipt, ttl_ms + 1, plain_denial(DenialKind::ReceiptExpired));
-    let (mut ended, receipt) = with_one();
+    let (mut ended, receipt) = with_checkout();
     ended.checkin(&receipt);
     let ended_row = ("checked in", ended, receipt, 1, plain_denial(DenialKind::ReceiptExpired));
-    let (mut expired, receipt) = with_one();
+    let (mut expired, receipt) = with_checkout();
     expired.advance(ttl_ms + 1_000);
     let expired_row = ("expired", expired, receipt, 1, plain_denial(DenialKind::ReceiptExpired));
-    let (mut cut_off, receipt) = with_one();
+    let (mut cut_off, receipt) = with_checkout();
     cut_off.is_connected = false;
     cut_off.advance(AFTER_LEASE_MS);
     let cut_off_row = ("lease ran out", cut_off, receipt, 1, plain_denial(DenialKind::CutOff));
-    let (mut departing, receipt) = with_one();
+    let (mut departing, receipt) = with_checkout();
     departing.draw_at(2, SECOND_POOL, 1);
     departing.is_connected = false;
     departing.hand_over(&receipt, 2);
     let departing_row =
         ("leaving for another node", departing, receipt, 1, plain_denial(DenialKind::NotReady));
-    let never = make_receipt(
+    let never_granted = make_receipt(
         1,
         GrantorFixture::with_lease(sets()).grantor.status().epoch.unwrap(),
         99,
@@ -316,15 +369,15 @@ fn renewal_cases() -> Vec<RenewalDenialCase> {
         (
             "no catalog",
             GrantorFixture::without_lease(sets()),
-            known.clone(),
+            valid_receipt.clone(),
             1,
             plain_denial(DenialKind::NotReady),
         ),
-        ("no lease yet", without_lease(), known, 1, plain_denial(DenialKind::NotReady)),
+        ("no lease yet", without_lease(), valid_receipt, 1, plain_denial(DenialKind::NotReady)),
         (
             "of this lease, but unknown",
             GrantorFixture::with_lease(sets()),
-            never,
+            never_granted,
             1,
             plain_denial(DenialKind::ReceiptExpired),
         ),
@@ -357,25 +410,26 @@ fn sets() -> Vec<crate::entitlement::LicenseSet> {
 /// A grantor in the east, while a node in the west has a lease. So the set of the site west serves
 /// only that site.
 fn with_other_home_site_up() -> GrantorFixture {
-    let mut bench = GrantorFixture::without_lease(sets());
-    open_next_lease(&mut bench.replica.ledger, 2, 1);
-    bench.deliver_catalog();
-    bench.advance(20);
-    bench
+    let mut fixture = GrantorFixture::without_lease(sets());
+    open_next_lease(&mut fixture.replica.ledger, 2, 1);
+    fixture.deliver_catalog();
+    fixture.advance(20);
+    fixture
 }
 
+/// A grantor that has a catalog, but can't reach the leader to open a lease.
 fn without_lease() -> GrantorFixture {
-    let mut bench = GrantorFixture::without_lease(sets());
-    bench.is_connected = false;
-    bench.deliver_catalog();
-    bench
+    let mut fixture = GrantorFixture::without_lease(sets());
+    fixture.is_connected = false;
+    fixture.deliver_catalog();
+    fixture
 }
 
 fn with_expired_lease() -> GrantorFixture {
-    let mut bench = GrantorFixture::with_lease(sets());
-    bench.is_connected = false;
-    bench.advance(AFTER_LEASE_MS);
-    bench
+    let mut fixture = GrantorFixture::with_lease(sets());
+    fixture.is_connected = false;
+    fixture.advance(AFTER_LEASE_MS);
+    fixture
 }
 
 fn line(allocation: u64) -> ReceiptLine {

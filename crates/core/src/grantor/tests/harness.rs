@@ -1,5 +1,13 @@
-//! A test bench for a grantor. A real ledger and a real allocator answer the grantor at once, or not at
-//! all.
+//! The fixture for tests of the grantor (the part of a node that grants license units to clients).
+//!
+//! [`GrantorFixture`] connects one grantor to a real ledger (the replicated state machine) and a
+//! real allocator (the leader's lease manager), with a manual clock. While it is connected, the
+//! allocator commits and responds at once. Setting `is_connected` to false simulates a partition:
+//! the grantor's requests then collect in `unanswered`, and a test can deliver them late.
+//!
+//! Each client request returns a *ticket*, by which the test looks up the response. A granted
+//! checkout comes with a *receipt*, which the client (an *engine*) presents to renew or check in.
+//! The *catalog* is the ledger's list of license sets, pools, timings and keys.
 
 use std::collections::BTreeMap;
 
@@ -21,13 +29,14 @@ use crate::usage::CounterValues;
 /// 2026-11-25, noon. The ledger of the fixture starts on this day.
 const WALL_MS: i64 = 1_795_608_000_000;
 
-// Waits, by the default timings.
+// Durations for `advance`, based on the default timings.
 
 /// Longer than the pause between two heartbeats.
 pub(super) const AFTER_HEARTBEAT_MS: u64 = 1_100;
 /// Longer than a lease lasts without an acknowledged heartbeat.
 pub(super) const AFTER_LEASE_MS: u64 = 11_000;
-/// Longer than a checkout is held without a renewal: TTL(1+ρ), and one step of the expiry check.
+/// Longer than a checkout is held without a renewal: its TTL plus clock drift, and one step of the
+/// expiry check.
 pub(super) const AFTER_EXPIRY_MS: u64 = 30_400;
 
 /// The grantor of node 1, in the site east. Nodes 2 and 3 are members, in the site west.
@@ -38,9 +47,10 @@ pub(super) struct GrantorFixture {
     now: Now,
     last_ticket: ResponseTicket,
     answers: BTreeMap<ResponseTicket, GrantorResponse>,
-    /// Whether the allocator gets the grantor's questions, and answers them.
+    /// Whether the allocator receives the grantor's requests and responds to them.
     pub(super) is_connected: bool,
-    /// Questions that were asked without a connection, and all questions to other nodes.
+    /// Requests to the allocator that were sent while disconnected, and all requests to other
+    /// grantors.
     pub(super) unanswered: Vec<PeerRequest>,
 }
 
@@ -70,11 +80,11 @@ impl GrantorFixture {
 
     /// A grantor with a lease, whose first heartbeat was acknowledged.
     pub(super) fn with_lease(sets: Vec<LicenseSet>) -> Self {
-        let mut bench = Self::without_lease(sets);
-        bench.deliver_catalog();
-        bench.advance(20);
-        assert!(bench.grantor.status().grant_until.is_some(), "the desk may grant units");
-        bench
+        let mut fixture = Self::without_lease(sets);
+        fixture.deliver_catalog();
+        fixture.advance(20);
+        assert!(fixture.grantor.status().grant_until.is_some(), "the grantor may grant units");
+        fixture
     }
 
     /// Gives the grantor the newest catalog of the ledger.
@@ -134,6 +144,7 @@ impl GrantorFixture {
         ticket
     }
 
+    /// Submits a checkout without a wait. `request` is its id, and `lines` are (feature, units).
     pub(super) fn checkout(&mut self, request: u64, lines: &[(&str, u64)]) -> ResponseTicket {
         self.submit(checkout_item(request, lines))
     }
@@ -147,7 +158,7 @@ impl GrantorFixture {
         }
     }
 
-    /// Shows a receipt that is `age_ms` old, to renew its checkout.
+    /// Renews a checkout with a receipt that is `age_ms` old.
     pub(super) fn renew(&mut self, receipt: &[u8], age_ms: u64) -> ResponseTicket {
         self.renew_with(receipt, age_ms, &EngineUsage::default())
     }
@@ -166,16 +177,16 @@ impl GrantorFixture {
 
     /// All usage of a feature that was counted so far.
     pub(super) fn counted_usage(&mut self, feature: &str) -> CounterValues {
-        let taken = self.grantor.take_usage();
-        self.grantor.put_back_usage(&taken);
-        taken.feature_total(&feature.parse().unwrap())
+        let usage = self.grantor.take_usage();
+        self.grantor.put_back_usage(&usage);
+        usage.feature_total(&feature.parse().unwrap())
     }
 
-    /// A renewal that must succeed at once. Returns the new lifetime.
+    /// Renews a checkout, which must succeed at once. Returns the new lifetime.
     pub(super) fn expect_renewed(&mut self, receipt: &[u8]) -> CheckoutLifetime {
         let ticket = self.renew(receipt, 1);
         match self.answer(ticket) {
-            Some(GrantorResponse::Renewed { lifetime: life, .. }) => *life,
+            Some(GrantorResponse::Renewed { lifetime, .. }) => *lifetime,
             other => panic!("not renewed: {other:?}"),
         }
     }
@@ -195,7 +206,7 @@ impl GrantorFixture {
         ticket
     }
 
-    /// Node `to` asks for a checkout, because the engine shows the receipt there.
+    /// Node `to` asks this grantor to hand over a checkout, because the engine renews there.
     pub(super) fn hand_over(&mut self, receipt: &[u8], to: u64) -> ResponseTicket {
         let ticket = self.next_ticket();
         self.grantor.handle_hand_over(self.now, receipt, NodeId(to), ticket);
@@ -203,16 +214,18 @@ impl GrantorFixture {
         ticket
     }
 
-    /// Another node answers the grantor's request for a checkout. `None`: it can't be reached.
+    /// Delivers another node's response to the grantor's request for a hand-over. `None` means that
+    /// the node is unreachable.
     pub(super) fn answer_hand_over(
         &mut self,
         checkout: CheckoutId,
-        answer: Option<HandOverOutcome>,
+        outcome: Option<HandOverOutcome>,
     ) {
-        self.grantor.on_hand_over_response(self.now, checkout, answer);
+        self.grantor.on_hand_over_response(self.now, checkout, outcome);
         self.run_effects();
     }
 
+    /// The response to a request, or `None` while the request still waits.
     pub(super) fn answer(&self, ticket: ResponseTicket) -> Option<&GrantorResponse> {
         self.answers.get(&ticket)
     }
@@ -224,7 +237,7 @@ impl GrantorFixture {
         }
     }
 
-    /// Another node opens a lease and draws from a pool.
+    /// Allocates units of a pool to another node, which opens a lease first if it has none.
     pub(super) fn draw_at(&mut self, node: u64, pool: PoolId, units: u64) -> AllocationId {
         let mut ledger = self.replica.ledger.clone();
         if !ledger.view(NodeId(node)).live {
@@ -235,19 +248,19 @@ impl GrantorFixture {
         allocation
     }
 
-    /// Ends the lease of a node in the ledger.
+    /// Ends the lease of a node in the ledger, which freezes its units.
     pub(super) fn freeze(&mut self, node: u64) {
         fixture::freeze(&mut self.replica.ledger, node);
     }
 
-    /// An operation that was not answered reaches the allocator after all, and is answered.
-    pub(super) fn deliver_operation(&mut self, asked: &LedgerOperation) {
-        self.deliver_to_allocator(&PeerRequest::Operate(asked.clone()));
+    /// Delivers an unanswered operation to the allocator late, and the response to the grantor.
+    pub(super) fn deliver_operation(&mut self, operation: &LedgerOperation) {
+        self.deliver_to_allocator(&PeerRequest::Operate(operation.clone()));
     }
 
-    /// A question that was not answered reaches the allocator after all, and is answered.
-    pub(super) fn deliver_to_allocator(&mut self, question: &PeerRequest) {
-        self.run_allocator_request(question);
+    /// Delivers an unanswered request to the allocator late, and the response to the grantor.
+    pub(super) fn deliver_to_allocator(&mut self, request: &PeerRequest) {
+        self.run_allocator_request(request);
         self.run_effects();
     }
 
@@ -262,54 +275,54 @@ impl GrantorFixture {
             for effect in effects {
                 match effect {
                     GrantorEffect::Answer { ticket, answer } => {
-                        let before = self.answers.insert(ticket, answer);
-                        assert_eq!(before, None, "each request is answered once");
+                        let previous = self.answers.insert(ticket, answer);
+                        assert_eq!(previous, None, "each request is answered once");
                     }
-                    GrantorEffect::SendRequest(question)
-                        if self.is_connected && !is_for_other_grantor(&question) =>
+                    GrantorEffect::SendRequest(request)
+                        if self.is_connected && !is_for_other_grantor(&request) =>
                     {
-                        self.run_allocator_request(&question);
+                        self.run_allocator_request(&request);
                     }
-                    GrantorEffect::SendRequest(question) => self.unanswered.push(question),
+                    GrantorEffect::SendRequest(request) => self.unanswered.push(request),
                 }
             }
         }
     }
 
-    fn run_allocator_request(&mut self, question: &PeerRequest) {
-        let (now, node) = (self.now, NodeId(1));
-        match question {
+    /// Passes a request to the allocator, and performs the allocator's effects until none is left.
+    fn run_allocator_request(&mut self, request: &PeerRequest) {
+        let now = self.now;
+        let node = NodeId(1);
+        match request {
             PeerRequest::OpenLease { after } => {
-                let request = OpenLeaseRequest {
+                let open = OpenLeaseRequest {
                     node,
                     process: process(1),
                     after: *after,
                     ended_processes: Vec::new(),
                 };
-                self.allocator.handle_open(now, &self.replica, request, 1);
+                self.allocator.handle_open(now, &self.replica, open, 1);
             }
-            PeerRequest::Heartbeat { epoch, seq, last_answered_seq: heard, since, report } => {
-                let (epoch, seq, heard, report) = (*epoch, *seq, *heard, report.clone());
-                let applied = Some(self.replica.ledger.checkpoint());
-                let since = *since;
-                let request = HeartbeatRequest {
+            PeerRequest::Heartbeat { epoch, seq, last_answered_seq, since, report } => {
+                let heartbeat = HeartbeatRequest {
                     node,
-                    epoch,
-                    seq,
-                    last_answered_seq: heard,
-                    since,
-                    applied,
-                    report: *report,
+                    epoch: *epoch,
+                    seq: *seq,
+                    last_answered_seq: *last_answered_seq,
+                    since: *since,
+                    applied: Some(self.replica.ledger.checkpoint()),
+                    report: report.as_ref().clone(),
                 };
-                self.allocator.handle_heartbeat(now, &self.replica, request, 1);
-                let gathered = Now { steady: now.steady + 50, ..now };
-                self.allocator.on_tick(gathered, &self.replica);
+                self.allocator.handle_heartbeat(now, &self.replica, heartbeat, 1);
+                // Skip the 50 ms for which the allocator batches heartbeats.
+                let after_batch_window = Now { steady: now.steady + 50, ..now };
+                self.allocator.on_tick(after_batch_window, &self.replica);
             }
             PeerRequest::Operate(operation) => {
                 self.allocator.handle_operate(&self.replica, node, operation.clone(), 1);
             }
             PeerRequest::HandOver { .. } | PeerRequest::ForwardCheckin { .. } => {
-                panic!("not for the steward: {question:?}")
+                panic!("not for the allocator: {request:?}")
             }
         }
         loop {
@@ -317,38 +330,45 @@ impl GrantorFixture {
             if effects.is_empty() {
                 return;
             }
-            for answered in effects {
-                match answered {
+            for effect in effects {
+                match effect {
                     AllocatorEffect::Propose { token, commands } => {
                         let outcomes = self.replica.apply(now.steady, &commands);
                         self.allocator.on_proposed(now, &self.replica, token, Some(&outcomes));
                     }
+                    // No other grantor runs here, so each recall of idle units fails as
+                    // unreachable.
                     AllocatorEffect::Recall { node, recalls } => {
-                        let pools: Vec<PoolId> = recalls.iter().map(|it| it.pool).collect();
+                        let pools: Vec<PoolId> = recalls.iter().map(|recall| recall.pool).collect();
                         self.allocator.on_recall_response(node, &pools, None);
                     }
-                    AllocatorEffect::Respond { response: reply, .. } => {
-                        self.grantor.on_peer_response(self.now, question.key(), reply);
+                    AllocatorEffect::Respond { response, .. } => {
+                        self.grantor.on_peer_response(self.now, request.key(), response);
                     }
                 }
             }
         }
     }
 
-    /// The last of the operations that were not answered.
+    /// The last unanswered operation: a numbered batch of ledger actions and requests for units.
     pub(super) fn unanswered_operation(&self) -> LedgerOperation {
-        let operations = self.unanswered.iter().rev().find_map(|question| {
-            if let PeerRequest::Operate(asked) = question { Some(asked.clone()) } else { None }
+        let last_operation = self.unanswered.iter().rev().find_map(|request| {
+            if let PeerRequest::Operate(operation) = request {
+                Some(operation.clone())
+            } else {
+                None
+            }
         });
-        operations.expect("an operation was sent")
+        last_operation.expect("an operation was sent")
     }
 }
 
-fn is_for_other_grantor(question: &PeerRequest) -> bool {
-    matches!(question, PeerRequest::HandOver { .. } | PeerRequest::ForwardCheckin { .. })
+fn is_for_other_grantor(request: &PeerRequest) -> bool {
+    matches!(request, PeerRequest::HandOver { .. } | PeerRequest::ForwardCheckin { .. })
 }
 
-/// A request for units of these features. `request` becomes the request id.
+/// A request for units of these features. `request` becomes the request id, and `request % 3` the
+/// client id.
 pub(super) fn checkout_item(request: u64, lines: &[(&str, u64)]) -> CheckoutItem {
     let line = |(feature, units): &(&str, u64)| FeatureUnits {
         feature: feature.parse().unwrap(),
@@ -406,15 +426,15 @@ pub(super) fn make_receipt(
     receipt.seal(&receipt_key())
 }
 
-/// The receipt that another node made when the checkout continued there.
+/// The receipt that `node` issues after the checkout has moved there.
 pub(super) fn receipt_after_move(
-    it: &Receipt,
+    receipt: &Receipt,
     node: NodeId,
     epoch: Epoch,
     lines: &[ReceiptLine],
 ) -> Vec<u8> {
     let lines = ReceiptLines::new(lines.to_vec()).unwrap();
-    Receipt { node, epoch, lines, ..it.clone() }.seal(&receipt_key())
+    Receipt { node, epoch, lines, ..receipt.clone() }.seal(&receipt_key())
 }
 
 pub(super) fn decode_receipt(receipt: &[u8]) -> Receipt {
