@@ -1,5 +1,12 @@
-//! Commands to the ledger, their outcomes, and why the ledger refused one. All are stored or sent:
-//! add variants and fields, never change existing ones.
+//! The input and output of the ledger, the Raft state machine that records how many license units
+//! each node may grant: the commands in log entries, their outcomes, and the reasons for refusals.
+//!
+//! A node holds units as *allocations*, which it draws from a pool's *reserve* and grants to
+//! engines as *checkouts*. It does so under a lease, and each opening of that lease is an *epoch*.
+//! When a lease ends, its allocations *freeze* until no engine can be using their units.
+//!
+//! Commands, outcomes and refusals are stored or sent between nodes of different versions: add
+//! variants and fields, but never change existing ones.
 
 use leasehold_types::exchange::ReportedHost;
 use serde::{Deserialize, Serialize};
@@ -32,17 +39,19 @@ pub enum Command {
     InstallEntitlement { envelope: Vec<u8>, parser: u32 },
     /// Opens a new epoch of a node's lease, and freezes the allocations of its earlier epochs.
     /// Nothing is opened while another process of the node holds a live lease. So if two processes
-    /// run under one node id, the younger one has to wait. `gone` and `contest` are the exceptions.
+    /// run under one node id, the younger one has to wait. `dead_processes` and `takeover_seq` are
+    /// the exceptions.
     ///
     /// * `after` is the newest epoch of the node that `process` knows of (0 for none). If the
     ///   ledger has a newer one, the command is refused. So a late duplicate opens and ends
     ///   nothing.
-    /// * `gone` lists earlier processes of the node that have certainly ended, because the lock of
-    ///   the data directory proves it. The first one in the list is the last that is known to have
-    ///   opened a lease.
-    /// * `contest` is set if the leader has received no heartbeat from the holder of the live lease
-    ///   for longer than an election takes. It is the number of the newest heartbeat received. If
-    ///   the ledger has no newer one, the lease is opened although the holder may still run.
+    /// * `dead_processes` lists earlier processes of the node that have certainly ended, because
+    ///   the lock of the data directory proves it. The first one in the list is the last that is
+    ///   known to have opened a lease.
+    /// * `takeover_seq` is set if the leader has received no heartbeat from the holder of the live
+    ///   lease for longer than an election takes. It is the number of the newest heartbeat
+    ///   received. If the ledger has no newer one, the lease is opened although the holder may
+    ///   still run.
     #[serde(rename = "Open")]
     OpenLease {
         node: NodeId,
@@ -53,12 +62,12 @@ pub enum Command {
         #[serde(rename = "contest")]
         takeover_seq: Option<u64>,
     },
-    /// Renews leases. The leader gathers the heartbeats of all nodes into one entry.
+    /// Renews leases. The leader batches the heartbeats of all nodes into one entry.
     ///
     /// * `wall_ms` is the time of day that the leader has decided on, as Unix time. It dates events
     ///   for people, and the ledger decides nothing by it.
-    /// * `elapsed_ms` advances the ledger's clock. It is the time on the leader's steady clock that
-    ///   no earlier entry has reported.
+    /// * `elapsed_ms` advances the ledger's clock. It is the time on the leader's monotonic clock
+    ///   that no earlier entry has reported.
     #[serde(rename = "Beat")]
     Heartbeat {
         #[serde(rename = "beats")]
@@ -155,15 +164,15 @@ pub enum Command {
     AggregateUsage { node: NodeId, segment: Segment },
     /// A command about the connection to the vendor.
     Cloud(CloudCommand),
-    /// Adds reports of engines to the totals, which this node has received. A report that the totals
-    /// contain already is ignored.
+    /// Adds usage reports that `node` has received from engines to the totals. A report that the
+    /// totals already contain is ignored.
     CountReports { node: NodeId, reports: Vec<EngineReport> },
 }
 
 /// Who may ask the leader to commit a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Proposer {
-    /// The leader alone. It decides by what it has observed, or by an order that an operator gave
+    /// Only the leader. It decides by what it has observed, or by an order that an operator gave
     /// for a member.
     Leader,
     /// The node that the command is about.
@@ -172,6 +181,7 @@ pub enum Proposer {
     AnyNode,
 }
 
+/// When a command may be proposed, and by which node: see [`Command::rules`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommandRules {
     /// The format level from which every member understands the command and all its fields. In a
@@ -183,7 +193,7 @@ pub struct CommandRules {
 }
 
 impl Command {
-    /// Installs an entitlement by the first parser, which every level has. Nodes use
+    /// Installs an entitlement with parser 1, which every format level has. Nodes use
     /// [`Ledger::entitlement_parser`](crate::ledger::Ledger::entitlement_parser) instead.
     #[must_use]
     pub fn install_entitlement(envelope: Vec<u8>) -> Self {
@@ -195,7 +205,7 @@ impl Command {
     #[must_use]
     pub fn rules(&self) -> CommandRules {
         use Proposer::{AnyNode, Leader, Node};
-        let (level, proposer, is_order) = match self {
+        let (level, proposer, allows_order) = match self {
             Self::Bootstrap(_)
             | Self::Admit { .. }
             | Self::Fence { .. }
@@ -223,11 +233,13 @@ impl Command {
             Self::RaiseLevel { .. } => (1, AnyNode, false),
             Self::CloseLease { node, .. } => (1, Node(*node), false),
             Self::AggregateUsage { node, segment } => {
-                (if segment.day.is_some() { 2 } else { 1 }, Node(*node), false)
+                let level = if segment.day.is_some() { 2 } else { 1 };
+                (level, Node(*node), false)
             }
             Self::CountReports { node, .. } => (2, Node(*node), false),
             Self::Announce { node, announcement } => {
-                (if announcement.has_stale_start_flag { 2 } else { 1 }, Node(*node), false)
+                let level = if announcement.has_stale_start_flag { 2 } else { 1 };
+                (level, Node(*node), false)
             }
             Self::RecordMemberChange { node, change } => match change {
                 MemberChange::UsageDropped(_) | MemberChange::JournalSetAside => {
@@ -253,7 +265,7 @@ impl Command {
                 return CommandRules { allows_order: false, ..command.rules() };
             }
         };
-        CommandRules { level: Level(level), proposer, allows_order: is_order }
+        CommandRules { level: Level(level), proposer, allows_order }
     }
 }
 
@@ -262,14 +274,14 @@ impl Command {
 pub enum MemberChange {
     /// The member votes from now on.
     Promoted,
-    /// The other nodes reach the member at this address from now on.
+    /// The member has a new address for connections from other nodes.
     #[serde(rename = "Reached")]
     AddressChanged { at: Address },
     /// The member was elected leader. No operator decided that.
     #[serde(rename = "Leads")]
     BecameLeader { term: u64 },
     /// Usage segments of the member were dropped. The totals already contain later segments, or
-    /// other ones with the same numbers, or they lack the series of these segments.
+    /// other ones with the same numbers, or the ledger doesn't have the series of these segments.
     UsageDropped(DroppedSegments),
     /// The member's usage journal was damaged. The member set it aside and began another.
     JournalSetAside,
@@ -287,9 +299,9 @@ pub struct Announcement {
     pub build: ShortText,
     /// The highest format level that this version can apply.
     pub level: Level,
-    /// Where engines reach the node.
+    /// The address that engines connect to.
     pub engine_address: Option<Address>,
-    /// Where operators reach the node.
+    /// The address that operators connect to.
     pub admin_address: Option<Address>,
     /// Whether the node grants licenses: a witness only votes.
     #[serde(rename = "lends")]
@@ -311,9 +323,9 @@ pub struct Announcement {
 pub enum Provenance {
     /// Neither: the directory is where the node left it.
     InPlace,
-    /// The directory was moved for good, and not set back to an earlier state.
+    /// The directory was moved permanently, and not rolled back to an earlier state.
     Moved,
-    /// The directory was set back to an earlier state.
+    /// The directory was rolled back to an earlier state.
     Restored,
 }
 
@@ -322,20 +334,20 @@ pub enum Provenance {
 pub struct OperatorOrder {
     /// The name in the operator's certificate.
     pub by: ShortText,
-    /// The reason, in the operator's words.
+    /// The reason, as the operator entered it.
     pub reason: ShortText,
 }
 
-/// What the founder decides for the new cluster.
+/// The settings of a new cluster, chosen by the node that bootstraps it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootstrapConfig {
     pub cluster: ClusterId,
     pub timings: Timings,
-    /// Authenticates receipts. The founder made it at random.
+    /// The random key that authenticates receipts, which are the engines' proofs of checkouts.
     pub receipt_key: [u8; 32],
     /// The vendor's Ed25519 keys that entitlements may be signed with.
     pub trusted_keys: Vec<[u8; 32]>,
-    /// The highest format level that the founder can apply.
+    /// The highest format level that the bootstrapping node can apply.
     pub level: Level,
     /// How long a day lasts when the ledger counts the days since the vendor's last answer. Less
     /// than a real day in test clusters.
@@ -361,8 +373,8 @@ pub struct Heartbeat {
 pub enum AllocationAction {
     /// Moves up to `units` from the reserve to the node's allocation.
     Draw { pool: PoolId, units: Units },
-    /// Gives units back to the reserve. Units that are bound to a checkout go back to the allocation
-    /// that they were first taken from, while that is frozen.
+    /// Gives units back to the reserve. Units that are bound to a checkout go back to the
+    /// allocation that they were first taken from, while that is frozen.
     Return {
         #[serde(rename = "allotment")]
         allocation: AllocationId,
@@ -372,12 +384,13 @@ pub enum AllocationAction {
     Reclaim { checkout: CheckoutId, lines: Vec<AllocationLine> },
     /// Gives a running checkout to another node: all its lines, or none.
     HandOver { checkout: CheckoutId, to: NodeId, lines: Vec<AllocationLine> },
-    /// Deletes the traces of handed-over checkouts, once their old receipts must have expired.
+    /// Deletes the forwarding records of checkouts that the node has handed over or merged, once
+    /// their old receipts must have expired.
     Forget { checkouts: Vec<CheckoutId> },
     /// Adds the units that came with a checkout to those that the node drew itself: all lines of
     /// the checkout, or none. This is possible only when no valid receipt names an earlier
-    /// allocation of the checkout. A trace leads from each merged allocation to the one that has its
-    /// units afterwards.
+    /// allocation of the checkout. A forwarding record leads from each merged allocation to the one
+    /// that has its units afterwards.
     Merge {
         checkout: CheckoutId,
         #[serde(rename = "allotments")]
@@ -407,7 +420,7 @@ pub enum CommandOutcome {
     /// For each heartbeat, in order: whether the lease is live.
     #[serde(rename = "Beaten")]
     LeasesRenewed(Vec<bool>),
-    /// For each action, in order: what became of it. A repeated operation gets the same answer.
+    /// The outcome of each action, in order. A retry of the operation gets the same outcomes.
     Operated(Vec<ActionOutcome>),
     /// The entitlement with this serial is now in force.
     Installed { serial: u64 },
@@ -415,10 +428,11 @@ pub enum CommandOutcome {
     Refused(CommandRefusal),
 }
 
+/// What one [`AllocationAction`] did.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ActionOutcome {
     Done,
-    /// `units` of those asked for came from the reserve.
+    /// `units` came from the reserve, which may be fewer than requested.
     Drawn {
         units: Units,
     },
@@ -440,6 +454,7 @@ pub enum ActionOutcome {
     Refused(ActionRefusal),
 }
 
+/// Why the ledger refused one action of an operation. The other actions are still applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ActionRefusal {
     #[error("no such pool")]
@@ -471,6 +486,7 @@ pub enum ActionRefusal {
     OldReceiptMayBeValid,
 }
 
+/// Why the ledger refused a whole command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum CommandRefusal {
     #[error("the cluster has not been founded: run `leasehold cluster init`")]

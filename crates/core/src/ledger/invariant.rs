@@ -1,5 +1,10 @@
-//! What must hold after every command. Debug builds and the simulator check it, and each node in
-//! production checks it now and then, and reports a violation as a metric.
+//! Invariant checks for the ledger, the Raft state machine that records how many license units
+//! each node may grant. The main invariant is conservation: every unit of a pool is either in the
+//! pool's reserve or in exactly one allocation of a node.
+//!
+//! [`Ledger::check_invariants`] checks one state, and [`check_transition`] two successive states.
+//! Debug builds and the simulator check the invariants as they apply commands. In production, each
+//! node checks them periodically, and reports a violation as a metric.
 
 use std::collections::BTreeMap;
 
@@ -49,15 +54,17 @@ impl Ledger {
     pub fn check_invariants(&self) -> Result<(), InvariantViolation> {
         self.check_conservation()?;
         self.check_forwarding_acyclic()?;
-        if let Some((id, _)) =
-            self.pools.last_key_value().filter(|(id, _)| **id >= self.pools.next_id())
+        // No pool, change of the timings or epoch has a number that its counter has yet to issue.
+        if let Some((id, _)) = self.pools.last_key_value()
+            && *id >= self.pools.next_id()
         {
             return Err(InvariantViolation::NumberReused { number: id.0.into() });
         }
         if self.timings_change_number() > self.last_number {
             return Err(InvariantViolation::NumberReused { number: self.timings_change_number() });
         }
-        if let Some((_, lease)) = self.leases().find(|(_, it)| it.epoch.0 > self.last_number) {
+        if let Some((_, lease)) = self.leases().find(|(_, lease)| lease.epoch.0 > self.last_number)
+        {
             return Err(InvariantViolation::NumberReused { number: lease.epoch.0 });
         }
         for (id, allocation) in self.allocations.iter() {
@@ -65,8 +72,8 @@ impl Ledger {
                 return Err(InvariantViolation::LiveWithoutLease { allocation: *id });
             }
             let configured_ms = self.configured_autonomy_ms(allocation.node, allocation.pool);
-            // The node may grant for `configured_ms`, so the ledger must not wait for a shorter
-            // time.
+            // An isolated node may keep granting for `configured_ms`, so the ledger must not wait
+            // for a shorter time.
             if allocation.state == AllocationState::Live && allocation.autonomy_ms < configured_ms {
                 return Err(InvariantViolation::AutonomyExceedsWait { allocation: *id });
             }
@@ -87,23 +94,24 @@ impl Ledger {
         self.check_counter_limits()
     }
 
-    /// Checks that the traces of a checkout form no cycle. A move leads to a newer allocation, and a
-    /// merge may lead to an older one. Every cycle contains a trace to an older allocation, so it is
-    /// enough to start at such traces. Takes time in proportion to the traces.
+    /// Checks that the forwarding records of a checkout, which lead from allocation to allocation,
+    /// form no cycle. A move leads to a newer allocation, but a merge may lead to an older one.
+    /// Every cycle contains such a backward edge, so it is enough to start a walk at each of them.
+    /// Takes time in proportion to the records.
     fn check_forwarding_acyclic(&self) -> Result<(), InvariantViolation> {
         // The allocations visited, each with the start of the walk that visited it.
         let mut visited: BTreeMap<(CheckoutId, AllocationId), AllocationId> = BTreeMap::new();
-        for (checkout, start, _) in self.forwarding.by_checkout().filter(|(_, from, to)| to <= from)
-        {
-            let mut at = start;
-            while let Some(next) = self.forwarding.get(at, checkout) {
-                match visited.insert((checkout, at), start) {
-                    Some(walk) if walk == start => {
+        let backward_edges = self.forwarding.by_checkout().filter(|(_, from, to)| to <= from);
+        for (checkout, start, _) in backward_edges {
+            let mut current = start;
+            while let Some(next) = self.forwarding.get(current, checkout) {
+                match visited.insert((checkout, current), start) {
+                    Some(walk_start) if walk_start == start => {
                         return Err(InvariantViolation::ForwardingCycle { allocation: start });
                     }
-                    // An earlier walk has followed the traces from here on.
+                    // An earlier walk has followed the records from here on.
                     Some(_) => break,
-                    None => at = next,
+                    None => current = next,
                 }
             }
         }
@@ -112,7 +120,7 @@ impl Ledger {
 
     /// Conservation: per pool, `reserve + Σ live + Σ frozen = entitled units`.
     fn check_conservation(&self) -> Result<(), InvariantViolation> {
-        let mut lent: BTreeMap<PoolId, Units> = BTreeMap::new();
+        let mut allocated_by_pool: BTreeMap<PoolId, Units> = BTreeMap::new();
         for (id, allocation) in self.allocations.iter() {
             if !self.pools.contains_key(&allocation.pool) {
                 return Err(InvariantViolation::UnknownPool {
@@ -121,19 +129,19 @@ impl Ledger {
                 });
             }
             let pool = allocation.pool;
-            let sum = lent.entry(pool).or_default();
+            let sum = allocated_by_pool.entry(pool).or_default();
             *sum = sum
                 .checked_add(allocation.units)
                 .ok_or(InvariantViolation::TooManyAllocated { pool })?;
         }
         for (id, pool) in self.pools.iter() {
-            let lent = lent.get(id).copied().unwrap_or_default();
-            if pool.reserve.checked_add(lent.to_signed()) != Some(pool.spec.entitled.to_signed()) {
-                let (reserve, entitled) = (pool.reserve, pool.spec.entitled);
+            let allocated = allocated_by_pool.get(id).copied().unwrap_or_default();
+            let entitled = pool.spec.entitled;
+            if pool.reserve.checked_add(allocated.to_signed()) != Some(entitled.to_signed()) {
                 return Err(InvariantViolation::Conservation {
                     pool: *id,
-                    reserve,
-                    allocated: lent,
+                    reserve: pool.reserve,
+                    allocated,
                     entitled,
                 });
             }
@@ -141,6 +149,7 @@ impl Ledger {
         Ok(())
     }
 
+    /// Checks that no counter is so high that it could overflow.
     fn check_counter_limits(&self) -> Result<(), InvariantViolation> {
         let operations = self.leases().map(|(_, lease)| ("operation", lease.operation));
         let counts = [
@@ -151,14 +160,15 @@ impl Ledger {
             ("segment of usage", self.usage.max_segment_number()),
             ("report", self.cloud.last_seq()),
             ("receipt key", self.receipt_keys.newest_number().unwrap_or(0)),
-            // Pool numbers have only 32 bits. The shift makes `SEQUENCE_NUMBER_MAX` a limit for them, too.
+            // Pool numbers have only 32 bits. The shift scales them to the 64-bit limit.
             ("pool number", u64::from(self.pools.next_id().0) << 32),
             ("event number", self.events.entries.back().map_or(0, |event| event.number)),
         ];
-        let too_high =
-            counts.into_iter().chain(operations).find(|(_, value)| *value > SEQUENCE_NUMBER_MAX);
-        too_high
-            .map_or(Ok(()), |(name, value)| Err(InvariantViolation::CountTooHigh { name, value }))
+        let mut counters = counts.into_iter().chain(operations);
+        match counters.find(|(_, value)| *value > SEQUENCE_NUMBER_MAX) {
+            Some((name, value)) => Err(InvariantViolation::CountTooHigh { name, value }),
+            None => Ok(()),
+        }
     }
 
     fn is_under_live_lease(&self, allocation: &super::Allocation) -> bool {
@@ -181,11 +191,11 @@ pub fn check_transition(before: &Ledger, after: &Ledger) -> Result<(), Invariant
             return Err(InvariantViolation::NumberReused { number: id.0 });
         }
     }
-    for (node, was) in before.leases() {
-        let Some(is) = after.lease(node) else { continue };
+    for (node, old) in before.leases() {
+        let Some(new) = after.lease(node) else { continue };
         let same_epoch_went_back =
-            is.epoch == was.epoch && (is.seq < was.seq || is.operation < was.operation);
-        if is.epoch < was.epoch || same_epoch_went_back {
+            new.epoch == old.epoch && (new.seq < old.seq || new.operation < old.operation);
+        if new.epoch < old.epoch || same_epoch_went_back {
             return Err(InvariantViolation::LeaseWentBack { node });
         }
     }

@@ -1,17 +1,23 @@
-//! The ledger: how many units of each pool every node may grant to engines. Raft replicates it, so
-//! it is the same at every node.
+//! The ledger: the deterministic state machine that Raft replicates. It records how many license
+//! units each node may grant to engines, the programs that need licenses.
 //!
+//! Units are counted by *pool*, which is one feature of one license set. A unit is either in the
+//! pool's *reserve*, or in an *allocation*: the units that one node holds for one *epoch* (one
+//! opening of its lease). When the lease ends, its allocations *freeze*: no node may grant their
+//! units, because engines may still be using them.
+//!
+//! This file has the state, and dispatches each command to the submodule that applies it.
 //! [`Ledger::apply`] never fails, and gives the same result at every node: it reads no clock, uses
 //! no randomness and no hash order, and returns a refusal as a value. Other modules, such as the
-//! allocator, decide when to propose a command. The ledger only guarantees that no sequence of
-//! commands, however late or repeated, breaks these invariants:
+//! leader's allocator, decide when to propose a command. The ledger only guarantees that no
+//! sequence of commands, however late or repeated, breaks these invariants:
 //!
 //! * **conservation**: in each pool, the reserve and the units of all live and frozen allocations
 //!   add up to the entitled units;
 //! * **identity**: each epoch and each allocation has its own number, which is never reused.
 //!
 //! ```text
-//!             Draw                 Freeze, Open, Close              Unfreeze
+//!             Draw            Freeze, OpenLease, CloseLease        Unfreeze
 //!  reserve ──────────▶ live allocation ──────────────▶ frozen ────────────────▶ reserve
 //!     ▲       Return        │  ▲                        │
 //!     └─────────────────────┘  └────────────────────────┘
@@ -73,8 +79,8 @@ use crate::limits::TRUSTED_KEYS_MAX;
 use crate::units::Units;
 use crate::usage::Series;
 
-/// The shortest `contact_day_ms` that a cluster may be founded with. Tests use such short "days",
-/// because they have to wait until sixty of them have passed.
+/// The shortest `contact_day_ms` that a cluster may be bootstrapped with. Tests use such short
+/// "days", because they have to wait until sixty of them have passed.
 const MIN_CONTACT_DAY_MS: u64 = 100;
 /// Debug builds check the invariants after each command. In a ledger with this many allocations,
 /// they do so only once in [`LARGE_LEDGER_CHECK_INTERVAL`] commands.
@@ -86,8 +92,9 @@ const LARGE_LEDGER_CHECK_INTERVAL: u64 = 256;
 pub struct Ledger {
     #[serde(rename = "founding")]
     bootstrap_config: Option<BootstrapConfig>,
+    /// The format level: which commands and stored fields all nodes understand.
     level: Level,
-    /// The newest change of the founder's timings, if there was any.
+    /// The newest change of the timings since the bootstrap, if there was any.
     #[serde(rename = "retiming", default)]
     last_timings_change: Option<TimingsChange>,
     /// The version of the ledger, which is the number of commands applied, and their digest. The
@@ -97,8 +104,9 @@ pub struct Ledger {
     /// counter.
     last_number: u64,
     receipt_keys: StoredReceiptKeys,
+    /// The vendor's signed list of the cluster's license sets.
     entitlement: Option<InstalledEntitlement>,
-    /// Rises with every change of the catalog.
+    /// Rises with every change of the [`Catalog`].
     catalog_version: u64,
     /// The leader's calendar day. Contracts start and end by it; no lease depends on it.
     today: Option<Date>,
@@ -112,14 +120,16 @@ pub struct Ledger {
     nodes: BTreeMap<NodeId, NodeRecord>,
     #[serde(rename = "allotments")]
     allocations: AllocationTable,
-    /// Nodes that might not know yet that they may grant some units for a shorter time than before.
+    /// Nodes that may not know yet of a reduction of their autonomy (the time for which they may
+    /// keep granting units while isolated).
     #[serde(rename = "shortened")]
     autonomy_reductions: PendingAutonomyReductions,
-    /// For each checkout that left an allocation: where it went. Such a trace is kept no longer than
-    /// the allocation that the checkout left.
+    /// For each checkout that moved out of an allocation: where its units went. A record is stored
+    /// no longer than the allocation that the checkout left.
     #[serde(rename = "moved")]
     forwarding: ForwardingRecords,
     usage: AggregatedUsage,
+    /// Enrollment at the vendor, and the usage reports to it.
     cloud: VendorState,
     events: EventLog,
 }
@@ -160,9 +170,9 @@ pub struct LeaseRecord {
     /// continued. 0 if that never happened.
     #[serde(rename = "cut_at")]
     pub(crate) partial_freeze_version: u64,
-    /// The number of the newest operation applied. Its `answer` is kept in case the node repeats
-    /// the operation.
+    /// The number of the newest operation (`Command::Operate`) applied.
     pub operation: u64,
+    /// The outcomes of that operation, stored in case the node retries it.
     #[serde(rename = "answer")]
     pub(crate) operation_outcomes: Vec<ActionOutcome>,
     /// The first other process of this node that asked for a lease while this lease was live.
@@ -174,10 +184,10 @@ pub struct LeaseRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CompetingProcess {
     process: ProcessId,
-    /// The number of the holder's newest heartbeat when the rival asked.
+    /// The number of the holder's newest heartbeat when the competing process first asked.
     seq: u64,
-    /// Whether the event log has reported the rival. It does so once for each lease, however often
-    /// the rival asks.
+    /// Whether the event log has reported the competing process. It does so once for each lease,
+    /// however often the process retries.
     #[serde(rename = "is_told")]
     is_reported: bool,
 }
@@ -193,7 +203,7 @@ pub struct Allocation {
     /// lease lasts, if that is longer.
     pub autonomy_ms: u64,
     pub state: AllocationState,
-    /// Set when the units belong to one checkout that was reclaimed or handed over.
+    /// Set when the units are reserved for one checkout that moved here from another node.
     pub bound: Option<CheckoutBinding>,
 }
 
@@ -237,7 +247,7 @@ impl Ledger {
         outcome
     }
 
-    /// Counts one more command. The changes of the command are noted under the new version.
+    /// Advances the version. The changes of the next command are recorded under the new version.
     fn begin_command(&mut self) {
         self.checkpoint.version += 1;
         self.allocations.begin_command(self.checkpoint.version);
@@ -261,13 +271,14 @@ impl Ledger {
     }
 
     fn try_apply(&mut self, command: &Command) -> Result<CommandOutcome, CommandRefusal> {
+        // `Ordered` may wrap a `Bootstrap`. The wrapped command passes this check again.
         let may_be_first = matches!(command, Command::Bootstrap(_) | Command::Ordered { .. });
         if self.bootstrap_config.is_none() && !may_be_first {
             return Err(CommandRefusal::NotBootstrapped);
         }
         self.check_command_level(command)?;
         match command {
-            Command::Bootstrap(founding) => self.bootstrap(founding)?,
+            Command::Bootstrap(config) => self.bootstrap(config)?,
             Command::Admit { node, site, name } => self.admit(*node, site, name)?,
             Command::Remove { node } => self.remove_member(*node)?,
             Command::RotateReceiptKey { secret } => self.rotate_receipt_key(*secret),
@@ -277,14 +288,8 @@ impl Ledger {
                 return self.install_entitlement(envelope, *parser);
             }
             Command::SetDay { day } => self.set_day(*day),
-            Command::OpenLease {
-                node,
-                process,
-                after,
-                dead_processes: gone,
-                takeover_seq: contest,
-            } => {
-                return self.open_lease(*node, *process, *after, gone, *contest);
+            Command::OpenLease { node, process, after, dead_processes, takeover_seq } => {
+                return self.open_lease(*node, *process, *after, dead_processes, *takeover_seq);
             }
             Command::Heartbeat { heartbeats, wall_ms, elapsed_ms } => {
                 return Ok(self.apply_heartbeats(heartbeats, *wall_ms, *elapsed_ms));
@@ -329,6 +334,7 @@ impl Ledger {
         Ok(CommandOutcome::Done)
     }
 
+    /// Applies an operator's command, so that its events name the operator and the reason.
     fn apply_ordered(
         &mut self,
         order: &OperatorOrder,
@@ -343,30 +349,31 @@ impl Ledger {
         outcome
     }
 
-    fn bootstrap(&mut self, founding: &BootstrapConfig) -> Result<(), CommandRefusal> {
+    fn bootstrap(&mut self, config: &BootstrapConfig) -> Result<(), CommandRefusal> {
         if let Some(existing) = &self.bootstrap_config {
             return Err(CommandRefusal::AlreadyBootstrapped { cluster: existing.cluster });
         }
-        if founding.trusted_keys.len() > TRUSTED_KEYS_MAX {
+        if config.trusted_keys.len() > TRUSTED_KEYS_MAX {
             return Err(CommandRefusal::TooManyKeys { most: TRUSTED_KEYS_MAX });
         }
-        founding
+        config
             .timings
             .validate()
             .map_err(|invalid| CommandRefusal::InvalidTimings { reason: invalid.to_string() })?;
-        if !(MIN_CONTACT_DAY_MS..=cloud::DAY_MS).contains(&founding.contact_day_ms) {
-            let (value, most) = (founding.contact_day_ms, cloud::DAY_MS);
-            let range = format!("expected {MIN_CONTACT_DAY_MS} to {most}");
+        let day_ms = config.contact_day_ms;
+        let max_day_ms = cloud::DAY_MS;
+        if !(MIN_CONTACT_DAY_MS..=max_day_ms).contains(&day_ms) {
+            let range = format!("expected {MIN_CONTACT_DAY_MS} to {max_day_ms}");
             return Err(CommandRefusal::InvalidTimings {
-                reason: format!("contact_day_ms = {value}: {range}"),
+                reason: format!("contact_day_ms = {day_ms}: {range}"),
             });
         }
-        self.bootstrap_config = Some(founding.clone());
-        self.level = founding.level;
-        self.receipt_keys = StoredReceiptKeys::from_bootstrap(founding);
-        self.usage.begin_series(Series::from_random_bytes(founding.cluster.0), self.level);
+        self.bootstrap_config = Some(config.clone());
+        self.level = config.level;
+        self.receipt_keys = StoredReceiptKeys::from_bootstrap(config);
+        self.usage.begin_series(Series::from_random_bytes(config.cluster.0), self.level);
         self.catalog_version += 1;
-        self.record_event(EventKind::Bootstrapped { cluster: founding.cluster });
+        self.record_event(EventKind::Bootstrapped { cluster: config.cluster });
         Ok(())
     }
 
@@ -382,6 +389,7 @@ impl Ledger {
             .ok_or(CommandRefusal::LeaseEnded { epoch })
     }
 
+    /// The next number for an epoch, an allocation or a change of the timings.
     fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number

@@ -1,11 +1,15 @@
-//! The ledger as one process holds it. With it are notes of when this process applied what, and the
-//! result of comparing it with other replicas.
+//! One process's replica of the ledger (the Raft state machine), plus state that is not
+//! replicated: when this process applied each heartbeat and freeze, and whether its ledger agrees
+//! with those of the other nodes. Committed log entries enter through [`Replica::apply`].
 //!
-//! A leader may end a lease T(1+ρ) after the leader itself has applied the newest heartbeat. Every
-//! process notes that time, followers included, so a new leader does not have to start the wait
-//! anew. Notes are never stored and never sent, because a moment has a meaning on one clock only.
-//! After a restart or an installed snapshot, all heartbeats and freezes count as applied now. That
-//! can only end a lease later than necessary.
+//! The applied times drive the leader's timeouts. A leader may end a lease one lease duration (plus
+//! an allowance for clock drift) after it has applied the newest heartbeat itself. The lease's
+//! units then *freeze*: no node may grant them until a second timeout has passed. Followers record
+//! these times too, so a new leader does not have to restart the waits.
+//!
+//! The times are never stored or sent, because they have a meaning on one clock only. After a
+//! restart or an installed snapshot, all heartbeats and freezes count as applied at that moment.
+//! That is safe, because it can only end a lease later than necessary.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,9 +34,10 @@ pub struct Replica {
 pub struct AppliedTimes {
     /// The newest heartbeat of each node.
     heartbeats: BTreeMap<NodeId, AppliedHeartbeat>,
-    /// For each frozen allocation: the state of its lease, and when the wait before an unfreeze begins.
+    /// For each frozen allocation: the state of its lease, and when the wait before its unfreeze
+    /// begins.
     frozen_since: BTreeMap<AllocationId, (FrozenLease, Moment)>,
-    /// The notes of `frozen`, sorted by the state of the lease and then by time.
+    /// An index of `frozen_since`, sorted by the state of the lease and then by time.
     frozen_by_time: BTreeSet<(FrozenLease, Moment, AllocationId)>,
     /// The number of the newest receipt key, and since when it has been the newest.
     receipt_key: Option<(u64, Moment)>,
@@ -67,7 +72,7 @@ impl Replica {
         outcomes
     }
 
-    /// Skips the commands of log entry `index`.
+    /// Skips the commands of log entry `index`, as operators have ordered.
     pub fn skip(&mut self, index: u64, commands: &[Command]) -> Vec<CommandOutcome> {
         let skipped = commands.iter().map(|command| {
             let outcome = self.ledger.skip(index, command);
@@ -99,28 +104,28 @@ impl AppliedTimes {
     /// The number of the newest heartbeat in `node`'s epoch, and when this process applied it.
     #[must_use]
     pub fn last_heartbeat(&self, node: NodeId, epoch: Epoch) -> Option<(u64, Moment)> {
-        let note = self.heartbeats.get(&node).filter(|note| note.epoch == epoch)?;
-        Some((note.seq, note.at))
+        let applied = self.heartbeats.get(&node).filter(|applied| applied.epoch == epoch)?;
+        Some((applied.seq, applied.at))
     }
 
-    /// When the wait before an unfreeze begins: when the allocation froze or, if its lease may still run,
-    /// when that lease will have ended.
+    /// When the wait before an unfreeze begins: when the allocation froze or, if its lease may
+    /// still be live, when that lease will have ended.
     #[must_use]
     pub fn frozen_since(&self, allocation: AllocationId) -> Option<Moment> {
-        self.frozen_since.get(&allocation).map(|(_, from)| *from)
+        self.frozen_since.get(&allocation).map(|(_, since)| *since)
     }
 
-    /// Allocations frozen in this lease state whose wait began at `from` or before, oldest first.
+    /// Allocations frozen in this lease state whose wait began at `cutoff` or before, oldest first.
     pub(crate) fn frozen_at_or_before(
         &self,
         lease: FrozenLease,
-        from: Moment,
+        cutoff: Moment,
     ) -> impl Iterator<Item = AllocationId> {
-        let all = (lease, Moment(0), AllocationId(0))..=(lease, from, AllocationId(u64::MAX));
-        self.frozen_by_time.range(all).map(|(_, _, id)| *id)
+        let keys = (lease, Moment(0), AllocationId(0))..=(lease, cutoff, AllocationId(u64::MAX));
+        self.frozen_by_time.range(keys).map(|(_, _, id)| *id)
     }
 
-    /// The newest receipt key, and since when this process knows of it.
+    /// The number of the newest receipt key, and when this process first saw it.
     pub(crate) fn newest_receipt_key(&self) -> Option<(u64, Moment)> {
         self.receipt_key
     }
@@ -138,7 +143,7 @@ impl AppliedTimes {
         self.next_level
     }
 
-    /// Notes the whole ledger, as if all of it had been applied now.
+    /// Records times for the whole ledger, as if all of it had been applied at `now`.
     fn record_all(&mut self, ledger: &Ledger, now: Moment) {
         self.clock_advanced_at = now;
         self.record_next_level(ledger, now);
@@ -151,24 +156,26 @@ impl AppliedTimes {
         }
     }
 
-    /// Notes what the last command has changed. Takes time in proportion to the changes.
+    /// Records what the last command has changed. Takes time in proportion to the changes.
     fn record_changes(&mut self, ledger: &Ledger, command: &Command, now: Moment) {
         self.record_receipt_key(ledger, now);
-        // Freezes come first, because they need the note of the last heartbeat, which `record_heartbeat`
-        // may replace below.
+        // Freezes come first, because they need the time of the old lease's last heartbeat, which
+        // `record_heartbeat` may replace below.
         for id in ledger.touched_allocations() {
             self.record_freeze(ledger, *id, now);
         }
         match command {
             Command::Heartbeat { heartbeats, elapsed_ms, .. } => {
-                heartbeats
-                    .iter()
-                    .for_each(|heartbeat| self.record_heartbeat(ledger, heartbeat.node, now));
+                for heartbeat in heartbeats {
+                    self.record_heartbeat(ledger, heartbeat.node, now);
+                }
                 if *elapsed_ms > 0 {
                     self.clock_advanced_at = now;
                 }
             }
+            // Opening a lease counts as its first heartbeat.
             Command::OpenLease { node, .. } => self.record_heartbeat(ledger, *node, now),
+            // These may change the members, the levels that they support, or the ledger's level.
             Command::Bootstrap(_)
             | Command::Admit { .. }
             | Command::Remove { .. }
@@ -215,43 +222,48 @@ impl AppliedTimes {
         }
     }
 
+    /// Starts the wait of allocation `id` if it has just frozen or its lease state has changed.
+    /// Drops the wait if the allocation is gone.
     fn record_freeze(&mut self, ledger: &Ledger, id: AllocationId, now: Moment) {
         let Some(allocation) = ledger.allocation(id) else {
             self.remove_freeze(id);
             return;
         };
         let AllocationState::Frozen(lease_state) = allocation.state else { return };
-        if self.frozen_since.get(&id).is_some_and(|(noted, _)| *noted == lease_state) {
+        if self.frozen_since.get(&id).is_some_and(|(recorded, _)| *recorded == lease_state) {
             return;
         }
-        let from = match lease_state {
+        let since = match lease_state {
             FrozenLease::Ended => now,
+            // The old process may keep granting for a while after its last heartbeat, so the wait
+            // begins only when that window has closed.
             FrozenLease::MaybeLive => {
-                let promise_ms = ledger.wait_timings().map_or(0, |promised| {
-                    promised.extend_for_drift(allocation.grant_window_ms(promised.lease_ms))
+                let grant_window_ms = ledger.wait_timings().map_or(0, |timings| {
+                    timings.extend_for_drift(allocation.grant_window_ms(timings.lease_ms))
                 });
-                let noted = self.last_heartbeat(allocation.node, allocation.epoch);
-                let beaten_at = noted.map_or(now, |(_, at)| at);
-                now.max(beaten_at + promise_ms)
+                let last_heartbeat = self.last_heartbeat(allocation.node, allocation.epoch);
+                let last_heartbeat_at = last_heartbeat.map_or(now, |(_, at)| at);
+                now.max(last_heartbeat_at + grant_window_ms)
             }
         };
         self.remove_freeze(id);
-        self.frozen_since.insert(id, (lease_state, from));
-        self.frozen_by_time.insert((lease_state, from, id));
+        self.frozen_since.insert(id, (lease_state, since));
+        self.frozen_by_time.insert((lease_state, since, id));
     }
 
     fn remove_freeze(&mut self, id: AllocationId) {
-        if let Some((lease_state, from)) = self.frozen_since.remove(&id) {
-            self.frozen_by_time.remove(&(lease_state, from, id));
+        if let Some((lease_state, since)) = self.frozen_since.remove(&id) {
+            self.frozen_by_time.remove(&(lease_state, since, id));
         }
     }
 
     fn record_heartbeat(&mut self, ledger: &Ledger, node: NodeId, now: Moment) {
         let lease = ledger.lease(node);
         let Some((epoch, seq)) = lease.map(|lease| (lease.epoch, lease.seq)) else { return };
-        let is_noted =
-            self.heartbeats.get(&node).is_some_and(|note| note.epoch == epoch && note.seq == seq);
-        if !is_noted {
+        // A duplicate or stale heartbeat leaves the lease as it was, and must not restart the wait.
+        let recorded = self.heartbeats.get(&node);
+        let is_recorded = recorded.is_some_and(|last| last.epoch == epoch && last.seq == seq);
+        if !is_recorded {
             self.heartbeats.insert(node, AppliedHeartbeat { epoch, seq, at: now });
         }
     }

@@ -1,4 +1,10 @@
-//! What nodes and services read from the ledger: a node's allocations, the catalog of pools, totals.
+//! The read side of the ledger, the Raft state machine that records how many license units each
+//! node may grant.
+//!
+//! Each node's grantor, which grants units to engines from memory, follows two projections: a
+//! [`NodeView`] of its own lease and allocations, sent in full or as a delta, and the [`Catalog`]
+//! of cluster-wide settings. The other functions are getters and totals for the leader and for the
+//! admin services.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +38,8 @@ pub struct NodeView {
     pub partial_freeze_version: u64,
     /// The number of the newest operation applied in `newest_epoch`.
     pub operation: u64,
-    /// If this is not 0, `held` and `gone` contain only what has changed since this version.
+    /// If this is not 0, the view is a delta: `allocations` and `removed` contain only what has
+    /// changed since this version.
     #[serde(default)]
     pub since: u64,
     /// The live allocations of `newest_epoch`: all, or those that have changed.
@@ -76,10 +83,10 @@ pub struct Catalog {
     pub version: u64,
     pub cluster: ClusterId,
     pub timings: Timings,
-    /// The number of the newest change of the timings; 0 if they are the founder's.
+    /// The number of the newest change of the timings; 0 if there was none since the bootstrap.
     pub timings_change: u64,
-    /// The longest of each timing that a node or an engine may still rely on. `None` if that is
-    /// `timings`.
+    /// While a change of the timings is in progress: the maximum of each timing that a node or an
+    /// engine may still rely on. `None` if `timings` applies to all of them.
     #[serde(rename = "promised")]
     pub wait_timings: Option<Timings>,
     /// Keys that verify receipts. The last one makes new receipts.
@@ -121,21 +128,20 @@ impl Ledger {
         let Some(lease) = member.and_then(|member| member.lease.as_ref()) else {
             return NodeView { version: self.version(), fenced, ..NodeView::default() };
         };
-        let changed = Some(since).filter(|since| *since > 0);
-        let changed = changed.and_then(|since| self.allocations.changed_since(node, since));
-        let (since, held, gone) = match changed {
-            Some(changed) => {
-                let held = changed.iter().filter_map(|id| self.allocation_view(node, *id));
-                let held: Vec<AllocationView> = held.collect();
-                let is_gone = |id: &AllocationId| self.allocation_view(node, *id).is_none();
-                (since, held, changed.into_iter().filter(is_gone).collect())
+        let changed_ids =
+            if since > 0 { self.allocations.changed_since(node, since) } else { None };
+        let view_of = |id: AllocationId| self.allocation_view(node, id);
+        let (since, allocations, removed) = match changed_ids {
+            // A delta. A changed allocation is either still live at this node, or removed.
+            Some(ids) => {
+                let updated = ids.iter().copied().filter_map(view_of).collect();
+                let removed = ids.into_iter().filter(|id| view_of(*id).is_none()).collect();
+                (since, updated, removed)
             }
-            None => {
-                let live = self.allocations.live_of(node);
-                (0, live.filter_map(|id| self.allocation_view(node, id)).collect(), Vec::new())
-            }
+            // The full view.
+            None => (0, self.allocations.live_of(node).filter_map(view_of).collect(), Vec::new()),
         };
-        let live = self.leases().filter(|(_, lease)| lease.is_live_and_connected());
+        let connected_leases = self.leases().filter(|(_, lease)| lease.is_live_and_connected());
         NodeView {
             version: self.version(),
             newest_epoch: lease.epoch,
@@ -143,25 +149,25 @@ impl Ledger {
             partial_freeze_version: lease.partial_freeze_version,
             operation: lease.operation,
             since,
-            allocations: held,
-            removed: gone,
+            allocations,
+            removed,
             overdrawn: self.pools.overdrawn().collect(),
             catalog_version: self.catalog_version,
-            wait_timings: self.pending_timings_change().map(|(_, promised)| Box::new(promised)),
+            wait_timings: self.pending_timings_change().map(|(_, timings)| Box::new(timings)),
             fenced,
-            live_epochs: live.map(|(node, lease)| (node, lease.epoch)).collect(),
+            live_epochs: connected_leases.map(|(node, lease)| (node, lease.epoch)).collect(),
         }
     }
 
     #[must_use]
     pub fn catalog(&self) -> Catalog {
-        let founding = self.bootstrap_config.as_ref();
+        let config = self.bootstrap_config.as_ref();
         Catalog {
             version: self.catalog_version,
-            cluster: founding.map(|founding| founding.cluster).unwrap_or_default(),
+            cluster: config.map(|config| config.cluster).unwrap_or_default(),
             timings: self.timings().unwrap_or_default(),
             timings_change: self.timings_change_number(),
-            wait_timings: self.pending_timings_change().map(|(_, promised)| promised),
+            wait_timings: self.pending_timings_change().map(|(_, timings)| timings),
             receipt_keys: self.receipt_keys.secrets(),
             entitled: self.entitlement.is_some(),
             has_contact_lapsed: self.has_contact_lapsed(),
@@ -244,7 +250,7 @@ impl Ledger {
         self.allocations.frozen()
     }
 
-    /// Allocations that the last command has made, changed or removed.
+    /// Allocations that the last command has created, changed or removed.
     pub(crate) fn touched_allocations(&self) -> &BTreeSet<AllocationId> {
         self.allocations.touched()
     }
@@ -253,8 +259,8 @@ impl Ledger {
         self.allocations.iter()
     }
 
-    /// For each checkout that left an allocation: where it went, as ((former allocation, checkout),
-    /// next allocation).
+    /// Where each checkout that moved out of an allocation went, as
+    /// `((source allocation, checkout), target allocation)`.
     pub fn forwarding_records(
         &self,
     ) -> impl Iterator<Item = (&(AllocationId, CheckoutId), &AllocationId)> {
@@ -266,7 +272,7 @@ impl Ledger {
         &self.pools
     }
 
-    /// The events kept, oldest first.
+    /// The stored events, oldest first.
     pub fn events(&self) -> impl DoubleEndedIterator<Item = &LedgerEvent> {
         self.events.entries.iter()
     }
@@ -285,19 +291,24 @@ impl Ledger {
     /// Where the units of one pool are.
     #[must_use]
     pub fn pool_totals(&self, pool: PoolId) -> Option<PoolTotals> {
-        let Pool { spec: terms, reserve, .. } = self.pools.get(&pool)?;
-        let lent = self.allocations.pool_sums(pool);
-        let (live, frozen) = (lent.live(), lent.frozen());
-        Some(PoolTotals { entitled: terms.entitled, reserve: *reserve, live, frozen })
+        let Pool { spec, reserve, .. } = self.pools.get(&pool)?;
+        let allocated = self.allocations.pool_sums(pool);
+        Some(PoolTotals {
+            entitled: spec.entitled,
+            reserve: *reserve,
+            live: allocated.live(),
+            frozen: allocated.frozen(),
+        })
     }
 
     /// Whether a node holds units of the pool that are bound to no checkout.
     #[must_use]
     pub fn has_drawn(&self, node: NodeId, pool: PoolId) -> bool {
-        let mut open = self.allocations.unbound_of(node, pool);
-        open.any(|id| self.allocations.get(id).is_some_and(|it| !it.units.is_zero()))
+        let mut unbound = self.allocations.unbound_of(node, pool);
+        unbound.any(|id| self.allocations.get(id).is_some_and(|drawn| !drawn.units.is_zero()))
     }
 
+    /// The view of allocation `id`, if it is live and belongs to `node`.
     fn allocation_view(&self, node: NodeId, id: AllocationId) -> Option<AllocationView> {
         let allocation = self.allocations.get(id)?;
         let is_held = allocation.node == node && allocation.state == AllocationState::Live;
@@ -305,7 +316,8 @@ impl Ledger {
             allocation: id,
             pool: allocation.pool,
             units: allocation.units,
-            // The allocation may still have a longer time: see `leases/autonomy.rs`.
+            // The configured time, not the allocation's, which stays longer until the node has
+            // confirmed a reduction: see `leases/autonomy.rs`.
             autonomy_ms: self.configured_autonomy_ms(node, allocation.pool),
             bound: allocation.bound.map(|bound| bound.checkout),
         })

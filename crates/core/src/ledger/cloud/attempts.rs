@@ -1,8 +1,11 @@
-//! Which nodes could not reach the vendor, and which node tries next. Only the leader reports, so
-//! leadership moves from a node without a way to the vendor to another one.
+//! Per-node exponential backoff for usage reports to the vendor. Only the Raft leader sends
+//! reports, so a leader that can't reach the vendor transfers leadership to a node that may have a
+//! route. The ledger (the Raft state machine) records the failures, and the leader asks the
+//! functions here whether to step down, and which nodes may try next.
 //!
-//! After a node has failed, its next turn comes after a day, and then after longer and longer times.
-//! So the cluster finds a way that opens later, and leadership seldom moves while there is none.
+//! A node that has failed waits for as long as the failures had lasted by then, and at least a day.
+//! If they began on day 0, it may retry on days 1, 2, 4, 8 and so on. So the cluster finds a route
+//! that opens later, and leadership seldom moves while there is none.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +15,8 @@ use super::{ExchangeOutcome, ExchangeRecord};
 use crate::id::NodeId;
 use crate::ledger::{Ledger, Level};
 
-/// After so many rounds in a row without an answer of the vendor, another node leads. That is after
-/// one to two hours, because the pauses between the rounds grow. A report is due each day.
+/// After this many failed rounds of attempts in a row, another node should lead. That takes one to
+/// two hours, because the pauses between the rounds grow. A report is due each day.
 const MAX_FAILED_ROUNDS_PER_LEADER: usize = 8;
 
 /// The failed attempts since the vendor's last answer. Empty before format level 2.
@@ -40,27 +43,30 @@ impl Ledger {
     #[must_use]
     pub fn has_exhausted_report_attempts(&self, node: NodeId) -> bool {
         let newest = self.cloud.exchanges().rev().take(MAX_FAILED_ROUNDS_PER_LEADER);
-        newest.filter(|it| it.failed_node() == Some(node)).count() == MAX_FAILED_ROUNDS_PER_LEADER
+        let failed_rounds = newest.filter(|exchange| exchange.failed_node() == Some(node)).count();
+        failed_rounds == MAX_FAILED_ROUNDS_PER_LEADER
     }
 
-    /// When `node` last failed to reach the vendor, on the ledger's clock. `None`: it has not failed
-    /// since the vendor's last answer.
+    /// When `node` last failed to reach the vendor, on the ledger's clock. `None` if it has not
+    /// failed since the vendor's last answer.
     #[must_use]
     pub fn last_report_failure_ms(&self, node: NodeId) -> Option<u64> {
         if self.level >= Level(2) {
             return self.cloud.attempts.failed_ms.get(&node).copied();
         }
-        // Level 1 has no times. A node gets its next turn when its failures are forgotten.
-        let mut failed = self.cloud.exchanges().rev().map_while(ExchangeRecord::failed_node);
-        failed.any(|it| it == node).then_some(self.clock_ms)
+        // Format level 1 stores no times. A failure counts as just having happened for as long as
+        // it is in the history of exchanges.
+        let mut failed_nodes = self.cloud.exchanges().rev().map_while(ExchangeRecord::failed_node);
+        failed_nodes.any(|failed_node| failed_node == node).then_some(self.clock_ms)
     }
 
-    /// Whether it is the turn of `node`, if the leader can't reach the vendor.
+    /// Whether `node` may try next, if the leader can't reach the vendor.
     #[must_use]
     pub fn is_report_backoff_over(&self, node: NodeId) -> bool {
         let Some(failed_ms) = self.last_report_failure_ms(node) else { return true };
-        let tried_for_ms = failed_ms.saturating_sub(self.cloud.attempts.since_ms);
-        self.clock_ms >= failed_ms.saturating_add(tried_for_ms.max(self.day_ms()))
+        let failing_for_ms = failed_ms.saturating_sub(self.cloud.attempts.since_ms);
+        let backoff_ms = failing_for_ms.max(self.day_ms());
+        self.clock_ms >= failed_ms.saturating_add(backoff_ms)
     }
 
     pub(super) fn record_failed_attempt(&mut self, node: NodeId) {

@@ -1,5 +1,9 @@
-//! Commands about the connection to the vendor, with their refusals and events. All of them are
-//! stored or sent: add variants and fields, never change existing ones.
+//! The Raft commands about the cluster's connection to the software vendor, with their refusals and
+//! events. A cluster enrolls once with an activation code. Then it sends usage *reports* to the
+//! vendor's server (a *License Node*), whose *replies* may carry new licenses and keys.
+//!
+//! All these types are stored or sent between nodes of different versions: add variants and fields,
+//! but never change existing ones.
 
 pub use leasehold_types::exchange::ExchangeStep;
 use leasehold_types::exchange::{ActivationCode, PublicKey, ReportVerdict};
@@ -10,29 +14,29 @@ use crate::usage::Series;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CloudCommand {
-    /// Enrols the cluster with an activation code. `identity` is a random key, which signs reports
-    /// from now on. If the vendor refuses the code, the former enrolment is in force again.
+    /// Enrolls the cluster with an activation code. `identity` is a random key, which signs reports
+    /// from now on. If the vendor refuses the code, the previous enrollment is in force again.
     #[serde(rename = "Enrol")]
     Enroll { urls: Vec<Url>, code: ActivationCode, identity: Secret },
-    /// Sets where the vendor is reached. Without URLs, people carry reports and replies as files.
+    /// Sets the URLs of the License Nodes. Without URLs, people carry reports and replies as files.
     #[serde(rename = "Reach")]
     SetUrls { urls: Vec<Url> },
-    /// Changes the identity. The next report announces the new key, and those after it are signed
-    /// with it.
+    /// Rotates the key that signs reports. The next report announces the new key, and those after
+    /// it are signed with it.
     Rekey { identity: Secret },
-    /// An operator wants an exchange with the vendor now.
+    /// An operator requests an immediate exchange with the vendor.
     #[serde(rename = "Ask")]
     RequestExchange,
     /// Installs a newer key set of the vendor. `parser` says how to read it.
     InstallKeys { envelope: Vec<u8>, parser: u32 },
-    /// Fixes the content of the report with this number. The content is then the same, whichever
-    /// node sends the report and however often. `reply_seed` is random, and makes the key with
-    /// which the vendor encrypts the reply.
+    /// Commits the content of the report with this number, before it is sent. The content is then
+    /// the same, whichever node sends the report and however often. `reply_seed` is random, and the
+    /// key with which the vendor encrypts the reply is derived from it.
     #[serde(rename = "Cut")]
     PrepareReport { seq: u64, body: Vec<u8>, reply_seed: Secret },
-    /// Applies the vendor's signed reply to the report in progress. If the vendor finds that two
-    /// clusters continue from the same state, new totals begin. `next_series` is the random number
-    /// of their series.
+    /// Applies the vendor's signed reply to the pending report. If the vendor finds that two
+    /// clusters continue from the same state, usage totals restart under a new series id.
+    /// `next_series` is the random id for that case.
     #[serde(rename = "Settle")]
     ApplyReply { reply: Vec<u8>, parser: u32, next_series: Series },
     /// No License Node could be reached, or none gave a valid answer.
@@ -52,6 +56,7 @@ pub struct FailedAttempt {
     pub message: ShortText,
 }
 
+/// Why the ledger refused a [`CloudCommand`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum CloudRefusal {
     #[error(

@@ -1,5 +1,7 @@
-//! How long the vendor has not answered. The ledger's clock counts only time in which a leader
-//! could have tried to reach the vendor.
+//! A grace period for contact with the software vendor: the ledger (the Raft state machine) counts
+//! the days since the vendor's last reply to a usage report, warns operators, and finally stops new
+//! grants. The limit is in the *entitlement*, the vendor's signed list of licenses. Days pass on
+//! the ledger's clock, which counts only time in which a leader could have tried the vendor.
 //!
 //! ```text
 //!           7 days            the limit, 60 days or more
@@ -8,8 +10,8 @@
 //!     └────────────────┴── a reply of the vendor ───────────┘
 //! ```
 //!
-//! When the contact lapses, running calls continue, and grantors keep the units that they hold. So as
-//! soon as a reply arrives, all nodes grant licenses as before.
+//! When the contact lapses, running calls continue, and nodes keep the license units that they
+//! hold. So as soon as a reply arrives, all nodes grant licenses as before.
 
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +28,7 @@ pub(super) struct VendorContact {
     /// When the vendor last answered, on the ledger's clock. Before the first answer, it is when
     /// the first entitlement was installed.
     since_ms: Option<u64>,
-    /// How many of the [`warning_days`] have been given since then.
+    /// How many of the [`warning_days`] have passed since then. The last one is the lapse.
     #[serde(rename = "told")]
     warnings_given: usize,
 }
@@ -73,12 +75,15 @@ impl Ledger {
     #[must_use]
     pub fn contact_age(&self, clock_ms: u64) -> ContactAge {
         let limit_ms = self.contact_limit_days().saturating_mul(self.day_ms());
-        let VendorContact { since_ms, warnings_given: told } = self.cloud.contact;
-        let state = match told {
-            _ if since_ms.is_none() => ContactState::NotCounted,
-            0 => ContactState::Current,
-            _ if self.has_contact_lapsed() => ContactState::Lapsed,
-            _ => ContactState::Overdue,
+        let VendorContact { since_ms, warnings_given } = self.cloud.contact;
+        let state = if since_ms.is_none() {
+            ContactState::NotCounted
+        } else if warnings_given == 0 {
+            ContactState::Current
+        } else if self.has_contact_lapsed() {
+            ContactState::Lapsed
+        } else {
+            ContactState::Overdue
         };
         let age_ms = since_ms.map_or(0, |since_ms| clock_ms.saturating_sub(since_ms));
         ContactAge { state, age_ms, limit_ms }
@@ -103,21 +108,23 @@ impl Ledger {
     pub fn day_ms(&self) -> u64 {
         self.bootstrap_config
             .as_ref()
-            .map_or(DAY_MS, |founding| founding.contact_day_ms.clamp(1, DAY_MS))
+            .map_or(DAY_MS, |config| config.contact_day_ms.clamp(1, DAY_MS))
     }
 
     fn contact_limit_days(&self) -> u64 {
-        let installed = self.entitlement.as_ref().map(|it| it.entitlement.contact_days);
-        installed.unwrap_or(0).max(CONTACT_DAYS_MIN).into()
+        let installed = self.entitlement.as_ref();
+        let entitled_days = installed.map_or(0, |installed| installed.entitlement.contact_days);
+        entitled_days.max(CONTACT_DAYS_MIN).into()
     }
 
     /// Records the warnings that are due, and the lapse of the contact when its limit is reached.
     pub(in super::super) fn update_contact(&mut self) {
         let Some(since_ms) = self.cloud.contact.since_ms else { return };
         let age_ms = self.clock_ms.saturating_sub(since_ms);
-        let (day_ms, limit_days) = (self.day_ms(), self.contact_limit_days());
-        let due = warning_days(limit_days).into_iter().skip(self.cloud.contact.warnings_given);
-        for days in due.take_while(|days| age_ms >= days.saturating_mul(day_ms)) {
+        let day_ms = self.day_ms();
+        let limit_days = self.contact_limit_days();
+        let upcoming = warning_days(limit_days).into_iter().skip(self.cloud.contact.warnings_given);
+        for days in upcoming.take_while(|days| age_ms >= days.saturating_mul(day_ms)) {
             self.cloud.contact.warnings_given += 1;
             if self.has_contact_lapsed() {
                 self.catalog_version += 1;
@@ -131,12 +138,12 @@ impl Ledger {
 
     /// When the next warning is due, on the ledger's clock.
     pub(in super::super) fn next_contact_warning_ms(&self) -> Option<u64> {
-        let VendorContact { since_ms, warnings_given: told } = self.cloud.contact;
-        let days = warning_days(self.contact_limit_days()).get(told).copied()?;
+        let VendorContact { since_ms, warnings_given } = self.cloud.contact;
+        let days = warning_days(self.contact_limit_days()).get(warnings_given).copied()?;
         Some(since_ms?.saturating_add(days.saturating_mul(self.day_ms())))
     }
 
-    /// Counts the days without an answer from now on, because the vendor has answered.
+    /// Restarts the count of days, because the vendor has answered.
     pub(super) fn reset_contact(&mut self) {
         let had_lapsed = self.has_contact_lapsed();
         self.cloud.contact = VendorContact { since_ms: Some(self.clock_ms), warnings_given: 0 };
@@ -146,13 +153,14 @@ impl Ledger {
         }
     }
 
-    /// Applies the limit of a new entitlement. `had_lapsed`: whether the contact had lapsed before.
+    /// Applies the limit of a new entitlement, which may end or cause a lapse. The first
+    /// entitlement starts the count. `had_lapsed`: whether the contact had lapsed before.
     pub(in super::super) fn apply_contact_limit(&mut self, had_lapsed: bool) {
         let since_ms = *self.cloud.contact.since_ms.get_or_insert(self.clock_ms);
         let age_ms = self.clock_ms.saturating_sub(since_ms);
-        let is_over = |days: &u64| age_ms >= days.saturating_mul(self.day_ms());
+        let has_passed = |days: &u64| age_ms >= days.saturating_mul(self.day_ms());
         self.cloud.contact.warnings_given =
-            warning_days(self.contact_limit_days()).iter().filter(|it| is_over(it)).count();
+            warning_days(self.contact_limit_days()).into_iter().filter(has_passed).count();
         let kind = match (had_lapsed, self.has_contact_lapsed()) {
             (false, true) => CloudEvent::ContactLapsed,
             (true, false) => CloudEvent::ContactRestored,

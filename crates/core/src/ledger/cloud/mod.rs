@@ -1,18 +1,22 @@
-//! The connection to the vendor, as the ledger knows it: addresses, keys, the cluster's identity,
-//! and the reports with their replies.
+//! The cluster's connection to the software vendor, as state in the ledger (the Raft state
+//! machine): URLs, the vendor's keys, the cluster's signing key, and usage reports with their
+//! replies. The vendor's server is called a *License Node*.
+//!
+//! Reporting follows the outbox pattern. A report is committed before the leader sends it, so every
+//! retry has the same content, even under another leader. Nothing here does I/O: `vendor_sync`
+//! decides when to send.
 //!
 //! ```text
-//! Enrol ─▶ vendor's keys ─▶ Cut: fixes the next report ─▶ (leader sends it) ─▶ Settle: the reply
-//!                            └ the same bytes, however often it is sent         └ checked here
+//! Enroll ─▶ InstallKeys ─▶ PrepareReport ─▶ (the leader sends it) ─▶ ApplyReply
 //! ```
 //!
 //! | file | holds |
 //! |---|---|
-//! | `reports` | what a report says, and what follows from its reply |
+//! | `command` | the commands, with their refusals and events |
+//! | `reports` | what a report says, how it is signed and encrypted, and what its reply changes |
 //! | `rows` | which usage a report has room for |
-//! | `contact` | how long the vendor has not answered, and what nodes stop granting then |
+//! | `contact` | how long the vendor has not answered, and when nodes stop granting |
 //! | `attempts` | which nodes could not reach the vendor, and which one tries next |
-//! | `message` | reports and replies as they are sent: signed and encrypted |
 //!
 //! A reply changes nothing here unless the vendor has signed it. Without a valid reply, only the
 //! failed attempts are recorded, for people to see.
@@ -43,13 +47,15 @@ use crate::id::{Secret, ShortText, Url};
 use crate::ledger::record::level::is_default;
 use crate::limits::{CLOUD_URLS_MAX, STORED_EXCHANGES_MAX};
 
+/// The ledger's state of the connection to the vendor.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VendorState {
     #[serde(rename = "enrolment")]
     enrollment: Option<Enrollment>,
-    /// The former enrolment, until the vendor has accepted the activation code of the newest one.
+    /// The previous enrollment, until the vendor has accepted the activation code of the new one.
     #[serde(rename = "former")]
     previous_enrollment: Option<Box<Enrollment>>,
+    /// The vendor's public keys.
     keys: Option<KeySet>,
     reports: ReportingState,
     contact: VendorContact,
@@ -58,10 +64,10 @@ pub struct VendorState {
     attempts: FailedAttemptTimes,
 }
 
-/// How the vendor knows the cluster.
+/// The cluster's registration at the vendor. Its *identity* is the key that signs its reports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Enrollment {
-    /// Where License Nodes are reached. Without URLs, people carry reports and replies as files.
+    /// The URLs of the License Nodes. Without URLs, people carry reports and replies as files.
     urls: Vec<Url>,
     /// The key that signs reports. `former_identity` signs them, too, because the vendor may not
     /// know the newer key yet.
@@ -81,7 +87,7 @@ impl Enrollment {
         &self.urls
     }
 
-    /// Whether the vendor has still to answer the enrolment's activation code.
+    /// Whether the vendor has yet to answer the activation code.
     #[must_use]
     pub fn is_pending(&self) -> bool {
         self.code.is_some()
@@ -101,8 +107,10 @@ impl Enrollment {
     /// The key that the next report announces. If the activation code is new, that is the current
     /// key, because the vendor trusts the key that signed the report.
     fn identity_to_announce(&self) -> PublicKey {
-        let next = self.next_identity.filter(|_| !self.is_pending());
-        next.map_or(self.identity(), public_key_of)
+        match self.next_identity {
+            Some(next) if !self.is_pending() => public_key_of(next),
+            Some(_) | None => self.identity(),
+        }
     }
 
     /// The keys that sign a report.
@@ -111,8 +119,8 @@ impl Enrollment {
         secrets.into_iter().flatten().map(|secret| SigningKey::from_bytes(&secret.0)).collect()
     }
 
-    /// Takes the announced key into use, because the vendor has accepted the report. Returns
-    /// whether the cluster has another key than before.
+    /// Switches to the announced key, because the vendor has accepted the report. Returns whether
+    /// the key has changed.
     fn rotate_identity(&mut self, announced: PublicKey) -> bool {
         let next = self.next_identity.take_if(|next| public_key_of(*next) == announced);
         if let Some(next) = next {
@@ -132,7 +140,7 @@ impl VendorState {
         self.enrollment.as_ref()
     }
 
-    /// The vendor's key set, if the cluster has received one since it was founded.
+    /// The vendor's key set, if the cluster has received one since its bootstrap.
     #[must_use]
     pub fn keys(&self) -> Option<&KeySet> {
         self.keys.as_ref()
@@ -165,12 +173,14 @@ impl VendorState {
     /// Whether `self` may be a later state than `before`: no number is lower, and a report with the
     /// same number has the same content.
     pub(super) fn is_valid_successor_of(&self, before: &Self) -> bool {
-        let version = |cloud: &Self| cloud.keys.as_ref().map_or(0, |keys| keys.version);
-        let is_same = match (self.pending_report(), before.pending_report()) {
-            (Some(now), Some(was)) => now.seq > was.seq || now == was,
+        let keys_version = |state: &Self| state.keys.as_ref().map_or(0, |keys| keys.version);
+        let is_report_valid = match (self.pending_report(), before.pending_report()) {
+            (Some(new), Some(old)) => new.seq > old.seq || new == old,
             (None, _) | (_, None) => true,
         };
-        is_same && self.last_seq() >= before.last_seq() && version(self) >= version(before)
+        is_report_valid
+            && self.last_seq() >= before.last_seq()
+            && keys_version(self) >= keys_version(before)
     }
 
     /// When the vendor last answered a report, on the ledger's clock.
@@ -191,23 +201,23 @@ impl Ledger {
     pub fn entitlement_signers(&self) -> Vec<[u8; 32]> {
         match &self.cloud.keys {
             Some(keys) => keys.signers(KeyUse::Entitlement),
-            None => {
-                self.bootstrap_config.as_ref().map_or_else(Vec::new, |it| it.trusted_keys.clone())
-            }
+            None => self.bootstrap_keys(),
         }
     }
 
     /// The vendor's keys that key sets may be signed with.
     #[must_use]
     pub fn root_keys(&self) -> Vec<[u8; 32]> {
-        let named = self.cloud.keys.as_ref().map(|keys| keys.roots.as_slice()).unwrap_or_default();
-        if named.is_empty() {
-            return self
-                .bootstrap_config
-                .as_ref()
-                .map_or_else(Vec::new, |it| it.trusted_keys.clone());
+        let roots = self.cloud.keys.as_ref().map(|keys| keys.roots.as_slice()).unwrap_or_default();
+        if roots.is_empty() {
+            return self.bootstrap_keys();
         }
-        named.iter().map(|root| root.0).collect()
+        roots.iter().map(|root| root.0).collect()
+    }
+
+    /// The vendor's keys that the cluster was bootstrapped with.
+    fn bootstrap_keys(&self) -> Vec<[u8; 32]> {
+        self.bootstrap_config.as_ref().map_or_else(Vec::new, |config| config.trusted_keys.clone())
     }
 
     pub(super) fn apply_cloud(&mut self, command: &CloudCommand) -> Result<(), CloudRefusal> {
@@ -233,6 +243,7 @@ impl Ledger {
                 self.apply_reply(reply, *parser, *next_series)
             }
             CloudCommand::RecordFailures { failures } => {
+                // Refuses the command if the cluster is not enrolled.
                 self.enrollment_mut()?;
                 if let Some(failure) = failures.first() {
                     self.record_failed_attempt(failure.node);
@@ -244,7 +255,7 @@ impl Ledger {
         }
     }
 
-    /// Replaces the enrolment by a new one, which the vendor has still to accept.
+    /// Replaces the enrollment by a new one, which the vendor has yet to accept.
     fn enroll(
         &mut self,
         urls: &[Url],
@@ -253,14 +264,15 @@ impl Ledger {
     ) -> Result<(), CloudRefusal> {
         check_url_count(urls)?;
         self.cloud.attempts = FailedAttemptTimes::default();
-        let same = self.cloud.enrollment.as_mut().filter(|it| it.code == Some(code));
-        if let Some(enrolment) = same {
+        if let Some(enrollment) = &mut self.cloud.enrollment
+            && enrollment.code == Some(code)
+        {
             // With the same code, the operator only corrects a URL. The identity stays, because the
             // vendor may have received the first report, though its answer was lost.
-            enrolment.urls = urls.to_vec();
+            enrollment.urls = urls.to_vec();
             return Ok(());
         }
-        let enrolment = Enrollment {
+        let enrollment = Enrollment {
             urls: urls.to_vec(),
             identity,
             former_identity: None,
@@ -268,13 +280,15 @@ impl Ledger {
             code: Some(code),
             is_retired: false,
         };
-        // If the vendor refuses the new code, the former enrolment is in force again. A former one
-        // whose own code was never accepted, such as a mistyped one, is not kept for that.
-        let former = self.cloud.enrollment.replace(enrolment).filter(|it| !it.is_pending());
-        if let Some(former) = former {
-            self.cloud.previous_enrollment = Some(Box::new(former));
+        // If the vendor refuses the new code, the previous enrollment is in force again. One whose
+        // own code was never accepted, such as a mistyped one, is not stored for that.
+        let previous = self.cloud.enrollment.replace(enrollment);
+        if let Some(previous) = previous
+            && !previous.is_pending()
+        {
+            self.cloud.previous_enrollment = Some(Box::new(previous));
         }
-        // The report in progress was signed with another identity, and may be for another vendor.
+        // The pending report was signed with another identity, and may be for another vendor.
         self.cloud.reports.pending_report = None;
         self.record_event(EventKind::Cloud(CloudEvent::CodeEntered));
         Ok(())
@@ -296,7 +310,7 @@ impl Ledger {
     /// The key set in `envelope`, if it is valid and newer than the current one.
     ///
     /// # Errors
-    /// Why not.
+    /// The key set is invalid or not newer, or this software doesn't have the parser.
     pub fn verify_newer_keys(&self, envelope: &[u8], parser: u32) -> Result<KeySet, CloudRefusal> {
         check_parser_supported(parser).map_err(|reason| CloudRefusal::Keys { reason })?;
         let current = self.cloud.keys.as_ref().map_or(0, |keys| keys.version);
@@ -314,7 +328,8 @@ impl Ledger {
 
     /// Adds an exchange to the history that people see.
     fn record_exchange(&mut self, outcome: ExchangeOutcome) {
-        let (number, wall_ms) = (self.version(), self.events.wall_ms);
+        let number = self.version();
+        let wall_ms = self.events.wall_ms;
         let seq = self.cloud.reports.last_seq;
         let exchanges = &mut self.cloud.reports.exchanges;
         exchanges.push_back(ExchangeRecord { number, wall_ms, seq, outcome });

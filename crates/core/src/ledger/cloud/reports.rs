@@ -1,8 +1,13 @@
-//! What a report says, what follows from the vendor's reply, and the form in which both are sent,
-//! over the network or as files.
+//! Usage reports to the software vendor, and the vendor's replies, in the ledger (the Raft state
+//! machine). At most one report is pending at a time, and goes through these steps:
 //!
-//! For each total of counted usage, the ledger also keeps how much of it the vendor has
-//! acknowledged. A report contains only those totals that have risen since then. It contains their
+//! 1. [`Ledger::next_report_command`] builds it, and `prepare_report` applies that command.
+//! 2. [`Ledger::sealed_report`] signs and encrypts it, to be sent over the network or as a file.
+//! 3. [`Ledger::apply_reply_command`] decrypts the reply, and `apply_reply` applies that command.
+//!    A reply may bring new keys, or a new *entitlement*: the vendor's signed list of licenses.
+//!
+//! Reports are idempotent. For each usage total, the ledger also stores how much of it the vendor
+//! has acknowledged. A report contains only the totals that have risen since then, with their
 //! current values, not the difference. So a lost report costs nothing, and one that arrives twice
 //! counts once.
 
@@ -18,7 +23,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::attempts::FailedAttemptTimes;
 use super::command::{CloudCommand, CloudEvent, CloudRefusal, FailedAttempt};
-use super::rows::{SelectedRows, billed_rows, reduced_row_limit};
+use super::rows::{ReportBacklog, SelectedRows, billed_rows, reduced_row_limit};
 use super::{Enrollment, check_parser_supported};
 use crate::entitlement::Date;
 use crate::id::{FeatureId, NodeId, Secret};
@@ -28,7 +33,7 @@ use crate::ledger::{Ledger, Level, NodeRecord};
 use crate::limits::{REPORT_BYTES_MAX, REPORT_ROWS_MAX, REPORTED_ENTITLEMENT_BYTES_MAX, SETS_MAX};
 use crate::usage::{CounterValues, Series};
 
-/// The most nodes in a report.
+/// A report lists at most this many nodes.
 const MAX_NODES_PER_REPORT: usize = 200;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,15 +45,15 @@ pub(super) struct ReportingState {
     pub(super) pending_report: Option<PendingReport>,
     /// If the last report had no room for all rows, the next one begins with this feature.
     pub(super) next_row: Option<FeatureId>,
-    /// The last report had no room for all finished days, or for all usage of earlier series. From format
-    /// level 2 on.
+    /// The last report had no room for all finished days, or for all usage of earlier series. From
+    /// format level 2 on.
     #[serde(rename = "has_rest", default, skip_serializing_if = "is_default")]
     has_backlog: bool,
-    /// The vendor has lost reports, and the next one shows it the entitlement in force. From format
+    /// The vendor has lost reports, so the next one includes the entitlement in force. From format
     /// level 2 on.
     #[serde(default, skip_serializing_if = "is_default")]
     shows_entitlement: bool,
-    /// The most rows in a report, if a proxy has refused a longer one. It is forgotten when the vendor
+    /// The row limit of reports, if a proxy has refused a longer one. It is lifted when the vendor
     /// has all usage. From format level 2 on.
     #[serde(default, skip_serializing_if = "is_default")]
     rows_max: Option<usize>,
@@ -67,14 +72,14 @@ pub struct PendingReport {
     pub seq: u64,
     /// The content of the report. The signature is over exactly these bytes.
     pub body: Vec<u8>,
-    /// Random bytes from which the key for the encrypted reply is made.
+    /// Random bytes from which the key for the encrypted reply is derived.
     pub(super) reply_seed: Secret,
-    /// When the content was fixed, on the ledger's clock.
+    /// When the content was committed, on the ledger's clock.
     #[serde(rename = "cut_ms")]
     pub prepared_ms: u64,
 }
 
-/// What came of a report, or of an attempt to send it.
+/// The result of a report, or of an attempt to send it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExchangeRecord {
     /// The ledger's version when this was recorded.
@@ -93,7 +98,7 @@ pub enum ExchangeOutcome {
     Failed(Vec<FailedAttempt>),
 }
 
-/// Random bytes that a node has made for a report.
+/// Random bytes for a report. The caller generates them, because the ledger is deterministic.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReportSeed(pub [u8; 32]);
 
@@ -105,41 +110,47 @@ impl PendingReport {
 }
 
 impl ReportingState {
-    /// The next report is made when it is due, even if the last one had no room for all usage.
+    /// Makes the next report wait until it is due, even if the last one had no room for all usage.
     fn defer_backlog(&mut self) {
-        (self.next_row, self.has_backlog) = (None, false);
+        self.next_row = None;
+        self.has_backlog = false;
     }
 }
 
 impl Ledger {
     /// What the next report would say, whether the cluster is enrolled or not.
     #[must_use]
-    pub fn next_report(&self, drawn: ReportSeed) -> Report {
+    pub fn next_report(&self, seed: ReportSeed) -> Report {
         let ReportingState { next_row, rows_max, shows_entitlement, .. } = &self.cloud.reports;
         let rows_max = rows_max.unwrap_or(REPORT_ROWS_MAX);
-        let entitlement = self.installed_entitlement().filter(|_| *shows_entitlement);
-        let entitlement = entitlement.and_then(|it| String::from_utf8(it.envelope.clone()).ok());
-        let entitlement = entitlement.filter(|it| it.len() <= REPORTED_ENTITLEMENT_BYTES_MAX);
-        Report { entitlement, ..self.build_report(drawn, next_row.as_ref(), rows_max) }
+        let entitlement = if *shows_entitlement { self.entitlement_for_report() } else { None };
+        Report { entitlement, ..self.build_report(seed, next_row.as_ref(), rows_max) }
     }
 
-    /// A report without an entitlement, and with at most `rows_max` rows of usage, from feature `first` on.
+    /// The signed entitlement in force as text, if a report has room for it.
+    fn entitlement_for_report(&self) -> Option<String> {
+        let text = String::from_utf8(self.installed_entitlement()?.envelope.clone()).ok()?;
+        (text.len() <= REPORTED_ENTITLEMENT_BYTES_MAX).then_some(text)
+    }
+
+    /// A report without an entitlement, and with at most `rows_max` rows of usage. Its totals begin
+    /// with `first_feature`.
     fn build_report(
         &self,
         ReportSeed(seed): ReportSeed,
-        first: Option<&FeatureId>,
+        first_feature: Option<&FeatureId>,
         rows_max: usize,
     ) -> Report {
-        let enrolment = self.cloud.enrollment.as_ref();
-        let SelectedRows { earlier, usage, days } = self.select_rows(first, rows_max);
+        let enrollment = self.cloud.enrollment.as_ref();
+        let SelectedRows { earlier, usage, days } = self.select_rows(first_feature, rows_max);
         Report {
             format: Report::FORMAT,
-            cluster: self.bootstrap_config().map(|founding| founding.cluster).unwrap_or_default(),
+            cluster: self.bootstrap_config().map(|config| config.cluster).unwrap_or_default(),
             series: self.usage().totals.series,
             seq: self.cloud.reports.last_seq + 1,
             replaces: 0,
             reply_key: DecryptionKey::from_seed(&seed).public(),
-            identity: enrolment.map_or(PublicKey([0; 32]), Enrollment::identity_to_announce),
+            identity: enrollment.map_or(PublicKey([0; 32]), Enrollment::identity_to_announce),
             serial: self.entitlement_serial().unwrap_or(0),
             keys: self.cloud.keys.as_ref().map_or(0, |keys| keys.version),
             reads: SupportedFormats {
@@ -149,34 +160,31 @@ impl Ledger {
             from: self.cloud.reports.accepted_on,
             to: self.today(),
             test: self.day_ms() != super::DAY_MS,
-            retired: enrolment.is_some_and(Enrollment::is_retired),
+            retired: enrollment.is_some_and(Enrollment::is_retired),
             nodes: self.shuffled_machines(&seed),
             usage,
             backup: self.backup_uses().take(SETS_MAX).collect(),
             earlier,
             days,
             entitlement: None,
-            code: enrolment.and_then(|enrolment| enrolment.code),
+            code: enrollment.and_then(|enrollment| enrollment.code),
         }
     }
 
     /// The machines of the nodes that may grant licenses. Their order is random, so that it reveals
     /// nothing.
     fn shuffled_machines(&self, seed: &[u8; 32]) -> Vec<ReportedNode> {
-        let lends = |node: &NodeRecord| node.lease.as_ref().is_some_and(|lease| lease.live);
-        let nodes = self.nodes().filter(|(_, node)| lends(node));
-        let mut machines: Vec<([u8; 32], ReportedNode)> = nodes
-            .filter_map(|(NodeId(id), node)| {
-                let place = Sha256::new().chain_update(seed).chain_update(id.to_be_bytes());
-                let announced = node.announced.as_ref()?;
-                let version = String::from(announced.build.clone()).into();
-                Some((
-                    place.finalize().into(),
-                    ReportedNode { version, host: announced.host.clone() },
-                ))
-            })
-            .collect();
-        machines.sort_by_key(|(place, _)| *place);
+        let has_live_lease =
+            |node: &NodeRecord| node.lease.as_ref().is_some_and(|lease| lease.live);
+        let mut machines: Vec<([u8; 32], ReportedNode)> = Vec::new();
+        for (NodeId(id), node) in self.nodes().filter(|(_, node)| has_live_lease(node)) {
+            let Some(announced) = &node.announced else { continue };
+            // Sorting by a hash of the random seed and the id shuffles the list.
+            let hash = Sha256::new().chain_update(seed).chain_update(id.to_be_bytes()).finalize();
+            let version = String::from(announced.build.clone()).into();
+            machines.push((hash.into(), ReportedNode { version, host: announced.host.clone() }));
+        }
+        machines.sort_by_key(|(hash, _)| *hash);
         machines.into_iter().take(MAX_NODES_PER_REPORT).map(|(_, machine)| machine).collect()
     }
 
@@ -195,55 +203,63 @@ impl Ledger {
         self.cloud.reports.next_row.is_some() || self.cloud.reports.has_backlog
     }
 
-    /// Makes `body` the content of report `seq`, which is in progress from now on. It may replace a
-    /// longer report that is in progress. That one may have arrived all the same, so its number is not
-    /// used again.
+    /// Makes `body` the pending report, with number `seq`. It may replace a longer pending report.
+    /// That one may have arrived anyway, so its number is not used again.
     pub(super) fn prepare_report(
         &mut self,
         seq: u64,
         body: &[u8],
         reply_seed: Secret,
     ) -> Result<(), CloudRefusal> {
-        let enrolment = self.enrollment_mut()?;
-        let announced = (enrolment.identity_to_announce(), enrolment.code);
+        let enrollment = self.enrollment_mut()?;
+        let expected_identity = enrollment.identity_to_announce();
+        let expected_code = enrollment.code;
         let next = self.cloud.reports.last_seq + 1;
         let replaced = self.cloud.pending_report();
-        let is_shorter =
-            |flight: &PendingReport| self.level >= Level(2) && body.len() < flight.body.len();
-        if seq != next || !replaced.is_none_or(is_shorter) {
+        let may_replace =
+            |pending: &PendingReport| self.level >= Level(2) && body.len() < pending.body.len();
+        if seq != next || !replaced.is_none_or(may_replace) {
             return Err(CloudRefusal::OutOfSequence { next });
         }
-        let report = Report::decode_payload(body).ok().filter(|_| body.len() <= REPORT_BYTES_MAX);
-        let report = report.filter(|it| it.seq == seq).ok_or(CloudRefusal::Malformed)?;
-        if (report.identity, report.code) != announced {
+        let report = Report::decode_payload(body).map_err(|_| CloudRefusal::Malformed)?;
+        if body.len() > REPORT_BYTES_MAX || report.seq != seq {
+            return Err(CloudRefusal::Malformed);
+        }
+        // An operator may have entered another code or key since the report was built.
+        if report.identity != expected_identity || report.code != expected_code {
             return Err(CloudRefusal::OutdatedIdentity);
         }
-        let replaced = replaced.and_then(PendingReport::parse);
-        let rows_max =
-            replaced.map(|it| reduced_row_limit(it.row_count())).or(self.cloud.reports.rows_max);
-        let (next_row, has_rest) = self.backlog_after(&report, rows_max);
-        let cut_ms = self.clock_ms;
+        // A proxy has refused the replaced report, so the following reports stay shorter, too.
+        let rows_max = match replaced.and_then(PendingReport::parse) {
+            Some(too_long) => Some(reduced_row_limit(too_long.row_count())),
+            None => self.cloud.reports.rows_max,
+        };
+        let ReportBacklog { next_feature, has_other_rows } = self.backlog_after(&report, rows_max);
+        let prepared_ms = self.clock_ms;
         let reports = &mut self.cloud.reports;
-        (reports.next_row, reports.has_backlog) = (next_row, has_rest);
-        (reports.last_seq, reports.exchange_requested_at, reports.rows_max) = (seq, None, rows_max);
+        reports.next_row = next_feature;
+        reports.has_backlog = has_other_rows;
+        reports.last_seq = seq;
+        reports.exchange_requested_at = None;
+        reports.rows_max = rows_max;
         reports.pending_report =
-            Some(PendingReport { seq, body: body.to_vec(), reply_seed, prepared_ms: cut_ms });
+            Some(PendingReport { seq, body: body.to_vec(), reply_seed, prepared_ms });
         Ok(())
     }
 
-    /// Verifies the vendor's reply to the report in progress, and does what the reply says.
+    /// Verifies the vendor's reply to the pending report, and acts on its verdict.
     pub(super) fn apply_reply(
         &mut self,
         envelope: &[u8],
         parser: u32,
         next_series: Series,
     ) -> Result<(), CloudRefusal> {
-        let flight = self.cloud.pending_report().ok_or(CloudRefusal::NoPendingReport)?;
+        let pending = self.cloud.pending_report().ok_or(CloudRefusal::NoPendingReport)?;
         check_parser_supported(parser).map_err(|reason| CloudRefusal::Reply { reason })?;
         let reply = self
-            .verify_reply(flight, envelope)
+            .verify_reply(pending, envelope)
             .map_err(|error| CloudRefusal::Reply { reason: error.to_string() })?;
-        let report = flight.parse().ok_or(CloudRefusal::Malformed)?;
+        let report = pending.parse().ok_or(CloudRefusal::Malformed)?;
         self.cloud.reports.pending_report = None;
         self.cloud.reports.last_reply_ms = Some(self.clock_ms);
         self.cloud.attempts = FailedAttemptTimes::default();
@@ -251,31 +267,35 @@ impl Ledger {
         if self.level >= Level(2)
             && !matches!(reply.verdict, ReportVerdict::Accepted | ReportVerdict::Fork)
         {
-            // The vendor does not want the rest, either.
+            // The vendor has rejected this report, so sending the rest at once is pointless.
             self.cloud.reports.defer_backlog();
         }
         match reply.verdict {
             ReportVerdict::Accepted => self.apply_accepted_reply(&report, &reply, parser),
+            // Two clusters continue from the same state, so this one begins new usage totals.
             ReportVerdict::Fork => {
                 self.apply_accepted_reply(&report, &reply, parser);
                 self.usage.begin_series(next_series, self.level);
             }
             ReportVerdict::Retired => {
-                if let Some(enrolment) = &mut self.cloud.enrollment {
-                    enrolment.is_retired = true;
+                if let Some(enrollment) = &mut self.cloud.enrollment {
+                    enrollment.is_retired = true;
                 }
             }
             ReportVerdict::ActivationRefused => {
-                self.cloud.enrollment = self.cloud.previous_enrollment.take().map(|former| *former);
+                let previous = self.cloud.previous_enrollment.take();
+                self.cloud.enrollment = previous.map(|boxed| *boxed);
             }
         }
         Ok(())
     }
 
-    /// Applies a reply by which the vendor has accepted the report. The log decides by which
-    /// rules its documents are read, so that every version of the software gets the same ledger.
+    /// Applies a reply by which the vendor has accepted the report. The log decides which parsers
+    /// read its documents, so that every version of the software gets the same ledger.
     fn apply_accepted_reply(&mut self, report: &Report, reply: &VendorReply, parser: u32) {
         self.mark_acknowledged(report);
+        // License Nodes of version 0.1 mistake replaced reports for lost ones. After a replacement,
+        // `has_forgotten` counts only if the License Node is newer than that.
         let has_forgotten = reply.has_forgotten && (report.replaces == 0 || reply.knows_replaced);
         if has_forgotten {
             self.usage.reset_acknowledged();
@@ -285,15 +305,15 @@ impl Ledger {
         if !self.has_report_backlog() {
             self.cloud.reports.rows_max = None;
         }
-        if let Some(enrolment) = &mut self.cloud.enrollment {
-            let was_new = enrolment.code.take().is_some();
-            let has_changed = enrolment.rotate_identity(report.identity);
-            let identity = enrolment.identity();
-            if was_new {
+        if let Some(enrollment) = &mut self.cloud.enrollment {
+            let was_pending = enrollment.code.take().is_some();
+            let has_rotated = enrollment.rotate_identity(report.identity);
+            let identity = enrollment.identity();
+            if was_pending {
                 self.cloud.previous_enrollment = None;
                 self.record_event(EventKind::Cloud(CloudEvent::Enrolled));
             }
-            if has_changed {
+            if has_rotated {
                 self.record_event(EventKind::Cloud(CloudEvent::IdentityChanged { identity }));
             }
         }
@@ -318,7 +338,7 @@ impl Ledger {
         }
     }
 
-    /// Notes the usage in the report as acknowledged.
+    /// Marks the usage in the report as acknowledged.
     fn mark_acknowledged(&mut self, report: &Report) {
         if let Some(totals) = self.usage.totals_mut(report.series) {
             for reported in &report.days {
@@ -333,12 +353,9 @@ impl Ledger {
             let Some(totals) = self.usage.totals_mut(series) else { continue };
             // A row contains totals. Only what exceeds the acknowledged counts is added.
             for row in rows {
-                let known = totals.acknowledged.get(&row.feature, row.kind);
-                totals.acknowledged.add(
-                    &row.feature,
-                    row.kind,
-                    &CounterValues::from(row).saturating_sub(&known),
-                );
+                let acknowledged = totals.acknowledged.get(&row.feature, row.kind);
+                let increase = CounterValues::from(row).saturating_sub(&acknowledged);
+                totals.acknowledged.add(&row.feature, row.kind, &increase);
             }
         }
     }
@@ -352,7 +369,7 @@ pub struct SealedReport {
 }
 
 impl Ledger {
-    /// The command that fixes what the next report says.
+    /// The command that commits the content of the next report.
     #[must_use]
     pub fn next_report_command(&self, ReportSeed(seed): ReportSeed) -> CloudCommand {
         let report = self.next_report(ReportSeed(seed));
@@ -363,71 +380,76 @@ impl Ledger {
         }
     }
 
-    /// The command that replaces the report in progress by a shorter one, because a proxy has refused
-    /// it as too long. `None` if it is as short as possible.
+    /// The command that replaces the pending report by a shorter one, because a proxy has refused
+    /// it as too long. `None` if it is as short as possible, or the format level is below 2.
     #[must_use]
     pub fn shorter_report_command(&self, ReportSeed(seed): ReportSeed) -> Option<CloudCommand> {
-        let flight = self.cloud.pending_report().filter(|_| self.level >= Level(2))?;
-        let refused = flight.parse()?;
-        let first = refused.usage.first().map(|row| &row.feature);
-        let report =
-            self.build_report(ReportSeed(seed), first, reduced_row_limit(refused.row_count()));
+        if self.level < Level(2) {
+            return None;
+        }
+        let pending = self.cloud.pending_report()?;
+        let refused = pending.parse()?;
+        let first_feature = refused.usage.first().map(|row| &row.feature);
+        let rows_max = reduced_row_limit(refused.row_count());
+        let report = self.build_report(ReportSeed(seed), first_feature, rows_max);
         let report = Report { replaces: refused.replaces + 1, ..report };
-        let (seq, body) = (report.seq, report.payload());
-        let is_shorter = body.len() < flight.body.len();
+        let seq = report.seq;
+        let body = report.payload();
+        let is_shorter = body.len() < pending.body.len();
         is_shorter.then_some(CloudCommand::PrepareReport { seq, body, reply_seed: Secret(seed) })
     }
 
-    /// The report in progress, signed, and encrypted for the vendor. The bytes differ each time,
-    /// but the content does not.
+    /// The pending report, signed, and encrypted for the vendor. The bytes differ each time, but
+    /// the content does not.
     ///
     /// # Errors
-    /// No report is under way, or the vendor's key is not known.
+    /// The cluster is not enrolled, no report is pending, or the vendor's key is not known.
     pub fn sealed_report(
         &self,
         ReportSeed(random): ReportSeed,
     ) -> Result<SealedReport, CloudRefusal> {
-        let enrolment = self.cloud.enrollment().ok_or(CloudRefusal::NotEnrolled)?;
+        let enrollment = self.cloud.enrollment().ok_or(CloudRefusal::NotEnrolled)?;
         let PendingReport { seq, body, .. } =
             self.cloud.pending_report().ok_or(CloudRefusal::NoPendingReport)?;
-        let to = self.cloud.keys().and_then(|keys| keys.exchange_key());
-        let to = to.ok_or_else(|| CloudRefusal::Keys {
+        let vendor_key = self.cloud.keys().and_then(|keys| keys.exchange_key());
+        let vendor_key = vendor_key.ok_or_else(|| CloudRefusal::Keys {
             reason:
                 "the vendor's keys are not known yet: run `leasehold cloud keys` with the key file, \
                      or wait until a License Node is reached"
                     .to_owned(),
         })?;
-        let envelope = Report::sign(body, &enrolment.signing_keys());
-        let sealed = seal(SealedMessageKind::Report, &envelope, &to, random);
+        let envelope = Report::sign(body, &enrollment.signing_keys());
+        let sealed = seal(SealedMessageKind::Report, &envelope, &vendor_key, random);
         let bytes = sealed.map_err(|error| CloudRefusal::Keys { reason: error.to_string() })?;
         Ok(SealedReport { seq: *seq, bytes })
     }
 
-    /// The command that applies `sealed`, the vendor's encrypted reply to the report in progress.
+    /// The command that applies `sealed`, the vendor's encrypted reply to the pending report.
     ///
     /// # Errors
-    /// No report is under way, or this is no valid reply to it.
+    /// No report is pending, or this is no valid reply to it.
     pub fn apply_reply_command(
         &self,
         sealed: &[u8],
         next_series: Series,
     ) -> Result<CloudCommand, CloudRefusal> {
-        let flight = self.cloud.pending_report().ok_or(CloudRefusal::NoPendingReport)?;
+        let pending = self.cloud.pending_report().ok_or(CloudRefusal::NoPendingReport)?;
         let refused = |reason: String| CloudRefusal::Reply { reason };
-        let message = SealedMessageKind::Reply(Report::digest(&flight.body));
-        let reply = DecryptionKey::from_seed(&flight.reply_seed.0).open(message, sealed);
+        let message = SealedMessageKind::Reply(Report::digest(&pending.body));
+        let reply = DecryptionKey::from_seed(&pending.reply_seed.0).open(message, sealed);
         let reply = reply.map_err(|error| refused(error.to_string()))?;
-        self.verify_reply(flight, &reply).map_err(|error| refused(error.to_string()))?;
+        self.verify_reply(pending, &reply).map_err(|error| refused(error.to_string()))?;
         Ok(CloudCommand::ApplyReply { reply, parser: self.exchange_parser(), next_series })
     }
 
+    /// Checks that the vendor has signed the reply, for this cluster and for exactly this report.
     pub(super) fn verify_reply(
         &self,
-        flight: &PendingReport,
+        pending: &PendingReport,
         envelope: &[u8],
     ) -> Result<VendorReply, ReplyError> {
-        let signers = self.cloud.keys().map_or_else(Vec::new, |it| it.signers(KeyUse::Reply));
-        let cluster = self.bootstrap_config().map(|founding| founding.cluster).unwrap_or_default();
-        VendorReply::open(envelope, &signers, cluster, Report::digest(&flight.body))
+        let signers = self.cloud.keys().map_or_else(Vec::new, |keys| keys.signers(KeyUse::Reply));
+        let cluster = self.bootstrap_config().map(|config| config.cluster).unwrap_or_default();
+        VendorReply::open(envelope, &signers, cluster, Report::digest(&pending.body))
     }
 }

@@ -1,9 +1,11 @@
-//! Which usage a report contains if there is not room for all of it.
+//! Pagination of usage reports to the vendor: selects the rows that fit into one report, and finds
+//! out what is left for the next one, which is made at once. `reports.rs` calls this file.
 //!
-//! The totals come first, because the vendor bills them. Days follow, for people who want to know
-//! when something was used. Each report has room for at least one finished day, so that a cluster
-//! with very many features reports its days, too. What has no room follows in the next report, which
-//! is made at once.
+//! A *row* is the counters of one feature in one kind of license set. Only rows that the vendor has
+//! not acknowledged are sent. The running totals come first, because the vendor bills them: those
+//! of earlier *series* (from before a restore or a fork of the cluster), then the current ones.
+//! Daily breakdowns follow, for people who want to know when something was used. Each report has
+//! room for at least one finished day, so that a cluster with very many features reports days, too.
 
 use leasehold_types::exchange::{EarlierSeries, Report, ReportedDay, ReportedUse};
 
@@ -23,68 +25,90 @@ pub(super) fn reduced_row_limit(rows: usize) -> usize {
 
 /// The usage in one report.
 pub(super) struct SelectedRows {
+    /// Totals of earlier series.
     pub(super) earlier: Vec<EarlierSeries>,
+    /// Totals of the current series.
     pub(super) usage: Vec<ReportedUse>,
     pub(super) days: Vec<ReportedDay>,
 }
 
+/// What a report leaves for the next one.
+#[derive(Default)]
+pub(super) struct ReportBacklog {
+    /// The feature at which the totals of the current series continue.
+    pub(super) next_feature: Option<FeatureId>,
+    /// Whether finished days, or totals of earlier series, are left.
+    pub(super) has_other_rows: bool,
+}
+
 impl Ledger {
-    /// Selects at most `rows_max` rows of the usage that the vendor has not acknowledged. The totals
-    /// begin with feature `first`.
-    pub(super) fn select_rows(&self, first: Option<&FeatureId>, rows_max: usize) -> SelectedRows {
-        let today = self.today();
+    /// Selects at most `rows_max` rows of the usage that the vendor has not acknowledged. The
+    /// totals begin with `first_feature`.
+    ///
+    /// For example, with a limit of 100 rows, an oldest finished day of 30 rows, and 20 rows of
+    /// earlier series, there is room for 50 current totals. If there are only 35, then 45 rows are
+    /// left for days.
+    pub(super) fn select_rows(
+        &self,
+        first_feature: Option<&FeatureId>,
+        rows_max: usize,
+    ) -> SelectedRows {
         let totals = &self.usage().totals;
-        let of_first_day =
-            finished_days(totals, today, rows_max).next().map_or(0, |it| it.usage.len());
-        let mut room = rows_max - of_first_day;
+        let first_day = finished_days(totals, self.today(), rows_max).next();
+        let reserved_for_day = first_day.map_or(0, |day| day.usage.len());
+        let mut rows_left = rows_max - reserved_for_day;
+
         let earlier = self.usage().earlier.iter().map(|totals| {
-            let usage: Vec<ReportedUse> = unreported_rows(totals).take(room).collect();
-            room -= usage.len();
+            let usage: Vec<ReportedUse> = unreported_rows(totals).take(rows_left).collect();
+            rows_left -= usage.len();
             EarlierSeries { series: totals.series, usage }
         });
         let earlier = truncate_earlier_series(earlier.collect());
-        let is_next = |row: &ReportedUse| first.is_none_or(|first| row.feature >= *first);
-        let usage: Vec<ReportedUse> = unreported_rows(totals).filter(is_next).take(room).collect();
-        room = room - usage.len() + of_first_day;
-        let mut days: Vec<ReportedDay> = unreported_days(totals).collect();
-        days.retain(|day| {
-            let rest = room.checked_sub(day.usage.len());
-            room = rest.unwrap_or(room);
-            rest.is_some()
-        });
+
+        let usage: Vec<ReportedUse> = unreported_rows(totals)
+            .filter(|row| first_feature.is_none_or(|first| row.feature >= *first))
+            .take(rows_left)
+            .collect();
+        rows_left = rows_left - usage.len() + reserved_for_day;
+
+        // A day is reported whole or not at all.
+        let mut days = Vec::new();
+        for day in unreported_days(totals) {
+            if day.usage.len() <= rows_left {
+                rows_left -= day.usage.len();
+                days.push(day);
+            }
+        }
         SelectedRows { earlier, usage, days }
     }
 
-    /// What a report leaves for the next one: the first feature of the current series, and whether there is
-    /// more.
-    pub(super) fn backlog_after(
-        &self,
-        report: &Report,
-        rows_max: Option<usize>,
-    ) -> (Option<FeatureId>, bool) {
-        let last = report.usage.last();
+    /// The unacknowledged usage that `report` had no room for.
+    pub(super) fn backlog_after(&self, report: &Report, rows_max: Option<usize>) -> ReportBacklog {
+        let last_row = report.usage.last();
+        // Format level 1 assumes a backlog whenever a report is full, and resumes at its last row.
         if self.level < Level(2) {
             let is_full = report.row_count() >= REPORT_ROWS_MAX;
-            return (last.filter(|_| is_full).map(|last| last.feature.clone()), false);
+            let next_feature = if is_full { last_row.map(|row| row.feature.clone()) } else { None };
+            return ReportBacklog { next_feature, has_other_rows: false };
         }
-        // A limited report has at least so many rows. What a shorter one lacks was counted after it was
-        // made, and can wait until the next one is due.
+        // A report that hit its limit has at least this many rows. What a shorter one is missing
+        // was counted after it was built, and can wait until the next report is due.
         if report.row_count() < MIN_ROW_LIMIT {
-            return (None, false);
+            return ReportBacklog::default();
         }
         let totals = &self.usage().totals;
-        let is_left = |row: &ReportedUse| {
-            last.is_none_or(|last| (&row.feature, row.kind) > (&last.feature, last.kind))
+        let is_after_last_row = |row: &ReportedUse| {
+            last_row.is_none_or(|last| (&row.feature, row.kind) > (&last.feature, last.kind))
         };
-        let next_row = unreported_rows(totals).find(is_left).map(|row| row.feature);
+        let next_feature = unreported_rows(totals).find(is_after_last_row).map(|row| row.feature);
         let mut days = finished_days(totals, report.to, rows_max.unwrap_or(REPORT_ROWS_MAX));
-        let has_days_left = days.any(|day| report.days.iter().all(|it| it.day != day.day));
-        let mut earlier = self.usage().earlier.iter();
-        let has_earlier_left = earlier.any(|totals| {
-            let told = report.earlier.iter().find(|it| it.series == totals.series);
-            unreported_rows(totals).count() > told.map_or(0, |it| it.usage.len())
+        let has_days_left =
+            days.any(|finished| report.days.iter().all(|reported| reported.day != finished.day));
+        let has_earlier_left = self.usage().earlier.iter().any(|totals| {
+            let reported = report.earlier.iter().find(|earlier| earlier.series == totals.series);
+            unreported_rows(totals).count() > reported.map_or(0, |earlier| earlier.usage.len())
         });
-        (next_row, has_days_left || has_earlier_left)
+        ReportBacklog { next_feature, has_other_rows: has_days_left || has_earlier_left }
     }
 }
 
@@ -107,7 +131,8 @@ impl From<&ReportedUse> for CounterValues {
 fn truncate_earlier_series(mut earlier: Vec<EarlierSeries>) -> Vec<EarlierSeries> {
     if earlier.len() > EARLIER_SERIES_MAX {
         let newest = earlier.last().map(|newest| newest.series);
-        earlier.sort_by_key(|it| (Some(it.series) != newest, it.usage.is_empty()));
+        // `false` sorts before `true`.
+        earlier.sort_by_key(|entry| (Some(entry.series) != newest, entry.usage.is_empty()));
         earlier.truncate(EARLIER_SERIES_MAX);
     }
     earlier
@@ -116,8 +141,8 @@ fn truncate_earlier_series(mut earlier: Vec<EarlierSeries>) -> Vec<EarlierSeries
 /// The rows that have risen since the vendor acknowledged them, in the order of their features.
 fn unreported_rows(totals: &SeriesUsageTotals) -> impl Iterator<Item = ReportedUse> {
     let has_risen = |(feature, kind, counts): &(&FeatureId, SetKind, &CounterValues)| {
-        let known = totals.acknowledged.get(feature, *kind);
-        REPORTED_COUNTERS.iter().any(|counter| counts.get(*counter) > known.get(*counter))
+        let acknowledged = totals.acknowledged.get(feature, *kind);
+        REPORTED_COUNTERS.iter().any(|counter| counts.get(*counter) > acknowledged.get(*counter))
     };
     let rows = totals.counted.rows().filter(has_risen);
     rows.map(|(feature, kind, counts)| reported_use(feature, kind, counts))
@@ -125,26 +150,29 @@ fn unreported_rows(totals: &SeriesUsageTotals) -> impl Iterator<Item = ReportedU
 
 /// The days that the vendor has not acknowledged, the oldest first.
 fn unreported_days(totals: &SeriesUsageTotals) -> impl Iterator<Item = ReportedDay> {
-    let open = totals.days.iter().filter(|(_, day)| !day.is_acknowledged);
-    let days = open.map(|(day, of_day)| ReportedDay { day, usage: billed_rows(&of_day.counted) });
-    days.filter(|day| !day.usage.is_empty())
+    totals
+        .days
+        .iter()
+        .filter(|(_, record)| !record.is_acknowledged)
+        .map(|(day, record)| ReportedDay { day, usage: billed_rows(&record.counted) })
+        .filter(|day| !day.usage.is_empty())
 }
 
-/// The unreported days before `today` that fit into a report beside some totals.
+/// The unreported days before `today` that fit into a report and leave room for some totals.
 fn finished_days(
     totals: &SeriesUsageTotals,
     today: Option<Date>,
     rows_max: usize,
 ) -> impl Iterator<Item = ReportedDay> {
-    let room = rows_max.saturating_sub(MIN_ROW_LIMIT);
-    unreported_days(totals).filter(move |day| day.day < today && day.usage.len() <= room)
+    let max_day_rows = rows_max.saturating_sub(MIN_ROW_LIMIT);
+    unreported_days(totals).filter(move |day| day.day < today && day.usage.len() <= max_day_rows)
 }
 
-/// The work in a tally that the vendor bills.
+/// The rows of `counted` that have work which the vendor bills.
 pub(super) fn billed_rows(counted: &UsageCounts) -> Vec<ReportedUse> {
     let rows = counted
         .rows()
-        .filter(|(.., counts)| REPORTED_COUNTERS.iter().any(|it| counts.get(*it) > 0));
+        .filter(|(.., counts)| REPORTED_COUNTERS.iter().any(|counter| counts.get(*counter) > 0));
     rows.map(|(feature, kind, counts)| reported_use(feature, kind, counts)).collect()
 }
 

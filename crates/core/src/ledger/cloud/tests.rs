@@ -1,5 +1,9 @@
-//! The exchange with the vendor: reports, replies, enrolment, and how long the vendor has not
-//! answered. [`StubVendor`] is a small License Node, which the vendor sync's tests and the fuzzer use, too.
+//! Tests of the ledger's exchange with the software vendor: enrollment, usage reports, replies, and
+//! the grace period while the vendor does not answer.
+//!
+//! The tests apply commands to one [`Ledger`], without Raft or a network. [`StubVendor`] plays the
+//! vendor's server (the License Node) with real signatures and encryption, and `run_exchange` takes
+//! one report through all its steps. The tests of `vendor_sync` and the fuzzer use the stub, too.
 
 use leasehold_types::exchange::sealed::{DecryptionKey, SealedMessageKind, seal};
 use leasehold_types::exchange::{
@@ -21,6 +25,7 @@ pub(crate) struct StubVendor {
     pub(crate) verdict: ReportVerdict,
     pub(crate) entitlement: Option<Entitlement>,
     pub(crate) keys: Option<KeySet>,
+    /// Whether the reply says that the vendor has lost earlier reports.
     pub(crate) has_forgotten: bool,
 }
 
@@ -77,8 +82,10 @@ impl StubVendor {
         let mut reply = VendorReply::new(cluster, series, seq, digest, self.verdict);
         reply.has_forgotten = self.has_forgotten;
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
-        reply.entitlement =
-            self.entitlement.as_ref().map(|it| text(it.sign(&signer(ENTITLEMENT_SIGNER))));
+        reply.entitlement = self
+            .entitlement
+            .as_ref()
+            .map(|document| text(document.sign(&signer(ENTITLEMENT_SIGNER))));
         reply.keys = self.keys.as_ref().map(|keys| text(keys.sign(&vendor_key())));
         let envelope = reply.sign(&signer(REPLY_SIGNER));
         seal(SealedMessageKind::Reply(digest), &envelope, &reply_key, [9; 32]).unwrap()
@@ -89,10 +96,10 @@ fn signer(number: u8) -> SigningKey {
     SigningKey::from_bytes(&[number; 32])
 }
 
-/// Enrols the cluster with an activation code and an identity that are both made from `identity`.
+/// Enrolls the cluster with an activation code and an identity that are both made from `identity`.
 pub(crate) fn enroll_command(identity: u8) -> CloudCommand {
-    let (urls, code) =
-        (vec![URL.parse().unwrap()], ActivationCode::from_random_bytes([identity; 15]));
+    let urls = vec![URL.parse().unwrap()];
+    let code = ActivationCode::from_random_bytes([identity; 15]);
     CloudCommand::Enroll { urls, code, identity: Secret([identity; 32]) }
 }
 
@@ -114,7 +121,7 @@ pub(crate) fn enrolled_ledger() -> Ledger {
 
 /// An enrolled cluster that has used each of these features.
 pub(crate) fn ledger_with_usage_of(features: &[String]) -> Ledger {
-    let lines: Vec<(&str, u64)> = features.iter().map(|it| (it.as_str(), 1)).collect();
+    let lines: Vec<(&str, u64)> = features.iter().map(|name| (name.as_str(), 1)).collect();
     let mut ledger = bootstrapped_ledger(&[(1, "east")], vec![production_set("all", &lines)]);
     ledger.level = Level(2);
     apply_ok(&mut ledger, &Command::Cloud(enroll_command(1)));
@@ -125,13 +132,14 @@ pub(crate) fn ledger_with_usage_of(features: &[String]) -> Ledger {
     ledger
 }
 
-/// Makes, sends and settles one report. Returns what the vendor has read.
+/// Prepares one report, sends it, and applies the reply. Returns what the vendor has read.
 fn run_exchange(ledger: &mut Ledger, vendor: &StubVendor) -> Report {
-    let (cut, drawn) = (ledger.next_report_command(ReportSeed([5; 32])), ReportSeed([6; 32]));
-    apply_ok(ledger, &Command::Cloud(cut));
-    let sealed = ledger.sealed_report(drawn).unwrap();
-    let settle = ledger.apply_reply_command(&vendor.reply_to(&sealed.bytes), Series(99)).unwrap();
-    apply_ok(ledger, &Command::Cloud(settle));
+    let prepare = ledger.next_report_command(ReportSeed([5; 32]));
+    apply_ok(ledger, &Command::Cloud(prepare));
+    let sealed = ledger.sealed_report(ReportSeed([6; 32])).unwrap();
+    let apply_reply =
+        ledger.apply_reply_command(&vendor.reply_to(&sealed.bytes), Series(99)).unwrap();
+    apply_ok(ledger, &Command::Cloud(apply_reply));
     StubVendor::decrypt_report(&sealed.bytes)
 }
 
@@ -148,7 +156,7 @@ fn expect_refusal(ledger: &mut Ledger, command: CloudCommand) -> CloudRefusal {
 
 /// How often the event log contains this event.
 fn count_events(ledger: &Ledger, event: &CloudEvent) -> usize {
-    ledger.events().filter(|it| it.kind == EventKind::Cloud(event.clone())).count()
+    ledger.events().filter(|logged| logged.kind == EventKind::Cloud(event.clone())).count()
 }
 
 /// Adds segment `number` of node 1 to the totals: `count` recognitions with `feature`.
@@ -173,17 +181,17 @@ fn usage_is_reported_until_the_vendor_acknowledges_it() {
     assert!(report.code.is_some() && report.nodes.len() == 1 && !report.test);
     add_recognitions(&mut ledger, 2, "asr", 1);
     add_recognitions(&mut ledger, 3, "cpa", 4);
-    let cut = ledger.next_report_command(ReportSeed([7; 32]));
-    apply_ok(&mut ledger, &Command::Cloud(cut));
-    // Usage that arrives while the report is in progress belongs to the next report.
+    let prepare = ledger.next_report_command(ReportSeed([7; 32]));
+    apply_ok(&mut ledger, &Command::Cloud(prepare));
+    // Usage that arrives while a report is pending belongs to the next report.
     add_recognitions(&mut ledger, 4, "cpa", 5);
-    let flight = ledger.cloud().pending_report().unwrap().parse().unwrap();
-    assert_eq!(rows(&flight), [("asr".into(), 1), ("cpa".into(), 7)]);
-    assert_eq!(flight.code, None, "only the first report has the activation code");
+    let pending = ledger.cloud().pending_report().unwrap().parse().unwrap();
+    assert_eq!(rows(&pending), [("asr".into(), 1), ("cpa".into(), 7)]);
+    assert_eq!(pending.code, None, "only the first report has the activation code");
     let sealed = ledger.sealed_report(ReportSeed([8; 32])).unwrap();
-    let settle =
+    let apply_reply =
         ledger.apply_reply_command(&StubVendor::new().reply_to(&sealed.bytes), Series(99)).unwrap();
-    apply_ok(&mut ledger, &Command::Cloud(settle));
+    apply_ok(&mut ledger, &Command::Cloud(apply_reply));
     assert_eq!(rows(&ledger.next_report(ReportSeed::default())), [("cpa".into(), 12)]);
 }
 
@@ -197,40 +205,43 @@ fn each_day_is_reported_until_the_vendor_has_all_of_it() {
         let mut counted = UsageCounts::default();
         let counts = CounterValues::single(UsageCounter::Recognitions, count);
         counted.add(&"cpa".parse().unwrap(), SetKind::Production, &counts);
-        let (series, number) = (ledger.usage().totals.series, numbers.next().unwrap());
+        let series = ledger.usage().totals.series;
+        let number = numbers.next().unwrap();
         let segment = Segment { series, number, counted, day: Some(date(day)) };
         apply_ok(ledger, &Command::AggregateUsage { node: NodeId(1), segment });
     };
     let days = |report: &Report| -> Vec<(String, u64)> {
         let name = |day: Option<Date>| day.map_or("unknown".to_owned(), |day| day.to_string());
-        report.days.iter().map(|it| (name(it.day), it.usage[0].recognitions)).collect()
+        report.days.iter().map(|entry| (name(entry.day), entry.usage[0].recognitions)).collect()
     };
     count_on(&mut ledger, "2026-12-23", 3);
     count_on(&mut ledger, "2026-12-24", 4);
-    // An engine could report this only days later.
+    // An engine reports this days later, so its day is unknown.
     let mut counted = UsageCounts::default();
     counted.add(
         &"cpa".parse().unwrap(),
         SetKind::Production,
         &CounterValues::single(UsageCounter::Recognitions, 5),
     );
-    let (engine, series) = (EngineId([1; 16]), ledger.usage().totals.series);
+    let engine = EngineId([1; 16]);
+    let series = ledger.usage().totals.series;
     let late = EngineReport { engine, number: 1, received_ms: 0, series, counted, day: None };
     apply_ok(&mut ledger, &Command::CountReports { node: NodeId(1), reports: vec![late] });
     let report = run_exchange(&mut ledger, &StubVendor::new());
-    let [eve, christmas] = ["2026-12-23", "2026-12-24"].map(str::to_owned);
-    let all = [("unknown".to_owned(), 5), (eve, 3), (christmas.clone(), 4)];
-    assert_eq!(days(&report), all);
+    let [first_day, second_day] = ["2026-12-23", "2026-12-24"].map(str::to_owned);
+    let expected = [("unknown".to_owned(), 5), (first_day, 3), (second_day.clone(), 4)];
+    assert_eq!(days(&report), expected);
     count_on(&mut ledger, "2026-12-24", 6);
-    assert_eq!(days(&run_exchange(&mut ledger, &StubVendor::new())), [(christmas, 10)]);
+    assert_eq!(days(&run_exchange(&mut ledger, &StubVendor::new())), [(second_day, 10)]);
     assert_eq!(days(&ledger.next_report(ReportSeed::default())), []);
 }
 
 #[test]
 fn rows_without_room_in_a_report_follow_in_the_next_one() {
-    let features: Vec<String> = (0..REPORT_ROWS_MAX + 9).map(|it| format!("f{it:05}")).collect();
+    let features: Vec<String> =
+        (0..REPORT_ROWS_MAX + 9).map(|index| format!("f{index:05}")).collect();
     let sets = features.chunks(250).enumerate().map(|(number, features)| {
-        let features: Vec<(&str, u64)> = features.iter().map(|it| (it.as_str(), 1)).collect();
+        let features: Vec<(&str, u64)> = features.iter().map(|name| (name.as_str(), 1)).collect();
         production_set(&format!("set-{number}"), &features)
     });
     let mut ledger = bootstrapped_ledger(&[(1, "east")], sets.collect());
@@ -252,18 +263,18 @@ fn rows_without_room_in_a_report_follow_in_the_next_one() {
     }
 }
 
-/// A proxy refuses each report with more than 20 rows. The License Node is of version 0.1, and takes the
-/// replaced reports for lost ones.
+/// A proxy refuses each report with more than 20 rows, so 60 rows are halved to 30, and then to 15.
+/// The License Node is of version 0.1, and mistakes the two replaced reports for lost ones.
 #[test]
 fn a_report_that_is_too_long_for_a_proxy_is_replaced_by_shorter_ones() {
-    let features: Vec<String> = (0..60).map(|it| format!("f{it:02}")).collect();
+    let features: Vec<String> = (0..60).map(|index| format!("f{index:02}")).collect();
     let mut ledger = ledger_with_usage_of(&features);
     let mut reported = Vec::new();
     let mut refused = 0;
-    let cut = ledger.next_report_command(ReportSeed([1; 32]));
-    apply_ok(&mut ledger, &Command::Cloud(cut));
-    while let Some(flight) = ledger.cloud().pending_report() {
-        let report = flight.parse().unwrap();
+    let prepare = ledger.next_report_command(ReportSeed([1; 32]));
+    apply_ok(&mut ledger, &Command::Cloud(prepare));
+    while let Some(pending) = ledger.cloud().pending_report() {
+        let report = pending.parse().unwrap();
         let next = if report.row_count() > 20 {
             refused += 1;
             ledger.shorter_report_command(ReportSeed([2; 32])).unwrap()
@@ -276,8 +287,8 @@ fn a_report_that_is_too_long_for_a_proxy_is_replaced_by_shorter_ones() {
         };
         apply_ok(&mut ledger, &Command::Cloud(next));
         if ledger.cloud().pending_report().is_none() && ledger.has_report_backlog() {
-            let cut = ledger.next_report_command(ReportSeed([1; 32]));
-            apply_ok(&mut ledger, &Command::Cloud(cut));
+            let prepare = ledger.next_report_command(ReportSeed([1; 32]));
+            apply_ok(&mut ledger, &Command::Cloud(prepare));
         }
     }
     assert_eq!(reported, features, "each feature was reported once");
@@ -286,42 +297,47 @@ fn a_report_that_is_too_long_for_a_proxy_is_replaced_by_shorter_ones() {
 
 #[test]
 fn a_refused_cloud_command_changes_nothing() {
-    let mut bare = bootstrapped_ledger(&[(1, "east")], vec![]);
+    let mut unenrolled = bootstrapped_ledger(&[(1, "east")], vec![]);
     for command in [CloudCommand::RequestExchange, CloudCommand::SetUrls { urls: Vec::new() }] {
-        assert_eq!(expect_refusal(&mut bare, command), CloudRefusal::NotEnrolled);
+        assert_eq!(expect_refusal(&mut unenrolled, command), CloudRefusal::NotEnrolled);
     }
     let mut ledger = enrolled_ledger();
     let urls = vec![URL.parse().unwrap(); CLOUD_URLS_MAX + 1];
-    let most = CLOUD_URLS_MAX;
     assert_eq!(
         expect_refusal(&mut ledger, CloudCommand::SetUrls { urls }),
-        CloudRefusal::TooManyUrls { most }
+        CloudRefusal::TooManyUrls { most: CLOUD_URLS_MAX }
     );
-    let words = expect_refusal(&mut ledger, install_keys(1)).to_string();
-    assert!(words.contains("key set 1 is not above 1"), "{words}");
+    let message = expect_refusal(&mut ledger, install_keys(1)).to_string();
+    assert!(message.contains("key set 1 is not above 1"), "{message}");
     let CloudCommand::PrepareReport { body, reply_seed, .. } =
         ledger.next_report_command(ReportSeed([1; 32]))
     else {
-        panic!("a cut")
+        panic!("expected PrepareReport")
     };
-    let cut =
+    let prepare =
         |seq, body: &[u8]| CloudCommand::PrepareReport { seq, body: body.to_vec(), reply_seed };
-    assert_eq!(expect_refusal(&mut ledger, cut(2, &body)), CloudRefusal::OutOfSequence { next: 1 });
-    assert_eq!(expect_refusal(&mut ledger, cut(1, b"{}")), CloudRefusal::Malformed);
-    let settle =
+    assert_eq!(
+        expect_refusal(&mut ledger, prepare(2, &body)),
+        CloudRefusal::OutOfSequence { next: 1 }
+    );
+    assert_eq!(expect_refusal(&mut ledger, prepare(1, b"{}")), CloudRefusal::Malformed);
+    let apply_reply =
         |reply: Vec<u8>| CloudCommand::ApplyReply { reply, parser: PARSER, next_series: Series(1) };
-    assert_eq!(expect_refusal(&mut ledger, settle(vec![])), CloudRefusal::NoPendingReport);
-    apply_ok(&mut ledger, &Command::Cloud(cut(1, &body)));
-    assert_eq!(expect_refusal(&mut ledger, cut(2, &body)), CloudRefusal::OutOfSequence { next: 2 });
+    assert_eq!(expect_refusal(&mut ledger, apply_reply(vec![])), CloudRefusal::NoPendingReport);
+    apply_ok(&mut ledger, &Command::Cloud(prepare(1, &body)));
+    assert_eq!(
+        expect_refusal(&mut ledger, prepare(2, &body)),
+        CloudRefusal::OutOfSequence { next: 2 }
+    );
     let report = ledger.cloud().pending_report().unwrap().parse().unwrap();
     let digest = Report::digest(&body);
     let Report { cluster, series, .. } = report;
     let reply = VendorReply::new(cluster, series, 1, digest, ReportVerdict::Accepted);
-    let words =
-        expect_refusal(&mut ledger, settle(reply.sign(&signer(ENTITLEMENT_SIGNER)))).to_string();
-    assert!(words.contains("signed with unknown key"), "{words}");
-    apply_ok(&mut ledger, &Command::Cloud(settle(reply.sign(&signer(REPLY_SIGNER)))));
-    let late = expect_refusal(&mut ledger, settle(reply.sign(&signer(REPLY_SIGNER))));
+    let message = expect_refusal(&mut ledger, apply_reply(reply.sign(&signer(ENTITLEMENT_SIGNER))))
+        .to_string();
+    assert!(message.contains("signed with unknown key"), "{message}");
+    apply_ok(&mut ledger, &Command::Cloud(apply_reply(reply.sign(&signer(REPLY_SIGNER)))));
+    let late = expect_refusal(&mut ledger, apply_reply(reply.sign(&signer(REPLY_SIGNER))));
     assert_eq!(late, CloudRefusal::NoPendingReport, "the reply was applied before");
 }
 
@@ -392,12 +408,12 @@ fn usage_that_the_vendor_has_lost_is_reported_again() {
 
 /// The vendor sync writes a report, and before it is committed, an operator enters another code.
 #[test]
-fn a_report_written_before_a_new_enrolment_is_refused() {
+fn a_report_written_before_a_new_enrollment_is_refused() {
     let mut ledger = enrolled_ledger();
     let CloudCommand::PrepareReport { seq, body, reply_seed } =
         ledger.next_report_command(ReportSeed([5; 32]))
     else {
-        panic!("a cut")
+        panic!("expected PrepareReport")
     };
     apply_ok(&mut ledger, &Command::Cloud(enroll_command(2)));
     let refusal =
@@ -410,21 +426,21 @@ fn a_report_written_before_a_new_enrolment_is_refused() {
 #[test]
 fn entering_the_same_activation_code_again_keeps_the_identity() {
     let mut ledger = enrolled_ledger();
-    let cut = ledger.next_report_command(ReportSeed([5; 32]));
-    apply_ok(&mut ledger, &Command::Cloud(cut));
-    let CloudCommand::Enroll { code, .. } = enroll_command(1) else { panic!("a code") };
+    let prepare = ledger.next_report_command(ReportSeed([5; 32]));
+    apply_ok(&mut ledger, &Command::Cloud(prepare));
+    let CloudCommand::Enroll { code, .. } = enroll_command(1) else { panic!("expected Enroll") };
     let before = ledger.cloud.clone();
     let again = CloudCommand::Enroll { urls: Vec::new(), code, identity: Secret([9; 32]) };
     apply_ok(&mut ledger, &Command::Cloud(again));
-    let enrolment = ledger.cloud().enrollment().unwrap();
-    assert_eq!(enrolment.identity(), before.enrollment().unwrap().identity());
+    let enrollment = ledger.cloud().enrollment().unwrap();
+    assert_eq!(enrollment.identity(), before.enrollment().unwrap().identity());
     assert!(
-        enrolment.urls().is_empty() && ledger.cloud().pending_report() == before.pending_report()
+        enrollment.urls().is_empty() && ledger.cloud().pending_report() == before.pending_report()
     );
 }
 
 #[test]
-fn the_former_enrolment_is_in_force_again_after_the_vendor_refuses_a_code() {
+fn the_previous_enrollment_is_in_force_again_after_the_vendor_refuses_a_code() {
     let mut ledger = enrolled_ledger();
     run_exchange(&mut ledger, &StubVendor::new());
     let identity = ledger.cloud().enrollment().unwrap().identity();
@@ -439,7 +455,7 @@ fn the_former_enrolment_is_in_force_again_after_the_vendor_refuses_a_code() {
 
     let mut new = enrolled_ledger();
     run_exchange(&mut new, &refusing);
-    assert!(new.cloud().enrollment().is_none(), "there was no former enrolment");
+    assert!(new.cloud().enrollment().is_none(), "there was no previous enrollment");
 }
 
 #[test]
@@ -451,12 +467,12 @@ fn a_new_identity_is_announced_first_and_then_signs_beside_the_old_one() {
     apply_ok(&mut ledger, &Command::Cloud(CloudCommand::Rekey { identity }));
     let report = run_exchange(&mut ledger, &StubVendor::new());
     assert_eq!(report.identity, public_key_of(identity));
-    let enrolment = ledger.cloud().enrollment().unwrap();
-    assert_eq!(enrolment.identity(), public_key_of(identity));
-    let signers: Vec<PublicKey> = enrolment
+    let enrollment = ledger.cloud().enrollment().unwrap();
+    assert_eq!(enrollment.identity(), public_key_of(identity));
+    let signers: Vec<PublicKey> = enrollment
         .signing_keys()
         .iter()
-        .map(|it| PublicKey(it.verifying_key().to_bytes()))
+        .map(|key| PublicKey(key.verifying_key().to_bytes()))
         .collect();
     assert_eq!(signers, [public_key_of(identity), old], "the vendor might know only the old key");
 }
@@ -468,8 +484,8 @@ fn nodes_grant_nothing_new_after_60_days_without_contact_until_the_vendor_answer
     let version = ledger.catalog_version();
     for (day, left_days) in [(7, 53), (30, 30), (50, 10), (57, 3), (59, 1)] {
         advance_to_day(&mut ledger, day);
-        let told = CloudEvent::NoContact { days: day, left_days };
-        assert_eq!(count_events(&ledger, &told), 1, "day {day}");
+        let warning = CloudEvent::NoContact { days: day, left_days };
+        assert_eq!(count_events(&ledger, &warning), 1, "day {day}");
         assert!(!ledger.catalog().has_contact_lapsed && ledger.catalog_version() == version);
     }
     advance_to_day(&mut ledger, 60);
@@ -507,12 +523,15 @@ fn an_entitlement_from_a_file_is_no_contact_but_its_limit_applies_at_once() {
 #[test]
 fn the_ledger_keeps_only_the_latest_exchanges() {
     let mut ledger = enrolled_ledger();
-    let (node, step) = (NodeId(1), ExchangeStep::Connect);
-    let words = ShortText::from_text_lossy("refused");
-    let failures = vec![FailedAttempt { node, url: URL.parse().unwrap(), step, message: words }];
+    let failures = vec![FailedAttempt {
+        node: NodeId(1),
+        url: URL.parse().unwrap(),
+        step: ExchangeStep::Connect,
+        message: ShortText::from_text_lossy("refused"),
+    }];
     for _ in 0..STORED_EXCHANGES_MAX + 5 {
-        let note = CloudCommand::RecordFailures { failures: failures.clone() };
-        apply_ok(&mut ledger, &Command::Cloud(note));
+        let command = CloudCommand::RecordFailures { failures: failures.clone() };
+        apply_ok(&mut ledger, &Command::Cloud(command));
     }
     assert_eq!(ledger.cloud().exchanges().count(), STORED_EXCHANGES_MAX);
 }

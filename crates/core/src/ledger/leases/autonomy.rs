@@ -1,19 +1,23 @@
-//! How long an isolated node may keep granting units: as long as a lease lasts, and longer for
-//! those sets of its own site that have an *autonomy*. So each allocation has a time of its own,
-//! which is called its *promise*.
+//! Lets a node keep granting license units during a network partition, beyond the end of a normal
+//! lease. This is the ledger's side: how long it waits before it takes those units away.
+//!
+//! A license set may have a home site and an *autonomy*: the time after their last heartbeat for
+//! which nodes of that site may keep granting its units. Each allocation (the units of one pool at
+//! one node) stores its own autonomy, and *freezes*, so that no node may grant it, when that time
+//! is over. For example, with a lease of 10 s and an autonomy of 15 min:
 //!
 //! ```text
-//! last heartbeat ──── T ───▶ units without autonomy freeze ─── autonomy ──▶ the others freeze
-//!     live                   isolated: the epoch continues, and a heartbeat ends the isolation
+//! last heartbeat ───▶ at 10 s: units without autonomy freeze ───▶ at 15 min: the others freeze
+//!     live            isolated: the lease continues, and a heartbeat ends the isolation
 //! ```
 //!
-//! A node must never rely on a longer promise than the ledger waits for:
+//! When an autonomy changes, a node must never grant for longer than the ledger waits:
 //!
-//! * The ledger is the first to lengthen a promise. The command that does so writes the longer time
-//!   on the allocations, before any node can know of it.
-//! * The node is the first to shorten a promise. Its view already contains the shorter time, while
-//!   the allocation keeps the longer one. The node follows its view, and confirms that with its next
-//!   heartbeat. Only then the ledger shortens the time on the allocation.
+//! * An increase applies in the ledger first. The command writes the longer time on the
+//!   allocations, before any node can know of it.
+//! * A reduction applies at the node first. The node's view of the ledger already contains the
+//!   shorter time, while the allocation keeps the longer one. The node confirms that view with its
+//!   next heartbeat. Only then does the ledger shorten the time on the allocation.
 
 use std::collections::BTreeSet;
 
@@ -23,10 +27,10 @@ use crate::id::{AllocationId, Epoch, NodeId, PoolId};
 use crate::ledger::event::EventKind;
 use crate::ledger::{Allocation, AllocationState, FrozenLease, LeaseRecord, Ledger, SetRecord};
 
-/// Which nodes may not know yet that some of their promises have become shorter.
+/// The nodes that have not yet confirmed a reduction of their autonomy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PendingAutonomyReductions {
-    /// The ledger's version at which a promise last became shorter.
+    /// The ledger's version at the newest reduction.
     #[serde(rename = "at")]
     version: u64,
     nodes: BTreeSet<NodeId>,
@@ -42,73 +46,86 @@ impl Ledger {
         set.filter(is_home).map_or(0, |set| set.autonomy_ms)
     }
 
-    /// Updates the promises after sets got another home or autonomy. Takes time in proportion to
+    /// Updates the allocations after sets got another home or autonomy. Takes time in proportion to
     /// all allocations, but runs only when an operator or the vendor has changed a set.
     pub(crate) fn update_autonomies(&mut self) {
-        let live = self.allocations.iter().filter(|(_, it)| it.state == AllocationState::Live);
-        let changed = live.filter_map(|(id, it)| {
-            let configured_ms = self.configured_autonomy_ms(it.node, it.pool);
-            (configured_ms != it.autonomy_ms).then_some((*id, it.node, configured_ms))
+        let outdated = self.allocations.iter().filter_map(|(id, allocation)| {
+            if allocation.state != AllocationState::Live {
+                return None;
+            }
+            let configured_ms = self.configured_autonomy_ms(allocation.node, allocation.pool);
+            let is_outdated = configured_ms != allocation.autonomy_ms;
+            is_outdated.then_some((*id, allocation.node, configured_ms))
         });
-        for (id, node, configured_ms) in changed.collect::<Vec<_>>() {
-            let is_shorter = self.allocations.update(id, |it| {
-                let is_shorter = configured_ms < it.autonomy_ms;
-                // A longer time applies at once, and a shorter one only after `confirm_autonomy_reductions`.
-                // In both cases, the update puts the allocation into the node's next view.
-                it.autonomy_ms = it.autonomy_ms.max(configured_ms);
-                is_shorter
+        for (id, node, configured_ms) in outdated.collect::<Vec<_>>() {
+            let is_reduction = self.allocations.update(id, |allocation| {
+                let is_reduction = configured_ms < allocation.autonomy_ms;
+                // An increase applies at once, and a reduction only in
+                // `confirm_autonomy_reductions`. In both cases, the update puts the allocation into
+                // the node's next view.
+                allocation.autonomy_ms = allocation.autonomy_ms.max(configured_ms);
+                is_reduction
             });
-            if is_shorter == Some(true) {
+            if is_reduction == Some(true) {
                 self.autonomy_reductions.version = self.version();
                 self.autonomy_reductions.nodes.insert(node);
             }
         }
     }
 
-    /// Shortens the promises of a node, once its heartbeat confirms that the node knows of the
-    /// shorter times. `knows` is the version of the view that the node follows.
-    pub(crate) fn confirm_autonomy_reductions(&mut self, node: NodeId, knows: u64) {
-        if knows < self.autonomy_reductions.version || !self.autonomy_reductions.nodes.remove(&node)
-        {
+    /// Applies pending reductions to a node's allocations, once its heartbeat confirms that it
+    /// knows of them. `view_version` is the version of the view that the node follows.
+    pub(crate) fn confirm_autonomy_reductions(&mut self, node: NodeId, view_version: u64) {
+        if view_version < self.autonomy_reductions.version {
+            return;
+        }
+        let was_pending = self.autonomy_reductions.nodes.remove(&node);
+        if !was_pending {
             return;
         }
         for id in self.allocations.live_of(node).collect::<Vec<_>>() {
-            let Some(pool) = self.allocations.get(id).map(|it| it.pool) else { continue };
-            let configured_ms = self.configured_autonomy_ms(node, pool);
-            self.allocations.update(id, |it| it.autonomy_ms = configured_ms);
+            let Some(allocation) = self.allocations.get(id) else { continue };
+            let configured_ms = self.configured_autonomy_ms(node, allocation.pool);
+            self.allocations.update(id, |allocation| allocation.autonomy_ms = configured_ms);
         }
+    }
+
+    fn live_allocations_of(&self, node: NodeId) -> impl Iterator<Item = &Allocation> {
+        self.allocations.live_of(node).filter_map(|id| self.allocations.get(id))
     }
 
     /// Units that a node holds and may grant for longer than `silent_ms` after its last heartbeat.
     fn units_with_autonomy_beyond(&self, node: NodeId, silent_ms: u64) -> u64 {
-        let live = self.allocations.live_of(node).filter_map(|id| self.allocations.get(id));
-        live.filter(|it| it.autonomy_ms > silent_ms).map(|it| it.units.get()).sum()
+        self.live_allocations_of(node)
+            .filter(|allocation| allocation.autonomy_ms > silent_ms)
+            .map(|allocation| allocation.units.get())
+            .sum()
     }
 
-    /// Marks a silent node as isolated, and freezes the units that it may no longer grant. If it
-    /// may grant none at all, this changes nothing and returns false. The caller then ends the
-    /// lease.
+    /// Marks a node that has sent no heartbeat for `silent_ms` as isolated, and freezes the units
+    /// that it may no longer grant. If it may grant none at all, this changes nothing and returns
+    /// false. The caller then ends the lease.
     pub(crate) fn try_isolate(&mut self, node: NodeId, epoch: Epoch, silent_ms: u64) -> bool {
-        let kept = self.units_with_autonomy_beyond(node, silent_ms);
-        if kept == 0 {
+        let grantable_units = self.units_with_autonomy_beyond(node, silent_ms);
+        if grantable_units == 0 {
             return false;
         }
-        let over = self
-            .allocations
-            .live_of(node)
-            .filter(|id| self.allocations.get(*id).is_some_and(|it| it.autonomy_ms <= silent_ms));
-        let ended = AllocationState::Frozen(FrozenLease::Ended);
-        for id in over.collect::<Vec<AllocationId>>() {
-            self.allocations.update(id, |it| it.state = ended);
+        let expired = self.allocations.live_of(node).filter(|id| {
+            self.allocations.get(*id).is_some_and(|allocation| allocation.autonomy_ms <= silent_ms)
+        });
+        let frozen = AllocationState::Frozen(FrozenLease::Ended);
+        for id in expired.collect::<Vec<AllocationId>>() {
+            self.allocations.update(id, |allocation| allocation.state = frozen);
         }
         let version = self.version();
-        let lease = self.nodes.get_mut(&node).and_then(|member| member.lease.as_mut());
-        let was_isolated = lease.is_none_or(|lease| {
-            lease.partial_freeze_version = version;
-            std::mem::replace(&mut lease.is_isolated, true)
-        });
+        let Some(lease) = self.nodes.get_mut(&node).and_then(|member| member.lease.as_mut()) else {
+            return true;
+        };
+        lease.partial_freeze_version = version;
+        // This runs again whenever a further autonomy expires, but the event is recorded once.
+        let was_isolated = std::mem::replace(&mut lease.is_isolated, true);
         if !was_isolated {
-            self.record_event(EventKind::NodeIsolated { node, epoch, units: kept });
+            self.record_event(EventKind::NodeIsolated { node, epoch, units: grantable_units });
         }
         true
     }
@@ -123,31 +140,33 @@ impl Ledger {
     /// the node.
     #[must_use]
     pub fn max_grant_window_ms(&self, node: NodeId) -> u64 {
-        let live = self.allocations.live_of(node).filter_map(|id| self.allocations.get(id));
-        let longest_ms = live.map(|it| it.autonomy_ms).max().unwrap_or(0);
+        let autonomies = self.live_allocations_of(node).map(|allocation| allocation.autonomy_ms);
+        let longest_ms = autonomies.max().unwrap_or(0);
         self.wait_timings()
-            .map_or(0, |promised| promised.extend_for_drift(longest_ms.max(promised.lease_ms)))
+            .map_or(0, |timings| timings.extend_for_drift(longest_ms.max(timings.lease_ms)))
     }
 
     /// Units that an unreachable node may still be granting, so that no other node can have them.
     #[must_use]
     pub fn units_withheld(&self, node: NodeId) -> u64 {
-        let held = self.allocations.live_of(node).filter(|_| self.is_isolated(node));
-        let held = held.filter_map(|id| self.allocations.get(id));
-        let may_run = self.allocations.maybe_live().filter(|it| it.node == node);
-        held.chain(may_run).map(|it| it.units.get()).fold(0, u64::saturating_add)
+        let mut withheld: Vec<&Allocation> = Vec::new();
+        if self.is_isolated(node) {
+            withheld.extend(self.live_allocations_of(node));
+        }
+        withheld.extend(self.allocations.maybe_live().filter(|allocation| allocation.node == node));
+        withheld.iter().map(|allocation| allocation.units.get()).fold(0, u64::saturating_add)
     }
 
-    /// How long after the last heartbeat of a silent node the next of its promises ends. If the
-    /// node is not isolated yet, that is when its lease ends. Takes time in proportion to what an
-    /// isolated node holds.
+    /// How long after the last heartbeat of a silent node the next of its allocations is due to
+    /// freeze. If the node is not isolated yet, that is the duration of a lease. Takes time in
+    /// proportion to what an isolated node holds.
     pub(crate) fn next_freeze_after_ms(&self, node: NodeId, lease: &LeaseRecord) -> u64 {
-        let lease_ms = self.wait_timings().map_or(0, |promised| promised.lease_ms);
+        let lease_ms = self.wait_timings().map_or(0, |timings| timings.lease_ms);
         if !lease.is_isolated {
             return lease_ms;
         }
-        let live = self.allocations.live_of(node).filter_map(|id| self.allocations.get(id));
-        live.map(|it| it.autonomy_ms).min().unwrap_or_default().max(lease_ms)
+        let autonomies = self.live_allocations_of(node).map(|allocation| allocation.autonomy_ms);
+        autonomies.min().unwrap_or_default().max(lease_ms)
     }
 }
 

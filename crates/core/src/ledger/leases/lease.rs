@@ -1,4 +1,15 @@
-//! Opening, renewing and ending node leases, and what that does to their allocations.
+//! Node leases in the ledger (the Raft state machine): opening, renewing, ending and fencing. A
+//! node may grant license units only while it has a lease. Each opening gets a higher *epoch*,
+//! which works as a fencing token: commands that name an older epoch are refused.
+//!
+//! When a lease ends, the units allocated to the node *freeze*: no node may grant them, because
+//! engines may still be using them. If the old process may still run, they freeze as `MaybeLive`
+//! first. The ledger has no timers, so the leader waits and proposes each further step:
+//!
+//! ```text
+//! Live ──▶ Frozen(MaybeLive) ──ConfirmLeaseEnd──▶ Frozen(Ended) ──Unfreeze──▶ the pool's reserve
+//!   └── the old process has certainly stopped granting ──▲
+//! ```
 
 use std::collections::BTreeMap;
 
@@ -9,37 +20,39 @@ use crate::ledger::units::operate::LeaseHolder;
 use crate::ledger::{AllocationState, CompetingProcess, FrozenLease, LeaseRecord, Ledger, Level};
 use crate::limits::{ELAPSED_MS_MAX, PREDECESSORS_MAX};
 
-/// A rival is reported after this many more heartbeats of the holder, because then both processes
-/// certainly run at the same time. One heartbeat proves nothing: the holder may have sent it and
-/// then ended, before its successor asked without proof of that end.
+/// A competing process is reported after this many more heartbeats of the lease's holder, because
+/// then both processes certainly run at the same time. One heartbeat proves nothing: the holder may
+/// have sent it and then exited, before its successor asked for a lease without proof of that exit.
 const HEARTBEATS_TO_CONFIRM_COMPETITOR: u64 = 2;
 
 impl LeaseRecord {
     /// Whether a second process has asked for a lease while this one was renewed.
     #[must_use]
     pub fn is_contested(&self) -> bool {
-        self.live && self.competing_process.as_ref().is_some_and(|rival| rival.is_reported)
+        self.live && self.competing_process.is_some_and(|competitor| competitor.is_reported)
     }
 
     fn new(epoch: Epoch, process: ProcessId) -> Self {
-        let (seq, operation, answer) = (0, 0, Vec::new());
-        let (live, is_isolated, cut_at, rival) = (true, false, 0, None);
         Self {
             epoch,
             process,
-            seq,
-            live,
-            is_isolated,
-            partial_freeze_version: cut_at,
-            operation,
-            operation_outcomes: answer,
-            competing_process: rival,
+            seq: 0,
+            live: true,
+            is_isolated: false,
+            partial_freeze_version: 0,
+            operation: 0,
+            operation_outcomes: Vec::new(),
+            competing_process: None,
         }
     }
 
-    /// Whether `process` may open the next lease. The processes in `gone` have certainly ended.
-    pub(crate) fn can_be_replaced_by(&self, process: ProcessId, gone: &[ProcessId]) -> bool {
-        !self.live || self.process == process || gone.contains(&self.process)
+    /// Whether `process` may open the next lease. The `dead_processes` have certainly ended.
+    pub(crate) fn can_be_replaced_by(
+        &self,
+        process: ProcessId,
+        dead_processes: &[ProcessId],
+    ) -> bool {
+        !self.live || self.process == process || dead_processes.contains(&self.process)
     }
 }
 
@@ -51,10 +64,10 @@ impl Ledger {
         node: NodeId,
         process: ProcessId,
         expected_epoch: Epoch,
-        gone: &[ProcessId],
-        contest: Option<u64>,
+        dead_processes: &[ProcessId],
+        takeover_seq: Option<u64>,
     ) -> Result<CommandOutcome, CommandRefusal> {
-        if gone.len() > PREDECESSORS_MAX {
+        if dead_processes.len() > PREDECESSORS_MAX {
             return Err(CommandRefusal::TooManyDeadProcesses { most: PREDECESSORS_MAX });
         }
         let member = self.member_mut(node)?;
@@ -63,7 +76,7 @@ impl Ledger {
         }
         if let Some(lease) = &member.lease {
             if lease.live && lease.process == process && lease.epoch != expected_epoch {
-                // The same process asks again: its first answer was lost.
+                // A retry by the same process, whose first response was lost.
                 return Ok(CommandOutcome::Opened { epoch: lease.epoch });
             }
             if lease.epoch != expected_epoch {
@@ -78,13 +91,13 @@ impl Ledger {
                 process: ProcessId::default(),
             });
         }
-        let mut old_lease = FrozenLease::Ended;
+        let mut old_lease_state = FrozenLease::Ended;
         if let Some(lease) = &mut member.lease
-            && !lease.can_be_replaced_by(process, gone)
+            && !lease.can_be_replaced_by(process, dead_processes)
         {
-            // The holder may still run. Only `contest` takes the lease from it: see
-            // `Command::OpenLease`.
-            if contest != Some(lease.seq) {
+            // The holder may still run. Its lease is taken over only if it has sent no heartbeat
+            // since the one that `takeover_seq` names.
+            if takeover_seq != Some(lease.seq) {
                 lease.competing_process.get_or_insert(CompetingProcess {
                     process,
                     seq: lease.seq,
@@ -92,20 +105,24 @@ impl Ledger {
                 });
                 return Ok(CommandOutcome::LeaseHeld { by: lease.process });
             }
-            old_lease = FrozenLease::MaybeLive;
+            old_lease_state = FrozenLease::MaybeLive;
         }
-        // If `process` held the old lease itself, it has dropped its allocations, and grants nothing
-        // of the old epoch. So `Ended` holds for that case, too.
-        let frozen = self.end_lease(node, old_lease);
+        // If `process` held the old lease itself, it has dropped its allocations, and grants
+        // nothing of the old epoch. So `Ended` holds for that case, too.
+        let frozen = self.end_lease(node, old_lease_state);
         let epoch = Epoch(self.next_number());
-        debug_assert!(self.leases().all(|(_, it)| it.epoch < epoch), "{epoch} is not the newest");
+        debug_assert!(
+            self.leases().all(|(_, lease)| lease.epoch < epoch),
+            "{epoch} is not the newest"
+        );
         self.member_mut(node)?.lease = Some(LeaseRecord::new(epoch, process));
+        // The node may grant from here on, so the current series of usage totals may get usage.
         self.usage.totals.is_unused = false;
         self.record_event(EventKind::LeaseOpened { node, epoch, frozen });
         Ok(CommandOutcome::Opened { epoch })
     }
 
-    /// Sets the time, and renews the leases that the heartbeats belong to.
+    /// Advances the ledger's clock and time of day, and renews the leases of these heartbeats.
     pub(crate) fn apply_heartbeats(
         &mut self,
         heartbeats: &[Heartbeat],
@@ -113,6 +130,7 @@ impl Ledger {
         elapsed_ms: u64,
     ) -> CommandOutcome {
         if let Some(for_ms) = self.leaderless_ms(heartbeats, wall_ms, elapsed_ms) {
+            // The event gets the time at which the gap began.
             self.events.set_wall_time(self.events.renewed_ms);
             self.record_event(EventKind::Leaderless { for_ms });
         }
@@ -123,40 +141,43 @@ impl Ledger {
         self.clock_ms = self.clock_ms.saturating_add(elapsed_ms.min(ELAPSED_MS_MAX));
         let count_isolated =
             |ledger: &Self| ledger.leases().filter(|(_, lease)| lease.is_isolated).count();
-        let were_isolated = count_isolated(self);
-        let beaten = heartbeats.iter().map(|heartbeat| self.renew_lease(*heartbeat)).collect();
+        let isolated_before = count_isolated(self);
+        let renewed = heartbeats.iter().map(|heartbeat| self.renew_lease(*heartbeat)).collect();
         // `Ledger::update_derived_state` does not update the sites after heartbeats. That is
         // necessary only when an isolated node is back.
-        if were_isolated > 0 && count_isolated(self) < were_isolated {
+        if isolated_before > 0 && count_isolated(self) < isolated_before {
             self.update_sites();
         }
-        CommandOutcome::LeasesRenewed(beaten)
+        CommandOutcome::LeasesRenewed(renewed)
     }
 
-    /// For how long there was no leader before these heartbeats, if leases ended meanwhile. The time
-    /// of day alone does not show that, because a clock may have been set. So either the leader has
-    /// measured the time, or each of these nodes has restarted or sent heartbeats in vain.
+    /// For how long there was no leader before these heartbeats, if that was long enough for leases
+    /// to expire. A jump of the wall clock is no proof, because the clock may have been set. So in
+    /// addition, either the leader has measured the gap, or each of the senders has restarted or
+    /// has had heartbeats go unapplied.
     fn leaderless_ms(
         &self,
         heartbeats: &[Heartbeat],
         wall_ms: i64,
         elapsed_ms: u64,
     ) -> Option<u64> {
-        let (before_ms, timings) = (self.events.renewed_ms, self.timings()?);
-        let by_wall_clock = u64::try_from(wall_ms.saturating_sub(before_ms)).unwrap_or(0);
-        // Nodes may take a little longer than an interval from one heartbeat to the next.
-        let in_vain = timings.lease_ms / timings.heartbeat_ms / 2;
+        let last_renewal_ms = self.events.renewed_ms;
+        let timings = self.timings()?;
+        let gap_ms = u64::try_from(wall_ms.saturating_sub(last_renewal_ms)).unwrap_or(0);
+        // Half of the heartbeats that fit into a lease, because nodes may take a little longer than
+        // an interval from one heartbeat to the next.
+        let max_seq_step = (timings.lease_ms / timings.heartbeat_ms / 2).max(1);
         let was_cut_off = |heartbeat: &Heartbeat| {
-            let lease = self.lease(heartbeat.node);
-            lease.is_some_and(|it| {
-                it.seq == 0 || heartbeat.seq.saturating_sub(it.seq) > in_vain.max(1)
+            self.lease(heartbeat.node).is_some_and(|lease| {
+                let is_new_lease = lease.seq == 0;
+                is_new_lease || heartbeat.seq.saturating_sub(lease.seq) > max_seq_step
             })
         };
         let was_measured = elapsed_ms >= timings.lease_ms.min(ELAPSED_MS_MAX);
-        let were_cut_off = was_measured || heartbeats.iter().all(was_cut_off);
+        let is_gap_confirmed = was_measured || heartbeats.iter().all(was_cut_off);
         let was_leaderless =
-            by_wall_clock >= timings.lease_ms && !heartbeats.is_empty() && were_cut_off;
-        (before_ms > 0 && was_leaderless).then_some(by_wall_clock)
+            gap_ms >= timings.lease_ms && !heartbeats.is_empty() && is_gap_confirmed;
+        (last_renewal_ms > 0 && was_leaderless).then_some(gap_ms)
     }
 
     /// Renews one lease. Returns whether the lease is live.
@@ -166,12 +187,12 @@ impl Ledger {
         };
         lease.seq = lease.seq.max(heartbeat.seq);
         let was_isolated = std::mem::take(&mut lease.is_isolated);
-        if let Some(rival) = &mut lease.competing_process
-            && !rival.is_reported
-            && lease.seq >= rival.seq.saturating_add(HEARTBEATS_TO_CONFIRM_COMPETITOR)
+        if let Some(competitor) = &mut lease.competing_process
+            && !competitor.is_reported
+            && lease.seq >= competitor.seq.saturating_add(HEARTBEATS_TO_CONFIRM_COMPETITOR)
         {
-            rival.is_reported = true;
-            let process = rival.process;
+            competitor.is_reported = true;
+            let process = competitor.process;
             self.record_event(EventKind::NodeIdContested { node: heartbeat.node, process });
         }
         if was_isolated {
@@ -193,6 +214,7 @@ impl Ledger {
         silent_ms: u64,
     ) -> Result<(), CommandRefusal> {
         let lease = self.live_lease_mut(node, epoch)?;
+        // Refuse if a heartbeat was applied after the leader had decided on the freeze.
         if lease.seq != seq {
             return Err(CommandRefusal::Renewed { seq });
         }
@@ -228,19 +250,21 @@ impl Ledger {
     ) -> Result<(), CommandRefusal> {
         let fence = self.current_override();
         let member = self.member_mut(node)?;
-        let (newest, process) = member
+        let (newest_epoch, process) = member
             .lease
             .as_ref()
             .map_or_else(Default::default, |lease| (lease.epoch, lease.process));
-        if newest != epoch {
-            return Err(CommandRefusal::EpochMismatch { epoch: newest, process });
+        if newest_epoch != epoch {
+            return Err(CommandRefusal::EpochMismatch { epoch: newest_epoch, process });
         }
         let is_new = member.fence.is_none();
         member.fence.get_or_insert(fence);
         let state = if powered_off { FrozenLease::Ended } else { FrozenLease::MaybeLive };
         let units = self.end_lease(node, state);
-        let may_move = powered_off && self.confirm_all_leases_ended(node);
-        if is_new || may_move {
+        // An operator may fence a node again to confirm that it is off. Checkouts that were waiting
+        // for the end of its lease may then move to other nodes at once.
+        let has_ended_wait = powered_off && self.confirm_all_leases_ended(node);
+        if is_new || has_ended_wait {
             self.record_event(EventKind::Fenced { node, epoch, units, powered_off });
         }
         Ok(())
@@ -262,27 +286,27 @@ impl Ledger {
         if !lease.live {
             return 0;
         }
-        (lease.live, lease.is_isolated) = (false, false);
+        lease.live = false;
+        lease.is_isolated = false;
         lease.operation_outcomes.clear();
-        let live: Vec<AllocationId> = self.allocations.live_of(node).collect();
         // The sum over all pools, for the event log. It can't overflow, because POOLS_MAX ×
         // UNITS_PER_POOL_MAX is below `u64::MAX`.
-        live.into_iter()
-            .filter_map(|id| {
-                self.allocations.update(id, |allocation| {
-                    allocation.state = AllocationState::Frozen(lease_state);
-                    allocation.units.get()
-                })
-            })
-            .sum()
+        let mut frozen_units = 0;
+        for id in self.allocations.live_of(node).collect::<Vec<_>>() {
+            self.allocations.update(id, |allocation| {
+                allocation.state = AllocationState::Frozen(lease_state);
+                frozen_units += allocation.units.get();
+            });
+        }
+        frozen_units
     }
 
-    /// Notes that the leases of these frozen allocations have ended. The leader has waited until
-    /// that is certain. From then on, the checkouts of these allocations may move.
+    /// Records that the leases of these frozen allocations have ended. The leader has waited until
+    /// that is certain. From then on, their checkouts may move to other nodes.
     pub(crate) fn confirm_lease_end(&mut self, allocations: &[AllocationId]) {
-        let may_run = AllocationState::Frozen(FrozenLease::MaybeLive);
+        let maybe_live = AllocationState::Frozen(FrozenLease::MaybeLive);
         for id in allocations {
-            if self.allocations.get(*id).is_some_and(|allocation| allocation.state == may_run) {
+            if self.allocations.get(*id).is_some_and(|allocation| allocation.state == maybe_live) {
                 self.mark_lease_ended(*id);
             }
         }
@@ -296,25 +320,26 @@ impl Ledger {
     /// Ends the wait for the leases of a node whose machine is off. Returns whether there was such
     /// a wait.
     fn confirm_all_leases_ended(&mut self, node: NodeId) -> bool {
-        let may_run = AllocationState::Frozen(FrozenLease::MaybeLive);
-        let of_node = self.allocations.frozen().filter(|id| {
+        let maybe_live = AllocationState::Frozen(FrozenLease::MaybeLive);
+        let waiting = self.allocations.frozen().filter(|id| {
             let allocation = self.allocations.get(*id);
-            allocation.is_some_and(|it| it.node == node && it.state == may_run)
+            allocation.is_some_and(|frozen| frozen.node == node && frozen.state == maybe_live)
         });
-        let of_node: Vec<AllocationId> = of_node.collect();
-        of_node.iter().for_each(|id| self.mark_lease_ended(*id));
-        !of_node.is_empty()
+        let waiting: Vec<AllocationId> = waiting.collect();
+        for id in &waiting {
+            self.mark_lease_ended(*id);
+        }
+        !waiting.is_empty()
     }
 
-    /// Returns frozen units to the reserve. Allocations whose lease may still run stay frozen.
+    /// Returns frozen units to the reserve. Allocations whose lease may still be live stay frozen.
     pub(crate) fn unfreeze(&mut self, allocations: &[AllocationId]) {
         let mut unfrozen: BTreeMap<NodeId, u64> = BTreeMap::new();
         for id in allocations {
-            let frozen = self
-                .allocations
-                .get(*id)
-                .is_some_and(|it| it.state == AllocationState::Frozen(FrozenLease::Ended));
-            if !frozen {
+            let has_lease_ended = self.allocations.get(*id).is_some_and(|allocation| {
+                allocation.state == AllocationState::Frozen(FrozenLease::Ended)
+            });
+            if !has_lease_ended {
                 continue;
             }
             let Some(allocation) = self.allocations.remove(*id) else { continue };

@@ -1,4 +1,6 @@
-//! The members of the cluster, and what each node has announced about itself.
+//! Cluster membership as the ledger (the Raft state machine) records it: admitting and removing
+//! nodes, and the announcement that each node makes at its start. Only members can open a lease,
+//! and so grant licenses. Raft's own set of voters is managed elsewhere.
 
 use crate::id::{NodeId, NodeName, SiteName};
 use crate::ledger::command::{Announcement, CommandRefusal, Provenance};
@@ -7,6 +9,7 @@ use crate::ledger::{FrozenLease, Ledger, Level, NodeRecord};
 use crate::usage::Series;
 
 impl Ledger {
+    /// Adds a member. The id of a removed node is never accepted again.
     pub(crate) fn admit(
         &mut self,
         node: NodeId,
@@ -19,9 +22,7 @@ impl Ledger {
             }
             return Err(CommandRefusal::NodeExists { node, site: existing.site.clone() });
         }
-        let (site_of_node, name) = (site.clone(), name.clone());
-        let admitted = NodeRecord::new(site_of_node, name);
-        self.nodes.insert(node, admitted);
+        self.nodes.insert(node, NodeRecord::new(site.clone(), name.clone()));
         self.record_event(EventKind::Admitted { node, site: site.clone() });
         Ok(())
     }
@@ -36,20 +37,23 @@ impl Ledger {
         let level = self.level;
         let member = self.member_mut(node)?;
         let Announcement { build, process, provenance, level: highest, .. } = announcement;
+        // The node's software must support the ledger's format level.
         if *highest < level {
             return Err(CommandRefusal::TooOld { node, highest: *highest, level });
         }
-        let before = member.announced.replace(announcement.clone());
-        if before.as_ref().is_none_or(|before| before.build != *build) {
+        let previous = member.announced.replace(announcement.clone());
+        if previous.as_ref().is_none_or(|previous| previous.build != *build) {
             self.record_event(EventKind::BuildChanged { node, build: build.clone() });
         }
-        let is_repeated = before.is_some_and(|before| before.process == *process);
-        if *provenance != Provenance::InPlace && !is_repeated {
+        let is_retry = previous.is_some_and(|previous| previous.process == *process);
+        if *provenance != Provenance::InPlace && !is_retry {
             self.record_event(EventKind::DirectoryMovedOrRestored {
                 node,
                 provenance: *provenance,
             });
             if *provenance == Provenance::Restored {
+                // A restore has rolled the usage totals back. They must only rise within a series,
+                // so a new series begins.
                 self.usage.begin_series(Series::from_random_bytes(process.0), level);
                 self.usage.totals.is_unused = level >= Level(2);
             }
@@ -57,7 +61,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Removes a member. Its process may still run, and knows the receipt key.
+    /// Removes a member. Its process may still run, so its units freeze as `MaybeLive`. It also
+    /// knows the key that authenticates receipts, so that key has to be rotated.
     pub(crate) fn remove_member(&mut self, node: NodeId) -> Result<(), CommandRefusal> {
         self.member_mut(node)?.removed = true;
         self.receipt_keys.request_rotation();

@@ -1,4 +1,5 @@
-//! Nodes: who belongs to the cluster, which of them may grant units, and for how long.
+//! The ledger's records of nodes: which belong to the cluster, which have a lease to grant license
+//! units, and for how long. The timings of leases and the keys for receipts are here, too.
 
 pub(super) mod autonomy;
 pub(super) mod lease;

@@ -1,5 +1,9 @@
-//! The keys that authenticate receipts: the founder's, and a new one after each removal of a node,
-//! because the removed node knows the earlier ones.
+//! Key rotation for receipts. A receipt is an engine's proof of a checkout, which any node can
+//! verify, because the keys are in the replicated ledger.
+//!
+//! The first key comes with the bootstrap of the cluster. After a node is removed, the leader adds
+//! a new key, because the removed node knows the earlier ones. It retires the old keys once the
+//! receipts made with them have expired.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,15 +22,15 @@ pub(crate) struct StoredReceiptKeys {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct NumberedKey {
-    /// The ledger's version that added the key; 0 for the founder's.
+    /// The ledger's version that added the key; 0 for the key from the bootstrap.
     number: u64,
     secret: [u8; 32],
 }
 
 impl StoredReceiptKeys {
-    pub(crate) fn from_bootstrap(founding: &BootstrapConfig) -> Self {
-        let founders = NumberedKey { number: 0, secret: founding.receipt_key };
-        Self { keys: vec![founders], is_rotation_due: false }
+    pub(crate) fn from_bootstrap(config: &BootstrapConfig) -> Self {
+        let first_key = NumberedKey { number: 0, secret: config.receipt_key };
+        Self { keys: vec![first_key], is_rotation_due: false }
     }
 
     pub(crate) fn newest_number(&self) -> Option<u64> {
@@ -71,10 +75,11 @@ impl Ledger {
 
     /// Deletes the keys from before key number `before`, but never the newest.
     pub(crate) fn retire_keys(&mut self, before: u64) {
-        let (newest, keys) = (self.receipt_keys.newest_number(), &mut self.receipt_keys.keys);
-        let known = keys.len();
+        let newest = self.receipt_keys.newest_number();
+        let keys = &mut self.receipt_keys.keys;
+        let count_before = keys.len();
         keys.retain(|key| key.number >= before || Some(key.number) == newest);
-        if keys.len() < known {
+        if keys.len() < count_before {
             self.catalog_version += 1;
         }
     }

@@ -1,19 +1,20 @@
-//! Timings that change while the cluster runs.
+//! Online reconfiguration of the cluster's timings, such as the duration of node leases and the
+//! TTL of checkouts. The ledger applies a change in two phases.
 //!
-//! Promises from before a change stay valid. An engine uses its units for as long as it was
-//! promised, and a grantor grants for as long as the timings allowed when it sent its heartbeat. So
-//! every wait for the end of a promise uses the longest timings that an engine or a grantor may still
-//! rely on.
+//! What was granted before a change stays valid: an engine uses its units for the TTL that it was
+//! promised, and a node grants for as long as the timings allowed when it sent its heartbeat. So
+//! after `SetTimings`, every wait for an expiry uses the *wait timings*: the maximum of each timing
+//! that an engine or a node may still rely on. If the TTL drops from 60 s to 25 s, new checkouts
+//! get 25 s, but waits still assume 60 s.
 //!
-//! `Command::FinishTimingsChange` reports that all promises from before the change have ended. The leader finds
-//! that out: once all nodes that grant licenses follow the change, it waits for the longest life of
-//! a checkout.
+//! The leader ends this phase with `FinishTimingsChange`. Once all nodes that grant licenses use
+//! the new timings, it first waits for the longest TTL, plus clock drift and a margin.
 //!
 //! ```text
-//!             SetTimings         all nodes follow them          Settle
-//!  promises ── earlier ─┬─ earlier, then new ─┬─ new ──────────────┬─ new
-//!  waits ───── earlier ─┴─ for the longest ───┴─ for the longest ──┴─ new
-//!                                             └── TTL(1+ρ) + m ────┘
+//!             SetTimings         all nodes use them       FinishTimingsChange
+//!  grants ──── old ─────┬─ old, then new ─────┬─ new ──────────────┬─ new
+//!  waits ───── old ─────┴─ the maximum ───────┴─ the maximum ──────┴─ new
+//!                                             └─ the longest TTL ──┘
 //! ```
 
 use serde::{Deserialize, Serialize};
@@ -30,20 +31,22 @@ pub struct TimingsChange {
     /// was opened after this change.
     pub number: u64,
     pub timings: Timings,
-    /// The longest of each timing that a node or an engine may still rely on; `None` once the
-    /// change is settled.
+    /// The maximum of each timing that a node or an engine may still rely on; `None` once the
+    /// change is finished.
     #[serde(rename = "promised")]
     pub wait_timings: Option<Timings>,
 }
 
 impl Ledger {
-    /// Changes the timings. Promises from before stay valid: see [`Ledger::wait_timings`].
+    /// Starts a change of the timings. `expected_change` must be the number of the newest change
+    /// (compare-and-set). Earlier grants stay valid: see [`Ledger::wait_timings`].
     pub(crate) fn set_timings(
         &mut self,
         expected_change: u64,
         timings: Timings,
     ) -> Result<(), CommandRefusal> {
         let before = self.timings().ok_or(CommandRefusal::NotBootstrapped)?;
+        // This comes before the check of the number, so that a retry succeeds.
         if timings == before {
             return Ok(());
         }
@@ -54,52 +57,55 @@ impl Ledger {
         timings
             .validate()
             .map_err(|invalid| CommandRefusal::InvalidTimings { reason: invalid.to_string() })?;
-        let promised = self.wait_timings().unwrap_or(before).fieldwise_max(timings);
+        let wait_timings = self.wait_timings().unwrap_or(before).fieldwise_max(timings);
         debug_assert!(
-            promised.checkout_ttl_ms >= before.checkout_ttl_ms,
+            wait_timings.checkout_ttl_ms >= before.checkout_ttl_ms,
             "the ledger would wait for a shorter time than was promised"
         );
-        let promised = Some(promised);
+        let number = self.next_number();
         self.last_timings_change =
-            Some(TimingsChange { number: self.next_number(), timings, wait_timings: promised });
+            Some(TimingsChange { number, timings, wait_timings: Some(wait_timings) });
         self.catalog_version += 1;
         self.record_event(EventKind::TimingsChanged { timings });
         Ok(())
     }
 
-    /// Ends the waits for earlier promises. If `change` is not the newest change, nothing happens,
-    /// because promises from before the newest one may still be valid.
-    pub(crate) fn finish_timings_change(&mut self, change: u64) {
-        let retiming = self.last_timings_change.as_mut().filter(|it| it.number == change);
-        if retiming.and_then(|it| it.wait_timings.take()).is_some() {
+    /// Finishes the change with this number, so that waits use the new timings. If it is not the
+    /// newest change, nothing happens, because grants from before the newest may still be valid.
+    pub(crate) fn finish_timings_change(&mut self, number: u64) {
+        if let Some(change) = &mut self.last_timings_change
+            && change.number == number
+            && change.wait_timings.is_some()
+        {
+            change.wait_timings = None;
             self.catalog_version += 1;
         }
     }
 
-    /// The timings in force: what is promised from now on.
+    /// The timings in force, which apply to new grants.
     #[must_use]
     pub fn timings(&self) -> Option<Timings> {
-        let founding = self.bootstrap_config.as_ref()?;
-        Some(self.last_timings_change.map_or(founding.timings, |it| it.timings))
+        let config = self.bootstrap_config.as_ref()?;
+        Some(self.last_timings_change.map_or(config.timings, |change| change.timings))
     }
 
-    /// The timings to wait for: the longest of each that a node or an engine may still rely on.
+    /// The timings to wait for: the maximum of each that a node or an engine may still rely on.
     #[must_use]
     pub fn wait_timings(&self) -> Option<Timings> {
-        self.pending_timings_change().map(|(_, promised)| promised).or(self.timings())
+        self.pending_timings_change().map(|(_, wait_timings)| wait_timings).or(self.timings())
     }
 
-    /// The number of the newest change of the timings; 0 if they are the founder's.
+    /// The number of the newest change of the timings; 0 if there was none since the bootstrap.
     #[must_use]
     pub fn timings_change_number(&self) -> u64 {
-        self.last_timings_change.map_or(0, |it| it.number)
+        self.last_timings_change.map_or(0, |change| change.number)
     }
 
-    /// The number of the newest change, and the timings to wait for. `None` once all promises from
-    /// before that change have ended.
+    /// The number of the newest change, and the timings to wait for. `None` once that change is
+    /// finished.
     #[must_use]
     pub fn pending_timings_change(&self) -> Option<(u64, Timings)> {
-        self.last_timings_change.and_then(|it| Some((it.number, it.wait_timings?)))
+        self.last_timings_change.and_then(|change| Some((change.number, change.wait_timings?)))
     }
 }
 
@@ -122,18 +128,18 @@ mod tests {
     }
 
     #[test]
-    fn waits_use_the_longest_timings_until_the_newest_change_is_settled() {
+    fn waits_use_the_longest_timings_until_the_newest_change_is_finished() {
         let mut ledger = bootstrapped_ledger(&[(1, "east")], vec![]);
         let first = set_ttl(&mut ledger, 60_000);
         let newest = set_ttl(&mut ledger, 25_000);
         assert_eq!(ledger.timings(), Some(with_ttl(25_000)));
         assert_eq!(ledger.wait_timings(), Some(with_ttl(60_000)));
         apply_ok(&mut ledger, &Command::FinishTimingsChange { change: first });
-        assert_eq!(ledger.wait_timings(), Some(with_ttl(60_000)), "a newer change is not settled");
-        let catalog = ledger.catalog_version();
+        assert_eq!(ledger.wait_timings(), Some(with_ttl(60_000)), "a newer change is not finished");
+        let catalog_version = ledger.catalog_version();
         apply_ok(&mut ledger, &Command::FinishTimingsChange { change: newest });
         assert_eq!(ledger.wait_timings(), Some(with_ttl(25_000)));
-        assert!(ledger.catalog_version() > catalog, "desks get a new catalog");
+        assert!(ledger.catalog_version() > catalog_version, "grantors get a new catalog");
     }
 
     #[test]

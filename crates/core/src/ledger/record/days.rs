@@ -1,4 +1,6 @@
-//! Usage by day, so that it can be assigned to months and contracts.
+//! License usage in daily buckets, so that it can be assigned to months and contracts. The ledger
+//! stores these beside its running totals (`usage.rs`), and reports each day to the vendor until
+//! the vendor has acknowledged it. Retention is bounded: the oldest days are dropped first.
 
 use std::collections::BTreeMap;
 
@@ -28,26 +30,28 @@ pub struct DayUsageRecord {
 }
 
 impl UsageByDay {
+    /// Adds usage to a day, which then has to be reported again. `None`: the day is not known.
     pub(crate) fn add(&mut self, day: Option<Date>, counted: &UsageCounts) {
         if counted.is_empty() {
             return;
         }
-        let of_day = match day {
+        let record = match day {
             Some(day) => self.days.entry(day).or_default(),
             None => &mut self.unknown,
         };
-        of_day.counted.add_all(counted);
-        of_day.is_acknowledged = false;
+        record.counted.add_all(counted);
+        record.is_acknowledged = false;
         self.prune();
     }
 
-    /// Forgets the oldest days if there are too many. The totals still contain their usage.
+    /// Drops the oldest days if there are too many days, or too many rows (one for each day and
+    /// feature). The running totals still contain their usage.
     fn prune(&mut self) {
-        let rows = |days: &BTreeMap<Date, DayUsageRecord>| {
+        let row_count = |days: &BTreeMap<Date, DayUsageRecord>| {
             days.values().map(|day| day.counted.feature_count()).sum::<usize>()
         };
         while self.days.len() > STORED_DAYS_MAX
-            || (self.days.len() > 1 && rows(&self.days) > DAY_ROWS_MAX)
+            || (self.days.len() > 1 && row_count(&self.days) > DAY_ROWS_MAX)
         {
             self.days.pop_first();
         }
@@ -66,7 +70,7 @@ impl UsageByDay {
         }
     }
 
-    /// The vendor has lost what it had acknowledged, so all days are reported again.
+    /// Marks all days to be reported again, because the vendor has lost what it had acknowledged.
     pub(crate) fn reset_acknowledged(&mut self) {
         let days = self.days.values_mut().chain([&mut self.unknown]);
         days.for_each(|day| day.is_acknowledged = false);
@@ -80,7 +84,7 @@ mod tests {
     use crate::usage::{CounterValues, UsageCounter};
 
     #[test]
-    fn the_oldest_days_are_forgotten_first() {
+    fn the_oldest_days_are_dropped_first() {
         let mut counted = UsageCounts::default();
         let counts = CounterValues::single(UsageCounter::Recognitions, 1);
         counted.add(&"cpa".parse().unwrap(), SetKind::Production, &counts);
@@ -90,7 +94,8 @@ mod tests {
             .filter_map(|day| Date::from_unix_ms(day * 86_400_000))
             .collect();
         dates.iter().for_each(|date| days.add(Some(*date), &counted));
-        let kept: Vec<Option<Date>> = days.iter().map(|(date, _)| date).collect();
-        assert_eq!((kept.len(), kept[0], kept[1]), (STORED_DAYS_MAX + 1, None, Some(dates[1])));
+        let stored: Vec<Option<Date>> = days.iter().map(|(date, _)| date).collect();
+        assert_eq!(stored.len(), STORED_DAYS_MAX + 1);
+        assert_eq!(stored[..2], [None, Some(dates[1])]);
     }
 }

@@ -1,13 +1,15 @@
-//! The running digest: 16 bytes that stand for all commands applied so far, and their outcomes.
+//! A hash chain over all commands that the ledger (the Raft state machine) has applied, and their
+//! outcomes. Nodes compare these digests to detect a replica that has diverged: see
+//! `divergence.rs`.
 //!
-//! Each digest is made from the one before, the version, the command and its outcome, written as
-//! JSON. Fields are in the order of their declaration and there are no maps, so equal values are
-//! equal bytes on every machine.
+//! Each digest is the first 16 bytes of a SHA-256 over the previous digest, the version, and the
+//! command with its outcome as JSON. Fields are in the order of their declaration and there are no
+//! maps, so equal values are equal bytes on every machine.
 //!
 //! Two things are left out, so that nodes of different versions still get the same digest:
 //!
 //! * a field that was added in a later version, while it has its default (`skip_serializing_if`);
-//! * the text of a refusal, because another version may word it differently.
+//! * the text of a refusal, because another version may phrase it differently.
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -29,17 +31,17 @@ const INITIAL_BUFFER_BYTES: usize = 1_024;
 /// The digest after `command`. In the first argument, `version` already counts `command`, but
 /// `digest` is the one from before it.
 pub(crate) fn next_digest(
-    Checkpoint { version, digest: before }: Checkpoint,
+    Checkpoint { version, digest: previous }: Checkpoint,
     command: &Command,
     outcome: &CommandOutcome,
 ) -> Digest {
     let mut bytes = Vec::with_capacity(INITIAL_BUFFER_BYTES);
-    bytes.extend_from_slice(&before.0);
+    bytes.extend_from_slice(&previous.0);
     bytes.extend_from_slice(&version.to_be_bytes());
-    let wordless = without_reason_text(outcome);
-    let outcome = wordless.as_ref().unwrap_or(outcome);
-    let written = serde_json::to_writer(&mut bytes, &(command, outcome));
-    debug_assert!(written.is_ok(), "plain data without maps is always JSON");
+    let stripped = without_reason_text(outcome);
+    let outcome = stripped.as_ref().unwrap_or(outcome);
+    let result = serde_json::to_writer(&mut bytes, &(command, outcome));
+    debug_assert!(result.is_ok(), "plain data without maps is always JSON");
     let mut digest = Digest::default();
     for (to, from) in digest.0.iter_mut().zip(Sha256::digest(&bytes)) {
         *to = from;
@@ -47,7 +49,7 @@ pub(crate) fn next_digest(
     digest
 }
 
-/// A refusal without its text for people; `None` for other outcomes.
+/// A copy of a refusal without its free-form text; `None` for other outcomes.
 fn without_reason_text(outcome: &CommandOutcome) -> Option<CommandOutcome> {
     let CommandOutcome::Refused(refusal) = outcome else { return None };
     let mut refusal = refusal.clone();
@@ -85,8 +87,8 @@ mod tests {
 
     #[test]
     fn the_digest_depends_on_history_version_command_and_outcome() {
-        let (command, outcome) =
-            (heartbeat(1, crate::id::Epoch(1), 1), CommandOutcome::LeasesRenewed(vec![true]));
+        let command = heartbeat(1, crate::id::Epoch(1), 1);
+        let outcome = CommandOutcome::LeasesRenewed(vec![true]);
         let digest = next_digest(checkpoint_at(7, Digest::default()), &command, &outcome);
         let refused = CommandOutcome::Refused(CommandRefusal::NotBootstrapped);
         let others = [

@@ -1,14 +1,15 @@
-//! Compares the replicas: each heartbeat contains the digest of what its sender had applied, and
-//! this process compares it with its own digest at that version.
+//! Detects replicas of the ledger (the Raft state machine) that have diverged, like etcd's
+//! corruption check. Each heartbeat carries its sender's version and digest, a hash chain over the
+//! commands applied. This process compares that with its own digest at the same version.
 //!
 //! Replicas that apply the same commands are equal. One replica may differ, because of a disk that
-//! corrupts data, a defect, or a foreign entry in its log. Its digest then differs from that
-//! version on, because each digest is made from the one before. None of this is replicated: the
-//! result of a comparison differs from process to process, and must never influence `apply`.
+//! corrupts data, a bug, or a foreign entry in its log. Its digest then differs from that version
+//! on. None of this is replicated: the result of a comparison differs from process to process, and
+//! must never influence `Ledger::apply`.
 //!
-//! A comparison does not show which replica is wrong, so the majority decides: a node that differs
-//! from more members than it agrees with is odd. Without a majority all nodes are odd. Odd nodes
-//! grant nothing, and an operator decides.
+//! A comparison does not show which replica is wrong, so the majority decides. If nodes 1 and 3
+//! agree and node 2 differs, node 2 has diverged. In a tie, all nodes count as diverged. Diverged
+//! nodes grant no licenses, and an operator decides what to do.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,14 +18,14 @@ use crate::ledger::Ledger;
 use crate::ledger::command::Heartbeat;
 use crate::ledger::record::digest::Checkpoint;
 
-/// How many digests are remembered, one for each version. A heartbeat is applied a few seconds
+/// How many digests are stored, one for each version. A heartbeat is applied a few seconds
 /// after it was sent at most, and there are hundreds of commands a second.
 const MAX_RECENT_DIGESTS: usize = 4_096;
 
 /// The digests of this replica, and the results of comparing them with those of other nodes.
 #[derive(Clone, Debug, Default)]
 pub struct DivergenceDetector {
-    /// This replica's own digests, oldest first. No version is missing in between.
+    /// This replica's own digests, oldest first. Their versions are consecutive.
     own_checkpoints: VecDeque<Checkpoint>,
     /// The newest comparison with each node that has a live lease.
     comparisons: BTreeMap<NodeId, DigestComparison>,
@@ -49,8 +50,8 @@ pub struct Divergence {
 impl DivergenceDetector {
     /// The nodes that differ, by the newest comparison with each.
     pub fn divergences(&self) -> impl Iterator<Item = Divergence> {
-        let differing = self.comparisons.iter().filter(|(_, it)| !it.agrees);
-        differing.map(|(node, it)| Divergence { node: *node, version: it.version })
+        let mismatches = self.comparisons.iter().filter(|(_, comparison)| !comparison.agrees);
+        mismatches.map(|(node, comparison)| Divergence { node: *node, version: comparison.version })
     }
 
     /// How many heartbeats of each node differed, since the process started.
@@ -63,14 +64,19 @@ impl DivergenceDetector {
     /// all nodes.
     #[must_use]
     pub fn diverged_nodes(&self, own: NodeId) -> BTreeSet<NodeId> {
-        let others = self.comparisons.iter().filter(|(node, _)| **node != own);
-        let (like, unlike): (Vec<_>, Vec<_>) = others.partition(|(_, it)| it.agrees);
-        let like: BTreeSet<NodeId> = like.into_iter().map(|(node, _)| *node).chain([own]).collect();
-        let unlike: BTreeSet<NodeId> = unlike.into_iter().map(|(node, _)| *node).collect();
-        match like.len().cmp(&unlike.len()) {
-            std::cmp::Ordering::Less => like,
-            std::cmp::Ordering::Equal => like.union(&unlike).copied().collect(),
-            std::cmp::Ordering::Greater => unlike,
+        let mut agreeing = BTreeSet::from([own]);
+        let mut differing = BTreeSet::new();
+        for (node, comparison) in self.comparisons.iter().filter(|(node, _)| **node != own) {
+            if comparison.agrees {
+                agreeing.insert(*node);
+            } else {
+                differing.insert(*node);
+            }
+        }
+        match agreeing.len().cmp(&differing.len()) {
+            std::cmp::Ordering::Less => agreeing,
+            std::cmp::Ordering::Equal => agreeing.union(&differing).copied().collect(),
+            std::cmp::Ordering::Greater => differing,
         }
     }
 
@@ -80,13 +86,10 @@ impl DivergenceDetector {
         self.diverged_nodes(own).contains(&own)
     }
 
-    /// Remembers the digest of this replica after one more command.
+    /// Stores the digest of this replica after one more command.
     pub(crate) fn record_checkpoint(&mut self, checkpoint: Checkpoint) {
-        if self
-            .own_checkpoints
-            .back()
-            .is_some_and(|last| last.version.checked_add(1) != Some(checkpoint.version))
-        {
+        let last = self.own_checkpoints.back();
+        if last.is_some_and(|last| last.version.checked_add(1) != Some(checkpoint.version)) {
             // The ledger was replaced, so the digests so far belong to another one.
             self.own_checkpoints.clear();
         }
@@ -96,7 +99,7 @@ impl DivergenceDetector {
         self.own_checkpoints.push_back(checkpoint);
     }
 
-    /// Forgets all digests, because another ledger was installed in this replica.
+    /// Drops all digests and comparisons, because another ledger was installed in this replica.
     pub(crate) fn reset(&mut self, checkpoint: Checkpoint) {
         self.own_checkpoints.clear();
         self.comparisons.clear();
@@ -105,43 +108,41 @@ impl DivergenceDetector {
 
     /// Compares the digests in those heartbeats that renewed a lease.
     pub(crate) fn compare(&mut self, ledger: &Ledger, heartbeats: &[Heartbeat], renewed: &[bool]) {
-        let live = |node: &NodeId| {
+        let has_live_lease = |node: &NodeId| {
             let member = ledger.node(*node).filter(|member| !member.removed);
             member.and_then(|member| member.lease.as_ref()).is_some_and(|lease| lease.live)
         };
-        self.comparisons.retain(|node, _| live(node));
+        self.comparisons.retain(|node, _| has_live_lease(node));
         for (heartbeat, _) in heartbeats.iter().zip(renewed).filter(|(_, renewed)| **renewed) {
-            let Some(theirs) = heartbeat.applied else { continue };
-            let Some(agrees) = self.matches_own_digest(theirs) else { continue };
-            if self
-                .comparisons
-                .get(&heartbeat.node)
-                .is_some_and(|last| last.version > theirs.version)
-            {
+            let Some(remote) = heartbeat.applied else { continue };
+            let Some(comparison) = self.compare_checkpoint(remote) else { continue };
+            let last = self.comparisons.get(&heartbeat.node);
+            if last.is_some_and(|last| last.version > remote.version) {
                 // A newer heartbeat of this node was compared before.
                 continue;
             }
-            self.comparisons
-                .insert(heartbeat.node, DigestComparison { version: theirs.version, agrees });
-            if !agrees {
+            self.comparisons.insert(heartbeat.node, comparison);
+            if !comparison.agrees {
                 let count = self.mismatch_counts.entry(heartbeat.node).or_default();
                 *count = count.saturating_add(1);
             }
         }
     }
 
-    /// Whether this replica had the same digest at that version. `None` if the version is too old
-    /// to be compared.
-    fn matches_own_digest(&self, theirs: Checkpoint) -> Option<bool> {
-        let (oldest, newest) = (self.own_checkpoints.front()?, self.own_checkpoints.back()?);
-        if theirs.version >= newest.version {
+    /// Compares another node's digest with this replica's at the same version. `None` if that
+    /// version is too old to be compared.
+    fn compare_checkpoint(&self, remote: Checkpoint) -> Option<DigestComparison> {
+        let version = remote.version;
+        let oldest = self.own_checkpoints.front()?;
+        let newest = self.own_checkpoints.back()?;
+        if version >= newest.version {
             // The newest version includes this heartbeat, so no correct replica had reached it when
             // the heartbeat was sent.
-            return Some(false);
+            return Some(DigestComparison { version, agrees: false });
         }
-        let ago = theirs.version.checked_sub(oldest.version)?;
-        let own = self.own_checkpoints.get(usize::try_from(ago).ok()?)?;
-        Some(own.digest == theirs.digest)
+        let index = version.checked_sub(oldest.version)?;
+        let own = self.own_checkpoints.get(usize::try_from(index).ok()?)?;
+        Some(DigestComparison { version, agrees: own.digest == remote.digest })
     }
 }
 
@@ -181,9 +182,13 @@ mod tests {
         let diverged_at = replicas[1].ledger.version();
         heartbeat_all(&mut replicas, 2);
         heartbeat_all(&mut replicas, 3);
-        let odd = BTreeSet::from([NodeId(2)]);
+        let diverged = BTreeSet::from([NodeId(2)]);
         for (replica, own) in replicas.iter().zip(1..) {
-            assert_eq!(replica.divergence_detector.diverged_nodes(NodeId(own)), odd, "node {own}");
+            assert_eq!(
+                replica.divergence_detector.diverged_nodes(NodeId(own)),
+                diverged,
+                "node {own}"
+            );
         }
         let seen: Vec<Divergence> = replicas[0].divergence_detector.divergences().collect();
         assert_eq!(seen, [Divergence { node: NodeId(2), version: diverged_at + 1 }]);
@@ -195,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn if_two_replicas_differ_both_nodes_are_odd() {
+    fn if_two_replicas_differ_both_nodes_count_as_diverged() {
         let mut replicas = replicas(2);
         corrupt(&mut replicas[0]);
         heartbeat_all(&mut replicas, 1);
@@ -273,6 +278,7 @@ mod tests {
         }
     }
 
+    /// Equal replicas for nodes 1 to `count`, which all have a live lease.
     fn replicas(count: u64) -> Vec<Replica> {
         let nodes: Vec<_> = (1..=count).map(|node| (node, "east")).collect();
         let mut ledger = bootstrapped_ledger(&nodes, vec![production_set("all", &[("cpa", 20)])]);

@@ -1,10 +1,13 @@
-//! The replicated event log: what an operator wants to know later, in the order in which it
-//! happened.
+//! The cluster's audit log: a bounded list of events, such as an ended lease or an operator's
+//! order, which operators read with `leasehold events`. It is part of the ledger (the Raft state
+//! machine), so every node has the same events in the same order.
 //!
-//! The log has a fixed size. A node whose lease ends and opens repeatedly causes an event every few
-//! seconds, and so does its site. So a full log deletes the oldest event of the largest group: see
-//! `group_to_evict`. Then these events replace each other, but neither those of other nodes nor
-//! the decisions of operators.
+//! A flapping node causes an event every few seconds, and so does its site. So a full log does not
+//! evict its oldest event, but the oldest of the largest group: see `group_to_evict`. Then such
+//! events replace each other, but neither those of other nodes nor the decisions of operators.
+//!
+//! Several events count *frozen* units: license units of a node whose lease has ended, which no
+//! node may grant while engines may still use them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -51,7 +54,7 @@ pub enum EventKind {
     EntitlementInstalled {
         serial: u64,
     },
-    /// A set may be granted from now on, or no longer.
+    /// A set's contract has started or ended. `availability` says whether it may be granted.
     SetChanged {
         set: SetName,
         #[serde(rename = "lends")]
@@ -110,7 +113,7 @@ pub enum EventKind {
         node: NodeId,
     },
     /// `process` asked for a lease while another process under the same node id held a live one and
-    /// went on renewing it. This is an alarm, and reported once for each lease.
+    /// kept renewing it. This is an alarm, and is reported once for each lease.
     NodeIdContested {
         node: NodeId,
         process: ProcessId,
@@ -210,9 +213,10 @@ pub enum EventKind {
     },
 }
 
-/// The group that an event belongs to. A full log deletes events by group.
+/// The group that an event belongs to. A full log evicts events by group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum EventGroup {
+    /// Decisions of operators.
     Operators,
     /// The event happened to this node or, without one, to the cluster. No operator decided it.
     Automatic(Option<NodeId>),
@@ -312,7 +316,7 @@ impl EventKind {
     }
 }
 
-/// The events that are kept, and what the next event needs: the time and the order.
+/// The stored events, and what the next event is labeled with: the time and the operator's order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EventLog {
     /// Oldest first.
@@ -320,8 +324,8 @@ pub(crate) struct EventLog {
     pub(crate) entries: VecDeque<LedgerEvent>,
     /// The Unix time of the last heartbeat.
     pub(crate) wall_ms: i64,
-    /// The Unix time of the last entry with heartbeats of nodes. A new leader writes entries without
-    /// any first. 0 below format level 2.
+    /// The Unix time of the last entry that had heartbeats of nodes. A new leader first writes
+    /// entries without any. 0 below format level 2.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) renewed_ms: i64,
     /// The operator's order that is being applied. Never set between two commands.
@@ -346,6 +350,7 @@ impl EventLog {
         OperatorOverride { number, wall_ms: self.wall_ms, order }
     }
 
+    /// Attributes the events from here until [`Self::end_order`] to this order.
     pub(crate) fn begin_order(&mut self, order: &OperatorOrder) {
         debug_assert!(self.order.is_none(), "an order must not contain another order");
         self.order = Some(order.clone());
@@ -355,17 +360,17 @@ impl EventLog {
         self.order = None;
     }
 
-    /// Appends an event under the next number. If the log is full, deletes the oldest event of the
+    /// Appends an event under the next number. If the log is full, evicts the oldest event of the
     /// group that `group_to_evict` selects.
     pub(crate) fn push(&mut self, version: u64, kind: EventKind) {
         let number = self.entries.back().map_or(1, |newest| newest.number + 1);
         while self.entries.len() >= EVENTS_MAX {
-            let source = group_to_evict(&self.entries);
-            let oldest = self.entries.iter().position(|event| Some(event.kind.group()) == source);
+            let group = group_to_evict(&self.entries);
+            let oldest = self.entries.iter().position(|event| Some(event.kind.group()) == group);
             self.entries.remove(oldest.unwrap_or(0));
         }
-        let (wall_ms, order) = (self.wall_ms, self.order.clone());
-        self.entries.push_back(LedgerEvent { number, version, wall_ms, kind, order });
+        let order = self.order.clone();
+        self.entries.push_back(LedgerEvent { number, version, wall_ms: self.wall_ms, kind, order });
     }
 
     /// Sets the time of day. The first call also sets the time of all events so far.
@@ -377,7 +382,7 @@ impl EventLog {
     }
 }
 
-/// The group from which a full log deletes an event. If there are more than [`OPERATOR_EVENTS_MAX`]
+/// The group from which a full log evicts an event. If there are more than [`OPERATOR_EVENTS_MAX`]
 /// decisions of operators, it is their group. Otherwise it is the largest of the other groups.
 fn group_to_evict(events: &VecDeque<LedgerEvent>) -> Option<EventGroup> {
     let mut counts: BTreeMap<EventGroup, usize> = BTreeMap::new();
@@ -388,5 +393,5 @@ fn group_to_evict(events: &VecDeque<LedgerEvent>) -> Option<EventGroup> {
     if decisions > OPERATOR_EVENTS_MAX {
         return Some(EventGroup::Operators);
     }
-    counts.into_iter().max_by_key(|(_, count)| *count).map(|(source, _)| source)
+    counts.into_iter().max_by_key(|(_, count)| *count).map(|(group, _)| group)
 }

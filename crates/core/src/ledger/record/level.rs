@@ -1,9 +1,11 @@
-//! Format levels: what all members of a cluster can apply, though they run different versions.
+//! Format levels: a cluster-wide version gate for rolling upgrades, like etcd's cluster version.
+//! The level says which commands and stored data all members understand, even if they run
+//! different versions of the software.
 //!
-//! A ledger has one level. It starts with the highest level that the founder's build can apply.
-//! [`Command::RaiseLevel`] raises it a day after every member can apply a higher one, or when an
-//! operator orders it. The level never goes back. Until it rises, every node can return to its
-//! former version.
+//! The ledger (the Raft state machine) has one level. It starts at the highest level of the node
+//! that bootstraps the cluster. [`Command::RaiseLevel`] raises it a day after every member can
+//! apply a higher one, or when an operator orders it. The level never goes back. Until it rises,
+//! every node can be rolled back to its former version.
 //!
 //! A new build may add commands or stored data, or decide differently in `apply`. It does so only
 //! in ledgers of a new level, which earlier builds can't apply. So nodes of different versions get
@@ -17,7 +19,7 @@ use crate::ledger::{Ledger, NodeRecord};
 use crate::{entitlement, exchange};
 
 leasehold_types::number! {
-    /// Counts from 1. Before the cluster is founded, its ledger has level 0.
+    /// Counts from 1. Before the cluster is bootstrapped, its ledger has level 0.
     Level(u32)
 }
 
@@ -44,13 +46,14 @@ impl SupportedLevels {
     pub const THIS_BUILD: Self = Self { lowest: Level(1), highest: Level(2) };
 
     /// Whether a build with these levels can apply a ledger at `level`. Level 0 fits every build,
-    /// because every build can found a cluster.
+    /// because every build can bootstrap a cluster.
     ///
     /// # Errors
     /// The build can't apply it.
     pub fn check_supported(self, level: Level) -> Result<(), UnsupportedLevel> {
-        let is_fit = level == Level::default() || (self.lowest..=self.highest).contains(&level);
-        if is_fit { Ok(()) } else { Err(UnsupportedLevel { level, supported: self }) }
+        let is_supported =
+            level == Level::default() || (self.lowest..=self.highest).contains(&level);
+        if is_supported { Ok(()) } else { Err(UnsupportedLevel { level, supported: self }) }
     }
 }
 
@@ -67,8 +70,8 @@ impl std::fmt::Display for SupportedLevels {
     }
 }
 
-/// Tells serde to leave out a field that a new level has added, while it has its default. So the bytes
-/// of earlier levels stay as they are.
+/// For `skip_serializing_if`: omits a field that a new level has added, while it has its default.
+/// So the bytes of earlier levels stay as they are.
 pub(crate) fn is_default<Value: Default + PartialEq>(value: &Value) -> bool {
     *value == Value::default()
 }
@@ -82,7 +85,7 @@ impl NodeRecord {
 }
 
 impl Ledger {
-    /// The format level of this ledger; 0 before the founding.
+    /// The format level of this ledger; 0 before the bootstrap.
     #[must_use]
     pub fn level(&self) -> Level {
         self.level
@@ -105,7 +108,8 @@ impl Ledger {
     /// # Errors
     /// Some members can't, so the command must not be proposed yet.
     pub fn check_command_level(&self, command: &Command) -> Result<(), CommandRefusal> {
-        let (needs, level) = (command.rules().level, self.level);
+        let needs = command.rules().level;
+        let level = self.level;
         if self.bootstrap_config.is_some() && needs > level {
             return Err(CommandRefusal::LevelTooLow { needs, level });
         }
@@ -116,9 +120,11 @@ impl Ledger {
     #[must_use]
     pub fn next_level(&self) -> Option<Level> {
         let members = self.nodes.values().filter(|node| !node.removed);
-        members.map(NodeRecord::highest_level).min().filter(|all| *all > self.level)
+        let common_level = members.map(NodeRecord::highest_level).min()?;
+        (common_level > self.level).then_some(common_level)
     }
 
+    /// Raises the level, if it is still `from` and every member can apply `to`.
     pub(crate) fn raise_level(&mut self, from: Level, to: Level) -> Result<(), CommandRefusal> {
         let level = self.level;
         if from != level || to <= from {
@@ -151,7 +157,8 @@ mod tests {
         let raise = Command::RaiseLevel { from: Level(1), to: Level(2) };
         // The level can't rise, because this node supports no level above `highest`.
         let is_held_back_by = |ledger: &mut Ledger, node, highest| {
-            let (node, highest) = (NodeId(node), Level(highest));
+            let node = NodeId(node);
+            let highest = Level(highest);
             let refusal = CommandRefusal::TooOld { node, highest, level: Level(2) };
             assert_eq!(ledger.next_level(), None);
             assert_eq!(ledger.apply(&raise), CommandOutcome::Refused(refusal));

@@ -1,5 +1,5 @@
-//! Records: events, usage, the digests that compare replicas, and the format level that all nodes
-//! can apply.
+//! What the ledger (the Raft state machine) records beside licenses: the event log, usage totals,
+//! the digests by which replicas are compared, and the format level that all nodes can apply.
 
 pub(super) mod days;
 pub(super) mod digest;

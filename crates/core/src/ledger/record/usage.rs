@@ -1,5 +1,13 @@
-//! Usage of the whole cluster: totals that only rise, and for each node the last segment that they
-//! contain.
+//! Exactly-once aggregation of license usage in the ledger (the Raft state machine). The vendor
+//! bills these totals.
+//!
+//! Each node counts usage in a *journal* on its disk, and proposes it in numbered, immutable
+//! *segments*. The ledger adds a segment to totals that only rise, and stores the number of each
+//! node's last segment, so that a retry does not count twice. Numbered reports of engines have
+//! their own deduplication: see `report_dedup.rs`.
+//!
+//! Totals belong to a *series*. If a restore from a backup rolls them back, or the vendor finds
+//! two copies of the cluster, a new series begins at zero.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,9 +26,9 @@ use crate::usage::{EngineReport, Segment, Series, UsageCounts};
 /// The usage that nodes have reported to the ledger.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AggregatedUsage {
+    /// The totals of the current series.
     pub totals: SeriesUsageTotals,
-    /// The totals of earlier series, oldest first. A series ends when the ledger is set back, or
-    /// the vendor finds two copies of the cluster.
+    /// The totals of earlier series, oldest first.
     pub earlier: Vec<SeriesUsageTotals>,
     /// Features that the cluster no longer has. Nodes may still report usage of them.
     #[serde(rename = "gone")]
@@ -42,8 +50,8 @@ pub struct SeriesUsageTotals {
     /// The part of `counted` that the vendor has acknowledged.
     #[serde(default)]
     pub acknowledged: UsageCounts,
-    /// How often the vendor has lost what it had acknowledged. Each time, `acknowledged` starts
-    /// anew.
+    /// How often the vendor has lost what it had acknowledged. Each time, `acknowledged` is reset
+    /// to zero.
     #[serde(rename = "forgotten", default)]
     pub acknowledgment_resets: u64,
     /// The same usage by day. From format level 2 on.
@@ -63,15 +71,18 @@ struct LastSegment {
 }
 
 impl AggregatedUsage {
-    /// Begins new totals, and keeps the ones before as an earlier series. If there are more than
-    /// [`EARLIER_SERIES_MAX`] of these, the newest unused one is deleted: a restored node that
-    /// restarts repeatedly before it may grant licenses begins a new series each time. In a ledger
-    /// below level 2, this is the newest one without usage, or else the oldest one.
+    /// Begins new totals, and stores the current ones as an earlier series.
+    ///
+    /// A restored node that restarts repeatedly before it may grant licenses begins a new series
+    /// each time. So if there are more than [`EARLIER_SERIES_MAX`] earlier series, the newest
+    /// unused one is deleted. Below format level 2, the newest one without usage is deleted, or
+    /// else the oldest one.
     pub(crate) fn begin_series(&mut self, series: Series, level: Level) {
         let before = std::mem::replace(
             &mut self.totals,
             SeriesUsageTotals { series, ..SeriesUsageTotals::default() },
         );
+        // Before the bootstrap, there is no series.
         if before.series != Series::default() {
             self.earlier.push(before);
         }
@@ -79,9 +90,11 @@ impl AggregatedUsage {
             let is_surplus = |totals: &SeriesUsageTotals| {
                 totals.counted.is_empty() && (totals.is_unused || level < Level(2))
             };
-            let last = self.earlier.iter().rposition(is_surplus);
-            let surplus = last.or_else(|| (level < Level(2)).then_some(0));
-            surplus.map(|surplus| self.earlier.remove(surplus));
+            if let Some(index) = self.earlier.iter().rposition(is_surplus) {
+                self.earlier.remove(index);
+            } else if level < Level(2) {
+                self.earlier.remove(0);
+            }
         }
     }
 
@@ -95,23 +108,28 @@ impl AggregatedUsage {
         self.last_segments.get(&node).map_or(0, |last| last.number)
     }
 
-    /// The part of these journals that the totals lack, for one series. Correct even if the journals
-    /// were read before the totals.
+    /// The usage of one series in these journals that is missing from the totals. Correct even if
+    /// the journals were read before the totals.
     #[must_use]
     pub fn unaggregated_usage(&self, series: Series, journals: &[Journal]) -> UsageCounts {
-        let mut lacking = UsageCounts::default();
-        let mut reports = BTreeMap::new();
+        let mut missing = UsageCounts::default();
+        let mut reports_by_id = BTreeMap::new();
         for journal in journals {
-            let last = self.last_segment_number(journal.node());
-            let segments = journal.segments().filter(|it| it.number > last && it.series == series);
-            segments.for_each(|segment| lacking.add_all(&segment.counted));
+            let last_aggregated = self.last_segment_number(journal.node());
+            for segment in journal.segments() {
+                if segment.number > last_aggregated && segment.series == series {
+                    missing.add_all(&segment.counted);
+                }
+            }
             // Several nodes may have the same report.
-            reports.extend(journal.reports().map(|report| (report.id(), report)));
+            reports_by_id.extend(journal.reports().map(|report| (report.id(), report)));
         }
-        let reports = reports.into_values().filter(|report| report.series == series);
-        let reports = reports.filter(|report| self.reports.would_count(report));
-        reports.for_each(|report| lacking.add_all(&report.counted));
-        lacking
+        for report in reports_by_id.into_values() {
+            if report.series == series && self.reports.would_count(report) {
+                missing.add_all(&report.counted);
+            }
+        }
+        missing
     }
 
     pub fn all_totals(&self) -> impl Iterator<Item = &SeriesUsageTotals> {
@@ -122,7 +140,7 @@ impl AggregatedUsage {
         std::iter::once(&mut self.totals).chain(&mut self.earlier)
     }
 
-    /// The vendor has lost what it had acknowledged, so all usage is reported again.
+    /// Marks all usage to be reported again, because the vendor has lost what it had acknowledged.
     pub(crate) fn reset_acknowledged(&mut self) {
         for totals in self.all_totals_mut() {
             totals.acknowledged = UsageCounts::default();
@@ -133,13 +151,14 @@ impl AggregatedUsage {
 
     /// The totals of a series, if the cluster has it.
     pub(crate) fn totals_mut(&mut self, series: Series) -> Option<&mut SeriesUsageTotals> {
-        self.all_totals_mut().find(|it| it.series == series)
+        self.all_totals_mut().find(|totals| totals.series == series)
     }
 
     /// Whether the journal seems to be of this cluster: the ledger knows every series in it.
     #[must_use]
     pub fn knows_series_of(&self, journal: &Journal) -> bool {
-        journal.sealed().all(|it| self.all_totals().any(|totals| totals.series == it.series))
+        let is_known = |series: Series| self.all_totals().any(|totals| totals.series == series);
+        journal.sealed().all(|segment| is_known(segment.series))
     }
 
     /// The highest segment number of any node.
@@ -150,16 +169,19 @@ impl AggregatedUsage {
     /// Whether `self` may be a later state than `before`: no number of a segment and no total is
     /// lower.
     pub(crate) fn is_valid_successor_of(&self, before: &Self) -> bool {
-        let has_risen =
-            |(node, was): (&NodeId, &LastSegment)| self.last_segment_number(*node) >= was.number;
-        let (now, was) = (&self.totals, &before.totals);
-        let is_as_much = || {
-            now.series != was.series
-                || (now.counted.is_at_least(&was.counted)
-                    && (now.acknowledgment_resets > was.acknowledgment_resets
-                        || now.acknowledged.is_at_least(&was.acknowledged)))
-        };
-        before.last_segments.iter().all(has_risen) && is_as_much()
+        let mut old_segments = before.last_segments.iter();
+        if old_segments.any(|(node, old)| self.last_segment_number(*node) < old.number) {
+            return false;
+        }
+        let old = &before.totals;
+        let new = &self.totals;
+        // A new series begins at zero.
+        if new.series != old.series {
+            return true;
+        }
+        let was_reset = new.acknowledgment_resets > old.acknowledgment_resets;
+        new.counted.is_at_least(&old.counted)
+            && (was_reset || new.acknowledged.is_at_least(&old.acknowledged))
     }
 }
 
@@ -183,19 +205,23 @@ impl Ledger {
         let Segment { series, number, counted, day } = segment;
         let digest = segment.digest();
         let last = self.usage.last_segments.get(&node).copied().unwrap_or_default();
-        if (*number, digest) == (last.number, last.digest) {
+        let is_retry = *number == last.number && digest == last.digest;
+        if is_retry {
             return Ok(());
         }
-        if !(1..=SEGMENTS_SKIPPED_MAX).contains(&number.saturating_sub(last.number)) {
+        // The number must rise, but not so far that no later segment could follow it.
+        let step = number.saturating_sub(last.number);
+        if !(1..=SEGMENTS_SKIPPED_MAX).contains(&step) {
             return Err(CommandRefusal::AlreadyAggregated {
                 number: last.number,
                 digest: last.digest,
             });
         }
         self.usage.last_segments.insert(node, LastSegment { number: *number, digest });
-        // Before format level 2, nobody knows on which day usage was counted.
+        // Segments from before format level 2 have no day.
         let has_day = day.is_some();
-        if !self.add_to_totals(*series, counted, has_day, *day) {
+        let is_series_known = self.add_to_totals(*series, counted, has_day, *day);
+        if !is_series_known {
             let change =
                 MemberChange::UsageDropped(DroppedSegments { first: *number, last: *number });
             self.record_event(EventKind::MemberChanged { node, change });
@@ -203,15 +229,13 @@ impl Ledger {
         Ok(())
     }
 
-    /// Whether every node of the cluster knows numbered reports of engines.
+    /// Whether every node of the cluster supports numbered reports of engines.
     #[must_use]
     pub fn supports_engine_reports(&self) -> bool {
         self.level >= Level(2)
     }
 
-    /// Adds reports of engines to the totals, each once. A report may have arrived at a restored node
-    /// before it opened a lease, and the ledger may have deleted the series of that time. Then it
-    /// counts in the current one.
+    /// Adds reports of engines to the totals, each once.
     pub(crate) fn count_reports(
         &mut self,
         node: NodeId,
@@ -221,17 +245,23 @@ impl Ledger {
             return Err(CommandRefusal::UnknownNode { node });
         }
         for report in reports {
-            if self.usage.reports.insert_if_new(report, self.clock_ms)
-                && !self.add_to_totals(report.series, &report.counted, true, report.day)
-            {
+            if !self.usage.reports.insert_if_new(report, self.clock_ms) {
+                continue;
+            }
+            let is_series_known =
+                self.add_to_totals(report.series, &report.counted, true, report.day);
+            // The report may have arrived at a restored node before it opened a lease, and the
+            // ledger may have deleted the series of that time. Then it counts in the current one.
+            if !is_series_known {
                 self.add_to_totals(self.usage.totals.series, &report.counted, true, report.day);
             }
         }
         Ok(())
     }
 
-    /// Adds usage to the totals of a series and, if it `has_day`, to those of a day, which may be
-    /// unknown. Returns `false` if the ledger does not have the series.
+    /// Adds usage to the totals of a series. If `has_day` is true, also adds it to the bucket of
+    /// `day`, where `None` is the bucket for unknown days. Returns `false` if the ledger does not
+    /// have the series.
     fn add_to_totals(
         &mut self,
         series: Series,
@@ -239,17 +269,19 @@ impl Ledger {
         has_day: bool,
         day: Option<Date>,
     ) -> bool {
-        let mut known = UsageCounts::default();
-        for (feature, kind, counts) in counted.rows().filter(|(it, ..)| self.is_known_feature(it)) {
-            known.add(feature, kind, counts);
+        let mut accepted = UsageCounts::default();
+        for (feature, kind, counts) in counted.rows() {
+            if self.is_known_feature(feature) {
+                accepted.add(feature, kind, counts);
+            }
         }
         let Some(totals) = self.usage.totals_mut(series) else { return false };
-        let full_before = totals.counted.saturated_row_count();
-        totals.counted.add_all(&known);
+        let saturated_before = totals.counted.saturated_row_count();
+        totals.counted.add_all(&accepted);
         if has_day {
-            totals.days.add(day, &known);
+            totals.days.add(day, &accepted);
         }
-        if totals.counted.saturated_row_count() > full_before {
+        if totals.counted.saturated_row_count() > saturated_before {
             self.record_event(EventKind::UsageFull);
         }
         true
@@ -309,26 +341,26 @@ mod tests {
     #[test]
     fn a_segment_counts_once_however_often_and_late_it_comes() {
         let mut ledger = ledger();
-        let [one, two, other] = [(1, 5), (2, 7), (2, 9)]
+        let [first, second, conflicting] = [(1, 5), (2, 7), (2, 9)]
             .map(|(number, count)| segment(&ledger, number, &[("cpa", count)]));
         for _ in 0..2 {
-            assert_eq!(apply_segment(&mut ledger, 1, &one), CommandOutcome::Done);
+            assert_eq!(apply_segment(&mut ledger, 1, &first), CommandOutcome::Done);
         }
         assert_eq!(
-            apply_segment(&mut ledger, 2, &one),
+            apply_segment(&mut ledger, 2, &first),
             CommandOutcome::Done,
             "each node has its own numbers"
         );
-        assert_eq!(apply_segment(&mut ledger, 1, &two), CommandOutcome::Done);
+        assert_eq!(apply_segment(&mut ledger, 1, &second), CommandOutcome::Done);
         assert_eq!(
-            apply_segment(&mut ledger, 1, &one),
-            already_aggregated(&two),
+            apply_segment(&mut ledger, 1, &first),
+            already_aggregated(&second),
             "segment 1 was added before"
         );
-        // A copied disk, or one that was set back, leads to another segment with the same number.
+        // A copied or rolled-back disk leads to another segment with the same number.
         assert_eq!(
-            apply_segment(&mut ledger, 1, &other),
-            already_aggregated(&two),
+            apply_segment(&mut ledger, 1, &conflicting),
+            already_aggregated(&second),
             "other content under number 2"
         );
         let [later, last] = [9, u64::MAX].map(|number| segment(&ledger, number, &[("cpa", 1)]));
@@ -344,11 +376,11 @@ mod tests {
     #[test]
     fn segments_of_a_removed_node_count_and_those_of_an_unknown_node_do_not() {
         let mut ledger = ledger();
-        let one = segment(&ledger, 1, &[("cpa", 5)]);
+        let first = segment(&ledger, 1, &[("cpa", 5)]);
         apply_ok(&mut ledger, &remove(NodeId(2)));
-        assert_eq!(apply_segment(&mut ledger, 2, &one), CommandOutcome::Done);
+        assert_eq!(apply_segment(&mut ledger, 2, &first), CommandOutcome::Done);
         let unknown = CommandOutcome::Refused(CommandRefusal::UnknownNode { node: NodeId(3) });
-        assert_eq!(apply_segment(&mut ledger, 3, &one), unknown);
+        assert_eq!(apply_segment(&mut ledger, 3, &first), unknown);
         assert_eq!(recognitions(&ledger.usage().totals), 5);
     }
 
@@ -370,7 +402,7 @@ mod tests {
         let provenance = Provenance::Restored;
         let first = segment(&ledger, 1, &[("cpa", 3)]);
         apply_segment(&mut ledger, 1, &first);
-        // One process announces twice, because the first answer was lost. Two more processes
+        // One process announces twice, because the first response was lost. Two more processes
         // announce before any of the three may grant.
         for number in [7, 7, 8, 9] {
             let process = process(number);
@@ -388,82 +420,91 @@ mod tests {
         assert_eq!(apply_segment(&mut ledger, 1, &foreign), CommandOutcome::Done);
         assert_eq!(ledger.usage().totals, usage.totals);
         let change = MemberChange::UsageDropped(DroppedSegments { first: 4, last: 4 });
-        let told = EventKind::MemberChanged { node: NodeId(1), change };
-        assert!(ledger.events().any(|event| event.kind == told));
+        let expected = EventKind::MemberChanged { node: NodeId(1), change };
+        assert!(ledger.events().any(|event| event.kind == expected));
     }
 
     /// Usage of a series may wait in a journal while restores begin further series.
     #[test]
-    fn a_series_is_deleted_only_if_no_node_has_lent_in_it() {
+    fn a_series_is_deleted_only_if_no_node_had_a_lease_in_it() {
         let mut ledger = ledger();
         ledger.level = Level(2);
-        let mut lent = vec![ledger.usage().totals.series];
+        let mut used_series = vec![ledger.usage().totals.series];
         for number in 1..=40 {
-            let (provenance, level) = (Provenance::Restored, Level(2));
+            let provenance = Provenance::Restored;
+            let level = Level(2);
             let process = process(number);
             let announcement = Announcement { provenance, process, level, ..announcement("0.1.0") };
             apply_ok(&mut ledger, &Command::Announce { node: NodeId(1), announcement });
             if number <= 20 {
-                let before = ledger.lease(NodeId(1)).map(|lease| (lease.epoch, lease.process));
-                let (after, gone) = before.map_or_else(Default::default, |it| (it.0, vec![it.1]));
+                let (after, dead_processes) = match ledger.lease(NodeId(1)) {
+                    Some(lease) => (lease.epoch, vec![lease.process]),
+                    None => Default::default(),
+                };
                 let open = Command::OpenLease {
                     node: NodeId(1),
                     process,
                     after,
-                    dead_processes: gone,
+                    dead_processes,
                     takeover_seq: None,
                 };
                 assert!(matches!(ledger.apply(&open), CommandOutcome::Opened { .. }));
-                lent.push(ledger.usage().totals.series);
+                used_series.push(ledger.usage().totals.series);
             }
         }
-        let kept: Vec<Series> = ledger.usage().earlier.iter().map(|totals| totals.series).collect();
-        assert_eq!(kept, lent);
+        let stored: Vec<Series> =
+            ledger.usage().earlier.iter().map(|totals| totals.series).collect();
+        assert_eq!(stored, used_series);
     }
 
-    /// Until the vendor can be reached, the totals of all series have to be kept.
+    /// Until the vendor can be reached, the ledger has to store the totals of all series.
     #[test]
     fn repeated_restores_lose_no_usage() {
         let mut ledger = ledger();
         let mut waiting = Vec::new();
         for number in 1..=5 {
-            let one = segment(&ledger, number, &[("cpa", 1)]);
-            apply_segment(&mut ledger, 1, &one);
+            let next_segment = segment(&ledger, number, &[("cpa", 1)]);
+            apply_segment(&mut ledger, 1, &next_segment);
             waiting.push(segment(&ledger, number, &[("asr", 1)]));
             for start in 0..9 {
                 ledger.usage.begin_series(Series(number << 8 | start), Level(1));
             }
         }
-        waiting
-            .iter()
-            .for_each(|late| assert_eq!(apply_segment(&mut ledger, 2, late), CommandOutcome::Done));
+        for late in &waiting {
+            assert_eq!(apply_segment(&mut ledger, 2, late), CommandOutcome::Done);
+        }
         assert_eq!(ledger.usage().all_totals().map(recognitions).sum::<u64>(), 10);
         assert_eq!(ledger.usage().earlier.len(), EARLIER_SERIES_MAX);
     }
 
-    /// A report has room for [`EARLIER_SERIES_MAX`] earlier series, but the ledger keeps all that
-    /// have usage. Once, a further restart with `--restored` deleted the oldest totals.
+    /// A report has room for [`EARLIER_SERIES_MAX`] earlier series, but the ledger stores all that
+    /// have usage. So a further restart with `--restored` must not delete the oldest totals.
     #[test]
-    fn all_series_are_kept_and_reported_even_if_one_report_has_no_room_for_them() {
+    fn all_series_are_stored_and_reported_even_if_one_report_has_no_room_for_them() {
         let mut ledger = ledger();
         let starts = EARLIER_SERIES_MAX as u64 + 3;
         for number in 1..=starts {
-            let one = segment(&ledger, number, &[("asr", 1)]);
-            apply_segment(&mut ledger, 1, &one);
+            let next_segment = segment(&ledger, number, &[("asr", 1)]);
+            apply_segment(&mut ledger, 1, &next_segment);
             ledger.usage.begin_series(Series(number << 8), Level(2));
         }
         assert_eq!(ledger.usage().all_totals().map(recognitions).sum::<u64>(), starts);
         let report = ledger.next_report(ReportSeed::default());
         assert_eq!(report.earlier.len(), EARLIER_SERIES_MAX);
         let newest = ledger.usage().earlier.last().unwrap().series;
-        assert!(report.earlier.iter().any(|it| it.series == newest), "the series before this one");
-        for told in report.earlier {
-            let totals = ledger.usage.totals_mut(told.series).unwrap();
+        let has_newest = report.earlier.iter().any(|earlier| earlier.series == newest);
+        assert!(has_newest, "the series before this one");
+        for reported in report.earlier {
+            let totals = ledger.usage.totals_mut(reported.series).unwrap();
             totals.acknowledged = totals.counted.clone();
         }
         let next = ledger.next_report(ReportSeed::default());
-        let told = next.earlier.iter().filter(|it| !it.usage.is_empty());
-        assert_eq!(told.count() as u64, starts - EARLIER_SERIES_MAX as u64, "the other series");
+        let remaining = next.earlier.iter().filter(|earlier| !earlier.usage.is_empty());
+        assert_eq!(
+            remaining.count() as u64,
+            starts - EARLIER_SERIES_MAX as u64,
+            "the other series"
+        );
     }
 
     /// To show usage, a node first fetches another node's journal, and then reads the totals. A
@@ -477,28 +518,28 @@ mod tests {
             journal.add_usage(series, None, &segment(&ledger, 1, &[("cpa", count)]).counted);
             journal = journal.with_open_segment_sealed();
         }
-        let lacking = |ledger: &Ledger| {
+        let missing = |ledger: &Ledger| {
             ledger
                 .usage()
                 .unaggregated_usage(series, std::slice::from_ref(&journal))
                 .sum()
                 .get(UsageCounter::Recognitions)
         };
-        assert_eq!(lacking(&ledger), 12);
+        assert_eq!(missing(&ledger), 12);
         apply_segment(&mut ledger, 1, journal.oldest_sealed().unwrap());
-        assert_eq!((recognitions(&ledger.usage().totals), lacking(&ledger)), (5, 7));
+        assert_eq!((recognitions(&ledger.usage().totals), missing(&ledger)), (5, 7));
     }
 
     #[test]
     fn each_full_counter_causes_one_event() {
         let mut ledger = ledger();
-        for (number, feature, times) in
+        for (number, feature, expected_events) in
             [(1, "cpa", 0), (2, "cpa", 1), (3, "cpa", 1), (4, "asr", 1), (5, "asr", 2)]
         {
             let segment = segment(&ledger, number, &[(feature, u64::MAX - 1)]);
             apply_segment(&mut ledger, 1, &segment);
-            let told = ledger.events().filter(|it| it.kind == EventKind::UsageFull);
-            assert_eq!(told.count(), times, "segment {number}");
+            let events = ledger.events().filter(|event| event.kind == EventKind::UsageFull);
+            assert_eq!(events.count(), expected_events, "segment {number}");
         }
         assert_eq!(recognitions(&ledger.usage().totals), u64::MAX);
     }

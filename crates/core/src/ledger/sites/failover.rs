@@ -1,4 +1,6 @@
-//! Backup sets: when they become active for a site, and when they return to standby.
+//! Automatic failover to backup license sets. A backup set grants nothing until a site (data
+//! center) that it *covers* has an outage, or an operator activates it. This file is the state
+//! machine of each backup set in the ledger, and runs after Raft commands.
 //!
 //! ```text
 //!          outage of a covered site, or an operator           last cause is gone
@@ -8,10 +10,27 @@
 //!    └──────────────────── all its units are back in the reserve ─────────────────────┘
 //! ```
 //!
-//! The ledger itself decides, in the command that changes the facts. So no late proposal can
-//! activate a set for an outage that is over. An outage counts only after some seconds, and an
-//! operator's order counts at once. After an operator has stood a set down, the outages known at
-//! that time don't activate it again.
+//! The ledger decides this itself, in the command that changes the facts, so no late proposal can
+//! activate a set for an outage that is over. An outage counts only after an activation delay, and
+//! an operator's order counts at once. After an operator has *stood a set down*, the outages in
+//! progress at that time don't activate it again.
+//!
+//! # Example
+//!
+//! Set `spare` covers site east, with an activation delay of 5 s. A site counts as recovered when
+//! it has been healthy for the TTL of a checkout, here 30 s.
+//!
+//! | ledger's clock | event | `spare` |
+//! |---|---|---|
+//! | 0 s | the last lease in east ends: an outage begins | standby |
+//! | 5 s | the delay is over: the outage becomes a cause | active |
+//! | 6 s | nodes in west draw 40 units of `spare` | active |
+//! | 60 s | east is healthy again | active |
+//! | 90 s | the outage ends, and east has its own units back | draining: no new draws |
+//! | 200 s | the last of the 40 units is back in the reserve | standby |
+//!
+//! This is recorded as one *episode* of 195 s, with a peak of 40 units. Had east been healthy again
+//! at 3 s, `spare` would have stayed on standby (from format level 2 on).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -21,9 +40,12 @@ use crate::entitlement::SetKind;
 use crate::id::{FeatureId, PoolId, SetName, SiteName};
 use crate::ledger::command::{Command, CommandRefusal};
 use crate::ledger::event::{EventKind, OperatorOverride};
-use crate::ledger::{FailoverMode, Ledger, Placement, SetState, SetTable};
+use crate::ledger::{FailoverMode, Ledger, Placement, SetRecord, SetState, SetTable};
 use crate::limits::{EPISODES_MAX, SETS_MAX};
 use crate::units::Units;
+
+/// How often heartbeats check whether activations may end, on the ledger's clock.
+const END_CHECK_INTERVAL_MS: u64 = 1_000;
 
 /// Why a backup set is active.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -38,20 +60,20 @@ pub enum ActivationCause {
 /// The state and the history of the backup sets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BackupSets {
-    /// A set that is on standby is missing here, unless an order keeps it there.
+    /// A set that is on standby has no entry, unless an operator's order keeps it there.
     sets: BTreeMap<SetName, BackupSetState>,
     /// Ended episodes, the newest last.
     #[serde(rename = "ended")]
     ended_episodes: VecDeque<ActivationEpisode>,
-    /// Counts of all ended episodes, including those that `ended` has no room for.
+    /// Counts of all ended episodes, including those that `ended_episodes` has no room for.
     counts: BTreeMap<SetName, ActivationCounts>,
 }
 
-/// How often a backup set was needed, and for how long in all.
+/// How often a backup set was activated, and for how long in total.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ActivationCounts {
     pub(crate) activations: u64,
-    /// How many of the activations were operators' exercises.
+    /// How many of the activations were drills by operators.
     pub(crate) drills: u64,
     pub(crate) active_ms: u64,
 }
@@ -59,6 +81,7 @@ pub(crate) struct ActivationCounts {
 /// The state of a backup set that is active or draining, or that an order keeps on standby.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupSetState {
+    /// The set is active while it has at least one cause.
     pub causes: BTreeSet<ActivationCause>,
     pub episode: Option<ActivationEpisode>,
     /// For each site: the newest outage that must not activate the set, because an operator has
@@ -79,9 +102,9 @@ pub struct ActivationEpisode {
     pub set: SetName,
     pub began_ms: u64,
     pub ended_ms: Option<u64>,
-    /// The activation was only an operator's exercise.
+    /// The activation was only an operator's drill.
     pub is_drill: bool,
-    /// The most units of each feature that were allocated at the same time.
+    /// For each feature: the maximum of units that were allocated at the same time.
     pub peak: BTreeMap<FeatureId, Units>,
 }
 
@@ -94,11 +117,11 @@ impl Ledger {
 
     /// Ended episodes, the newest last, and then those in progress.
     pub fn episodes(&self) -> impl Iterator<Item = &ActivationEpisode> {
-        let lasting = self.backups.sets.values().filter_map(|backup| backup.episode.as_ref());
-        self.backups.ended_episodes.iter().chain(lasting)
+        let ongoing = self.backups.sets.values().filter_map(|backup| backup.episode.as_ref());
+        self.backups.ended_episodes.iter().chain(ongoing)
     }
 
-    /// How often each backup set was needed, including episodes in progress.
+    /// How often each backup set was activated, including episodes in progress.
     pub(crate) fn activation_counts(&self) -> BTreeMap<&SetName, ActivationCounts> {
         let ended = self.backups.counts.iter().map(|(set, count)| (set, *count));
         let mut counts: BTreeMap<&SetName, ActivationCounts> = ended.collect();
@@ -111,8 +134,9 @@ impl Ledger {
     /// How long an outage must last before it activates this set.
     #[must_use]
     pub fn activation_delay_ms(&self, set: &SetName) -> u64 {
-        let placed = self.placement(set).and_then(|(_, placement)| placement.activate_after_ms);
-        placed.or(self.timings().map(|timings| timings.activation_delay_ms())).unwrap_or(0)
+        let custom_ms = self.placement(set).and_then(|(_, placement)| placement.activate_after_ms);
+        let default_ms = self.timings().map(|timings| timings.activation_delay_ms());
+        custom_ms.or(default_ms).unwrap_or(0)
     }
 
     /// The site whose outage is the next to activate the set without an operator, and when it does
@@ -122,27 +146,28 @@ impl Ledger {
         if self.is_manual(name, |placement| placement.activation) {
             return None;
         }
-        let (known, after_ms) = (self.backup_state(name), self.activation_delay_ms(name));
+        let backup = self.backup_state(name);
+        let delay_ms = self.activation_delay_ms(name);
         let set = self.sets.get(name)?;
-        let covered = self.sites.iter().filter(|(site, _)| set.is_backup_for(site));
-        let sites = covered.filter_map(|(site, of_site)| {
-            let outage = of_site.outage?;
+        let covered_sites = self.sites.iter().filter(|(site, _)| set.is_backup_for(site));
+        let pending = covered_sites.filter_map(|(site, health)| {
+            let outage = health.outage?;
             let cause = ActivationCause::Outage { site: site.clone(), number: outage.number };
-            let is_handled = known.is_some_and(|it| {
-                it.ignores_outage(site, outage.number) || it.causes.contains(&cause)
+            let is_handled = backup.is_some_and(|backup| {
+                backup.ignores_outage(site, outage.number) || backup.causes.contains(&cause)
             });
-            let due_ms = self.activation_due_ms(of_site, after_ms)?;
+            let due_ms = self.activation_due_ms(health, delay_ms)?;
             (!is_handled).then_some((site, due_ms))
         });
-        sites.min_by_key(|(_, due_ms)| *due_ms)
+        pending.min_by_key(|(_, due_ms)| *due_ms)
     }
 
     /// Whether a backup set becomes active early enough to save the calls that run when a site
     /// fails.
     #[must_use]
     pub fn can_save_running_calls(&self, name: &SetName) -> bool {
-        let within_ms = self.timings().map_or(0, |timings| timings.failover_budget_ms());
-        within_ms > 0 && self.activation_delay_ms(name) <= within_ms
+        let budget_ms = self.timings().map_or(0, |timings| timings.failover_budget_ms());
+        budget_ms > 0 && self.activation_delay_ms(name) <= budget_ms
     }
 
     /// The license sets as they would be after a long outage of `site`.
@@ -171,98 +196,86 @@ impl Ledger {
             return;
         };
         if !self.is_failover_idle() {
-            // The check whether activations may end takes time. So only the first heartbeat in each
-            // second of the ledger's clock makes it.
+            // Checking whether activations may end is expensive. So only the first heartbeat in
+            // each interval does it.
             let before_ms = self.clock_ms.saturating_sub(*elapsed_ms);
-            self.update_backups(before_ms / 1_000 != self.clock_ms / 1_000);
+            let is_new_interval =
+                before_ms / END_CHECK_INTERVAL_MS != self.clock_ms / END_CHECK_INTERVAL_MS;
+            self.update_backups(is_new_interval);
         }
     }
 
-    /// Whether only operators take a step for the set, and the ledger does not. `of` selects the
-    /// step in the placement.
-    fn is_manual(&self, set: &SetName, of: fn(&Placement) -> Option<FailoverMode>) -> bool {
-        self.placement(set).and_then(|(_, placement)| of(placement)) == Some(FailoverMode::Manual)
+    /// Whether operators have made a step manual for this set. `mode_of` selects the step,
+    /// activation or deactivation, in the set's placement (the operators' settings for it).
+    fn is_manual(&self, set: &SetName, mode_of: fn(&Placement) -> Option<FailoverMode>) -> bool {
+        let mode = self.placement(set).and_then(|(_, placement)| mode_of(placement));
+        mode == Some(FailoverMode::Manual)
     }
 
     /// Whether no site has an outage, and every backup set is on standby without an order that
     /// keeps it there.
     fn is_failover_idle(&self) -> bool {
-        self.backups.sets.is_empty() && self.sites.values().all(|it| it.outage.is_none())
+        self.backups.sets.is_empty() && self.sites.values().all(|site| site.outage.is_none())
     }
 
-    /// Updates the state of every backup set. An activation ends only if `may_end` is true, because
-    /// the check whether it may end looks through the allocations.
+    /// Updates the state of every backup set. An activation by an outage ends only if `may_end` is
+    /// true, because the check whether it may end scans the allocations.
     fn update_backups(&mut self, may_end: bool) {
         let backups = self.sets.iter().filter(|(_, set)| set.kind == SetKind::Backup);
         for name in backups.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
             self.update_backup(&name, None, may_end);
         }
+        // A new entitlement may have removed a backup set, or made it a production set.
         let sets = &self.sets;
         self.backups
             .sets
-            .retain(|name, _| sets.get(name).is_some_and(|it| it.kind == SetKind::Backup));
+            .retain(|name, _| sets.get(name).is_some_and(|set| set.kind == SetKind::Backup));
     }
 
-    /// Updates the state of one backup set. `ordered` is the operator's order that is being
-    /// applied, if there is one.
-    fn update_backup(&mut self, name: &SetName, ordered: Option<ActivationCause>, may_end: bool) {
+    /// Updates the causes of one backup set, and derives its state from them. `operator_cause` is
+    /// the activation that an operator is ordering with this command, if there is one.
+    fn update_backup(
+        &mut self,
+        name: &SetName,
+        operator_cause: Option<ActivationCause>,
+        may_end: bool,
+    ) {
         let mut backup = self.backups.sets.remove(name).unwrap_or_default();
-        let Some(record) = self.sets.get(name) else { return };
-        let covered = |site: &SiteName| record.is_backup_for(site);
-        let (was, before) = (record.state, backup.causes.clone());
-        let is_ended_by_hand = self.is_manual(name, |placement| placement.deactivation);
-        let after_ms = self.activation_delay_ms(name);
-        backup.causes.retain(|cause| match cause {
-            ActivationCause::Operator { until_ms } => {
-                until_ms.is_none_or(|until| self.clock_ms < until)
-            }
-            ActivationCause::Outage { site, number } => {
-                // After an outage, the set is needed until the site has its own units back.
-                let is_needed = self.is_outage_ongoing(site, *number)
-                    || !may_end
-                    || !self.has_recovered_home_units(site);
-                covered(site) && (is_needed || is_ended_by_hand)
-            }
-        });
+        let Some(set) = self.sets.get(name) else { return };
+        let old_state = set.state;
+        let old_causes = backup.causes.clone();
+
+        backup.causes.retain(|cause| self.is_cause_in_force(name, set, cause, may_end));
         backup.ignored_outages.retain(|site, number| self.is_outage_ongoing(site, *number));
-        let is_manual = self.is_manual(name, |placement| placement.activation);
-        let covered_sites = self.sites.iter().filter(|(site, _)| covered(site) && !is_manual);
-        for (name, site) in covered_sites {
-            let Some(outage) = site.outage.filter(|it| !backup.ignores_outage(name, it.number))
-            else {
-                continue;
-            };
-            let Some(due_ms) = self.activation_due_ms(site, after_ms) else { continue };
-            // Two cases need no delay: the set is still draining, or an operator drained the site
-            // on purpose.
-            let needs_no_delay = was == SetState::Draining || site.drain.is_some();
-            if needs_no_delay || due_ms <= self.clock_ms {
-                let (site, number) = (name.clone(), outage.number);
-                backup.causes.insert(ActivationCause::Outage { site, number });
-            }
+        if !self.is_manual(name, |placement| placement.activation) {
+            self.add_due_outages(name, set, &mut backup);
         }
-        backup.causes.extend(ordered);
-        let is_by_operator =
+        backup.causes.extend(operator_cause);
+
+        // An operator's order is in force while it activates the set, or keeps outages from it.
+        let is_activated_by_operator =
             backup.causes.iter().any(|cause| matches!(cause, ActivationCause::Operator { .. }));
-        backup.operator_override.take_if(|_| !is_by_operator && backup.ignored_outages.is_empty());
-        let are_units_back = || {
-            let mut pools = self.pools.values().filter(|pool| pool.spec.set == *name);
-            pools.all(|pool| pool.reserve == pool.spec.entitled.to_signed())
-        };
-        let state = match backup.causes.is_empty() {
-            false => SetState::Active,
-            true if was == SetState::Standby || (may_end && are_units_back()) => SetState::Standby,
-            true => SetState::Draining,
+        if !is_activated_by_operator && backup.ignored_outages.is_empty() {
+            backup.operator_override = None;
+        }
+
+        let state = if !backup.causes.is_empty() {
+            SetState::Active
+        } else if old_state == SetState::Standby || (may_end && self.are_all_units_back(name)) {
+            SetState::Standby
+        } else {
+            SetState::Draining
         };
         self.transition_backup(name, state, &mut backup);
-        // An outage during an exercise turns it into a real activation.
-        let is_needed =
+
+        // An outage during a drill turns it into a real activation.
+        let has_outage_cause =
             backup.causes.iter().any(|cause| matches!(cause, ActivationCause::Outage { .. }));
-        if let Some(episode) = backup.episode.as_mut().filter(|_| is_needed) {
+        if has_outage_cause && let Some(episode) = &mut backup.episode {
             episode.is_drill = false;
         }
-        let has_new = backup.causes.difference(&before).next().is_some();
-        if state != was || (has_new && state == SetState::Active) {
+        let has_new_cause = backup.causes.difference(&old_causes).next().is_some();
+        if state != old_state || (has_new_cause && state == SetState::Active) {
             let causes = backup.causes.iter().cloned().collect();
             self.record_event(EventKind::BackupStateChanged { set: name.clone(), state, causes });
         }
@@ -271,11 +284,61 @@ impl Ledger {
         }
     }
 
+    /// Whether `cause` still keeps the backup set active.
+    fn is_cause_in_force(
+        &self,
+        name: &SetName,
+        set: &SetRecord,
+        cause: &ActivationCause,
+        may_end: bool,
+    ) -> bool {
+        match cause {
+            ActivationCause::Operator { until_ms } => {
+                until_ms.is_none_or(|until_ms| self.clock_ms < until_ms)
+            }
+            ActivationCause::Outage { site, number } => {
+                // After an outage, the set is needed until the site has its own units back.
+                let is_needed = self.is_outage_ongoing(site, *number)
+                    || !may_end
+                    || !self.has_recovered_home_units(site);
+                let is_ended_manually = self.is_manual(name, |placement| placement.deactivation);
+                set.is_backup_for(site) && (is_needed || is_ended_manually)
+            }
+        }
+    }
+
+    /// Adds a cause for each outage of a covered site that has lasted long enough.
+    fn add_due_outages(&self, name: &SetName, set: &SetRecord, backup: &mut BackupSetState) {
+        let delay_ms = self.activation_delay_ms(name);
+        for (site, health) in self.sites.iter().filter(|(site, _)| set.is_backup_for(site)) {
+            let Some(outage) = health.outage else { continue };
+            if backup.ignores_outage(site, outage.number) {
+                continue;
+            }
+            let Some(due_ms) = self.activation_due_ms(health, delay_ms) else { continue };
+            // Two cases need no delay: the set is still draining, or an operator drained the site
+            // on purpose.
+            let needs_no_delay = set.state == SetState::Draining || health.drain.is_some();
+            if needs_no_delay || due_ms <= self.clock_ms {
+                let cause = ActivationCause::Outage { site: site.clone(), number: outage.number };
+                backup.causes.insert(cause);
+            }
+        }
+    }
+
+    /// Whether all units of the set are in the reserves of its pools.
+    fn are_all_units_back(&self, name: &SetName) -> bool {
+        let mut pools = self.pools.values().filter(|pool| pool.spec.set == *name);
+        pools.all(|pool| pool.reserve == pool.spec.entitled.to_signed())
+    }
+
+    /// Sets the state of a backup set, and begins or ends its episode.
     fn transition_backup(&mut self, name: &SetName, state: SetState, backup: &mut BackupSetState) {
-        let (number, clock_ms) = (self.version(), self.clock_ms);
+        let clock_ms = self.clock_ms;
         if state == SetState::Standby {
             if let Some(mut episode) = backup.episode.take() {
                 episode.ended_ms = Some(clock_ms);
+                // Bound the counts by dropping those of sets that no longer exist.
                 if self.backups.counts.len() >= SETS_MAX {
                     let sets = &self.sets;
                     self.backups.counts.retain(|set, _| sets.get(set).is_some());
@@ -288,7 +351,7 @@ impl Ledger {
             }
         } else {
             backup.episode.get_or_insert_with(|| ActivationEpisode {
-                number,
+                number: self.version(),
                 set: name.clone(),
                 began_ms: clock_ms,
                 ended_ms: None,
@@ -307,15 +370,15 @@ impl Ledger {
         outage.is_some_and(|outage| outage.number == number)
     }
 
-    /// Updates the most units that were allocated of a backup set, after units were drawn.
+    /// Updates the peak of a backup set's episode, after units of pool `id` were drawn.
     pub(crate) fn record_episode_peak(&mut self, id: PoolId) {
         let Some(pool) = self.pools.get(&id) else { return };
         let backup = self.backups.sets.get_mut(&pool.spec.set);
         let Some(episode) = backup.and_then(|backup| backup.episode.as_mut()) else { return };
-        let lent = pool.spec.entitled.to_signed().saturating_sub(pool.reserve);
-        let lent = Units::from_reserve(lent);
+        let allocated = pool.spec.entitled.to_signed().saturating_sub(pool.reserve);
+        let allocated = Units::from_reserve(allocated);
         let peak = episode.peak.entry(pool.spec.feature.clone()).or_default();
-        *peak = lent.max(*peak);
+        *peak = allocated.max(*peak);
     }
 
     /// Activates a backup set by an operator's order, or replaces an earlier such order.
@@ -327,31 +390,36 @@ impl Ledger {
     ) -> Result<(), CommandRefusal> {
         let was_standby = self.require_backup(set)? == SetState::Standby;
         let until_ms = for_ms.map(|for_ms| self.clock_ms.saturating_add(for_ms));
-        let word = Some(self.current_override());
+        let operator_override = self.current_override();
         let backup = self.backups.sets.entry(set.clone()).or_default();
         backup.causes.retain(|cause| !matches!(cause, ActivationCause::Operator { .. }));
-        backup.operator_override = word;
+        backup.operator_override = Some(operator_override);
         self.update_backup(set, Some(ActivationCause::Operator { until_ms }), true);
-        let backup = self.backups.sets.get_mut(set).filter(|_| was_standby && is_drill);
-        if let Some(episode) = backup.and_then(|backup| backup.episode.as_mut()) {
+        // Only an episode that this order begins can be a drill.
+        if was_standby
+            && is_drill
+            && let Some(backup) = self.backups.sets.get_mut(set)
+            && let Some(episode) = &mut backup.episode
+        {
             episode.is_drill = true;
         }
         Ok(())
     }
 
-    /// Ends the activation of a backup set by an operator's order, and silences the outages in
-    /// progress.
+    /// Ends the activation of a backup set by an operator's order. The set ignores the outages in
+    /// progress from then on.
     pub(crate) fn stand_down(&mut self, set: &SetName) -> Result<(), CommandRefusal> {
         if self.require_backup(set)? == SetState::Standby {
             return Err(CommandRefusal::AlreadyOnStandby { set: set.clone() });
         }
         let outages =
             self.sites.iter().filter_map(|(name, site)| Some((name.clone(), site.outage?.number)));
-        let silenced = outages.collect();
-        let word = Some(self.current_override());
+        let ongoing_outages = outages.collect();
+        let operator_override = self.current_override();
         let backup = self.backups.sets.entry(set.clone()).or_default();
-        (backup.causes, backup.ignored_outages, backup.operator_override) =
-            (BTreeSet::new(), silenced, word);
+        backup.causes.clear();
+        backup.ignored_outages = ongoing_outages;
+        backup.operator_override = Some(operator_override);
         self.update_backup(set, None, true);
         Ok(())
     }
@@ -378,7 +446,8 @@ impl Ledger {
     /// activation ends.
     pub(crate) fn backup_deadlines_ms(&self) -> impl Iterator<Item = u64> {
         let backups = self.sets.iter().filter(|(_, set)| set.kind == SetKind::Backup);
-        let activations = backups.filter_map(|(name, _)| Some(self.next_activation(name)?.1));
+        let activations = backups.filter_map(|(name, _)| self.next_activation(name));
+        let activations = activations.map(|(_, due_ms)| due_ms);
         let causes = self.backups.sets.values().flat_map(|backup| &backup.causes);
         activations.chain(causes.filter_map(|cause| match cause {
             ActivationCause::Operator { until_ms } => *until_ms,

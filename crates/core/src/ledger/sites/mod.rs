@@ -1,5 +1,5 @@
-//! Sites and license sets: which sites may draw from which set, and which backup sets are active
-//! for a site that is down.
+//! The ledger's records of sites (data centers) and license sets: which sites may draw units from
+//! which set, which sites are down, and which backup sets are active for them.
 
 pub(super) mod failover;
 pub(super) mod overrides;

@@ -1,4 +1,8 @@
-//! Operators' orders that stay in force. The event log reminds operators of them each day.
+//! Lists the operator overrides in the ledger: manual orders that stay in force until they are
+//! revoked or expire, such as a drained site or a fenced node. They are easy to forget, so the
+//! event log gets a reminder of each one every day.
+//!
+//! Each override is stored with its site, license set or node. This file only collects them.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,19 +10,21 @@ use crate::id::{NodeId, SetName, SiteName};
 use crate::ledger::event::{EventKind, OperatorOverride};
 use crate::ledger::{FailoverMode, Ledger, Level, Placement, SetState};
 
-/// An operator's order that keeps something from working automatically.
+/// What an operator has overridden.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OverrideTarget {
+    /// An operator keeps this site from granting anything new.
     Drained(SiteName),
     /// An operator has activated this backup set.
     Activated(SetName),
     /// An operator has ended the activation of this backup set.
     StoodDown(SetName),
-    /// This backup set is activated by operators alone.
+    /// Only operators activate this backup set: an outage does not.
     Manual(SetName),
+    /// An operator keeps this node from opening a lease.
     Fenced(NodeId),
-    /// Operators have placed this set, in another way than the entitlement says. In events only from
-    /// format level 2 on.
+    /// Operators' settings for this set (its placement) take precedence over the vendor's
+    /// entitlement. In events only from format level 2 on.
     Placed(SetName),
 }
 
@@ -32,56 +38,65 @@ impl Ledger {
             Some((OverrideTarget::Drained(name.clone()), &site.drain.as_ref()?.operator_override))
         });
         let sets = self.sets.iter().flat_map(|(name, set)| {
-            let word = self.backup_state(name).and_then(|backup| backup.operator_override.as_ref());
-            let by_order = word.map(|word| match set.state {
-                SetState::Active => (OverrideTarget::Activated(name.clone()), word),
+            let backup = self.backup_state(name);
+            let order = backup.and_then(|backup| backup.operator_override.as_ref());
+            let activation_order = order.map(|order| match set.state {
+                SetState::Active => (OverrideTarget::Activated(name.clone()), order),
                 SetState::Standby | SetState::Draining => {
-                    (OverrideTarget::StoodDown(name.clone()), word)
+                    (OverrideTarget::StoodDown(name.clone()), order)
                 }
             });
-            let manual =
-                self.placement(name).filter(|(_, it)| it.activation == Some(FailoverMode::Manual));
-            let manual = manual.map(|(word, _)| (OverrideTarget::Manual(name.clone()), word));
-            by_order.into_iter().chain(manual)
+            let manual_mode = self
+                .placement(name)
+                .filter(|(_, placement)| placement.activation == Some(FailoverMode::Manual))
+                .map(|(order, _)| (OverrideTarget::Manual(name.clone()), order));
+            activation_order.into_iter().chain(manual_mode)
         });
-        let fenced = self.nodes.iter().filter(|(_, node)| !node.removed);
-        let fenced = fenced
+        let members = self.nodes.iter().filter(|(_, node)| !node.removed);
+        let fenced = members
             .filter_map(|(id, node)| Some((OverrideTarget::Fenced(*id), node.fence.as_ref()?)));
         drains.chain(sets).chain(fenced).collect()
     }
 
-    /// The sets that are used as operators have placed them. These are overrides, too, but they may
-    /// be meant to last: no alert fires for them. A placement that only makes the activation of a
-    /// backup set manual is in [`Ledger::overrides`].
+    /// The sets that have a placement by operators. These are overrides, too, but they may be meant
+    /// to last, so no alert fires for them. A placement that only makes the activation of a backup
+    /// set manual is in [`Ledger::overrides`] instead.
     #[must_use]
     pub fn placed_sets(&self) -> Vec<(OverrideTarget, &OperatorOverride)> {
-        let placed = self.sets.iter().filter_map(|(name, _)| Some((name, self.placement(name)?)));
-        let placed = placed.filter(|(_, (_, placement))| {
+        let mut placed = Vec::new();
+        for (name, _) in self.sets.iter() {
+            let Some((order, placement)) = self.placement(name) else { continue };
             let activation = placement.activation.filter(|mode| *mode == FailoverMode::Manual);
-            *placement != Placement { activation, ..Placement::default() }
-        });
-        placed.map(|(name, (word, _))| (OverrideTarget::Placed(name.clone()), word)).collect()
+            let has_other_settings = *placement != Placement { activation, ..Placement::default() };
+            if has_other_settings {
+                placed.push((OverrideTarget::Placed(name.clone()), order));
+            }
+        }
+        placed
     }
 
     /// Records an event for each override that has lasted for a day or more. Called when a day
     /// begins.
     pub(crate) fn record_override_reminders(&mut self) {
         let now_ms = self.events.wall_ms;
-        let days = |word: &OperatorOverride| {
-            u64::try_from(now_ms.saturating_sub(word.wall_ms) / DAY_MS).unwrap_or(0)
-        };
-        // Overrides from before the cluster's first heartbeat have no time, so their age is not
-        // known.
+        // Nodes of format level 1 can't read a reminder of a placement.
         let placed = if self.level >= Level(2) { self.placed_sets() } else { Vec::new() };
-        let all = self.overrides().into_iter().chain(placed);
-        let lasting = all.filter(|(_, word)| word.wall_ms > 0);
-        let lasting = lasting.map(|(of, word)| (of, word.clone(), days(word)));
-        for (of, word, days) in lasting.filter(|(.., days)| *days > 0).collect::<Vec<_>>() {
-            self.record_event(EventKind::StillOverridden {
-                target: of,
-                operator_override: word,
-                days,
-            });
+        let mut reminders = Vec::new();
+        for (target, operator_override) in self.overrides().into_iter().chain(placed) {
+            // Overrides from before the cluster's first heartbeat have no time, so their age is not
+            // known.
+            if operator_override.wall_ms <= 0 {
+                continue;
+            }
+            let age_ms = now_ms.saturating_sub(operator_override.wall_ms);
+            let days = u64::try_from(age_ms / DAY_MS).unwrap_or(0);
+            if days > 0 {
+                let operator_override = operator_override.clone();
+                reminders.push(EventKind::StillOverridden { target, operator_override, days });
+            }
+        }
+        for reminder in reminders {
+            self.record_event(reminder);
         }
     }
 }
@@ -105,19 +120,20 @@ mod tests {
         let away = Placement { away: Some(AwayPolicy::Never), ..Placement::default() };
         let late = Placement { activate_after_ms: Some(72_000_000), ..Placement::default() };
         let manual = Placement { activation: Some(FailoverMode::Manual), ..Placement::default() };
-        let mut named = Vec::new();
+        let mut listed = Vec::new();
         for (set, placement) in [("main", away), ("spare", late), ("spare", manual)] {
             let set: SetName = set.parse().unwrap();
             let after = ledger.placement_number(&set);
             apply_ok(&mut ledger, &as_order(Command::Place { set, after, placement }));
-            let all = ledger.overrides().into_iter().chain(ledger.placed_sets());
-            named.push(all.map(|(of, word)| (of, word.order.clone())).collect::<Vec<_>>());
+            let overrides = ledger.overrides().into_iter().chain(ledger.placed_sets());
+            let orders = overrides.map(|(target, entry)| (target, entry.order.clone()));
+            listed.push(orders.collect::<Vec<_>>());
         }
         let [main, spare]: [SetName; 2] = ["main", "spare"].map(|name| name.parse().unwrap());
         let placed = |set: &SetName| (OverrideTarget::Placed(set.clone()), order_by_anna());
-        assert_eq!(named[0], [placed(&main)]);
-        assert_eq!(named[1], [placed(&main), placed(&spare)]);
-        assert_eq!(named[2], [(OverrideTarget::Manual(spare), order_by_anna()), placed(&main)]);
+        assert_eq!(listed[0], [placed(&main)]);
+        assert_eq!(listed[1], [placed(&main), placed(&spare)]);
+        assert_eq!(listed[2], [(OverrideTarget::Manual(spare), order_by_anna()), placed(&main)]);
 
         let reminders = |ledger: &Ledger| {
             let is_reminder = |kind: &EventKind| {

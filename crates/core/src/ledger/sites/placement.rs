@@ -1,8 +1,10 @@
-//! Placements: where operators let a set be granted, instead of what its entitlement says.
+//! Placements: operators' settings for where a license set may be granted. They override the
+//! entitlement, which is the vendor's signed list of sets. This file validates a placement, stores
+//! it in the ledger, and applies it to the set's record.
 //!
-//! A placement belongs to the set's name, so it stays in force under the next entitlement.
-//! Operators may place production sets freely. For a backup set, they may leave out sites that it
-//! covers, but not add any.
+//! A production set may have a *home* site, and operators may place it freely. A backup set becomes
+//! active when a site that it *covers* is down. Operators may leave out covered sites, but not add
+//! any. A placement is keyed by the set's name, so it stays in force under the next entitlement.
 
 use std::collections::BTreeMap;
 
@@ -20,14 +22,20 @@ use crate::units::Units;
 pub(crate) type Placements = BTreeMap<SetName, (OperatorOverride, Placement)>;
 
 /// An operator's settings for one set. A field that is `None` follows the entitlement, or has its
-/// default. Most fields are explained at [`SetRecord`].
+/// default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
+    /// The site that a production set is for.
     pub home: Option<HomeSetting>,
+    /// When other sites than the home may draw from the set.
     pub away: Option<AwayPolicy>,
+    /// How many units of each feature other sites must leave to the home.
     pub keep: Option<u64>,
+    /// How long after its last heartbeat an isolated node of the home may keep granting units.
     pub autonomy_ms: Option<u64>,
+    /// The sites whose outage activates a backup set.
     pub covers: Option<Vec<SiteName>>,
+    /// The sites that may draw from the backup set while it is active.
     #[serde(rename = "serves")]
     pub serves_sites: Option<Vec<SiteName>>,
     /// Whether an outage activates the backup set, or only operators do.
@@ -98,7 +106,8 @@ pub enum PlacementError {
     AutonomyOutOfRange { ms: u64, lease_ms: u64 },
 }
 
-/// The most sites in one list of a placement: every grantor receives these lists with each catalog.
+/// The maximum of sites in one list of a placement. Lists are limited, because every node receives
+/// them with each change of the catalog.
 const MAX_SITES_PER_LIST: usize = 256;
 /// One day, the longest that any timing of a cluster may be.
 const MAX_ACTIVATE_AFTER_MS: u64 = 86_400_000;
@@ -108,47 +117,10 @@ const MAX_AUTONOMY_MS: u64 = AUTONOMY_S_MAX * 1_000;
 const DEFAULT_HOME_ONLY_AUTONOMY_MS: u64 = 900_000;
 
 impl Placement {
+    /// Checks the placement against the set as the entitlement describes it.
     fn validate(&self, set: &LicenseSet, lease_ms: u64) -> Result<(), PlacementError> {
-        let for_production = [
-            ("home", self.home.is_some()),
-            ("away", self.away.is_some()),
-            ("autonomy", self.autonomy_ms.is_some()),
-        ];
-        let for_backup = [
-            ("covers", self.covers.is_some()),
-            ("serve_at", self.serves_sites.is_some()),
-            ("activate", self.activation.is_some()),
-            ("stand_down", self.deactivation.is_some()),
-            ("activate_after", self.activate_after_ms.is_some()),
-        ];
-        let (wrong, kind) = match set.kind {
-            SetKind::Production => (&for_backup[..], SetKind::Backup),
-            SetKind::Backup => (&for_production[..], SetKind::Production),
-        };
-        if let Some((field, _)) = wrong.iter().find(|(_, is_given)| *is_given) {
-            return Err(PlacementError::WrongSetKind { field: (*field).to_owned(), kind });
-        }
-        let covers = self.covers.as_deref();
-        if covers.is_some_and(<[SiteName]>::is_empty) {
-            return Err(PlacementError::CoversNone);
-        }
-        let named =
-            [covers, self.serves_sites.as_deref()].into_iter().flatten().map(<[SiteName]>::len);
-        if let Some(sites) = named.max().filter(|sites| *sites > MAX_SITES_PER_LIST) {
-            return Err(PlacementError::TooManySites { sites, most: MAX_SITES_PER_LIST });
-        }
-        let covered = covers.unwrap_or(&set.covers);
-        if self
-            .serves_sites
-            .as_ref()
-            .is_some_and(|serves| serves_only_covered_sites(serves, covered))
-        {
-            return Err(PlacementError::ServesNobody);
-        }
-        let mut covers = covers.into_iter().flatten();
-        if let Some(site) = covers.find(|site| !entitlement::covers(&set.covers, site)) {
-            return Err(PlacementError::CoversMore { site: site.clone() });
-        }
+        self.validate_fields_for(set.kind)?;
+        self.validate_site_lists(set)?;
         if let Some(ms) = self.activate_after_ms.filter(|ms| *ms > MAX_ACTIVATE_AFTER_MS) {
             return Err(PlacementError::ActivationDelayTooLong { ms });
         }
@@ -157,8 +129,57 @@ impl Placement {
         if self.away != Some(AwayPolicy::Idle) {
             return Err(PlacementError::KeepWithoutIdle);
         }
+        // `keep` applies to every feature, so the smallest one limits it.
         let entitled = set.features.iter().map(|line| line.units).min().unwrap_or(0);
         if keep > entitled { Err(PlacementError::KeepsMore { keep, entitled }) } else { Ok(()) }
+    }
+
+    /// Rejects fields that apply only to the other kind of set.
+    fn validate_fields_for(&self, set_kind: SetKind) -> Result<(), PlacementError> {
+        let production_fields = [
+            ("home", self.home.is_some()),
+            ("away", self.away.is_some()),
+            ("autonomy", self.autonomy_ms.is_some()),
+        ];
+        let backup_fields = [
+            ("covers", self.covers.is_some()),
+            ("serve_at", self.serves_sites.is_some()),
+            ("activate", self.activation.is_some()),
+            ("stand_down", self.deactivation.is_some()),
+            ("activate_after", self.activate_after_ms.is_some()),
+        ];
+        let (forbidden_fields, other_kind) = match set_kind {
+            SetKind::Production => (&backup_fields[..], SetKind::Backup),
+            SetKind::Backup => (&production_fields[..], SetKind::Production),
+        };
+        if let Some((field, _)) = forbidden_fields.iter().find(|(_, is_given)| *is_given) {
+            let field = (*field).to_owned();
+            return Err(PlacementError::WrongSetKind { field, kind: other_kind });
+        }
+        Ok(())
+    }
+
+    /// Checks `covers` and `serves_sites` of a backup set.
+    fn validate_site_lists(&self, set: &LicenseSet) -> Result<(), PlacementError> {
+        let covers = self.covers.as_deref();
+        let serves = self.serves_sites.as_deref();
+        if covers.is_some_and(<[SiteName]>::is_empty) {
+            return Err(PlacementError::CoversNone);
+        }
+        let lengths = [covers, serves].into_iter().flatten().map(<[SiteName]>::len);
+        if let Some(sites) = lengths.max().filter(|sites| *sites > MAX_SITES_PER_LIST) {
+            return Err(PlacementError::TooManySites { sites, most: MAX_SITES_PER_LIST });
+        }
+        let effective_covers = covers.unwrap_or(&set.covers);
+        if serves.is_some_and(|serves| serves_only_covered_sites(serves, effective_covers)) {
+            return Err(PlacementError::ServesNobody);
+        }
+        for site in covers.into_iter().flatten() {
+            if !entitlement::covers(&set.covers, site) {
+                return Err(PlacementError::CoversMore { site: site.clone() });
+            }
+        }
+        Ok(())
     }
 
     fn validate_autonomy(&self, set: &LicenseSet, lease_ms: u64) -> Result<(), PlacementError> {
@@ -171,8 +192,8 @@ impl Placement {
         if !has_home && ms > 0 {
             return Err(PlacementError::AutonomyWithoutHome);
         }
-        let is_fit = ms == 0 || (lease_ms + 1..=MAX_AUTONOMY_MS).contains(&ms);
-        if is_fit { Ok(()) } else { Err(PlacementError::AutonomyOutOfRange { ms, lease_ms }) }
+        let is_valid = ms == 0 || (lease_ms + 1..=MAX_AUTONOMY_MS).contains(&ms);
+        if is_valid { Ok(()) } else { Err(PlacementError::AutonomyOutOfRange { ms, lease_ms }) }
     }
 }
 
@@ -188,10 +209,11 @@ fn strip_digits(name: &SetName) -> String {
 }
 
 impl SetRecord {
-    /// Applies an operator's placement to what the entitlement says.
+    /// Applies an operator's placement to a record that was made from the entitlement. `autonomy_s`
+    /// is the set's autonomy in the entitlement.
     pub(crate) fn apply_placement(&mut self, placement: &Placement, autonomy_s: Option<u64>) {
-        // The placement may be older than the entitlement. The set may be of the other kind now, or
-        // cover fewer sites.
+        // The placement may be older than the entitlement, so the set may have changed its kind or
+        // may cover fewer sites. Settings that don't fit are ignored.
         match self.kind {
             SetKind::Production => {
                 match &placement.home {
@@ -201,18 +223,18 @@ impl SetRecord {
                 }
                 self.away = placement.away.unwrap_or_default();
                 self.keep = placement.keep.unwrap_or_default();
-                let entitled_ms = autonomy_s.map(|s| s.saturating_mul(1_000));
-                let usual_ms =
+                let entitled_ms = autonomy_s.map(|seconds| seconds.saturating_mul(1_000));
+                let default_ms =
                     if self.away == AwayPolicy::Never { DEFAULT_HOME_ONLY_AUTONOMY_MS } else { 0 };
-                let autonomy_ms = placement.autonomy_ms.or(entitled_ms).unwrap_or(usual_ms);
+                let autonomy_ms = placement.autonomy_ms.or(entitled_ms).unwrap_or(default_ms);
                 self.autonomy_ms = if self.home.is_some() { autonomy_ms } else { 0 };
             }
             SetKind::Backup => {
                 self.serves_sites = placement.serves_sites.clone().unwrap_or_default();
                 let Some(covers) = &placement.covers else { return };
                 let entitled = std::mem::take(&mut self.covers);
-                let still = covers.iter().filter(|site| entitlement::covers(&entitled, site));
-                self.covers = still.cloned().collect();
+                let allowed = covers.iter().filter(|site| entitlement::covers(&entitled, site));
+                self.covers = allowed.cloned().collect();
             }
         }
     }
@@ -225,10 +247,12 @@ impl Ledger {
         self.placements.get(set)
     }
 
-    /// Sets that operators have placed, each with a set that replaces it and has no placement. So
-    /// what operators decided does not apply there. A set replaces another one if their names
-    /// differ only in numbers, such as `main-2026` and `main-2027`, and it starts later. On `today`,
-    /// sets that started more than `days` ago don't count: operators have left them as they are.
+    /// Finds renewed sets that may be missing a placement. Returns pairs `(old, new)`, where `old`
+    /// has a placement, and `new` replaces it but has none.
+    ///
+    /// A set replaces another one if their names differ only in digits, such as `main-2026` and
+    /// `main-2027`, and it starts later. Sets that started more than `days` before `today` are left
+    /// out, because operators have had time to place them.
     #[must_use]
     pub fn unplaced_successors(&self, today: Date, days: u64) -> Vec<(&SetName, &SetName)> {
         let sets = self.entitlement.iter().flat_map(|installed| &installed.entitlement.sets);
@@ -236,12 +260,14 @@ impl Ledger {
         let is_recent = |set: &LicenseSet| {
             today.days_since_epoch().saturating_sub(set.starts.days_since_epoch()) <= days
         };
-        let new = sets.iter().filter(|set| is_recent(set) && self.placement(&set.name).is_none());
-        let pairs = new.filter_map(|new| {
-            let replaces = |old: &&SetName| {
-                let known = sets.iter().find(|set| set.name == **old);
-                strip_digits(old) == strip_digits(&new.name)
-                    && known.is_none_or(|old| old.starts < new.starts)
+        let unplaced =
+            sets.iter().filter(|set| is_recent(set) && self.placement(&set.name).is_none());
+        let pairs = unplaced.filter_map(|new| {
+            let replaces = |old_name: &&SetName| {
+                // The old set may be gone from the entitlement.
+                let old = sets.iter().find(|set| set.name == **old_name);
+                strip_digits(old_name) == strip_digits(&new.name)
+                    && old.is_none_or(|old| old.starts < new.starts)
             };
             // The names are in order, so the last one is the newest.
             Some((self.placements.keys().rfind(replaces)?, &new.name))
@@ -252,11 +278,11 @@ impl Ledger {
     /// The number of a set's newest placement; 0 if only the entitlement applies.
     #[must_use]
     pub fn placement_number(&self, set: &SetName) -> u64 {
-        self.placement(set).map_or(0, |(word, _)| word.number)
+        self.placement(set).map_or(0, |(operator_override, _)| operator_override.number)
     }
 
-    /// Replaces the placement of a set by an operator's newer one. The default placement deletes
-    /// the one before.
+    /// Replaces the placement of a set, if `expected_number` is the number of the current one
+    /// (compare-and-set). The default placement deletes the current one.
     pub(crate) fn set_placement(
         &mut self,
         set: &SetName,
@@ -278,8 +304,8 @@ impl Ledger {
         if *placement == Placement::default() {
             self.placements.remove(set);
         } else {
-            let word = self.current_override();
-            self.placements.insert(set.clone(), (word, placement.clone()));
+            let operator_override = self.current_override();
+            self.placements.insert(set.clone(), (operator_override, placement.clone()));
         }
         self.rebuild_set_record(&entitled);
         self.update_autonomies();
@@ -289,30 +315,30 @@ impl Ledger {
         Ok(())
     }
 
-    /// Units of the reserve that nodes of `site` may draw now, without those kept for another site.
+    /// Units of the pool's reserve (its unallocated units) that nodes of `site` may draw. Other
+    /// sites must leave `keep` units to the home while it is up.
+    ///
+    /// For example, with `keep` = 30, a reserve of 50, and 10 units drawn by the home, 20 units
+    /// must stay in the reserve. So another site may draw 30, and the home all 50.
     #[must_use]
     pub fn reserve_available_to(&self, site: &SiteName, id: PoolId) -> Units {
         let reserve = self.reserve(id);
         let set = self.pools.get(&id).and_then(|pool| self.sets.get(&pool.spec.set));
-        let kept = set.filter(|set| set.keep > 0 && set.is_home_up);
-        let Some((home, keep)) = kept.and_then(|set| Some((set.home.as_ref()?, set.keep))) else {
-            return reserve;
-        };
-        if home == site {
-            return reserve;
-        }
-        // Units that the home has drawn already count as kept. Only the rest must stay in the
-        // reserve.
-        let lacking = keep.saturating_sub(self.units_drawn_by_site(home, id));
-        Units::new(reserve.get().saturating_sub(lacking)).unwrap_or_default()
+        let Some(set) = set.filter(|set| set.keep > 0 && set.is_home_up) else { return reserve };
+        let Some(home) = set.home.as_ref().filter(|home| *home != site) else { return reserve };
+        let reserved_for_home = set.keep.saturating_sub(self.units_drawn_by_site(home, id));
+        Units::new(reserve.get().saturating_sub(reserved_for_home)).unwrap_or_default()
     }
 
     /// Units of a pool that nodes of `site` have drawn. Takes time in proportion to the nodes.
     pub(crate) fn units_drawn_by_site(&self, site: &SiteName, pool: PoolId) -> u64 {
-        let there = self.nodes.iter().filter(|(_, node)| node.site == *site);
-        let held = there.flat_map(|(node, _)| self.allocations.unbound_of(*node, pool));
-        let held = held.filter_map(|id| self.allocations.get(id)).map(|it| it.units.get());
-        held.fold(0, u64::saturating_add)
+        self.nodes
+            .iter()
+            .filter(|(_, node)| node.site == *site)
+            .flat_map(|(node, _)| self.allocations.unbound_of(*node, pool))
+            .filter_map(|id| self.allocations.get(id))
+            .map(|allocation| allocation.units.get())
+            .fold(0, u64::saturating_add)
     }
 }
 
@@ -323,7 +349,7 @@ mod tests {
     use crate::ledger::tests::fixture::*;
 
     #[test]
-    fn a_renewed_set_without_the_placement_of_the_one_before_is_found() {
+    fn a_renewed_set_without_the_placement_of_its_predecessor_is_listed() {
         let old = || production_set("main-2026", &[("cpa", 10)]);
         let new = || LicenseSet {
             starts: date("2027-01-01"),
@@ -332,24 +358,29 @@ mod tests {
         let mut ledger = bootstrapped_ledger(&[(1, "east")], vec![old()]);
         let at_east = Some(HomeSetting::At("east".parse().unwrap()));
         let placement = Placement { home: at_east, ..Placement::default() };
-        let place = |set: &str, placement: &Placement| {
-            let (set, placement) = (set.parse().unwrap(), placement.clone());
-            Command::Place { set, after: 0, placement }
+        let place = |set: &str, placement: &Placement| Command::Place {
+            set: set.parse().unwrap(),
+            after: 0,
+            placement: placement.clone(),
         };
         apply_ok(&mut ledger, &place("main-2026", &placement));
-        let found = |ledger: &Ledger, today: &str| {
+        let successors = |ledger: &Ledger, today: &str| {
             let pairs = ledger.unplaced_successors(date(today), 30);
             pairs.iter().map(|(old, new)| format!("{old} {new}")).collect::<Vec<_>>()
         };
-        assert!(found(&ledger, "2026-12-01").is_empty());
+        assert!(successors(&ledger, "2026-12-01").is_empty());
         for (serial, sets) in [(2, vec![old(), new()]), (3, vec![new()])] {
             ledger.apply(&install(serial, sets));
-            assert_eq!(found(&ledger, "2026-12-01"), ["main-2026 main-2027"], "serial {serial}");
+            assert_eq!(
+                successors(&ledger, "2026-12-01"),
+                ["main-2026 main-2027"],
+                "serial {serial}"
+            );
         }
-        assert!(found(&ledger, "2027-02-01").is_empty(), "operators have had a month");
+        assert!(successors(&ledger, "2027-02-01").is_empty(), "operators have had a month");
         let (_, carried) = ledger.placement(&"main-2026".parse().unwrap()).unwrap().clone();
-        assert_eq!(carried, placement, "it is kept although no set has the name");
+        assert_eq!(carried, placement, "the placement stays although its set is gone");
         apply_ok(&mut ledger, &place("main-2027", &carried));
-        assert!(found(&ledger, "2026-12-01").is_empty());
+        assert!(successors(&ledger, "2026-12-01").is_empty());
     }
 }

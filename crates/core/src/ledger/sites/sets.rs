@@ -1,8 +1,12 @@
-//! License sets, and the one rule that decides which sites may draw from them.
+//! License sets in the ledger, and the one rule that decides which sites (data centers) may draw
+//! units from them. A set is a bundle of licenses that the customer has bought, with one *pool* of
+//! units for each feature. This file also installs the *entitlement*, the vendor's signed list of
+//! sets, and starts and ends contracts as the calendar day changes.
 //!
-//! Four independent facts decide: whether the **entitlement** in force names a feature of the set,
-//! its **contract** on the ledger's day, the set's **state**, and which **sites** are up. Only
-//! [`SetTable::check_draw`] combines them. The ledger, the allocator and the grantors all call it.
+//! Four independent facts decide a draw: whether the **entitlement** in force names the feature,
+//! the set's **contract** on the ledger's day, the set's **state**, and which **sites** are up.
+//! Only [`SetTable::check_draw`] combines them. The ledger, the leader's allocator and each node's
+//! grantor all call it, so they apply the same rule.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,7 +53,7 @@ pub struct SetRecord {
     pub autonomy_ms: u64,
     /// Whether the home is up and not drained.
     pub is_home_up: bool,
-    /// The sites that a backup set covers.
+    /// The sites whose outage activates a backup set.
     pub covers: Vec<SiteName>,
     /// The sites that may draw from an active backup set. Empty: all sites.
     #[serde(rename = "serves")]
@@ -68,7 +72,7 @@ pub enum ContractPhase {
     Ended,
 }
 
-/// A term of a set that ends on a certain day.
+/// What expires on a certain day: a set's contract, or its maintenance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ExpiryKind {
     Contract,
@@ -77,7 +81,7 @@ pub enum ExpiryKind {
 }
 
 impl ExpiryKind {
-    /// The last day of each term.
+    /// The last day of the set's contract, and that of its maintenance.
     #[must_use]
     pub fn end_dates(set: &LicenseSet) -> [(Self, Date); 2] {
         [(Self::Contract, set.contract_end), (Self::Maintenance, set.maintenance_until)]
@@ -92,7 +96,7 @@ impl ExpiryKind {
     }
 }
 
-/// The event log announces the end of a term this many days before.
+/// The event log warns of an expiry this many days before. The longest time comes first.
 const EXPIRY_WARNING_DAYS: [u64; 3] = [30, 7, 1];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -137,13 +141,17 @@ impl SetTable {
         if set.is_some_and(|set| !set.serves_at(site)) {
             return Err(NotServedReason::OtherSites);
         }
-        // `away` matters only at other sites than the home. Elsewhere, and without a home, `set` is
-        // `None`.
-        let set = set.filter(|set| set.home.as_ref().is_some_and(|home| home != site));
-        match set.map(|set| (set.away, set.is_home_up)) {
-            Some((AwayPolicy::Never, _)) => return Err(NotServedReason::OtherSites),
-            Some((AwayPolicy::HomeDown, true)) => return Err(NotServedReason::AwayFromHome),
-            Some((AwayPolicy::HomeDown, false) | (AwayPolicy::Idle, _)) | None => {}
+        // `away` matters only if the set has a home, and this is another site.
+        if let Some(set) = set
+            && set.home.as_ref().is_some_and(|home| home != site)
+        {
+            match set.away {
+                AwayPolicy::Never => return Err(NotServedReason::OtherSites),
+                AwayPolicy::HomeDown if set.is_home_up => {
+                    return Err(NotServedReason::AwayFromHome);
+                }
+                AwayPolicy::HomeDown | AwayPolicy::Idle => {}
+            }
         }
         self.check_grantable(pool)?;
         if self.drained_sites.contains(site) { Err(NotServedReason::SiteDrained) } else { Ok(()) }
@@ -154,8 +162,10 @@ impl SetTable {
     /// # Errors
     /// The reason why not.
     pub fn check_grantable(&self, pool: &PoolSpec) -> Result<(), NotServedReason> {
-        let set = self.get(&pool.set).filter(|_| !pool.entitled.is_zero());
-        set.ok_or(NotServedReason::NotEntitled)?.check_grantable()
+        if pool.entitled.is_zero() {
+            return Err(NotServedReason::NotEntitled);
+        }
+        self.get(&pool.set).ok_or(NotServedReason::NotEntitled)?.check_grantable()
     }
 
     #[must_use]
@@ -188,24 +198,24 @@ impl SetTable {
 }
 
 impl SetRecord {
-    /// Makes a record from the entitlement. `known` is the record that the set has had until now,
-    /// if there is one.
-    fn new(set: &LicenseSet, today: Option<Date>, known: Option<&Self>) -> Self {
+    /// Makes a record from the entitlement. `previous` is the record that it replaces, if there is
+    /// one.
+    fn new(set: &LicenseSet, today: Option<Date>, previous: Option<&Self>) -> Self {
         Self {
             kind: set.kind,
             contract: ContractPhase::on_day(set, today),
-            state: match (set.kind, known) {
+            state: match (set.kind, previous) {
                 (SetKind::Production, _) => SetState::Active,
                 (SetKind::Backup, None) => SetState::Standby,
-                (SetKind::Backup, Some(known)) if known.kind == SetKind::Backup => known.state,
-                // This was a production set until now. Its allocated units have to come back first.
+                (SetKind::Backup, Some(old)) if old.kind == SetKind::Backup => old.state,
+                // A production set becomes a backup set. Its allocated units must come back first.
                 (SetKind::Backup, Some(_)) => SetState::Draining,
             },
             home: set.home.clone(),
             away: AwayPolicy::default(),
             keep: 0,
             autonomy_ms: 0,
-            is_home_up: known.is_some_and(|known| known.is_home_up),
+            is_home_up: previous.is_some_and(|old| old.is_home_up),
             covers: set.covers.clone(),
             serves_sites: Vec::new(),
             maintenance_until: set.maintenance_until,
@@ -258,6 +268,7 @@ impl Ledger {
         let cluster =
             self.bootstrap_config.as_ref().ok_or(CommandRefusal::NotBootstrapped)?.cluster;
         let had_lapsed = self.has_contact_lapsed();
+        // Installing the same document again is idempotent.
         if let Some(installed) = self.entitlement.as_ref()
             && installed.envelope == envelope
         {
@@ -271,6 +282,8 @@ impl Ledger {
             self.entitlement_serial(),
         )
         .map_err(|error| CommandRefusal::Entitlement { reason: error.to_string() })?;
+        // With a stolen key, a thief could otherwise issue the highest possible serial, and no
+        // entitlement could follow it.
         if let Some(current) = self.entitlement_serial()
             && entitlement.serial - current > SERIALS_SKIPPED_MAX
         {
@@ -303,38 +316,44 @@ impl Ledger {
         self.sets.records.insert(set.name.clone(), record);
     }
 
-    /// Announces the terms that end soon. A term is due if one of [`EXPIRY_WARNING_DAYS`] was reached
-    /// when the ledger's day changed from `before` to `day`.
+    /// Records a warning for each contract or maintenance that ends soon. A warning is due if one
+    /// of [`EXPIRY_WARNING_DAYS`] was reached when the ledger's day changed from `before` to `day`:
+    /// for example, if 9 days were left before and 6 are left on `day`.
     fn record_expiry_warnings(&mut self, before: Option<Date>, day: Date) {
-        let left =
+        let days_left =
             |end: Date, day: Date| end.days_since_epoch().checked_sub(day.days_since_epoch());
         let is_due = |end: Date| {
-            let was_left = before.map_or(u64::MAX, |before| left(end, before).unwrap_or(0));
-            let is_left = left(end, day);
-            is_left
-                .is_some_and(|is| EXPIRY_WARNING_DAYS.iter().any(|at| is <= *at && was_left > *at))
+            let left_before = before.map_or(u64::MAX, |before| days_left(end, before).unwrap_or(0));
+            let Some(left) = days_left(end, day) else { return false };
+            EXPIRY_WARNING_DAYS
+                .iter()
+                .any(|threshold| left <= *threshold && *threshold < left_before)
         };
         let installed = self.entitlement.as_ref();
         let sets = installed.map_or(&[][..], |installed| &installed.entitlement.sets);
-        // If other sets replace the units, nothing ends for engines. Level 1 did not consider that.
-        let missing =
+        // If other sets replace the units, nothing ends for engines, so no warning is needed.
+        // Format level 1 does not consider that, and always warns.
+        let upcoming_shortfalls =
             (self.level >= Level(2)).then(|| shortfalls(sets, day, EXPIRY_WARNING_DAYS[0]));
-        let is_missed = |term, on| {
-            let mut missing = missing.iter().flatten();
-            self.level < Level(2) || missing.any(|it| (it.term, it.last_day) == (term, on))
+        let needs_warning = |term: ExpiryKind, end: Date| {
+            let Some(upcoming) = &upcoming_shortfalls else { return true };
+            upcoming.iter().any(|shortfall| shortfall.term == term && shortfall.last_day == end)
         };
-        let terms = sets
-            .iter()
-            .flat_map(|set| ExpiryKind::end_dates(set).map(|(term, on)| (set, term, on)));
-        let due = terms.filter(|(_, term, on)| is_due(*on) && is_missed(*term, *on));
-        let due = due.map(|(set, term, on)| EventKind::SetEnds { set: set.name.clone(), term, on });
-        for event in due.collect::<Vec<_>>() {
-            self.record_event(event);
+        let mut warnings = Vec::new();
+        for set in sets {
+            for (term, end) in ExpiryKind::end_dates(set) {
+                if is_due(end) && needs_warning(term, end) {
+                    warnings.push(EventKind::SetEnds { set: set.name.clone(), term, on: end });
+                }
+            }
+        }
+        for warning in warnings {
+            self.record_event(warning);
         }
     }
 
     /// Sets the leader's calendar day, by which contracts start and end. The day may also go back,
-    /// so a wrong clock ends no contract for good.
+    /// so a wrong clock does not end a contract permanently.
     pub(crate) fn set_day(&mut self, day: Date) {
         let before = self.today.replace(day);
         self.record_expiry_warnings(before, day);
@@ -342,25 +361,27 @@ impl Ledger {
             self.record_override_reminders();
         }
         let Some(installed) = &self.entitlement else { return };
-        let mut changed = Vec::new();
+        let mut events = Vec::new();
         for set in &installed.entitlement.sets {
             let contract = ContractPhase::on_day(set, self.today);
             if let Some(record) = self.sets.records.get_mut(&set.name)
                 && record.contract != contract
             {
                 record.contract = contract;
-                let (set, lends) = (set.name.clone(), record.check_grantable());
-                changed.push(EventKind::SetChanged { set, availability: lends });
+                let availability = record.check_grantable();
+                events.push(EventKind::SetChanged { set: set.name.clone(), availability });
             }
         }
-        if !changed.is_empty() {
+        if !events.is_empty() {
             self.catalog_version += 1;
         }
-        changed.into_iter().for_each(|kind| self.record_event(kind));
+        for event in events {
+            self.record_event(event);
+        }
         self.prune_unused_sets();
     }
 
-    /// Deletes spent pools, and then the sets that have no pool left.
+    /// Deletes unused pools, and then the sets that have no pool left.
     fn prune_unused_sets(&mut self) {
         self.prune_unused_pools();
         let needed: BTreeSet<&SetName> = self.pools.values().map(|pool| &pool.spec.set).collect();
@@ -372,12 +393,13 @@ impl Ledger {
     pub(crate) fn copy_site_states_to_sets(&mut self) {
         let drained = self.sites.iter().filter(|(_, site)| site.is_drained());
         let drained: BTreeSet<SiteName> = drained.map(|(name, _)| name.clone()).collect();
-        let mut has_changed =
-            std::mem::replace(&mut self.sets.drained_sites, drained.clone()) != drained;
+        let mut has_changed = self.sets.drained_sites != drained;
+        self.sets.drained_sites = drained;
         for record in self.sets.records.values_mut() {
             let home = record.home.as_ref().and_then(|home| self.sites.get(home));
             let is_up = home.is_some_and(SiteHealthRecord::can_grant);
-            has_changed |= std::mem::replace(&mut record.is_home_up, is_up) != is_up;
+            has_changed |= record.is_home_up != is_up;
+            record.is_home_up = is_up;
         }
         if has_changed {
             self.catalog_version += 1;

@@ -1,5 +1,6 @@
-//! The state of each site: whether it is up, and since when. It follows from the leases of the
-//! site's nodes.
+//! Health tracking with flap damping for sites (data centers), and operators' drains of sites. The
+//! ledger derives a site's health from the leases of its nodes. `failover.rs` activates backup
+//! license sets for the outages that are recorded here.
 //!
 //! Every command that changes leases or the ledger's clock also updates the sites. So there is no
 //! timer, and the leader does not have to decide that a site is down.
@@ -11,8 +12,8 @@
 //!                                                 └─── the same outage ───┘
 //! ```
 //!
-//! An outage ends only when the site is steady. So two restarts of a site in quick succession are
-//! one outage, and so is a flapping link.
+//! An outage ends only when the site is *steady*: it has been healthy for the TTL of a checkout. So
+//! two restarts of a site in quick succession are one outage, and so is a flapping link.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,12 +34,12 @@ pub struct SiteHealthRecord {
     /// At least one node of the site has a live lease and is not isolated.
     #[serde(rename = "is_up")]
     pub has_live_node: bool,
-    /// The site is up, has no drain, and none of its nodes withholds units. A node withholds units
-    /// if it is isolated, or if it was fenced, removed or replaced and may still be granting units
-    /// of a set with a home.
+    /// The site is up, has no drain, and none of its nodes withholds units from the other nodes. A
+    /// node withholds units if it is isolated, or if it was fenced, removed or replaced and may
+    /// still be granting units of a set with a home site.
     #[serde(rename = "is_well")]
     pub is_healthy: bool,
-    /// Since when `is_healthy` has its value.
+    /// When `is_healthy` last changed.
     pub since_ms: u64,
     /// The outage in progress. It lasts until the site has been healthy for
     /// [`Ledger::steady_after_ms`].
@@ -50,6 +51,7 @@ pub struct SiteHealthRecord {
     last_allocation_before_recovery: AllocationId,
 }
 
+/// The time from when a site becomes unhealthy until it is steady again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outage {
     /// The ledger's version with which the outage began.
@@ -75,14 +77,13 @@ pub struct DrainOrder {
 
 impl SiteHealthRecord {
     fn new(clock_ms: u64) -> Self {
-        let (outage, drain, lent_before) = (None, None, AllocationId::default());
         Self {
             has_live_node: true,
             is_healthy: true,
             since_ms: clock_ms,
-            outage,
-            drain,
-            last_allocation_before_recovery: lent_before,
+            outage: None,
+            drain: None,
+            last_allocation_before_recovery: AllocationId::default(),
         }
     }
 
@@ -107,7 +108,7 @@ impl SiteHealthRecord {
 }
 
 impl Ledger {
-    /// The ledger's clock: milliseconds since the founding, as leaders have reported them. Time
+    /// The ledger's clock: milliseconds since the bootstrap, as leaders have reported them. Time
     /// without a leader counts for a minute at most, and no election sets the clock back.
     #[must_use]
     pub fn clock_ms(&self) -> u64 {
@@ -122,32 +123,34 @@ impl Ledger {
     /// engines could not renew has ended.
     #[must_use]
     pub fn steady_after_ms(&self) -> u64 {
-        self.wait_timings().map_or(0, |promised| promised.checkout_ttl_ms)
+        self.wait_timings().map_or(0, |timings| timings.checkout_ttl_ms)
     }
 
-    /// When the outage of `site` will activate backup sets that wait for `after_ms`, on the ledger's
-    /// clock. `None`: the site has no outage, or is healthy again.
+    /// When the outage of `site` will activate backup sets whose activation delay is `delay_ms`, on
+    /// the ledger's clock. `None` if the site has no outage, or is healthy again.
     ///
-    /// Only the time counts for which the site was down. So two quick restarts activate nothing, and
-    /// a site that keeps failing does.
-    pub(crate) fn activation_due_ms(&self, site: &SiteHealthRecord, after_ms: u64) -> Option<u64> {
+    /// Only the time counts for which the site was down. So two quick restarts activate nothing,
+    /// but a site that keeps failing does. With a delay of 5 s, a site that was down for 3 s and
+    /// fails again during the same outage activates the sets 2 s later.
+    pub(crate) fn activation_due_ms(&self, site: &SiteHealthRecord, delay_ms: u64) -> Option<u64> {
         let outage = site.outage?;
         // At format level 1, an outage also activates a set after the site has become healthy.
         if self.level < Level(2) {
-            return Some(outage.began_ms.saturating_add(after_ms));
+            return Some(outage.began_ms.saturating_add(delay_ms));
         }
-        let left_ms = after_ms.saturating_sub(outage.down_ms);
-        (!site.is_healthy).then(|| site.since_ms.saturating_add(left_ms))
+        let remaining_ms = delay_ms.saturating_sub(outage.down_ms);
+        (!site.is_healthy).then(|| site.since_ms.saturating_add(remaining_ms))
     }
 
     /// Ends the outages and drains whose time is over.
     pub(crate) fn end_due_outages_and_drains(&mut self) {
-        let (clock_ms, steady_after_ms) = (self.clock_ms, self.steady_after_ms());
+        let clock_ms = self.clock_ms;
+        let steady_after_ms = self.steady_after_ms();
         let mut events = Vec::new();
         for (name, site) in &mut self.sites {
-            let healthy_at_ms = site.steady_at_ms(steady_after_ms);
-            let is_healthy_for_long = healthy_at_ms.is_some_and(|at_ms| at_ms <= clock_ms);
-            if let Some(outage) = site.outage.take_if(|_| is_healthy_for_long) {
+            let steady_at_ms = site.steady_at_ms(steady_after_ms);
+            let is_steady = steady_at_ms.is_some_and(|at_ms| at_ms <= clock_ms);
+            if is_steady && let Some(outage) = site.outage.take() {
                 events.push(EventKind::SiteRecovered { site: name.clone(), outage: outage.number });
             }
             let is_over =
@@ -157,7 +160,9 @@ impl Ledger {
             }
         }
         if !events.is_empty() {
-            events.into_iter().for_each(|event| self.record_event(event));
+            for event in events {
+                self.record_event(event);
+            }
             self.update_sites();
         }
     }
@@ -170,7 +175,9 @@ impl Ledger {
             let is_live = node.lease.as_ref().is_some_and(LeaseRecord::is_live_and_connected);
             match live_by_site.get_mut(&node.site) {
                 Some(has_live_node) => *has_live_node |= is_live,
-                None => drop(live_by_site.insert(node.site.clone(), is_live)),
+                None => {
+                    live_by_site.insert(node.site.clone(), is_live);
+                }
             }
         }
         // A site without members can't be down.
@@ -184,38 +191,43 @@ impl Ledger {
         self.copy_site_states_to_sets();
     }
 
+    /// Updates the health of one site, and begins an outage if it has become unhealthy.
     fn update_site(&mut self, name: &SiteName, has_live_node: bool, is_withholding: bool) {
-        let (clock_ms, number) = (self.clock_ms, self.version());
+        let clock_ms = self.clock_ms;
+        let version = self.version();
         let counts_down_time = self.level >= Level(2);
         if !self.sites.contains_key(name) {
+            // A site that was never up has no outage.
             if !has_live_node {
                 return;
             }
             self.sites.insert(name.clone(), SiteHealthRecord::new(clock_ms));
         }
-        let lent_before = AllocationId(self.last_number);
         let Some(site) = self.sites.get_mut(name) else { return };
         let is_healthy = has_live_node && site.drain.is_none() && !is_withholding;
-        if std::mem::replace(&mut site.is_healthy, is_healthy) != is_healthy {
-            let since_ms = std::mem::replace(&mut site.since_ms, clock_ms);
-            if !is_healthy {
-                site.outage.get_or_insert(Outage { number, began_ms: clock_ms, down_ms: 0 });
-            } else if let Some(outage) = site.outage.as_mut().filter(|_| counts_down_time) {
-                outage.down_ms += clock_ms.saturating_sub(since_ms);
-            }
+        if site.is_healthy != is_healthy {
             if is_healthy {
-                site.last_allocation_before_recovery = lent_before;
+                if counts_down_time && let Some(outage) = &mut site.outage {
+                    outage.down_ms += clock_ms.saturating_sub(site.since_ms);
+                }
+                site.last_allocation_before_recovery = AllocationId(self.last_number);
+            } else {
+                // If the site was not steady yet, its earlier outage continues.
+                let outage = Outage { number: version, began_ms: clock_ms, down_ms: 0 };
+                site.outage.get_or_insert(outage);
             }
+            site.is_healthy = is_healthy;
+            site.since_ms = clock_ms;
         }
-        let has_changed =
-            std::mem::replace(&mut site.has_live_node, has_live_node) != has_live_node;
-        let outage = site.outage.map_or(0, |outage| outage.number);
-        if has_changed {
-            let site = name.clone();
-            self.record_event(match has_live_node {
-                true => EventKind::SiteUp { site, outage },
-                false => EventKind::SiteDown { site, outage },
-            });
+        if site.has_live_node != has_live_node {
+            site.has_live_node = has_live_node;
+            let outage = site.outage.map_or(0, |outage| outage.number);
+            let event = if has_live_node {
+                EventKind::SiteUp { site: name.clone(), outage }
+            } else {
+                EventKind::SiteDown { site: name.clone(), outage }
+            };
+            self.record_event(event);
         }
     }
 
@@ -223,28 +235,34 @@ impl Ledger {
     /// ended its lease. Other nodes can't have these units yet. After the end of a lease, only sets
     /// with a home count.
     fn withholding_sites(&self) -> BTreeSet<SiteName> {
-        let withheld = self.allocations.maybe_live().filter(|it| self.home_of(it.pool).is_some());
-        let isolated = self.leases().filter(|(_, lease)| lease.is_isolated);
-        let nodes = withheld.map(|it| it.node).chain(isolated.map(|(node, _)| node));
+        let maybe_live = self
+            .allocations
+            .maybe_live()
+            .filter(|allocation| self.home_of(allocation.pool).is_some())
+            .map(|allocation| allocation.node);
+        let isolated = self.leases().filter(|(_, lease)| lease.is_isolated).map(|(node, _)| node);
+        let nodes = maybe_live.chain(isolated);
         nodes.filter_map(|node| self.site_of(node).cloned()).collect()
     }
 
     /// Suspends all drains while every site without a drain is down, because some site has to grant
     /// licenses.
     fn update_drains(&mut self) {
-        let mut others = self.sites.values().filter(|site| site.drain.is_none());
+        let mut undrained = self.sites.values().filter(|site| site.drain.is_none());
         let was_suspended =
             self.sites.values().any(|site| site.drain.is_some() && !site.is_drained());
         // One live node is enough to prevent a suspension. To end it, a site has to be steady, so
         // that a flapping site does not switch the drains on and off.
-        let is_suspended = match was_suspended {
-            true => !others.any(|site| site.is_healthy && site.outage.is_none()),
-            false => !others.any(|site| site.has_live_node),
+        let is_suspended = if was_suspended {
+            !undrained.any(|site| site.is_healthy && site.outage.is_none())
+        } else {
+            !undrained.any(|site| site.has_live_node)
         };
         let drains = self.sites.values_mut().filter_map(|site| site.drain.as_mut());
         let mut has_changed = false;
         for drain in drains {
-            has_changed |= std::mem::replace(&mut drain.is_suspended, is_suspended) != is_suspended;
+            has_changed |= drain.is_suspended != is_suspended;
+            drain.is_suspended = is_suspended;
         }
         if has_changed {
             self.record_event(EventKind::DrainsSuspended { is_suspended });
@@ -256,23 +274,28 @@ impl Ledger {
     /// may have drawn any.
     pub(crate) fn has_recovered_home_units(&self, name: &SiteName) -> bool {
         let Some(site) = self.sites.get(name) else { return true };
-        let own_sets = self.sets.iter().filter(|(_, set)| set.home.as_ref() == Some(name));
-        let own_sets: BTreeSet<&SetName> = own_sets.map(|(set, _)| set).collect();
-        if own_sets.is_empty() {
+        let home_sets = self.sets.iter().filter(|(_, set)| set.home.as_ref() == Some(name));
+        let home_sets: BTreeSet<&SetName> = home_sets.map(|(set, _)| set).collect();
+        if home_sets.is_empty() {
             return true;
         }
-        let is_own =
-            |pool| self.pools.get(&pool).is_some_and(|pool| own_sets.contains(&pool.spec.set));
-        let before =
-            self.allocations.frozen().take_while(|id| *id <= site.last_allocation_before_recovery);
-        let mut frozen = before.filter_map(|id| self.allocations.get(id));
-        let mut elsewhere = self.nodes.iter().filter(|(_, node)| node.site != *name);
-        !frozen.any(|it| is_own(it.pool))
-            && !elsewhere.any(|(node, _)| {
-                let mut pools =
-                    self.allocations.unbound_pools_of(*node).filter(|pool| is_own(*pool));
-                pools.any(|pool| self.has_drawn(*node, pool))
-            })
+        let is_home_pool =
+            |pool| self.pools.get(&pool).is_some_and(|pool| home_sets.contains(&pool.spec.set));
+        let are_some_frozen = self
+            .allocations
+            .frozen()
+            .take_while(|id| *id <= site.last_allocation_before_recovery)
+            .filter_map(|id| self.allocations.get(id))
+            .any(|allocation| is_home_pool(allocation.pool));
+        if are_some_frozen {
+            return false;
+        }
+        let mut remote_nodes = self.nodes.iter().filter(|(_, node)| node.site != *name);
+        let are_some_drawn_remotely = remote_nodes.any(|(node, _)| {
+            let mut pools = self.allocations.unbound_pools_of(*node);
+            pools.any(|pool| is_home_pool(pool) && self.has_drawn(*node, pool))
+        });
+        !are_some_drawn_remotely
     }
 
     /// Drains a site by an operator's order. Refused unless another site is up and has no drain.
@@ -281,20 +304,21 @@ impl Ledger {
         name: &SiteName,
         for_ms: Option<u64>,
     ) -> Result<(), CommandRefusal> {
-        let (clock_ms, word) = (self.clock_ms, self.current_override());
-        let mut others = self.sites.iter().filter(|(other, _)| *other != name);
-        let has_other = others.any(|(_, site)| site.has_live_node && site.drain.is_none());
+        let operator_override = self.current_override();
+        let mut other_sites = self.sites.iter().filter(|(other, _)| *other != name);
+        let is_another_site_up =
+            other_sites.any(|(_, site)| site.has_live_node && site.drain.is_none());
         let Some(site) = self.sites.get_mut(name) else {
             return Err(CommandRefusal::UnknownSite { site: name.clone() });
         };
         if site.drain.is_some() {
             return Err(CommandRefusal::SiteDrained { site: name.clone() });
         }
-        if !has_other {
+        if !is_another_site_up {
             return Err(CommandRefusal::LastSite { site: name.clone() });
         }
-        let until_ms = for_ms.map(|for_ms| clock_ms.saturating_add(for_ms));
-        site.drain = Some(DrainOrder { operator_override: word, until_ms, is_suspended: false });
+        let until_ms = for_ms.map(|for_ms| self.clock_ms.saturating_add(for_ms));
+        site.drain = Some(DrainOrder { operator_override, until_ms, is_suspended: false });
         self.record_event(EventKind::SiteDrained { site: name.clone(), for_ms });
         // An operator may have stood a backup set down earlier. This drain is newer, so it may
         // activate the set again.
@@ -303,16 +327,17 @@ impl Ledger {
         Ok(())
     }
 
-    /// Ends the drain with the number `drain` by an operator's order.
+    /// Ends a drain by an operator's order. The number keeps a late order from ending a newer one.
     pub(crate) fn resume_site(
         &mut self,
         name: &SiteName,
-        drain: u64,
+        drain_number: u64,
     ) -> Result<(), CommandRefusal> {
         let Some(site) = self.sites.get_mut(name) else {
             return Err(CommandRefusal::UnknownSite { site: name.clone() });
         };
-        if site.drain.take_if(|known| known.operator_override.number == drain).is_none() {
+        let resumed = site.drain.take_if(|drain| drain.operator_override.number == drain_number);
+        if resumed.is_none() {
             return Err(CommandRefusal::SiteNotDrained { site: name.clone() });
         }
         self.record_event(EventKind::SiteResumed { site: name.clone() });
@@ -320,7 +345,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// The earliest time on the ledger's clock at which something changes only because time passes.
+    /// The earliest time on the ledger's clock at which something changes just because time passes.
     #[must_use]
     pub(crate) fn next_deadline_ms(&self) -> Option<u64> {
         let steady_after_ms = self.steady_after_ms();

@@ -1,9 +1,11 @@
-//! The allocations, with an index for each way in which they are looked up. So a command takes time
-//! in proportion to what it changes, not to all allocations.
+//! An in-memory table with secondary indexes, for the ledger's allocations. An allocation is the
+//! license units of one pool that one node holds. It is *live* while the node may grant them, and
+//! *frozen* after the node's lease has ended. With the indexes, a Raft command takes time in
+//! proportion to what it changes, not to all allocations.
 //!
-//! Only `rows` is stored and compared. The indexes follow from it, and are updated with each
-//! change. The latest changes of each node are noted, too, so that a view can contain only the
-//! changes.
+//! Only `rows` is serialized and compared. The indexes are derived from it, and are updated with
+//! each change. A bounded change log for each node lets the ledger send that node a delta instead
+//! of all its allocations.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -13,7 +15,7 @@ use crate::id::{AllocationId, NodeId, PoolId};
 use crate::ledger::{Allocation, AllocationState, FrozenLease};
 use crate::units::Units;
 
-/// How many changes are remembered for each node: those of some operations of the largest size. A
+/// The capacity of each node's change log, enough for several operations of the largest size. A
 /// reader that asks for older changes gets all allocations.
 const MAX_CHANGES_PER_NODE: usize = 8_192;
 
@@ -23,11 +25,12 @@ pub(crate) struct AllocationTable {
     rows: BTreeMap<AllocationId, Allocation>,
     /// The live allocations of each node.
     live: BTreeMap<NodeId, BTreeSet<AllocationId>>,
-    /// The live allocations that are bound to no checkout. A lease has at most one in each pool.
+    /// The live allocations that are not bound to (reserved for) one moved checkout. A lease has at
+    /// most one in each pool.
     #[serde(rename = "open")]
     unbound: BTreeMap<(NodeId, PoolId), BTreeSet<AllocationId>>,
     frozen: BTreeSet<AllocationId>,
-    /// The frozen allocations whose lease may still run.
+    /// The frozen allocations whose old holder may still be granting their units.
     #[serde(rename = "may_run")]
     maybe_live: BTreeSet<AllocationId>,
     #[serde(rename = "lent")]
@@ -35,17 +38,17 @@ pub(crate) struct AllocationTable {
     #[serde(rename = "lent_to")]
     node_sums: BTreeMap<NodeId, AllocatedSums>,
     changes: BTreeMap<NodeId, NodeChangeLog>,
-    /// The version from which on `changes` are noted. `None` before the first command.
+    /// The version from which on `changes` are recorded. `None` before the first command.
     #[serde(rename = "noted_since")]
     tracked_since: Option<u64>,
     /// The version of the ledger after the command that is being applied.
     version: u64,
-    /// The allocations that this command has made, changed or removed.
+    /// The allocations that this command has created, changed or removed.
     touched: BTreeSet<AllocationId>,
 }
 
-/// Allocated units of one pool or of one node, by state. The sums are `u128`, because a snapshot may contain any
-/// numbers.
+/// Allocated units of one pool or of one node, by state. The sums are `u128`, so that they can't
+/// overflow even if a damaged snapshot contains huge numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AllocatedSums {
     live: u128,
@@ -91,7 +94,7 @@ impl AllocationTable {
         self.touched.clear();
     }
 
-    /// Allocations that the last command has made, changed or removed.
+    /// Allocations that the last command has created, changed or removed.
     pub(crate) fn touched(&self) -> &BTreeSet<AllocationId> {
         &self.touched
     }
@@ -124,7 +127,7 @@ impl AllocationTable {
         Some(allocation)
     }
 
-    /// Changes one allocation in place.
+    /// Changes one allocation, and updates the indexes. `None` if it does not exist.
     pub(crate) fn update<R>(
         &mut self,
         id: AllocationId,
@@ -154,11 +157,11 @@ impl AllocationTable {
 
     /// Pools of which a node has units that are bound to no checkout.
     pub(crate) fn unbound_pools_of(&self, node: NodeId) -> impl Iterator<Item = PoolId> {
-        let all = (node, PoolId(0))..=(node, PoolId(u32::MAX));
-        self.unbound.range(all).map(|((_, pool), _)| *pool)
+        let keys = (node, PoolId(0))..=(node, PoolId(u32::MAX));
+        self.unbound.range(keys).map(|((_, pool), _)| *pool)
     }
 
-    /// Frozen allocations whose lease may still run.
+    /// Frozen allocations whose old holder may still be granting their units.
     pub(crate) fn maybe_live(&self) -> impl Iterator<Item = &Allocation> {
         self.maybe_live.iter().filter_map(|id| self.rows.get(id))
     }
@@ -178,20 +181,20 @@ impl AllocationTable {
         (live.try_into().unwrap_or(u64::MAX), frozen.try_into().unwrap_or(u64::MAX))
     }
 
-    /// Allocations of a node that have changed since `version`. `None` if some of these changes are
-    /// not remembered.
+    /// Allocations of a node that have changed since `version`. `None` if the change log does not
+    /// go back that far.
     pub(crate) fn changed_since(
         &self,
         node: NodeId,
         version: u64,
     ) -> Option<BTreeSet<AllocationId>> {
-        let is_noted = self.tracked_since.is_some_and(|noted| noted <= version);
+        let is_tracked = self.tracked_since.is_some_and(|tracked_since| tracked_since <= version);
         let changes = self.changes.get(&node);
-        if !is_noted || changes.is_some_and(|changes| version < changes.pruned_version) {
+        if !is_tracked || changes.is_some_and(|changes| version < changes.pruned_version) {
             return None;
         }
         let newest_first = changes.into_iter().flat_map(|changes| changes.log.iter().rev());
-        let changed = newest_first.take_while(|(at, _)| *at > version);
+        let changed = newest_first.take_while(|(changed_at, _)| *changed_at > version);
         Some(changed.map(|(_, id)| *id).collect())
     }
 
@@ -239,6 +242,7 @@ impl AllocationTable {
         self.touched.insert(id);
         let changes = self.changes.entry(node).or_default();
         let change = (self.version, id);
+        // `update` removes and adds the allocation, so it gets here twice.
         if changes.log.back() == Some(&change) {
             return;
         }
@@ -328,37 +332,37 @@ mod tests {
         fn after_any_changes_the_indexes_equal_those_built_from_the_rows(
             steps in prop::collection::vec((0..8_u64, prop::option::of(any_allocation())), 1..60),
         ) {
-            let mut kept = AllocationTable::default();
+            let mut table = AllocationTable::default();
             let mut before = AllocationTable::default();
             for (version, (id, allocation)) in (1..).zip(steps) {
-                kept.begin_command(version);
+                table.begin_command(version);
                 let id = AllocationId(id);
                 match allocation {
-                    Some(allocation) if kept.contains(id) && version % 2 == 0 => {
-                        kept.update(id, |it| *it = allocation);
+                    Some(allocation) if table.contains(id) && version % 2 == 0 => {
+                        table.update(id, |row| *row = allocation);
                     }
-                    Some(allocation) => kept.insert(id, allocation),
-                    None => drop(kept.remove(id)),
+                    Some(allocation) => table.insert(id, allocation),
+                    None => drop(table.remove(id)),
                 }
-                let rebuilt = AllocationTable::from(kept.rows.clone());
-                prop_assert_eq!(&kept.live, &rebuilt.live);
-                prop_assert_eq!(&kept.unbound, &rebuilt.unbound);
-                prop_assert_eq!(&kept.frozen, &rebuilt.frozen);
+                let rebuilt = AllocationTable::from(table.rows.clone());
+                prop_assert_eq!(&table.live, &rebuilt.live);
+                prop_assert_eq!(&table.unbound, &rebuilt.unbound);
+                prop_assert_eq!(&table.frozen, &rebuilt.frozen);
                 for pool in (0..3).map(PoolId) {
-                    prop_assert_eq!(kept.pool_sums(pool), rebuilt.pool_sums(pool));
+                    prop_assert_eq!(table.pool_sums(pool), rebuilt.pool_sums(pool));
                 }
                 for node in (0..3).map(NodeId) {
-                    prop_assert_eq!(kept.units_of(node), rebuilt.units_of(node));
-                    let changed = kept.changed_since(node, version - 1).unwrap();
-                    let differs = |it: &AllocationId| kept.get(*it) != before.get(*it);
-                    let of_node = |all: &AllocationTable| -> BTreeSet<AllocationId> {
-                        let rows = all.iter().filter(|(_, it)| it.node == node);
+                    prop_assert_eq!(table.units_of(node), rebuilt.units_of(node));
+                    let changed = table.changed_since(node, version - 1).unwrap();
+                    let differs = |id: &AllocationId| table.get(*id) != before.get(*id);
+                    let of_node = |allocations: &AllocationTable| -> BTreeSet<AllocationId> {
+                        let rows = allocations.iter().filter(|(_, row)| row.node == node);
                         rows.map(|(id, _)| *id).filter(differs).collect()
                     };
-                    let expected = &of_node(&kept) | &of_node(&before);
+                    let expected = &of_node(&table) | &of_node(&before);
                     prop_assert!(expected.is_subset(&changed), "{:?}", changed);
                 }
-                before = kept.clone();
+                before = table.clone();
             }
         }
     }

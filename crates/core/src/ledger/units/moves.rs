@@ -1,16 +1,39 @@
-//! Running checkouts that change nodes: reclaimed from a dead node, or handed over by a live one.
+//! Failover of running checkouts (units granted to one engine) from one node to another, as the
+//! ledger records it. `operate.rs` calls this file for the actions of a node's operation.
 //!
-//! When a checkout moves from node X to node Y, its units go from their allocation to a new one of
-//! Y, which is bound to the checkout. The move leaves a trace, so that the same receipt always
-//! leads to the same units, and never to others.
+//! An engine proves its checkout with a *receipt*. Each *line* of the receipt names an allocation
+//! (units that one node holds) and a number of units. If the engine shows the receipt at another
+//! node, that node **reclaims** the checkout if the old node's lease has ended and its allocations
+//! are frozen. If the old node is live, it **hands the checkout over**. Either way, the units go to
+//! a new allocation that is *bound* to the checkout, so no other engine gets them.
 //!
-//! ```text
-//! allocation of X ──Reclaim, HandOver──▶ bound to the checkout ──Merge──▶ units that Y drew itself
-//!       └ trace, until its receipts expire       └ trace, until receipts that name it expire
-//! ```
+//! The engine may show its old receipt again, for example if a response was lost. So each move
+//! leaves a **forwarding record**, by which a receipt always leads to the same units, and never to
+//! others.
 //!
-//! Merging keeps the ledger small, because each bound allocation is a row of its own. Without
-//! merging, a node that took over from another would have as many rows as calls, for hours.
+//! Later the new node **merges** the bound units into those that it drew itself. That keeps the
+//! ledger small, because each bound allocation is a row of its own. Without merging, a node that
+//! took over from another would have as many rows as calls, for hours.
+//!
+//! # Example
+//!
+//! Node X has died with 10 units in allocation #1, of which checkout `c` uses 2. Node Y has drawn 5
+//! units into #2.
+//!
+//! | step | #1 (X) | #2 (Y) | #3 (Y, bound to `c`) | records of `c` |
+//! |---|---|---|---|---|
+//! | X's lease ends | 10, frozen | 5 | | |
+//! | Y reclaims `c` | 8, frozen | 5 | 2 | #1 → #3 |
+//! | the old receipt is shown at node Z | 8, frozen | 5 | 2 | #1 → #3 |
+//! | #1 unfreezes: 8 units go to the reserve | | 5 | 2 | |
+//! | Y merges `c` | | 7 | 0 | #3 → #2 |
+//! | receipts that name #3 have expired: Y sends `Forget` | | 7 | | |
+//!
+//! Z's reclaim follows the record and gets `LiveAt { node: Y }`. Without the record, it would take
+//! 2 more units from #1, which belong to other checkouts.
+//!
+//! If X is alive and hands `c` over, the numbers are the same, but #1 stays live with 8 units. X
+//! then deletes the record #1 → #3 with `Forget`, once the receipts that name #1 have expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,18 +42,18 @@ use serde::{Deserialize, Serialize, Serializer};
 use crate::id::{AllocationId, CheckoutId, NodeId};
 use crate::ledger::command::{ActionOutcome, ActionRefusal, AllocationLine};
 use crate::ledger::units::operate::LeaseHolder;
-use crate::ledger::{AllocationState, CheckoutBinding, FrozenLease, Ledger};
+use crate::ledger::{Allocation, AllocationState, CheckoutBinding, FrozenLease, Ledger};
 use crate::limits::LINES_PER_RECEIPT_MAX;
 use crate::units::Units;
 
-/// The traces of all checkouts that left an allocation.
+/// The forwarding records of all checkouts that moved out of an allocation.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(from = "BTreeMap<(AllocationId, CheckoutId), AllocationId>")]
 pub(crate) struct ForwardingRecords {
-    /// For each allocation and each checkout that left it: the allocation that the checkout went to.
+    /// Maps (source allocation, checkout) to the allocation that the checkout went to.
     #[serde(rename = "to")]
     targets: BTreeMap<(AllocationId, CheckoutId), AllocationId>,
-    /// The keys of `to`, ordered by checkout. Not stored.
+    /// An index of the keys of `targets`, ordered by checkout. Not stored.
     sources: BTreeSet<(CheckoutId, AllocationId)>,
 }
 
@@ -50,24 +73,29 @@ impl ForwardingRecords {
         self.sources.insert((checkout, from));
     }
 
-    /// All traces, grouped by checkout, as (checkout, former allocation, next allocation).
+    /// All records, grouped by checkout, as (checkout, source allocation, target allocation).
     pub(crate) fn by_checkout(
         &self,
     ) -> impl Iterator<Item = (CheckoutId, AllocationId, AllocationId)> {
-        let traces = self.sources.iter();
-        traces.filter_map(|(checkout, from)| Some((*checkout, *from, self.get(*from, *checkout)?)))
+        let keys = self.sources.iter();
+        keys.filter_map(|(checkout, from)| Some((*checkout, *from, self.get(*from, *checkout)?)))
     }
 
     /// The allocations that a checkout has left.
     fn sources_of(&self, checkout: CheckoutId) -> Vec<AllocationId> {
-        let all = (checkout, AllocationId(0))..=(checkout, AllocationId(u64::MAX));
-        self.sources.range(all).map(|(_, from)| *from).collect()
+        let keys = (checkout, AllocationId(0))..=(checkout, AllocationId(u64::MAX));
+        self.sources.range(keys).map(|(_, from)| *from).collect()
     }
 
-    /// Whether a trace of any checkout leads from this allocation.
+    /// The checkouts that have left this allocation.
+    fn checkouts_from(&self, from: AllocationId) -> impl Iterator<Item = CheckoutId> {
+        let keys = (from, CheckoutId([0; 16]))..=(from, CheckoutId([0xff; 16]));
+        self.targets.range(keys).map(|((_, checkout), _)| *checkout)
+    }
+
+    /// Whether a record of any checkout leads from this allocation.
     pub(crate) fn has_records_from(&self, from: AllocationId) -> bool {
-        let all = (from, CheckoutId([0; 16]))..=(from, CheckoutId([0xff; 16]));
-        self.targets.range(all).next().is_some()
+        self.checkouts_from(from).next().is_some()
     }
 
     fn remove(&mut self, from: AllocationId, checkout: CheckoutId) {
@@ -76,9 +104,10 @@ impl ForwardingRecords {
     }
 
     pub(crate) fn remove_all_from(&mut self, from: AllocationId) {
-        let all = (from, CheckoutId([0; 16]))..=(from, CheckoutId([0xff; 16]));
-        let gone: Vec<CheckoutId> = self.targets.range(all).map(|((_, it), _)| *it).collect();
-        gone.into_iter().for_each(|checkout| self.remove(from, checkout));
+        let checkouts: Vec<CheckoutId> = self.checkouts_from(from).collect();
+        for checkout in checkouts {
+            self.remove(from, checkout);
+        }
     }
 }
 
@@ -97,9 +126,9 @@ impl Serialize for ForwardingRecords {
 }
 
 impl From<BTreeMap<(AllocationId, CheckoutId), AllocationId>> for ForwardingRecords {
-    fn from(to: BTreeMap<(AllocationId, CheckoutId), AllocationId>) -> Self {
-        let sources = to.keys().map(|(from, checkout)| (*checkout, *from)).collect();
-        Self { targets: to, sources }
+    fn from(targets: BTreeMap<(AllocationId, CheckoutId), AllocationId>) -> Self {
+        let sources = targets.keys().map(|(from, checkout)| (*checkout, *from)).collect();
+        Self { targets, sources }
     }
 }
 
@@ -115,21 +144,25 @@ impl Ledger {
         if self.is_isolated(holder.node) {
             return Err(ActionRefusal::Isolated);
         }
-        let mut frozen = Vec::with_capacity(lines.len());
+        // Find out where the units of each line are. Nothing moves until every line is checked.
+        let mut lines_to_move: Vec<AllocationLine> = Vec::with_capacity(lines.len());
         let mut withheld = Vec::new();
         for line in lines {
-            let at = self.follow_forwarding(line.allocation, checkout)?;
-            let allocation = self.allocations.get(at).ok_or(ActionRefusal::UnknownAllocation)?;
+            let source = self.follow_forwarding(line.allocation, checkout)?;
+            let allocation =
+                self.allocations.get(source).ok_or(ActionRefusal::UnknownAllocation)?;
             match allocation.state {
+                // An isolated node can't be asked for a hand-over, and may still grant these units.
                 AllocationState::Live if self.is_isolated(allocation.node) => {
                     withheld.push(line.allocation);
                     continue;
                 }
-                // One live line is enough for the answer, because its node knows the whole
-                // checkout.
+                // The caller has to ask that node for a hand-over. One live line is enough for this
+                // outcome, because its node knows the whole checkout.
                 AllocationState::Live => {
                     return Ok(ActionOutcome::LiveAt { node: allocation.node });
                 }
+                // The old process may still run, and could grant the same units again.
                 AllocationState::Frozen(FrozenLease::MaybeLive) => {
                     withheld.push(line.allocation);
                     continue;
@@ -140,25 +173,27 @@ impl Ledger {
                 return Err(ActionRefusal::NotYours);
             }
             // After a merge, several lines may lead to the same allocation. Their units are added
-            // up.
-            let mut known = frozen.iter_mut();
-            match known.find(|found: &&mut AllocationLine| found.allocation == at) {
-                Some(found) => {
-                    let sum = found.units.checked_add(line.units);
-                    found.units = sum.ok_or(ActionRefusal::TooFewUnits)?;
+            // up, so that the check below covers their sum.
+            match lines_to_move.iter_mut().find(|earlier| earlier.allocation == source) {
+                Some(earlier) => {
+                    let sum = earlier.units.checked_add(line.units);
+                    earlier.units = sum.ok_or(ActionRefusal::TooFewUnits)?;
                 }
-                None => frozen.push(AllocationLine { allocation: at, units: line.units }),
+                None => {
+                    lines_to_move.push(AllocationLine { allocation: source, units: line.units })
+                }
             }
         }
         if !withheld.is_empty() {
             return Ok(ActionOutcome::Withheld { allocations: withheld });
         }
-        for line in &frozen {
-            if self.allocations.get(line.allocation).is_none_or(|it| it.units < line.units) {
+        for line in &lines_to_move {
+            let source = self.allocations.get(line.allocation);
+            if source.is_none_or(|source| source.units < line.units) {
                 return Err(ActionRefusal::TooFewUnits);
             }
         }
-        for line in frozen {
+        for line in lines_to_move {
             self.move_line(holder, checkout, line);
         }
         Ok(ActionOutcome::Done)
@@ -173,11 +208,14 @@ impl Ledger {
         lines: &[AllocationLine],
     ) -> Result<ActionOutcome, ActionRefusal> {
         require_valid_lines(lines)?;
-        let lease = self.nodes.get(&to).filter(|node| !node.removed);
-        let lease = lease
+        let receiver_lease = self
+            .nodes
+            .get(&to)
+            .filter(|node| !node.removed)
             .and_then(|node| node.lease.as_ref())
-            .filter(|lease| lease.is_live_and_connected());
-        let receiver = LeaseHolder { node: to, epoch: lease.ok_or(ActionRefusal::NoLease)?.epoch };
+            .filter(|lease| lease.is_live_and_connected())
+            .ok_or(ActionRefusal::NoLease)?;
+        let receiver = LeaseHolder { node: to, epoch: receiver_lease.epoch };
         for line in lines {
             let allocation = self.owned_live_allocation(holder, line.allocation)?;
             if allocation.units < line.units {
@@ -190,7 +228,8 @@ impl Ledger {
         Ok(ActionOutcome::Done)
     }
 
-    /// Adds the units that came with a checkout to those that `holder` drew itself.
+    /// Adds the units that came with a checkout to those that `holder` drew itself: all of
+    /// `allocations`, or none.
     pub(crate) fn merge(
         &mut self,
         holder: LeaseHolder,
@@ -213,9 +252,9 @@ impl Ledger {
                 return Err(ActionRefusal::TooFewUnits);
             }
         }
-        // While the ledger still has an earlier trace of this checkout, an old receipt would lead
-        // to units that other checkouts share. Earlier traces could also form a cycle with the new
-        // ones.
+        // While the ledger still has an earlier forwarding record of this checkout, an old receipt
+        // would lead to units that other checkouts share. Earlier records could also form a cycle
+        // with the new ones.
         if !self.forwarding.sources_of(checkout).is_empty() {
             return Err(ActionRefusal::OldReceiptMayBeValid);
         }
@@ -235,15 +274,16 @@ impl Ledger {
             return id;
         };
         let into = match self.unbound_allocation(holder, pool) {
-            Some((open, held)) => {
+            Some((unbound_id, drawn_units)) => {
                 // The sum always fits: one allocation can hold all units of a pool.
-                let Some(sum) = held.checked_add(units) else { return id };
-                self.allocations.update(open, |allocation| allocation.units = sum);
-                open
+                let Some(sum) = drawn_units.checked_add(units) else { return id };
+                self.allocations.update(unbound_id, |allocation| allocation.units = sum);
+                unbound_id
             }
             None => self.create_allocation(holder, pool, units, None),
         };
-        // The empty allocation stays in the ledger for as long as its trace: see `remove_forwarding_record`.
+        // The empty allocation stays in the ledger for as long as its forwarding record: see
+        // `remove_forwarding_record`.
         self.allocations.update(id, |from| from.units = Units::ZERO);
         self.forwarding.insert(id, checkout, into);
         into
@@ -253,12 +293,13 @@ impl Ledger {
     pub(crate) fn merged_into(&self, id: AllocationId) -> Option<AllocationId> {
         let from = self.allocations.get(id).filter(|from| from.units.is_zero())?;
         let into = self.forwarding.get(id, from.bound?.checkout)?;
-        let is_merged =
-            |it: &crate::ledger::Allocation| it.bound.is_none() && it.epoch == from.epoch;
+        // A move also empties a bound allocation, but its record leads to another bound one.
+        let is_merged = |target: &Allocation| target.bound.is_none() && target.epoch == from.epoch;
         self.allocations.get(into).is_some_and(is_merged).then_some(into)
     }
 
-    /// Forgets the traces of these checkouts that lead from the holder's own live allocations.
+    /// Applies `Forget`: deletes those forwarding records of these checkouts that lead from the
+    /// holder's own live allocations.
     pub(crate) fn prune_forwarding(&mut self, holder: LeaseHolder, checkouts: &[CheckoutId]) {
         for checkout in checkouts {
             for id in self.forwarding.sources_of(*checkout) {
@@ -271,53 +312,58 @@ impl Ledger {
 
     fn remove_forwarding_record(&mut self, from: AllocationId, checkout: CheckoutId) {
         self.forwarding.remove(from, checkout);
-        // A bound allocation without units was only kept for its trace.
-        let spent = self
+        // A bound allocation without units existed only for its forwarding record.
+        let is_obsolete = self
             .allocations
             .get(from)
             .is_some_and(|allocation| allocation.bound.is_some() && allocation.units.is_zero());
-        if spent {
+        if is_obsolete {
             self.allocations.remove(from);
         }
     }
 
-    /// Follows the traces to the allocation that has the units of a checkout's line now.
+    /// Follows the forwarding records to the allocation that has the units of a checkout's line.
     fn follow_forwarding(
         &self,
         allocation: AllocationId,
         checkout: CheckoutId,
     ) -> Result<AllocationId, ActionRefusal> {
-        let mut at = allocation;
-        // The loop ends, because traces form no cycle: see `Ledger::check_forwarding_acyclic`.
-        while let Some(next) = self.forwarding.get(at, checkout) {
-            at = next;
-            if !self.allocations.contains(at) {
+        let mut current = allocation;
+        // The loop ends, because the records form no cycle: see `Ledger::check_forwarding_acyclic`.
+        while let Some(next) = self.forwarding.get(current, checkout) {
+            current = next;
+            // The units were returned or unfrozen since the move.
+            if !self.allocations.contains(current) {
                 return Err(ActionRefusal::CheckoutEnded);
             }
         }
-        Ok(at)
+        Ok(current)
     }
 
-    /// Moves the units of one line to a new allocation of `to`, and leaves a trace.
+    /// Moves the units of one line to a new bound allocation of `to`, and leaves a forwarding
+    /// record. The caller has checked that the source has enough units.
     fn move_line(&mut self, to: LeaseHolder, checkout: CheckoutId, line: AllocationLine) {
         let Some(from) = self.allocations.get(line.allocation) else { return };
-        let Some(left) = from.units.checked_sub(line.units) else { return };
+        let Some(remaining) = from.units.checked_sub(line.units) else { return };
+        // A checkout that moves again keeps its first origin.
         let origin = from.bound.map_or(line.allocation, |bound| bound.origin);
         let pool = from.pool;
-        self.allocations.update(line.allocation, |from| from.units = left);
+        self.allocations.update(line.allocation, |from| from.units = remaining);
         let bound = Some(CheckoutBinding { checkout, origin });
         let id = self.create_allocation(to, pool, line.units, bound);
         self.forwarding.insert(line.allocation, checkout, id);
     }
 }
 
+/// Checks that there is at least one line and no more than a receipt can hold, that each has
+/// units, and that no allocation is named twice.
 fn require_valid_lines(lines: &[AllocationLine]) -> Result<(), ActionRefusal> {
     if lines.len() > LINES_PER_RECEIPT_MAX {
         return Err(ActionRefusal::TooManyLines);
     }
     let mut seen = BTreeSet::new();
-    let distinct = lines.iter().all(|line| !line.units.is_zero() && seen.insert(line.allocation));
-    if lines.is_empty() || !distinct {
+    let are_valid = lines.iter().all(|line| !line.units.is_zero() && seen.insert(line.allocation));
+    if lines.is_empty() || !are_valid {
         return Err(ActionRefusal::Malformed);
     }
     Ok(())

@@ -1,4 +1,10 @@
-//! A node's operations on its allocations: draw, return, reclaim, hand over, merge.
+//! Applies a node's *operations* to the ledger: batches of actions on its license units, made
+//! idempotent by a sequence number for each lease.
+//!
+//! A node *draws* units from a pool's reserve into its allocation, grants them to engines from
+//! memory, and *returns* those that it doesn't need. Both are in this file. The actions that move
+//! a running checkout between nodes are in `moves.rs`. They create allocations that are *bound*
+//! to (reserved for) that checkout.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +12,7 @@ use crate::id::{AllocationId, Epoch, NodeId, PoolId};
 use crate::ledger::command::{
     ActionOutcome, ActionRefusal, AllocationAction, AllocationLine, CommandOutcome, CommandRefusal,
 };
-use crate::ledger::{Allocation, AllocationState, Ledger};
+use crate::ledger::{Allocation, AllocationState, CheckoutBinding, Ledger};
 use crate::limits::ACTIONS_PER_OPERATION_MAX;
 use crate::units::Units;
 
@@ -18,7 +24,7 @@ pub(crate) struct LeaseHolder {
 }
 
 impl Ledger {
-    /// Applies the next operation of a lease. A repeat of the last one gets the same answer.
+    /// Applies the next operation of a lease. A retry of the last one gets the same outcomes.
     pub(crate) fn apply_operation(
         &mut self,
         node: NodeId,
@@ -27,8 +33,8 @@ impl Ledger {
         actions: &[AllocationAction],
     ) -> Result<CommandOutcome, CommandRefusal> {
         let lease = self.live_lease_mut(node, epoch)?;
-        // The node repeats its last operation if the answer was lost. 0 means that there was none
-        // yet.
+        // The node retries its last operation if the response was lost. Operations count from 1,
+        // so 0 means that there was none yet.
         if operation == lease.operation && operation > 0 {
             return Ok(CommandOutcome::Operated(lease.operation_outcomes.clone()));
         }
@@ -39,15 +45,15 @@ impl Ledger {
             return Err(CommandRefusal::TooManyActions { most: ACTIONS_PER_OPERATION_MAX });
         }
         let holder = LeaseHolder { node, epoch };
-        let answer: Vec<ActionOutcome> = actions
+        let outcomes: Vec<ActionOutcome> = actions
             .iter()
             .map(|action| self.apply_action(holder, action).unwrap_or_else(ActionOutcome::Refused))
             .collect();
         let lease = self.live_lease_mut(node, epoch)?;
         debug_assert!(lease.operation + 1 == operation, "an action changed the operation's number");
         lease.operation = operation;
-        lease.operation_outcomes.clone_from(&answer);
-        Ok(CommandOutcome::Operated(answer))
+        lease.operation_outcomes.clone_from(&outcomes);
+        Ok(CommandOutcome::Operated(outcomes))
     }
 
     fn apply_action(
@@ -74,6 +80,8 @@ impl Ledger {
         }
     }
 
+    /// Moves up to `units` from the pool's reserve to the holder's unbound allocation. Getting
+    /// fewer units, or none, is not a refusal.
     fn draw(
         &mut self,
         holder: LeaseHolder,
@@ -86,16 +94,16 @@ impl Ledger {
             // reserve, for other nodes.
             return Ok(ActionOutcome::Drawn { units: Units::ZERO });
         }
-        let reserve = self
+        let available = self
             .site_of(holder.node)
             .map_or(Units::ZERO, |site| self.reserve_available_to(site, pool));
-        let mut drawn = units.min(reserve);
+        let mut drawn = units.min(available);
         if drawn.is_zero() {
             return Ok(ActionOutcome::Drawn { units: drawn });
         }
-        if let Some((id, held)) = self.unbound_allocation(holder, pool) {
-            drawn = drawn.min(held.remaining_capacity());
-            let sum = held.checked_add(drawn).ok_or(ActionRefusal::Malformed)?;
+        if let Some((id, current_units)) = self.unbound_allocation(holder, pool) {
+            drawn = drawn.min(current_units.remaining_capacity());
+            let sum = current_units.checked_add(drawn).ok_or(ActionRefusal::Malformed)?;
             self.allocations.update(id, |allocation| allocation.units = sum);
         } else {
             self.create_allocation(holder, pool, drawn, None);
@@ -111,25 +119,26 @@ impl Ledger {
         holder: LeaseHolder,
         pool: PoolId,
     ) -> Option<(AllocationId, Units)> {
-        let mut open = self.allocations.unbound_of(holder.node, pool);
-        open.find_map(|id| {
+        let mut unbound = self.allocations.unbound_of(holder.node, pool);
+        unbound.find_map(|id| {
             let allocation = self.allocations.get(id)?;
             (allocation.epoch == holder.epoch).then_some((id, allocation.units))
         })
     }
 
-    /// Makes a new live allocation. The caller takes the units from where they were.
+    /// Creates a live allocation. The caller subtracts the units from their source.
     pub(crate) fn create_allocation(
         &mut self,
         holder: LeaseHolder,
         pool: PoolId,
         units: Units,
-        bound: Option<crate::ledger::CheckoutBinding>,
+        bound: Option<CheckoutBinding>,
     ) -> AllocationId {
         let id = AllocationId(self.next_number());
         debug_assert!(!self.allocations.contains(id), "allotment {id} already exists");
         let LeaseHolder { node, epoch } = holder;
-        let (state, autonomy_ms) = (AllocationState::Live, self.configured_autonomy_ms(node, pool));
+        let state = AllocationState::Live;
+        let autonomy_ms = self.configured_autonomy_ms(node, pool);
         let allocation = Allocation { node, epoch, pool, units, autonomy_ms, state, bound };
         self.allocations.insert(id, allocation);
         id
@@ -150,8 +159,20 @@ impl Ledger {
         Ok(())
     }
 
-    /// Returns units of an allocation to the reserve, or to the frozen allocation that the units came
-    /// from.
+    /// Returns units of an allocation to the reserve. Units that came with a moved checkout go back
+    /// to the allocation that they came from (their *origin*) instead, while that is frozen.
+    ///
+    /// For example, node X has died, and its allocation #1 is frozen with 10 units. Node Y has
+    /// drawn 5 units into #2, and has reclaimed a checkout of 2 units from #1 into #3.
+    ///
+    /// | Y returns | #1 (frozen) | #2 | #3 (bound) | reserve |
+    /// |---|---|---|---|---|
+    /// | nothing yet | 8 | 5 | 2 | 20 |
+    /// | 3 units of #2 | 8 | 2 | 2 | 23 |
+    /// | 2 units of #3 | 10 | 2 | deleted | 23 |
+    ///
+    /// If #1 has been unfrozen by then, or is live because X handed the checkout over, the last 2
+    /// units go to the reserve, which then has 25.
     fn return_units(
         &mut self,
         holder: LeaseHolder,
@@ -162,51 +183,57 @@ impl Ledger {
         if units.is_zero() {
             return Err(ActionRefusal::Malformed);
         }
-        let left = allocation.units.checked_sub(units).ok_or(ActionRefusal::TooFewUnits)?;
-        let (pool, bound) = (allocation.pool, allocation.bound);
-        self.allocations.update(id, |allocation| allocation.units = left);
+        let remaining = allocation.units.checked_sub(units).ok_or(ActionRefusal::TooFewUnits)?;
+        let Allocation { pool, bound, .. } = *allocation;
+        self.allocations.update(id, |allocation| allocation.units = remaining);
         let Some(bound) = bound else {
+            // An unbound allocation stays even if it is empty, and the next draw refills it.
             self.add_to_reserve(pool, units);
             return Ok(ActionOutcome::Done);
         };
-        // Until the frozen origin unfreezes, an engine may show a receipt that names it. So the units
-        // go back to the origin, which then always has enough units for such receipts.
-        let origin = self.allocations.get(bound.origin);
-        let origin = origin.filter(|it| it.state != AllocationState::Live && it.pool == pool);
-        match origin.and_then(|origin| origin.units.checked_add(units)) {
+        // Until the frozen origin unfreezes, an engine may show a receipt that names it. So the
+        // units go back to the origin, which then always has enough units for such receipts.
+        let frozen_origin = self
+            .allocations
+            .get(bound.origin)
+            .filter(|origin| origin.state != AllocationState::Live && origin.pool == pool);
+        match frozen_origin.and_then(|origin| origin.units.checked_add(units)) {
             Some(sum) => {
                 self.allocations.update(bound.origin, |origin| origin.units = sum);
             }
             None => self.add_to_reserve(pool, units),
         }
-        if left.is_zero() {
+        if remaining.is_zero() {
             self.allocations.remove(id);
         }
         Ok(ActionOutcome::Done)
     }
 
-    /// Returns the units that the holder drew and does not use. Units that came with a checkout
-    /// stay with that checkout.
+    /// Returns the units that a stopping node drew and does not use. Units that came with a moved
+    /// checkout stay with that checkout.
+    ///
+    /// For example, if the node drew 10 units and `used` lists lines of 3 and 1 units for that
+    /// allocation, 6 units go to the reserve, and the allocation keeps 4.
     pub(crate) fn return_idle_units(&mut self, holder: LeaseHolder, used: &[AllocationLine]) {
-        // The units in use, by allocation. `None`: their sum is more than any allocation can hold, so
-        // the whole allocation is kept.
-        let mut kept: BTreeMap<AllocationId, Option<Units>> = BTreeMap::new();
+        // `None` means that the sum overflowed, so the allocation keeps all its units.
+        let mut used_by_allocation: BTreeMap<AllocationId, Option<Units>> = BTreeMap::new();
         for line in used {
+            // The node may not know yet that the line was merged into another allocation.
             let current = self.merged_into(line.allocation).unwrap_or(line.allocation);
-            let sum = kept.entry(current).or_insert(Some(Units::ZERO));
+            let sum = used_by_allocation.entry(current).or_insert(Some(Units::ZERO));
             *sum = sum.and_then(|sum| sum.checked_add(line.units));
         }
         for id in self.allocations.live_of(holder.node).collect::<Vec<_>>() {
-            let drawn = self.allocations.get(id);
-            let drawn = drawn.filter(|it| it.epoch == holder.epoch && it.bound.is_none());
-            let Some((pool, units)) = drawn.map(|drawn| (drawn.pool, drawn.units)) else {
+            let Some(allocation) = self.allocations.get(id) else { continue };
+            let Allocation { epoch, pool, units, bound, .. } = *allocation;
+            if epoch != holder.epoch || bound.is_some() {
                 continue;
-            };
-            let kept = kept.get(&id).copied().unwrap_or(Some(Units::ZERO));
-            if let Some(kept) = kept
-                && let Some(idle) = units.checked_sub(kept)
+            }
+            let in_use = used_by_allocation.get(&id).copied().unwrap_or(Some(Units::ZERO));
+            if let Some(in_use) = in_use
+                && let Some(idle) = units.checked_sub(in_use)
             {
-                self.allocations.update(id, |drawn| drawn.units = kept);
+                self.allocations.update(id, |allocation| allocation.units = in_use);
                 self.add_to_reserve(pool, idle);
             }
         }
@@ -219,10 +246,10 @@ impl Ledger {
         id: AllocationId,
     ) -> Result<&Allocation, ActionRefusal> {
         let allocation = self.allocations.get(id).ok_or(ActionRefusal::UnknownAllocation)?;
-        let own = allocation.node == holder.node
+        let is_owned = allocation.node == holder.node
             && allocation.epoch == holder.epoch
             && allocation.state == AllocationState::Live;
-        if !own {
+        if !is_owned {
             return Err(ActionRefusal::NotYours);
         }
         Ok(allocation)

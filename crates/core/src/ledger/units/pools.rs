@@ -1,4 +1,9 @@
-//! The pools, which entitlements create, and the reserve of each.
+//! The ledger's table of pools. A pool counts the license units of one feature in one license set.
+//! Its *reserve* is the units that are allocated to no node.
+//!
+//! Installing an entitlement, the vendor's signed list of license sets, creates and resizes the
+//! pools. Running calls keep their units when a pool shrinks: if 80 of 100 units are allocated and
+//! the pool shrinks to 50, its reserve goes from 20 to -30. It is *overdrawn* until 30 come back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
@@ -39,7 +44,7 @@ pub(crate) struct PoolTable {
     /// The number of the next pool. Numbers of deleted pools are never reused.
     #[serde(rename = "next")]
     next_id: PoolId,
-    /// The pools with a negative reserve. This list follows from `rows`, and is not stored.
+    /// The pools with a negative reserve. This index is derived from `rows`, and is not stored.
     overdrawn: BTreeSet<PoolId>,
 }
 
@@ -55,8 +60,8 @@ impl PoolTable {
     pub(crate) fn add(&mut self, pool: Pool) {
         let id = self.next_id;
         self.next_id = PoolId(id.0.saturating_add(1));
-        let known = self.rows.insert(id, pool);
-        debug_assert!(known.is_none(), "pool {id} already exists");
+        let replaced = self.rows.insert(id, pool);
+        debug_assert!(replaced.is_none(), "pool {id} already exists");
         self.update_overdrawn(id);
     }
 
@@ -67,9 +72,9 @@ impl PoolTable {
 
     /// Changes a pool. Returns whether the pool exists.
     pub(crate) fn update(&mut self, id: PoolId, change: impl FnOnce(&mut Pool)) -> bool {
-        let found = self.rows.get_mut(&id).map(change);
+        let exists = self.rows.get_mut(&id).map(change).is_some();
         self.update_overdrawn(id);
-        found.is_some()
+        exists
     }
 
     fn update_overdrawn(&mut self, id: PoolId) {
@@ -104,9 +109,9 @@ impl Serialize for PoolTable {
 }
 
 impl From<(BTreeMap<PoolId, Pool>, PoolId)> for PoolTable {
-    fn from((rows, next): (BTreeMap<PoolId, Pool>, PoolId)) -> Self {
+    fn from((rows, next_id): (BTreeMap<PoolId, Pool>, PoolId)) -> Self {
         let overdrawn = rows.iter().filter(|(_, pool)| pool.reserve < 0).map(|(id, _)| *id);
-        Self { overdrawn: overdrawn.collect(), rows, next_id: next }
+        Self { overdrawn: overdrawn.collect(), rows, next_id }
     }
 }
 
@@ -114,12 +119,12 @@ impl Ledger {
     /// Gives the pools that `entitlement` names the units stated there, and creates those that are
     /// missing. All other pools get 0 units.
     pub(crate) fn set_pools(&mut self, entitlement: &Entitlement) -> Result<(), CommandRefusal> {
-        let known = self.pool_ids_by_name();
-        let lines = entitlement.sets.iter().flat_map(|set| {
+        let existing_ids = self.pool_ids_by_name();
+        let entitled_keys = entitlement.sets.iter().flat_map(|set| {
             set.features.iter().map(|line| (set.name.clone(), line.feature.clone()))
         });
-        let new = lines.filter(|line| !known.contains_key(line)).count();
-        if known.len().saturating_add(new) > POOLS_MAX {
+        let new_count = entitled_keys.filter(|key| !existing_ids.contains_key(key)).count();
+        if existing_ids.len().saturating_add(new_count) > POOLS_MAX {
             return Err(CommandRefusal::TooManyPools { most: POOLS_MAX });
         }
         for id in self.pools.keys().copied().collect::<Vec<_>>() {
@@ -128,11 +133,12 @@ impl Ledger {
         for set in &entitlement.sets {
             for line in &set.features {
                 let key = (set.name.clone(), line.feature.clone());
-                // The default is never used, because `Entitlement::open_with_parser` has rejected higher
-                // numbers.
+                // The fallback is never used, because `Entitlement::open_with_parser` has rejected
+                // higher numbers.
                 let units = Units::new(line.units).unwrap_or(Units::MAX);
-                let entitle = |pool: &mut Pool| pool.set_entitled(units);
-                if known.get(&key).is_some_and(|id| self.pools.update(*id, entitle)) {
+                if let Some(id) = existing_ids.get(&key)
+                    && self.pools.update(*id, |pool| pool.set_entitled(units))
+                {
                     continue;
                 }
                 let mut pool = Pool::new(key);
@@ -144,46 +150,53 @@ impl Ledger {
     }
 
     fn pool_ids_by_name(&self) -> BTreeMap<(SetName, FeatureId), PoolId> {
-        let named = self.pools.iter().map(|(id, pool)| {
-            let terms = &pool.spec;
-            ((terms.set.clone(), terms.feature.clone()), *id)
+        let entries = self.pools.iter().map(|(id, pool)| {
+            let key = (pool.spec.set.clone(), pool.spec.feature.clone());
+            (key, *id)
         });
-        named.collect()
+        entries.collect()
     }
 
-    /// Deletes the pools that the entitlement does not name and of which no unit is allocated. Takes
-    /// time in proportion to all allocations, and runs with a new entitlement and once a day.
+    /// Deletes the pools that the entitlement does not name and of which no unit is allocated.
+    /// Takes time in proportion to all allocations, and runs with a new entitlement and once a day.
     pub(crate) fn prune_unused_pools(&mut self) {
-        let is_spent = |pool: &Pool| pool.spec.entitled.is_zero() && pool.reserve == 0;
-        let spent = self.pools.iter().filter(|(_, pool)| is_spent(pool)).map(|(id, _)| *id);
-        let mut spent: BTreeSet<PoolId> = spent.collect();
-        if spent.is_empty() {
+        let is_unused = |pool: &Pool| pool.spec.entitled.is_zero() && pool.reserve == 0;
+        let mut unused_pools: BTreeSet<PoolId> =
+            self.pools.iter().filter(|(_, pool)| is_unused(pool)).map(|(id, _)| *id).collect();
+        if unused_pools.is_empty() {
             return;
         }
-        // A spent pool may still have allocations without units. It has to stay if one of them is
-        // frozen, or if a trace leads from one of them. The `bool` says whether that is so.
-        let rows = self.allocations.iter().filter(|(_, it)| spent.contains(&it.pool));
-        let rows: Vec<(AllocationId, PoolId, bool)> = rows
-            .map(|(id, it)| {
-                let is_needed =
-                    it.state != AllocationState::Live || self.forwarding.has_records_from(*id);
-                (*id, it.pool, is_needed || !it.units.is_zero())
-            })
-            .collect();
-        for (_, pool, _) in rows.iter().filter(|(.., is_needed)| *is_needed) {
-            spent.remove(pool);
+        // An unused pool may still have empty allocations, which are deleted with it. But the pool
+        // has to stay if one of them is frozen, or is the source of a moved checkout's forwarding
+        // record.
+        let mut empty_allocations: Vec<(AllocationId, PoolId)> = Vec::new();
+        for (id, allocation) in self.allocations.iter() {
+            if !unused_pools.contains(&allocation.pool) {
+                continue;
+            }
+            let is_needed = allocation.state != AllocationState::Live
+                || self.forwarding.has_records_from(*id)
+                || !allocation.units.is_zero();
+            if is_needed {
+                unused_pools.remove(&allocation.pool);
+            } else {
+                empty_allocations.push((*id, allocation.pool));
+            }
         }
-        for (id, ..) in rows.iter().filter(|(_, pool, _)| spent.contains(pool)) {
-            self.allocations.remove(*id);
+        for (id, pool) in empty_allocations {
+            if unused_pools.contains(&pool) {
+                self.allocations.remove(id);
+            }
         }
-        if !spent.is_empty() {
+        if !unused_pools.is_empty() {
             self.catalog_version += 1;
         }
-        for pool in spent {
-            if let Some(pool) = self.pools.get(&pool) {
+        for id in unused_pools {
+            // Nodes may still report usage of the feature, and that has to count.
+            if let Some(pool) = self.pools.get(&id) {
                 self.usage.record_removed_feature(pool.spec.feature.clone());
             }
-            self.pools.remove(pool);
+            self.pools.remove(id);
         }
     }
 
@@ -198,13 +211,13 @@ impl Ledger {
     // `Ledger::check_invariants`, and so is each change.
 
     pub(crate) fn add_to_reserve(&mut self, pool: PoolId, units: Units) {
-        let is_known = self.pools.update(pool, |pool| pool.reserve += units.to_signed());
-        debug_assert!(is_known, "units were returned to pool {pool}, which does not exist");
+        let exists = self.pools.update(pool, |pool| pool.reserve += units.to_signed());
+        debug_assert!(exists, "units were returned to pool {pool}, which does not exist");
     }
 
     pub(crate) fn take_from_reserve(&mut self, pool: PoolId, units: Units) {
-        let is_known = self.pools.update(pool, |pool| pool.reserve -= units.to_signed());
-        debug_assert!(is_known, "units were taken from pool {pool}, which does not exist");
+        let exists = self.pools.update(pool, |pool| pool.reserve -= units.to_signed());
+        debug_assert!(exists, "units were taken from pool {pool}, which does not exist");
     }
 }
 
@@ -213,6 +226,7 @@ impl Pool {
         Self { spec: PoolSpec { set, feature, entitled: Units::ZERO }, reserve: 0 }
     }
 
+    /// Resizes the pool. The reserve takes the whole difference, so allocations don't change.
     fn set_entitled(&mut self, units: Units) {
         self.reserve += units.to_signed() - self.spec.entitled.to_signed();
         self.spec.entitled = units;
