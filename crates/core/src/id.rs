@@ -1,6 +1,10 @@
-//! Names and numbers that identify things. Input is parsed once, when it arrives, into these types,
-//! which can't hold an invalid value. The ids that are also used outside of nodes are in
-//! [`leasehold_types`].
+//! Newtypes for the ids of a cluster. Input is parsed once, when it arrives, into these types,
+//! which can't hold an invalid value. The ids that are also used outside of nodes are defined in
+//! [`leasehold_types`] and re-exported here.
+//!
+//! Counters (`number!`) are assigned by the *ledger*, the Raft state machine that records which
+//! node may grant how many license units. The other ids (`bytes16!`) are 16 bytes long. An
+//! *engine* is a client program that checks out licenses.
 
 pub use leasehold_types::names::{
     Address, ClientId, ClusterId, FeatureId, InvalidId, NodeId, NodeName, SetName, ShortText,
@@ -10,8 +14,8 @@ use leasehold_types::{bytes16, number};
 use serde::{Deserialize, Serialize};
 
 number! {
-    /// One opening of a node's lease. The ledger assigns the number, which rises and is never
-    /// reused.
+    /// Identifies one lease of a node, and serves as its fencing token. The ledger assigns a higher
+    /// number each time that a lease is opened, and never reuses one.
     Epoch(u64)
 }
 number! {
@@ -26,17 +30,17 @@ number! {
 }
 
 bytes16! {
-    /// A cluster's secret id, made at random when the cluster is founded. Every message between its
-    /// nodes carries it, and nothing outside of the cluster learns it.
+    /// A cluster's secret id, generated at random at bootstrap. Every message between its nodes
+    /// carries it, and nothing outside of the cluster learns it.
     Generation
 }
 bytes16! {
-    /// A data directory's id, made at random with the directory. A node that lost its disk comes
-    /// back with a new id. So the other nodes can tell that it no longer knows its Raft votes.
+    /// A data directory's id, generated at random with the directory. A node that lost its disk
+    /// comes back with a new id, so the other nodes can tell that it has forgotten its Raft votes.
     Incarnation
 }
 bytes16! {
-    /// One run of a node's program. The id is made at random when the program starts.
+    /// One run of a node's program. The id is generated at random when the program starts.
     ProcessId
 }
 bytes16! {
@@ -50,15 +54,16 @@ bytes16! {
     Digest
 }
 bytes16! {
-    /// One run of an engine's program. The engine makes the id at random when it starts.
+    /// One run of an engine's program. The engine generates the id at random when it starts.
     EngineId
 }
 bytes16! {
-    /// An engine's id for one checkout request. A repeated request gets the same answer.
+    /// The idempotency key of a checkout request. The engine chooses it, and a retry with the same
+    /// id gets the same response.
     RequestId
 }
 
-/// 32 random bytes that no log may show.
+/// 32 secret random bytes. `Debug` redacts them, so that they can't end up in a log.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Secret(pub [u8; 32]);

@@ -1,19 +1,24 @@
-//! The decision logic of a node, without I/O. Each module takes events together with the time, and
-//! returns effects: what its caller has to do.
+//! The decision logic of a license server node, as deterministic state machines without I/O
+//! ("sans-I/O"). Each one takes events together with the current time, and returns effects for its
+//! caller to carry out. The `node` crate runs them on real clocks, disks and networks, and the
+//! simulator runs them on fake ones.
+//!
+//! *Engines* are the client programs. They check out *units* of a licensed feature at any node.
+//! The leader allocates units to nodes in advance, so that a node can grant them from memory.
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`ledger`] | the replicated record of which node may grant what: `apply(command) -> outcome` |
-//! | [`grantor`] | one node's checkouts, renewals and check-ins, out of the units that it holds |
-//! | [`allocator`] | the leader's allocator: gives units to nodes, takes back those of silent ones |
-//! | [`vendor_sync`] | at the leader: when to send a report to the vendor, and what it says |
+//! | [`ledger`] | the Raft state machine: records which node may grant how many units |
+//! | [`grantor`] | at each node: serves checkouts, renewals and check-ins from the node's units |
+//! | [`allocator`] | at the leader: allocates units to nodes, and ends the leases of silent ones |
+//! | [`vendor_sync`] | at the leader: decides when to send a report to the vendor, and what |
 //! | [`usage`] | billed usage, each node's journal of it, and the history of units in use |
-//! | [`analysis`] | read-only answers for operators: why was that denied, and what if a site fails |
-//! | [`receipt`] | the proof of a checkout that an engine holds |
+//! | [`analysis`] | read-only queries for operators: why was that denied, what if a site fails |
+//! | [`receipt`] | the authenticated token that an engine holds as proof of its checkout |
 //! | [`entitlement`] | the vendor-signed document that says what a cluster may grant |
 //!
-//! Nothing here reads a clock, makes a random number, waits, or knows a wire format. State that is
-//! replicated or simulated lives in ordered maps, so that equal inputs give equal outputs.
+//! Nothing here reads a clock, generates a random number, waits, or knows a wire format. State
+//! that is replicated or simulated lives in ordered maps, so that equal inputs give equal outputs.
 
 pub mod allocator;
 pub mod analysis;

@@ -1,8 +1,23 @@
-//! Time as data: moments on one process's clock, durations, and the timings that make leases safe.
+//! Lease arithmetic under bounded clock drift: the time types, and the [`Timings`] from which all
+//! lease durations and waits are derived.
 //!
-//! A [`Moment`] has a meaning only on the clock of the process that read it, so only durations are
-//! sent to others. Rounding errs on the safe side: time to use a lease is rounded down, and time to
-//! wait for its end is rounded up.
+//! There are two levels of leases. A node holds a *node lease* (T), which it renews by heartbeats
+//! to the leader. While that lasts, the node grants *checkouts* (TTL) to engines, the client
+//! programs. When a node lease ends, the node's units are *frozen*: no node grants them until all
+//! checkouts that may use them have expired. Clocks may run fast or slow by ρ, and m is a margin.
+//!
+//! With the defaults (T = 10 s, TTL = 30 s, ρ = 1 %, m = 250 ms), a node is cut off like this:
+//!
+//! | time | event | formula |
+//! |--:|---|---|
+//! | 0 s | the node's last heartbeat is sent and committed | |
+//! | 9.65 s | the node stops granting and renewing | T(1−ρ) − m |
+//! | 10.1 s | the leader ends the lease, and freezes the node's units | T(1+ρ) |
+//! | 40.65 s | the leader unfreezes the units | 10.1 s + TTL(1+ρ) + m |
+//!
+//! A [`Moment`] has a meaning only on the clock of the process that read it, so processes send
+//! each other only durations. Rounding errs on the safe side: the time to use a lease is rounded
+//! down, and the time to wait for its end is rounded up.
 
 use std::ops::{Add, Sub};
 
@@ -10,7 +25,7 @@ pub use leasehold_types::sdk_contract::ENGINE_DRIFT_PPM;
 use leasehold_types::sdk_contract::RENEWALS_PER_TTL;
 use serde::{Deserialize, Serialize};
 
-/// Milliseconds on the local clock that counts suspends and is never slewed.
+/// Milliseconds on the local monotonic clock, which includes suspended time and is never slewed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Moment(pub u64);
 
@@ -41,7 +56,7 @@ impl Sub<u64> for Moment {
 /// One reading of both clocks, taken together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// The time for every decision about safety.
+    /// The monotonic clock. Every decision about safety uses this one.
     pub steady: Moment,
     /// Unix time. It has two uses: to compare the time with calendar dates, and to notice that the
     /// steady clock stood still while this clock advanced.
@@ -63,7 +78,7 @@ pub struct Timings {
     pub checkout_ttl_ms: u64,
     /// ρ: the largest error of any clock's rate, in parts per million.
     pub clock_drift_ppm: u64,
-    /// m: what rounding, scheduling and reading a clock may cost.
+    /// m: a safety margin for rounding, scheduling delays and the time to read a clock.
     pub margin_ms: u64,
     /// Longest randomized part of a Raft election timeout.
     pub election_max_ms: u64,
@@ -82,8 +97,8 @@ impl Default for Timings {
     }
 }
 
-/// Why timings are rejected: an election could outlast a node's lease, or a call would end with its
-/// node.
+/// Why timings are rejected: an election could outlast a node's lease, a checkout could expire
+/// before another node can take it over from a dead one, or a value is out of range.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidTimings {
     #[error(
@@ -100,20 +115,23 @@ pub enum InvalidTimings {
     OutOfRange { name: &'static str, value: u64, min: u64, max: u64 },
 }
 
+/// 100 %, in parts per million.
 const PPM: u64 = 1_000_000;
 /// Time to gather, commit and acknowledge a heartbeat, on top of its interval.
 const HEARTBEAT_OVERHEAD_MS: u64 = 300;
-/// Time to detect, freeze and reclaim, once the lease of a dead node has ended.
+/// Time to notice that a dead node's lease has ended, to freeze its units, and to move its
+/// checkouts to other nodes.
 const TAKEOVER_MS: u64 = 2_000;
-/// Time to find another node and get units of a backup set there.
+/// Time for an engine to find another node and get units of a backup set there.
 const CHECKOUT_MOVE_MS: u64 = 1_000;
 /// The longest result of [`Timings::activation_delay_ms`]. Restarting a node takes less time than
 /// this.
 const MAX_ACTIVATION_DELAY_MS: u64 = 5_000;
 /// One day: the longest duration allowed, so that no sum overflows.
 const MAX_DURATION_MS: u64 = 86_400_000;
-/// How long a restored node assumes that a lost checkout lasts, unless its operator says otherwise.
-/// The timings may have been raised after the backup, and the manual advises 60 s for long links.
+/// The TTL that a node restored from a backup assumes for the checkouts that it has lost track of,
+/// unless its operator sets another. It is above the default TTL, because the timings may have been
+/// raised after the backup, and the manual advises 60 s for long links.
 pub const LOST_CHECKOUT_TTL_MS: u64 = 60_000;
 
 impl Timings {
@@ -124,8 +142,8 @@ impl Timings {
         self.isolated_grant_window_ms(self.lease_ms)
     }
 
-    /// How long after sending a heartbeat a node may grant units that it was promised for
-    /// `autonomy_ms`, if the heartbeat is acknowledged.
+    /// Like [`Timings::grant_window_ms`], for units with an *autonomy*: the node may keep granting
+    /// these for `autonomy_ms` instead of T, even if it is cut off from the leader.
     #[must_use]
     pub fn isolated_grant_window_ms(&self, autonomy_ms: u64) -> u64 {
         self.shorten_for_drift(autonomy_ms).saturating_sub(self.margin_ms)
@@ -138,11 +156,20 @@ impl Timings {
     }
 
     /// How long the holder of a lease must be silent before it is probably gone: half a lease, or
-    /// the longest delay of a heartbeat during an election, if that is longer.
+    /// the longest delay of a heartbeat during an election, if that is longer. The default is
+    /// max(5 s, 5.3 s).
     #[must_use]
     pub fn silence_timeout_ms(&self) -> u64 {
-        let late_ms = self.heartbeat_ms + HEARTBEAT_OVERHEAD_MS + 4 * self.election_max_ms;
-        (self.lease_ms / 2).max(late_ms)
+        (self.lease_ms / 2).max(self.max_heartbeat_gap_ms())
+    }
+
+    /// The longest time between two acknowledged heartbeats of a healthy node, if a leader is
+    /// elected in between.
+    fn max_heartbeat_gap_ms(&self) -> u64 {
+        // An election takes up to 2 × `election_max_ms`: openraft waits for the end of the old
+        // leader's lease, and then for a random time. Each of these takes up to `election_max_ms`.
+        // The election may have to be repeated once, which gives 4 ×.
+        self.heartbeat_ms + HEARTBEAT_OVERHEAD_MS + 4 * self.election_max_ms
     }
 
     /// How long after units are frozen every checkout that uses them has ended: TTL(1+ρ) + m.
@@ -151,16 +178,17 @@ impl Timings {
         self.extend_for_drift(self.checkout_ttl_ms).saturating_add(self.margin_ms)
     }
 
-    /// How long after a restore every lost checkout has ended, if these are the timings in the
-    /// backup, and checkouts have lasted for up to `longest_ttl_ms` since.
+    /// How long to wait after a restore until every checkout that the backup doesn't know of has
+    /// expired. `self` holds the backup's timings, and `longest_ttl_ms` is the longest TTL since.
     #[must_use]
     pub fn wait_after_restore_ms(&self, longest_ttl_ms: u64) -> u64 {
         let checkout_ttl_ms = self.checkout_ttl_ms.max(longest_ttl_ms);
         Timings { checkout_ttl_ms, ..*self }.unfreeze_after_ms()
     }
 
-    /// How long a site must be down before backup sets are activated for it. That is some seconds,
-    /// because a restart is not an outage, and less if running calls would not survive that long.
+    /// How long a site must be down before backup sets (standby licenses) are activated for it.
+    /// That is 5 s, so that a restart does not count as an outage, or less if running calls would
+    /// not survive that long.
     #[must_use]
     pub fn activation_delay_ms(&self) -> u64 {
         self.failover_budget_ms().min(MAX_ACTIVATION_DELAY_MS)
@@ -169,18 +197,19 @@ impl Timings {
     /// How soon after the end of a site's leases a backup set must become active to save running
     /// calls. After that it serves new calls only.
     ///
-    /// When a node dies, the checkout that was renewed the longest time ago has two thirds of its
-    /// life left. Three times must fit into that: the node's lease, the time that this returns, and
-    /// a claim at another node. Each is measured on a clock that may be off.
+    /// Engines renew after a third of the TTL, so when a node dies, each of its checkouts has at
+    /// least two thirds of the TTL left. Three durations must fit into that: the node's lease, this
+    /// budget, and the checkout's move to another node. Each is measured on a clock that may drift.
+    ///
+    /// With the defaults: (19,602 − 10,201 − 1,000 ms) × 0.99 = 8,316 ms.
     #[must_use]
     pub fn failover_budget_ms(&self) -> u64 {
-        let (left, parts) = (RENEWALS_PER_TTL - 1, RENEWALS_PER_TTL);
         // A wait is made safe by ρ, and is then measured on a clock that may be off by ρ in the
         // same direction. So ρ counts twice.
-        let left_ms =
-            self.shorten_for_drift(self.shorten_for_drift(self.checkout_ttl_ms)) * left / parts;
+        let ttl_ms = self.shorten_for_drift(self.shorten_for_drift(self.checkout_ttl_ms));
+        let remaining_ms = ttl_left_at_renewal(ttl_ms);
         let lease_ms = self.extend_for_drift(self.extend_for_drift(self.lease_ms));
-        let spare_ms = left_ms.saturating_sub(lease_ms).saturating_sub(CHECKOUT_MOVE_MS);
+        let spare_ms = remaining_ms.saturating_sub(lease_ms).saturating_sub(CHECKOUT_MOVE_MS);
         self.shorten_for_drift(spare_ms)
     }
 
@@ -210,25 +239,27 @@ impl Timings {
     #[must_use]
     pub fn extend_for_drift(&self, duration_ms: u64) -> u64 {
         let rate = u128::from(PPM) + u128::from(self.clock_drift_ppm);
-        let stretched = u128::from(duration_ms).saturating_mul(rate);
-        u64::try_from(stretched.div_ceil(u128::from(PPM))).unwrap_or(u64::MAX)
+        let scaled = u128::from(duration_ms).saturating_mul(rate);
+        u64::try_from(scaled.div_ceil(u128::from(PPM))).unwrap_or(u64::MAX)
     }
 
-    /// The lifetime to tell an engine, if its units are safe for `duration_ms`. Rounded down. The
-    /// engine itself takes off [`ENGINE_DRIFT_PPM`] for the error of its clock. So only the part of
-    /// ρ above this is taken off here.
+    /// The TTL to send to an engine, if its units are safe for `duration_ms`. Rounded down. The
+    /// engine itself subtracts [`ENGINE_DRIFT_PPM`] (1 %) for the drift of its clock, so only the
+    /// part of ρ above that is subtracted here.
+    ///
+    /// At ρ = 1 %, 30 s stay 30 s. At ρ = 6 %, they become 30 s × 0.94 / 0.99 = 28.484 s.
     #[must_use]
     pub fn ttl_for_engine(&self, duration_ms: u64) -> u64 {
-        let kept = PPM.saturating_sub(self.clock_drift_ppm.max(ENGINE_DRIFT_PPM));
-        let promised = u128::from(duration_ms) * u128::from(kept);
-        u64::try_from(promised / u128::from(PPM - ENGINE_DRIFT_PPM)).unwrap_or(u64::MAX)
+        let usable_ppm = PPM.saturating_sub(self.clock_drift_ppm.max(ENGINE_DRIFT_PPM));
+        let scaled = u128::from(duration_ms) * u128::from(usable_ppm);
+        u64::try_from(scaled / u128::from(PPM - ENGINE_DRIFT_PPM)).unwrap_or(u64::MAX)
     }
 
     /// Checks the range of each value. Also checks that a node's lease outlasts an election, and
     /// that a running call outlasts the loss of its node.
     ///
     /// # Errors
-    /// Names the setting, its value and the least value that would do.
+    /// Names the setting, its value and the limit that it violates.
     pub fn validate(&self) -> Result<(), InvalidTimings> {
         check_range("lease_ms", self.lease_ms, 100, MAX_DURATION_MS)?;
         check_range("heartbeat_ms", self.heartbeat_ms, 10, self.lease_ms)?;
@@ -240,59 +271,70 @@ impl Timings {
         self.check_checkout_outlasts_lease()
     }
 
+    /// Checks that nodes keep granting during an election, when no heartbeat can be committed:
+    ///
+    /// ```text
+    /// T(1−ρ)    ≥  m   + H     + overhead + 4 × election_max
+    /// 9,900 ms  ≥  250 + 1,000 + 300      + 4,000             = 5,550 ms with the defaults
+    /// ```
     fn check_lease_outlasts_election(&self) -> Result<(), InvalidTimings> {
-        // An election takes up to 2 × `election_max_ms`: openraft waits for the end of the old
-        // leader's lease, and then for a random time. Each of these takes up to `election_max_ms`.
-        // The election may have to be repeated once, which gives 4 ×.
-        let needed =
-            self.margin_ms + self.heartbeat_ms + HEARTBEAT_OVERHEAD_MS + 4 * self.election_max_ms;
-        if self.shorten_for_drift(self.lease_ms) >= needed {
+        let required_ms = self.margin_ms + self.max_heartbeat_gap_ms();
+        if self.shorten_for_drift(self.lease_ms) >= required_ms {
             return Ok(());
         }
         Err(InvalidTimings::LeaseTooShort {
             lease_ms: self.lease_ms,
             election_max_ms: self.election_max_ms,
-            // The last summand is a reserve for rounding.
-            min_ms: (needed * PPM).div_ceil(PPM - self.clock_drift_ppm) + 1,
+            // The inequality, solved for T, plus 1 ms for rounding.
+            min_ms: (required_ms * PPM).div_ceil(PPM - self.clock_drift_ppm) + 1,
         })
     }
 
+    /// Checks that a checkout survives the death of its node. In the worst case, the node dies just
+    /// before a renewal. The rest of the TTL must last until the node's lease has ended and another
+    /// node has taken over:
+    ///
+    /// ```text
+    /// 2/3 × TTL(1−ρ)  ≥  T(1+ρ) + takeover
+    /// 19,800 ms       ≥  10,100 + 2,000     = 12,100 ms with the defaults
+    /// ```
     fn check_checkout_outlasts_lease(&self) -> Result<(), InvalidTimings> {
-        // An engine renews after one part of the TTL. So when the node dies, this part may have
-        // passed.
-        let (left, parts) = (RENEWALS_PER_TTL - 1, RENEWALS_PER_TTL);
-        let needed = self.extend_for_drift(self.lease_ms) + TAKEOVER_MS;
-        let taken_off_ppm = self.clock_drift_ppm.max(ENGINE_DRIFT_PPM);
-        if shorten_for_drift(self.checkout_ttl_ms, taken_off_ppm) * left / parts >= needed {
+        let required_ms = self.extend_for_drift(self.lease_ms) + TAKEOVER_MS;
+        // An engine subtracts its own allowance for drift, even if ρ is smaller.
+        let drift_ppm = self.clock_drift_ppm.max(ENGINE_DRIFT_PPM);
+        if ttl_left_at_renewal(shorten_for_drift(self.checkout_ttl_ms, drift_ppm)) >= required_ms {
             return Ok(());
         }
+        // The inequality, solved for TTL.
+        let numerator = required_ms * RENEWALS_PER_TTL * PPM;
+        let denominator = (RENEWALS_PER_TTL - 1) * (PPM - drift_ppm);
         Err(InvalidTimings::CheckoutTtlTooShort {
             checkout_ttl_ms: self.checkout_ttl_ms,
             lease_ms: self.lease_ms,
-            // The last summand is a reserve for rounding.
-            min_ms: (needed * parts * PPM).div_ceil(left * (PPM - taken_off_ppm)) + 2,
+            // 2 ms more allow for rounding.
+            min_ms: numerator.div_ceil(denominator) + 2,
         })
     }
+}
+
+/// How much of a checkout's TTL is left when its engine's next renewal is due: two thirds.
+fn ttl_left_at_renewal(ttl_ms: u64) -> u64 {
+    ttl_ms * (RENEWALS_PER_TTL - 1) / RENEWALS_PER_TTL
 }
 
 /// How much of `duration_ms` the holder of a lease may use on a clock whose rate is off by up to
 /// `drift_ppm`.
 #[must_use]
 pub fn shorten_for_drift(duration_ms: u64, drift_ppm: u64) -> u64 {
-    let shrunk = u128::from(duration_ms) * u128::from(PPM.saturating_sub(drift_ppm));
-    u64::try_from(shrunk / u128::from(PPM)).unwrap_or(u64::MAX)
+    let scaled = u128::from(duration_ms) * u128::from(PPM.saturating_sub(drift_ppm));
+    u64::try_from(scaled / u128::from(PPM)).unwrap_or(u64::MAX)
 }
 
-fn check_range(
-    name: &'static str,
-    value: u64,
-    least: u64,
-    most: u64,
-) -> Result<(), InvalidTimings> {
-    if (least..=most).contains(&value) {
+fn check_range(name: &'static str, value: u64, min: u64, max: u64) -> Result<(), InvalidTimings> {
+    if (min..=max).contains(&value) {
         return Ok(());
     }
-    Err(InvalidTimings::OutOfRange { name, value, min: least, max: most })
+    Err(InvalidTimings::OutOfRange { name, value, min, max })
 }
 
 #[cfg(test)]
@@ -311,32 +353,34 @@ mod tests {
     #[test]
     fn rejected_timings_come_with_a_value_that_is_valid() {
         let timings = Timings { lease_ms: 4_000, ..Timings::default() };
-        let Err(InvalidTimings::LeaseTooShort { min_ms: least_ms, .. }) = timings.validate() else {
+        let Err(InvalidTimings::LeaseTooShort { min_ms, .. }) = timings.validate() else {
             panic!("a lease of 4 s was accepted");
         };
-        Timings { lease_ms: least_ms, ..timings }.validate().unwrap();
+        Timings { lease_ms: min_ms, ..timings }.validate().unwrap();
 
         let timings = Timings { checkout_ttl_ms: 15_000, ..Timings::default() };
-        let Err(InvalidTimings::CheckoutTtlTooShort { min_ms: least_ms, .. }) = timings.validate()
-        else {
+        let Err(InvalidTimings::CheckoutTtlTooShort { min_ms, .. }) = timings.validate() else {
             panic!("a checkout of 15 s was accepted");
         };
-        Timings { checkout_ttl_ms: least_ms, ..timings }.validate().unwrap();
+        Timings { checkout_ttl_ms: min_ms, ..timings }.validate().unwrap();
 
-        for zero in [
+        for out_of_range in [
             Timings { lease_ms: 0, ..Timings::default() },
             Timings { clock_drift_ppm: 0, ..Timings::default() },
             Timings { margin_ms: 0, ..Timings::default() },
             Timings { lease_ms: u64::MAX, ..Timings::default() },
         ] {
-            assert!(matches!(zero.validate(), Err(InvalidTimings::OutOfRange { .. })), "{zero:?}");
+            assert!(
+                matches!(out_of_range.validate(), Err(InvalidTimings::OutOfRange { .. })),
+                "{out_of_range:?}"
+            );
         }
     }
 
     /// Regression: at a drift of 6 %, an engine used a unit for 31.6 s that its grantor had granted
     /// again after 30.0 s.
     #[test]
-    fn an_engine_that_takes_off_its_one_per_cent_ends_within_the_ttl_at_any_drift() {
+    fn an_engine_that_subtracts_its_one_percent_stops_within_the_ttl_at_any_drift() {
         for clock_drift_ppm in [1, 5_000, 10_000, 10_001, 30_000, 60_000, 100_000] {
             let timings = Timings { clock_drift_ppm, ..Timings::default() };
             for left_ms in [0, 1, 99, 30_000, MAX_DURATION_MS] {
@@ -347,9 +391,12 @@ mod tests {
                 );
                 // The engine's clock is as slow as it may be, so that its seconds are longer.
                 let counted_ms = u128::from(shorten_for_drift(promised_ms, ENGINE_DRIFT_PPM));
-                let lasts = counted_ms * u128::from(PPM);
-                let most = u128::from(left_ms) * u128::from(PPM - clock_drift_ppm);
-                assert!(lasts <= most, "{clock_drift_ppm} ppm: uses more than {left_ms} ms");
+                let real_duration = counted_ms * u128::from(PPM);
+                let max_duration = u128::from(left_ms) * u128::from(PPM - clock_drift_ppm);
+                assert!(
+                    real_duration <= max_duration,
+                    "{clock_drift_ppm} ppm: uses more than {left_ms} ms"
+                );
             }
         }
         assert_eq!(

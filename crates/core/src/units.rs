@@ -1,8 +1,9 @@
-//! A number of units, which can neither overflow nor exceed what a pool can have.
+//! [`Units`]: a bounded count of license units, with checked arithmetic. A *unit* is one
+//! concurrent use of a feature, and a *pool* holds the units of one feature of one license set.
 //!
 //! No input can produce more than [`UNITS_PER_POOL_MAX`], because no pool has as many. There is no
 //! `+` and no `-`: a sum or difference that is out of range is `None`, and the caller decides what
-//! that means. So no granted units are ever rounded or capped silently.
+//! that means. So granted units are never rounded or capped silently.
 
 use std::fmt;
 
@@ -24,8 +25,8 @@ pub struct TooManyUnits {
     units: u64,
 }
 
-// A reserve is an `i64`: a pool's units minus those that are lent. Neither a reserve nor a change
-// of it can overflow.
+// A pool's *reserve* is an `i64`: its units minus those that are allocated to nodes. With this
+// limit, neither a reserve nor a change of it can overflow.
 const _: () = assert!(UNITS_PER_POOL_MAX < i64::MAX as u64 / 4);
 
 impl Units {
@@ -52,16 +53,16 @@ impl Units {
         self.0 == 0
     }
 
-    /// `None`: the sum is more than any pool has.
+    /// Returns `None` if the sum is above [`Units::MAX`].
     #[must_use]
-    pub fn checked_add(self, more: Self) -> Option<Self> {
-        self.0.checked_add(more.0).and_then(|sum| Self::new(sum).ok())
+    pub fn checked_add(self, other: Self) -> Option<Self> {
+        self.0.checked_add(other.0).and_then(|sum| Self::new(sum).ok())
     }
 
-    /// `None`: there are fewer units than that.
+    /// Returns `None` if the difference would be negative.
     #[must_use]
-    pub fn checked_sub(self, fewer: Self) -> Option<Self> {
-        self.0.checked_sub(fewer.0).map(Self)
+    pub fn checked_sub(self, other: Self) -> Option<Self> {
+        self.0.checked_sub(other.0).map(Self)
     }
 
     /// How many units can be added before the limit is reached.
@@ -74,8 +75,8 @@ impl Units {
         self.0.cast_signed()
     }
 
-    /// The units of a reserve that can be lent. A reserve is below zero after the entitlement was
-    /// reduced, until enough units have come back. Then nothing can be lent.
+    /// How many units can be allocated from a pool's reserve, its unallocated units. If the vendor
+    /// reduces a pool, the reserve may be negative until nodes have returned enough. That gives 0.
     pub(crate) fn from_reserve(reserve: i64) -> Self {
         Self(u64::try_from(reserve).unwrap_or(0).min(UNITS_PER_POOL_MAX))
     }
@@ -116,14 +117,14 @@ mod tests {
 
     #[test]
     fn no_json_gives_more_units_than_a_pool_can_have() {
-        let most = UNITS_PER_POOL_MAX;
-        assert_eq!(serde_json::from_str::<Units>(&most.to_string()).unwrap(), Units::MAX);
-        assert_eq!(serde_json::to_string(&Units::MAX).unwrap(), most.to_string());
-        for bad in [(most + 1).to_string(), u64::MAX.to_string(), "-1".into(), "1.5".into()] {
+        let max = UNITS_PER_POOL_MAX;
+        assert_eq!(serde_json::from_str::<Units>(&max.to_string()).unwrap(), Units::MAX);
+        assert_eq!(serde_json::to_string(&Units::MAX).unwrap(), max.to_string());
+        for bad in [(max + 1).to_string(), u64::MAX.to_string(), "-1".into(), "1.5".into()] {
             assert!(serde_json::from_str::<Units>(&bad).is_err(), "{bad}");
         }
         let error = Units::new(u64::MAX).unwrap_err().to_string();
-        assert!(error.contains(&u64::MAX.to_string()) && error.contains(&most.to_string()));
+        assert!(error.contains(&u64::MAX.to_string()) && error.contains(&max.to_string()));
     }
 
     #[test]
@@ -141,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reserve_below_zero_has_no_units_to_lend() {
+    fn a_negative_reserve_has_no_units_to_allocate() {
         let rows = [(-5, 0), (0, 0), (7, 7), (i64::MIN, 0), (i64::MAX, UNITS_PER_POOL_MAX)];
         for (reserve, units) in rows {
             assert_eq!(Units::from_reserve(reserve).get(), units, "{reserve}");

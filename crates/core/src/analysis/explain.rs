@@ -1,15 +1,17 @@
-//! Why a site gets no units of a feature, read from the ledger alone.
+//! A test oracle for denials: derives from the ledger (the replicated license state) why a site
+//! gets no units of a feature.
 //!
-//! A grantor decides this from its catalog. The simulator and the tests compare each denial with the
-//! answer of this module, which goes through the same facts in another way.
+//! In production, a node's grantor decides this from its *catalog*, a summary of the ledger. The
+//! simulator and the tests compare each of its denials with the answer of this module, which
+//! evaluates the same facts independently.
 
 use crate::entitlement::{Date, SetKind};
 use crate::grantor::message::{Denial, DenialKind, FeatureUnits};
 use crate::id::{FeatureId, SiteName};
 use crate::ledger::{AwayPolicy, ContractPhase, Ledger, SetRecord, SetState};
 
-/// Why no unit of the feature is granted at `site`, however many are free. `None`: the site may
-/// draw units, but maybe too few for the request.
+/// Why no unit of the feature is granted at `site`, however many are free. `None` if the site may
+/// get units, although there may be too few for the request.
 #[must_use]
 pub fn denial_reason(
     ledger: &Ledger,
@@ -20,35 +22,38 @@ pub fn denial_reason(
     if ledger.entitlement_serial().is_none() {
         return Some(DenialKind::NoEntitlement);
     }
+    // The cluster has had no contact with the vendor for too long.
     if ledger.has_contact_lapsed() {
         return Some(DenialKind::ContactLapsed);
     }
     let sets = candidate_sets(ledger, site, feature);
     let running: Vec<&SetRecord> =
         sets.iter().copied().filter(|set| set.contract == ContractPhase::Running).collect();
-    let is_new_enough =
+    let is_build_maintained =
         |set: &&SetRecord| engine_build.is_none_or(|build| build <= set.maintenance_until);
-    let usable: Vec<&SetRecord> = running.iter().copied().filter(is_new_enough).collect();
+    let usable: Vec<&SetRecord> = running.iter().copied().filter(is_build_maintained).collect();
     if usable.is_empty() {
-        let is_over = sets.iter().any(|set| set.contract == ContractPhase::Ended);
-        return Some(match (running.is_empty(), is_over) {
-            (false, _) => DenialKind::MaintenanceEnded,
-            (true, true) => DenialKind::ContractEnded,
-            (true, false) => DenialKind::NotEntitled,
+        return Some(if !running.is_empty() {
+            DenialKind::MaintenanceEnded
+        } else if sets.iter().any(|set| set.contract == ContractPhase::Ended) {
+            DenialKind::ContractEnded
+        } else {
+            DenialKind::NotEntitled
         });
     }
     let is_open = |set: &&SetRecord| set.state == SetState::Active && is_open_to(set, site);
-    let is_drained = ledger.sites().any(|(name, known)| name == site && known.is_drained());
-    match usable.iter().any(is_open) {
-        false => Some(DenialKind::NotEntitled),
-        true => is_drained.then_some(DenialKind::Draining),
+    if !usable.iter().any(is_open) {
+        return Some(DenialKind::NotEntitled);
     }
+    let is_drained = ledger.sites().any(|(name, record)| name == site && record.is_drained());
+    is_drained.then_some(DenialKind::Draining)
 }
 
-/// Checks a denial of a checkout that names a feature.
+/// Checks that the ledger justifies the denial of a request for `lines`. A denial that names none
+/// of the requested features is not checked.
 ///
 /// # Errors
-/// What the ledger says instead.
+/// The denial has the wrong reason. The message names the expected one.
 pub fn check_denial(
     ledger: &Ledger,
     site: &SiteName,
@@ -59,42 +64,49 @@ pub fn check_denial(
     let line = lines.iter().find(|line| Some(&line.feature) == denial.feature.as_ref());
     let Some(line) = line else { return Ok(()) };
     let expected = denial_reason(ledger, site, &line.feature, engine_build);
-    let is_too_much = || denial.retry_after_ms == 0 && denial.units_entitled < line.units;
-    let is_true = match (expected, denial.reason) {
+    // A request for more units than are entitled can never succeed, so it must not invite a retry.
+    let exceeds_entitlement = || denial.retry_after_ms == 0 && denial.units_entitled < line.units;
+    let is_justified = match (expected, denial.reason) {
         (Some(expected), reason) => expected == reason,
-        (None, DenialKind::NotEntitled) => is_too_much(),
+        (None, DenialKind::NotEntitled) => exceeds_entitlement(),
         (None, reason) => reason == DenialKind::Exhausted,
     };
-    is_true.then_some(()).ok_or_else(|| {
-        let (units, feature) = (line.units, &line.feature);
-        format!("{units} of {feature} at {site}: denied with {denial:?}, expected {expected:?}")
-    })
+    if is_justified {
+        return Ok(());
+    }
+    let FeatureUnits { feature, units } = line;
+    Err(format!("{units} of {feature} at {site}: denied with {denial:?}, expected {expected:?}"))
 }
 
-/// The sets with the feature that `site` may use now or later. Backup sets that are not active
-/// count only if there is no other set.
+/// The license sets with the feature that `site` may use now or later. Backup sets (standby
+/// licenses for outages) that are not active count only if there is no other set.
 fn candidate_sets<'a>(
     ledger: &'a Ledger,
     site: &SiteName,
     feature: &FeatureId,
 ) -> Vec<&'a SetRecord> {
     let pools = ledger.pools().values().map(|pool| &pool.spec);
-    let entitled = pools.filter(|it| it.feature == *feature && !it.entitled.is_zero());
-    let sets = entitled.filter_map(|terms| ledger.sets().get(&terms.set));
-    let is_for_others = |set: &SetRecord| {
+    let entitled = pools.filter(|spec| spec.feature == *feature && !spec.entitled.is_zero());
+    let sets = entitled.filter_map(|spec| ledger.sets().get(&spec.set));
+    let is_for_other_sites = |set: &SetRecord| {
         !set.serves_at(site) || (set.away == AwayPolicy::Never && is_home_elsewhere(set, site))
     };
-    let sets: Vec<&SetRecord> = sets.filter(|set| !is_for_others(set)).collect();
-    let in_use = sets.iter().copied();
-    let in_use = in_use.filter(|it| it.kind == SetKind::Production || it.state == SetState::Active);
-    let in_use: Vec<&SetRecord> = in_use.collect();
+    let sets: Vec<&SetRecord> = sets.filter(|set| !is_for_other_sites(set)).collect();
+    let in_use: Vec<&SetRecord> = sets
+        .iter()
+        .copied()
+        .filter(|set| set.kind == SetKind::Production || set.state == SetState::Active)
+        .collect();
     if in_use.is_empty() { sets } else { in_use }
 }
 
+/// Whether the set has a *home*, the site that it is meant for, and that is another site.
 fn is_home_elsewhere(set: &SetRecord, site: &SiteName) -> bool {
     set.home.as_ref().is_some_and(|home| home != site)
 }
 
+/// Whether `site` may use a candidate set at present. A set with its home elsewhere is open only if
+/// it shares its idle units, or while its home is down.
 fn is_open_to(set: &SetRecord, site: &SiteName) -> bool {
     !is_home_elsewhere(set, site) || set.away == AwayPolicy::Idle || !set.is_home_up
 }

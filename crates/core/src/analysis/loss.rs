@@ -1,5 +1,14 @@
-//! Computes what would be left if a site or a node were lost, so that operators know it beforehand:
-//! votes, units, free connections, and a way to the vendor.
+//! What-if analysis for the loss of a site or a node. The admin service uses it to tell operators
+//! in advance:
+//!
+//! * whether the remaining voters have a quorum ([`VoterHealth`]),
+//! * whether the other nodes can accept the clients' connections ([`displaced_connections`]),
+//! * whether a remaining node can reach the vendor ([`would_lose_vendor_access`]),
+//! * whether enough license units are free for the running checkouts ([`impact_by_feature`]).
+//!
+//! The inputs are the *ledger*, the replicated record of which node holds which units, and the
+//! nodes' latest reports. A lost node's units are *frozen* until its checkouts must have expired.
+//! A *backup set* holds extra licenses that become active when a site that it covers is down.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +20,7 @@ use crate::ledger::command::MemberChange;
 use crate::ledger::event::EventKind;
 use crate::ledger::{AllocationState, Ledger};
 
-/// What would be lost.
+/// The part of the cluster that is assumed to fail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FailureDomain {
     Site(SiteName),
@@ -49,7 +58,7 @@ impl std::fmt::Display for FailureDomain {
     }
 }
 
-/// The voters of the cluster. The value says whether the voter answers.
+/// The voters of the cluster. The value says whether the voter is reachable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VoterHealth(pub BTreeMap<NodeId, bool>);
 
@@ -60,10 +69,10 @@ impl VoterHealth {
         self.0.len() / 2 + 1
     }
 
-    /// How many voters answer.
+    /// How many voters are reachable.
     #[must_use]
     pub fn reachable_count(&self) -> usize {
-        self.0.values().filter(|answers| **answers).count()
+        self.0.values().filter(|is_reachable| **is_reachable).count()
     }
 
     #[must_use]
@@ -71,14 +80,14 @@ impl VoterHealth {
         self.reachable_count() >= self.quorum_size()
     }
 
-    /// The votes after these nodes have failed. They still count when a majority is needed.
+    /// The voters after these nodes have failed. They still count toward the quorum size.
     #[must_use]
     pub fn after_failure(mut self, is_lost: impl Fn(NodeId) -> bool) -> Self {
-        self.0.iter_mut().for_each(|(node, answers)| *answers &= !is_lost(*node));
+        self.0.iter_mut().for_each(|(node, is_reachable)| *is_reachable &= !is_lost(*node));
         self
     }
 
-    /// The votes after these nodes were removed from the cluster.
+    /// The voters after these nodes were removed from the cluster, which can lower the quorum size.
     #[must_use]
     pub fn after_removal(mut self, is_lost: impl Fn(NodeId) -> bool) -> Self {
         self.0.retain(|node, _| !is_lost(*node));
@@ -86,9 +95,11 @@ impl VoterHealth {
     }
 }
 
-/// The site of the newest member, if that member gives it exactly half of the votes: without this
-/// site no majority would be left, and before there was one. Learners count, because they get a
-/// vote soon. Returns the votes of the site and of the cluster, too.
+/// Checks whether the newest member gives its site exactly half of the votes. The loss of that site
+/// would then leave no quorum, although it did before the member joined. Learners count, because
+/// they get a vote soon.
+///
+/// If so, returns the site, its votes, and the votes of the whole cluster.
 #[must_use]
 pub fn site_with_half_of_votes(
     ledger: &Ledger,
@@ -97,11 +108,12 @@ pub fn site_with_half_of_votes(
     let site = ledger.site_of(newest)?;
     let members = ledger.nodes().filter(|(_, node)| !node.removed);
     let (here, elsewhere): (Vec<_>, Vec<_>) = members.partition(|(_, node)| node.site == *site);
-    let (here, elsewhere) = (here.len(), elsewhere.len());
-    (here == elsewhere).then_some((site, here, here + elsewhere))
+    let site_votes = here.len();
+    let other_votes = elsewhere.len();
+    (site_votes == other_votes).then_some((site, site_votes, site_votes + other_votes))
 }
 
-/// The connections of engines that would have to move.
+/// The connections of engines (the client programs) that would have to move to other nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DisplacedConnections {
     pub connections: u64,
@@ -125,59 +137,64 @@ impl DisplacedConnections {
     }
 }
 
-/// The connections of engines that would move if `lost` were lost, and the room for them.
+/// The connections of engines that would move if `lost` failed, and the capacity for them.
 #[must_use]
 pub fn displaced_connections(
     ledger: &Ledger,
     lost: &FailureDomain,
     reports: &ReportsByNode<'_>,
 ) -> DisplacedConnections {
-    let mut moving = DisplacedConnections { is_complete: true, ..DisplacedConnections::default() };
+    let mut displaced =
+        DisplacedConnections { is_complete: true, ..DisplacedConnections::default() };
     for (node, _) in ledger.leases().filter(|(_, lease)| lease.is_live_and_connected()) {
-        let known = reports.get(&node).and_then(|report| report.connections);
-        let (Some(known), Some(site)) = (known, ledger.site_of(node)) else {
-            moving.is_complete = false;
+        let connections = reports.get(&node).and_then(|report| report.connections);
+        let (Some(connections), Some(site)) = (connections, ledger.site_of(node)) else {
+            displaced.is_complete = false;
             continue;
         };
         if lost.contains(ledger, node) {
-            moving.connections = moving.connections.saturating_add(known.open);
+            displaced.connections = displaced.connections.saturating_add(connections.open);
         } else {
-            let room = moving.spare_by_site.entry(site.clone()).or_default();
-            *room = room.saturating_add(known.available);
+            let spare = displaced.spare_by_site.entry(site.clone()).or_default();
+            *spare = spare.saturating_add(connections.available);
         }
     }
-    moving
+    displaced
 }
 
-/// Whether only lost nodes are known to reach the vendor. Only leaders call the vendor, so this
-/// follows from who led at each of the latest exchanges.
+/// Whether all nodes that are known to reach the vendor's server are in `lost`. Only the leader
+/// contacts the vendor, so the evidence is which node led during each of the latest exchanges.
 #[must_use]
 pub fn would_lose_vendor_access(ledger: &Ledger, lost: &FailureDomain) -> bool {
-    let has_url = ledger.cloud().enrollment().is_some_and(|it| !it.urls().is_empty());
-    let mut reached: BTreeMap<NodeId, bool> = BTreeMap::new();
+    let has_url =
+        ledger.cloud().enrollment().is_some_and(|enrollment| !enrollment.urls().is_empty());
+    // For each node that has tried: whether its latest attempt succeeded.
+    let mut can_reach_vendor: BTreeMap<NodeId, bool> = BTreeMap::new();
     for exchange in ledger.cloud().exchanges() {
         match &exchange.outcome {
             ExchangeOutcome::Answered(_) => {
-                reached.extend(leader_at(ledger, exchange.number).map(|leader| (leader, true)));
+                can_reach_vendor
+                    .extend(leader_at(ledger, exchange.number).map(|leader| (leader, true)));
             }
             ExchangeOutcome::Failed(failures) => {
-                reached.extend(failures.iter().map(|failure| (failure.node, false)));
+                can_reach_vendor.extend(failures.iter().map(|failure| (failure.node, false)));
             }
         }
     }
     let members = ledger.nodes().filter(|(_, node)| !node.removed).map(|(node, _)| node);
-    let reaching = members.filter(|node| reached.get(node) == Some(&true));
-    let (lost, left): (Vec<_>, Vec<_>) = reaching.partition(|it| lost.contains(ledger, *it));
-    has_url && !lost.is_empty() && left.is_empty()
+    let with_access = members.filter(|node| can_reach_vendor.get(node) == Some(&true));
+    let (lost_nodes, remaining_nodes): (Vec<_>, Vec<_>) =
+        with_access.partition(|node| lost.contains(ledger, *node));
+    has_url && !lost_nodes.is_empty() && remaining_nodes.is_empty()
 }
 
 /// The node that led when the ledger had this version, if the event log still has its election.
 fn leader_at(ledger: &Ledger, version: u64) -> Option<NodeId> {
-    let before = ledger.events().rev().filter(|event| event.version <= version);
+    let newest_first = ledger.events().rev().filter(|event| event.version <= version);
     let is_election = |kind: &EventKind| {
         matches!(kind, EventKind::MemberChanged { change: MemberChange::BecameLeader { .. }, .. })
     };
-    before.map(|event| &event.kind).find(|kind| is_election(kind))?.node()
+    newest_first.map(|event| &event.kind).find(|kind| is_election(kind))?.node()
 }
 
 /// The nodes' own reports of what is free and in use there.
@@ -192,21 +209,23 @@ pub struct LossImpact {
     pub free: u64,
     /// Free in backup sets that would be activated automatically.
     pub backup: u64,
-    /// Lent to the lost nodes. The other nodes can use these units as soon as no checkout of the
-    /// lost nodes can still be running.
+    /// Allocated to the lost nodes. The other nodes can use these units as soon as all checkouts of
+    /// the lost nodes must have expired.
     pub frozen: u64,
 }
 
 impl LossImpact {
     /// Units in use at the lost nodes for which the others have no replacement until the units of
-    /// the lost nodes are released.
+    /// the lost nodes are unfrozen.
+    ///
+    /// For example, with 7 units in use, 3 free and 3 in a backup set, 1 unit has no replacement.
     #[must_use]
     pub fn unreplaced_units(&self) -> u64 {
         self.in_use.saturating_sub(self.free.saturating_add(self.backup))
     }
 }
 
-/// The effect on each feature if `lost` were lost.
+/// The effect on each feature if `lost` failed.
 #[must_use]
 pub fn impact_by_feature(
     ledger: &Ledger,
@@ -216,32 +235,35 @@ pub fn impact_by_feature(
     // Backup sets become active only if a whole site is down.
     let sets = lost.failed_site(ledger).map(|site| ledger.sets_after_outage(site));
     let sets = sets.unwrap_or_else(|| ledger.sets().clone());
-    let others = remaining_sites(ledger, lost);
-    let lent = units_allocated_to(ledger, lost);
-    let mut losses: BTreeMap<FeatureId, LossImpact> = BTreeMap::new();
+    let surviving_sites = remaining_sites(ledger, lost);
+    let allocated = units_allocated_to(ledger, lost);
+    let mut impacts: BTreeMap<FeatureId, LossImpact> = BTreeMap::new();
     for (id, pool) in ledger.pools() {
-        let loss = losses.entry(pool.spec.feature.clone()).or_default();
-        // The reported use of this pool at lost nodes, or with `false` at all other nodes.
-        let used = |is_lost: bool| {
-            let is_there = move |node: &NodeId| lost.contains(ledger, *node) == is_lost;
-            let reports = reports.iter().filter(move |(node, _)| is_there(node));
-            reports.map(|(_, report)| report.pools.get_or_default(*id))
-        };
+        let impact = impacts.entry(pool.spec.feature.clone()).or_default();
         // Reported numbers have no limit, so the sums saturate.
-        loss.in_use = used(true).map(|used| used.in_use).fold(loss.in_use, u64::saturating_add);
+        impact.in_use = reports
+            .iter()
+            .filter(|(node, _)| lost.contains(ledger, **node))
+            .map(|(_, report)| report.pools.get_or_default(*id).in_use)
+            .fold(impact.in_use, u64::saturating_add);
         // Units that no other site may grant are no replacement.
-        if !others.iter().any(|site| sets.check_draw(&pool.spec, site).is_ok()) {
+        if !surviving_sites.iter().any(|site| sets.check_draw(&pool.spec, site).is_ok()) {
             continue;
         }
-        let idle = used(false).map(|used| used.free).fold(0, u64::saturating_add);
+        // Free units are idle at a surviving node, or in the reserve (not allocated to any node).
+        let idle = reports
+            .iter()
+            .filter(|(node, _)| !lost.contains(ledger, **node))
+            .map(|(_, report)| report.pools.get_or_default(*id).free)
+            .fold(0, u64::saturating_add);
         let free = idle.saturating_add(ledger.reserve(*id).get());
         match sets.get(&pool.spec.set).map(|set| set.kind) {
-            Some(SetKind::Backup) => loss.backup = loss.backup.saturating_add(free),
-            Some(SetKind::Production) | None => loss.free = loss.free.saturating_add(free),
+            Some(SetKind::Backup) => impact.backup = impact.backup.saturating_add(free),
+            Some(SetKind::Production) | None => impact.free = impact.free.saturating_add(free),
         }
-        loss.frozen += lent.get(id).copied().unwrap_or(0);
+        impact.frozen += allocated.get(id).copied().unwrap_or(0);
     }
-    losses
+    impacts
 }
 
 /// For each site and feature, the units in use that no other site could take over. The number is 0
@@ -253,10 +275,10 @@ pub fn unreplaced_units_by_site(
 ) -> Vec<(SiteName, FeatureId, u64)> {
     let sites = ledger.sites().flat_map(|(site, _)| {
         let is_covered = ledger.sets().iter().any(|(_, set)| set.is_backup_for(site));
-        let losses =
+        let impacts =
             impact_by_feature(ledger, &FailureDomain::Site(site.clone()), reports).into_iter();
-        losses.map(move |(feature, loss)| {
-            (site.clone(), feature, if is_covered { loss.unreplaced_units() } else { 0 })
+        impacts.map(move |(feature, impact)| {
+            (site.clone(), feature, if is_covered { impact.unreplaced_units() } else { 0 })
         })
     });
     sites.collect()
@@ -266,17 +288,20 @@ pub fn unreplaced_units_by_site(
 fn remaining_sites<'a>(ledger: &'a Ledger, lost: &FailureDomain) -> BTreeSet<&'a SiteName> {
     let live =
         ledger.leases().filter(|(_, lease)| lease.is_live_and_connected()).map(|(node, _)| node);
-    live.filter(|node| !lost.contains(ledger, *node)).filter_map(|it| ledger.site_of(it)).collect()
+    live.filter(|node| !lost.contains(ledger, *node))
+        .filter_map(|node| ledger.site_of(node))
+        .collect()
 }
 
+/// The units of each pool that the lost nodes hold, and that are not frozen yet.
 fn units_allocated_to(ledger: &Ledger, lost: &FailureDomain) -> BTreeMap<PoolId, u64> {
-    let mut lent = BTreeMap::new();
-    for (_, it) in ledger.allocations().filter(|(_, it)| it.state == AllocationState::Live) {
-        if lost.contains(ledger, it.node) {
-            *lent.entry(it.pool).or_default() += it.units.get();
+    let mut allocated = BTreeMap::new();
+    for (_, allocation) in ledger.allocations() {
+        if allocation.state == AllocationState::Live && lost.contains(ledger, allocation.node) {
+            *allocated.entry(allocation.pool).or_default() += allocation.units.get();
         }
     }
-    lent
+    allocated
 }
 
 #[cfg(test)]
@@ -313,7 +338,8 @@ mod tests {
         open_next_lease(&mut ledger, 2, 1);
         draw_allocation(&mut ledger, 1, FIRST_POOL, 8);
         draw_allocation(&mut ledger, 2, FIRST_POOL, 2);
-        let (east, west) = (report(FIRST_POOL, 7, 1), report(FIRST_POOL, 1, 1));
+        let east = report(FIRST_POOL, 7, 1);
+        let west = report(FIRST_POOL, 1, 1);
         let reports = BTreeMap::from([(NodeId(1), &east), (NodeId(2), &west)]);
         let lost = |ledger: &Ledger, site: &str| {
             impact_by_feature(ledger, &lost_site(site), &reports)["cpa"]
@@ -335,12 +361,15 @@ mod tests {
         let mut ledger = bootstrapped_ledger(&[(1, "east"), (2, "west")], sets);
         open_next_lease(&mut ledger, 1, 1);
         open_next_lease(&mut ledger, 2, 1);
-        let most = PoolUse { in_use: u64::MAX, free: u64::MAX };
-        let pools = ledger.pools().keys().map(|pool| (*pool, most)).collect();
+        let max_use = PoolUse { in_use: u64::MAX, free: u64::MAX };
+        let pools = ledger.pools().keys().map(|pool| (*pool, max_use)).collect();
         let absurd = GrantorReport { pools, ..GrantorReport::default() };
         let reports = BTreeMap::from([(NodeId(1), &absurd), (NodeId(2), &absurd)]);
-        let loss = impact_by_feature(&ledger, &lost_site("east"), &reports)["cpa"];
-        assert_eq!((loss.in_use, loss.free, loss.unreplaced_units()), (u64::MAX, u64::MAX, 0));
+        let impact = impact_by_feature(&ledger, &lost_site("east"), &reports)["cpa"];
+        assert_eq!(
+            (impact.in_use, impact.free, impact.unreplaced_units()),
+            (u64::MAX, u64::MAX, 0)
+        );
     }
 
     #[test]
@@ -356,26 +385,26 @@ mod tests {
         let used = report(FIRST_POOL, 7, 1);
         let reports = BTreeMap::from([(NodeId(1), &used)]);
         let lost = FailureDomain::Node(NodeId(1));
-        let isolated = impact_by_feature(&ledger, &lost, &reports)["cpa"];
-        assert_eq!(isolated, LossImpact { in_use: 7, free: 2, backup: 3, frozen: 8 });
+        let as_only_node = impact_by_feature(&ledger, &lost, &reports)["cpa"];
+        assert_eq!(as_only_node, LossImpact { in_use: 7, free: 2, backup: 3, frozen: 8 });
         open_next_lease(&mut ledger, 2, 1);
         assert_eq!(
             impact_by_feature(&ledger, &lost, &reports)["cpa"],
-            LossImpact { backup: 0, ..isolated }
+            LossImpact { backup: 0, ..as_only_node }
         );
     }
 
     #[test]
-    fn a_failed_voter_still_counts_for_the_majority_and_a_removed_one_does_not() {
+    fn a_failed_voter_still_counts_toward_the_quorum_size_and_a_removed_one_does_not() {
         let votes =
             VoterHealth([(1, true), (2, true), (3, false)].map(|(id, up)| (NodeId(id), up)).into());
         assert!(votes.has_quorum());
         let is_second = |node| node == NodeId(2);
         assert!(!votes.clone().after_failure(is_second).has_quorum());
         let is_third = |node| node == NodeId(3);
-        let without = votes.after_removal(is_third);
-        assert!(without.has_quorum());
-        assert_eq!((without.quorum_size(), without.reachable_count()), (2, 2));
+        let after_removal = votes.after_removal(is_third);
+        assert!(after_removal.has_quorum());
+        assert_eq!((after_removal.quorum_size(), after_removal.reachable_count()), (2, 2));
     }
 
     #[test]
@@ -392,24 +421,25 @@ mod tests {
             let nodes: Vec<(u64, &str)> = (1..).zip(sites.iter().copied()).collect();
             let ledger = bootstrapped_ledger(&nodes, vec![]);
             let half = site_with_half_of_votes(&ledger, NodeId(sites.len() as u64));
-            let half = half.map(|(site, here, all)| (site.as_str(), here, all));
+            let half = half.map(|(site, votes, total)| (site.as_str(), votes, total));
             assert_eq!(half, expected, "{sites:?}");
         }
     }
 
     #[test]
-    fn connections_that_move_need_room_at_the_other_nodes() {
+    fn displaced_connections_need_capacity_at_the_other_nodes() {
         let mut ledger = bootstrapped_ledger(&[(1, "east"), (2, "west")], vec![]);
         open_next_lease(&mut ledger, 1, 1);
         open_next_lease(&mut ledger, 2, 1);
-        let with = |open, room| {
-            let connections = Some(ConnectionUse { open, available: room });
+        let report_with = |open, available| {
+            let connections = Some(ConnectionUse { open, available });
             GrantorReport { connections, ..GrantorReport::default() }
         };
-        let (east, west) = (with(50, 10), with(20, 40));
+        let east = report_with(50, 10);
+        let west = report_with(20, 40);
         let reports = BTreeMap::from([(NodeId(1), &east), (NodeId(2), &west)]);
         assert!(displaced_connections(&ledger, &lost_site("east"), &reports).exceeds_capacity());
-        let (east, west) = (with(50, 20), west);
+        let east = report_with(50, 20);
         let reports = BTreeMap::from([(NodeId(1), &east), (NodeId(2), &west)]);
         assert!(!displaced_connections(&ledger, &lost_site("west"), &reports).exceeds_capacity());
         let older = GrantorReport::default();

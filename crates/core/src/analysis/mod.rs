@@ -1,11 +1,12 @@
-//! Read-only analyses of the ledger, for operators. None of them affects what is granted.
+//! Read-only analyses of the ledger, the replicated state of licenses, nodes and leases. They
+//! answer operators' questions, and none of them affects what is granted.
 //!
 //! | module | question |
 //! |---|---|
 //! | [`explain`] | Why does a site get no units of a feature? |
 //! | [`loss`] | What would be left if a site or a node were lost? |
 //! | [`preview`] | What would an operator's command change? |
-//! | [`served_elsewhere`] | Which sites' engines can't reach their own nodes? |
+//! | [`served_elsewhere`] | Which sites' engines (client programs) can't reach their own nodes? |
 //! | [`shortfall`] | Which units go missing when contracts end? |
 
 pub mod explain;

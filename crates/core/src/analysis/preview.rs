@@ -1,4 +1,8 @@
-//! Shows what an operator's command would change, before the command is given.
+//! A dry run of an operator's command, for the admin service. It applies the command to a copy of
+//! the ledger (the replicated license state), and compares the copy with the original.
+//!
+//! The comparison shows which sites would gain or lose the right to *draw* from a license set:
+//! to take its free units for their nodes to grant.
 
 use std::collections::BTreeSet;
 
@@ -6,8 +10,7 @@ use crate::id::{SetName, SiteName};
 use crate::ledger::Ledger;
 use crate::ledger::command::{Command, CommandOutcome, CommandRefusal};
 
-/// A site and a license set. The command would change whether the site's nodes may draw units from
-/// the set.
+/// A change in whether the nodes of `site` may draw units from the license set `set`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DrawChange {
     pub site: SiteName,
@@ -33,16 +36,16 @@ pub fn dry_run(
     let sites: BTreeSet<&SiteName> = members.map(|(_, node)| &node.site).collect();
     let mut changes = Vec::new();
     for (set, _) in after.sets().iter() {
-        // All pools of a set that have entitled units follow the same rules, so one of them is
-        // enough.
+        // A set has one pool for each feature. All of its pools with entitled units follow the same
+        // rules, so it is enough to check one.
         let mut pools = after.pools().values().filter(|pool| pool.spec.set == *set);
-        let Some(terms) = pools.find(|pool| !pool.spec.entitled.is_zero()).map(|it| &it.spec)
-        else {
+        let Some(pool) = pools.find(|pool| !pool.spec.entitled.is_zero()) else {
             continue;
         };
         for site in &sites {
-            let may_draw = after.sets().check_draw(terms, site).is_ok();
-            if ledger.sets().check_draw(terms, site).is_ok() != may_draw {
+            let may_draw = after.sets().check_draw(&pool.spec, site).is_ok();
+            let may_draw_before = ledger.sets().check_draw(&pool.spec, site).is_ok();
+            if may_draw != may_draw_before {
                 changes.push(DrawChange { site: (*site).clone(), set: set.clone(), may_draw });
             }
         }
@@ -71,7 +74,9 @@ mod tests {
         open_next_lease(&mut ledger, 2, 1);
         let (after, changes) = dry_run(&ledger, &drain).unwrap();
         assert_eq!(after.version(), ledger.version() + 1);
-        let changed = changes.iter().map(|it| (it.site.as_str(), it.set.as_str(), it.may_draw));
+        let changed = changes
+            .iter()
+            .map(|change| (change.site.as_str(), change.set.as_str(), change.may_draw));
         let expected =
             [("east", "eastern", false), ("west", "eastern", true), ("west", "spare", true)];
         assert_eq!(changed.collect::<Vec<_>>(), expected);

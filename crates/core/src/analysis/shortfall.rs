@@ -1,4 +1,8 @@
-//! Which units go missing when contracts or maintenance end, and no other license set replaces them.
+//! Finds gaps in license coverage, for expiry warnings: the units that go missing when a license
+//! set expires and no other set replaces them.
+//!
+//! A license set has two *terms*. After the end of its contract, it grants nothing. After the end
+//! of its maintenance, it serves no engine (client program) that was built later.
 
 use std::collections::BTreeMap;
 
@@ -14,16 +18,16 @@ pub struct Shortfall {
     pub last_day: Date,
     /// The sets whose term ends on that day.
     pub sets: Vec<SetName>,
-    /// The missing units of each feature, and how many there were on the last day. After the end
-    /// of maintenance, only engines that are built later miss them.
+    /// For each feature: (missing units, units on the last day). After the end of maintenance, the
+    /// units are missing only for engines that are built later.
     pub missing: BTreeMap<KindAndFeature, (u64, u64)>,
 }
 
-/// A feature of all sets of one kind.
+/// The key by which units are summed: a feature, over all production sets or all backup sets.
 pub type KindAndFeature = (SetKind, FeatureId);
 
-/// The units that all sets have together on a day. With [`ExpiryKind::Maintenance`], these are the units
-/// for an engine that was built on that day.
+/// The units that all sets have together on a day. With [`ExpiryKind::Maintenance`], these are the
+/// units for an engine that was built on that day.
 #[must_use]
 pub fn units_on(sets: &[LicenseSet], day: Date, term: ExpiryKind) -> BTreeMap<KindAndFeature, u64> {
     let running = sets.iter().filter(|set| {
@@ -40,9 +44,13 @@ pub fn units_on(sets: &[LicenseSet], day: Date, term: ExpiryKind) -> BTreeMap<Ki
     units
 }
 
-/// The shortfalls of `today`, and those of the next `days`. What has happened comes first, and each
-/// missing unit is in one shortfall only. A term that ended more than `days` ago counts only if
-/// nothing is left of the feature.
+/// The shortfalls that exist `today`, followed by those that begin within the next `days`. Each
+/// missing unit is in one shortfall only. A term that ended more than `days` ago counts only if it
+/// was a contract, and no units of the feature are left.
+///
+/// For example, `days` is 30, and a contract for 200 units ends on December 31. If a contract for
+/// 150 units follows it, a shortfall of 50 is reported from December 1 to January 30. If none
+/// follows, a shortfall of 200 is reported from December 1 on.
 #[must_use]
 pub fn shortfalls(sets: &[LicenseSet], today: Date, days: u64) -> Vec<Shortfall> {
     let mut ends: Vec<(Date, ExpiryKind)> =
@@ -53,27 +61,35 @@ pub fn shortfalls(sets: &[LicenseSet], today: Date, days: u64) -> Vec<Shortfall>
     ends.dedup();
     let (mut past, future): (Vec<_>, Vec<_>) = ends.into_iter().partition(|(end, _)| *end < today);
     past.sort_by_key(|(end, _)| std::cmp::Reverse(*end));
-    // What earlier shortfalls lack on the same day.
-    let mut known: (Date, BTreeMap<KindAndFeature, u64>) = (today, BTreeMap::new());
+
+    // The units on a term's last day are compared with those on a later day: today if the term has
+    // ended, and otherwise the day after its end.
     let past = past.into_iter().map(|(end, term)| (end, term, today));
-    let soon = |end: Date| today.days_since_epoch().abs_diff(end.days_since_epoch()) <= days;
-    let future = future.into_iter().filter(|(end, _)| soon(*end));
+    let is_near_today =
+        |end: Date| today.days_since_epoch().abs_diff(end.days_since_epoch()) <= days;
+    let future = future.into_iter().filter(|(end, _)| is_near_today(*end));
     let future = future.filter_map(|(end, term)| Some((end, term, next_day(end)?)));
+
+    // The units that earlier shortfalls already report as missing on `reported_day`.
+    let mut reported_day = today;
+    let mut reported_units: BTreeMap<KindAndFeature, u64> = BTreeMap::new();
     let mut shortfalls = Vec::new();
-    for (last_day, term, then) in past.chain(future) {
-        let (had, has) = (units_on(sets, last_day, term), units_on(sets, then, term));
-        if known.0 != then {
-            known = (then, BTreeMap::new());
+    for (last_day, term, later_day) in past.chain(future) {
+        let units_before = units_on(sets, last_day, term);
+        let units_after = units_on(sets, later_day, term);
+        if reported_day != later_day {
+            reported_day = later_day;
+            reported_units.clear();
         }
         let mut missing = BTreeMap::new();
-        for (feature, units) in had {
-            let left = has.get(&feature).copied().unwrap_or(0);
-            let reported = known.1.entry(feature.clone()).or_default();
-            let lacks = units.saturating_sub(left).saturating_sub(*reported);
-            let is_gone = term == ExpiryKind::Contract && left == 0 && last_day < today;
-            if lacks > 0 && (soon(last_day) || is_gone) {
-                *reported += lacks;
-                missing.insert(feature, (lacks, units));
+        for (feature, units) in units_before {
+            let remaining = units_after.get(&feature).copied().unwrap_or(0);
+            let reported = reported_units.entry(feature.clone()).or_default();
+            let missing_units = units.saturating_sub(remaining).saturating_sub(*reported);
+            let is_gone = term == ExpiryKind::Contract && remaining == 0 && last_day < today;
+            if missing_units > 0 && (is_near_today(last_day) || is_gone) {
+                *reported += missing_units;
+                missing.insert(feature, (missing_units, units));
             }
         }
         if !missing.is_empty() {
@@ -98,33 +114,37 @@ mod tests {
     use crate::ledger::tests::fixture::{date, production_set};
 
     fn between(starts: &str, end: &str, set: LicenseSet) -> LicenseSet {
-        let (starts, end) = (date(starts), date(end));
+        let starts = date(starts);
+        let end = date(end);
         LicenseSet { starts, contract_end: end, maintenance_until: end, ..set }
     }
 
-    /// The missing units of `cpa` on `today`, with the last day on which they were there.
+    /// The shortfalls of `cpa` on `today`, as (last day, missing units, units on the last day).
     fn missing(sets: &[LicenseSet], today: &str) -> Vec<(String, u64, u64)> {
-        let all = shortfalls(sets, date(today), 30).into_iter();
         let cpa = (SetKind::Production, "cpa".parse().unwrap());
-        all.map(|it| (it.last_day.to_string(), it.missing[&cpa].0, it.missing[&cpa].1)).collect()
+        let to_row = |shortfall: Shortfall| {
+            let (missing_units, units_before) = shortfall.missing[&cpa];
+            (shortfall.last_day.to_string(), missing_units, units_before)
+        };
+        shortfalls(sets, date(today), 30).into_iter().map(to_row).collect()
     }
 
     #[test]
     fn the_end_of_a_contract_is_a_shortfall_unless_another_set_replaces_its_units() {
         let old = between("2026-01-01", "2026-12-31", production_set("main-2026", &[("cpa", 200)]));
-        let new = |units| {
+        let successor = |units| {
             between("2027-01-01", "2027-12-31", production_set("main-2027", &[("cpa", units)]))
         };
-        let isolated = [old.clone()];
+        let only_old = [old.clone()];
         let end = |missing| vec![("2026-12-31".to_owned(), missing, 200)];
-        assert_eq!(missing(&isolated, "2026-11-30"), []);
-        assert_eq!(missing(&isolated, "2026-12-01"), end(200));
-        assert_eq!(missing(&isolated, "2026-12-31"), end(200));
-        assert_eq!(missing(&isolated, "2027-06-01"), end(200), "it does not stop once it happened");
-        assert_eq!(missing(&[old.clone(), new(200)], "2026-12-20"), []);
-        assert_eq!(missing(&[old.clone(), new(150)], "2026-12-20"), end(50));
-        assert_eq!(missing(&[old.clone(), new(150)], "2027-01-20"), end(50));
-        let renewed = [old, new(150)];
+        assert_eq!(missing(&only_old, "2026-11-30"), []);
+        assert_eq!(missing(&only_old, "2026-12-01"), end(200));
+        assert_eq!(missing(&only_old, "2026-12-31"), end(200));
+        assert_eq!(missing(&only_old, "2027-06-01"), end(200), "it does not stop once it happened");
+        assert_eq!(missing(&[old.clone(), successor(200)], "2026-12-20"), []);
+        assert_eq!(missing(&[old.clone(), successor(150)], "2026-12-20"), end(50));
+        assert_eq!(missing(&[old.clone(), successor(150)], "2027-01-20"), end(50));
+        let renewed = [old, successor(150)];
         assert_eq!(missing(&renewed, "2027-03-01"), [], "a smaller contract is normal then");
         let next = [("2027-12-31".to_owned(), 150, 150)];
         assert_eq!(missing(&renewed, "2027-12-20"), next);
@@ -143,9 +163,12 @@ mod tests {
     fn after_the_end_of_maintenance_only_later_engines_miss_units() {
         let set = between("2026-01-01", "2027-12-31", production_set("main", &[("cpa", 200)]));
         let sets = [LicenseSet { maintenance_until: date("2026-12-31"), ..set }];
-        let all = shortfalls(&sets, date("2026-12-20"), 30);
-        assert_eq!(all.len(), 1);
-        assert_eq!((all[0].term, all[0].last_day), (ExpiryKind::Maintenance, date("2026-12-31")));
+        let reported = shortfalls(&sets, date("2026-12-20"), 30);
+        assert_eq!(reported.len(), 1);
+        assert_eq!(
+            (reported[0].term, reported[0].last_day),
+            (ExpiryKind::Maintenance, date("2026-12-31"))
+        );
         assert_eq!(shortfalls(&sets, date("2027-03-01"), 30), []);
     }
 }

@@ -1,5 +1,8 @@
-//! The secret keys of receipts. Receipts are made with the newest key. Older keys are only used to
-//! check receipts.
+//! HMAC keys for receipts, and a keyring for key rotation. A *receipt* is the token that an engine
+//! (a client program) holds as proof of its checkout.
+//!
+//! The secrets are replicated to all nodes, so any node can verify any receipt. New receipts use
+//! the newest key. Older keys remain for the receipts that were issued with them.
 
 use std::fmt;
 
@@ -10,21 +13,21 @@ use super::{Receipt, ReceiptError};
 use crate::id::ClusterId;
 use crate::time::Moment;
 
-/// A key that makes and checks the receipts of one cluster. It is built once and kept, because it
-/// holds the part of the HMAC that is the same for all receipts. Then the MAC of a receipt with one
-/// line costs only three SHA-256 blocks.
+/// A key that signs and verifies the receipts of one cluster. Build it once and reuse it: it caches
+/// the HMAC state after the prefix that all receipts share. The MAC of a receipt with one line then
+/// costs only three SHA-256 blocks.
 #[derive(Clone)]
 pub struct ReceiptKey {
     pub(super) id: u8,
     pub(super) prefixed_mac: Hmac<Sha256>,
 }
 
-/// All keys that may have made a cluster's valid receipts. After the removal of a node, the cluster
-/// makes a new key, so that the removed node can't make receipts. Older keys check receipts until
-/// the last one made with them has expired.
+/// All keys that may have signed a cluster's valid receipts. After a node is removed, the cluster
+/// rotates the key, so that the removed node can't forge receipts. An old key stays until the last
+/// receipt signed with it has expired.
 #[derive(Clone, Debug, Default)]
 pub struct ReceiptKeyring {
-    /// The newest last.
+    /// Oldest first.
     entries: Vec<KeyringEntry>,
 }
 
@@ -32,22 +35,23 @@ pub struct ReceiptKeyring {
 struct KeyringEntry {
     key: ReceiptKey,
     secret: [u8; 32],
-    /// Receipts issued from this moment on are made with this key, or with a later one.
+    /// Receipts issued from this moment on are signed with this key, or with a later one.
     since: Moment,
 }
 
 impl ReceiptKey {
-    /// The key of `cluster`, whose `secret` the ledger holds.
+    /// The key of `cluster`, whose `secret` is stored in the replicated ledger.
     #[must_use]
     pub fn new(cluster: ClusterId, secret: &[u8; 32]) -> Self {
-        let mut keyed = Hmac::new_from_slice(secret).expect("HMAC takes a key of any length");
+        let mut prefixed_mac =
+            Hmac::new_from_slice(secret).expect("HMAC takes a key of any length");
         // The prefix is exactly one SHA-256 block. So it is hashed here, and not again for each
         // receipt.
-        let mut prefix = [0; 64];
+        let mut prefix = [0; SHA256_BLOCK_BYTES];
         prefix[..DOMAIN_SEPARATOR.len()].copy_from_slice(DOMAIN_SEPARATOR);
-        prefix[64 - 16..].copy_from_slice(&cluster.0);
-        keyed.update(&prefix);
-        let mut key = Self { id: 0, prefixed_mac: keyed };
+        prefix[SHA256_BLOCK_BYTES - cluster.0.len()..].copy_from_slice(&cluster.0);
+        prefixed_mac.update(&prefix);
+        let mut key = Self { id: 0, prefixed_mac };
         // The key's id is the first byte of a MAC over `key id`. That can't be the MAC of a
         // receipt, because a receipt begins with its version.
         key.id = key.mac_over(b"key id").finalize().into_bytes()[0];
@@ -55,7 +59,7 @@ impl ReceiptKey {
     }
 
     /// A byte that is derived from the secret and is part of each receipt. With it, a receipt that
-    /// was made with another key can be told from a forged one.
+    /// was signed with another key can be distinguished from a forged one.
     #[must_use]
     pub fn id(&self) -> u8 {
         self.id
@@ -68,7 +72,9 @@ impl ReceiptKey {
     }
 }
 
-/// Begins the text under each MAC, so that a MAC that is made for another purpose with the same
+const SHA256_BLOCK_BYTES: usize = 64;
+
+/// The start of each MAC's input, so that a MAC that is computed for another purpose with the same
 /// secret is never valid here.
 const DOMAIN_SEPARATOR: &[u8; 20] = b"leasehold receipt v1";
 
@@ -79,55 +85,57 @@ impl fmt::Debug for ReceiptKey {
 }
 
 impl ReceiptKeyring {
-    /// Replaces the keys by those of `cluster` with these `secrets`, the newest last.
+    /// Replaces the keys by those of `cluster` with these `secrets`, oldest first. A key that is
+    /// already in the keyring keeps the moment since which it is in use.
     pub fn update(&mut self, cluster: ClusterId, secrets: &[[u8; 32]], now: Moment) {
-        let before = std::mem::take(&mut self.entries);
+        let old_entries = std::mem::take(&mut self.entries);
         self.entries.extend(secrets.iter().map(|secret| {
-            let known = before.iter().find(|known| known.secret == *secret);
-            known.cloned().unwrap_or_else(|| KeyringEntry {
+            let existing = old_entries.iter().find(|entry| entry.secret == *secret);
+            existing.cloned().unwrap_or_else(|| KeyringEntry {
                 key: ReceiptKey::new(cluster, secret),
                 secret: *secret,
-                // Some receipts of this millisecond may already be under the previous key.
-                since: if before.is_empty() { Moment::default() } else { now + 1 },
+                // Some receipts of this millisecond may already be signed with the previous key.
+                since: if old_entries.is_empty() { Moment::default() } else { now + 1 },
             })
         }));
     }
 
-    /// The key that makes receipts; `None` before any is known.
+    /// The key that signs new receipts. `None` while the keyring is empty.
     #[must_use]
     pub fn newest(&self) -> Option<&ReceiptKey> {
-        self.entries.last().map(|known| &known.key)
+        self.entries.last().map(|entry| &entry.key)
     }
 
-    /// The key for a receipt that was issued at this moment. If an engine repeats its request, the
-    /// grantor makes the receipt again with this key, so that it is the same.
+    /// The key for a receipt that was issued at this moment. If an engine retries its request, the
+    /// node rebuilds the receipt with this key, so that the bytes are the same. If that key has
+    /// been retired, this returns the oldest remaining one.
     #[must_use]
     pub fn key_at(&self, issued: Moment) -> Option<&ReceiptKey> {
-        let known = self.entries.iter().rev().find(|known| known.since <= issued);
-        known.or(self.entries.first()).map(|known| &known.key)
+        let entry = self.entries.iter().rev().find(|entry| entry.since <= issued);
+        entry.or(self.entries.first()).map(|entry| &entry.key)
     }
 
-    /// Whether this receipt, which [`ReceiptKeyring::open`] has accepted, is under the newest key.
+    /// Whether this receipt, which [`ReceiptKeyring::open`] has accepted, uses the newest key.
     #[must_use]
     pub fn uses_newest_key(&self, bytes: &[u8]) -> bool {
         self.entries.len() == 1
             || self.newest().is_some_and(|key| Receipt::open(bytes, key).is_ok())
     }
 
-    /// Reads a receipt that an engine shows, whichever of the keys it is under.
+    /// Verifies and parses a receipt that an engine presents. Tries each key, newest first.
     ///
     /// # Errors
-    /// If the receipt is under none of the keys: the error of [`Receipt::open`] with the newest.
+    /// If no key verifies the receipt: the error of [`Receipt::open`] with the newest key.
     pub fn open(&self, bytes: &[u8]) -> Result<Receipt, ReceiptError> {
-        let mut refusal = ReceiptError::Forged;
-        for (age, known) in self.entries.iter().rev().enumerate() {
-            match Receipt::open(bytes, &known.key) {
+        let mut newest_key_error = ReceiptError::Forged;
+        for (index, entry) in self.entries.iter().rev().enumerate() {
+            match Receipt::open(bytes, &entry.key) {
                 Ok(receipt) => return Ok(receipt),
-                Err(error) if age == 0 => refusal = error,
+                Err(error) if index == 0 => newest_key_error = error,
                 Err(_) => {}
             }
         }
-        Err(refusal)
+        Err(newest_key_error)
     }
 }
 
@@ -145,7 +153,7 @@ mod tests {
     use crate::units::Units;
 
     #[test]
-    fn all_keys_check_receipts_and_the_newest_one_makes_them() {
+    fn all_keys_verify_receipts_and_the_newest_one_signs_them() {
         let cluster = ClusterId([1; 16]);
         let secrets = [[7; 32], [8; 32], [9; 32]];
         let line =
@@ -173,10 +181,10 @@ mod tests {
         assert!(keys(&[]).open(&sealed).is_err());
     }
 
-    /// The answer to a repeated request must be the same to the byte. Otherwise the engine would
-    /// think that it had got a second checkout, and would give that back.
+    /// The response to a retry must be byte-identical. Otherwise the engine would take it for a
+    /// second checkout, and would check that in.
     #[test]
-    fn a_receipt_that_is_made_again_keeps_its_key_after_a_change_of_keys() {
+    fn a_rebuilt_receipt_keeps_its_key_after_a_key_rotation() {
         let cluster = ClusterId([1; 16]);
         let mut keys = ReceiptKeyring::default();
         keys.update(cluster, &[[7; 32]], Moment(100));

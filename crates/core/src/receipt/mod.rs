@@ -1,14 +1,17 @@
-//! The proof of a checkout that an engine holds. It is opaque to the engine, and tells any node
-//! enough to take the checkout over.
+//! Receipts: HMAC-authenticated tokens. An engine (a client program) gets one as proof of its
+//! checkout, and sends it back unread to renew or check in. A receipt tells any node enough to
+//! take the checkout over, so the engine can fail over to another node.
 //!
-//! A receipt names the checkout, the node and the epoch that granted it, the time of issue on that
-//! node's own clock, the client, and every line (pool, allocation, units). It is authenticated, not
-//! secret. A receipt does not say whether the checkout is still valid. The grantor and the ledger
-//! decide that.
+//! A receipt names the checkout, the node and the *epoch* (that node's lease) that granted it, the
+//! time of issue on that node's own clock, and the client. Each of its *lines* names units of one
+//! pool (a feature of a license set), and the node's *allocation* that they were granted from.
+//!
+//! A receipt is authenticated, not encrypted. It does not say whether the checkout is still valid:
+//! the node and the replicated ledger decide that. The fields, with their sizes in bytes:
 //!
 //! ```text
-//! version  key id  checkout  node  epoch  issued_ms  client  1..=8 × (pool  allocation  units)  MAC
-//!    1        1       16      8      8        8        8              4        8        8      16
+//! version  key id  checkout  node  epoch  issued_ms  client  1..=8 × (pool  allocation  units) MAC
+//!    1        1       16      8      8        8        8              4         8        8     16
 //! ```
 //!
 //! Numbers are big-endian and of fixed width, so the length alone gives the number of lines, and
@@ -25,20 +28,20 @@ use crate::id::{AllocationId, CheckoutId, ClientId, Epoch, NodeId, PoolId};
 use crate::limits::{LINES_PER_RECEIPT_MAX, RECEIPT_BYTES_MAX};
 use crate::units::Units;
 
-/// The content of a receipt: what a node granted. The engine may show it to any node.
+/// The content of a receipt: what a node granted. The engine may present it to any node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
     pub checkout: CheckoutId,
     pub node: NodeId,
     pub epoch: Epoch,
-    /// By the granting node's steady clock: comparable only with that clock.
+    /// On the granting node's monotonic clock, so only that node can interpret it.
     pub issued_ms: u64,
     pub client: ClientId,
     pub lines: ReceiptLines,
 }
 
-/// The lines of a receipt: 1 to [`LINES_PER_RECEIPT_MAX`], with units in each. Grantors hold checkouts
-/// only as this type, so a receipt can be written for every checkout.
+/// The lines of a receipt: 1 to [`LINES_PER_RECEIPT_MAX`], with units in each. A node stores the
+/// lines of its checkouts only as this type, so it can issue a receipt for every checkout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReceiptLines(SmallVec<[ReceiptLine; 1]>);
 
@@ -75,7 +78,9 @@ pub enum ReceiptError {
 /// The first byte of a receipt: the version of its format. When you change the format, note that a
 /// receipt can outlive one rolling upgrade, but never two.
 const VERSION: u8 = 2;
+/// Version, key id, checkout, node, epoch, `issued_ms` and client.
 const HEADER_BYTES: usize = 1 + 1 + 16 + 8 + 8 + 8 + 8;
+/// Pool, allocation and units.
 const LINE_BYTES: usize = 4 + 8 + 8;
 /// 128 bits: a forger succeeds with a chance of 2^-128 per try, and each try is a request to a
 /// license server.
@@ -88,26 +93,29 @@ const _: () = assert!(
 );
 
 impl ReceiptLines {
-    /// `None`: there are no lines, or more than fit into a receipt, or one of them has no units.
+    /// Returns `None` if there are no lines, or too many for a receipt, or one has no units.
     #[must_use]
     pub fn new(lines: Vec<ReceiptLine>) -> Option<Self> {
-        let fit = (1..=LINES_PER_RECEIPT_MAX).contains(&lines.len());
-        let is_good = fit && lines.iter().all(|line| !line.units.is_zero());
-        is_good.then(|| Self(SmallVec::from_slice(&lines)))
+        let fits = (1..=LINES_PER_RECEIPT_MAX).contains(&lines.len());
+        let is_valid = fits && lines.iter().all(|line| !line.units.is_zero());
+        is_valid.then(|| Self(SmallVec::from_slice(&lines)))
     }
 
-    /// Like [`ReceiptLines::new`], after joining lines of the same allocation.
+    /// Like [`ReceiptLines::new`], after merging lines of the same allocation.
     #[must_use]
     pub fn coalesce(lines: Vec<ReceiptLine>) -> Option<Self> {
-        let mut joined: Vec<ReceiptLine> = Vec::with_capacity(lines.len());
+        let mut merged: Vec<ReceiptLine> = Vec::with_capacity(lines.len());
         for line in lines {
-            match joined.iter_mut().find(|it| it.allocation == line.allocation) {
+            match merged.iter_mut().find(|existing| existing.allocation == line.allocation) {
                 // The sum always fits: no pool has more units than one allocation can hold.
-                Some(same) => same.units = same.units.checked_add(line.units).unwrap_or(same.units),
-                None => joined.push(line),
+                Some(existing) => {
+                    existing.units =
+                        existing.units.checked_add(line.units).unwrap_or(existing.units)
+                }
+                None => merged.push(line),
             }
         }
-        Self::new(joined)
+        Self::new(merged)
     }
 }
 
@@ -120,7 +128,8 @@ impl std::ops::Deref for ReceiptLines {
 }
 
 impl Receipt {
-    /// The bytes an engine holds, in one allocation.
+    /// Serializes the receipt and appends its MAC. The buffer is sized up front, so this makes a
+    /// single heap allocation.
     #[must_use]
     pub fn seal(&self, key: &ReceiptKey) -> Vec<u8> {
         let size = HEADER_BYTES + self.lines.len() * LINE_BYTES + MAC_BYTES;
@@ -141,10 +150,10 @@ impl Receipt {
         bytes
     }
 
-    /// Reads a receipt that an engine shows.
+    /// Verifies and parses a receipt that an engine presents.
     ///
     /// # Errors
-    /// The bytes are not exactly those that [`Receipt::seal`] makes under this key. The MAC is
+    /// The bytes are not exactly those that [`Receipt::seal`] makes with this key. The MAC is
     /// compared in constant time, and before any field is used.
     pub fn open(bytes: &[u8], key: &ReceiptKey) -> Result<Self, ReceiptError> {
         if bytes.len() > RECEIPT_BYTES_MAX {
@@ -158,8 +167,9 @@ impl Receipt {
         }
         let line_count = line_count(bytes.len()).ok_or(truncated)?;
         let (body, mac) = bytes.split_at(bytes.len() - MAC_BYTES);
-        if body[1] != key.id {
-            return Err(ReceiptError::UnknownKey { found: body[1], expected: key.id });
+        let key_id = body[1];
+        if key_id != key.id {
+            return Err(ReceiptError::UnknownKey { found: key_id, expected: key.id });
         }
         key.mac_over(body).verify_truncated_left(mac).map_err(|_| ReceiptError::Forged)?;
         parse_body(&body[2..], line_count).ok_or(ReceiptError::InvalidUnits)
@@ -174,6 +184,8 @@ fn line_count(bytes: usize) -> Option<usize> {
     fits.then_some(count)
 }
 
+/// Parses the fields between the key id and the MAC. The caller has checked the length, so `None`
+/// means that a line has an invalid number of units.
 fn parse_body(mut rest: &[u8], line_count: usize) -> Option<Receipt> {
     let checkout = CheckoutId(take_array(&mut rest)?);
     let node = NodeId(u64::from_be_bytes(take_array(&mut rest)?));
@@ -237,9 +249,9 @@ mod tests {
     #[test]
     fn each_refusal_says_what_is_wrong() {
         let good = example_receipt(1).seal(&key());
-        let altered = |at: usize| {
+        let altered = |offset: usize| {
             let mut bytes = good.clone();
-            bytes[at] ^= 1;
+            bytes[offset] ^= 1;
             bytes
         };
         let id = key().id();
@@ -255,8 +267,8 @@ mod tests {
             ("key", altered(1), ReceiptError::UnknownKey { found: id ^ 1, expected: id }),
             ("units", altered(69), ReceiptError::Forged),
         ];
-        for (what, bytes, expected) in rows {
-            assert_eq!(Receipt::open(&bytes, &key()), Err(expected), "{what}");
+        for (case, bytes, expected) in rows {
+            assert_eq!(Receipt::open(&bytes, &key()), Err(expected), "{case}");
         }
     }
 
@@ -284,8 +296,8 @@ mod tests {
         let sealed = example_receipt(1).seal(&key());
         for units in [0, Units::MAX.get() + 1, u64::MAX] {
             let mut body = sealed[..sealed.len() - MAC_BYTES].to_vec();
-            let at = body.len() - 8;
-            body[at..].copy_from_slice(&units.to_be_bytes());
+            let offset = body.len() - 8;
+            body[offset..].copy_from_slice(&units.to_be_bytes());
             let mac = key().mac_over(&body).finalize().into_bytes();
             body.extend_from_slice(&mac[..MAC_BYTES]);
             assert_eq!(Receipt::open(&body, &key()), Err(ReceiptError::InvalidUnits), "{units}");
@@ -293,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_fit_no_receipt_are_none() {
+    fn lines_that_do_not_fit_a_receipt_are_rejected() {
         let line = example_receipt(1).lines[0];
         assert!(ReceiptLines::new(vec![line; LINES_PER_RECEIPT_MAX]).is_some());
         let without_units = ReceiptLine { units: Units::ZERO, ..line };
@@ -316,12 +328,12 @@ mod tests {
         #[test]
         fn any_changed_byte_is_refused(
             receipt in any_receipt(),
-            at in any::<prop::sample::Index>(),
+            offset in any::<prop::sample::Index>(),
             flip in 1..=u8::MAX,
         ) {
             let mut bytes = receipt.seal(&key());
-            let at = at.index(bytes.len());
-            bytes[at] ^= flip;
+            let offset = offset.index(bytes.len());
+            bytes[offset] ^= flip;
             prop_assert!(Receipt::open(&bytes, &key()).is_err());
         }
 

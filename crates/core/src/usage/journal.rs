@@ -1,8 +1,12 @@
-//! The journal: usage that a node has counted and the ledger does not have yet. The journal is kept
-//! on the node's disk as one value. To *fold* a segment is to add it to the ledger's totals.
+//! A durable outbox for billed usage. The journal holds the usage that a node has counted and that
+//! the *ledger*, the cluster's Raft state machine, does not have yet. The node's journal actor
+//! stores it on disk as one value, and proposes its contents to the ledger.
+//!
+//! Usage is batched into numbered *segments*. The open segment still grows, and a sealed one never
+//! changes. The ledger *aggregates* a segment by adding it to the cluster's totals.
 //!
 //! ```text
-//!  count ─▶ open ──seal──▶ sealed ──proposed, oldest first──▶ folded: removed
+//!  usage ─▶ open ──seal──▶ sealed ──proposed, oldest first──▶ aggregated: removed
 //!                            └──────refused: the ledger has that number already──▶ dropped
 //! ```
 //!
@@ -10,16 +14,17 @@
 //! the segment was saved as sealed. Then no usage counts twice, even if messages are lost or
 //! repeated, or an old copy of the disk is restored:
 //!
-//! * Counted usage is folded once or never: a segment keeps its number, and the ledger accepts each
+//! * Usage is aggregated at most once: a segment keeps its number, and the ledger accepts each
 //!   number once.
-//! * A new process does not continue the open segment that it finds. If the disk was restored from
-//!   an old copy, the same segment may have been folded already, with more usage in it.
+//! * A new process does not add to the open segment that it finds. If the disk was restored from
+//!   an old copy, the same segment may have been aggregated already, with more usage in it.
 //! * A refused segment is not sent again under another number, because its usage could then count
 //!   twice: a delayed message may still bring the segment to the ledger, or a copied data directory
 //!   may hold the same usage.
 //!
-//! Numbered reports of engines don't become part of a segment, because another node may have the same
-//! report. They are sent to the ledger as they are, and the ledger counts each of them once.
+//! Engines (the client programs) also send numbered reports of their work. These don't become part
+//! of a segment, because another node may have the same report. They are sent to the ledger as
+//! they are, and the ledger deduplicates them.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -30,18 +35,20 @@ use crate::id::{EngineId, NodeId};
 use crate::limits::{FEATURES_PER_SEGMENT_MAX, REPORTS_PER_COMMAND_MAX, REPORTS_WAITING_MAX};
 use crate::usage::{EngineReport, Segment, Series, UsageCounts};
 
+/// One node's usage that is not known to be in the ledger yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Journal {
     node: NodeId,
-    /// Oldest first.
+    /// The segments that wait for the ledger, oldest first.
     sealed: VecDeque<Segment>,
+    /// The segment that new usage is added to.
     open: Segment,
-    /// Reports of engines that the ledger may lack, oldest first.
+    /// The engine reports that the ledger has not confirmed, oldest first.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     reports: VecDeque<EngineReport>,
 }
 
-/// Numbers of the segments that were dropped because the ledger can't accept them.
+/// The inclusive range of segment numbers that were dropped because the ledger can't accept them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DroppedSegments {
     pub first: u64,
@@ -49,31 +56,31 @@ pub struct DroppedSegments {
 }
 
 impl Journal {
-    /// An empty journal. `last` is the number of this node's last segment in the ledger, 0 for
-    /// none.
+    /// An empty journal. `last_number` is the number of this node's last segment in the ledger, or
+    /// 0 if there is none.
     #[must_use]
-    pub fn new(node: NodeId, last: u64) -> Self {
-        let open = Segment { number: last.saturating_add(1), ..Segment::default() };
+    pub fn new(node: NodeId, last_number: u64) -> Self {
+        let open = Segment { number: last_number.saturating_add(1), ..Segment::default() };
         Self { node, sealed: VecDeque::new(), open, reports: VecDeque::new() }
     }
 
-    /// The journal as a new process takes it over: the open segment is sealed, and a new one
-    /// begins.
+    /// Seals the open segment and begins a new one. A new process calls this on the journal that it
+    /// reads from disk.
     #[must_use]
     pub fn with_open_segment_sealed(mut self) -> Self {
         self.seal_open();
         self
     }
 
-    /// The bytes to keep on disk: JSON, so that people can read them.
+    /// The bytes to store on disk: JSON, so that people can read them.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        let written = serde_json::to_vec(self);
-        debug_assert!(written.is_ok(), "lists of names and numbers are always JSON");
-        written.unwrap_or_default()
+        let json = serde_json::to_vec(self);
+        debug_assert!(json.is_ok(), "lists of names and numbers are always JSON");
+        json.unwrap_or_default()
     }
 
-    /// Reads what [`Journal::to_bytes`] wrote. `None`: these are not bytes of a journal.
+    /// Reads what [`Journal::to_bytes`] wrote. Returns `None` if the bytes are not a journal.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         serde_json::from_slice(bytes).ok()
@@ -86,18 +93,19 @@ impl Journal {
 
     /// Adds usage to the open segment. If the open segment belongs to another series or day, it is
     /// sealed first, and a new one begins.
-    pub fn add_usage(&mut self, series: Series, day: Option<Date>, counted: &UsageCounts) {
+    pub fn add_usage(&mut self, series: Series, day: Option<Date>, usage: &UsageCounts) {
         if (self.open.series, self.open.day) != (series, day) {
             self.seal_open();
-            (self.open.series, self.open.day) = (series, day);
+            self.open.series = series;
+            self.open.day = day;
         }
-        self.open.counted.add_all(counted);
+        self.open.counted.add_all(usage);
     }
 
-    /// Adds a report of an engine. Returns whether it is new here, or `None` if there is no room for
-    /// it.
+    /// Queues an engine's report. Returns `Some(true)` if it was added, `Some(false)` if it is a
+    /// duplicate of a queued one, and `None` if the queue is full.
     pub fn add_report(&mut self, report: EngineReport) -> Option<bool> {
-        if self.reports.iter().any(|known| known.id() == report.id()) {
+        if self.reports.iter().any(|queued| queued.id() == report.id()) {
             return Some(false);
         }
         if self.reports.len() >= REPORTS_WAITING_MAX {
@@ -107,7 +115,7 @@ impl Journal {
         Some(true)
     }
 
-    /// The oldest reports, at most as many as one command may have.
+    /// The next batch of reports to propose: the oldest, as many as fit into one ledger command.
     #[must_use]
     pub fn oldest_reports(&self) -> Vec<EngineReport> {
         self.reports.iter().take(REPORTS_PER_COMMAND_MAX).cloned().collect()
@@ -115,8 +123,8 @@ impl Journal {
 
     /// Removes reports that the ledger has counted, now or earlier.
     pub fn on_reports_counted(&mut self, counted: &[EngineReport]) {
-        let counted: BTreeSet<(EngineId, u64)> = counted.iter().map(EngineReport::id).collect();
-        self.reports.retain(|report| !counted.contains(&report.id()));
+        let ids: BTreeSet<(EngineId, u64)> = counted.iter().map(EngineReport::id).collect();
+        self.reports.retain(|report| !ids.contains(&report.id()));
     }
 
     /// Seals the open segment, unless a sealed one still waits for the ledger. So all usage that is
@@ -126,18 +134,20 @@ impl Journal {
         self.sealed.is_empty() && self.seal_open()
     }
 
+    /// Seals the open usage, as several segments if it has too many features for one. Returns
+    /// whether there was any.
     fn seal_open(&mut self) -> bool {
-        let has_any = !self.open.counted.is_empty();
+        let had_usage = !self.open.counted.is_empty();
         while !self.open.counted.is_empty() {
             let Segment { series, number, day, .. } = self.open;
             let counted = self.open.counted.take_features(FEATURES_PER_SEGMENT_MAX);
             self.sealed.push_back(Segment { series, number, counted, day });
             self.open.number = number.saturating_add(1);
         }
-        has_any
+        had_usage
     }
 
-    /// The segment to fold next.
+    /// The segment to propose next.
     #[must_use]
     pub fn oldest_sealed(&self) -> Option<&Segment> {
         self.sealed.front()
@@ -148,24 +158,28 @@ impl Journal {
         self.sealed.iter()
     }
 
-    /// Removes the segment with this number, which the ledger has folded. Returns whether it was
-    /// still here.
+    /// Removes the segment with this number, which the ledger has aggregated. Returns whether it
+    /// was still here.
     pub fn on_aggregated(&mut self, number: u64) -> bool {
         self.sealed.pop_front_if(|oldest| oldest.number == number).is_some()
     }
 
-    /// Handles the ledger's refusal of a segment. `last` and `digest` are the number and the digest
-    /// of the last segment that the ledger has of this node. Returns the segments that were
-    /// dropped, if any.
+    /// Handles the ledger's refusal of a segment. `last_number` and `last_digest` identify the last
+    /// segment that the ledger has of this node. Returns the segments that were dropped, if any.
     ///
     /// If the journal still has this last segment, an operator has added it, and those before it,
     /// to the totals with `leasehold usage salvage`. Then nothing is lost. Otherwise an old copy of
     /// this journal was restored, or a second copy is in use. Then the journal drops every segment
     /// that the ledger has under the same number, or may still receive.
-    pub fn on_refused(&mut self, last: u64, digest: u64) -> Option<DroppedSegments> {
-        let is_last = |it: &Segment| (it.number, it.digest()) == (last, digest);
-        if let Some(at) = self.sealed.iter().position(is_last) {
-            self.sealed.drain(..=at);
+    ///
+    /// For example, segments 1 and 2 are sealed, and 3 is open. If the ledger has a different
+    /// segment 2, then 1 and 2 are dropped. If its last number is 9, then 3 is dropped as well, and
+    /// the next segment gets number 10.
+    pub fn on_refused(&mut self, last_number: u64, last_digest: u64) -> Option<DroppedSegments> {
+        let is_last_in_ledger =
+            |segment: &Segment| (segment.number, segment.digest()) == (last_number, last_digest);
+        if let Some(index) = self.sealed.iter().position(is_last_in_ledger) {
+            self.sealed.drain(..=index);
             return None;
         }
         let mut dropped = DroppedSegments {
@@ -173,16 +187,17 @@ impl Journal {
             last: self.sealed.back()?.number,
         };
         self.sealed.clear();
-        if self.open.number <= last {
+        // If the ledger has passed the open segment's number, it may have that usage already.
+        if self.open.number <= last_number {
             if !self.open.counted.is_empty() {
                 dropped.last = self.open.number;
             }
-            self.open = Segment { number: last.saturating_add(1), ..Segment::default() };
+            self.open = Segment { number: last_number.saturating_add(1), ..Segment::default() };
         }
         Some(dropped)
     }
 
-    /// All usage that the ledger may lack.
+    /// The sum of all usage that the ledger has not confirmed.
     #[must_use]
     pub fn pending_usage(&self) -> UsageCounts {
         let segments = self.segments().map(|segment| &segment.counted);
@@ -190,7 +205,7 @@ impl Journal {
         segments.chain(reports).fold(UsageCounts::default(), |sum, counted| sum.plus(counted))
     }
 
-    /// Reports of engines that the ledger may lack, oldest first.
+    /// The engine reports that the ledger has not confirmed, oldest first.
     pub fn reports(&self) -> impl Iterator<Item = &EngineReport> {
         self.reports.iter()
     }
@@ -215,10 +230,10 @@ mod tests {
     const SERIES: Series = Series(7);
 
     fn usage_with_recognitions(recognitions: u64) -> UsageCounts {
-        let mut usage_counts = UsageCounts::default();
+        let mut usage = UsageCounts::default();
         let counts = CounterValues::single(UsageCounter::Recognitions, recognitions);
-        usage_counts.add(&"cpa".parse().unwrap(), SetKind::Production, &counts);
-        usage_counts
+        usage.add(&"cpa".parse().unwrap(), SetKind::Production, &counts);
+        usage
     }
 
     fn sealed_numbers(journal: &Journal) -> Vec<u64> {
@@ -246,7 +261,7 @@ mod tests {
     /// If an old copy of the disk was restored, its open segment may already be in the ledger, with
     /// more usage in it.
     #[test]
-    fn a_new_process_does_not_go_on_with_the_segment_that_it_finds() {
+    fn a_new_process_does_not_add_to_the_open_segment_that_it_finds() {
         let mut journal = Journal::new(NodeId(1), 0);
         journal.add_usage(SERIES, None, &usage_with_recognitions(1));
         journal.seal();
@@ -280,7 +295,7 @@ mod tests {
     }
 
     /// Regression: a data directory was copied while its node ran, and a second process started
-    /// with the copy. Both had the same open segment. The second process had it folded, and the
+    /// with the copy. Both had the same open segment. The second process had it aggregated, and the
     /// node then counted the same usage again under another number.
     #[test]
     fn the_open_segment_is_dropped_if_the_ledger_has_its_number() {
@@ -319,7 +334,8 @@ mod tests {
         journal.add_usage(SERIES, None, &usage_with_recognitions(1));
         journal.add_usage(Series(8), None, &usage_with_recognitions(2));
         journal = journal.with_open_segment_sealed();
-        let series: Vec<_> = journal.sealed().map(|it| (it.series, it.counted.clone())).collect();
+        let series: Vec<_> =
+            journal.sealed().map(|segment| (segment.series, segment.counted.clone())).collect();
         assert_eq!(
             series,
             [(SERIES, usage_with_recognitions(1)), (Series(8), usage_with_recognitions(2))]
@@ -329,13 +345,13 @@ mod tests {
     #[test]
     fn usage_of_too_many_features_fills_several_segments() {
         let mut journal = Journal::new(NodeId(1), 0);
-        let mut all = UsageCounts::default();
+        let mut usage = UsageCounts::default();
         for number in 0..=FEATURES_PER_SEGMENT_MAX {
             let counts = CounterValues::single(UsageCounter::Checkouts, 1);
-            all.add(&format!("asr.{number}").parse().unwrap(), SetKind::Backup, &counts);
+            usage.add(&format!("asr.{number}").parse().unwrap(), SetKind::Backup, &counts);
         }
-        journal.add_usage(SERIES, None, &all);
+        journal.add_usage(SERIES, None, &usage);
         assert!(journal.seal());
-        assert_eq!((sealed_numbers(&journal), journal.pending_usage()), (vec![1, 2], all));
+        assert_eq!((sealed_numbers(&journal), journal.pending_usage()), (vec![1, 2], usage));
     }
 }

@@ -1,13 +1,22 @@
-//! Usage as it is billed: counted at grantors, kept in journals, folded into the ledger.
+//! Usage metering: the counters that the vendor bills by, and the batches in which they travel.
+//!
+//! Engines (the client programs) report their work to a node's *grantor*, which serves their
+//! checkouts. The node stores the counts on its disk, and then proposes them to the *ledger*, the
+//! Raft state machine that holds the cluster's totals.
 //!
 //! ```text
-//!  engine ─Renew, Checkin─▶ grantor: Meter ─▶ Journal: this node's disk
-//!                                            └─Fold─▶ ledger: totals, each node's last number
+//!  engine ─Renew, Checkin─▶ grantor ─▶ journal on disk ─AggregateUsage─▶ ledger
 //! ```
 //!
-//! A [`Segment`] is what one node counted in some seconds. It has a number and never changes. The
-//! ledger accepts each number of a node once, in rising order, so nothing counts twice, however
-//! often it is sent.
+//! A batch is a [`Segment`]: what one node counted in a few seconds. It has a sequence number and
+//! never changes. The ledger remembers each node's last number and accepts only higher ones, so
+//! sending a segment is idempotent.
+//!
+//! | submodule | purpose |
+//! |---|---|
+//! | [`journal`] | a node's durable outbox for the usage that the ledger does not have yet |
+//! | [`history`] | a time series of the units in use, with one record per minute |
+//! | [`peaks`] | the maximum of the units in use within the last seconds |
 
 pub mod history;
 pub mod journal;
@@ -22,20 +31,23 @@ use sha2::{Digest as _, Sha256};
 use crate::entitlement::{Date, SetKind};
 use crate::id::{EngineId, FeatureId};
 
-/// What is counted for a feature. Counts are written as a list in this order, so add new counters
-/// at the end.
+/// What is counted for a feature. Counts are serialized as a list in this order, so add new
+/// counters at the end.
 ///
-/// A new counter also needs a new format level, which `Command::rules` must return for a `Fold`
-/// that uses the counter. Otherwise members of older versions would drop the counter, and their
-/// ledgers would differ from the others.
+/// A new counter also needs a new format level (the cluster-wide version of the log format), which
+/// `Command::rules` must return for an `AggregateUsage` that uses the counter. Otherwise members
+/// that run older versions would drop the counter, and their ledgers would diverge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum UsageCounter {
     /// Grants of new checkouts, without those that came from another node.
     Checkouts,
     /// Units × milliseconds that engines confirmed with a renewal or a check-in.
     UnitMilliseconds,
+    /// Speech recognitions that engines performed.
     Recognitions,
+    /// Speech syntheses that engines performed.
     Syntheses,
+    /// Results of call progress analysis.
     CpaResults,
     /// Milliseconds for which engines continued after their checkout had ended.
     OverrunMilliseconds,
@@ -81,13 +93,14 @@ impl UsageCounter {
     }
 }
 
-/// A count for each [`UsageCounter`]. A count that reaches the largest `u64` stays there. With a million
-/// units in use, the fastest counter, `UnitMilliseconds`, takes 584 years to reach it.
+/// A count for each [`UsageCounter`]. Counts saturate at `u64::MAX`. With a million units in use,
+/// the fastest counter, `UnitMilliseconds`, takes 584 years to get there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<u64>", into = "Vec<u64>")]
 pub struct CounterValues([u64; UsageCounter::ALL.len()]);
 
 impl CounterValues {
+    /// Values that are all 0, except for `counter`.
     #[must_use]
     pub fn single(counter: UsageCounter, count: u64) -> Self {
         let mut counts = Self::default();
@@ -100,32 +113,36 @@ impl CounterValues {
         self.0[counter as usize]
     }
 
-    pub fn increment(&mut self, counter: UsageCounter, more: u64) {
+    pub fn increment(&mut self, counter: UsageCounter, amount: u64) {
         let count = &mut self.0[counter as usize];
-        *count = count.saturating_add(more);
+        *count = count.saturating_add(amount);
     }
 
     /// Subtracts what was counted by mistake. The count does not fall below 0.
-    pub(crate) fn decrement(&mut self, counter: UsageCounter, fewer: u64) {
+    pub(crate) fn decrement(&mut self, counter: UsageCounter, amount: u64) {
         let count = &mut self.0[counter as usize];
-        *count = count.saturating_sub(fewer);
+        *count = count.saturating_sub(amount);
     }
 
-    pub fn add(&mut self, more: &Self) {
-        self.0.iter_mut().zip(more.0).for_each(|(count, more)| *count = count.saturating_add(more));
+    pub fn add(&mut self, other: &Self) {
+        for (count, amount) in self.0.iter_mut().zip(other.0) {
+            *count = count.saturating_add(amount);
+        }
     }
 
     /// The sum of both.
     #[must_use]
-    pub fn plus(mut self, more: &Self) -> Self {
-        self.add(more);
+    pub fn plus(mut self, other: &Self) -> Self {
+        self.add(other);
         self
     }
 
-    /// How much each count is above the same count in `others`, or 0.
+    /// How much each count is above the same count in `other`, or 0.
     #[must_use]
-    pub(crate) fn saturating_sub(mut self, others: &Self) -> Self {
-        self.0.iter_mut().zip(others.0).for_each(|(it, other)| *it = it.saturating_sub(other));
+    pub(crate) fn saturating_sub(mut self, other: &Self) -> Self {
+        for (count, amount) in self.0.iter_mut().zip(other.0) {
+            *count = count.saturating_sub(amount);
+        }
         self
     }
 
@@ -145,21 +162,22 @@ impl CounterValues {
 /// the unknown ones are dropped.
 impl From<Vec<u64>> for CounterValues {
     fn from(counts: Vec<u64>) -> Self {
-        let mut known = Self::default();
-        known.0.iter_mut().zip(counts).for_each(|(known, count)| *known = count);
-        known
+        let mut values = Self::default();
+        values.0.iter_mut().zip(counts).for_each(|(value, count)| *value = count);
+        values
     }
 }
 
 impl From<CounterValues> for Vec<u64> {
     fn from(CounterValues(counts): CounterValues) -> Self {
-        // Zeros at the end are not written.
-        let used = counts.iter().rposition(|count| *count > 0).map_or(0, |last| last + 1);
-        counts[..used].to_vec()
+        // Trailing zeros are omitted.
+        let length = counts.iter().rposition(|count| *count > 0).map_or(0, |last| last + 1);
+        counts[..length].to_vec()
     }
 }
 
-/// Counts by feature, separate for production and backup sets.
+/// Counts by feature. Usage of production license sets is counted separately from that of backup
+/// sets, which are on standby for outages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<SerializedUsageRow>", into = "Vec<SerializedUsageRow>")]
 pub struct UsageCounts(BTreeMap<FeatureId, CountsByKind>);
@@ -170,7 +188,7 @@ struct CountsByKind {
     backup: CounterValues,
 }
 
-/// One row of a [`UsageCounts`] as it is written. It has no field names, because there are many rows.
+/// One serialized row of [`UsageCounts`]. It has no field names, because there are many rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct SerializedUsageRow(FeatureId, SetKind, CounterValues);
 
@@ -183,21 +201,21 @@ impl UsageCounts {
         if !self.0.contains_key(feature) {
             self.0.insert(feature.clone(), CountsByKind::default());
         }
-        let Some(of_feature) = self.0.get_mut(feature) else { return };
+        let Some(by_kind) = self.0.get_mut(feature) else { return };
         match kind {
-            SetKind::Production => of_feature.production.add(counts),
-            SetKind::Backup => of_feature.backup.add(counts),
+            SetKind::Production => by_kind.production.add(counts),
+            SetKind::Backup => by_kind.backup.add(counts),
         }
     }
 
-    pub fn add_all(&mut self, more: &Self) {
-        more.rows().for_each(|(feature, kind, counts)| self.add(feature, kind, counts));
+    pub fn add_all(&mut self, other: &Self) {
+        other.rows().for_each(|(feature, kind, counts)| self.add(feature, kind, counts));
     }
 
     /// The sum of both.
     #[must_use]
-    pub fn plus(mut self, more: &Self) -> Self {
-        self.add_all(more);
+    pub fn plus(mut self, other: &Self) -> Self {
+        self.add_all(other);
         self
     }
 
@@ -211,28 +229,28 @@ impl UsageCounts {
 
     #[must_use]
     pub fn get(&self, feature: &FeatureId, kind: SetKind) -> CounterValues {
-        let of_feature = self.0.get(feature).copied().unwrap_or_default();
+        let by_kind = self.0.get(feature).copied().unwrap_or_default();
         match kind {
-            SetKind::Production => of_feature.production,
-            SetKind::Backup => of_feature.backup,
+            SetKind::Production => by_kind.production,
+            SetKind::Backup => by_kind.backup,
         }
     }
 
     /// The counts of a feature in sets of both kinds.
     #[must_use]
     pub fn feature_total(&self, feature: &FeatureId) -> CounterValues {
-        let rows = self.rows().filter(|(of, ..)| *of == feature);
+        let rows = self.rows().filter(|(row_feature, ..)| *row_feature == feature);
         rows.fold(CounterValues::default(), |sum, (.., counts)| sum.plus(counts))
     }
 
     /// Whether no count is lower than in `other`.
     #[must_use]
     pub fn is_at_least(&self, other: &Self) -> bool {
-        let is_as_much = |(more, less): (&u64, u64)| *more >= less;
-        other.0.iter().all(|(feature, less)| {
-            let more = self.0.get(feature).copied().unwrap_or_default();
-            more.production.0.iter().zip(less.production.0).all(is_as_much)
-                && more.backup.0.iter().zip(less.backup.0).all(is_as_much)
+        let is_at_least = |(ours, theirs): (&u64, u64)| *ours >= theirs;
+        other.0.iter().all(|(feature, theirs)| {
+            let ours = self.0.get(feature).copied().unwrap_or_default();
+            ours.production.0.iter().zip(theirs.production.0).all(is_at_least)
+                && ours.backup.0.iter().zip(theirs.backup.0).all(is_at_least)
         })
     }
 
@@ -263,42 +281,44 @@ impl UsageCounts {
         self.rows().filter(|(.., counts)| counts.is_saturated()).count()
     }
 
-    /// Takes out the rows of at most this many features.
+    /// Removes and returns the rows of the first `max_features` features.
     #[must_use]
-    pub(crate) fn take_features(&mut self, features: usize) -> Self {
-        let rest = self.0.keys().nth(features).cloned().map(|first| self.0.split_off(&first));
+    pub(crate) fn take_features(&mut self, max_features: usize) -> Self {
+        let first_remaining = self.0.keys().nth(max_features).cloned();
+        let rest = first_remaining.map(|feature| self.0.split_off(&feature));
         Self(std::mem::replace(&mut self.0, rest.unwrap_or_default()))
     }
 }
 
 impl From<Vec<SerializedUsageRow>> for UsageCounts {
-    fn from(lines: Vec<SerializedUsageRow>) -> Self {
-        let mut usage_counts = Self::default();
-        lines.iter().for_each(|SerializedUsageRow(feature, kind, counts)| {
-            usage_counts.add(feature, *kind, counts)
-        });
-        usage_counts
+    fn from(rows: Vec<SerializedUsageRow>) -> Self {
+        let mut usage = Self::default();
+        for SerializedUsageRow(feature, kind, counts) in &rows {
+            usage.add(feature, *kind, counts);
+        }
+        usage
     }
 }
 
 impl From<UsageCounts> for Vec<SerializedUsageRow> {
-    fn from(usage_counts: UsageCounts) -> Self {
-        let rows = usage_counts.rows();
+    fn from(usage: UsageCounts) -> Self {
+        let rows = usage.rows();
         rows.map(|(feature, kind, counts)| SerializedUsageRow(feature.clone(), kind, *counts))
             .collect()
     }
 }
 
-/// What one node has counted in some seconds. It never changes after it was sealed.
+/// What one node has counted in a few seconds. It never changes after it was sealed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Segment {
-    /// The series of totals that the counts are added to.
+    /// The series of totals that the counts are added to. A new series begins when the totals can't
+    /// be continued, for example after the only node of a cluster was restored.
     pub series: Series,
-    /// Rises by one from segment to segment of a node.
+    /// The sequence number, which rises by one with each segment of a node.
     pub number: u64,
     pub counted: UsageCounts,
-    /// The day on which the usage was counted, in the customer's time zone. `None` before format level
-    /// 2, or if the day is not known.
+    /// The day on which the usage was counted, in the customer's time zone. `None` before format
+    /// level 2, or if the day is not known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub day: Option<Date>,
 }
@@ -308,20 +328,20 @@ impl Segment {
     /// number.
     #[must_use]
     pub fn digest(&self) -> u64 {
-        let written = serde_json::to_vec(self);
-        debug_assert!(written.is_ok(), "lists of names and numbers are always JSON");
-        let digest = Sha256::digest(written.unwrap_or_default());
+        let json = serde_json::to_vec(self);
+        debug_assert!(json.is_ok(), "lists of names and numbers are always JSON");
+        let digest = Sha256::digest(json.unwrap_or_default());
         digest.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte))
     }
 }
 
-/// Work that an engine has reported. An engine may send a report again, at any node, until a node has
+/// Work that an engine has reported. The engine may retry a report, at any node, until a node has
 /// answered. So several nodes may have it, and the ledger counts it once: see
-/// [`ReportDeduplicator`](crate::ledger::ReportNumbers).
+/// [`ReportDeduplicator`](crate::ledger::ReportDeduplicator).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineReport {
     pub engine: EngineId,
-    /// Each report of an engine has a number of its own, and keeps it when it is sent again.
+    /// Each report of an engine has a number of its own, and a retry has the same number.
     pub number: u64,
     /// When a node received the report, on the ledger's clock.
     pub received_ms: u64,
@@ -334,6 +354,7 @@ pub struct EngineReport {
 }
 
 impl EngineReport {
+    /// The key by which reports are deduplicated.
     #[must_use]
     pub fn id(&self) -> (EngineId, u64) {
         (self.engine, self.number)
@@ -345,16 +366,16 @@ mod tests {
     use super::*;
 
     fn usage_from_rows(rows: &[(&str, SetKind, u64)]) -> UsageCounts {
-        let mut usage_counts = UsageCounts::default();
+        let mut usage = UsageCounts::default();
         for (feature, kind, count) in rows {
             let counts = CounterValues::single(UsageCounter::Recognitions, *count);
-            usage_counts.add(&feature.parse().unwrap(), *kind, &counts);
+            usage.add(&feature.parse().unwrap(), *kind, &counts);
         }
-        usage_counts
+        usage
     }
 
     #[test]
-    fn a_count_stays_at_the_largest_number() {
+    fn a_count_saturates_instead_of_overflowing() {
         let mut counts = CounterValues::single(UsageCounter::UnitMilliseconds, u64::MAX - 1);
         assert!(!counts.is_saturated());
         counts.add(&CounterValues::single(UsageCounter::UnitMilliseconds, 7));
@@ -374,19 +395,16 @@ mod tests {
     #[test]
     fn a_feature_has_a_row_for_each_kind_of_set_and_none_for_zeros() {
         use SetKind::{Backup, Production};
-        let usage_counts =
+        let usage =
             usage_from_rows(&[("cpa", Production, 1), ("cpa", Backup, 2), ("asr", Backup, 0)]);
-        assert_eq!(usage_counts.rows().count(), 2);
-        assert_eq!(
-            usage_counts.feature_total(&"cpa".parse().unwrap()).get(UsageCounter::Recognitions),
-            3
-        );
-        let bytes = rmp_serde::to_vec_named(&usage_counts).unwrap();
-        assert_eq!(rmp_serde::from_slice::<UsageCounts>(&bytes).unwrap(), usage_counts);
+        assert_eq!(usage.rows().count(), 2);
+        assert_eq!(usage.feature_total(&"cpa".parse().unwrap()).get(UsageCounter::Recognitions), 3);
+        let bytes = rmp_serde::to_vec_named(&usage).unwrap();
+        assert_eq!(rmp_serde::from_slice::<UsageCounts>(&bytes).unwrap(), usage);
     }
 
     #[test]
-    fn a_usage_counts_is_taken_apart_without_loss() {
+    fn taking_features_splits_the_counts_without_loss() {
         let rows = [("a", SetKind::Production, 1), ("b", SetKind::Backup, 2)];
         let mut rest = usage_from_rows(&rows);
         assert_eq!(rest.take_features(1), usage_from_rows(&rows[..1]));

@@ -1,17 +1,20 @@
-//! The most units of each pool that were in use at the same time within the last seconds. A call
-//! may be shorter than the time between two looks, and neither look would show its units.
+//! A high-water mark over a recent time window: the maximum number of units of each pool (one
+//! feature of one license set) that were in use at the same time.
+//!
+//! Metrics and the usage history poll the units in use. A checkout may begin and end between two
+//! polls, so that neither would see it. The peak still shows it.
 
 use std::collections::BTreeMap;
 
 use crate::id::PoolId;
 use crate::time::Moment;
 
-/// Peaks are kept for the present window and the one before it. So a look at least once per window
-/// misses no peak.
+/// Tracks peaks in fixed windows, and remembers the current window and the previous one. So a
+/// reader that polls at least once per window misses no peak.
 #[derive(Clone, Debug)]
 pub struct PeakTracker {
     window_ms: u64,
-    /// The number of the present window.
+    /// The number of the current window: the time divided by `window_ms`.
     window_index: u64,
     current: BTreeMap<PoolId, u64>,
     previous: BTreeMap<PoolId, u64>,
@@ -19,37 +22,37 @@ pub struct PeakTracker {
 
 impl PeakTracker {
     /// # Panics
-    /// Later, if `window_ms` is 0.
+    /// If `window_ms` is 0, the first call that takes the time panics.
     #[must_use]
     pub fn new(window_ms: u64) -> Self {
         Self { window_ms, window_index: 0, current: BTreeMap::new(), previous: BTreeMap::new() }
     }
 
-    /// Notes that `in_use` units of a pool are in use now.
+    /// Records that `in_use` units of a pool are in use now.
     pub fn record(&mut self, now: Moment, pool: PoolId, in_use: u64) {
         self.rotate_windows(now);
         let peak = self.current.entry(pool).or_default();
         *peak = in_use.max(*peak);
     }
 
-    /// Forgets the peaks of windows that have passed.
+    /// Advances to the window of `now`, and drops peaks that are older than the window before it.
     pub fn rotate_windows(&mut self, now: Moment) {
         let window = now.0 / self.window_ms;
         if window == self.window_index {
             return;
         }
-        let passed = std::mem::take(&mut self.current);
-        self.previous = if window == self.window_index + 1 { passed } else { BTreeMap::new() };
+        let finished = std::mem::take(&mut self.current);
+        self.previous = if window == self.window_index + 1 { finished } else { BTreeMap::new() };
         self.window_index = window;
     }
 
-    /// The peak of each pool that was noted within these windows.
+    /// The peak of each pool over the current and the previous window.
     #[must_use]
     pub fn by_pool(&self) -> BTreeMap<PoolId, u64> {
         let mut peaks = self.previous.clone();
         for (pool, peak) in &self.current {
-            let known = peaks.entry(*pool).or_default();
-            *known = (*known).max(*peak);
+            let max_peak = peaks.entry(*pool).or_default();
+            *max_peak = (*max_peak).max(*peak);
         }
         peaks
     }
@@ -60,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peak_is_kept_for_one_to_two_windows() {
+    fn a_peak_is_remembered_for_one_to_two_windows() {
         let pool = PoolId(0);
         let mut peaks = PeakTracker::new(1_000);
         peaks.record(Moment(1_900), pool, 10);

@@ -1,9 +1,16 @@
-//! Sets with an autonomy: an isolated node may grant their units for longer than a lease lasts.
+//! Tests of *autonomy* in the ledger (the Raft state machine): a license set may allow the nodes of
+//! its home site to keep granting its units during a partition, for longer than a lease lasts.
+//!
+//! A node that has been silent for a whole lease is *isolated*. Its ordinary units are frozen, so
+//! that its checkouts can move to other nodes. Units with an autonomy stay live until that has run
+//! out as well. Each test starts from [`ledger_with_autonomy`], where node 1 holds both kinds.
 
 use super::fixture::*;
 use crate::entitlement::LicenseSet;
 use crate::id::{AllocationId, NodeId};
-use crate::ledger::command::{ActionOutcome, ActionRefusal, Command, CommandOutcome, Heartbeat};
+use crate::ledger::command::{
+    ActionOutcome, ActionRefusal, AllocationAction, Command, CommandOutcome, Heartbeat,
+};
 use crate::ledger::event::EventKind;
 use crate::ledger::{AllocationState, FrozenLease, Ledger, Placement};
 use crate::units::Units;
@@ -23,20 +30,22 @@ fn ledger_with_autonomy() -> (Ledger, AllocationId, AllocationId) {
     let mut ledger = bootstrapped_ledger(&[(1, "east"), (2, "west")], sets);
     open_next_lease(&mut ledger, 1, 1);
     open_next_lease(&mut ledger, 2, 2);
-    let eastern = draw_allocation(&mut ledger, 1, FIRST_POOL, 4);
-    let all = draw_allocation(&mut ledger, 1, SECOND_POOL, 3);
-    (ledger, eastern, all)
+    let autonomous = draw_allocation(&mut ledger, 1, FIRST_POOL, 4);
+    let ordinary = draw_allocation(&mut ledger, 1, SECOND_POOL, 3);
+    (ledger, autonomous, ordinary)
 }
 
 fn allocation_state(ledger: &Ledger, allocation: AllocationId) -> AllocationState {
     ledger.allocation(allocation).unwrap().state
 }
 
-/// Applies the next heartbeat of node 1, which follows its view of version `knows`.
-fn apply_next_heartbeat(ledger: &mut Ledger, knows: u64) {
+/// Applies the next heartbeat of node 1, which acknowledges the node's view (its copy of its
+/// allocations) as of ledger version `view_version`.
+fn apply_next_heartbeat(ledger: &mut Ledger, view_version: u64) {
     let lease = ledger.node(NodeId(1)).unwrap().lease.clone().unwrap();
-    let (node, epoch, seq) = (NodeId(1), lease.epoch, lease.seq + 1);
-    let heartbeats = vec![Heartbeat { node, epoch, seq, view_version: knows, applied: None }];
+    let seq = lease.seq + 1;
+    let heartbeats =
+        vec![Heartbeat { node: NodeId(1), epoch: lease.epoch, seq, view_version, applied: None }];
     let heartbeat = Command::Heartbeat { heartbeats, wall_ms: 1_000, elapsed_ms: 0 };
     assert_eq!(ledger.apply(&heartbeat), CommandOutcome::LeasesRenewed(vec![true]));
 }
@@ -51,11 +60,12 @@ fn set_autonomy(ledger: &mut Ledger, autonomy_ms: u64) {
 
 #[test]
 fn an_isolated_node_keeps_its_epoch_and_the_units_that_have_an_autonomy() {
-    let (mut ledger, eastern, all) = ledger_with_autonomy();
-    let (node, epoch) = (NodeId(1), newest_epoch(&ledger, 1));
+    let (mut ledger, autonomous, ordinary) = ledger_with_autonomy();
+    let node = NodeId(1);
+    let epoch = newest_epoch(&ledger, 1);
     freeze_after_silence(&mut ledger, 1, LEASE_MS);
-    assert_eq!(allocation_state(&ledger, eastern), AllocationState::Live);
-    assert_eq!(allocation_state(&ledger, all), AllocationState::Frozen(FrozenLease::Ended));
+    assert_eq!(allocation_state(&ledger, autonomous), AllocationState::Live);
+    assert_eq!(allocation_state(&ledger, ordinary), AllocationState::Frozen(FrozenLease::Ended));
     assert!(has_event(&ledger, &EventKind::NodeIsolated { node, epoch, units: 4 }));
     let view = ledger.view(node);
     assert!(view.live && view.partial_freeze_version == ledger.version());
@@ -66,71 +76,78 @@ fn an_isolated_node_keeps_its_epoch_and_the_units_that_have_an_autonomy() {
         apply_action(&mut ledger, 1, draw(FIRST_POOL, 1)),
         ActionOutcome::Drawn { units: Units::ZERO }
     );
-    assert_eq!(apply_action(&mut ledger, 1, reclaim(1, &[(all, 1)])), isolated);
-    assert_eq!(apply_action(&mut ledger, 1, return_units(eastern, 1)), ActionOutcome::Done);
+    assert_eq!(apply_action(&mut ledger, 1, reclaim(1, &[(ordinary, 1)])), isolated);
+    assert_eq!(apply_action(&mut ledger, 1, return_units(autonomous, 1)), ActionOutcome::Done);
     apply_next_heartbeat(&mut ledger, 0);
     assert!(has_event(&ledger, &EventKind::NodeReconnected { node, epoch }));
-    assert_eq!(apply_action(&mut ledger, 1, reclaim(1, &[(all, 1)])), ActionOutcome::Done);
+    assert_eq!(apply_action(&mut ledger, 1, reclaim(1, &[(ordinary, 1)])), ActionOutcome::Done);
+    // A silence as long as the autonomy freezes the remaining units, and ends the lease.
     freeze_after_silence(&mut ledger, 1, AUTONOMY_MS);
-    assert_eq!(allocation_state(&ledger, eastern), AllocationState::Frozen(FrozenLease::Ended));
+    assert_eq!(allocation_state(&ledger, autonomous), AllocationState::Frozen(FrozenLease::Ended));
     assert!(!ledger.view(node).live);
 }
 
 #[test]
 fn units_of_an_isolated_node_are_withheld_and_other_lines_of_the_checkout_can_move() {
-    let (mut ledger, eastern, all) = ledger_with_autonomy();
+    let (mut ledger, autonomous, ordinary) = ledger_with_autonomy();
     freeze_after_silence(&mut ledger, 1, LEASE_MS);
-    let withheld = ActionOutcome::Withheld { allocations: vec![eastern] };
-    assert_eq!(apply_action(&mut ledger, 2, reclaim(1, &[(eastern, 1), (all, 1)])), withheld);
-    assert_eq!(apply_action(&mut ledger, 2, reclaim(1, &[(all, 1)])), ActionOutcome::Done);
+    // Node 2 tries to take over a checkout of node 1, which may still grant some of its units.
+    let withheld = ActionOutcome::Withheld { allocations: vec![autonomous] };
+    assert_eq!(
+        apply_action(&mut ledger, 2, reclaim(1, &[(autonomous, 1), (ordinary, 1)])),
+        withheld
+    );
+    assert_eq!(apply_action(&mut ledger, 2, reclaim(1, &[(ordinary, 1)])), ActionOutcome::Done);
 }
 
 /// A view contains the configured autonomy, and not the one that is written on the allocation.
 /// Otherwise a node could rely on the longer time after the ledger has shortened it.
 #[test]
-fn a_longer_promise_applies_at_once_and_a_shorter_one_once_the_node_knows_of_it() {
-    let (mut ledger, eastern, _) = ledger_with_autonomy();
+fn a_longer_autonomy_applies_at_once_and_a_shorter_one_once_the_node_knows_of_it() {
+    let (mut ledger, autonomous, _) = ledger_with_autonomy();
     set_autonomy(&mut ledger, 2 * AUTONOMY_MS);
-    let longer = ledger.clone();
+    let with_longer_autonomy = ledger.clone();
     freeze_after_silence(&mut ledger, 1, AUTONOMY_MS);
     assert_eq!(
-        allocation_state(&ledger, eastern),
+        allocation_state(&ledger, autonomous),
         AllocationState::Live,
         "node 1 may know the longer time"
     );
 
-    let mut ledger = longer;
-    let before = ledger.version();
+    let mut ledger = with_longer_autonomy;
+    let old_version = ledger.version();
     set_autonomy(&mut ledger, AUTONOMY_MS);
-    let view = ledger.view_since(NodeId(1), before);
+    let view = ledger.view_since(NodeId(1), old_version);
     assert!(
-        view.allocations.iter().any(|it| it.allocation == eastern && it.autonomy_ms == AUTONOMY_MS)
+        view.allocations
+            .iter()
+            .any(|held| held.allocation == autonomous && held.autonomy_ms == AUTONOMY_MS)
     );
-    let is_kept = |ledger: &Ledger| {
+    let survives_silence = |ledger: &Ledger| {
         let mut ledger = ledger.clone();
         freeze_after_silence(&mut ledger, 1, AUTONOMY_MS);
-        allocation_state(&ledger, eastern) == AllocationState::Live
+        allocation_state(&ledger, autonomous) == AllocationState::Live
     };
-    apply_next_heartbeat(&mut ledger, before);
-    assert!(is_kept(&ledger), "node 1 may still rely on the longer time");
-    let knows = ledger.version();
-    apply_next_heartbeat(&mut ledger, knows);
-    assert!(!is_kept(&ledger));
+    apply_next_heartbeat(&mut ledger, old_version);
+    assert!(survives_silence(&ledger), "node 1 may still rely on the longer time");
+    let view_version = ledger.version();
+    apply_next_heartbeat(&mut ledger, view_version);
+    assert!(!survives_silence(&ledger));
 }
 
 #[test]
 fn units_that_move_to_another_site_lose_their_autonomy() {
-    let (mut ledger, eastern, _) = ledger_with_autonomy();
-    assert_eq!(apply_action(&mut ledger, 1, hand_over(1, 2, &[(eastern, 2)])), ActionOutcome::Done);
+    let (mut ledger, autonomous, _) = ledger_with_autonomy();
+    assert_eq!(
+        apply_action(&mut ledger, 1, hand_over(1, 2, &[(autonomous, 2)])),
+        ActionOutcome::Done
+    );
     freeze_after_silence(&mut ledger, 2, LEASE_MS);
     assert!(!ledger.view(NodeId(2)).live);
 }
 
-fn apply_action(
-    ledger: &mut Ledger,
-    node: u64,
-    action: crate::ledger::command::AllocationAction,
-) -> ActionOutcome {
+/// Applies one action of a node, as an operation of its own.
+fn apply_action(ledger: &mut Ledger, node: u64, action: AllocationAction) -> ActionOutcome {
     let outcome = apply_next_operation(ledger, node, &[action]);
     let CommandOutcome::Operated(mut outcomes) = outcome else { panic!("{outcome:?}") };
     outcomes.remove(0)

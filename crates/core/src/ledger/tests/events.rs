@@ -1,4 +1,8 @@
-//! The event log: which events commands cause, and which events a full log deletes.
+//! Tests of the event log, the bounded audit log inside the ledger (the Raft state machine): which
+//! events commands cause, which time and operator they carry, and which events a full log evicts.
+//!
+//! Each test applies commands to a small ledger from `fixture`, and inspects `Ledger::events`.
+//! `as_order` wraps a command as an operator's order, with a name and a reason.
 
 use super::fixture::*;
 use crate::entitlement::LicenseSet;
@@ -25,19 +29,19 @@ fn events_name_the_operator_and_the_reason() {
 }
 
 #[test]
-fn events_of_the_founding_and_of_members_name_the_operator_too() {
+fn bootstrap_and_membership_events_name_the_operator_too() {
     let mut ledger = Ledger::default();
     apply_ok(&mut ledger, &as_order(Command::Bootstrap(test_bootstrap_config())));
     apply_ok(&mut ledger, &as_order(admit(1, "east")));
-    let (node, change) =
-        (NodeId(1), MemberChange::AddressChanged { at: "east-1:7400".parse().unwrap() });
+    let node = NodeId(1);
+    let change = MemberChange::AddressChanged { at: "east-1:7400".parse().unwrap() };
     apply_ok(&mut ledger, &as_order(Command::RecordMemberChange { node, change: change.clone() }));
     assert_eq!(ledger.events().count(), 3);
     assert!(ledger.events().all(|event| event.order == Some(order_by_anna())));
     assert!(has_event(&ledger, &EventKind::MemberChanged { node, change }));
 }
 
-/// `--moved` switches a safeguard off. People who look into a fault later must see that the flag
+/// `--moved` switches a safeguard off. Operators who investigate a fault must see that the flag
 /// was used. A repeated announcement of the same process counts once.
 #[test]
 fn each_start_on_a_moved_or_restored_directory_is_one_event() {
@@ -56,9 +60,13 @@ fn each_start_on_a_moved_or_restored_directory_is_one_event() {
         let announcement = Announcement { process, provenance, ..announcement("0.1.0") };
         apply_ok(&mut ledger, &Command::Announce { node, announcement });
     }
-    for (provenance, times) in [(Provenance::Moved, 2), (Provenance::Restored, 1)] {
-        let told = EventKind::DirectoryMovedOrRestored { node, provenance };
-        assert_eq!(ledger.events().filter(|it| it.kind == told).count(), times, "{provenance:?}");
+    for (provenance, count) in [(Provenance::Moved, 2), (Provenance::Restored, 1)] {
+        let expected = EventKind::DirectoryMovedOrRestored { node, provenance };
+        assert_eq!(
+            ledger.events().filter(|event| event.kind == expected).count(),
+            count,
+            "{provenance:?}"
+        );
     }
 }
 
@@ -71,9 +79,9 @@ fn a_node_announces_itself_and_a_new_version_is_an_event() {
         apply_ok(&mut ledger, &Command::Announce { node, announcement: announcement.clone() });
         assert_eq!(ledger.node(node).unwrap().announced, Some(announcement));
     }
-    for (build, times) in [("0.1.0", 1), ("0.2.0", 1)] {
+    for (build, count) in [("0.1.0", 1), ("0.2.0", 1)] {
         let changed = EventKind::BuildChanged { node, build: ShortText::from_text_lossy(build) };
-        assert_eq!(ledger.events().filter(|it| it.kind == changed).count(), times, "{build}");
+        assert_eq!(ledger.events().filter(|event| event.kind == changed).count(), count, "{build}");
     }
 }
 
@@ -94,42 +102,43 @@ fn a_skipped_command_leaves_an_event_and_changes_nothing_else() {
 #[test]
 fn the_event_log_announces_the_end_of_a_contract_a_month_a_week_and_a_day_before() {
     let mut ledger = two_node_ledger();
-    for (day, told) in [
+    for (day, warnings) in [
         ("2027-11-30", 0),
         ("2027-12-01", 1),
         ("2027-12-02", 1),
-        // The second event is due on 2027-12-24, but the ledger got no `Day` then.
+        // The second event is due on 2027-12-24, but the ledger got no `SetDay` then.
         ("2027-12-25", 2),
         ("2027-12-30", 3),
         ("2028-01-01", 3),
     ] {
         apply_ok(&mut ledger, &Command::SetDay { day: date(day) });
-        let is_told = |event: &&LedgerEvent| {
+        let is_contract_warning = |event: &&LedgerEvent| {
             matches!(event.kind, EventKind::SetEnds { term: ExpiryKind::Contract, .. })
         };
-        assert_eq!(ledger.events().filter(is_told).count(), told, "{day}");
+        assert_eq!(ledger.events().filter(is_contract_warning).count(), warnings, "{day}");
     }
 }
 
-/// A full log deletes events of the source with the most events. Once, a lease that ended and
-/// opened again and again pushed the event that says who removed a node out of the log.
+/// A full log evicts events of the source with the most events. Regression: a lease that kept
+/// ending and reopening evicted the event that said who had removed a node.
 #[test]
-fn a_lease_that_opens_again_and_again_evicts_only_its_own_events() {
+fn a_flapping_lease_evicts_only_its_own_events() {
     let mut ledger = bootstrapped_ledger(&[(1, "east"), (2, "east")], vec![]);
-    let other = EventKind::LeaseOpened {
+    let other_nodes_event = EventKind::LeaseOpened {
         node: NodeId(2),
         epoch: open_next_lease(&mut ledger, 2, 1),
         frozen: 0,
     };
-    let (node, change) = (NodeId(2), MemberChange::Promoted);
+    let node = NodeId(2);
+    let change = MemberChange::Promoted;
     let promote = Command::RecordMemberChange { node, change: change.clone() };
     apply_ok(&mut ledger, &promote);
-    let decided = EventKind::MemberChanged { node, change };
+    let promotion_event = EventKind::MemberChanged { node, change };
     for _ in 0..2 * EVENTS_MAX {
         open_next_lease(&mut ledger, 1, 1);
     }
     assert_eq!(ledger.events().count(), EVENTS_MAX);
-    assert!(has_event(&ledger, &decided) && has_event(&ledger, &other));
+    assert!(has_event(&ledger, &promotion_event) && has_event(&ledger, &other_nodes_event));
     let numbers: Vec<u64> = ledger.events().map(|event| event.number).collect();
     assert!(numbers.is_sorted(), "gaps in the numbers show which events are missing: {numbers:?}");
 
@@ -137,12 +146,12 @@ fn a_lease_that_opens_again_and_again_evicts_only_its_own_events() {
         apply_ok(&mut ledger, &promote);
     }
     assert_eq!(ledger.events().count(), EVENTS_MAX);
-    let decisions = ledger.events().filter(|event| event.kind == decided).count();
+    let promotions = ledger.events().filter(|event| event.kind == promotion_event).count();
     assert!(
-        decisions <= OPERATOR_EVENTS_MAX + 1,
+        promotions <= OPERATOR_EVENTS_MAX + 1,
         "operators' decisions leave room for other events"
     );
-    assert!(has_event(&ledger, &other));
+    assert!(has_event(&ledger, &other_nodes_event));
 }
 
 #[test]
@@ -154,13 +163,13 @@ fn the_first_events_of_a_cluster_get_the_time_of_its_first_heartbeat() {
     ledger.apply(&Command::Heartbeat { heartbeats: Vec::new(), wall_ms: 9_000, elapsed_ms: 0 });
     open_next_lease(&mut ledger, 1, 1);
     let times: Vec<i64> = ledger.events().map(|event| event.wall_ms).collect();
-    assert!(times[..times.len() - 1].iter().all(|at| *at == 5_000), "old events: {times:?}");
+    assert!(times[..times.len() - 1].iter().all(|time| *time == 5_000), "old events: {times:?}");
     assert_eq!(times.last(), Some(&9_000));
 }
 
 /// A site of one node goes down and up with the lease of that node.
 #[test]
-fn a_site_that_keeps_going_down_and_up_evicts_no_contract_warnings() {
+fn a_flapping_site_evicts_no_contract_warnings() {
     let sets = vec![
         production_set("all", &[("cpa", 4)]),
         backup_for("west", production_set("spare", &[("cpa", 3)])),
@@ -180,7 +189,8 @@ fn a_site_that_keeps_going_down_and_up_evicts_no_contract_warnings() {
     assert_eq!(ledger.events().filter(is_warning).count(), warnings);
 }
 
-/// Applies a heartbeat of node 1 at this time of day. `elapsed_ms` have passed by the leader's clock.
+/// Applies a heartbeat of node 1 at the wall time `wall_ms`. `elapsed_ms` have passed on the
+/// leader's monotonic clock.
 fn heartbeat_at(ledger: &mut Ledger, seq: u64, wall_ms: i64, elapsed_ms: u64) {
     let epoch = newest_epoch(ledger, 1);
     let heartbeats =
@@ -201,7 +211,8 @@ fn a_time_without_a_leader_is_an_event_with_the_time_at_which_it_began() {
     let mut ledger = two_nodes_at_level_2();
     heartbeat_at(&mut ledger, 1, 1_000_000, 1_000);
     heartbeat_at(&mut ledger, 2, 1_001_000, 1_000);
-    let told = |ledger: &Ledger| {
+    // Returns (start, duration) of each period without a leader that the log reports.
+    let leaderless_periods = |ledger: &Ledger| {
         let outages = ledger.events().filter_map(|event| {
             let EventKind::Leaderless { for_ms } = event.kind else { return None };
             Some((event.wall_ms, for_ms))
@@ -211,22 +222,22 @@ fn a_time_without_a_leader_is_an_event_with_the_time_at_which_it_began() {
     // An election is too short to end leases, and a clock that is set forward is no outage.
     heartbeat_at(&mut ledger, 3, 1_004_000, 3_000);
     heartbeat_at(&mut ledger, 4, 9_000_000, 1_000);
-    assert_eq!(told(&ledger), []);
+    assert_eq!(leaderless_periods(&ledger), []);
     heartbeat_at(&mut ledger, 5, 9_600_000, 60_000);
-    assert_eq!(told(&ledger), [(9_000_000, 600_000)]);
+    assert_eq!(leaderless_periods(&ledger), [(9_000_000, 600_000)]);
     // After a power cut, no process can measure the time.
     open_next_lease(&mut ledger, 1, 1);
     heartbeat_at(&mut ledger, 1, 9_700_000, 2_000);
-    assert_eq!(told(&ledger)[1..], [(9_600_000, 100_000)]);
-    // The new leader has restarted, but another node has sent heartbeats in vain. The leader's first
-    // entry has no heartbeats.
+    assert_eq!(leaderless_periods(&ledger)[1..], [(9_600_000, 100_000)]);
+    // The new leader has restarted, but another node has sent heartbeats in vain. The leader's
+    // first entry has no heartbeats.
     ledger.apply(&Command::Heartbeat {
         heartbeats: Vec::new(),
         wall_ms: 9_719_000,
         elapsed_ms: 1_000,
     });
     heartbeat_at(&mut ledger, 21, 9_720_000, 2_000);
-    assert_eq!(told(&ledger)[2..], [(9_700_000, 20_000)]);
+    assert_eq!(leaderless_periods(&ledger)[2..], [(9_700_000, 20_000)]);
 }
 
 #[test]
@@ -235,13 +246,13 @@ fn the_end_of_a_contract_is_no_event_if_another_set_replaces_its_units() {
         || LicenseSet { contract_end: date("2026-12-31"), ..production_set("all", &[("cpa", 10)]) };
     let new =
         || LicenseSet { starts: date("2027-01-01"), ..production_set("next", &[("cpa", 10)]) };
-    for (sets, times) in [(vec![old()], 1), (vec![old(), new()], 0)] {
+    for (sets, count) in [(vec![old()], 1), (vec![old(), new()], 0)] {
         let mut ledger = two_nodes_at_level_2();
         ledger.apply(&install(2, sets));
         apply_ok(&mut ledger, &Command::SetDay { day: date("2026-12-01") });
-        let is_told = |event: &&LedgerEvent| {
+        let is_contract_warning = |event: &&LedgerEvent| {
             matches!(event.kind, EventKind::SetEnds { term: ExpiryKind::Contract, .. })
         };
-        assert_eq!(ledger.events().filter(is_told).count(), times);
+        assert_eq!(ledger.events().filter(is_contract_warning).count(), count);
     }
 }

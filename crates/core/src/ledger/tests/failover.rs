@@ -1,4 +1,12 @@
-//! Outages of sites, the backup sets that become active for them, and operators' orders about both.
+//! Tests of site failover in the ledger (the Raft state machine): outages, the backup sets that
+//! become active for them, and operators' overrides of both.
+//!
+//! A *backup set* holds standby licenses. It goes from `Standby` to `Active` when a site that it
+//! covers is down, and through `Draining` back to `Standby` afterwards. A production set may have a
+//! *home*, the site that it is meant for. A *placement* is an operator's settings for one set.
+//!
+//! Most tests start from [`two_sites`]. `freeze` takes a node down by ending its lease,
+//! `open_next_lease` brings it back, and `advance_clock` lets time pass in the ledger.
 
 use super::fixture::*;
 use crate::entitlement::SetKind;
@@ -48,8 +56,8 @@ fn backup_set_state(ledger: &Ledger) -> SetState {
 
 /// The number of the site's outage, if one is in progress.
 fn outage_number(ledger: &Ledger, name: &str) -> Option<u64> {
-    let known = ledger.sites().find(|(known, _)| known.as_str() == name);
-    known.unwrap().1.outage.map(|outage| outage.number)
+    let (_, record) = ledger.sites().find(|(site, _)| site.as_str() == name).unwrap();
+    record.outage.map(|outage| outage.number)
 }
 
 /// How long a site must be healthy before its outage is over.
@@ -62,6 +70,7 @@ fn activation_delay_ms() -> u64 {
     Timings::default().activation_delay_ms()
 }
 
+/// The activations of backup sets. An episode lasts until the set is on standby again.
 fn episodes(ledger: &Ledger) -> Vec<ActivationEpisode> {
     ledger.episodes().cloned().collect()
 }
@@ -99,7 +108,7 @@ fn a_backup_set_is_active_during_a_long_outage_and_then_returns_to_standby() {
     assert_eq!(backup_set_state(&ledger), SetState::Standby, "node 1 may only be restarting");
     advance_clock(&mut ledger, 1);
     assert_eq!(backup_set_state(&ledger), SetState::Active);
-    let lent = draw_allocation(&mut ledger, 2, BACKUP_POOL, 2);
+    let allocation = draw_allocation(&mut ledger, 2, BACKUP_POOL, 2);
     open_next_lease(&mut ledger, 1, 2);
     advance_clock(&mut ledger, healthy_after_ms() - 1);
     assert_eq!(backup_set_state(&ledger), SetState::Active, "the site may go down again");
@@ -107,9 +116,9 @@ fn a_backup_set_is_active_during_a_long_outage_and_then_returns_to_standby() {
     assert_eq!(backup_set_state(&ledger), SetState::Draining);
     let may_draw = ledger.sets().check_draw(&ledger.pools()[&BACKUP_POOL].spec, &site("west"));
     assert_eq!(may_draw, Err(NotServedReason::Draining));
-    apply_next_operation(&mut ledger, 2, &[return_units(lent, 1)]);
+    apply_next_operation(&mut ledger, 2, &[return_units(allocation, 1)]);
     assert_eq!(backup_set_state(&ledger), SetState::Draining);
-    apply_next_operation(&mut ledger, 2, &[return_units(lent, 1)]);
+    apply_next_operation(&mut ledger, 2, &[return_units(allocation, 1)]);
     advance_clock(&mut ledger, 1_000);
     assert_eq!(backup_set_state(&ledger), SetState::Standby);
     let [episode] = &episodes(&ledger)[..] else { panic!("one episode") };
@@ -120,7 +129,8 @@ fn a_backup_set_is_active_during_a_long_outage_and_then_returns_to_standby() {
 
 /// Raises the ledger to the newest format level.
 fn raise_level(ledger: &mut Ledger) {
-    let (from, to) = (ledger.level(), SupportedLevels::THIS_BUILD.highest);
+    let from = ledger.level();
+    let to = SupportedLevels::THIS_BUILD.highest;
     for node in 1..=3 {
         apply_ok(ledger, &announce(node, to.0));
     }
@@ -178,8 +188,8 @@ fn a_backup_set_stays_active_until_the_site_has_its_own_units_back() {
     unfreeze_all(&mut ledger);
     let elsewhere = draw_allocation(&mut ledger, 2, FIRST_POOL, 1);
     open_next_lease(&mut ledger, 1, 2);
-    let terms = ledger.pools()[&FIRST_POOL].spec.clone();
-    assert_eq!(ledger.sets().check_draw(&terms, &site("west")), Err(NotServedReason::AwayFromHome));
+    let spec = ledger.pools()[&FIRST_POOL].spec.clone();
+    assert_eq!(ledger.sets().check_draw(&spec, &site("west")), Err(NotServedReason::AwayFromHome));
     advance_clock(&mut ledger, 2 * healthy_after_ms());
     assert_eq!(
         backup_set_state(&ledger),
@@ -264,24 +274,30 @@ fn a_drained_site_grants_nothing_new_and_its_backup_set_is_active_at_once() {
     let drain = Command::DrainSite { site: site("east"), for_ms: None };
     apply_ok(&mut ledger, &as_order(drain.clone()));
     assert_eq!(backup_set_state(&ledger), SetState::Active);
-    let all = ledger.pools()[&FIRST_POOL].spec.clone();
-    assert_eq!(ledger.sets().check_draw(&all, &site("east")), Err(NotServedReason::SiteDrained));
-    assert_eq!(ledger.sets().check_draw(&all, &site("west")), Ok(()));
+    let spec = ledger.pools()[&FIRST_POOL].spec.clone();
+    assert_eq!(ledger.sets().check_draw(&spec, &site("east")), Err(NotServedReason::SiteDrained));
+    assert_eq!(ledger.sets().check_draw(&spec, &site("west")), Ok(()));
     assert_eq!(
         ledger.apply(&drain),
         CommandOutcome::Refused(CommandRefusal::SiteDrained { site: site("east") })
     );
-    let last = Command::DrainSite { site: site("west"), for_ms: None };
+    let drain_last_site = Command::DrainSite { site: site("west"), for_ms: None };
     assert_eq!(
-        ledger.apply(&last),
+        ledger.apply(&drain_last_site),
         CommandOutcome::Refused(CommandRefusal::LastSite { site: site("west") })
     );
-    let newest = ledger.sites().next().unwrap().1.drain.as_ref().unwrap().operator_override.number;
+    // To resume a site, the command must name the drain that it ends.
+    let (_, east) = ledger.sites().next().unwrap();
+    let drain_number = east.drain.as_ref().unwrap().operator_override.number;
     let resume = |drain| Command::ResumeSite { site: site("east"), drain };
     let refused = CommandOutcome::Refused(CommandRefusal::SiteNotDrained { site: site("east") });
-    assert_eq!(ledger.apply(&resume(newest - 1)), refused, "the order is about an earlier drain");
-    apply_ok(&mut ledger, &resume(newest));
-    assert_eq!(ledger.sets().check_draw(&all, &site("east")), Ok(()));
+    assert_eq!(
+        ledger.apply(&resume(drain_number - 1)),
+        refused,
+        "the order is about an earlier drain"
+    );
+    apply_ok(&mut ledger, &resume(drain_number));
+    assert_eq!(ledger.sets().check_draw(&spec, &site("east")), Ok(()));
     advance_clock(&mut ledger, healthy_after_ms());
     assert_eq!(backup_set_state(&ledger), SetState::Standby);
 }
@@ -294,11 +310,11 @@ fn the_event_log_reports_an_override_each_day_while_it_is_in_force() {
     let begin_day = |ledger: &mut Ledger, wall_ms: i64, day: &str| {
         ledger.apply(&Command::Heartbeat { heartbeats: Vec::new(), wall_ms, elapsed_ms: 0 });
         apply_ok(ledger, &Command::SetDay { day: date(day) });
-        let told = ledger.events().filter_map(|event| {
+        let ages = ledger.events().filter_map(|event| {
             let EventKind::StillOverridden { days, .. } = event.kind else { return None };
             Some(days)
         });
-        told.collect::<Vec<_>>()
+        ages.collect::<Vec<_>>()
     };
     assert!(begin_day(&mut ledger, 5 * DAY_MS, "2026-12-01").is_empty());
     apply_ok(&mut ledger, &as_order(Command::DrainSite { site: site("east"), for_ms: None }));
@@ -311,33 +327,33 @@ fn the_event_log_reports_an_override_each_day_while_it_is_in_force() {
 fn a_drained_site_keeps_granting_while_every_other_site_is_down() {
     let mut ledger = two_sites();
     apply_ok(&mut ledger, &Command::DrainSite { site: site("east"), for_ms: Some(600_000) });
-    let all = ledger.pools()[&FIRST_POOL].spec.clone();
+    let spec = ledger.pools()[&FIRST_POOL].spec.clone();
     freeze(&mut ledger, 2);
     freeze(&mut ledger, 3);
-    assert_eq!(ledger.sets().check_draw(&all, &site("east")), Ok(()), "no other site is up");
+    assert_eq!(ledger.sets().check_draw(&spec, &site("east")), Ok(()), "no other site is up");
     open_next_lease(&mut ledger, 2, 2);
-    assert_eq!(ledger.sets().check_draw(&all, &site("east")), Ok(()), "west may go down again");
+    assert_eq!(ledger.sets().check_draw(&spec, &site("east")), Ok(()), "west may go down again");
     advance_clock(&mut ledger, healthy_after_ms());
     // Node 1 is not fenced. The command only makes the ledger update its sites.
     ledger.apply(&Command::Unfence { node: NodeId(1) });
-    assert_eq!(ledger.sets().check_draw(&all, &site("east")), Err(NotServedReason::SiteDrained));
+    assert_eq!(ledger.sets().check_draw(&spec, &site("east")), Err(NotServedReason::SiteDrained));
     advance_clock(&mut ledger, 600_000 - healthy_after_ms());
-    assert_eq!(ledger.sets().check_draw(&all, &site("east")), Ok(()), "the drain has ended");
+    assert_eq!(ledger.sets().check_draw(&spec, &site("east")), Ok(()), "the drain has ended");
 }
 
 #[test]
 fn other_sites_may_draw_from_a_set_while_its_home_is_down() {
     let sets = vec![with_home("east", production_set("eastern", &[("cpa", 4)]))];
     let mut ledger = bootstrapped_ledger(&[(1, "east"), (2, "west")], sets);
-    let terms = ledger.pools()[&FIRST_POOL].spec.clone();
-    let in_west = |ledger: &Ledger| ledger.sets().check_draw(&terms, &site("west"));
-    assert_eq!(in_west(&ledger), Ok(()), "the home was never up");
+    let spec = ledger.pools()[&FIRST_POOL].spec.clone();
+    let may_draw_in_west = |ledger: &Ledger| ledger.sets().check_draw(&spec, &site("west"));
+    assert_eq!(may_draw_in_west(&ledger), Ok(()), "the home was never up");
     open_next_lease(&mut ledger, 1, 1);
-    assert_eq!(in_west(&ledger), Err(NotServedReason::AwayFromHome));
+    assert_eq!(may_draw_in_west(&ledger), Err(NotServedReason::AwayFromHome));
     let before = ledger.catalog_version();
     freeze(&mut ledger, 1);
-    assert_eq!(in_west(&ledger), Ok(()));
-    assert!(ledger.catalog_version() > before, "desks get a new catalog");
+    assert_eq!(may_draw_in_west(&ledger), Ok(()));
+    assert!(ledger.catalog_version() > before, "grantors get a new catalog");
 }
 
 #[test]
@@ -441,8 +457,8 @@ fn the_placement_of_a_production_set_stays_in_force_under_the_next_entitlement()
     let sets = || vec![with_home("east", production_set("eastern", &[("cpa", 4)]))];
     let mut ledger = bootstrapped_ledger(&[(1, "east"), (2, "west")], sets());
     open_all_leases(&mut ledger, 2);
-    let terms = ledger.pools()[&FIRST_POOL].spec.clone();
-    let may_draw_in_west = |ledger: &Ledger| ledger.sets().check_draw(&terms, &site("west"));
+    let spec = ledger.pools()[&FIRST_POOL].spec.clone();
+    let may_draw_in_west = |ledger: &Ledger| ledger.sets().check_draw(&spec, &site("west"));
     let eastern: SetName = "eastern".parse().unwrap();
     let away = |away| Placement { away: Some(away), ..Placement::default() };
     let rows = [
@@ -468,7 +484,7 @@ fn the_placement_of_a_production_set_stays_in_force_under_the_next_entitlement()
 }
 
 #[test]
-fn other_sites_leave_the_kept_units_to_the_home() {
+fn other_sites_cannot_draw_the_units_that_are_reserved_for_the_home() {
     let mut ledger = bootstrapped_ledger(
         &[(1, "east"), (2, "west")],
         vec![with_home("east", production_set("eastern", &[("cpa", 10)]))],
@@ -478,11 +494,19 @@ fn other_sites_leave_the_kept_units_to_the_home() {
         Placement { away: Some(AwayPolicy::Idle), keep: Some(6), ..Placement::default() };
     apply_placement(&mut ledger, &"eastern".parse().unwrap(), placement);
     draw_allocation(&mut ledger, 1, FIRST_POOL, 4);
-    let lent = draw_allocation(&mut ledger, 2, FIRST_POOL, 9);
-    assert_eq!(allocation_units(&ledger, lent), Some(4), "of 10 units, 6 are kept for the home");
+    let allocation = draw_allocation(&mut ledger, 2, FIRST_POOL, 9);
+    assert_eq!(
+        allocation_units(&ledger, allocation),
+        Some(4),
+        "of 10 units, 6 are kept for the home"
+    );
     freeze(&mut ledger, 1);
     draw_allocation(&mut ledger, 2, FIRST_POOL, 9);
-    assert_eq!(allocation_units(&ledger, lent), Some(6), "nothing is kept for a home that is down");
+    assert_eq!(
+        allocation_units(&ledger, allocation),
+        Some(6),
+        "nothing is kept for a home that is down"
+    );
 }
 
 /// Operators may have chosen a home while the set was a production set. As a backup set, it must
@@ -500,7 +524,7 @@ fn the_home_that_operators_chose_is_ignored_once_the_set_is_a_backup_set() {
 }
 
 #[test]
-fn only_operators_take_the_manual_steps_of_a_backup_set() {
+fn in_manual_mode_only_operators_activate_or_stand_down_a_backup_set() {
     let manual = Some(FailoverMode::Manual);
     let mut ledger = two_sites();
     apply_placement(
@@ -525,66 +549,66 @@ fn only_operators_take_the_manual_steps_of_a_backup_set() {
 #[test]
 fn each_wrong_placement_is_refused_with_its_reason() {
     let mut ledger = two_sites();
-    let none = Placement::default;
-    let of_other =
+    let unset = Placement::default;
+    let only_for_kind =
         |field: &str, kind| PlacementError::WrongSetKind { field: field.to_owned(), kind };
     let all: SetName = "all".parse().unwrap();
     let west = || site("west");
     let rows = [
         (
             &all,
-            Placement { covers: Some(vec![west()]), ..none() },
-            of_other("covers", SetKind::Backup),
+            Placement { covers: Some(vec![west()]), ..unset() },
+            only_for_kind("covers", SetKind::Backup),
         ),
         (
             &backup_set_name(),
-            Placement { away: Some(AwayPolicy::Idle), ..none() },
-            of_other("away", SetKind::Production),
+            Placement { away: Some(AwayPolicy::Idle), ..unset() },
+            only_for_kind("away", SetKind::Production),
         ),
         (
             &backup_set_name(),
-            Placement { covers: Some(vec![]), ..none() },
+            Placement { covers: Some(vec![]), ..unset() },
             PlacementError::CoversNone,
         ),
         (
             &backup_set_name(),
-            Placement { covers: Some(vec![site("east"); 257]), ..none() },
+            Placement { covers: Some(vec![site("east"); 257]), ..unset() },
             PlacementError::TooManySites { sites: 257, most: 256 },
         ),
         (
             &backup_set_name(),
-            Placement { serves_sites: Some(vec![west(); 257]), ..none() },
+            Placement { serves_sites: Some(vec![west(); 257]), ..unset() },
             PlacementError::TooManySites { sites: 257, most: 256 },
         ),
         (
             &backup_set_name(),
-            Placement { serves_sites: Some(vec![site("east")]), ..none() },
+            Placement { serves_sites: Some(vec![site("east")]), ..unset() },
             PlacementError::ServesNobody,
         ),
         (
             &backup_set_name(),
-            Placement { covers: Some(vec![west()]), ..none() },
+            Placement { covers: Some(vec![west()]), ..unset() },
             PlacementError::CoversMore { site: west() },
         ),
         (
             &backup_set_name(),
-            Placement { activate_after_ms: Some(86_400_001), ..none() },
+            Placement { activate_after_ms: Some(86_400_001), ..unset() },
             PlacementError::ActivationDelayTooLong { ms: 86_400_001 },
         ),
         (
             &all,
-            Placement { autonomy_ms: Some(60_000), ..none() },
+            Placement { autonomy_ms: Some(60_000), ..unset() },
             PlacementError::AutonomyWithoutHome,
         ),
         (
             &all,
-            Placement { home: Some(HomeSetting::At(west())), autonomy_ms: Some(10_000), ..none() },
+            Placement { home: Some(HomeSetting::At(west())), autonomy_ms: Some(10_000), ..unset() },
             PlacementError::AutonomyOutOfRange { ms: 10_000, lease_ms: 10_000 },
         ),
-        (&all, Placement { keep: Some(1), ..none() }, PlacementError::KeepWithoutIdle),
+        (&all, Placement { keep: Some(1), ..unset() }, PlacementError::KeepWithoutIdle),
         (
             &all,
-            Placement { away: Some(AwayPolicy::Idle), keep: Some(5), ..none() },
+            Placement { away: Some(AwayPolicy::Idle), keep: Some(5), ..unset() },
             PlacementError::KeepsMore { keep: 5, entitled: 4 },
         ),
     ];

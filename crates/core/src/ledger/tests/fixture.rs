@@ -1,5 +1,12 @@
-//! Small clusters, and short functions for the commands to them. The grantor's and the allocator's tests
-//! use them, too.
+//! Test fixtures for the ledger, the Raft state machine that records which node holds which license
+//! units. The tests of other modules in this crate use them, too.
+//!
+//! Functions without a `Ledger` parameter build a value, such as a license set, a command or a
+//! small cluster. Those that take `&mut Ledger` apply commands. Nodes, processes and checkouts are
+//! given as small numbers.
+//!
+//! A *pool* is one feature of one license set. A node *draws* units from the pool's *reserve* into
+//! an *allocation*. When the node's lease (its *epoch*) ends, its allocations *freeze*.
 
 use crate::entitlement::{Date, Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey};
 use crate::id::{
@@ -66,10 +73,12 @@ pub(crate) fn production_set(name: &str, features: &[(&str, u64)]) -> LicenseSet
     }
 }
 
+/// Makes `site` the set's home: the site that its units are meant for.
 pub(crate) fn with_home(site: &str, set: LicenseSet) -> LicenseSet {
     LicenseSet { home: Some(site.parse().unwrap()), ..set }
 }
 
+/// Makes the set a backup set, which is on standby until the site `covers` is down.
 pub(crate) fn backup_for(covers: &str, set: LicenseSet) -> LicenseSet {
     LicenseSet { kind: SetKind::Backup, covers: vec![covers.parse().unwrap()], ..set }
 }
@@ -86,13 +95,13 @@ pub(crate) fn entitlement(serial: u64, sets: Vec<LicenseSet>) -> Entitlement {
     }
 }
 
+/// The command that installs a vendor-signed entitlement with these sets.
 pub(crate) fn install(serial: u64, sets: Vec<LicenseSet>) -> Command {
     Command::install_entitlement(entitlement(serial, sets).sign(&vendor_key()))
 }
 
 pub(crate) fn admit(node: u64, site: &str) -> Command {
-    let (node, name) = (NodeId(node), node_name(node));
-    Command::Admit { node, site: site.parse().unwrap(), name }
+    Command::Admit { node: NodeId(node), site: site.parse().unwrap(), name: node_name(node) }
 }
 
 fn node_name(node: u64) -> NodeName {
@@ -128,7 +137,7 @@ pub(crate) fn remove(node: NodeId) -> Command {
     Command::Remove { node }
 }
 
-/// The command as an order of the operator [`order_by_anna`].
+/// Wraps the command as an operator's order, with the name and reason of [`order_by_anna`].
 pub(crate) fn as_order(command: Command) -> Command {
     Command::Ordered { order: order_by_anna(), command: Box::new(command) }
 }
@@ -140,11 +149,11 @@ pub(crate) fn order_by_anna() -> OperatorOrder {
     }
 }
 
-/// Process number `by` asks for a lease of the node. `after` is the newest epoch that it knows of.
-pub(crate) fn open(node: u64, by: u8, after: Epoch) -> Command {
+/// A process of the node requests a lease. `after` is the newest epoch that it knows of.
+pub(crate) fn open(node: u64, process_number: u8, after: Epoch) -> Command {
     Command::OpenLease {
         node: NodeId(node),
-        process: process(by),
+        process: process(process_number),
         after,
         dead_processes: Vec::new(),
         takeover_seq: None,
@@ -167,14 +176,15 @@ pub(crate) fn heartbeat(node: u64, epoch: Epoch, seq: u64) -> Command {
 
 /// Advances the ledger's clock by `ms`, in heartbeat entries of a second at most.
 pub(crate) fn advance_clock(ledger: &mut Ledger, ms: u64) {
-    let mut left_ms = ms;
-    while left_ms > 0 {
-        let elapsed_ms = left_ms.min(1_000);
-        left_ms -= elapsed_ms;
+    let mut remaining_ms = ms;
+    while remaining_ms > 0 {
+        let elapsed_ms = remaining_ms.min(1_000);
+        remaining_ms -= elapsed_ms;
         ledger.apply(&Command::Heartbeat { heartbeats: Vec::new(), wall_ms: 1_000, elapsed_ms });
     }
 }
 
+/// A node's request number `operation` to change its allocations.
 pub(crate) fn operate(
     node: u64,
     epoch: Epoch,
@@ -192,10 +202,13 @@ pub(crate) fn return_units(allocation: AllocationId, units: u64) -> AllocationAc
     AllocationAction::Return { allocation, units: unit_count(units) }
 }
 
+/// Takes over checkout number `counter` from a node whose lease has ended. `lines` has the units
+/// that the checkout uses in each allocation.
 pub(crate) fn reclaim(counter: u64, lines: &[(AllocationId, u64)]) -> AllocationAction {
     AllocationAction::Reclaim { checkout: checkout(counter), lines: allocation_lines(lines) }
 }
 
+/// Moves checkout number `counter`, with the units in `lines`, to node `to`.
 pub(crate) fn hand_over(counter: u64, to: u64, lines: &[(AllocationId, u64)]) -> AllocationAction {
     AllocationAction::HandOver {
         checkout: checkout(counter),
@@ -204,10 +217,12 @@ pub(crate) fn hand_over(counter: u64, to: u64, lines: &[(AllocationId, u64)]) ->
     }
 }
 
+/// Adds the allocations that came with a moved checkout to those that the node has drawn itself.
 pub(crate) fn merge(counter: u64, allocations: &[AllocationId]) -> AllocationAction {
     AllocationAction::Merge { checkout: checkout(counter), allocations: allocations.to_vec() }
 }
 
+/// Deletes the node's forwarding records, which say where the checkout has moved.
 pub(crate) fn forget(counter: u64) -> AllocationAction {
     AllocationAction::Forget { checkouts: vec![checkout(counter)] }
 }
@@ -222,7 +237,7 @@ fn allocation_lines(lines: &[(AllocationId, u64)]) -> Vec<AllocationLine> {
         .collect()
 }
 
-/// A founded cluster with these nodes, as (number, site), and these sets.
+/// The ledger of a bootstrapped cluster with these nodes, as (number, site), and these sets.
 pub(crate) fn bootstrapped_ledger(nodes: &[(u64, &str)], sets: Vec<LicenseSet>) -> Ledger {
     let mut ledger = Ledger::default();
     apply_ok(&mut ledger, &Command::Bootstrap(test_bootstrap_config()));
@@ -240,10 +255,10 @@ pub(crate) fn apply_ok(ledger: &mut Ledger, command: &Command) {
     assert_eq!(ledger.apply(command), CommandOutcome::Done, "{command:?}");
 }
 
-/// Opens the node's next epoch by process number `by`.
-pub(crate) fn open_next_lease(ledger: &mut Ledger, node: u64, by: u8) -> Epoch {
+/// Opens a new lease for the given process of the node, and returns its epoch.
+pub(crate) fn open_next_lease(ledger: &mut Ledger, node: u64, process_number: u8) -> Epoch {
     let after = newest_epoch(ledger, node);
-    let outcome = ledger.apply(&open(node, by, after));
+    let outcome = ledger.apply(&open(node, process_number, after));
     let CommandOutcome::Opened { epoch } = outcome else { panic!("node {node}: {outcome:?}") };
     epoch
 }
@@ -275,7 +290,7 @@ pub(crate) fn draw_allocation(
     held.expect("units were drawn").allocation
 }
 
-/// Ends the node's lease, as if the node had been silent for longer than any promise lasts.
+/// Ends the node's lease, as if the node had been silent for longer than any lease or autonomy.
 pub(crate) fn freeze(ledger: &mut Ledger, node: u64) {
     freeze_after_silence(ledger, node, u64::MAX);
 }
@@ -284,15 +299,16 @@ pub(crate) fn freeze(ledger: &mut Ledger, node: u64) {
 pub(crate) fn freeze_after_silence(ledger: &mut Ledger, node: u64, silent_ms: u64) {
     let node = NodeId(node);
     let lease = ledger.node(node).unwrap().lease.clone().expect("a lease to end");
-    let (epoch, seq) = (lease.epoch, lease.seq);
-    apply_ok(ledger, &Command::Freeze { node, epoch, seq, silent_ms });
+    apply_ok(ledger, &Command::Freeze { node, epoch: lease.epoch, seq: lease.seq, silent_ms });
 }
 
 /// Returns all frozen units to the reserve, except for those whose lease may still run.
 pub(crate) fn unfreeze_all(ledger: &mut Ledger) {
-    let is_frozen = |state| state != AllocationState::Live;
-    let frozen = ledger.allocations().filter(|(_, it)| is_frozen(it.state)).map(|(id, _)| *id);
-    let allocations = frozen.collect();
+    let allocations = ledger
+        .allocations()
+        .filter(|(_, allocation)| allocation.state != AllocationState::Live)
+        .map(|(id, _)| *id)
+        .collect();
     apply_ok(ledger, &Command::Unfreeze { allocations });
 }
 

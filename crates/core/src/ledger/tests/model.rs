@@ -1,9 +1,15 @@
-//! Applies random commands, with late duplicates among them, to the ledger and to a naive model of
-//! which node holds which units. Both must agree after each command.
+//! Model-based test of the ledger, the Raft state machine that records which node holds which
+//! license units. It applies random commands, with late duplicates among them, to the ledger and to
+//! a naive reference model ([`LedgerModel`]). Both must agree after each command.
 //!
-//! The model consists of plain maps, and has no reserve: all units that are not allocated are free.
-//! So a reserve that equals the free units proves conservation. From the ledger, the model takes
-//! only which commands were accepted, how many units are entitled, and which sites may draw them.
+//! The ledger tracks each pool's free units in a counter, the *reserve*. The model consists of
+//! plain maps and has no reserve: all units that are not allocated are free. So if the two numbers
+//! are equal, no unit was created or lost. From the ledger, the model takes only which commands
+//! were accepted, how many units are entitled, and which sites may draw them.
+//!
+//! An *allocation* is the units of one pool that one node holds. It *freezes* when the node's lease
+//! ends. A checkout that moves to another node takes its units along, into an allocation that is
+//! *bound* to it, and leaves a *forwarding record* behind.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,10 +26,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_sequence_of_commands_breaks_the_ledger(steps in prop::collection::vec(any_step(), 1..80)) {
-        let mut run = ModelCheck::new();
+    fn no_sequence_of_commands_breaks_the_ledger(
+        steps in prop::collection::vec(any_step(), 1..80),
+    ) {
+        let mut check = ModelCheck::new();
         for step in steps {
-            run.run_step(&step);
+            check.run_step(&step);
         }
     }
 }
@@ -31,8 +39,8 @@ proptest! {
 const NODES: u64 = 4;
 const POOLS: u32 = 3;
 
-/// A random command. [`ModelCheck::build_command`] completes it from the state of the ledger. There, an index
-/// selects an allocation.
+/// A random command. [`ModelCheck::build_command`] completes it from the state of the ledger.
+/// Allocations are given as indexes, which [`ModelCheck::pick_allocation`] resolves.
 #[derive(Clone, Debug)]
 enum CommandStep {
     Open {
@@ -40,10 +48,12 @@ enum CommandStep {
         process: u8,
         is_stale: bool,
         dead_process: Option<u8>,
-        contest: bool,
+        /// Whether the leader reports the lease's holder as silent, which permits a takeover.
+        is_takeover: bool,
     },
     Heartbeat {
         node: u64,
+        /// How far the sequence number is ahead of the ledger's.
         ahead: u64,
     },
     Operate {
@@ -53,6 +63,7 @@ enum CommandStep {
     },
     Freeze {
         node: u64,
+        /// How far the sequence number is behind the ledger's.
         behind: u64,
     },
     Close {
@@ -111,7 +122,7 @@ enum ActionStep {
     Forget {
         checkout: u64,
     },
-    /// Merges up to `most` allocations that are bound to the checkout, and perhaps any `other` one.
+    /// Merges up to `max` allocations that are bound to the checkout, and perhaps any `other` one.
     Merge {
         checkout: u64,
         max: usize,
@@ -126,28 +137,28 @@ fn any_step() -> impl Strategy<Value = CommandStep> {
             (node.clone(), 1..=2_u8, prop::bool::weighted(0.2)),
             (prop::option::of(1..=2_u8), any::<bool>()),
         )
-            .prop_map(|((node, process, is_stale), (gone, contest))| CommandStep::Open {
-                node,
-                process,
-                is_stale,
-                dead_process: gone,
-                contest,
+            .prop_map(|((node, process, is_stale), (dead_process, is_takeover))| {
+                CommandStep::Open { node, process, is_stale, dead_process, is_takeover }
             }),
-        2 => (node.clone(), 0..3_u64).prop_map(|(node, ahead)| CommandStep::Heartbeat { node, ahead }),
+        2 => (node.clone(), 0..3_u64)
+            .prop_map(|(node, ahead)| CommandStep::Heartbeat { node, ahead }),
         12 => (node.clone(), prop::collection::vec(any_action(), 1..4), prop::bool::weighted(0.1))
             .prop_map(|(node, actions, is_stale)| CommandStep::Operate { node, actions, is_stale }),
-        2 => (node.clone(), 0..2_u64).prop_map(|(node, behind)| CommandStep::Freeze { node, behind }),
+        2 => (node.clone(), 0..2_u64)
+            .prop_map(|(node, behind)| CommandStep::Freeze { node, behind }),
         1 => (node.clone(), prop::collection::vec((0..4_usize, 0..4_u64), 0..3))
             .prop_map(|(node, used)| CommandStep::Close { node, used }),
         1 => (node.clone(), any::<bool>())
             .prop_map(|(node, powered_off)| CommandStep::Fence { node, powered_off }),
         2 => node.clone().prop_map(|node| CommandStep::Unfence { node }),
-        2 => (0..8_usize, 1..4_usize).prop_map(|(from, most)| CommandStep::Unfreeze { from, max: most }),
-        2 => (0..8_usize, 1..4_usize).prop_map(|(from, most)| CommandStep::ConfirmLeaseEnd { from, max: most }),
+        2 => (0..8_usize, 1..4_usize).prop_map(|(from, max)| CommandStep::Unfreeze { from, max }),
+        2 => (0..8_usize, 1..4_usize)
+            .prop_map(|(from, max)| CommandStep::ConfirmLeaseEnd { from, max }),
         1 => node.prop_map(|node| CommandStep::Remove { node: node.max(NODES - 1) }),
         1 => prop::array::uniform3(1..30_u64).prop_map(|units| CommandStep::Entitle { units }),
         1 => (2026..=2028_u16).prop_map(|year| CommandStep::Day { year }),
-        4 => any::<prop::sample::Index>().prop_map(|index| CommandStep::Repeat { index: index.index(80) }),
+        4 => any::<prop::sample::Index>()
+            .prop_map(|index| CommandStep::Repeat { index: index.index(80) }),
     ]
 }
 
@@ -163,13 +174,15 @@ fn any_action() -> impl Strategy<Value = ActionStep> {
             .prop_map(|(checkout, to, lines)| ActionStep::HandOver { checkout, to, lines }),
         2 => (1..4_u64).prop_map(|checkout| ActionStep::Forget { checkout }),
         3 => (1..4_u64, 1..4_usize, prop::option::weighted(0.1, 0..12_usize))
-            .prop_map(|(checkout, most, other)| ActionStep::Merge { checkout, max: most, other }),
+            .prop_map(|(checkout, max, other)| ActionStep::Merge { checkout, max, other }),
     ]
 }
 
+/// Runs the ledger and the model side by side.
 struct ModelCheck {
     ledger: Ledger,
     model: LedgerModel,
+    /// The serial number of the last entitlement that was generated.
     serial: u64,
     /// Accepted commands that change nothing if they are repeated.
     repeatable: Vec<Command>,
@@ -186,8 +199,9 @@ impl ModelCheck {
     /// Applies one step to the ledger and the model, and compares them.
     fn run_step(&mut self, step: &CommandStep) {
         if let CommandStep::Repeat { index } = step {
-            if let Some(late) = self.repeatable.get(index % self.repeatable.len().max(1)).cloned() {
-                self.assert_repeat_changes_nothing(&late);
+            let index = index % self.repeatable.len().max(1);
+            if let Some(duplicate) = self.repeatable.get(index).cloned() {
+                self.assert_repeat_changes_nothing(&duplicate);
             }
             return;
         }
@@ -205,15 +219,15 @@ impl ModelCheck {
             );
             return;
         }
-        // A late `Day` sets the ledger's day back, until the leader reports the day again.
+        // A late `SetDay` sets the ledger's day back, until the leader reports the day again.
         if !matches!(command, Command::SetDay { .. }) {
             self.assert_repeat_changes_nothing(&command);
             if let Command::OpenLease { .. } | Command::Operate { .. } = command {
                 assert_eq!(self.ledger.apply(&command), outcome, "a repeat gets the same answer");
             }
             // If no lease was opened because another process has one, a later repeat may open one.
-            let is_held_off = matches!(outcome, CommandOutcome::LeaseHeld { .. });
-            if self.is_repeatable(&command) && !is_held_off {
+            let is_lease_held = matches!(outcome, CommandOutcome::LeaseHeld { .. });
+            if self.is_repeatable(&command) && !is_lease_held {
                 self.repeatable.push(command);
             }
         }
@@ -225,8 +239,8 @@ impl ModelCheck {
         if matches!(command, Command::Fence { .. } | Command::Unfence { .. }) {
             return false;
         }
-        // If an allocation could not unfreeze yet, a later repeat may unfreeze it. Leaders never propose
-        // such a command.
+        // If an allocation could not unfreeze yet, a later repeat may unfreeze it. Leaders never
+        // propose such a command.
         let Command::Unfreeze { allocations } = command else { return true };
         allocations.iter().all(|id| self.ledger.allocation(*id).is_none())
     }
@@ -239,18 +253,16 @@ impl ModelCheck {
 
     fn build_command(&mut self, step: &CommandStep) -> Command {
         match step.clone() {
-            CommandStep::Open { node, process: by, is_stale, dead_process: gone, contest } => {
+            CommandStep::Open { node, process: number, is_stale, dead_process, is_takeover } => {
                 let newest = newest_epoch(&self.ledger, node);
                 let after = if is_stale { Epoch(newest.0.saturating_sub(1)) } else { newest };
-                let (process, gone) = (process(by), gone.map(process).into_iter().collect());
-                let lease = self.ledger.node(NodeId(node)).and_then(|it| it.lease.as_ref());
-                let contest = lease.filter(|_| contest).map(|lease| lease.seq);
+                let lease = self.ledger.node(NodeId(node)).and_then(|record| record.lease.as_ref());
                 Command::OpenLease {
                     node: NodeId(node),
-                    process,
+                    process: process(number),
                     after,
-                    dead_processes: gone,
-                    takeover_seq: contest,
+                    dead_processes: dead_process.map(process).into_iter().collect(),
+                    takeover_seq: if is_takeover { lease.map(|lease| lease.seq) } else { None },
                 }
             }
             CommandStep::Heartbeat { node, ahead } => {
@@ -260,7 +272,8 @@ impl ModelCheck {
             CommandStep::Operate { node, actions, is_stale } => {
                 let view = self.ledger.view(NodeId(node));
                 let number = if is_stale { view.operation + 2 } else { view.operation + 1 };
-                let actions: Vec<_> = actions.iter().map(|it| self.build_action(it)).collect();
+                let actions: Vec<_> =
+                    actions.iter().map(|action| self.build_action(action)).collect();
                 operate(node, view.newest_epoch, number, &actions)
             }
             CommandStep::Freeze { node, behind } => {
@@ -285,11 +298,11 @@ impl ModelCheck {
                 Command::Fence { node: NodeId(node), epoch, powered_off }
             }
             CommandStep::Unfence { node } => Command::Unfence { node: NodeId(node) },
-            CommandStep::Unfreeze { from, max: most } => {
-                Command::Unfreeze { allocations: self.pick_frozen(from, most) }
+            CommandStep::Unfreeze { from, max } => {
+                Command::Unfreeze { allocations: self.pick_frozen(from, max) }
             }
-            CommandStep::ConfirmLeaseEnd { from, max: most } => {
-                Command::ConfirmLeaseEnd { allocations: self.pick_frozen(from, most) }
+            CommandStep::ConfirmLeaseEnd { from, max } => {
+                Command::ConfirmLeaseEnd { allocations: self.pick_frozen(from, max) }
             }
             CommandStep::Remove { node } => remove(NodeId(node)),
             CommandStep::Entitle { units } => {
@@ -297,18 +310,19 @@ impl ModelCheck {
                 install(self.serial, sets(units))
             }
             CommandStep::Day { year } => Command::SetDay { day: date(&format!("{year}-06-01")) },
-            CommandStep::Repeat { .. } => unreachable!("`take` handles repeats itself"),
+            CommandStep::Repeat { .. } => unreachable!("`run_step` handles repeats itself"),
         }
     }
 
-    /// Up to `most` frozen allocations, without the first `from` ones.
-    fn pick_frozen(&self, from: usize, most: usize) -> Vec<AllocationId> {
-        let frozen = self.ledger.allocations().filter(|(_, it)| is_frozen(it.state));
-        frozen.map(|(id, _)| *id).skip(from).take(most).collect()
+    /// Up to `max` frozen allocations, after skipping the first `from`.
+    fn pick_frozen(&self, from: usize, max: usize) -> Vec<AllocationId> {
+        let frozen =
+            self.ledger.allocations().filter(|(_, allocation)| is_frozen(allocation.state));
+        frozen.map(|(id, _)| *id).skip(from).take(max).collect()
     }
 
     fn build_action(&self, step: &ActionStep) -> AllocationAction {
-        let lines = |lines: &[(usize, u64)]| -> Vec<(AllocationId, u64)> {
+        let resolve = |lines: &[(usize, u64)]| -> Vec<(AllocationId, u64)> {
             lines.iter().map(|(index, units)| (self.pick_allocation(*index), *units)).collect()
         };
         match step {
@@ -316,27 +330,27 @@ impl ModelCheck {
             ActionStep::Return { allocation, units } => {
                 return_units(self.pick_allocation(*allocation), *units)
             }
-            ActionStep::Reclaim { checkout, lines: of } => reclaim(*checkout, &lines(of)),
-            ActionStep::HandOver { checkout, to, lines: of } => {
-                hand_over(*checkout, *to, &lines(of))
+            ActionStep::Reclaim { checkout, lines } => reclaim(*checkout, &resolve(lines)),
+            ActionStep::HandOver { checkout, to, lines } => {
+                hand_over(*checkout, *to, &resolve(lines))
             }
             ActionStep::Forget { checkout } => forget(*checkout),
-            ActionStep::Merge { checkout: counter, max: most, other } => {
-                let is_its =
-                    |it: &ModelAllocation| it.bound.is_some_and(|(it, _)| it == checkout(*counter));
-                let bound =
-                    self.model.allocations.iter().filter(|(_, it)| is_its(it) && it.units > 0);
-                let bound = bound.map(|(id, _)| *id).take(*most);
-                let bound: Vec<_> = bound.chain(other.map(|it| self.pick_allocation(it))).collect();
-                merge(*counter, &bound)
+            ActionStep::Merge { checkout: counter, max, other } => {
+                let bound = self.model.allocations.iter().filter(|(_, allocation)| {
+                    allocation.bound.is_some_and(|(owner, _)| owner == checkout(*counter))
+                        && allocation.units > 0
+                });
+                let mut ids: Vec<_> = bound.map(|(id, _)| *id).take(*max).collect();
+                ids.extend(other.map(|index| self.pick_allocation(index)));
+                merge(*counter, &ids)
             }
         }
     }
 
     /// An allocation that exists or has existed. Before the first one, an id that does not exist.
     fn pick_allocation(&self, index: usize) -> AllocationId {
-        let known = &self.model.all_ids;
-        known.get(index % known.len().max(1)).copied().unwrap_or(AllocationId(999_999))
+        let ids = &self.model.all_ids;
+        ids.get(index % ids.len().max(1)).copied().unwrap_or(AllocationId(999_999))
     }
 
     /// The newest epoch of a node, and the number of its newest heartbeat.
@@ -358,6 +372,18 @@ struct ModelAllocation {
     bound: Option<(CheckoutId, AllocationId)>,
 }
 
+impl ModelAllocation {
+    fn is_live_at(&self, node: NodeId) -> bool {
+        self.node == node && !is_frozen(self.state)
+    }
+
+    /// Whether this holds units that the node has drawn itself: it is live, and not bound.
+    fn is_drawn_by(&self, node: NodeId) -> bool {
+        self.is_live_at(node) && self.bound.is_none()
+    }
+}
+
+/// The reference model: the simplest implementation of the ledger's rules for units.
 #[derive(Default)]
 struct LedgerModel {
     /// The last number given to an epoch or an allocation.
@@ -365,7 +391,7 @@ struct LedgerModel {
     allocations: BTreeMap<AllocationId, ModelAllocation>,
     /// All allocations that were ever made.
     all_ids: Vec<AllocationId>,
-    /// The traces: for each checkout that left an allocation, where it went.
+    /// The forwarding records: for each checkout that left an allocation, where it went.
     forwarding: BTreeMap<(AllocationId, CheckoutId), AllocationId>,
     leases: BTreeMap<NodeId, (Epoch, ProcessId)>,
     fenced: BTreeSet<NodeId>,
@@ -379,23 +405,21 @@ impl LedgerModel {
     fn apply(&mut self, before: &Ledger, command: &Command, outcome: &CommandOutcome) {
         match (command, outcome) {
             (
-                Command::OpenLease {
-                    node,
-                    process,
-                    dead_processes: gone,
-                    takeover_seq: contest,
-                    ..
-                },
+                Command::OpenLease { node, process, dead_processes, takeover_seq, .. },
                 CommandOutcome::Opened { epoch },
             ) if self.leases.get(node) != Some(&(*epoch, *process)) => {
                 assert!(!self.fenced.contains(node), "a fenced node opened a lease");
                 let holder = self.leases.get(node).map(|(_, holder)| *holder);
                 let is_live = before
                     .node(*node)
-                    .is_some_and(|it| it.lease.as_ref().is_some_and(|lease| lease.live));
-                let is_over =
-                    holder == Some(*process) || holder.is_some_and(|holder| gone.contains(&holder));
-                assert!(!is_live || is_over || contest.is_some(), "two processes have a lease");
+                    .is_some_and(|record| record.lease.as_ref().is_some_and(|lease| lease.live));
+                // The old lease is certainly over if its holder requests a new one, or is dead.
+                let is_over = holder
+                    .is_some_and(|holder| holder == *process || dead_processes.contains(&holder));
+                assert!(
+                    !is_live || is_over || takeover_seq.is_some(),
+                    "two processes have a lease"
+                );
                 let lease = if is_over { FrozenLease::Ended } else { FrozenLease::MaybeLive };
                 self.end_lease(*node, lease);
                 self.last_number += 1;
@@ -409,17 +433,7 @@ impl LedgerModel {
                 self.end_lease(*node, FrozenLease::MaybeLive)
             }
             (Command::CloseLease { node, used, .. }, CommandOutcome::Done) => {
-                let drawn = |(_, it): &(&AllocationId, &mut ModelAllocation)| {
-                    it.node == *node && !is_frozen(it.state) && it.bound.is_none()
-                };
-                let places: Vec<_> =
-                    used.iter().map(|it| self.merged_into(it.allocation)).collect();
-                for (id, loan) in self.allocations.iter_mut().filter(drawn) {
-                    let in_use = used.iter().zip(&places);
-                    let in_use = in_use.filter(|(_, at)| *at == id).map(|(line, _)| line);
-                    loan.units = loan.units.min(in_use.map(|line| line.units.get()).sum());
-                }
-                self.end_lease(*node, FrozenLease::Ended);
+                self.close_lease(*node, used);
             }
             (Command::Fence { node, powered_off, .. }, CommandOutcome::Done) => {
                 self.fence(*node, *powered_off);
@@ -428,23 +442,10 @@ impl LedgerModel {
                 self.fenced.remove(node);
             }
             (Command::ConfirmLeaseEnd { allocations }, CommandOutcome::Done) => {
-                for id in allocations {
-                    if let Some(loan) =
-                        self.allocations.get_mut(id).filter(|it| is_frozen(it.state))
-                    {
-                        loan.state = AllocationState::Frozen(FrozenLease::Ended);
-                    }
-                }
+                self.confirm_lease_end(allocations);
             }
             (Command::Unfreeze { allocations }, CommandOutcome::Done) => {
-                for id in allocations {
-                    let ended = AllocationState::Frozen(FrozenLease::Ended);
-                    if self.allocations.get(id).is_none_or(|it| it.state != ended) {
-                        continue;
-                    }
-                    self.allocations.remove(id);
-                    self.forwarding.retain(|(from, _), _| from != id);
-                }
+                self.unfreeze(allocations);
             }
             (Command::Operate { node, epoch, actions, .. }, CommandOutcome::Operated(outcomes)) => {
                 assert_eq!(self.leases.get(node).map(|(epoch, _)| epoch), Some(epoch));
@@ -459,22 +460,61 @@ impl LedgerModel {
         }
     }
 
+    /// A stopping node keeps only the drawn units that are still in use, and these freeze.
+    fn close_lease(&mut self, node: NodeId, used: &[AllocationLine]) {
+        let used: Vec<(AllocationId, u64)> =
+            used.iter().map(|line| (self.merged_into(line.allocation), line.units.get())).collect();
+        for (id, allocation) in &mut self.allocations {
+            if allocation.is_drawn_by(node) {
+                let in_use = used.iter().filter(|(used_id, _)| used_id == id);
+                allocation.units = allocation.units.min(in_use.map(|(_, units)| units).sum());
+            }
+        }
+        self.end_lease(node, FrozenLease::Ended);
+    }
+
+    fn confirm_lease_end(&mut self, ids: &[AllocationId]) {
+        for id in ids {
+            if let Some(allocation) = self.allocations.get_mut(id)
+                && is_frozen(allocation.state)
+            {
+                allocation.state = AllocationState::Frozen(FrozenLease::Ended);
+            }
+        }
+    }
+
+    /// Frees the allocations whose lease has certainly ended, and deletes their forwarding records.
+    fn unfreeze(&mut self, ids: &[AllocationId]) {
+        let ended = AllocationState::Frozen(FrozenLease::Ended);
+        for id in ids {
+            if self.allocations.get(id).is_some_and(|allocation| allocation.state == ended) {
+                self.allocations.remove(id);
+                self.forwarding.retain(|(from, _), _| from != id);
+            }
+        }
+    }
+
     fn fence(&mut self, node: NodeId, powered_off: bool) {
         self.fenced.insert(node);
         self.end_lease(node, FrozenLease::MaybeLive);
         if powered_off {
-            let off = |it: &&mut ModelAllocation| it.node == node && is_frozen(it.state);
-            let ended = AllocationState::Frozen(FrozenLease::Ended);
-            self.allocations.values_mut().filter(off).for_each(|it| it.state = ended);
+            // A machine that is off grants nothing, so all of its leases have certainly ended.
+            for allocation in self.allocations.values_mut() {
+                if allocation.node == node && is_frozen(allocation.state) {
+                    allocation.state = AllocationState::Frozen(FrozenLease::Ended);
+                }
+            }
         }
     }
 
     /// Ends the lease of a node, and freezes its allocations.
     fn end_lease(&mut self, node: NodeId, lease: FrozenLease) {
         self.leases.remove(&node);
-        let live = |it: &&mut ModelAllocation| it.node == node && !is_frozen(it.state);
-        let frozen = AllocationState::Frozen(lease);
-        self.allocations.values_mut().filter(live).for_each(|it| it.state = frozen);
+        for allocation in self.allocations.values_mut() {
+            if allocation.is_live_at(node) {
+                allocation.state = AllocationState::Frozen(lease);
+            }
+        }
     }
 
     fn apply_action(
@@ -507,6 +547,7 @@ impl LedgerModel {
         }
     }
 
+    /// Moves the units of a checkout's bound allocations into those that the node has drawn itself.
     fn merge(
         &mut self,
         node: NodeId,
@@ -519,25 +560,27 @@ impl LedgerModel {
             return Err(ActionRefusal::Malformed);
         }
         for id in allocations {
-            let loan = self.owned_live_allocation(node, *id)?;
-            if loan.bound.is_none_or(|(owner, _)| owner != checkout) {
+            let allocation = self.owned_live_allocation(node, *id)?;
+            if allocation.bound.is_none_or(|(owner, _)| owner != checkout) {
                 return Err(ActionRefusal::NotYours);
             }
-            if loan.units == 0 {
+            if allocation.units == 0 {
                 return Err(ActionRefusal::TooFewUnits);
             }
         }
-        if self.forwarding.keys().any(|(_, it)| *it == checkout) {
+        if self.forwarding.keys().any(|(_, forwarded)| *forwarded == checkout) {
             return Err(ActionRefusal::OldReceiptMayBeValid);
         }
         let mut into = Vec::new();
         for id in allocations {
-            let loan = self.allocations.get_mut(id).unwrap();
-            let (pool, units) = (loan.pool, std::mem::take(&mut loan.units));
-            let open = self.allocations.iter().find(|(_, it)| {
-                it.node == node && it.pool == pool && !is_frozen(it.state) && it.bound.is_none()
-            });
-            let open = open.map(|(id, _)| *id).unwrap_or_else(|| {
+            let allocation = self.allocations.get_mut(id).unwrap();
+            let pool = allocation.pool;
+            let units = std::mem::take(&mut allocation.units);
+            let target = self
+                .allocations
+                .iter()
+                .find(|(_, allocation)| allocation.is_drawn_by(node) && allocation.pool == pool);
+            let target = target.map(|(id, _)| *id).unwrap_or_else(|| {
                 let state = AllocationState::Live;
                 self.insert_allocation(ModelAllocation {
                     node,
@@ -548,19 +591,23 @@ impl LedgerModel {
                     bound: None,
                 })
             });
-            self.allocations.get_mut(&open).unwrap().units += units;
-            self.forwarding.insert((*id, checkout), open);
-            into.push(open);
+            self.allocations.get_mut(&target).unwrap().units += units;
+            self.forwarding.insert((*id, checkout), target);
+            into.push(target);
         }
         Ok(ActionOutcome::Merged { into })
     }
 
+    /// The allocation that `id` was merged into, or `id` itself if it was not merged.
     fn merged_into(&self, id: AllocationId) -> AllocationId {
-        let merged = self.allocations.get(&id).filter(|it| it.units == 0).and_then(|from| {
-            let into = *self.forwarding.get(&(id, from.bound?.0))?;
-            let is_merged = |it: &ModelAllocation| it.bound.is_none() && it.epoch == from.epoch;
-            self.allocations.get(&into).is_some_and(is_merged).then_some(into)
-        });
+        let merged =
+            self.allocations.get(&id).filter(|allocation| allocation.units == 0).and_then(|from| {
+                let into = *self.forwarding.get(&(id, from.bound?.0))?;
+                let is_merged = |allocation: &ModelAllocation| {
+                    allocation.bound.is_none() && allocation.epoch == from.epoch
+                };
+                self.allocations.get(&into).is_some_and(is_merged).then_some(into)
+            });
         merged.unwrap_or(id)
     }
 
@@ -572,16 +619,17 @@ impl LedgerModel {
         pool: PoolId,
         units: u64,
     ) -> ModelActionResult {
-        let terms = &before.pools().get(&pool).ok_or(ActionRefusal::UnknownPool)?.spec;
-        if before.sets().check_draw(terms, before.site_of(node).unwrap()).is_err() {
+        let spec = &before.pools().get(&pool).ok_or(ActionRefusal::UnknownPool)?.spec;
+        if before.sets().check_draw(spec, before.site_of(node).unwrap()).is_err() {
             return Err(ActionRefusal::NotServedHere);
         }
-        let units = units.min(terms.entitled.get().saturating_sub(self.allocated_units(pool)));
-        let own = self.allocations.values_mut().find(|it| {
-            it.node == node && it.pool == pool && !is_frozen(it.state) && it.bound.is_none()
-        });
-        match own {
-            Some(loan) => loan.units += units,
+        let units = units.min(spec.entitled.get().saturating_sub(self.allocated_units(pool)));
+        let existing = self
+            .allocations
+            .values_mut()
+            .find(|allocation| allocation.is_drawn_by(node) && allocation.pool == pool);
+        match existing {
+            Some(allocation) => allocation.units += units,
             None if units > 0 => {
                 self.insert_allocation(ModelAllocation {
                     node,
@@ -598,24 +646,27 @@ impl LedgerModel {
     }
 
     fn return_units(&mut self, node: NodeId, id: AllocationId, units: u64) -> ModelActionResult {
-        let loan = self.owned_live_allocation(node, id)?;
+        let allocation = self.owned_live_allocation(node, id)?;
         if units == 0 {
             return Err(ActionRefusal::Malformed);
         }
-        loan.units = loan.units.checked_sub(units).ok_or(ActionRefusal::TooFewUnits)?;
-        let (left, bound) = (loan.units, loan.bound);
-        if let Some((_, origin)) = bound {
-            if let Some(origin) = self.allocations.get_mut(&origin).filter(|it| is_frozen(it.state))
+        allocation.units = allocation.units.checked_sub(units).ok_or(ActionRefusal::TooFewUnits)?;
+        let remaining = allocation.units;
+        if let Some((_, origin)) = allocation.bound {
+            // Units of a moved checkout go back to their origin while that is frozen.
+            if let Some(origin) =
+                self.allocations.get_mut(&origin).filter(|allocation| is_frozen(allocation.state))
             {
                 origin.units += units;
             }
-            if left == 0 {
+            if remaining == 0 {
                 self.allocations.remove(&id);
             }
         }
         Ok(ActionOutcome::Done)
     }
 
+    /// Moves a checkout's units from frozen allocations to `node`: all of its lines, or none.
     fn reclaim(
         &mut self,
         node: NodeId,
@@ -624,40 +675,43 @@ impl LedgerModel {
         lines: &[AllocationLine],
     ) -> ModelActionResult {
         require_distinct(lines)?;
-        let mut found = Vec::new();
+        let mut units_by_source = Vec::new();
         let mut withheld = Vec::new();
         for line in lines {
-            let mut at = line.allocation;
-            while let Some(next) = self.forwarding.get(&(at, checkout)) {
-                at = *next;
-                if !self.allocations.contains_key(&at) {
+            // Follow the forwarding records to the allocation that has the units now.
+            let mut source = line.allocation;
+            while let Some(next) = self.forwarding.get(&(source, checkout)) {
+                source = *next;
+                if !self.allocations.contains_key(&source) {
                     return Err(ActionRefusal::CheckoutEnded);
                 }
             }
-            let loan = self.allocations.get(&at).ok_or(ActionRefusal::UnknownAllocation)?;
-            if !is_frozen(loan.state) {
-                return Ok(ActionOutcome::LiveAt { node: loan.node });
+            let allocation =
+                self.allocations.get(&source).ok_or(ActionRefusal::UnknownAllocation)?;
+            if !is_frozen(allocation.state) {
+                return Ok(ActionOutcome::LiveAt { node: allocation.node });
             }
-            if loan.state == AllocationState::Frozen(FrozenLease::MaybeLive) {
+            if allocation.state == AllocationState::Frozen(FrozenLease::MaybeLive) {
                 withheld.push(line.allocation);
                 continue;
             }
-            if loan.bound.is_some_and(|(owner, _)| owner != checkout) {
+            if allocation.bound.is_some_and(|(owner, _)| owner != checkout) {
                 return Err(ActionRefusal::NotYours);
             }
-            match found.iter_mut().find(|(known, _)| *known == at) {
+            // Several lines may lead to the same allocation.
+            match units_by_source.iter_mut().find(|(id, _)| *id == source) {
                 Some((_, units)) => *units += line.units.get(),
-                None => found.push((at, line.units.get())),
+                None => units_by_source.push((source, line.units.get())),
             }
         }
         if !withheld.is_empty() {
             return Ok(ActionOutcome::Withheld { allocations: withheld });
         }
-        if found.iter().any(|(at, units)| self.allocations[at].units < *units) {
+        if units_by_source.iter().any(|(source, units)| self.allocations[source].units < *units) {
             return Err(ActionRefusal::TooFewUnits);
         }
-        for (at, units) in found {
-            self.move_units(at, units, checkout, node, epoch);
+        for (source, units) in units_by_source {
+            self.move_units(source, units, checkout, node, epoch);
         }
         Ok(ActionOutcome::Done)
     }
@@ -682,6 +736,7 @@ impl LedgerModel {
         Ok(ActionOutcome::Done)
     }
 
+    /// Moves units into a new allocation bound to the checkout, and records where they went.
     fn move_units(
         &mut self,
         from: AllocationId,
@@ -690,10 +745,10 @@ impl LedgerModel {
         node: NodeId,
         epoch: Epoch,
     ) {
-        let loan = self.allocations.get_mut(&from).unwrap();
-        loan.units -= units;
-        let origin = loan.bound.map_or(from, |(_, origin)| origin);
-        let pool = loan.pool;
+        let allocation = self.allocations.get_mut(&from).unwrap();
+        allocation.units -= units;
+        let origin = allocation.bound.map_or(from, |(_, origin)| origin);
+        let pool = allocation.pool;
         let bound = Some((checkout, origin));
         let id = self.insert_allocation(ModelAllocation {
             node,
@@ -706,21 +761,26 @@ impl LedgerModel {
         self.forwarding.insert((from, checkout), id);
     }
 
+    /// Deletes the forwarding records of these checkouts that start at the node's live allocations.
     fn forget(&mut self, node: NodeId, checkouts: &[CheckoutId]) {
-        let loans = &self.allocations;
         let is_own = |id: &AllocationId| {
-            loans.get(id).is_some_and(|it| it.node == node && !is_frozen(it.state))
+            self.allocations.get(id).is_some_and(|allocation| allocation.is_live_at(node))
         };
-        let gone: Vec<_> = self
+        let forgotten: Vec<_> = self
             .forwarding
             .keys()
-            .filter(|(id, it)| checkouts.contains(it) && is_own(id))
+            .filter(|(id, checkout)| checkouts.contains(checkout) && is_own(id))
             .copied()
             .collect();
-        for key in gone {
-            self.forwarding.remove(&key);
-            if self.allocations.get(&key.0).is_some_and(|it| it.bound.is_some() && it.units == 0) {
-                self.allocations.remove(&key.0);
+        for (id, checkout) in forgotten {
+            self.forwarding.remove(&(id, checkout));
+            // An empty bound allocation only stays for the sake of its forwarding record.
+            if self
+                .allocations
+                .get(&id)
+                .is_some_and(|allocation| allocation.bound.is_some() && allocation.units == 0)
+            {
+                self.allocations.remove(&id);
             }
         }
     }
@@ -731,37 +791,48 @@ impl LedgerModel {
         node: NodeId,
         id: AllocationId,
     ) -> Result<&mut ModelAllocation, ActionRefusal> {
-        let loan = self.allocations.get_mut(&id).ok_or(ActionRefusal::UnknownAllocation)?;
-        if loan.node != node || is_frozen(loan.state) {
+        let allocation = self.allocations.get_mut(&id).ok_or(ActionRefusal::UnknownAllocation)?;
+        if !allocation.is_live_at(node) {
             return Err(ActionRefusal::NotYours);
         }
-        Ok(loan)
+        Ok(allocation)
     }
 
     /// Adds an allocation under the next number.
-    fn insert_allocation(&mut self, loan: ModelAllocation) -> AllocationId {
+    fn insert_allocation(&mut self, allocation: ModelAllocation) -> AllocationId {
         self.last_number += 1;
         let id = AllocationId(self.last_number);
         self.all_ids.push(id);
-        self.allocations.insert(id, loan);
+        self.allocations.insert(id, allocation);
         id
     }
 
     /// The allocated units of a pool.
     fn allocated_units(&self, pool: PoolId) -> u64 {
-        self.allocations.values().filter(|it| it.pool == pool).map(|it| it.units).sum()
+        self.allocations
+            .values()
+            .filter(|allocation| allocation.pool == pool)
+            .map(|allocation| allocation.units)
+            .sum()
     }
 
     fn assert_matches_ledger(&self, ledger: &Ledger, command: &Command) {
-        let loans: BTreeMap<AllocationId, ModelAllocation> = ledger
+        let actual: BTreeMap<AllocationId, ModelAllocation> = ledger
             .allocations()
-            .map(|(id, it)| {
-                let bound = it.bound.map(|bound| (bound.checkout, bound.origin));
-                let (node, epoch, pool, units) = (it.node, it.epoch, it.pool, it.units.get());
-                (*id, ModelAllocation { node, epoch, pool, units, state: it.state, bound })
+            .map(|(id, allocation)| {
+                let bound = allocation.bound.map(|bound| (bound.checkout, bound.origin));
+                let as_model = ModelAllocation {
+                    node: allocation.node,
+                    epoch: allocation.epoch,
+                    pool: allocation.pool,
+                    units: allocation.units.get(),
+                    state: allocation.state,
+                    bound,
+                };
+                (*id, as_model)
             })
             .collect();
-        assert_eq!(loans, self.allocations, "after {command:?}");
+        assert_eq!(actual, self.allocations, "after {command:?}");
         for (id, pool) in ledger.pools() {
             let free = i128::from(pool.spec.entitled.get()) - i128::from(self.allocated_units(*id));
             assert_eq!(i128::from(pool.reserve), free, "reserve of pool {id} after {command:?}");
@@ -769,11 +840,13 @@ impl LedgerModel {
     }
 }
 
+/// Refuses lines without units, and lines that name the same allocation twice.
 fn require_distinct(lines: &[AllocationLine]) -> Result<(), ActionRefusal> {
-    let is_good = lines.iter().enumerate().all(|(index, line)| {
-        !line.units.is_zero() && lines[..index].iter().all(|it| it.allocation != line.allocation)
+    let is_valid = lines.iter().enumerate().all(|(index, line)| {
+        !line.units.is_zero()
+            && lines[..index].iter().all(|earlier| earlier.allocation != line.allocation)
     });
-    if is_good { Ok(()) } else { Err(ActionRefusal::Malformed) }
+    if is_valid { Ok(()) } else { Err(ActionRefusal::Malformed) }
 }
 
 fn is_frozen(state: AllocationState) -> bool {
@@ -793,7 +866,7 @@ fn sets(units: [u64; POOLS as usize]) -> Vec<crate::entitlement::LicenseSet> {
     ]
 }
 
-/// The ledger without what even a repeat or a refused command changes.
+/// A copy of the ledger without the fields that even a repeated or refused command changes.
 fn without_version(ledger: &Ledger) -> Ledger {
     // A late heartbeat sets an old time of day. The ledger decides nothing by it.
     let mut ledger = ledger.clone();

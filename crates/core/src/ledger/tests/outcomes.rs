@@ -1,4 +1,15 @@
-//! What each command does when it is not refused, and what a repeated command does.
+//! Tests of what each accepted command does to the ledger (the Raft state machine that records
+//! which node holds which license units), and that a repeated command is idempotent.
+//!
+//! Most tests start from `two_node_ledger`, which has two pools of 10 units, and check the totals
+//! with `pool_totals(entitled, reserve, live, frozen)`. The life cycle of units is:
+//!
+//! * A node *draws* units from the pool's *reserve* into an *allocation*, and may *return* them.
+//! * When the node's lease ends, the allocation *freezes*. An *unfreeze* puts it into the reserve.
+//! * A running checkout moves to another node by a *hand-over* from a live allocation, or by a
+//!   *reclaim* from a frozen one. Its units go into an allocation that is *bound* to the checkout.
+//!   A *forwarding record* leads there from the old allocation, which the client's receipt names.
+//! * A *merge* adds a bound allocation to the units that the node has drawn itself.
 
 use std::collections::BTreeMap;
 
@@ -19,16 +30,20 @@ use crate::units::Units;
 fn a_draw_takes_what_the_reserve_has_and_no_more() {
     let mut ledger = two_node_ledger();
     let rows = [(1, 6, 6), (2, 6, 4), (1, 1, 0), (2, 0, 0)];
-    for (node, asked, got) in rows {
-        let outcome = apply_next_operation(&mut ledger, node, &[draw(FIRST_POOL, asked)]);
-        let drawn = ActionOutcome::Drawn { units: Units::from(got) };
-        assert_eq!(outcome, CommandOutcome::Operated(vec![drawn]), "node {node} asked for {asked}");
+    for (node, requested, drawn_units) in rows {
+        let outcome = apply_next_operation(&mut ledger, node, &[draw(FIRST_POOL, requested)]);
+        let drawn = ActionOutcome::Drawn { units: Units::from(drawn_units) };
+        assert_eq!(
+            outcome,
+            CommandOutcome::Operated(vec![drawn]),
+            "node {node} asked for {requested}"
+        );
     }
     assert_eq!(first_pool_totals(&ledger), pool_totals(10, 0, 10, 0));
     assert_eq!(
         ledger.view(NodeId(1)).allocations.len(),
         1,
-        "a lease has one open allotment in each pool"
+        "a lease has one unbound allocation in each pool"
     );
 }
 
@@ -49,7 +64,8 @@ fn a_repeated_operation_gets_the_same_answer_and_is_applied_once() {
 fn an_open_that_is_repeated_opens_once_and_a_late_duplicate_ends_nothing() {
     let mut ledger =
         bootstrapped_ledger(&[(1, "east")], vec![production_set("all", &[("cpa", 10)])]);
-    let (first, second) = (open(1, 1, Epoch(0)), open(1, 1, Epoch(1)));
+    let first = open(1, 1, Epoch(0));
+    let second = open(1, 1, Epoch(1));
     assert_eq!(ledger.apply(&first), CommandOutcome::Opened { epoch: Epoch(1) });
     assert_eq!(ledger.apply(&first), CommandOutcome::Opened { epoch: Epoch(1) }, "repeated");
     assert_eq!(ledger.apply(&second), CommandOutcome::Opened { epoch: Epoch(2) });
@@ -66,10 +82,13 @@ fn an_open_that_is_repeated_opens_once_and_a_late_duplicate_ends_nothing() {
 
 #[test]
 fn another_process_opens_an_epoch_only_if_the_holder_has_ended_or_is_silent() {
-    // Process 1 holds the lease, and its newest heartbeat is number 0. The columns: a description,
-    // the process that asks for a lease, the processes that have certainly ended, `contest`,
-    // whether the lease of process 1 is live, and how its allocation freezes (`None`: no lease is
-    // opened).
+    // Process 1 holds the lease, and its newest heartbeat is number 0. The columns are:
+    // 1. a description,
+    // 2. the process that requests a lease,
+    // 3. the processes that have certainly ended,
+    // 4. `takeover_seq`: if the holder is silent, the last heartbeat that the leader has received,
+    // 5. whether the lease of process 1 is live,
+    // 6. how its allocation freezes, or `None` if no lease is opened.
     type Row = (&'static str, u8, &'static [u8], Option<u64>, bool, Option<FrozenLease>);
     let rows: [Row; 8] = [
         ("process 1 itself", 1, &[], None, true, Some(FrozenLease::Ended)),
@@ -78,10 +97,10 @@ fn another_process_opens_an_epoch_only_if_the_holder_has_ended_or_is_silent() {
         ("process 1 may run", 2, &[], None, true, None),
         ("only process 3 has ended", 2, &[3], None, true, None),
         ("process 1 is silent", 2, &[], Some(0), true, Some(FrozenLease::MaybeLive)),
-        ("contest does not name heartbeat 0", 2, &[], Some(1), true, None),
+        ("the takeover names another heartbeat", 2, &[], Some(1), true, None),
         ("the lease has ended", 2, &[], None, false, Some(FrozenLease::Ended)),
     ];
-    for (what, by, gone, contest, is_live, expected) in rows {
+    for (case, requester, dead, takeover_seq, is_live, expected) in rows {
         let mut ledger =
             bootstrapped_ledger(&[(1, "east")], vec![production_set("all", &[("cpa", 10)])]);
         let after = open_next_lease(&mut ledger, 1, 1);
@@ -90,47 +109,47 @@ fn another_process_opens_an_epoch_only_if_the_holder_has_ended_or_is_silent() {
             freeze(&mut ledger, 1);
         }
         let holder = process(1);
-        let (process, gone) = (process(by), gone.iter().copied().map(process).collect());
         let open = Command::OpenLease {
             node: NodeId(1),
-            process,
+            process: process(requester),
             after,
-            dead_processes: gone,
-            takeover_seq: contest,
+            dead_processes: dead.iter().copied().map(process).collect(),
+            takeover_seq,
         };
         let outcome = ledger.apply(&open);
         let state = ledger.allocation(allocation).unwrap().state;
         if let Some(lease) = expected {
-            assert!(matches!(outcome, CommandOutcome::Opened { .. }), "{what}: {outcome:?}");
-            assert_eq!(state, AllocationState::Frozen(lease), "{what}");
+            assert!(matches!(outcome, CommandOutcome::Opened { .. }), "{case}: {outcome:?}");
+            assert_eq!(state, AllocationState::Frozen(lease), "{case}");
         } else {
-            assert_eq!(outcome, CommandOutcome::LeaseHeld { by: holder }, "{what}");
-            assert_eq!(state, AllocationState::Live, "{what}");
+            assert_eq!(outcome, CommandOutcome::LeaseHeld { by: holder }, "{case}");
+            assert_eq!(state, AllocationState::Live, "{case}");
         }
     }
 }
 
 /// The younger process gets a lease only after the older one's has ended, and one event reports the
-/// conflict. Once, each process ended the other's lease 17 times a second. The running calls of
-/// both lapsed, and the event log was full within 100 s.
+/// conflict. Regression: each process ended the other's lease 17 times a second. The running calls
+/// of both lapsed, and the event log was full within 100 s.
 #[test]
 fn of_two_processes_with_one_node_id_the_older_one_keeps_the_lease() {
     let mut ledger =
         bootstrapped_ledger(&[(1, "east")], vec![production_set("all", &[("cpa", 10)])]);
     let epoch = open_next_lease(&mut ledger, 1, 1);
-    let (node, rival) = (NodeId(1), process(2));
-    let asks = Command::OpenLease {
+    let node = NodeId(1);
+    let competitor = process(2);
+    let competing_open = Command::OpenLease {
         node,
-        process: rival,
+        process: competitor,
         after: epoch,
         dead_processes: Vec::new(),
         takeover_seq: None,
     };
-    let contested = EventKind::NodeIdContested { node, process: rival };
+    let contested = EventKind::NodeIdContested { node, process: competitor };
     // One more heartbeat proves nothing, because its sender may have ended since. Two prove that
     // both processes run.
     for seq in [1, 2] {
-        assert_eq!(ledger.apply(&asks), CommandOutcome::LeaseHeld { by: process(1) });
+        assert_eq!(ledger.apply(&competing_open), CommandOutcome::LeaseHeld { by: process(1) });
         assert!(!has_event(&ledger, &contested), "after {} heartbeats", seq - 1);
         assert_eq!(
             ledger.apply(&heartbeat(1, epoch, seq)),
@@ -138,7 +157,7 @@ fn of_two_processes_with_one_node_id_the_older_one_keeps_the_lease() {
         );
     }
     for seq in 3..20 {
-        assert_eq!(ledger.apply(&asks), CommandOutcome::LeaseHeld { by: process(1) });
+        assert_eq!(ledger.apply(&competing_open), CommandOutcome::LeaseHeld { by: process(1) });
         assert_eq!(
             ledger.apply(&heartbeat(1, epoch, seq)),
             CommandOutcome::LeasesRenewed(vec![true])
@@ -147,7 +166,7 @@ fn of_two_processes_with_one_node_id_the_older_one_keeps_the_lease() {
     assert_eq!(ledger.events().filter(|event| event.kind == contested).count(), 1);
     freeze(&mut ledger, 1);
     assert!(
-        matches!(ledger.apply(&asks), CommandOutcome::Opened { .. }),
+        matches!(ledger.apply(&competing_open), CommandOutcome::Opened { .. }),
         "the older lease has ended"
     );
 }
@@ -157,18 +176,18 @@ fn of_two_processes_with_one_node_id_the_older_one_keeps_the_lease() {
 fn a_removal_adds_one_receipt_key_and_the_old_one_stays_until_it_is_retired() {
     let mut ledger = two_node_ledger();
     let old = ledger.catalog();
-    let draw = |byte| Command::RotateReceiptKey { secret: [byte; 32] };
-    apply_ok(&mut ledger, &draw(6));
+    let rotate_key = |byte| Command::RotateReceiptKey { secret: [byte; 32] };
+    apply_ok(&mut ledger, &rotate_key(6));
     assert_eq!(ledger.catalog(), old, "no node was removed");
     apply_ok(&mut ledger, &remove(NodeId(1)));
     assert!(ledger.needs_new_receipt_key());
     for byte in [7, 8] {
-        apply_ok(&mut ledger, &draw(byte));
+        apply_ok(&mut ledger, &rotate_key(byte));
         let new = ledger.catalog();
         assert_eq!(new.receipt_keys, [old.receipt_keys[0], [7; 32]]);
         assert!(
             new.version > old.version && !ledger.needs_new_receipt_key(),
-            "desks get the new key"
+            "grantors get the new key"
         );
     }
     let number = ledger.receipt_keys.newest_number().unwrap();
@@ -230,7 +249,7 @@ fn an_unfreeze_frees_frozen_units_once_and_live_ones_never() {
         assert_eq!(first_pool_totals(&ledger), pool_totals(10, 7, 3, 0));
     }
     let unfrozen =
-        ledger.events().filter(|it| matches!(it.kind, EventKind::Unfrozen { .. })).count();
+        ledger.events().filter(|event| matches!(event.kind, EventKind::Unfrozen { .. })).count();
     assert_eq!(unfrozen, 1, "one event reports the units of all pools");
     assert!(has_event(&ledger, &EventKind::Unfrozen { node: NodeId(1), units: 6 }));
 }
@@ -251,23 +270,24 @@ fn a_fence_freezes_the_units_and_trusts_the_operator_that_the_machine_is_off() {
     for (powered_off, state) in [(true, FrozenLease::Ended), (false, FrozenLease::MaybeLive)] {
         let mut ledger = two_node_ledger();
         let allocation = draw_allocation(&mut ledger, 1, FIRST_POOL, 4);
-        let (node, epoch) = (NodeId(1), newest_epoch(&ledger, 1));
+        let node = NodeId(1);
+        let epoch = newest_epoch(&ledger, 1);
         let fence = Command::Fence { node, epoch, powered_off };
         apply_ok(&mut ledger, &fence);
         assert_eq!(ledger.allocation(allocation).unwrap().state, AllocationState::Frozen(state));
         let event = EventKind::Fenced { node, epoch, units: 4, powered_off };
         assert!(has_event(&ledger, &event));
-        let again = Command::OpenLease {
+        let reopen = Command::OpenLease {
             node,
             process: process(9),
             after: epoch,
             dead_processes: Vec::new(),
             takeover_seq: Some(0),
         };
-        assert_eq!(ledger.apply(&again), CommandOutcome::Refused(CommandRefusal::Fenced { node }));
+        assert_eq!(ledger.apply(&reopen), CommandOutcome::Refused(CommandRefusal::Fenced { node }));
         assert!(ledger.view(node).fenced);
         apply_ok(&mut ledger, &Command::Unfence { node });
-        assert!(matches!(ledger.apply(&again), CommandOutcome::Opened { .. }));
+        assert!(matches!(ledger.apply(&reopen), CommandOutcome::Opened { .. }));
     }
 }
 
@@ -276,7 +296,8 @@ fn a_fence_freezes_the_units_and_trusts_the_operator_that_the_machine_is_off() {
 fn calls_of_a_fenced_node_can_move_once_an_operator_confirms_that_the_machine_is_off() {
     let mut ledger = two_node_ledger();
     let allocation = draw_allocation(&mut ledger, 1, FIRST_POOL, 4);
-    let (node, epoch) = (NodeId(1), newest_epoch(&ledger, 1));
+    let node = NodeId(1);
+    let epoch = newest_epoch(&ledger, 1);
     apply_ok(&mut ledger, &Command::Fence { node, epoch, powered_off: false });
     let withheld = ActionOutcome::Withheld { allocations: vec![allocation] };
     assert_eq!(apply_action(&mut ledger, 2, reclaim(1, &[(allocation, 3)])), withheld);
@@ -288,7 +309,8 @@ fn calls_of_a_fenced_node_can_move_once_an_operator_confirms_that_the_machine_is
 fn a_node_that_stops_closes_its_lease_and_its_calls_move_at_once() {
     let mut ledger = two_node_ledger();
     let allocation = draw_allocation(&mut ledger, 1, FIRST_POOL, 4);
-    let (node, epoch) = (NodeId(1), newest_epoch(&ledger, 1));
+    let node = NodeId(1);
+    let epoch = newest_epoch(&ledger, 1);
     let close = Command::CloseLease {
         node,
         epoch,
@@ -307,14 +329,14 @@ fn a_node_that_stops_closes_its_lease_and_its_calls_move_at_once() {
     assert_eq!(ledger.apply(&close), CommandOutcome::Refused(CommandRefusal::LeaseEnded { epoch }));
 }
 
-/// No command can make a sum of units overflow: units have a maximum, and the sum is checked. Once,
-/// a forged command made every node fail, and fail again after each restart, because the command
-/// was in the log.
+/// No command can make a sum of units overflow: units have a maximum, and the sum is checked.
+/// Regression: a forged command made every node fail, and fail again after each restart, because
+/// the command was in the log.
 #[test]
-fn a_close_that_claims_too_many_used_units_keeps_only_those_of_its_allocation() {
+fn a_close_that_reports_too_many_used_units_keeps_only_those_of_its_allocation() {
     let mut ledger = two_node_ledger();
-    let (epoch, allocation) =
-        (newest_epoch(&ledger, 1), draw_allocation(&mut ledger, 1, FIRST_POOL, 7));
+    let epoch = newest_epoch(&ledger, 1);
+    let allocation = draw_allocation(&mut ledger, 1, FIRST_POOL, 7);
     let line = AllocationLine { allocation, units: Units::MAX };
     let close = Command::CloseLease { node: NodeId(1), epoch, used: vec![line; 3] };
     let text = serde_json::to_string(&close).unwrap();
@@ -331,56 +353,57 @@ fn a_ledger_that_no_commands_can_produce_fails_the_check() {
     let mut ledger = two_node_ledger();
     let allocation = draw_allocation(&mut ledger, 1, FIRST_POOL, 7);
     assert_eq!(ledger.check_untrusted(), Ok(()));
-    let broken = |change: Change<'_>| {
+    let violation_after = |change: Change<'_>| {
         let mut ledger = ledger.clone();
         change(&mut ledger);
         ledger.check_untrusted().unwrap_err().to_string()
     };
-    let most = u64::MAX;
+    // Each row has a part of the expected error, and the corruption. `u64::MAX` begins with 1844.
+    let max = u64::MAX;
     let rows: [(&str, Change<'_>); 8] = [
-        ("version is 1844", &|it| it.checkpoint.version = most),
-        ("last_number is 1844", &|it| it.last_number = most),
-        ("catalog_version is 1844", &|it| it.catalog_version = most),
-        ("event number is 1844", &|it| it.events.entries.back_mut().unwrap().number = most),
-        ("operation is 1844", &|it| {
-            it.nodes.get_mut(&NodeId(1)).unwrap().lease.as_mut().unwrap().operation = most;
+        ("version is 1844", &|ledger| ledger.checkpoint.version = max),
+        ("last_number is 1844", &|ledger| ledger.last_number = max),
+        ("catalog_version is 1844", &|ledger| ledger.catalog_version = max),
+        ("event number is 1844", &|ledger| ledger.events.entries.back_mut().unwrap().number = max),
+        ("operation is 1844", &|ledger| {
+            ledger.nodes.get_mut(&NodeId(1)).unwrap().lease.as_mut().unwrap().operation = max;
         }),
-        ("number 900 was given out twice", &|it| {
-            it.nodes.get_mut(&NodeId(1)).unwrap().lease.as_mut().unwrap().epoch = Epoch(900);
-            it.allocations = BTreeMap::new().into();
-            it.pools.update(FIRST_POOL, |pool| pool.reserve = 10);
+        ("number 900 was given out twice", &|ledger| {
+            ledger.nodes.get_mut(&NodeId(1)).unwrap().lease.as_mut().unwrap().epoch = Epoch(900);
+            ledger.allocations = BTreeMap::new().into();
+            ledger.pools.update(FIRST_POOL, |pool| pool.reserve = 10);
         }),
-        ("form a cycle", &|it| {
-            it.forwarding.insert(allocation, checkout(1), allocation);
+        ("form a cycle", &|ledger| {
+            ledger.forwarding.insert(allocation, checkout(1), allocation);
         }),
-        ("more units of pool 0 are allotted", &|it| {
+        ("more units of pool 0 are allotted", &|ledger| {
             let other =
-                Allocation { units: Units::MAX, ..it.allocation(allocation).unwrap().clone() };
-            it.allocations.insert(AllocationId(allocation.0 - 1), other);
+                Allocation { units: Units::MAX, ..ledger.allocation(allocation).unwrap().clone() };
+            ledger.allocations.insert(AllocationId(allocation.0 - 1), other);
         }),
     ];
     for (expected, change) in rows {
-        let violation = broken(change);
+        let violation = violation_after(change);
         assert!(violation.contains(expected), "{expected}: {violation}");
     }
 }
 
-/// While its lease may still run, a grantor may grant the unit of an expired checkout again. If that
-/// checkout had moved to another node with the same unit, two engines would use the unit.
+/// While its lease may still run, a grantor may grant the unit of an expired checkout again. If
+/// that checkout had moved to another node with the same unit, two engines would use the unit.
 #[test]
 fn frozen_units_neither_move_nor_unfreeze_before_their_lease_has_ended() {
     let mut ledger = two_node_ledger();
-    let contested = draw_allocation(&mut ledger, 1, FIRST_POOL, 4);
+    let maybe_live = draw_allocation(&mut ledger, 1, FIRST_POOL, 4);
     apply_ok(&mut ledger, &remove(NodeId(1)));
-    let withheld = ActionOutcome::Withheld { allocations: vec![contested] };
-    assert_eq!(apply_action(&mut ledger, 2, reclaim(1, &[(contested, 3)])), withheld);
-    apply_ok(&mut ledger, &Command::Unfreeze { allocations: vec![contested] });
+    let withheld = ActionOutcome::Withheld { allocations: vec![maybe_live] };
+    assert_eq!(apply_action(&mut ledger, 2, reclaim(1, &[(maybe_live, 3)])), withheld);
+    apply_ok(&mut ledger, &Command::Unfreeze { allocations: vec![maybe_live] });
     assert_eq!(first_pool_totals(&ledger), pool_totals(10, 6, 0, 4));
     for _ in 0..2 {
-        apply_ok(&mut ledger, &Command::ConfirmLeaseEnd { allocations: vec![contested] });
+        apply_ok(&mut ledger, &Command::ConfirmLeaseEnd { allocations: vec![maybe_live] });
     }
-    assert_eq!(apply_action(&mut ledger, 2, reclaim(1, &[(contested, 3)])), ActionOutcome::Done);
-    apply_ok(&mut ledger, &Command::Unfreeze { allocations: vec![contested] });
+    assert_eq!(apply_action(&mut ledger, 2, reclaim(1, &[(maybe_live, 3)])), ActionOutcome::Done);
+    apply_ok(&mut ledger, &Command::Unfreeze { allocations: vec![maybe_live] });
     assert_eq!(first_pool_totals(&ledger), pool_totals(10, 7, 3, 0));
 }
 
@@ -396,7 +419,7 @@ fn until_the_unfreeze_units_of_a_reclaimed_checkout_return_to_their_frozen_alloc
         (Some(1), Some(3))
     );
 
-    // The engine shows the receipt again. The receipt leads to the same units, and none of them
+    // The engine presents the receipt again. The receipt leads to the same units, and none of them
     // move.
     let live_here = ActionOutcome::LiveAt { node: NodeId(2) };
     assert_eq!(apply_action(&mut ledger, 2, reclaim(1, &[(dead, 3)])), live_here);
@@ -410,7 +433,7 @@ fn until_the_unfreeze_units_of_a_reclaimed_checkout_return_to_their_frozen_alloc
     assert_eq!(
         ledger.reserve(FIRST_POOL),
         unit_count(6),
-        "no other engine gets the units before the thaw"
+        "no other engine gets the units before the unfreeze"
     );
     unfreeze_all(&mut ledger);
     assert_eq!(ledger.reserve(FIRST_POOL), unit_count(10));
@@ -437,7 +460,7 @@ fn the_oldest_receipt_still_finds_its_units_after_the_death_of_a_second_node() {
     apply_action(&mut ledger, 2, reclaim(1, &[(first, 3)]));
     freeze(&mut ledger, 2);
     open_next_lease(&mut ledger, 1, 1);
-    // The engine never got a receipt from node 2, so it shows the one from node 1.
+    // The engine never got a receipt from node 2, so it presents the one from node 1.
     assert_eq!(apply_action(&mut ledger, 1, reclaim(1, &[(first, 3)])), ActionOutcome::Done);
     let bound = allocation_bound_to(&ledger, 1, 1);
     assert_eq!(ledger.allocation(bound).unwrap().bound.unwrap().origin, first);
@@ -445,12 +468,13 @@ fn the_oldest_receipt_still_finds_its_units_after_the_death_of_a_second_node() {
     assert_eq!(
         allocation_units(&ledger, first),
         Some(4),
-        "the units return to their first allotment"
+        "the units return to their first allocation"
     );
 }
 
 /// Both lines lead to the same three units. No valid receipt has such lines, but `apply` must cope
-/// with any committed command. Once, the units were taken twice, and a subtraction overflowed.
+/// with any committed command. Regression: the units were taken twice, and a subtraction
+/// overflowed.
 #[test]
 fn a_reclaim_whose_lines_lead_to_one_allocation_takes_no_more_units_than_it_has() {
     let mut ledger = two_node_ledger();
@@ -465,7 +489,7 @@ fn a_reclaim_whose_lines_lead_to_one_allocation_takes_no_more_units_than_it_has(
 }
 
 #[test]
-fn a_receipt_from_before_a_merge_finds_its_units_until_the_trace_is_forgotten() {
+fn a_receipt_from_before_a_merge_finds_its_units_until_the_forwarding_record_is_deleted() {
     let mut ledger = two_node_ledger();
     let dead = draw_allocation(&mut ledger, 1, FIRST_POOL, 4);
     let own = draw_allocation(&mut ledger, 2, FIRST_POOL, 2);
@@ -498,7 +522,7 @@ fn a_receipt_from_before_a_merge_finds_its_units_until_the_trace_is_forgotten() 
     assert_eq!(
         (allocation_units(&ledger, bound), ledger.forwarding_records().count()),
         (None, 0),
-        "the trace is gone"
+        "the forwarding record is gone"
     );
     apply_action(&mut ledger, 2, return_units(own, 3));
     assert_eq!(first_pool_totals(&ledger), pool_totals(10, 8, 2, 0));
@@ -508,10 +532,8 @@ fn a_receipt_from_before_a_merge_finds_its_units_until_the_trace_is_forgotten() 
 #[test]
 fn lines_that_were_merged_into_one_allocation_are_reclaimed_together() {
     let mut ledger = two_node_ledger();
-    let (first, other) = (
-        draw_allocation(&mut ledger, 1, FIRST_POOL, 4),
-        draw_allocation(&mut ledger, 1, SECOND_POOL, 1),
-    );
+    let first = draw_allocation(&mut ledger, 1, FIRST_POOL, 4);
+    let other = draw_allocation(&mut ledger, 1, SECOND_POOL, 1);
     for (from, units) in [(first, 1), (first, 2), (other, 1)] {
         apply_action(&mut ledger, 1, hand_over(1, 2, &[(from, units)]));
         apply_action(&mut ledger, 1, forget(1));
@@ -530,8 +552,8 @@ fn lines_that_were_merged_into_one_allocation_are_reclaimed_together() {
     );
 }
 
-/// A stopping grantor may not know yet that the ledger has merged the units of a running call, so it
-/// names their former allocation as used. The ledger must keep the units of that call.
+/// A stopping grantor may not know yet that the ledger has merged the units of a running call, so
+/// it names their former allocation as used. The ledger must keep the units of that call.
 #[test]
 fn a_close_keeps_used_units_even_if_the_node_does_not_know_that_they_were_merged() {
     let mut ledger = two_node_ledger();
@@ -543,7 +565,8 @@ fn a_close_keeps_used_units_even_if_the_node_does_not_know_that_they_were_merged
     unfreeze_all(&mut ledger);
     apply_action(&mut ledger, 2, merge(1, &[bound]));
     let line = |allocation, units| AllocationLine { allocation, units: unit_count(units) };
-    let (node, epoch) = (NodeId(2), newest_epoch(&ledger, 2));
+    let node = NodeId(2);
+    let epoch = newest_epoch(&ledger, 2);
     apply_ok(
         &mut ledger,
         &Command::CloseLease { node, epoch, used: vec![line(own, 1), line(bound, 3)] },
@@ -560,37 +583,37 @@ fn a_close_keeps_used_units_even_if_the_node_does_not_know_that_they_were_merged
 #[test]
 fn a_checkout_of_several_pools_moves_with_all_its_lines() {
     let mut ledger = two_node_ledger();
-    let (cpa, asr) = (
-        draw_allocation(&mut ledger, 1, FIRST_POOL, 4),
-        draw_allocation(&mut ledger, 1, SECOND_POOL, 4),
-    );
+    let cpa = draw_allocation(&mut ledger, 1, FIRST_POOL, 4);
+    let asr = draw_allocation(&mut ledger, 1, SECOND_POOL, 4);
     freeze(&mut ledger, 1);
     assert_eq!(
         apply_action(&mut ledger, 2, reclaim(1, &[(cpa, 1), (asr, 2)])),
         ActionOutcome::Done
     );
     let view = ledger.view(NodeId(2));
-    let held: Vec<_> = view.allocations.iter().map(|it| (it.pool, it.units, it.bound)).collect();
+    let held: Vec<_> =
+        view.allocations.iter().map(|held| (held.pool, held.units, held.bound)).collect();
     let bound = Some(checkout(1));
     assert_eq!(held, [(FIRST_POOL, unit_count(1), bound), (SECOND_POOL, unit_count(2), bound)]);
 }
 
 #[test]
-fn a_handed_over_checkout_leaves_a_trace_until_its_node_forgets_the_checkout() {
+fn a_hand_over_leaves_a_forwarding_record_until_the_node_forgets_the_checkout() {
     let mut ledger = two_node_ledger();
     let from = draw_allocation(&mut ledger, 1, FIRST_POOL, 4);
-    let asked = apply_action(&mut ledger, 2, reclaim(1, &[(from, 1)]));
-    assert_eq!(asked, ActionOutcome::LiveAt { node: NodeId(1) });
+    let outcome = apply_action(&mut ledger, 2, reclaim(1, &[(from, 1)]));
+    assert_eq!(outcome, ActionOutcome::LiveAt { node: NodeId(1) });
     assert_eq!(apply_action(&mut ledger, 1, hand_over(1, 2, &[(from, 1)])), ActionOutcome::Done);
     let bound = allocation_bound_to(&ledger, 2, 1);
     assert_eq!(
         (allocation_units(&ledger, from), allocation_units(&ledger, bound)),
         (Some(3), Some(1))
     );
-    let asked = apply_action(&mut ledger, 1, reclaim(1, &[(from, 1)]));
-    assert_eq!(asked, ActionOutcome::LiveAt { node: NodeId(2) }, "the trace leads to node 2");
+    let outcome = apply_action(&mut ledger, 1, reclaim(1, &[(from, 1)]));
+    assert_eq!(outcome, ActionOutcome::LiveAt { node: NodeId(2) }, "forwarded to node 2");
 
-    // The checkout returns to node 1. The empty allocation of node 2 stays as long as its trace.
+    // The checkout returns to node 1. The empty allocation of node 2 stays as long as its
+    // forwarding record does.
     assert_eq!(apply_action(&mut ledger, 2, hand_over(1, 1, &[(bound, 1)])), ActionOutcome::Done);
     assert_eq!(allocation_units(&ledger, bound), Some(0));
     let forget = || AllocationAction::Forget { checkouts: vec![checkout(1)] };
@@ -612,7 +635,7 @@ fn units_of_a_handed_over_checkout_return_to_the_reserve_while_their_origin_is_l
 }
 
 #[test]
-fn traces_are_forgotten_with_the_allocation_that_they_start_from() {
+fn forwarding_records_are_deleted_with_the_allocation_that_they_start_from() {
     let mut ledger = two_node_ledger();
     let dead = draw_allocation(&mut ledger, 1, FIRST_POOL, 4);
     freeze(&mut ledger, 1);
@@ -655,15 +678,13 @@ fn a_set_that_returns_to_the_entitlement_has_its_former_pool_again() {
     assert_eq!(first_pool_totals(&ledger), pool_totals(4, 2, 2, 0));
 }
 
-/// If each entitlement renamed its sets, the pools of the old names would otherwise stay for ever.
+/// If each entitlement renamed its sets, the pools of the old names would otherwise stay forever.
 /// The number of a deleted pool is never used again, because an old receipt may name it.
 #[test]
 fn a_pool_that_is_no_longer_entitled_is_deleted_once_none_of_its_units_is_allocated() {
     let mut ledger = two_node_ledger();
-    let (held, dead) = (
-        draw_allocation(&mut ledger, 1, FIRST_POOL, 2),
-        draw_allocation(&mut ledger, 2, FIRST_POOL, 1),
-    );
+    let held = draw_allocation(&mut ledger, 1, FIRST_POOL, 2);
+    let dead = draw_allocation(&mut ledger, 2, FIRST_POOL, 1);
     ledger.apply(&install(2, vec![production_set("other", &[("cpa", 7)])]));
     let day = |day| Command::SetDay { day: date(day) };
     let pools = |ledger: &Ledger| ledger.pools().keys().map(|id| id.0).collect::<Vec<_>>();
@@ -707,7 +728,8 @@ fn contracts_start_and_end_by_the_ledgers_day_even_if_that_goes_back() {
     let ended =
         EventKind::SetChanged { set: set_name, availability: Err(NotServedReason::ContractEnded) };
     assert!(has_event(&ledger, &ended));
-    let (version, events) = (ledger.catalog().version, ledger.events().count());
+    let version = ledger.catalog().version;
+    let events = ledger.events().count();
     apply_ok(&mut ledger, &Command::SetDay { day: date("2026-11-26") });
     // No contract starts or ends on that day.
     assert_eq!((ledger.catalog().version, ledger.events().count()), (version, events));

@@ -1,5 +1,12 @@
-//! A row for each refusal. It gives the exact refusal, and the test checks that the refused command
-//! changes nothing but the ledger's version and digest.
+//! Table-driven tests of each reason for which the ledger (the Raft state machine) refuses input.
+//!
+//! * [`command_rows`] pairs commands with the exact refusal that they get from
+//!   [`ledger_for_commands`].
+//! * [`action_rows`] does the same for *actions*, the steps by which a node draws, returns or moves
+//!   license units. They run against [`ledger_for_actions`].
+//!
+//! The tests check that a refused command changes nothing but the ledger's version and digest, and
+//! that no kind of refusal is missing from the tables.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +27,7 @@ use crate::units::Units;
 use crate::usage::Segment;
 
 #[test]
-fn before_the_founding_every_other_command_is_refused() {
+fn before_bootstrap_every_other_command_is_refused() {
     let commands = [
         admit(1, "east"),
         install(1, vec![production_set("all", &[("cpa", 1)])]),
@@ -44,8 +51,13 @@ fn each_refusal_of_a_command_changes_nothing() {
     let ledger = ledger_for_commands();
     // These refusals have no row, but tests of their own: the first two in this file, `Skipped` in
     // `events`, and the last two in `failover`.
-    let mut seen: BTreeSet<&str> =
-        BTreeSet::from(["NotFounded", "TooManyPools", "Skipped", "SiteDrained", "SiteNotDrained"]);
+    let mut seen: BTreeSet<&str> = BTreeSet::from([
+        "NotBootstrapped",
+        "TooManyPools",
+        "Skipped",
+        "SiteDrained",
+        "SiteNotDrained",
+    ]);
     for (command, refusal) in &rows {
         assert_refused(&ledger, command, refusal);
         seen.insert(refusal_name(refusal));
@@ -69,28 +81,31 @@ fn an_entitlement_that_would_make_too_many_pools_is_refused() {
         pool.spec.set = format!("old-{number}").parse().unwrap();
         ledger.pools.add(pool);
     }
-    let known = production_set("all", &[("cpa", 9)]);
-    let more = install(5, vec![known.clone(), production_set("new", &[("cpa", 1)])]);
-    assert_refused(&ledger, &more, &CommandRefusal::TooManyPools { most: POOLS_MAX });
-    assert_eq!(ledger.apply(&install(5, vec![known])), CommandOutcome::Installed { serial: 5 });
+    let existing_set = production_set("all", &[("cpa", 9)]);
+    let with_new_set = install(5, vec![existing_set.clone(), production_set("new", &[("cpa", 1)])]);
+    assert_refused(&ledger, &with_new_set, &CommandRefusal::TooManyPools { most: POOLS_MAX });
+    assert_eq!(
+        ledger.apply(&install(5, vec![existing_set])),
+        CommandOutcome::Installed { serial: 5 }
+    );
 }
 
 #[test]
 fn each_wrong_entitlement_is_refused_with_its_reason() {
     let ledger = ledger_for_commands();
-    let stranger = SigningKey::from_bytes(&[8; 32]);
-    let good = || entitlement(5, vec![production_set("all", &[("cpa", 1)])]);
-    let elsewhere = Entitlement { cluster: ClusterId([0x22; 16]), ..good() };
+    let untrusted_key = SigningKey::from_bytes(&[8; 32]);
+    let valid = || entitlement(5, vec![production_set("all", &[("cpa", 1)])]);
+    let for_other_cluster = Entitlement { cluster: ClusterId([0x22; 16]), ..valid() };
     let old = entitlement(3, vec![production_set("all", &[("cpa", 1)])]);
     let other_of_same_serial = entitlement(4, vec![production_set("all", &[("cpa", 1)])]);
-    let nonsense = entitlement(5, vec![production_set("all", &[])]);
+    let without_features = entitlement(5, vec![production_set("all", &[])]);
     let rows = [
         (b"garbage".to_vec(), "not an entitlement"),
-        (good().sign(&stranger), "signed with unknown key"),
-        (elsewhere.sign(&vendor_key()), "cluster is 2222"),
+        (valid().sign(&untrusted_key), "signed with unknown key"),
+        (for_other_cluster.sign(&vendor_key()), "cluster is 2222"),
         (old.sign(&vendor_key()), "serial 3 is not above 4"),
         (other_of_same_serial.sign(&vendor_key()), "serial 4 is not above 4"),
-        (nonsense.sign(&vendor_key()), "features is empty"),
+        (without_features.sign(&vendor_key()), "features is empty"),
     ];
     for (envelope, expected) in rows {
         let mut after = ledger.clone();
@@ -130,18 +145,18 @@ fn a_heartbeat_of_an_ended_or_unknown_lease_renews_nothing() {
 fn each_refusal_of_an_action_changes_nothing() {
     let ledger = ledger_for_actions();
     let mut seen = BTreeSet::new();
-    for (what, action, refusal) in action_rows() {
+    for (case, action, refusal) in action_rows() {
         let mut after = ledger.clone();
         let outcome = apply_next_operation(&mut after, 1, &[action]);
         let expected = CommandOutcome::Operated(vec![ActionOutcome::Refused(refusal)]);
-        assert_eq!(outcome, expected, "{what}");
+        assert_eq!(outcome, expected, "{case}");
         // An operation is answered and counted, though its only action was refused.
         let lease = after.nodes.get_mut(&NodeId(1)).unwrap().lease.as_mut().unwrap();
         let before = ledger.node(NodeId(1)).unwrap().lease.as_ref().unwrap();
         assert_eq!(lease.operation, before.operation + 1);
         lease.operation = before.operation;
         lease.operation_outcomes.clone_from(&before.operation_outcomes);
-        assert_unchanged(&ledger, after, what);
+        assert_unchanged(&ledger, after, case);
         seen.insert(action_refusal_name(refusal));
     }
     assert_eq!(seen.len(), ACTION_REFUSAL_COUNT, "refusals with a row: {seen:?}");
@@ -161,7 +176,8 @@ fn a_refused_action_does_not_stop_the_actions_after_it() {
 #[test]
 fn a_reclaim_or_hand_over_with_one_invalid_line_moves_no_line() {
     let ledger = ledger_for_actions();
-    let (own, frozen) = (own_first(), frozen_first());
+    let own = own_first();
+    let frozen = frozen_first();
     for action in [
         reclaim(1, &[(frozen, 2), (AllocationId(999), 1)]),
         reclaim(1, &[(frozen, 2), (frozen_second(), 99)]),
@@ -182,19 +198,19 @@ const REFUSAL_COUNT: usize = 33;
 /// cover.
 const ACTION_REFUSAL_COUNT: usize = 10;
 
-/// A new refusal does not compile until it has a name here. Then also raise [`REFUSAL_COUNT`], and add a
-/// row to [`command_rows`].
+/// A new refusal does not compile until it has a name here. Then also raise [`REFUSAL_COUNT`], and
+/// add a row to [`command_rows`].
 fn refusal_name(refusal: &CommandRefusal) -> &'static str {
     match refusal {
-        CommandRefusal::NotBootstrapped => "NotFounded",
-        CommandRefusal::AlreadyBootstrapped { .. } => "AlreadyFounded",
+        CommandRefusal::NotBootstrapped => "NotBootstrapped",
+        CommandRefusal::AlreadyBootstrapped { .. } => "AlreadyBootstrapped",
         CommandRefusal::InvalidTimings { .. } => "InvalidTimings",
         CommandRefusal::TimingsChanged { .. } => "TimingsChanged",
         CommandRefusal::UnknownNode { .. } => "UnknownNode",
         CommandRefusal::RemovedNode { .. } => "RemovedNode",
         CommandRefusal::NodeExists { .. } => "NodeExists",
         CommandRefusal::Entitlement { .. } => "Entitlement",
-        CommandRefusal::EpochMismatch { .. } => "EpochIs",
+        CommandRefusal::EpochMismatch { .. } => "EpochMismatch",
         CommandRefusal::LeaseEnded { .. } => "LeaseEnded",
         CommandRefusal::Fenced { .. } => "Fenced",
         CommandRefusal::Renewed { .. } => "Renewed",
@@ -202,23 +218,23 @@ fn refusal_name(refusal: &CommandRefusal) -> &'static str {
         CommandRefusal::TooManyActions { .. } => "TooManyActions",
         CommandRefusal::TooManyKeys { .. } => "TooManyKeys",
         CommandRefusal::TooManyPools { .. } => "TooManyPools",
-        CommandRefusal::TooManyDeadProcesses { .. } => "TooManyGone",
-        CommandRefusal::OrderNotAllowed => "NoOrder",
+        CommandRefusal::TooManyDeadProcesses { .. } => "TooManyDeadProcesses",
+        CommandRefusal::OrderNotAllowed => "OrderNotAllowed",
         CommandRefusal::Skipped { .. } => "Skipped",
-        CommandRefusal::LevelTooLow { .. } => "NotYetKnown",
-        CommandRefusal::LevelMismatch { .. } => "LevelIs",
+        CommandRefusal::LevelTooLow { .. } => "LevelTooLow",
+        CommandRefusal::LevelMismatch { .. } => "LevelMismatch",
         CommandRefusal::TooOld { .. } => "TooOld",
         CommandRefusal::UnknownSet { .. } => "UnknownSet",
-        CommandRefusal::InvalidPlacement { .. } => "Misplaced",
+        CommandRefusal::InvalidPlacement { .. } => "InvalidPlacement",
         CommandRefusal::PlacementChanged { .. } => "PlacementChanged",
         CommandRefusal::NotBackup { .. } => "NotBackup",
-        CommandRefusal::AlreadyOnStandby { .. } => "StandsBy",
+        CommandRefusal::AlreadyOnStandby { .. } => "AlreadyOnStandby",
         CommandRefusal::UnknownSite { .. } => "UnknownSite",
         CommandRefusal::SiteDrained { .. } => "SiteDrained",
         CommandRefusal::SiteNotDrained { .. } => "SiteNotDrained",
         CommandRefusal::LastSite { .. } => "LastSite",
-        CommandRefusal::AlreadyAggregated { .. } => "FoldedBefore",
-        // `vendor-client/tests.rs` tests the refusals of the commands about the vendor.
+        CommandRefusal::AlreadyAggregated { .. } => "AlreadyAggregated",
+        // `ledger/cloud/tests.rs` tests the refusals of the commands about the vendor.
         CommandRefusal::Cloud(_) => "Cloud",
     }
 }
@@ -228,15 +244,15 @@ fn action_refusal_name(refusal: ActionRefusal) -> &'static str {
     match refusal {
         ActionRefusal::UnknownPool => "UnknownPool",
         ActionRefusal::NotServedHere => "NotServedHere",
-        ActionRefusal::UnknownAllocation => "UnknownAllotment",
+        ActionRefusal::UnknownAllocation => "UnknownAllocation",
         ActionRefusal::NotYours => "NotYours",
         ActionRefusal::TooFewUnits => "TooFewUnits",
         ActionRefusal::CheckoutEnded => "CheckoutEnded",
-        ActionRefusal::Isolated => "Alone",
+        ActionRefusal::Isolated => "Isolated",
         ActionRefusal::NoLease => "NoLease",
         ActionRefusal::Malformed => "Malformed",
         ActionRefusal::TooManyLines => "TooManyLines",
-        ActionRefusal::OldReceiptMayBeValid => "StillKnownElsewhere",
+        ActionRefusal::OldReceiptMayBeValid => "OldReceiptMayBeValid",
     }
 }
 
@@ -278,23 +294,21 @@ fn fence(node: u64, epoch: Epoch, powered_off: bool) -> Command {
 }
 
 fn command_rows() -> Vec<(Command, CommandRefusal)> {
-    let mut rows = lease_rows();
+    let mut rows = membership_rows();
+    rows.extend(lease_rows());
+    rows.extend(operation_rows());
     rows.extend(cluster_rows());
     rows.extend(failover_rows());
     rows
 }
 
-fn lease_rows() -> Vec<(Command, CommandRefusal)> {
-    let ended = newest_epoch(&ledger_for_commands(), 2);
-    let epoch_is = |epoch, process| CommandRefusal::EpochMismatch { epoch: Epoch(epoch), process };
-    let (unknown, removed) = (
-        CommandRefusal::UnknownNode { node: NodeId(77) },
-        CommandRefusal::RemovedNode { node: NodeId(4) },
-    );
-    let ended_is = |epoch| CommandRefusal::LeaseEnded { epoch: Epoch(epoch) };
-    let freeze =
-        |node, epoch, seq| Command::Freeze { node: NodeId(node), epoch, seq, silent_ms: 0 };
-    let too_many = vec![draw(FIRST_POOL, 1); ACTIONS_PER_OPERATION_MAX + 1];
+/// The refusal for node 77, which was never admitted.
+const UNKNOWN_NODE: CommandRefusal = CommandRefusal::UnknownNode { node: NodeId(77) };
+/// The refusal for node 4, which was removed.
+const REMOVED_NODE: CommandRefusal = CommandRefusal::RemovedNode { node: NodeId(4) };
+
+/// Commands that bootstrap the cluster or change its members, and operators' orders.
+fn membership_rows() -> Vec<(Command, CommandRefusal)> {
     vec![
         (
             Command::Bootstrap(test_bootstrap_config()),
@@ -304,34 +318,60 @@ fn lease_rows() -> Vec<(Command, CommandRefusal)> {
             admit(1, "west"),
             CommandRefusal::NodeExists { node: NodeId(1), site: "east".parse().unwrap() },
         ),
-        (admit(4, "east"), removed.clone()),
-        (remove(NodeId(77)), unknown.clone()),
-        (remove(NodeId(4)), removed.clone()),
-        (open(77, 1, Epoch(0)), unknown.clone()),
-        (open(4, 1, Epoch(0)), removed.clone()),
-        (open(1, 9, Epoch(1)), epoch_is(2, process(1))),
-        (open(1, 9, Epoch(0)), epoch_is(2, process(1))),
-        (open(1, 9, Epoch(3)), epoch_is(2, process(1))),
-        (open(2, 2, Epoch(0)), epoch_is(ended.0, process(2))),
-        (open(3, 1, Epoch(1)), epoch_is(0, ProcessId::default())),
-        (open(5, 1, Epoch(0)), CommandRefusal::Fenced { node: NodeId(5) }),
-        (fence(77, Epoch(0), false), unknown.clone()),
-        (fence(4, Epoch(0), true), removed.clone()),
-        (fence(1, Epoch(1), true), epoch_is(2, process(1))),
-        (fence(3, Epoch(1), false), epoch_is(0, ProcessId::default())),
-        (Command::Unfence { node: NodeId(77) }, unknown.clone()),
+        (admit(4, "east"), REMOVED_NODE),
+        (remove(NodeId(77)), UNKNOWN_NODE),
+        (remove(NodeId(4)), REMOVED_NODE),
         (
             Command::RecordMemberChange { node: NodeId(77), change: MemberChange::Promoted },
-            unknown.clone(),
+            UNKNOWN_NODE,
         ),
-        (as_order(Command::Unfence { node: NodeId(77) }), unknown.clone()),
+        (as_order(Command::Unfence { node: NodeId(77) }), UNKNOWN_NODE),
         (as_order(Command::SetDay { day: date("2026-11-25") }), CommandRefusal::OrderNotAllowed),
         (as_order(as_order(Command::Unfence { node: NodeId(5) })), CommandRefusal::OrderNotAllowed),
+    ]
+}
+
+/// Commands that open or end a node's lease.
+fn lease_rows() -> Vec<(Command, CommandRefusal)> {
+    let ended = newest_epoch(&ledger_for_commands(), 2);
+    let epoch_mismatch =
+        |epoch, process| CommandRefusal::EpochMismatch { epoch: Epoch(epoch), process };
+    let lease_ended = |epoch| CommandRefusal::LeaseEnded { epoch: Epoch(epoch) };
+    let freeze =
+        |node, epoch, seq| Command::Freeze { node: NodeId(node), epoch, seq, silent_ms: 0 };
+    vec![
+        (open(77, 1, Epoch(0)), UNKNOWN_NODE),
+        (open(4, 1, Epoch(0)), REMOVED_NODE),
+        (open(1, 9, Epoch(1)), epoch_mismatch(2, process(1))),
+        (open(1, 9, Epoch(0)), epoch_mismatch(2, process(1))),
+        (open(1, 9, Epoch(3)), epoch_mismatch(2, process(1))),
+        (open(2, 2, Epoch(0)), epoch_mismatch(ended.0, process(2))),
+        (open(3, 1, Epoch(1)), epoch_mismatch(0, ProcessId::default())),
+        (open(5, 1, Epoch(0)), CommandRefusal::Fenced { node: NodeId(5) }),
+        (fence(77, Epoch(0), false), UNKNOWN_NODE),
+        (fence(4, Epoch(0), true), REMOVED_NODE),
+        (fence(1, Epoch(1), true), epoch_mismatch(2, process(1))),
+        (fence(3, Epoch(1), false), epoch_mismatch(0, ProcessId::default())),
+        (Command::Unfence { node: NodeId(77) }, UNKNOWN_NODE),
         too_many_dead_processes(),
-        (Command::CloseLease { node: NodeId(1), epoch: Epoch(1), used: vec![] }, ended_is(1)),
-        (Command::CloseLease { node: NodeId(2), epoch: ended, used: vec![] }, ended_is(ended.0)),
-        (operate(77, Epoch(1), 1, &[]), unknown.clone()),
-        (operate(4, Epoch(1), 1, &[]), removed.clone()),
+        (Command::CloseLease { node: NodeId(1), epoch: Epoch(1), used: vec![] }, lease_ended(1)),
+        (Command::CloseLease { node: NodeId(2), epoch: ended, used: vec![] }, lease_ended(ended.0)),
+        (freeze(77, Epoch(1), 0), UNKNOWN_NODE),
+        (freeze(4, Epoch(1), 0), REMOVED_NODE),
+        (freeze(1, Epoch(1), 0), CommandRefusal::LeaseEnded { epoch: Epoch(1) }),
+        (freeze(2, ended, 1), CommandRefusal::LeaseEnded { epoch: ended }),
+        (freeze(1, Epoch(2), 4), CommandRefusal::Renewed { seq: 4 }),
+        (freeze(1, Epoch(2), 6), CommandRefusal::Renewed { seq: 6 }),
+    ]
+}
+
+/// A node's numbered requests: operations on its allocations, and batches of usage.
+fn operation_rows() -> Vec<(Command, CommandRefusal)> {
+    let ended = newest_epoch(&ledger_for_commands(), 2);
+    let too_many = vec![draw(FIRST_POOL, 1); ACTIONS_PER_OPERATION_MAX + 1];
+    vec![
+        (operate(77, Epoch(1), 1, &[]), UNKNOWN_NODE),
+        (operate(4, Epoch(1), 1, &[]), REMOVED_NODE),
         (
             operate(1, Epoch(1), 3, &[draw(FIRST_POOL, 1)]),
             CommandRefusal::LeaseEnded { epoch: Epoch(1) },
@@ -357,14 +397,8 @@ fn lease_rows() -> Vec<(Command, CommandRefusal)> {
             operate(1, Epoch(2), 3, &too_many),
             CommandRefusal::TooManyActions { most: ACTIONS_PER_OPERATION_MAX },
         ),
-        (aggregate_command(77, 1), unknown.clone()),
+        (aggregate_command(77, 1), UNKNOWN_NODE),
         (aggregate_command(1, 0), CommandRefusal::AlreadyAggregated { number: 0, digest: 0 }),
-        (freeze(77, Epoch(1), 0), unknown),
-        (freeze(4, Epoch(1), 0), removed),
-        (freeze(1, Epoch(1), 0), CommandRefusal::LeaseEnded { epoch: Epoch(1) }),
-        (freeze(2, ended, 1), CommandRefusal::LeaseEnded { epoch: ended }),
-        (freeze(1, Epoch(2), 4), CommandRefusal::Renewed { seq: 4 }),
-        (freeze(1, Epoch(2), 6), CommandRefusal::Renewed { seq: 6 }),
     ]
 }
 
@@ -373,6 +407,7 @@ fn aggregate_command(node: u64, number: u64) -> Command {
     Command::AggregateUsage { node: NodeId(node), segment }
 }
 
+/// Commands about the whole cluster: its entitlement, timings, keys, format level and vendor.
 fn cluster_rows() -> Vec<(Command, CommandRefusal)> {
     vec![
         (
@@ -401,6 +436,7 @@ fn cluster_rows() -> Vec<(Command, CommandRefusal)> {
     ]
 }
 
+/// Operators' commands about license sets and sites.
 fn failover_rows() -> Vec<(Command, CommandRefusal)> {
     let [all, spare, other] = ["all", "spare", "other"].map(|set| set.parse().unwrap());
     let [east, west] = ["east", "west"].map(|site| site.parse().unwrap());
@@ -446,19 +482,23 @@ fn newer_parser_row() -> (Command, CommandRefusal) {
 }
 
 fn too_many_dead_processes() -> (Command, CommandRefusal) {
-    let gone = vec![process(8); PREDECESSORS_MAX + 1];
-    let (node, process, after) = (NodeId(1), process(9), Epoch(2));
-    let open =
-        Command::OpenLease { node, process, after, dead_processes: gone, takeover_seq: None };
+    let dead_processes = vec![process(8); PREDECESSORS_MAX + 1];
+    let open = Command::OpenLease {
+        node: NodeId(1),
+        process: process(9),
+        after: Epoch(2),
+        dead_processes,
+        takeover_seq: None,
+    };
     (open, CommandRefusal::TooManyDeadProcesses { most: PREDECESSORS_MAX })
 }
 
-/// A founding with timings under which a lease would not outlast an election.
+/// A bootstrap with timings under which a lease would not outlast an election.
 fn invalid_timings() -> (Command, CommandRefusal) {
     let timings = Timings { lease_ms: 1_000, ..Timings::default() };
     let reason = timings.validate().unwrap_err().to_string();
-    let founding = crate::ledger::command::BootstrapConfig { timings, ..test_bootstrap_config() };
-    (Command::Bootstrap(founding), CommandRefusal::InvalidTimings { reason })
+    let config = crate::ledger::command::BootstrapConfig { timings, ..test_bootstrap_config() };
+    (Command::Bootstrap(config), CommandRefusal::InvalidTimings { reason })
 }
 
 fn longer_ttl() -> Timings {
@@ -467,29 +507,30 @@ fn longer_ttl() -> Timings {
 
 fn too_many_keys() -> (Command, CommandRefusal) {
     let trusted_keys = vec![[1; 32]; TRUSTED_KEYS_MAX + 1];
-    let founding =
+    let config =
         crate::ledger::command::BootstrapConfig { trusted_keys, ..test_bootstrap_config() };
-    (Command::Bootstrap(founding), CommandRefusal::TooManyKeys { most: TRUSTED_KEYS_MAX })
+    (Command::Bootstrap(config), CommandRefusal::TooManyKeys { most: TRUSTED_KEYS_MAX })
 }
 
 /// Checks that the ledger refuses the command with this refusal, and that nothing else changes.
 fn assert_refused(before: &Ledger, command: &Command, refusal: &CommandRefusal) {
-    // A founded cluster refuses any founding, before it checks the timings and keys in it.
-    let unfounded = Ledger::default();
-    let is_of_founding = matches!(
+    // A bootstrapped ledger refuses a second bootstrap before it checks the timings and keys in it,
+    // so these rows need an empty ledger.
+    let empty_ledger = Ledger::default();
+    let is_about_bootstrap_config = matches!(
         refusal,
         CommandRefusal::InvalidTimings { .. } | CommandRefusal::TooManyKeys { .. }
     );
-    let before = if is_of_founding { &unfounded } else { before };
+    let before = if is_about_bootstrap_config { &empty_ledger } else { before };
     let mut after = before.clone();
     assert_eq!(after.apply(command), CommandOutcome::Refused(refusal.clone()), "{command:?}");
     assert_unchanged(before, after, &format!("{command:?}"));
 }
 
-fn assert_unchanged(before: &Ledger, mut after: Ledger, what: &str) {
-    assert_eq!(after.version(), before.version() + 1, "{what}: a refused command counts, too");
+fn assert_unchanged(before: &Ledger, mut after: Ledger, case: &str) {
+    assert_eq!(after.version(), before.version() + 1, "{case}: a refused command counts, too");
     after.checkpoint = before.checkpoint;
-    assert_eq!(after, *before, "{what}");
+    assert_eq!(after, *before, "{case}");
 }
 
 /// The ledger for [`action_rows`]. Node 6 is at site west, and all others are at east:
@@ -534,7 +575,7 @@ fn ledger_for_actions() -> Ledger {
         .unwrap()
         .allocation;
     apply_next_operation(&mut ledger, 2, &[return_units(ended, 1)]);
-    // Checkout 9 moved to node 1, and its trace at node 2 is still there.
+    // Checkout 9 moved to node 1, and its forwarding record at node 2 is still there.
     apply_next_operation(&mut ledger, 2, &[hand_over(9, 1, &[(other_nodes_allocation(), 1)])]);
     assert!(ledger.allocation(own_bound_to_9()).unwrap().bound.is_some());
     apply_ok(&mut ledger, &remove(NodeId(5)));
@@ -542,8 +583,9 @@ fn ledger_for_actions() -> Ledger {
     ledger
 }
 
-// The allocations of `stage`. Epochs and allocations share one counter: 1 to 4 are epochs, and 11 was
-// the allocation of checkout 7 at node 2, which is gone. `own` means node 1, and `others` node 2.
+// The allocations of `ledger_for_actions`. Epochs and allocations share one counter: 1 to 4 are
+// epochs, and 11 was the allocation of checkout 7 at node 2, which is gone. `own` means node 1,
+// `other_nodes` node 2, and `frozen` node 3. `first` and `second` name the pool.
 
 fn own_first() -> AllocationId {
     AllocationId(5)
@@ -568,22 +610,25 @@ fn own_bound_to_9() -> AllocationId {
     AllocationId(12)
 }
 
+/// Actions of node 1, each with a description and the expected refusal.
 fn action_rows() -> Vec<(&'static str, AllocationAction, ActionRefusal)> {
     use ActionRefusal::*;
     let unknown = AllocationId(999);
-    let (own, frozen, bound) = (own_first(), frozen_first(), own_bound_to_9());
+    let own = own_first();
+    let frozen = frozen_first();
+    let bound = own_bound_to_9();
     let too_many = [(own, 1); LINES_PER_RECEIPT_MAX + 1];
     vec![
         ("draw from an unknown pool", draw(PoolId(99), 1), UnknownPool),
         ("draw from a pool with its home at west", draw(PoolId(2), 1), NotServedHere),
         ("draw from a backup set on standby", draw(PoolId(3), 1), NotServedHere),
         ("draw after the end of the contract", draw(PoolId(4), 1), NotServedHere),
-        ("return an unknown allotment", return_units(unknown, 1), UnknownAllocation),
+        ("return an unknown allocation", return_units(unknown, 1), UnknownAllocation),
         ("return another node's units", return_units(other_nodes_allocation(), 1), NotYours),
         ("return frozen units", return_units(frozen, 1), NotYours),
         ("return more units than there are", return_units(own, 6), TooFewUnits),
         ("return 0 units", return_units(own, 0), Malformed),
-        ("reclaim from an unknown allotment", reclaim(1, &[(unknown, 1)]), UnknownAllocation),
+        ("reclaim from an unknown allocation", reclaim(1, &[(unknown, 1)]), UnknownAllocation),
         ("reclaim more units than there are", reclaim(1, &[(frozen, 7)]), TooFewUnits),
         ("reclaim units of another checkout", reclaim(1, &[(frozen_bound_to_8(), 1)]), NotYours),
         ("reclaim a checkout that has ended", reclaim(7, &[(frozen, 1)]), CheckoutEnded),
@@ -591,7 +636,7 @@ fn action_rows() -> Vec<(&'static str, AllocationAction, ActionRefusal)> {
         ("reclaim 0 units", reclaim(1, &[(frozen, 0)]), Malformed),
         ("reclaim a line twice", reclaim(1, &[(frozen, 1), (frozen, 1)]), Malformed),
         (
-            "hand over from an unknown allotment",
+            "hand over from an unknown allocation",
             hand_over(1, 2, &[(unknown, 1)]),
             UnknownAllocation,
         ),
@@ -614,7 +659,7 @@ fn action_rows() -> Vec<(&'static str, AllocationAction, ActionRefusal)> {
         ("merge without a line", merge(9, &[]), Malformed),
         ("merge a line twice", merge(9, &[bound, bound]), Malformed),
         ("merge more lines than a receipt has", merge(9, &[own; 9]), TooManyLines),
-        ("merge an unknown allotment", merge(9, &[unknown]), UnknownAllocation),
+        ("merge an unknown allocation", merge(9, &[unknown]), UnknownAllocation),
         ("merge another node's units", merge(8, &[frozen_bound_to_8()]), NotYours),
         ("merge units of another checkout", merge(7, &[bound]), NotYours),
         ("merge units that the node drew", merge(9, &[own]), NotYours),

@@ -1,4 +1,9 @@
-//! An allocator that gets any requests, and any outcomes of its proposals.
+//! Fuzz test of the allocator, the part of the leader that manages node leases and allocates
+//! license units to nodes. The test passes if nothing panics.
+//!
+//! It runs a random sequence of [`AllocatorStep`]s: requests from nodes, clock ticks, and results
+//! of the allocator's own Raft proposals. Proposals commit in any order to a real replica of the
+//! ledger (the Raft state machine), and the allocator sometimes gets fake outcomes for them.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -19,24 +24,26 @@ use crate::time::{Moment, Now};
 
 #[derive(Clone, Debug)]
 enum AllocatorStep {
-    /// The epoch is the newest one that the node knows.
+    /// A process requests a lease for its node. The epoch is the newest one that it knows.
     Open(NodeId, ProcessId, Epoch),
     Heartbeat {
         node: NodeId,
+        /// `None` stands for the node's current epoch.
         epoch: Option<Epoch>,
         seq: u64,
         last_acked_seq: u64,
         report: Box<GrantorReport>,
     },
-    /// The last field says whether the operation is steered: see `fuzz/mod.rs`.
+    /// A node asks to change its allocations. If the flag is set, the operation is steered: it gets
+    /// the node's current epoch and next operation number, so that it passes the first checks.
     Operate(NodeId, LedgerOperation, bool),
-    /// Answers a proposal with the ledger's outcomes, or with made-up ones.
+    /// Commits a pending proposal, and reports the ledger's outcomes or fake ones.
     Proposed {
         index: Index,
         fake_outcomes: Option<Vec<CommandOutcome>>,
     },
-    /// The answer to a recall of units of these pools: the units that the node returns. `None`: the
-    /// node could not be reached.
+    /// A node's response to a recall, the request to return idle units of these pools. The last
+    /// field has the units that it returns, or `None` if the node could not be reached.
     Recalled(NodeId, Vec<PoolId>, Option<Vec<(PoolId, u64)>>),
     AdvanceTime {
         ms: u64,
@@ -48,20 +55,27 @@ enum AllocatorStep {
 
 fn step() -> impl Strategy<Value = AllocatorStep> {
     let ms = prop_oneof![8 => 0..3_000_u64, 1 => number()];
+    let report = grantor_report().prop_map(Box::new);
     prop_oneof![
-        3 => (node(), process(), epoch()).prop_map(|(node, by, after)| AllocatorStep::Open(node, by, after)),
-        4 => (node(), prop::option::of(epoch()), number(), number(), grantor_report().prop_map(Box::new)).prop_map(
-            |(node, epoch, seq, heard, report)| AllocatorStep::Heartbeat { node, epoch, seq, last_acked_seq: heard, report }
+        3 => (node(), process(), epoch())
+            .prop_map(|(node, process, after)| AllocatorStep::Open(node, process, after)),
+        4 => (node(), prop::option::of(epoch()), number(), number(), report).prop_map(
+            |(node, epoch, seq, last_acked_seq, report)| {
+                AllocatorStep::Heartbeat { node, epoch, seq, last_acked_seq, report }
+            }
         ),
-        6 => (node(), operation(), prop::bool::weighted(0.8))
-            .prop_map(|(node, operation, is_steered)| AllocatorStep::Operate(node, operation, is_steered)),
+        6 => (node(), operation(), prop::bool::weighted(0.8)).prop_map(
+            |(node, operation, is_steered)| AllocatorStep::Operate(node, operation, is_steered)
+        ),
         8 => (any::<Index>(), prop::option::weighted(0.3, vec(outcome(), 0..3)))
-            .prop_map(|(index, made_up)| AllocatorStep::Proposed { index, fake_outcomes: made_up }),
+            .prop_map(|(index, fake_outcomes)| AllocatorStep::Proposed { index, fake_outcomes }),
         2 => (node(), vec(pool(), 0..3), prop::option::of(vec((pool(), number()), 0..3))).prop_map(
             |(node, pools, returning)| AllocatorStep::Recalled(node, pools, returning)
         ),
-        4 => (ms, any::<i64>()).prop_map(|(ms, wall_ms)| AllocatorStep::AdvanceTime { ms, wall_ms }),
-        4 => (command(), any::<Index>()).prop_map(|(command, index)| AllocatorStep::Commit(command, index)),
+        4 => (ms, any::<i64>())
+            .prop_map(|(ms, wall_ms)| AllocatorStep::AdvanceTime { ms, wall_ms }),
+        4 => (command(), any::<Index>())
+            .prop_map(|(command, index)| AllocatorStep::Commit(command, index)),
     ]
 }
 
@@ -82,6 +96,7 @@ proptest! {
                     proposals.push((token, commands));
                 }
             }
+            // The getters must not panic either.
             let _ = (allocator.next_wake(), allocator.reports());
         }
     }
@@ -100,14 +115,15 @@ fn apply_step(
             let request = OpenLeaseRequest { node, process, after, ended_processes: Vec::new() };
             allocator.handle_open(*now, replica, request, ticket);
         }
-        AllocatorStep::Heartbeat { node, epoch, seq, last_acked_seq: heard, report } => {
+        AllocatorStep::Heartbeat { node, epoch, seq, last_acked_seq, report } => {
             let epoch = epoch.unwrap_or(replica.ledger.view(node).newest_epoch);
-            let since = heard;
+            // Any number will do as the version of the node's last view.
+            let since = last_acked_seq;
             let request = HeartbeatRequest {
                 node,
                 epoch,
                 seq,
-                last_answered_seq: heard,
+                last_answered_seq: last_acked_seq,
                 since,
                 applied: None,
                 report: *report,
@@ -122,13 +138,13 @@ fn apply_step(
             }
             allocator.handle_operate(replica, node, operation, ticket);
         }
-        AllocatorStep::Proposed { index, fake_outcomes: made_up } => {
+        AllocatorStep::Proposed { index, fake_outcomes } => {
             if proposals.is_empty() {
                 return;
             }
             let (token, commands) = proposals.remove(index.index(proposals.len()));
             let applied = replica.apply(now.steady, &commands);
-            let outcomes = made_up.unwrap_or(applied);
+            let outcomes = fake_outcomes.unwrap_or(applied);
             allocator.on_proposed(*now, replica, token, Some(&outcomes));
         }
         AllocatorStep::Recalled(node, pools, returning) => {

@@ -1,5 +1,9 @@
-//! Generates any input for the fuzz tests: ids that exist and ids that do not, and numbers at every
-//! limit.
+//! Proptest strategies for the fuzz tests. Each function generates one type of input, from ids and
+//! numbers up to commands for the ledger (the Raft state machine) and messages between nodes.
+//!
+//! Most values come from small ranges, so that they often match the nodes, pools and license sets
+//! of the test cluster. The others are ids that don't exist, and numbers at every limit. The values
+//! need not be consistent with each other, because a peer may send anything.
 
 use proptest::collection::{btree_map, vec};
 use proptest::option;
@@ -33,12 +37,13 @@ pub(super) fn number() -> impl Strategy<Value = u64> {
     prop_oneof![
         6 => 0..24_u64,
         2 => prop::sample::select(vec![
-            u64::MAX, u64::MAX - 1, 1 << 63, (1 << 63) - 1, 1 << 32, SEQUENCE_NUMBER_MAX, SEQUENCE_NUMBER_MAX + 1,
+            u64::MAX, u64::MAX - 1, 1 << 63, (1 << 63) - 1, 1 << 32,
+            SEQUENCE_NUMBER_MAX, SEQUENCE_NUMBER_MAX + 1,
             UNITS_PER_POOL_MAX, UNITS_PER_POOL_MAX + 1,
         ]),
         1 => any::<u64>(),
     ]
-    // Most values contain many numbers. Without the box, their trees overflow the stack.
+    // Most values contain many numbers. Unboxed, proptest's value trees overflow the stack.
     .boxed()
 }
 
@@ -46,7 +51,7 @@ pub(super) fn units() -> impl Strategy<Value = Units> {
     prop_oneof![
         6 => (0..12_u32).prop_map(Units::from),
         1 => Just(Units::MAX),
-        1 => (0..12_u32).prop_map(|fewer| Units::MAX.checked_sub(fewer.into()).unwrap()),
+        1 => (0..12_u32).prop_map(|below_max| Units::MAX.checked_sub(below_max.into()).unwrap()),
         1 => (0..=UNITS_PER_POOL_MAX).prop_map(|units| Units::new(units).unwrap()),
     ]
 }
@@ -99,27 +104,38 @@ fn day() -> impl Strategy<Value = Date> {
     (years, 1..=12_u8).prop_map(|(year, month)| Date::new(year, month, 1).unwrap())
 }
 
+/// Two production sets, one of which may have a home site and an autonomy, and a backup set.
 pub(super) fn sets() -> impl Strategy<Value = Vec<LicenseSet>> {
     let entitled = || prop_oneof![4 => 1..40_u64, 1 => Just(UNITS_PER_POOL_MAX)];
-    (entitled(), entitled(), entitled(), any::<bool>()).prop_map(|(one, two, three, is_homed)| {
-        let other = fixture::production_set("other", &[(FEATURES[0], three)]);
-        let other = if is_homed {
-            LicenseSet { autonomy_s: Some(one.min(3_600)), ..fixture::with_home("west", other) }
-        } else {
-            other
-        };
-        let spare =
-            fixture::backup_for("east", fixture::production_set("spare", &[(FEATURES[0], three)]));
-        vec![
-            fixture::production_set("all", &[(FEATURES[0], one), (FEATURES[1], two)]),
-            other,
-            spare,
-        ]
-    })
+    (entitled(), entitled(), entitled(), any::<bool>()).prop_map(
+        |(cpa_units, asr_units, other_units, has_home)| {
+            let other = fixture::production_set("other", &[(FEATURES[0], other_units)]);
+            let other = if has_home {
+                LicenseSet {
+                    autonomy_s: Some(cpa_units.min(3_600)),
+                    ..fixture::with_home("west", other)
+                }
+            } else {
+                other
+            };
+            let spare = fixture::backup_for(
+                "east",
+                fixture::production_set("spare", &[(FEATURES[0], other_units)]),
+            );
+            vec![
+                fixture::production_set(
+                    "all",
+                    &[(FEATURES[0], cpa_units), (FEATURES[1], asr_units)],
+                ),
+                other,
+                spare,
+            ]
+        },
+    )
 }
 
 pub(super) fn timings() -> impl Strategy<Value = Timings> {
-    let any = (number(), number(), number(), number(), number(), number()).prop_map(
+    let random = (number(), number(), number(), number(), number(), number()).prop_map(
         |(lease_ms, heartbeat_ms, checkout_ttl_ms, clock_drift_ppm, margin_ms, election_max_ms)| {
             Timings {
                 lease_ms,
@@ -131,7 +147,7 @@ pub(super) fn timings() -> impl Strategy<Value = Timings> {
             }
         },
     );
-    prop_oneof![3 => Just(Timings::default()), 1 => any]
+    prop_oneof![3 => Just(Timings::default()), 1 => random]
 }
 
 fn checkout_lines() -> impl Strategy<Value = Vec<AllocationLine>> {
@@ -140,6 +156,7 @@ fn checkout_lines() -> impl Strategy<Value = Vec<AllocationLine>> {
     vec(line, 0..12)
 }
 
+/// One step of a node's operation: it draws, returns or moves units.
 pub(super) fn action() -> impl Strategy<Value = AllocationAction> {
     prop_oneof![
         4 => (pool(), units()).prop_map(|(pool, units)| AllocationAction::Draw { pool, units }),
@@ -164,19 +181,9 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
     })
 }
 
+/// Any command that is not wrapped in an operator's order.
 fn plain_command() -> impl Strategy<Value = Command> {
     let allocations = || vec(allocation(), 0..6);
-    let applied = (number(), any::<u8>())
-        .prop_map(|(version, byte)| Checkpoint { version, digest: Digest([byte; 16]) });
-    let heartbeat = (node(), epoch(), number(), number(), option::of(applied)).prop_map(
-        |(node, epoch, seq, knows, applied)| Heartbeat {
-            node,
-            epoch,
-            seq,
-            view_version: knows,
-            applied,
-        },
-    );
     prop_oneof![
         1 => timings().prop_map(|timings| Command::Bootstrap(BootstrapConfig {
             timings,
@@ -190,16 +197,18 @@ fn plain_command() -> impl Strategy<Value = Command> {
         1 => vec(any::<u8>(), 0..40)
             .prop_map(Command::install_entitlement),
         5 => (node(), process(), epoch(), vec(process(), 0..3), option::of(number()))
-            .prop_map(|(node, process, after, gone, contest)| Command::OpenLease {
+            .prop_map(|(node, process, after, dead_processes, takeover_seq)| Command::OpenLease {
                 node,
                 process,
                 after,
-                dead_processes: gone,
-                takeover_seq: contest,
+                dead_processes,
+                takeover_seq,
             }),
-        3 => (vec(heartbeat, 0..4), any::<i64>(), number()).prop_map(|(heartbeats, wall_ms, elapsed_ms)| {
-            Command::Heartbeat { heartbeats, wall_ms, elapsed_ms }
-        }),
+        3 => (vec(heartbeat(), 0..4), any::<i64>(), number()).prop_map(
+            |(heartbeats, wall_ms, elapsed_ms)| {
+                Command::Heartbeat { heartbeats, wall_ms, elapsed_ms }
+            }
+        ),
         12 => (node(), epoch(), number(), vec(action(), 0..6)).prop_map(
             |(node, epoch, operation, actions)| Command::Operate { node, epoch, operation, actions }
         ),
@@ -220,7 +229,8 @@ fn plain_command() -> impl Strategy<Value = Command> {
         1 => (number(), timings())
             .prop_map(|(after, timings)| Command::SetTimings { after, timings }),
         1 => number().prop_map(|change| Command::FinishTimingsChange { change }),
-        2 => (node(), segment()).prop_map(|(node, segment)| Command::AggregateUsage { node, segment }),
+        2 => (node(), segment())
+            .prop_map(|(node, segment)| Command::AggregateUsage { node, segment }),
         2 => (node(), vec(engine_report(), 0..4))
             .prop_map(|(node, reports)| Command::CountReports { node, reports }),
         5 => failover::command(),
@@ -229,17 +239,34 @@ fn plain_command() -> impl Strategy<Value = Command> {
             .prop_map(|(node, epoch, used)| Command::CloseLease { node, epoch, used }),
         1 => (node(), announcement())
             .prop_map(|(node, announcement)| Command::Announce { node, announcement }),
-        1 => node().prop_map(|node| Command::RecordMemberChange { node, change: MemberChange::Promoted }),
+        1 => node()
+            .prop_map(|node| Command::RecordMemberChange { node, change: MemberChange::Promoted }),
         1 => (0..4_u32, 0..4_u32)
             .prop_map(|(from, to)| Command::RaiseLevel { from: Level(from), to: Level(to) }),
     ]
 }
 
+fn heartbeat() -> impl Strategy<Value = Heartbeat> {
+    let applied = (number(), any::<u8>())
+        .prop_map(|(version, byte)| Checkpoint { version, digest: Digest([byte; 16]) });
+    (node(), epoch(), number(), number(), option::of(applied)).prop_map(
+        |(node, epoch, seq, view_version, applied)| Heartbeat {
+            node,
+            epoch,
+            seq,
+            view_version,
+            applied,
+        },
+    )
+}
+
+/// A batch of usage counts. Most belong to the test cluster's own series of totals.
 fn segment() -> impl Strategy<Value = Segment> {
     let counts = (0..UsageCounter::ALL.len(), number())
         .prop_map(|(counter, count)| CounterValues::single(UsageCounter::ALL[counter], count));
     let kind = prop::sample::select(vec![SetKind::Production, SetKind::Backup]);
-    let series = prop_oneof![3 => Just(Series::from_random_bytes(fixture::test_bootstrap_config().cluster.0)), 1 => number().prop_map(Series)];
+    let own_series = Series::from_random_bytes(fixture::test_bootstrap_config().cluster.0);
+    let series = prop_oneof![3 => Just(own_series), 1 => number().prop_map(Series)];
     (series, number(), vec((feature(), kind, counts), 0..4)).prop_map(|(series, number, rows)| {
         let mut counted = UsageCounts::default();
         rows.iter().for_each(|(feature, kind, counts)| counted.add(feature, *kind, counts));
@@ -261,68 +288,73 @@ fn engine_report() -> impl Strategy<Value = EngineReport> {
     })
 }
 
+/// What a node announces about itself. One flag switches between an ordinary node and an unusual
+/// one, which grants nothing, supports a far higher format level, and runs on a moved directory.
 fn announcement() -> impl Strategy<Value = Announcement> {
     let address = option::of(Just("east-1.example:7400"));
-    (address, any::<bool>()).prop_map(|(address, lends)| Announcement {
+    (address, any::<bool>()).prop_map(|(address, is_ordinary)| Announcement {
         build: ShortText::from_text_lossy("0.1.0"),
-        level: Level(if lends { 2 } else { 9 }),
+        level: Level(if is_ordinary { 2 } else { 9 }),
         engine_address: address.and_then(|address| address.parse().ok()),
         admin_address: None,
-        grants_licenses: lends,
+        grants_licenses: is_ordinary,
         process: ProcessId([1; 16]),
-        provenance: if lends { Provenance::InPlace } else { Provenance::Moved },
+        provenance: if is_ordinary { Provenance::InPlace } else { Provenance::Moved },
         host: None,
         has_stale_start_flag: false,
     })
 }
 
-pub(super) fn view() -> impl Strategy<Value = NodeView> {
+/// The allocations in a node's view. In one of ten lists, all belong to one checkout.
+fn allocation_views() -> impl Strategy<Value = Vec<AllocationView>> {
     let autonomy_ms = prop_oneof![3 => Just(0), 1 => number()];
-    let held = (allocation(), pool(), units(), autonomy_ms, option::of(checkout())).prop_map(
-        |(allocation, pool, units, autonomy_ms, bound)| AllocationView {
+    let allocation_view = (allocation(), pool(), units(), autonomy_ms, option::of(checkout()))
+        .prop_map(|(allocation, pool, units, autonomy_ms, bound)| AllocationView {
             allocation,
             pool,
             units,
             autonomy_ms,
             bound,
+        });
+    (vec(allocation_view, 0..24), prop::bool::weighted(0.1)).prop_map(
+        |(mut views, is_one_checkout)| {
+            if is_one_checkout {
+                for (number, view) in (100..).zip(&mut views) {
+                    view.bound = Some(fixture::checkout(1));
+                    view.allocation = AllocationId(number);
+                }
+            }
+            views
         },
-    );
-    let counts = (number(), epoch(), number(), number());
-    let live = btree_map(node(), epoch(), 0..4);
-    // In one of ten views, all allocations belong to one checkout.
-    let held = (vec(held, 0..24), prop::bool::weighted(0.1)).prop_map(|(mut held, is_of_one)| {
-        for (number, one) in (100..).zip(&mut held).filter(|_| is_of_one) {
-            one.bound = Some(fixture::checkout(1));
-            one.allocation = AllocationId(number);
-        }
-        held
-    });
+    )
+}
+
+/// What the leader tells a node about its lease and its allocations: in full if `since` is 0, and
+/// otherwise as a delta.
+pub(super) fn view() -> impl Strategy<Value = NodeView> {
+    let counters = (number(), epoch(), number(), number());
+    let live_epochs = btree_map(node(), epoch(), 0..4);
     let since = prop_oneof![2 => Just(0), 1 => number()];
-    let held = (since, held, vec(allocation(), 0..6));
-    let cut_at = prop_oneof![3 => Just(0), 1 => number()];
-    let fenced = (prop::bool::weighted(0.1), cut_at, option::of(timings()));
-    (counts, any::<bool>(), held, vec(pool(), 0..3), fenced, live).prop_map(
-        |(
-            counts,
-            live,
-            (since, held, gone),
-            overdrawn,
-            (fenced, cut_at, promised),
-            live_epochs,
-        )| {
-            let (version, newest_epoch, operation, catalog_version) = counts;
+    let changes = (since, allocation_views(), vec(allocation(), 0..6));
+    let partial_freeze_version = prop_oneof![3 => Just(0), 1 => number()];
+    let lease_state = (prop::bool::weighted(0.1), partial_freeze_version, option::of(timings()));
+    (counters, any::<bool>(), changes, vec(pool(), 0..3), lease_state, live_epochs).prop_map(
+        |(counters, live, changes, overdrawn, lease_state, live_epochs)| {
+            let (version, newest_epoch, operation, catalog_version) = counters;
+            let (since, allocations, removed) = changes;
+            let (fenced, partial_freeze_version, wait_timings) = lease_state;
             NodeView {
                 since,
-                removed: gone,
+                removed,
                 version,
                 newest_epoch,
                 live,
-                partial_freeze_version: cut_at,
+                partial_freeze_version,
                 operation,
-                allocations: held,
+                allocations,
                 overdrawn,
                 catalog_version,
-                wait_timings: promised.map(Box::new),
+                wait_timings: wait_timings.map(Box::new),
                 fenced,
                 live_epochs,
             }
@@ -355,18 +387,19 @@ pub(super) fn action_outcome() -> impl Strategy<Value = ActionOutcome> {
         1 => units().prop_map(|units| ActionOutcome::Drawn { units }),
         2 => node().prop_map(|node| ActionOutcome::LiveAt { node }),
         1 => vec(allocation(), 0..4).prop_map(|into| ActionOutcome::Merged { into }),
-        2 => vec(allocation(), 0..4).prop_map(|allocations| ActionOutcome::Withheld { allocations }),
+        2 => vec(allocation(), 0..4)
+            .prop_map(|allocations| ActionOutcome::Withheld { allocations }),
         2 => prop::sample::select(refusals).prop_map(ActionOutcome::Refused),
     ]
 }
 
-fn holdings() -> impl Strategy<Value = UnitBreakdown> {
-    let holdings = (number(), number(), number(), number());
-    holdings.prop_map(|(in_use, frozen, entitled, more_in_ms)| UnitBreakdown {
+fn unit_breakdown() -> impl Strategy<Value = UnitBreakdown> {
+    let fields = (number(), number(), number(), number());
+    fields.prop_map(|(in_use, frozen, entitled, backup_activates_in_ms)| UnitBreakdown {
         in_use,
         frozen,
         entitled,
-        backup_activates_in_ms: more_in_ms,
+        backup_activates_in_ms,
     })
 }
 
@@ -374,18 +407,18 @@ pub(super) fn allocation_result() -> impl Strategy<Value = AllocationResult> {
     prop_oneof![
         Just(AllocationResult::Fulfilled),
         Just(AllocationResult::NotServed),
-        holdings().prop_map(AllocationResult::Recalling),
-        holdings().prop_map(AllocationResult::Exhausted),
+        unit_breakdown().prop_map(AllocationResult::Recalling),
+        unit_breakdown().prop_map(AllocationResult::Exhausted),
     ]
 }
 
 pub(super) fn operation_response() -> impl Strategy<Value = OperationResponse> {
     prop_oneof![
         6 => (vec(action_outcome(), 0..8), vec(allocation_result(), 0..4), view()).prop_map(
-            |(outcomes, supplies, view)| OperationResponse::Applied { outcomes, results: supplies, view }
+            |(outcomes, results, view)| OperationResponse::Applied { outcomes, results, view }
         ),
         1 => (vec(allocation_result(), 0..4), view())
-            .prop_map(|(supplies, view)| OperationResponse::InquiryAnswered { results: supplies, view }),
+            .prop_map(|(results, view)| OperationResponse::InquiryAnswered { results, view }),
         1 => view().prop_map(|view| OperationResponse::Refused { view }),
     ]
 }
@@ -396,20 +429,17 @@ pub(super) fn recall() -> impl Strategy<Value = Recall> {
 }
 
 pub(super) fn operation() -> impl Strategy<Value = LedgerOperation> {
-    let want = (vec(pool(), 0..4), number(), number(), number());
-    let want = want.prop_map(|(pools, need, spare, waited_ms)| AllocationRequest {
-        pools,
-        needed_units: need,
-        headroom_units: spare,
-        waited_ms,
+    let request = (vec(pool(), 0..4), number(), number(), number());
+    let request = request.prop_map(|(pools, needed_units, headroom_units, waited_ms)| {
+        AllocationRequest { pools, needed_units, headroom_units, waited_ms }
     });
-    ((epoch(), number(), number()), vec(action(), 0..4), vec(want, 0..4)).prop_map(
-        |((epoch, number, since), actions, wants)| LedgerOperation {
+    ((epoch(), number(), number()), vec(action(), 0..4), vec(request, 0..4)).prop_map(
+        |((epoch, number, since), actions, requests)| LedgerOperation {
             epoch,
             number,
             since,
             actions,
-            requests: wants,
+            requests,
         },
     )
 }

@@ -1,4 +1,9 @@
-//! Any commands about reports to the vendor, and the vendor's answers.
+//! Fuzz input for the exchange with the vendor's server ("the cloud"): the cluster sends usage
+//! reports, and the vendor replies with entitlements. The ledger, the Raft state machine, records
+//! each step as a [`CloudCommand`].
+//!
+//! [`command`] generates random commands. Reports and replies are signed and encrypted, so random
+//! bytes never pass as one. [`steer`] replaces them with valid ones, using a stub vendor.
 
 use leasehold_types::exchange::ReportVerdict;
 use proptest::prelude::*;
@@ -27,22 +32,23 @@ pub(super) fn command() -> impl Strategy<Value = CloudCommand> {
             CloudCommand::ApplyReply { reply, parser, next_series: Series(next) }
         }),
         1 => (0..10_usize).prop_map(|count| {
-            let (url, words) = (URL.parse().unwrap(), ShortText::from_text_lossy("no"));
-            let failure = FailedAttempt { node: NodeId(1), url, step: ExchangeStep::Tls, message: words };
+            let url = URL.parse().unwrap();
+            let message = ShortText::from_text_lossy("no");
+            let failure = FailedAttempt { node: NodeId(1), url, step: ExchangeStep::Tls, message };
             CloudCommand::RecordFailures { failures: vec![failure; count] }
         }),
     ]
 }
 
 /// Changes the command into one that a correct leader would propose. `choice` picks the vendor's
-/// answer.
+/// reply. Only the commands that carry a report or a reply are changed.
 pub(super) fn steer(ledger: &Ledger, command: &mut CloudCommand, choice: usize) {
-    let drawn = |seed| ReportSeed([seed; 32]);
+    let report_seed = |byte| ReportSeed([byte; 32]);
     if matches!(command, CloudCommand::PrepareReport { .. }) {
-        *command = ledger.next_report_command(drawn(1));
+        *command = ledger.next_report_command(report_seed(1));
     } else if let CloudCommand::ApplyReply { next_series, .. } = command {
-        let Ok(sealed) = ledger.sealed_report(drawn(2)) else { return };
-        // A damaged ledger may hold a damaged report, to which the vendor sends no reply.
+        let Ok(sealed) = ledger.sealed_report(report_seed(2)) else { return };
+        // A corrupted ledger may hold a corrupted report, to which the vendor sends no reply.
         if StubVendor::try_decrypt_report(&sealed.bytes).is_none() {
             return;
         }
@@ -60,9 +66,9 @@ pub(super) fn steer(ledger: &Ledger, command: &mut CloudCommand, choice: usize) 
             keys: Some(StubVendor::key_set(choice as u64 % 7 + 1)),
             has_forgotten: choice.is_multiple_of(5),
         };
-        let answer = vendor.reply_to(&sealed.bytes);
-        if let Ok(settle) = ledger.apply_reply_command(&answer, *next_series) {
-            *command = settle;
+        let reply = vendor.reply_to(&sealed.bytes);
+        if let Ok(apply_reply) = ledger.apply_reply_command(&reply, *next_series) {
+            *command = apply_reply;
         }
     }
 }

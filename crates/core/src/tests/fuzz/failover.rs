@@ -1,4 +1,6 @@
-//! Any commands that operators may give for sites and sets.
+//! Proptest strategies for operators' failover commands: activate or stand down a backup set
+//! (standby licenses), drain or resume a site, and change a license set's *placement*, the settings
+//! for where it is granted. `arbitrary::command` mixes them into the input of the fuzz tests.
 
 use proptest::collection::vec;
 use proptest::option;
@@ -8,9 +10,12 @@ use super::arbitrary::{number, set, site};
 use crate::ledger::command::Command;
 use crate::ledger::{AwayPolicy, FailoverMode, HomeSetting, Placement};
 
+/// Settings that suit either a production set or a backup set, but not always the set that they are
+/// applied to.
 fn placement() -> impl Strategy<Value = Placement> {
     let home = option::of(
-        option::of(site()).prop_map(|at| at.map_or(HomeSetting::Floating, HomeSetting::At)),
+        option::of(site())
+            .prop_map(|home_site| home_site.map_or(HomeSetting::Floating, HomeSetting::At)),
     );
     let away = option::of(prop::sample::select(vec![
         AwayPolicy::Never,
@@ -29,11 +34,11 @@ fn placement() -> impl Strategy<Value = Placement> {
     );
     let sites = || option::of(vec(site(), 0..2));
     let backup = (sites(), sites(), mode(), mode(), option::of(number())).prop_map(
-        |(covers, serves_sites, activation, standing_down, activate_after_ms)| Placement {
+        |(covers, serves_sites, activation, deactivation, activate_after_ms)| Placement {
             covers,
             serves_sites,
             activation,
-            deactivation: standing_down,
+            deactivation,
             activate_after_ms,
             ..Placement::default()
         },

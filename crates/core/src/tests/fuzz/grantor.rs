@@ -1,4 +1,11 @@
-//! A grantor that gets any messages from the leader, other nodes and engines.
+//! Fuzz test of the grantor, the part of a node that serves checkouts to engines (the clients).
+//!
+//! [`GrantorFuzzer`] plays the leader, other nodes and engines, and feeds one grantor a random
+//! sequence of [`GrantorStep`]s. The grantor must not panic, must answer no request twice, and must
+//! issue only receipts (checkout tokens) that verify.
+//!
+//! A *view* is the leader's statement of the node's lease and units. The grantor ignores stale
+//! views, so most steps are *steered*: the fuzzer gives them the current epoch and a newer version.
 
 use std::collections::BTreeSet;
 
@@ -24,50 +31,55 @@ use crate::ledger::tests::fixture::{CLUSTER, bootstrapped_ledger};
 use crate::receipt::{Receipt, ReceiptKey, ReceiptLine, ReceiptLines};
 use crate::time::{Moment, Now, Timings};
 
-/// What the test does to the grantor. Where an answer is an `Option`, `None` means that it was lost.
+/// One input for the grantor. Where a response is an `Option`, `None` means that it was lost.
 #[derive(Clone, Debug)]
 enum GrantorStep {
+    /// The cluster's license sets and timings change.
     Catalog(Vec<LicenseSet>, Timings),
     View(NodeView),
     /// The answer to a request for a lease. With `None`, the view in it is empty.
     Opened(Option<NodeView>),
     /// The answer to the last heartbeat: whether the lease is live, and the view.
     HeartbeatAnswered(Option<(bool, NodeView)>),
+    /// The response to the grantor's last request to change its allocations.
     OperationAnswered(Option<OperationResponse>),
+    /// Another node's response to the request to hand a checkout over to this one.
     HandedOver(CheckoutId, Option<HandOverOutcome>),
     Checkout(CheckoutItem),
     /// The number is the receipt's age in milliseconds.
     Renew(FuzzedReceipt, u64, EngineUsage),
-    /// With usage, the check-in comes from an engine. Without, another node has passed it on.
+    /// With usage, the check-in comes from an engine. Without, another node has forwarded it.
     Checkin(FuzzedReceipt, Option<EngineUsage>),
-    /// The node is the one that asks for the checkout.
+    /// The given node asks to take over the checkout of the receipt.
     HandOver(FuzzedReceipt, NodeId),
+    /// The leader asks for idle units back.
     Recall(Vec<Recall>),
+    /// Both clocks advance by `ms`, and the wall clock also jumps by `wall_jump_ms`.
     AdvanceTime {
         ms: u64,
-        wall_ms: i64,
+        wall_jump_ms: i64,
     },
     Drain,
     Retire,
-    /// Whether the node's ledger does not match those of a majority.
+    /// The flag says whether the node's replica has diverged from those of a majority.
     LedgerCompared(bool),
 }
 
-/// A receipt that an engine or a node shows.
+/// A receipt that an engine or a node presents.
 #[derive(Clone, Debug)]
 enum FuzzedReceipt {
     Garbage(Vec<u8>),
-    /// A receipt with any content, made with the cluster's key.
+    /// A receipt with any content, signed with the cluster's key.
     Synthetic(Receipt),
     /// A receipt that this grantor has issued.
     Issued(Index),
 }
 
 fn fuzzed_receipt() -> impl Strategy<Value = FuzzedReceipt> {
-    let line = (pool(), allocation(), units().prop_filter("some units", |it| !it.is_zero()))
+    let line = (pool(), allocation(), units().prop_filter("some units", |units| !units.is_zero()))
         .prop_map(|(pool, allocation, units)| ReceiptLine { pool, allocation, units });
     let header = (checkout(), node(), epoch(), number(), number().prop_map(ClientId));
-    let made = (header, vec(line, 1..=8)).prop_map(
+    let synthetic = (header, vec(line, 1..=8)).prop_map(
         |((checkout, node, epoch, issued_ms, client), lines)| {
             let lines = ReceiptLines::new(lines).unwrap();
             FuzzedReceipt::Synthetic(Receipt { checkout, node, epoch, issued_ms, client, lines })
@@ -75,7 +87,7 @@ fn fuzzed_receipt() -> impl Strategy<Value = FuzzedReceipt> {
     );
     prop_oneof![
         1 => vec(any::<u8>(), 0..260).prop_map(FuzzedReceipt::Garbage),
-        3 => made,
+        3 => synthetic,
         4 => any::<Index>().prop_map(FuzzedReceipt::Issued),
     ]
 }
@@ -102,23 +114,33 @@ fn usage() -> impl Strategy<Value = EngineUsage> {
 
 fn step() -> impl Strategy<Value = GrantorStep> {
     let ms = prop_oneof![12 => 0..2_000_u64, 4 => 0..40_000_u64, 1 => number()];
-    let wall_ms = prop_oneof![8 => Just(0), 1 => any::<i64>()];
+    let wall_jump_ms = prop_oneof![8 => Just(0), 1 => any::<i64>()];
     let checkouts = (checkout(), prop::option::of(hand_over()));
     prop_oneof![
         1 => (sets(), timings()).prop_map(|(sets, timings)| GrantorStep::Catalog(sets, timings)),
         4 => view().prop_map(GrantorStep::View),
         4 => prop::option::of(view()).prop_map(GrantorStep::Opened),
-        6 => prop::option::of((prop::bool::weighted(0.9), view())).prop_map(GrantorStep::HeartbeatAnswered),
-        8 => prop::option::weighted(0.9, operation_response()).prop_map(GrantorStep::OperationAnswered),
+        6 => prop::option::of((prop::bool::weighted(0.9), view()))
+            .prop_map(GrantorStep::HeartbeatAnswered),
+        8 => prop::option::weighted(0.9, operation_response())
+            .prop_map(GrantorStep::OperationAnswered),
         2 => checkouts.prop_map(|(checkout, answer)| GrantorStep::HandedOver(checkout, answer)),
         8 => checkout_item().prop_map(GrantorStep::Checkout),
         6 => (fuzzed_receipt(), prop_oneof![4 => 0..20_000_u64, 1 => number()], usage())
-            .prop_map(|(shown, age_ms, usage)| GrantorStep::Renew(shown, age_ms, usage)),
-        2 => (fuzzed_receipt(), prop::option::of(usage())).prop_map(|(shown, it)| GrantorStep::Checkin(shown, it)),
-        2 => (fuzzed_receipt(), node()).prop_map(|(shown, to)| GrantorStep::HandOver(shown, to)),
+            .prop_map(|(receipt, age_ms, usage)| GrantorStep::Renew(receipt, age_ms, usage)),
+        2 => (fuzzed_receipt(), prop::option::of(usage()))
+            .prop_map(|(receipt, usage)| GrantorStep::Checkin(receipt, usage)),
+        2 => (fuzzed_receipt(), node())
+            .prop_map(|(receipt, to)| GrantorStep::HandOver(receipt, to)),
         1 => vec(recall(), 0..3).prop_map(GrantorStep::Recall),
-        6 => (ms, wall_ms).prop_map(|(ms, wall_ms)| GrantorStep::AdvanceTime { ms, wall_ms }),
-        1 => prop::sample::select(vec![GrantorStep::Drain, GrantorStep::Drain, GrantorStep::Retire, GrantorStep::LedgerCompared(true)]),
+        6 => (ms, wall_jump_ms)
+            .prop_map(|(ms, wall_jump_ms)| GrantorStep::AdvanceTime { ms, wall_jump_ms }),
+        1 => prop::sample::select(vec![
+            GrantorStep::Drain,
+            GrantorStep::Drain,
+            GrantorStep::Retire,
+            GrantorStep::LedgerCompared(true),
+        ]),
     ]
 }
 
@@ -129,21 +151,24 @@ proptest! {
     fn no_messages_break_a_grantor(
         steps in vec((step(), prop::bool::weighted(0.8)), 1..100),
     ) {
-        let mut run = GrantorFuzzer::new();
+        let mut fuzzer = GrantorFuzzer::new();
         for (step, is_steered) in steps {
-            run.apply_step(step, is_steered);
-            run.check_effects();
+            fuzzer.apply_step(step, is_steered);
+            fuzzer.check_effects();
         }
     }
 }
 
+/// The grantor under test, and what the fuzzer needs to play its peers.
 struct GrantorFuzzer {
     grantor: Grantor,
     now: Now,
     key: ReceiptKey,
     catalog_version: u64,
+    /// The version of the last steered view.
     version: u64,
     last_epoch: u64,
+    /// The number of the last operation that the fuzzer has reported as applied.
     applied_operation: u64,
     /// The last operation that the grantor has sent.
     last_operation: Option<LedgerOperation>,
@@ -152,7 +177,7 @@ struct GrantorFuzzer {
     /// The receipts that the grantor has issued.
     issued_receipts: Vec<Vec<u8>>,
     last_ticket: u64,
-    /// The tickets of the requests that the grantor has not answered yet.
+    /// The tickets (correlation ids) of the requests that the grantor has not answered yet.
     unanswered_tickets: BTreeSet<u64>,
 }
 
@@ -166,8 +191,8 @@ impl GrantorFuzzer {
         let mut grantor = Grantor::new(config);
         let now = Now { steady: Moment(1_000), wall_ms: 1_795_608_000_000 };
         let catalog = super::ledger::ledger_with_leases().catalog();
-        let (key, catalog_version) =
-            (ReceiptKey::new(CLUSTER, &catalog.receipt_keys[0]), catalog.version);
+        let key = ReceiptKey::new(CLUSTER, &catalog.receipt_keys[0]);
+        let catalog_version = catalog.version;
         grantor.on_catalog(now, catalog);
         Self {
             grantor,
@@ -185,16 +210,20 @@ impl GrantorFuzzer {
         }
     }
 
-    /// If `is_steered`, changes the view so that the grantor takes it for the newest one of its lease.
+    /// If `is_steered`, makes the view the newest one of the grantor's current lease.
     fn steer_view(&mut self, view: NodeView, is_steered: bool) -> NodeView {
-        let Some(epoch) = self.grantor.status().epoch.filter(|_| is_steered) else { return view };
+        let Some(epoch) = self.grantor.status().epoch else { return view };
+        if !is_steered {
+            return view;
+        }
         self.version += 1;
-        let (version, operation) = (self.version, self.applied_operation);
+        let version = self.version;
+        let operation = self.applied_operation;
         NodeView { version, newest_epoch: epoch, live: true, operation, ..view }
     }
 
-    fn receipt_bytes(&self, shown: &FuzzedReceipt) -> Vec<u8> {
-        match shown {
+    fn receipt_bytes(&self, receipt: &FuzzedReceipt) -> Vec<u8> {
+        match receipt {
             FuzzedReceipt::Garbage(bytes) => bytes.clone(),
             FuzzedReceipt::Synthetic(receipt) => receipt.seal(&self.key),
             FuzzedReceipt::Issued(_) if self.issued_receipts.is_empty() => Vec::new(),
@@ -216,7 +245,8 @@ impl GrantorFuzzer {
             GrantorStep::Catalog(sets, timings) => {
                 self.catalog_version += 1;
                 let mut catalog = bootstrapped_ledger(&[(1, "east")], sets).catalog();
-                (catalog.version, catalog.timings) = (self.catalog_version, timings);
+                catalog.version = self.catalog_version;
+                catalog.timings = timings;
                 self.grantor.on_catalog(now, catalog);
             }
             GrantorStep::View(view) => {
@@ -237,28 +267,34 @@ impl GrantorFuzzer {
                         ..view
                     };
                 }
-                let was = self.grantor.status().epoch;
-                let opening = OpenLeaseOutcome::Opened(Epoch(self.last_epoch));
+                let previous_epoch = self.grantor.status().epoch;
+                let outcome = OpenLeaseOutcome::Opened(Epoch(self.last_epoch));
                 self.grantor.on_peer_response(
                     now,
                     PeerRequestKey::OpenLease,
-                    PeerResponse::OpenLease(OpenLeaseResponse { outcome: opening, view }),
+                    PeerResponse::OpenLease(OpenLeaseResponse { outcome, view }),
                 );
-                if self.grantor.status().epoch != was {
+                // Operation numbers restart with each lease.
+                if self.grantor.status().epoch != previous_epoch {
                     self.applied_operation = 0;
                 }
             }
             GrantorStep::HeartbeatAnswered(answer) => {
                 let Some((epoch, seq)) = self.last_heartbeat else { return };
-                let reply = answer.map_or(PeerResponse::NoResponse, |(live, view)| {
+                let response = answer.map_or(PeerResponse::NoResponse, |(live, view)| {
                     let view = self.steer_view(view, is_steered);
                     PeerResponse::Heartbeat(HeartbeatAck {
                         live,
+                        // An arbitrary way to leave a quarter of the heartbeats without a renewal.
                         is_renewed: !view.version.is_multiple_of(4),
                         view,
                     })
                 });
-                self.grantor.on_peer_response(now, PeerRequestKey::Heartbeat { epoch, seq }, reply);
+                self.grantor.on_peer_response(
+                    now,
+                    PeerRequestKey::Heartbeat { epoch, seq },
+                    response,
+                );
             }
             GrantorStep::OperationAnswered(answer) => self.answer_operation(answer, is_steered),
             other @ (GrantorStep::HandedOver(..)
@@ -275,71 +311,79 @@ impl GrantorFuzzer {
     }
 
     fn answer_operation(&mut self, answer: Option<OperationResponse>, is_steered: bool) {
-        let Some(asked) = self.last_operation.clone() else { return };
+        let Some(operation) = self.last_operation.clone() else { return };
         let is_applied = matches!(answer, Some(OperationResponse::Applied { .. }));
-        if is_applied && asked.number < FIRST_INQUIRY_NUMBER {
-            self.applied_operation = asked.number;
+        // An inquiry changes nothing, so it does not advance the operation number.
+        if is_applied && operation.number < FIRST_INQUIRY_NUMBER {
+            self.applied_operation = operation.number;
         }
         let answer = answer.map(|answer| match answer {
-            OperationResponse::Applied { outcomes, results: supplies, view } => {
+            OperationResponse::Applied { outcomes, results, view } => {
                 let view = self.steer_view(view, is_steered);
-                OperationResponse::Applied { outcomes, results: supplies, view }
+                OperationResponse::Applied { outcomes, results, view }
             }
-            OperationResponse::InquiryAnswered { results: supplies, view } => {
+            OperationResponse::InquiryAnswered { results, view } => {
                 OperationResponse::InquiryAnswered {
-                    results: supplies,
+                    results,
                     view: self.steer_view(view, is_steered),
                 }
             }
             OperationResponse::Refused { view } => OperationResponse::Refused { view },
         });
-        let asked = PeerRequestKey::Operate { epoch: asked.epoch, number: asked.number };
+        let request_key =
+            PeerRequestKey::Operate { epoch: operation.epoch, number: operation.number };
         self.grantor.on_peer_response(
             self.now,
-            asked,
+            request_key,
             answer.map_or(PeerResponse::NoResponse, PeerResponse::Operated),
         );
     }
 
+    /// Applies a step that has no view to steer.
     fn apply_other_step(&mut self, step: GrantorStep) {
         let now = self.now;
         match step {
             GrantorStep::HandedOver(checkout, answer) => {
-                let reply = answer.map_or(PeerResponse::NoResponse, PeerResponse::HandOver);
-                self.grantor.on_peer_response(now, PeerRequestKey::HandOver(checkout), reply);
+                let response = answer.map_or(PeerResponse::NoResponse, PeerResponse::HandOver);
+                self.grantor.on_peer_response(now, PeerRequestKey::HandOver(checkout), response);
             }
             GrantorStep::Checkout(item) => {
                 let ticket = self.next_ticket();
                 self.grantor.handle_checkout(now, item, ticket);
             }
-            GrantorStep::Renew(shown, age_ms, usage) => {
-                let (shown, ticket) = (self.receipt_bytes(&shown), self.next_ticket());
-                self.grantor.handle_renew(now, ClientId::ANYONE, &shown, age_ms, &usage, ticket);
+            GrantorStep::Renew(receipt, age_ms, usage) => {
+                let receipt = self.receipt_bytes(&receipt);
+                let ticket = self.next_ticket();
+                self.grantor.handle_renew(now, ClientId::ANYONE, &receipt, age_ms, &usage, ticket);
             }
-            GrantorStep::Checkin(shown, usage) => {
-                let (shown, ticket) = (self.receipt_bytes(&shown), self.next_ticket());
+            GrantorStep::Checkin(receipt, usage) => {
+                let receipt = self.receipt_bytes(&receipt);
+                let ticket = self.next_ticket();
                 match usage {
                     Some(usage) => {
-                        self.grantor.handle_checkin(now, ClientId::ANYONE, &shown, &usage, ticket)
+                        self.grantor.handle_checkin(now, ClientId::ANYONE, &receipt, &usage, ticket)
                     }
-                    None => self.grantor.handle_forwarded_checkin(now, &shown, ticket),
+                    None => self.grantor.handle_forwarded_checkin(now, &receipt, ticket),
                 }
             }
-            GrantorStep::HandOver(shown, to) => {
-                let (shown, ticket) = (self.receipt_bytes(&shown), self.next_ticket());
-                self.grantor.handle_hand_over(now, &shown, to, ticket);
+            GrantorStep::HandOver(receipt, to) => {
+                let receipt = self.receipt_bytes(&receipt);
+                let ticket = self.next_ticket();
+                self.grantor.handle_hand_over(now, &receipt, to, ticket);
             }
             GrantorStep::Recall(pools) => {
                 self.grantor.handle_recall(now, &pools);
             }
-            GrantorStep::AdvanceTime { ms, wall_ms } => {
+            GrantorStep::AdvanceTime { ms, wall_jump_ms } => {
                 let passed_ms = i64::try_from(ms).unwrap_or(i64::MAX);
-                let wall_ms = now.wall_ms.saturating_add(passed_ms).saturating_add(wall_ms);
+                let wall_ms = now.wall_ms.saturating_add(passed_ms).saturating_add(wall_jump_ms);
                 self.now = Now { steady: now.steady + ms, wall_ms };
                 self.grantor.on_tick(self.now);
             }
             GrantorStep::Drain => self.grantor.drain(now),
-            GrantorStep::LedgerCompared(is_odd) => self.grantor.on_ledger_compared(now, is_odd),
+            GrantorStep::LedgerCompared(has_diverged) => {
+                self.grantor.on_ledger_compared(now, has_diverged)
+            }
             GrantorStep::Retire => {
                 self.grantor.retire(now);
             }
@@ -347,10 +391,11 @@ impl GrantorFuzzer {
             | GrantorStep::View(_)
             | GrantorStep::Opened(_)
             | GrantorStep::HeartbeatAnswered(_)
-            | GrantorStep::OperationAnswered(_) => unreachable!("handled in `take`"),
+            | GrantorStep::OperationAnswered(_) => unreachable!("handled in `apply_step`"),
         }
     }
 
+    /// Checks the grantor's responses, and records its requests for later steps to answer.
     fn check_effects(&mut self) {
         for effect in self.grantor.take_effects() {
             match effect {
@@ -362,7 +407,7 @@ impl GrantorFuzzer {
                     if let GrantorResponse::Granted { receipt, .. }
                     | GrantorResponse::Renewed { receipt: Some(receipt), .. } = answer
                     {
-                        Receipt::open(&receipt, &self.key).expect("a desk's own receipt");
+                        Receipt::open(&receipt, &self.key).expect("a grantor's own receipt");
                         self.issued_receipts.push(receipt);
                     }
                 }
@@ -375,6 +420,7 @@ impl GrantorFuzzer {
                 GrantorEffect::SendRequest(_) => {}
             }
         }
+        // The getters must not panic either.
         let _ =
             (self.grantor.next_wake(), self.grantor.status(), self.grantor.would_grant(self.now));
     }

@@ -1,4 +1,9 @@
-//! Any commands for a ledger, any bytes read as commands, and any bytes read as a ledger.
+//! Fuzz tests of the ledger, the Raft state machine that records which node holds which license
+//! units. They feed it random commands, corrupted log entries, and corrupted snapshots.
+//!
+//! [`LedgerFuzzer`] applies each command to two replicas, and checks that they stay equal and keep
+//! all invariants. Most commands are first *steered* ([`steer_command`]): they get valid ids and
+//! sequence numbers, so that the ledger does not refuse them at its first check.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,55 +26,58 @@ proptest! {
 
     #[test]
     fn no_command_breaks_the_ledger(
-        is_founded in prop::bool::weighted(0.9),
+        is_bootstrapped in prop::bool::weighted(0.9),
         steps in vec((command(), prop::bool::weighted(0.8), any::<Index>()), 1..60),
     ) {
-        let mut run = LedgerFuzzer::new(if is_founded { ledger_with_leases() } else { Ledger::default() });
+        let ledger = if is_bootstrapped { ledger_with_leases() } else { Ledger::default() };
+        let mut fuzzer = LedgerFuzzer::new(ledger);
         for (command, is_steered, index) in steps {
-            let command = if is_steered { steer_command(run.ledger(), command, index) } else { command };
-            run.apply_and_check(&command);
+            let command =
+                if is_steered { steer_command(fuzzer.ledger(), command, index) } else { command };
+            fuzzer.apply_and_check(&command);
         }
     }
 
     #[test]
     fn no_bytes_that_are_read_as_commands_break_the_ledger(
         commands in vec((command(), any::<Index>()), 1..12),
-        damage in vec((any::<Index>(), corruption()), 0..6),
+        corruptions in vec((any::<Index>(), corruption()), 0..6),
     ) {
-        let mut run = LedgerFuzzer::new(ledger_with_leases());
+        let mut fuzzer = LedgerFuzzer::new(ledger_with_leases());
         let mut steered_commands = Vec::new();
         for (command, index) in commands {
-            let command = steer_command(run.ledger(), command, index);
-            run.apply_and_check(&command);
+            let command = steer_command(fuzzer.ledger(), command, index);
+            fuzzer.apply_and_check(&command);
             steered_commands.push(command);
         }
-        let bytes = corrupt_bytes(rmp_serde::to_vec_named(&steered_commands).unwrap(), &damage);
-        let Ok(read) = rmp_serde::from_slice::<Vec<Command>>(&bytes) else { return Ok(()) };
-        for command in &read {
-            run.apply_and_check(command);
+        let encoded = rmp_serde::to_vec_named(&steered_commands).unwrap();
+        let bytes = corrupt_bytes(encoded, &corruptions);
+        let Ok(decoded) = rmp_serde::from_slice::<Vec<Command>>(&bytes) else { return Ok(()) };
+        for command in &decoded {
+            fuzzer.apply_and_check(command);
         }
     }
 
-    /// A node takes a snapshot from another node only if the snapshot passes `check_untrusted`. After
-    /// that, no command may break the ledger.
+    /// A node takes a snapshot from another node only if the snapshot passes `check_untrusted`.
+    /// After that, no command may break the ledger.
     #[test]
-    fn a_damaged_snapshot_fails_the_check_or_works_as_a_ledger(
+    fn a_corrupted_snapshot_fails_the_check_or_works_as_a_ledger(
         before in vec((command(), any::<Index>()), 0..20),
-        damage in vec((any::<Index>(), corruption()), 1..4),
+        corruptions in vec((any::<Index>(), corruption()), 1..4),
         after in vec((command(), any::<Index>()), 1..12),
     ) {
-        let mut run = LedgerFuzzer::new(ledger_with_leases());
+        let mut fuzzer = LedgerFuzzer::new(ledger_with_leases());
         for (command, index) in before {
-            run.apply_and_check(&steer_command(run.ledger(), command, index));
+            fuzzer.apply_and_check(&steer_command(fuzzer.ledger(), command, index));
         }
-        let bytes = corrupt_bytes(rmp_serde::to_vec_named(run.ledger()).unwrap(), &damage);
-        let Ok(read) = rmp_serde::from_slice::<Ledger>(&bytes) else { return Ok(()) };
-        if read.check_untrusted().is_err() {
+        let bytes = corrupt_bytes(rmp_serde::to_vec_named(fuzzer.ledger()).unwrap(), &corruptions);
+        let Ok(decoded) = rmp_serde::from_slice::<Ledger>(&bytes) else { return Ok(()) };
+        if decoded.check_untrusted().is_err() {
             return Ok(());
         }
-        let mut run = LedgerFuzzer::new(read);
+        let mut fuzzer = LedgerFuzzer::new(decoded);
         for (command, index) in after {
-            run.apply_and_check(&steer_command(run.ledger(), command, index));
+            fuzzer.apply_and_check(&steer_command(fuzzer.ledger(), command, index));
         }
     }
 }
@@ -84,40 +92,41 @@ fn the_fuzz_tests_generate_every_command() {
     assert_eq!(seen.len(), COMMAND_KINDS, "generated: {seen:?}");
 }
 
+/// The number of variants of [`Command`].
 const COMMAND_KINDS: usize = 31;
 
 /// The match has no `_`, so a new command does not compile until it is added here.
 fn command_name(command: &Command) -> &'static str {
     match command {
-        Command::Bootstrap(_) => "Found",
+        Command::Bootstrap(_) => "Bootstrap",
         Command::Admit { .. } => "Admit",
         Command::InstallEntitlement { .. } => "InstallEntitlement",
-        Command::OpenLease { .. } => "Open",
-        Command::Heartbeat { .. } => "Beat",
+        Command::OpenLease { .. } => "OpenLease",
+        Command::Heartbeat { .. } => "Heartbeat",
         Command::Operate { .. } => "Operate",
         Command::Freeze { .. } => "Freeze",
-        Command::Allocate { .. } => "Allot",
+        Command::Allocate { .. } => "Allocate",
         Command::Fence { .. } => "Fence",
-        Command::ConfirmLeaseEnd { .. } => "Lapse",
-        Command::Unfreeze { .. } => "Thaw",
+        Command::ConfirmLeaseEnd { .. } => "ConfirmLeaseEnd",
+        Command::Unfreeze { .. } => "Unfreeze",
         Command::Remove { .. } => "Remove",
-        Command::RotateReceiptKey { .. } => "DrawReceiptKey",
+        Command::RotateReceiptKey { .. } => "RotateReceiptKey",
         Command::RetireKeys { .. } => "RetireKeys",
         Command::Ordered { .. } => "Ordered",
         Command::Announce { .. } => "Announce",
-        Command::SetDay { .. } => "Day",
-        Command::CloseLease { .. } => "Close",
+        Command::SetDay { .. } => "SetDay",
+        Command::CloseLease { .. } => "CloseLease",
         Command::Unfence { .. } => "Unfence",
-        Command::RecordMemberChange { .. } => "Note",
+        Command::RecordMemberChange { .. } => "RecordMemberChange",
         Command::RaiseLevel { .. } => "RaiseLevel",
         Command::SetTimings { .. } => "SetTimings",
-        Command::FinishTimingsChange { .. } => "Settle",
+        Command::FinishTimingsChange { .. } => "FinishTimingsChange",
         Command::Place { .. } => "Place",
         Command::Activate { .. } => "Activate",
         Command::StandDown { .. } => "StandDown",
         Command::DrainSite { .. } => "DrainSite",
         Command::ResumeSite { .. } => "ResumeSite",
-        Command::AggregateUsage { .. } => "Fold",
+        Command::AggregateUsage { .. } => "AggregateUsage",
         Command::CountReports { .. } => "CountReports",
         Command::Cloud(_) => "Cloud",
     }
@@ -139,15 +148,16 @@ struct LedgerFuzzer {
     replica: Replica,
     other_replica: Replica,
     now: u64,
-    /// For each node: the version of its last view, and what it holds according to all its views.
+    /// The ledger sends each node *views* of its allocations, mostly as deltas. For each node, this
+    /// has the version of its last view, and the allocations that result from all its views.
     node_views: BTreeMap<NodeId, (u64, BTreeMap<AllocationId, AllocationView>)>,
 }
 
 impl LedgerFuzzer {
     fn new(ledger: Ledger) -> Self {
-        let mut one = Replica::default();
-        one.install(ledger, Moment(0));
-        Self { other_replica: one.clone(), replica: one, now: 0, node_views: BTreeMap::new() }
+        let mut replica = Replica::default();
+        replica.install(ledger, Moment(0));
+        Self { other_replica: replica.clone(), replica, now: 0, node_views: BTreeMap::new() }
     }
 
     fn ledger(&self) -> &Ledger {
@@ -158,8 +168,10 @@ impl LedgerFuzzer {
         let before = self.replica.ledger.clone();
         self.now += 1_000;
         let outcomes = self.replica.apply(Moment(self.now), std::slice::from_ref(command));
-        let others = self.other_replica.apply(Moment(u64::MAX), std::slice::from_ref(command));
-        assert_eq!(outcomes, others, "{command:?}");
+        // The other replica's clock is far off, to show that outcomes don't depend on local time.
+        let other_outcomes =
+            self.other_replica.apply(Moment(u64::MAX), std::slice::from_ref(command));
+        assert_eq!(outcomes, other_outcomes, "{command:?}");
         assert_eq!(self.replica.ledger, self.other_replica.ledger, "{command:?}");
         assert_eq!(self.replica.ledger.check_invariants(), Ok(()), "{command:?}");
         assert_eq!(check_transition(&before, &self.replica.ledger), Ok(()), "{command:?}");
@@ -172,20 +184,22 @@ impl LedgerFuzzer {
     /// full view.
     fn check_view(&mut self, node: NodeId) {
         let ledger = &self.replica.ledger;
-        let (version, held) = self.node_views.entry(node).or_default();
+        let (version, allocations) = self.node_views.entry(node).or_default();
         let view = ledger.view_since(node, *version);
+        // A full view replaces everything.
         if view.since == 0 {
-            held.clear();
+            allocations.clear();
         }
-        held.retain(|id, _| !view.removed.contains(id));
-        held.extend(view.allocations.iter().map(|it| (it.allocation, *it)));
+        allocations.retain(|id, _| !view.removed.contains(id));
+        allocations.extend(view.allocations.iter().map(|changed| (changed.allocation, *changed)));
         *version = view.version;
-        let whole = ledger.view(node).allocations;
-        assert_eq!(held.values().copied().collect::<Vec<_>>(), whole, "node {node}");
+        let full_view = ledger.view(node).allocations;
+        assert_eq!(allocations.values().copied().collect::<Vec<_>>(), full_view, "node {node}");
     }
 }
 
-/// Changes the command into one that a sender who knows the ledger would send.
+/// Gives the command the epochs, sequence numbers and ids that the ledger expects. Where there are
+/// several choices, `index` picks one.
 pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index) -> Command {
     let view_of = |node: &NodeId| ledger.view(*node);
     match &mut command {
@@ -197,16 +211,18 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
         }
         Command::Operate { node, epoch, operation, actions } => {
             let view = view_of(node);
-            (*epoch, *operation) = (view.newest_epoch, view.operation.saturating_add(1));
-            let known: Vec<_> = ledger.allocations().map(|(id, _)| *id).collect();
+            *epoch = view.newest_epoch;
+            *operation = view.operation.saturating_add(1);
+            let existing: Vec<_> = ledger.allocations().map(|(id, _)| *id).collect();
             for (number, action) in actions.iter_mut().enumerate() {
-                steer_action(ledger, action, &known, index.index(1 << 20) + number);
+                steer_action(ledger, action, &existing, index.index(1 << 20) + number);
             }
         }
         Command::Allocate { node, epoch, .. } => *epoch = view_of(node).newest_epoch,
         Command::Freeze { node, epoch, seq, .. } => {
-            if let Some(lease) = ledger.node(*node).and_then(|it| it.lease.as_ref()) {
-                (*epoch, *seq) = (lease.epoch, lease.seq);
+            if let Some(lease) = ledger.node(*node).and_then(|record| record.lease.as_ref()) {
+                *epoch = lease.epoch;
+                *seq = lease.seq;
             }
         }
         Command::Fence { node, epoch, .. } => *epoch = view_of(node).newest_epoch,
@@ -223,10 +239,9 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
         Command::RaiseLevel { from, .. } => *from = ledger.level(),
         Command::SetTimings { after, .. } => *after = ledger.timings_change_number(),
         Command::FinishTimingsChange { change } => *change = ledger.timings_change_number(),
-        Command::Place { set, after, .. } => {
-            *after = ledger.placement_number(set);
-        }
+        Command::Place { set, after, .. } => *after = ledger.placement_number(set),
         Command::AggregateUsage { node, segment } => {
+            // The last number again, the next one, or one after a gap.
             segment.number =
                 ledger.usage().last_segment_number(*node).saturating_add(index.index(3) as u64);
         }
@@ -234,7 +249,7 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
         Command::ResumeSite { site, drain } => {
             let drained = ledger.sites().find(|(name, _)| *name == site);
             *drain = drained
-                .and_then(|(_, it)| it.drain.as_ref())
+                .and_then(|(_, record)| record.drain.as_ref())
                 .map_or(0, |drain| drain.operator_override.number);
         }
         Command::Bootstrap(_)
@@ -256,48 +271,56 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
     command
 }
 
-fn steer_action(ledger: &Ledger, action: &mut AllocationAction, known: &[AllocationId], at: usize) {
-    let Some(one) = known.get(at % known.len().max(1)) else { return };
+/// Makes the action refer to existing allocations. `choice` picks among them.
+fn steer_action(
+    ledger: &Ledger,
+    action: &mut AllocationAction,
+    existing: &[AllocationId],
+    choice: usize,
+) {
+    let Some(chosen) = existing.get(choice % existing.len().max(1)) else { return };
     match action {
-        AllocationAction::Return { allocation, .. } => *allocation = *one,
+        AllocationAction::Return { allocation, .. } => *allocation = *chosen,
         AllocationAction::Reclaim { lines, .. } | AllocationAction::HandOver { lines, .. } => {
             for (number, line) in lines.iter_mut().enumerate() {
-                line.allocation = known[(at + number) % known.len()];
+                line.allocation = existing[(choice + number) % existing.len()];
             }
-            lines.truncate(known.len());
+            lines.truncate(existing.len());
         }
         AllocationAction::Merge { checkout, allocations } => {
-            let bound = |id: &AllocationId| ledger.allocation(*id)?.bound;
-            let Some(of_some_checkout) = known.iter().find_map(bound) else { return };
-            *checkout = of_some_checkout.checkout;
-            let is_of_checkout =
-                |id: &&AllocationId| bound(id).is_some_and(|it| it.checkout == *checkout);
-            *allocations = known.iter().filter(is_of_checkout).take(3).copied().collect();
+            let binding_of = |id: &AllocationId| ledger.allocation(*id)?.bound;
+            let Some(first_binding) = existing.iter().find_map(binding_of) else { return };
+            *checkout = first_binding.checkout;
+            let is_of_checkout = |id: &&AllocationId| {
+                binding_of(id).is_some_and(|binding| binding.checkout == *checkout)
+            };
+            *allocations = existing.iter().filter(is_of_checkout).take(3).copied().collect();
         }
         AllocationAction::Draw { .. } | AllocationAction::Forget { .. } => {}
     }
 }
 
-/// Bytes that are written over others at one place.
+/// Bytes that overwrite a part of an encoded value.
 pub(super) fn corruption() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
         4 => vec(any::<u8>(), 1..3),
         // A number in MessagePack: the largest, and one above any limit.
         2 => Just([&[0xcf][..], &[0xff; 8]].concat()),
         1 => Just([&[0xcf, 0x40][..], &[0; 7]].concat()),
-        // Arrays and maps that claim to be long.
+        // The headers of an array and of a map with 2^32 − 1 elements.
         1 => Just(vec![0xdd, 0xff, 0xff, 0xff, 0xff]),
         1 => Just(vec![0xdf, 0xff, 0xff, 0xff, 0xff]),
     ]
 }
 
-pub(super) fn corrupt_bytes(mut bytes: Vec<u8>, damage: &[(Index, Vec<u8>)]) -> Vec<u8> {
-    for (index, new) in damage {
-        let at = index.index(bytes.len());
-        // A number of one byte is replaced by a long one, so that the rest can still be read.
-        let old = if new.len() > 2 { 1 } else { new.len() };
-        let end = (at + old).min(bytes.len());
-        bytes.splice(at..end, new.iter().copied());
+pub(super) fn corrupt_bytes(mut bytes: Vec<u8>, corruptions: &[(Index, Vec<u8>)]) -> Vec<u8> {
+    for (index, replacement) in corruptions {
+        let start = index.index(bytes.len());
+        // A long replacement takes the place of a single byte. If that byte was a small number, the
+        // rest can still be decoded.
+        let replaced_len = if replacement.len() > 2 { 1 } else { replacement.len() };
+        let end = (start + replaced_len).min(bytes.len());
+        bytes.splice(start..end, replacement.iter().copied());
     }
     bytes
 }

@@ -1,13 +1,19 @@
-//! Packs the records of an hour, or of a day, so that they take little room on the disk.
+//! A compressed, columnar block of the usage time series: the records of one hour, or of one day.
+//! The node's history archive stores these blocks on disk.
 //!
-//! A block has a fixed number of slots, one for each record. Its parts are stored one by one: the
-//! times that are known, and the use of each feature. So a question about one feature reads little.
+//! A block has a fixed number of *slots*, one for each record. It is stored as separate *parts*,
+//! so that a query for one feature reads little:
+//!
+//! * The coverage part has one column for each location: for how many seconds of each slot the
+//!   usage is known.
+//! * Each feature's part has four columns for each location: the fields of [`UsedUnits`].
 //!
 //! ```text
-//! part = version u8, then for each place: length of the name u8, name, columns
+//! part = version u8, then for each location: length of the name u8, name, columns
 //! ```
 //!
-//! The whole cluster is the first place, and has an empty name.
+//! A *location* is a site or the whole cluster. The whole cluster comes first, and has an empty
+//! name. The `column` module defines how a column is encoded.
 
 use std::collections::BTreeMap;
 
@@ -16,28 +22,33 @@ use super::recorder::SAMPLE_INTERVAL_S;
 use super::{HistoryLocation, UseRecord, UsedUnits};
 use crate::id::FeatureId;
 
-/// The most slots of a block: the quarters of an hour of a day.
+/// The maximum number of slots in a block: one for each 15 minutes of a day.
 pub const MAX_SLOTS: usize = 96;
 
+/// The format version, which is the first byte of each part.
 const VERSION: u8 = 1;
 
-/// The places to read from a part.
+/// The columns of one feature at one location, in the order of the fields of [`UsedUnits`].
+type UsageColumns = [Column; 4];
+
+/// Which locations to decode from a part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LocationFilter {
     WholeCluster,
     All,
 }
 
+/// A block in memory, with its columns decoded. Each column has `slots` numbers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HistoryBlock {
     slots: usize,
     coverage_s: BTreeMap<HistoryLocation, Column>,
-    used: BTreeMap<FeatureId, BTreeMap<HistoryLocation, [Column; 4]>>,
+    used: BTreeMap<FeatureId, BTreeMap<HistoryLocation, UsageColumns>>,
 }
 
-/// The use of one feature at one place, slot by slot.
+/// The usage of one feature at one location, slot by slot.
 #[derive(Clone, Copy, Debug)]
-pub struct UseBySlot<'a>(&'a [Column; 4]);
+pub struct UseBySlot<'a>(&'a UsageColumns);
 
 /// A part of a block that can't be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -52,95 +63,103 @@ impl HistoryBlock {
         Self { slots, coverage_s: BTreeMap::new(), used: BTreeMap::new() }
     }
 
-    /// Reads the part with the known times, and the parts of some features.
+    /// Decodes a block from its coverage part and the parts of the features that the caller needs.
     ///
     /// # Errors
     /// A part is malformed.
     pub fn unpack<'a>(
         slots: usize,
-        places: LocationFilter,
-        known: &[u8],
+        filter: LocationFilter,
+        coverage_part: &[u8],
         features: impl IntoIterator<Item = (FeatureId, &'a [u8])>,
     ) -> Result<Self, MalformedHistory> {
         let mut block = Self::new(slots);
-        let known = unpack_part::<1>(known, block.slots, places)?.into_iter();
-        block.coverage_s = known.map(|(place, [known_s])| (place, known_s)).collect();
+        let coverage = unpack_part::<1>(coverage_part, block.slots, filter)?.into_iter();
+        block.coverage_s = coverage.map(|(location, [column])| (location, column)).collect();
         for (feature, part) in features {
-            block.used.insert(feature, unpack_part(part, block.slots, places)?);
+            block.used.insert(feature, unpack_part(part, block.slots, filter)?);
         }
         Ok(block)
     }
 
+    /// Encodes the coverage part.
     #[must_use]
     pub fn pack_coverage(&self) -> Vec<u8> {
         pack_part(
-            self.coverage_s.iter().map(|(place, known_s)| (place, std::slice::from_ref(known_s))),
+            self.coverage_s
+                .iter()
+                .map(|(location, column)| (location, std::slice::from_ref(column))),
         )
     }
 
-    /// The part of each feature.
+    /// Encodes the part of each feature.
     pub fn pack_features(&self) -> impl Iterator<Item = (&FeatureId, Vec<u8>)> {
-        self.used.iter().map(|(feature, places)| {
-            (feature, pack_part(places.iter().map(|(place, columns)| (place, &columns[..]))))
+        self.used.iter().map(|(feature, locations)| {
+            let columns = locations.iter().map(|(location, columns)| (location, &columns[..]));
+            (feature, pack_part(columns))
         })
     }
 
-    /// For how many seconds of each slot the use at each place is known.
+    /// For how many seconds of each slot the usage at each location is known.
     pub fn coverage_s(&self) -> impl Iterator<Item = (&HistoryLocation, &[u64])> {
-        self.coverage_s.iter().map(|(place, column)| (place, &column[..]))
+        self.coverage_s.iter().map(|(location, column)| (location, &column[..]))
     }
 
-    /// For how many seconds of a slot the use is known, added up over all places.
+    /// For how many seconds of a slot the usage is known, summed over all locations.
     #[must_use]
     pub fn total_coverage_s(&self, slot: usize) -> u64 {
         self.coverage_s.values().map(|column| value_at(column, slot)).fold(0, u64::saturating_add)
     }
 
-    /// The use of each feature at each place.
+    /// The time series of each feature at each location.
     pub fn series(&self) -> impl Iterator<Item = (&FeatureId, &HistoryLocation, UseBySlot<'_>)> {
-        self.used.iter().flat_map(|(feature, places)| {
-            places.iter().map(move |(place, columns)| (feature, place, UseBySlot(columns)))
+        self.used.iter().flat_map(|(feature, locations)| {
+            locations.iter().map(move |(location, columns)| (feature, location, UseBySlot(columns)))
         })
     }
 
-    /// The record in a slot. `None`: nothing is known of that time.
+    /// The record in a slot, without its zero entries. `None` if the slot has no coverage.
     #[must_use]
     pub fn get(&self, slot: usize) -> Option<UseRecord> {
-        let known_s =
-            self.coverage_s.iter().map(|(place, column)| (place.clone(), value_at(column, slot)));
-        let known_s: BTreeMap<HistoryLocation, u64> =
-            known_s.filter(|(_, known_s)| *known_s > 0).collect();
-        let used = self.used.iter().filter_map(|(feature, places)| {
-            let of_places =
-                places.iter().map(|(place, columns)| (place.clone(), UseBySlot(columns).at(slot)));
-            let of_places: BTreeMap<HistoryLocation, UsedUnits> =
-                of_places.filter(|(_, used)| *used != UsedUnits::default()).collect();
-            (!of_places.is_empty()).then(|| (feature.clone(), of_places))
+        let coverage_s: BTreeMap<HistoryLocation, u64> = self
+            .coverage_s
+            .iter()
+            .map(|(location, column)| (location.clone(), value_at(column, slot)))
+            .filter(|(_, seconds)| *seconds > 0)
+            .collect();
+        let used = self.used.iter().filter_map(|(feature, locations)| {
+            let by_location: BTreeMap<HistoryLocation, UsedUnits> = locations
+                .iter()
+                .map(|(location, columns)| (location.clone(), UseBySlot(columns).at(slot)))
+                .filter(|(_, used)| *used != UsedUnits::default())
+                .collect();
+            (!by_location.is_empty()).then(|| (feature.clone(), by_location))
         });
         let used = used.collect();
-        (!known_s.is_empty()).then_some(UseRecord { coverage_s: known_s, used })
+        (!coverage_s.is_empty()).then_some(UseRecord { coverage_s, used })
     }
 
-    /// Replaces the record in a slot.
+    /// Replaces the record in a slot. Does nothing if the slot is out of range.
     pub fn set(&mut self, slot: usize, record: &UseRecord) {
         if slot >= self.slots {
             return;
         }
         let slots = self.slots;
-        let empty = || vec![0; slots];
+        let zero_column = || vec![0; slots];
+        // Clear the slot in all columns first, because the old record may have had other locations
+        // or features.
         self.coverage_s.values_mut().for_each(|column| column[slot] = 0);
-        for (place, known_s) in &record.coverage_s {
-            self.coverage_s.entry(place.clone()).or_insert_with(empty)[slot] = *known_s;
+        for (location, seconds) in &record.coverage_s {
+            self.coverage_s.entry(location.clone()).or_insert_with(zero_column)[slot] = *seconds;
         }
         let columns = self.used.values_mut().flat_map(BTreeMap::values_mut).flatten();
         columns.for_each(|column| column[slot] = 0);
-        for (feature, places) in &record.used {
+        for (feature, locations) in &record.used {
             let used = self.used.entry(feature.clone()).or_default();
-            for (place, UsedUnits { unit_s, peak, waiting, unlicensed_callers: without }) in places
-            {
+            for (location, UsedUnits { unit_s, peak, waiting, unlicensed_callers }) in locations {
                 let columns =
-                    used.entry(place.clone()).or_insert_with(|| [(); 4].map(|()| empty()));
-                let numbers = [unit_s / SAMPLE_INTERVAL_S, *peak, *waiting, *without];
+                    used.entry(location.clone()).or_insert_with(|| [(); 4].map(|()| zero_column()));
+                let numbers = [unit_s / SAMPLE_INTERVAL_S, *peak, *waiting, *unlicensed_callers];
                 columns.iter_mut().zip(numbers).for_each(|(column, number)| column[slot] = number);
             }
         }
@@ -150,14 +169,15 @@ impl HistoryBlock {
 impl UseBySlot<'_> {
     #[must_use]
     pub fn at(self, slot: usize) -> UsedUnits {
-        // The first column has the sum of the samples, because smaller numbers take less room.
-        let [sampled, peak, waiting, without] =
+        // The first column stores `unit_s` divided by the sample interval, because smaller numbers
+        // take less space.
+        let [sample_sum, peak, waiting, unlicensed_callers] =
             self.0.each_ref().map(|column| value_at(column, slot));
         UsedUnits {
-            unit_s: sampled.saturating_mul(SAMPLE_INTERVAL_S),
+            unit_s: sample_sum.saturating_mul(SAMPLE_INTERVAL_S),
             peak,
             waiting,
-            unlicensed_callers: without,
+            unlicensed_callers,
         }
     }
 }
@@ -166,11 +186,11 @@ fn value_at(column: &Column, slot: usize) -> u64 {
     column.get(slot).copied().unwrap_or(0)
 }
 
-fn pack_part<'a>(places: impl Iterator<Item = (&'a HistoryLocation, &'a [Column])>) -> Vec<u8> {
+fn pack_part<'a>(locations: impl Iterator<Item = (&'a HistoryLocation, &'a [Column])>) -> Vec<u8> {
     let mut part = vec![VERSION];
-    for (place, columns) in places {
-        let name = place.as_ref().map_or("", |site| site.as_str());
-        // The name of a site is far shorter.
+    for (location, columns) in locations {
+        let name = location.as_ref().map_or("", |site| site.as_str());
+        // A site name is far shorter than 255 bytes.
         part.push(u8::try_from(name.len()).unwrap_or(u8::MAX));
         part.extend(name.as_bytes());
         columns.iter().for_each(|column| column::encode(&mut part, column));
@@ -178,32 +198,34 @@ fn pack_part<'a>(places: impl Iterator<Item = (&'a HistoryLocation, &'a [Column]
     part
 }
 
+/// Decodes a part that has `N` columns for each location.
 fn unpack_part<const N: usize>(
     part: &[u8],
     slots: usize,
-    wanted: LocationFilter,
+    filter: LocationFilter,
 ) -> Result<BTreeMap<HistoryLocation, [Column; N]>, MalformedHistory> {
     let mut rest = match part {
         [] => return Ok(BTreeMap::new()),
         [VERSION, rest @ ..] => rest,
         [..] => return Err(MalformedHistory),
     };
-    let mut places = BTreeMap::new();
-    while let Some(&length) = rest.split_off_first() {
-        if length > 0 && wanted == LocationFilter::WholeCluster {
+    let mut locations = BTreeMap::new();
+    while let Some(&name_length) = rest.split_off_first() {
+        // The whole cluster comes first, so only sites follow once there is a name.
+        if name_length > 0 && filter == LocationFilter::WholeCluster {
             break;
         }
-        let name = rest.split_off(..usize::from(length)).ok_or(MalformedHistory)?;
+        let name = rest.split_off(..usize::from(name_length)).ok_or(MalformedHistory)?;
         let name = std::str::from_utf8(name).map_err(|_| MalformedHistory)?;
-        let place =
-            (!name.is_empty()).then(|| name.parse()).transpose().map_err(|_| MalformedHistory)?;
+        let location =
+            if name.is_empty() { None } else { Some(name.parse().map_err(|_| MalformedHistory)?) };
         let mut columns = [(); N].map(|()| Column::new());
         for column in &mut columns {
             *column = column::decode(&mut rest, slots)?;
         }
-        places.insert(place, columns);
+        locations.insert(location, columns);
     }
-    Ok(places)
+    Ok(locations)
 }
 
 #[cfg(test)]
@@ -219,15 +241,16 @@ mod tests {
             waiting: number % 3,
             unlicensed_callers: 1,
         };
-        let places = BTreeMap::from([(None, used), (Some("east".parse().unwrap()), used)]);
+        let locations = BTreeMap::from([(None, used), (Some("east".parse().unwrap()), used)]);
         UseRecord {
-            coverage_s: places.keys().map(|place| (place.clone(), 60)).collect(),
-            used: BTreeMap::from([("cpa".parse().unwrap(), places)]),
+            coverage_s: locations.keys().map(|location| (location.clone(), 60)).collect(),
+            used: BTreeMap::from([("cpa".parse().unwrap(), locations)]),
         }
     }
 
     fn packed_and_unpacked(block: &HistoryBlock) -> HistoryBlock {
-        let features: Vec<_> = block.pack_features().map(|(it, part)| (it.clone(), part)).collect();
+        let features: Vec<_> =
+            block.pack_features().map(|(feature, part)| (feature.clone(), part)).collect();
         let features = features.iter().map(|(feature, part)| (feature.clone(), &part[..]));
         HistoryBlock::unpack(block.slots, LocationFilter::All, &block.pack_coverage(), features)
             .unwrap()
@@ -253,8 +276,11 @@ mod tests {
     fn the_bytes_of_a_block_never_change() {
         let mut block = HistoryBlock::new(4);
         block.set(1, &record(50));
-        let known = b"\x03\x04\x80\x88\x10\xe0";
-        assert_eq!(block.pack_coverage(), [&b"\x01\0"[..], known, b"\x04east", known].concat());
+        let coverage = b"\x03\x04\x80\x88\x10\xe0";
+        assert_eq!(
+            block.pack_coverage(),
+            [&b"\x01\0"[..], coverage, b"\x04east", coverage].concat()
+        );
         let columns = b"\x03\x06\x80\x5b\x0b\x58\x03\x04\x81\xd0\xe6\x03\x01\x99\x40\x03\x01\x93";
         let (_, part) = block.pack_features().next().unwrap();
         assert_eq!(part, [&b"\x01\0"[..], columns, b"\x04east", columns].concat());

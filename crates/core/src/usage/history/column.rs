@@ -1,83 +1,100 @@
-//! Packs a series of numbers that change little from one to the next.
+//! Integer compression for one column of the usage time series: delta encoding, then zigzag, then
+//! exponential Golomb codes. It suits numbers that change little from one to the next. The `block`
+//! module calls it for each column that it stores or reads.
 //!
 //! ```text
 //! column = count u8 | if count > 0: order u8, `count` codes, zero bits up to the end of the byte
 //! ```
 //!
-//! Each code has the difference of a number to the one before. After `count` numbers, the last one
-//! repeats. The codes are exponential Golomb codes, whose order fits the column's usual difference.
+//! Each code holds the difference between a number and the one before it (0 for the first). After
+//! `count` numbers, the last one repeats. The order of the codes is the mean bit width of the
+//! zigzag deltas, so that a typical delta gets a short code. For example:
+//!
+//! ```text
+//! numbers          50           52    51    51
+//! zigzag deltas    100          4     1     (trailing 0: omitted)   count = 3
+//! bit widths       7            3     1                             order = 11 / 3 = 3
+//! delta + 2^order  108          12    9
+//! codes            000 1101100  1100  1001
+//! ```
 
 use super::MalformedHistory;
 
 /// One number for each slot of a block.
 pub(super) type Column = Vec<u64>;
 
-/// Appends a column of at most 255 numbers.
+/// Encodes a column of at most 255 numbers, and appends it to `part`.
 pub(super) fn encode(part: &mut Vec<u8>, column: &[u64]) {
-    let before = std::iter::once(0).chain(column.iter().copied());
-    let mut changes: Vec<u64> =
-        before.zip(column).map(|(before, it)| encode_zigzag_delta(before, *it)).collect();
-    changes.truncate(changes.iter().rposition(|change| *change != 0).map_or(0, |last| last + 1));
-    let count = u8::try_from(changes.len()).unwrap_or(u8::MAX);
+    let predecessors = std::iter::once(0).chain(column.iter().copied());
+    let mut deltas: Vec<u64> = predecessors
+        .zip(column)
+        .map(|(previous, number)| encode_zigzag_delta(previous, *number))
+        .collect();
+    // Omit trailing zero deltas, because the decoder repeats the last number.
+    let last_nonzero = deltas.iter().rposition(|delta| *delta != 0);
+    deltas.truncate(last_nonzero.map_or(0, |index| index + 1));
+    let count = u8::try_from(deltas.len()).unwrap_or(u8::MAX);
     part.push(count);
     if count == 0 {
         return;
     }
-    let widths: u32 = changes.iter().map(|change| bit_width((*change).into())).sum();
-    let order = (widths / u32::from(count)).min(u64::BITS - 1);
+    let total_width: u32 = deltas.iter().map(|delta| bit_width((*delta).into())).sum();
+    let order = (total_width / u32::from(count)).min(u64::BITS - 1);
     part.push(order.to_le_bytes()[0]);
     let mut bits = BitWriter { bytes: part, free_bits: 0 };
-    for change in changes {
-        // The zeros before the code say how many bits it has.
-        let code = u128::from(change) + (1 << order);
+    for delta in deltas {
+        // A code has at least `order + 1` bits. One leading zero is written for each further bit,
+        // so that the decoder knows the length.
+        let code = u128::from(delta) + (1 << order);
         bits.write_bits(0, bit_width(code) - order - 1);
         bits.write_bits(code, bit_width(code));
     }
 }
 
-/// Takes a column from the beginning of `rest`.
+/// Decodes a column of `slots` numbers from the start of `rest`, and advances `rest` past it.
 pub(super) fn decode(rest: &mut &[u8], slots: usize) -> Result<Column, MalformedHistory> {
-    let mut byte = || rest.split_off_first().copied().ok_or(MalformedHistory);
-    let count = usize::from(byte()?);
-    let order = if count > 0 { u32::from(byte()?) } else { 0 };
+    let mut next_byte = || rest.split_off_first().copied().ok_or(MalformedHistory);
+    let count = usize::from(next_byte()?);
+    let order = if count > 0 { u32::from(next_byte()?) } else { 0 };
     if count > slots || order >= u64::BITS {
         return Err(MalformedHistory);
     }
     let mut bits = BitReader { bytes: rest, position: 0 };
-    let (mut column, mut last) = (Column::with_capacity(slots), 0);
+    let mut column = Column::with_capacity(slots);
+    let mut last = 0;
     for _ in 0..count {
-        let further = order + bits.skip_zeros();
-        if further > u64::BITS {
+        let bits_after_first = order + bits.skip_zeros();
+        if bits_after_first > u64::BITS {
             return Err(MalformedHistory);
         }
-        let code = bits.read_bits(further + 1);
-        last = apply_zigzag_delta(
-            last,
-            u64::try_from(code - (1 << order)).map_err(|_| MalformedHistory)?,
-        );
+        let code = bits.read_bits(bits_after_first + 1);
+        let delta = u64::try_from(code - (1 << order)).map_err(|_| MalformedHistory)?;
+        last = apply_zigzag_delta(last, delta);
         column.push(last);
     }
+    // The reader pads its input with zeros, so a code that was cut off may only show up here.
     *rest = rest.get(bits.position.div_ceil(8)..).ok_or(MalformedHistory)?;
     column.resize(slots, last);
     Ok(column)
 }
 
-/// The difference of two numbers. Small differences of either sign become small numbers.
-fn encode_zigzag_delta(before: u64, number: u64) -> u64 {
-    let difference = number.wrapping_sub(before).cast_signed();
+/// The difference of two numbers in zigzag encoding: 0, −1, 1, −2, 2 become 0, 1, 2, 3, 4.
+fn encode_zigzag_delta(previous: u64, number: u64) -> u64 {
+    let difference = number.wrapping_sub(previous).cast_signed();
     (difference << 1 ^ difference >> 63).cast_unsigned()
 }
 
-fn apply_zigzag_delta(before: u64, change: u64) -> u64 {
-    before.wrapping_add_signed((change >> 1).cast_signed() ^ -(change & 1).cast_signed())
+/// The inverse of [`encode_zigzag_delta`]: returns the next number.
+fn apply_zigzag_delta(previous: u64, delta: u64) -> u64 {
+    previous.wrapping_add_signed((delta >> 1).cast_signed() ^ -(delta & 1).cast_signed())
 }
 
-/// How many bits a number has, without the zeros before it.
+/// How many bits a number has, without leading zeros.
 fn bit_width(number: u128) -> u32 {
     u128::BITS - number.leading_zeros()
 }
 
-/// Fills bytes from their highest bit.
+/// Appends bits to a byte vector, most significant bit first.
 struct BitWriter<'a> {
     bytes: &'a mut Vec<u8>,
     /// The unused bits of the last byte.
@@ -100,7 +117,7 @@ impl BitWriter<'_> {
     }
 }
 
-/// After the last byte, it reads zeros.
+/// Reads bits, most significant bit first. Past the last byte, it reads zeros.
 struct BitReader<'a> {
     bytes: &'a [u8],
     /// How many bits were read.
@@ -108,21 +125,23 @@ struct BitReader<'a> {
 }
 
 impl BitReader<'_> {
-    /// Returns how many zeros there were before the next one, or more than any code has.
+    /// Skips to the next 1 bit, and returns how many zeros it skipped. If there is no 1 bit nearby,
+    /// the result is larger than any valid code allows.
     fn skip_zeros(&mut self) -> u32 {
         let zeros = self.peek().leading_zeros();
         self.position += zeros as usize;
         zeros
     }
 
-    /// Takes a number of 1 to 65 bits.
+    /// Reads a number of 1 to 65 bits.
     fn read_bits(&mut self, width: u32) -> u128 {
         let number = self.peek() >> (u128::BITS - width);
         self.position += width as usize;
         number
     }
 
-    /// The next 121 bits at least, from the highest bit on.
+    /// The next bits, left-aligned. At least 121 are valid: 16 bytes, less up to 7 bits that were
+    /// already read.
     fn peek(&self) -> u128 {
         let bytes = self.bytes.get(self.position / 8..).unwrap_or_default();
         let window = bytes
@@ -151,7 +170,8 @@ mod tests {
             let mut rest = &part[..];
             prop_assert_eq!(decode(&mut rest, column.len()), Ok(column.clone()));
             prop_assert!(rest.is_empty());
-            prop_assert_eq!(decode(&mut &part[..part.len() - 1], column.len()), Err(MalformedHistory));
+            let mut truncated = &part[..part.len() - 1];
+            prop_assert_eq!(decode(&mut truncated, column.len()), Err(MalformedHistory));
         }
     }
 }

@@ -1,10 +1,12 @@
-//! The history of use: how many units of each feature were in use, minute by minute.
+//! The usage time series: how many units of each licensed feature were in use, minute by minute,
+//! at each site and in the whole cluster.
 //!
-//! The leader samples the reports of all nodes ([`HistoryRecorder`]) and makes one [`UseRecord`] a minute. Every
-//! node keeps all records, packed into blocks ([`HistoryBlock`]).
+//! The leader samples the reports of all nodes ([`HistoryRecorder`]) and makes one [`UseRecord`]
+//! per minute. Every node stores all records, compressed into blocks ([`HistoryBlock`]).
 //!
-//! A number is only recorded for the time in which it was known. While a node is silent or isolated,
-//! nothing is known of its site, and so of the whole cluster.
+//! Gaps are not filled in: each record has a *coverage*, the seconds for which the usage is known.
+//! While a node is silent or cut off from the leader, the usage of its site is unknown, and so is
+//! that of the whole cluster.
 
 mod block;
 mod column;
@@ -24,31 +26,33 @@ use crate::id::{FeatureId, SiteName};
 /// A site, or the whole cluster (`None`).
 pub type HistoryLocation = Option<SiteName>;
 
-/// The use of one feature at one place over some time.
+/// The usage of one feature at one location during one interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsedUnits {
-    /// Units in use, added up over the seconds in which they were known.
+    /// Unit-seconds: the units in use, summed over the covered seconds. Divide it by the coverage
+    /// to get the mean.
     pub unit_s: u64,
-    /// The most units that were in use at the same time.
+    /// The maximum number of units that were in use at the same time.
     pub peak: u64,
-    /// The most units that requests waited for at the same time.
+    /// The maximum number of units that queued requests waited for at the same time.
     pub waiting: u64,
-    /// Callers that went without a license.
+    /// How many phone callers had to go without a license.
     #[serde(rename = "without")]
     pub unlicensed_callers: u64,
 }
 
-/// What was used in a minute, or in another length of time.
+/// The usage during one interval: a minute, or a longer time if records were merged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UseRecord {
-    /// For how many seconds the use is known. A place that is not here is not known at all.
+    /// For how many seconds the usage is known. A missing location has no coverage.
     #[serde(rename = "known_s")]
     pub coverage_s: BTreeMap<HistoryLocation, u64>,
-    /// A feature that is not here was not used at any known time.
+    /// A missing feature was not used during the covered time.
     pub used: BTreeMap<FeatureId, BTreeMap<HistoryLocation, UsedUnits>>,
 }
 
 impl UsedUnits {
+    /// Merges in the usage of another interval: sums are added, and the higher peaks remain.
     pub fn add(&mut self, other: &Self) {
         self.unit_s = self.unit_s.saturating_add(other.unit_s);
         self.peak = self.peak.max(other.peak);
@@ -58,15 +62,15 @@ impl UsedUnits {
 }
 
 impl UseRecord {
-    /// Adds what was used at another time.
+    /// Merges in the record of another interval.
     pub fn add(&mut self, other: &Self) {
-        for (place, known_s) in &other.coverage_s {
-            *self.coverage_s.entry(place.clone()).or_default() += known_s;
+        for (location, seconds) in &other.coverage_s {
+            *self.coverage_s.entry(location.clone()).or_default() += seconds;
         }
-        for (feature, places) in &other.used {
+        for (feature, locations) in &other.used {
             let used = self.used.entry(feature.clone()).or_default();
-            for (place, other) in places {
-                used.entry(place.clone()).or_default().add(other);
+            for (location, units) in locations {
+                used.entry(location.clone()).or_default().add(units);
             }
         }
     }

@@ -1,4 +1,13 @@
-//! Makes one record a minute from what all nodes report to the leader.
+//! The sampler of the usage time series. At the leader, the history actor passes it the latest
+//! report of each node every two seconds. It sums up the reports for each site and for the whole
+//! cluster, and aggregates these samples into one record per minute.
+//!
+//! A site counts toward a sample only if each of its nodes either has no live lease, or has sent a
+//! fresh report under that lease (its *epoch*). The whole cluster counts only if all sites do. A
+//! record's *coverage* says how many seconds were sampled in this way.
+//!
+//! *Unlicensed callers* are phone callers who had to go without a license. Nodes report them as
+//! cumulative counters, and the recorder stores the increase.
 
 use std::collections::BTreeMap;
 
@@ -9,11 +18,11 @@ use crate::grantor::message::GrantorReport;
 use crate::id::{Epoch, FeatureId, NodeId, PoolId, ProcessId, SiteName};
 use crate::ledger::{Ledger, NodeRecord};
 
-/// The time between two samples. Each report has the peaks since the sample before.
+/// The time between two samples. Each report includes the peaks since the previous sample.
 pub const SAMPLE_INTERVAL_MS: u64 = 2_000;
 pub(super) const SAMPLE_INTERVAL_S: u64 = SAMPLE_INTERVAL_MS / 1_000;
 const MINUTE_S: u64 = 60;
-/// An older report does not say what is in use now. Nodes report once a second.
+/// An older report is stale, and is ignored. Nodes report once a second.
 const MAX_REPORT_AGE_MS: u64 = 5_000;
 
 /// A node's last report, and its age.
@@ -25,26 +34,26 @@ pub struct LatestNodeReport<'a> {
     pub age_ms: u64,
 }
 
-/// How many callers of each node are in the records. A new leader goes on from here, so no caller
-/// is recorded twice or left out.
+/// The last recorded value of each node's cumulative counters of unlicensed callers. A new leader
+/// resumes from these values, so no caller is recorded twice or left out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnlicensedTotals(BTreeMap<NodeId, NodeUnlicensedTotals>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct NodeUnlicensedTotals {
-    /// The counts of a node start at 0 with each process.
+    /// The process that reported the counters. They restart at 0 with each process.
     process: ProcessId,
     #[serde(rename = "without")]
     by_feature: BTreeMap<FeatureId, u64>,
 }
 
-/// What the recorder needs to know of the ledger. The ledger is locked while it is read, so it is read
-/// before the reports are added up.
+/// A copy of what the recorder needs from the ledger, the replicated cluster state. Reading the
+/// ledger holds a lock, so the caller takes this copy before the reports are summed up.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterRoster {
     members: Vec<RosterMember>,
     features: BTreeMap<PoolId, FeatureId>,
-    /// The most units of each feature that can be in use.
+    /// The maximum number of units of each feature that can be in use.
     max_units: BTreeMap<FeatureId, u64>,
 }
 
@@ -52,21 +61,22 @@ pub struct ClusterRoster {
 struct RosterMember {
     id: NodeId,
     site: SiteName,
-    /// The lease under which units may be in use, and its process. `None`: nothing is in use at the node.
+    /// The node's live lease, and the process that holds it. A node without one has no usage.
     lease: Option<(Epoch, ProcessId)>,
 }
 
 /// What was used in one minute.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MinuteRecord {
-    /// Counted since 1970.
+    /// Minutes since the Unix epoch.
     pub number: u64,
     pub record: UseRecord,
-    /// Until the end of this minute.
+    /// The counters as of this minute's last sample.
     #[serde(rename = "counted")]
     pub unlicensed_totals: UnlicensedTotals,
 }
 
+/// Accumulates samples into the record of the current minute.
 #[derive(Debug, Default)]
 pub struct HistoryRecorder {
     minute: MinuteRecord,
@@ -76,32 +86,34 @@ impl ClusterRoster {
     #[must_use]
     pub fn from_ledger(ledger: &Ledger) -> Self {
         let members = ledger.nodes().filter(|(_, node)| !node.removed);
-        let member = |(id, node): (NodeId, &NodeRecord)| {
+        let to_roster_member = |(id, node): (NodeId, &NodeRecord)| {
             let live = node.lease.as_ref().filter(|lease| lease.live);
             RosterMember {
                 id,
                 site: node.site.clone(),
-                lease: live.map(|it| (it.epoch, it.process)),
+                lease: live.map(|lease| (lease.epoch, lease.process)),
             }
         };
-        let mut most: BTreeMap<FeatureId, u64> = BTreeMap::new();
+        let mut max_units: BTreeMap<FeatureId, u64> = BTreeMap::new();
         for pool in ledger.pools().values() {
-            // After a reduction, the reserve is below 0 by what running calls still hold.
-            let units = pool.spec.entitled.get().saturating_add(pool.reserve.min(0).unsigned_abs());
-            let sum = most.entry(pool.spec.feature.clone()).or_default();
+            // If the vendor has reduced a pool, running calls may still hold more units than are
+            // entitled. The pool's reserve is then negative by that amount.
+            let overdrawn = pool.reserve.min(0).unsigned_abs();
+            let units = pool.spec.entitled.get().saturating_add(overdrawn);
+            let sum = max_units.entry(pool.spec.feature.clone()).or_default();
             *sum = sum.saturating_add(units);
         }
-        let features = ledger.pools().iter();
+        let pools = ledger.pools().iter();
         Self {
-            max_units: most,
-            members: members.map(member).collect(),
-            features: features.map(|(pool, it)| (*pool, it.spec.feature.clone())).collect(),
+            max_units,
+            members: members.map(to_roster_member).collect(),
+            features: pools.map(|(id, pool)| (*id, pool.spec.feature.clone())).collect(),
         }
     }
 }
 
 impl HistoryRecorder {
-    /// Goes on with a minute that another leader has begun to record.
+    /// Continues a minute that another leader has begun to record.
     #[must_use]
     pub fn resume(minute: MinuteRecord) -> Self {
         Self { minute }
@@ -113,7 +125,7 @@ impl HistoryRecorder {
         &self.minute
     }
 
-    /// Adds a sample. If a minute is over, returns it.
+    /// Adds a sample. If it begins a new minute, returns the completed one.
     pub fn sample(
         &mut self,
         unix_s: u64,
@@ -121,10 +133,12 @@ impl HistoryRecorder {
         reports: &BTreeMap<NodeId, LatestNodeReport<'_>>,
     ) -> Option<MinuteRecord> {
         let number = unix_s / MINUTE_S;
-        // The time of day may step back a little, but a minute that is over does not begin again.
+        // The wall clock may step back a little. A sample from the previous minute then counts
+        // toward the current one, so that a completed minute is not reopened.
         let number = if number + 1 == self.minute.number { number + 1 } else { number };
+        // A minute without any coverage is not returned: its record continues under the new number.
         let is_over = number != self.minute.number && !self.minute.record.coverage_s.is_empty();
-        let over = is_over.then(|| {
+        let completed = is_over.then(|| {
             let next = MinuteRecord {
                 unlicensed_totals: self.minute.unlicensed_totals.clone(),
                 ..MinuteRecord::default()
@@ -133,7 +147,7 @@ impl HistoryRecorder {
         });
         self.minute.number = number;
         self.add_sample(roster, reports);
-        over
+        completed
     }
 
     fn add_sample(
@@ -142,37 +156,50 @@ impl HistoryRecorder {
         reports: &BTreeMap<NodeId, LatestNodeReport<'_>>,
     ) {
         let mut sample = UseRecord::default();
-        let mut sites: BTreeMap<&SiteName, bool> = BTreeMap::new();
+        let mut is_site_covered: BTreeMap<&SiteName, bool> = BTreeMap::new();
         for RosterMember { id, site, lease } in &roster.members {
-            let report = reports.get(id).filter(|it| it.age_ms <= MAX_REPORT_AGE_MS);
-            let report = report.filter(|it| lease.is_some_and(|(epoch, _)| epoch == it.epoch));
-            *sites.entry(site).or_insert(true) &= lease.is_none() || report.is_some();
+            let report = reports
+                .get(id)
+                .filter(|latest| latest.age_ms <= MAX_REPORT_AGE_MS)
+                .filter(|latest| lease.is_some_and(|(epoch, _)| epoch == latest.epoch));
+            let is_usage_known = lease.is_none() || report.is_some();
+            *is_site_covered.entry(site).or_insert(true) &= is_usage_known;
             if let (Some(LatestNodeReport { report, .. }), Some((_, process))) = (report, lease) {
-                let places = [Some(site.clone()), None];
-                add_report(&mut sample, roster, report, &places);
-                self.count_unlicensed_callers(&mut sample, (*id, *process), report, &places);
+                // A report counts for the node's site, and for the whole cluster (`None`).
+                let locations = [Some(site.clone()), None];
+                add_report(&mut sample, roster, report, &locations);
+                self.count_unlicensed_callers(&mut sample, (*id, *process), report, &locations);
             }
         }
-        let is_complete = sites.values().all(|is_known| *is_known);
-        let known = sites.into_iter().filter(|(_, is_known)| *is_known);
-        let places = known.map(|(site, _)| Some(site.clone()));
-        let places: Vec<HistoryLocation> = places.chain(is_complete.then_some(None)).collect();
-        let is_known = |place: &HistoryLocation| places.contains(place);
-        for (feature, used) in &mut sample.used {
-            // A unit that has moved is in the peaks of two nodes.
-            let most = roster.max_units.get(feature).copied().unwrap_or(u64::MAX);
-            used.values_mut().for_each(|used| used.peak = used.peak.min(most));
-            for (_, used) in used.iter_mut().filter(|(place, _)| !is_known(place)) {
-                // What callers were told is known, whatever else is not.
+
+        let mut covered: Vec<HistoryLocation> = is_site_covered
+            .iter()
+            .filter(|(_, is_covered)| **is_covered)
+            .map(|(site, _)| Some((*site).clone()))
+            .collect();
+        if is_site_covered.values().all(|is_covered| *is_covered) {
+            covered.push(None);
+        }
+
+        for (feature, by_location) in &mut sample.used {
+            // A checkout that moved between nodes is in the peaks of both, so cap the sum.
+            let max_units = roster.max_units.get(feature).copied().unwrap_or(u64::MAX);
+            by_location.values_mut().for_each(|used| used.peak = used.peak.min(max_units));
+            for (_, used) in
+                by_location.iter_mut().filter(|(location, _)| !covered.contains(location))
+            {
+                // The sums of this location are incomplete, so drop them. The unlicensed callers
+                // stay, because they were counted whatever the other nodes did.
                 *used = UsedUnits {
                     unlicensed_callers: used.unlicensed_callers,
                     ..UsedUnits::default()
                 };
             }
-            used.retain(|_, used| *used != UsedUnits::default());
+            by_location.retain(|_, used| *used != UsedUnits::default());
         }
-        sample.used.retain(|_, used| !used.is_empty());
-        sample.coverage_s = places.into_iter().map(|place| (place, SAMPLE_INTERVAL_S)).collect();
+        sample.used.retain(|_, by_location| !by_location.is_empty());
+        sample.coverage_s =
+            covered.into_iter().map(|location| (location, SAMPLE_INTERVAL_S)).collect();
         self.minute.record.add(&sample);
     }
 
@@ -182,28 +209,29 @@ impl HistoryRecorder {
         sample: &mut UseRecord,
         (id, process): (NodeId, ProcessId),
         report: &GrantorReport,
-        places: &[HistoryLocation],
+        locations: &[HistoryLocation],
     ) {
-        let counted = self.minute.unlicensed_totals.0.entry(id).or_default();
-        if counted.process != process {
-            *counted = NodeUnlicensedTotals { process, ..NodeUnlicensedTotals::default() };
+        let last_totals = self.minute.unlicensed_totals.0.entry(id).or_default();
+        if last_totals.process != process {
+            *last_totals = NodeUnlicensedTotals { process, ..NodeUnlicensedTotals::default() };
         }
         for (feature, total) in &report.unserved_callers {
-            let before = counted.by_feature.insert(feature.clone(), *total).unwrap_or(0);
-            let without = total.saturating_sub(before);
-            if without > 0 {
-                let more = UsedUnits { unlicensed_callers: without, ..UsedUnits::default() };
-                add_concurrent_use(sample, feature, places, &more);
+            let previous = last_totals.by_feature.insert(feature.clone(), *total).unwrap_or(0);
+            let unlicensed_callers = total.saturating_sub(previous);
+            if unlicensed_callers > 0 {
+                let increase = UsedUnits { unlicensed_callers, ..UsedUnits::default() };
+                add_concurrent_use(sample, feature, locations, &increase);
             }
         }
     }
 }
 
+/// Adds a node's units in use, their peaks, and the units that its queued requests wait for.
 fn add_report(
     sample: &mut UseRecord,
     roster: &ClusterRoster,
     report: &GrantorReport,
-    places: &[HistoryLocation],
+    locations: &[HistoryLocation],
 ) {
     for (pool, used) in report.pools.iter() {
         let Some(feature) = roster.features.get(pool) else { continue };
@@ -211,30 +239,31 @@ fn add_report(
         if peak > 0 {
             let unit_s = used.in_use.saturating_mul(SAMPLE_INTERVAL_S);
             let used = UsedUnits { unit_s, peak, ..UsedUnits::default() };
-            add_concurrent_use(sample, feature, places, &used);
+            add_concurrent_use(sample, feature, locations, &used);
         }
     }
     for (feature, waiting) in &report.waiting {
         let used = UsedUnits { waiting: *waiting, ..UsedUnits::default() };
-        add_concurrent_use(sample, feature, places, &used);
+        add_concurrent_use(sample, feature, locations, &used);
     }
 }
 
-/// Adds what is used at the same time, so peaks add up.
+/// Adds usage that happens at the same time as the sample's. Unlike in [`UsedUnits::add`], which
+/// merges different times, the peaks are summed as well.
 fn add_concurrent_use(
     sample: &mut UseRecord,
     feature: &FeatureId,
-    places: &[HistoryLocation],
-    more: &UsedUnits,
+    locations: &[HistoryLocation],
+    added: &UsedUnits,
 ) {
-    let used = sample.used.entry(feature.clone()).or_default();
-    for place in places {
-        let used = used.entry(place.clone()).or_default();
+    let by_location = sample.used.entry(feature.clone()).or_default();
+    for location in locations {
+        let used = by_location.entry(location.clone()).or_default();
         *used = UsedUnits {
-            unit_s: used.unit_s.saturating_add(more.unit_s),
-            peak: used.peak.saturating_add(more.peak),
-            waiting: used.waiting.saturating_add(more.waiting),
-            unlicensed_callers: used.unlicensed_callers.saturating_add(more.unlicensed_callers),
+            unit_s: used.unit_s.saturating_add(added.unit_s),
+            peak: used.peak.saturating_add(added.peak),
+            waiting: used.waiting.saturating_add(added.waiting),
+            unlicensed_callers: used.unlicensed_callers.saturating_add(added.unlicensed_callers),
         };
     }
 }
@@ -257,15 +286,15 @@ mod tests {
         ledger
     }
 
-    fn report(in_use: u64, went_without: u64) -> GrantorReport {
+    fn report(in_use: u64, unserved_callers: u64) -> GrantorReport {
         GrantorReport {
             pools: BTreeMap::from([(FIRST_POOL, PoolUse { in_use, ..PoolUse::default() })]).into(),
-            unserved_callers: BTreeMap::from([("cpa".parse().unwrap(), went_without)]),
+            unserved_callers: BTreeMap::from([("cpa".parse().unwrap(), unserved_callers)]),
             ..GrantorReport::default()
         }
     }
 
-    /// A report that a node has just sent under its present lease.
+    /// A report that a node has just sent under its current lease.
     fn fresh_report<'a>(
         ledger: &Ledger,
         node: u64,
@@ -277,25 +306,27 @@ mod tests {
 
     #[test]
     fn a_peak_is_never_above_the_entitlement_and_a_report_of_an_ended_lease_does_not_count() {
-        let (mut ledger, mut recorder, report) =
-            (ledger(), HistoryRecorder::default(), report(6, 1));
+        let mut ledger = ledger();
+        let mut recorder = HistoryRecorder::default();
+        let report = report(6, 1);
         let reports =
             [1, 2].map(|node| (NodeId(node), fresh_report(&ledger, node, &report))).into();
         recorder.sample(0, &ClusterRoster::from_ledger(&ledger), &reports);
         freeze(&mut ledger, 1);
         open_next_lease(&mut ledger, 1, 7);
         recorder.sample(2, &ClusterRoster::from_ledger(&ledger), &reports);
-        let UseRecord { coverage_s: known_s, used } = &recorder.current().record;
+        let UseRecord { coverage_s, used } = &recorder.current().record;
         let used = used["cpa"][&None];
-        assert_eq!((known_s[&None], used.peak, used.unlicensed_callers), (2, 9, 2));
+        assert_eq!((coverage_s[&None], used.peak, used.unlicensed_callers), (2, 9, 2));
     }
 
     #[test]
-    fn while_a_node_is_silent_its_site_and_the_whole_cluster_are_not_known() {
+    fn while_a_node_is_silent_its_site_and_the_whole_cluster_have_no_coverage() {
         let ledger = ledger();
         let roster = ClusterRoster::from_ledger(&ledger);
         let mut recorder = HistoryRecorder::default();
-        let (east, west) = (report(3, 0), report(2, 0));
+        let east = report(3, 0);
+        let west = report(2, 0);
         for second in (0..60).step_by(2) {
             let age_ms = if second < 40 { 100 } else { MAX_REPORT_AGE_MS + 1 };
             let reports = BTreeMap::from([
@@ -308,20 +339,21 @@ mod tests {
             recorder.sample(60, &roster, &BTreeMap::new()).unwrap();
         assert_eq!(number, 0);
         let [east, west] = ["east", "west"].map(|site| Some(site.parse().unwrap()));
-        let known_s = [(None, 40), (east.clone(), 60), (west.clone(), 40)];
-        assert_eq!(record.coverage_s, BTreeMap::from(known_s));
+        let coverage_s = [(None, 40), (east.clone(), 60), (west.clone(), 40)];
+        assert_eq!(record.coverage_s, BTreeMap::from(coverage_s));
         let used = &record.used["cpa"];
-        let seen = [None, east, west].map(|place| (used[&place].unit_s, used[&place].peak));
-        assert_eq!(seen, [(200, 5), (180, 3), (80, 2)]);
+        let unit_s_and_peaks =
+            [None, east, west].map(|location| (used[&location].unit_s, used[&location].peak));
+        assert_eq!(unit_s_and_peaks, [(200, 5), (180, 3), (80, 2)]);
     }
 
     #[test]
-    fn each_caller_is_recorded_once_whether_the_leader_or_its_node_starts_again() {
+    fn each_unlicensed_caller_is_recorded_once_across_restarts_of_the_leader_or_the_node() {
         let mut ledger = ledger();
         let mut recorder = HistoryRecorder::default();
         let mut recorded = 0;
         let mut minute = 0;
-        // The node counts from 0 again after its process has started again.
+        // The node counts from 0 again after a restart.
         for (callers, leader_restarts, node_restarts) in
             [(3, false, false), (5, false, false), (6, true, false), (1, false, true)]
         {
@@ -334,13 +366,13 @@ mod tests {
             let roster = ClusterRoster::from_ledger(&ledger);
             recorder.sample(minute * MINUTE_S, &roster, &reports);
             minute += 1;
-            let over = recorder.sample(minute * MINUTE_S, &roster, &BTreeMap::new());
-            let MinuteRecord { record, unlicensed_totals: counted, .. } = over.unwrap();
+            let completed = recorder.sample(minute * MINUTE_S, &roster, &BTreeMap::new());
+            let MinuteRecord { record, unlicensed_totals, .. } = completed.unwrap();
             let used = record.used.get("cpa");
-            recorded += used.map_or(0, |places| places[&None].unlicensed_callers);
+            recorded += used.map_or(0, |locations| locations[&None].unlicensed_callers);
             if leader_restarts {
                 recorder = HistoryRecorder::resume(MinuteRecord {
-                    unlicensed_totals: counted,
+                    unlicensed_totals,
                     ..MinuteRecord::default()
                 });
             }
