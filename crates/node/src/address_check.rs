@@ -1,6 +1,8 @@
-//! Checks after a start that something answers at the node's own addresses. Engines, operators and
-//! other nodes use these addresses. A wrong one would otherwise be noticed only when another node
-//! fails.
+//! A startup self-check: the node connects to each address that it advertises to engines, operators
+//! and other nodes. A wrong address would otherwise be noticed only when another node fails.
+//!
+//! Failed checks are retried with exponential backoff. Unreachable addresses are logged, and go
+//! into the node's reports to the leader through [`Observations`].
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -18,12 +20,13 @@ use tower::Service;
 use crate::config::NodeConfig;
 use crate::observations::Observations;
 
-/// Time for one connection.
+/// The timeout for one connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A wrong address is reported when so many checks have failed. A machine that starts may not resolve
-/// its own name yet.
+/// A wrong address is reported when so many checks have failed. A machine that starts may not
+/// resolve its own name yet.
 const FAILURES_BEFORE_REPORT: u32 = 3;
-/// The pause after the first failed check. Each further pause is twice as long, up to the most.
+/// The pause after the first failed check. Each further pause is twice as long, up to
+/// [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_BACKOFF: Duration = Duration::from_secs(3_600);
 
@@ -33,7 +36,7 @@ pub struct AddressChecker {
     addresses: Vec<AdvertisedAddress>,
 }
 
-/// An address that the node announces.
+/// An address that the node advertises.
 #[derive(Clone)]
 struct AdvertisedAddress {
     /// The key in the configuration.
@@ -42,7 +45,7 @@ struct AdvertisedAddress {
     /// Connects as an engine would. `None`: only the port is tried, because a client needs a
     /// certificate there.
     connector: Option<Connector>,
-    /// That of the connector, if there is one.
+    /// The connector's resolver, or a default one if there is no connector.
     resolver: Resolver,
 }
 
@@ -50,11 +53,14 @@ impl AddressChecker {
     /// `engine` connects as an engine without a certificate. `None`: the node accepts no such
     /// engines.
     pub fn new(config: &NodeConfig, observations: Observations, engine: Option<Connector>) -> Self {
-        // The system chooses port 0 anew at each start, so nobody relies on such an address.
-        let addresses =
-            config.advertised_addresses_by_key().into_iter().filter(|(_, it)| !it.ends_with(":0"));
+        // With port 0, the system picks another port at each start, so no client relies on the
+        // address.
+        let addresses = config
+            .advertised_addresses_by_key()
+            .into_iter()
+            .filter(|(_, address)| !address.ends_with(":0"));
         let addresses = addresses.map(|(key, address)| {
-            let connector = engine.clone().filter(|_| key == "engine_address");
+            let connector = if key == "engine_address" { engine.clone() } else { None };
             let resolver = connector.as_ref().map(Connector::resolver).cloned().unwrap_or_default();
             AdvertisedAddress { key, address, connector, resolver }
         });
@@ -67,23 +73,26 @@ impl AddressChecker {
     /// None. This runs until `stop`.
     pub async fn run(self, stop: CancellationToken) -> Result<(), BoxError> {
         let checks = async {
-            let (mut pause, mut known) = (INITIAL_BACKOFF, Vec::new());
-            for check in 1_u32.. {
-                let wrong = self.find_unreachable().await;
-                if check >= FAILURES_BEFORE_REPORT || wrong.is_empty() {
-                    for address in wrong.iter().filter(|it| !known.contains(*it)) {
+            let mut backoff = INITIAL_BACKOFF;
+            let mut reported = Vec::new();
+            for attempt in 1_u32.. {
+                let unreachable = self.find_unreachable().await;
+                if attempt >= FAILURES_BEFORE_REPORT || unreachable.is_empty() {
+                    for address in unreachable.iter().filter(|address| !reported.contains(*address))
+                    {
                         tracing::warn!("{address}. {}", address_advice(address.as_str()));
                     }
-                    self.observations.set_wrong_addresses(wrong.clone());
-                    known.clone_from(&wrong);
+                    self.observations.set_wrong_addresses(unreachable.clone());
+                    reported.clone_from(&unreachable);
                 }
-                if wrong.is_empty() {
+                if unreachable.is_empty() {
                     return;
                 }
-                tokio::time::sleep(pause).await;
-                pause = (2 * pause).min(MAX_BACKOFF);
+                tokio::time::sleep(backoff).await;
+                backoff = (2 * backoff).min(MAX_BACKOFF);
             }
         };
+        // An actor that ends before `stop` counts as failed, so wait for it.
         if stop.run_until_cancelled(checks).await.is_some() {
             stop.cancelled().await;
         }
@@ -92,12 +101,13 @@ impl AddressChecker {
 
     /// Describes each address at which nothing answers.
     async fn find_unreachable(&self) -> Vec<ShortText> {
-        let checked = self.addresses.iter().map(|it| it.check());
-        futures::future::join_all(checked).await.into_iter().flatten().collect()
+        let checks = self.addresses.iter().map(|address| address.check());
+        futures::future::join_all(checks).await.into_iter().flatten().collect()
     }
 }
 
 impl AdvertisedAddress {
+    /// Describes why the address is unreachable. `None`: it is reachable.
     async fn check(&self) -> Option<ShortText> {
         let reason = match timeout(CONNECT_TIMEOUT, self.connect()).await {
             Ok(Ok(())) => return None,
@@ -116,7 +126,7 @@ impl AdvertisedAddress {
     /// Connects, and returns the reason if that fails.
     async fn connect(&self) -> Result<(), String> {
         // This machine can connect to 0.0.0.0, but no other one can.
-        if self.address.parse().is_ok_and(|it: SocketAddr| it.ip().is_unspecified()) {
+        if self.address.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified()) {
             return Err("it stands for all addresses of a machine".to_owned());
         }
         let Some(mut connector) = self.connector.clone() else {
@@ -134,15 +144,17 @@ impl AdvertisedAddress {
             Err(error) if error.is_wrong_host() => {
                 Err("the node's certificate is not valid for this name".to_owned())
             }
-            // After another error, a proxy with a certificate of its own may stand before the node.
+            // After another error, a proxy with a certificate of its own may be in front of the
+            // node.
             Ok(_) | Err(_) => Ok(()),
         }
     }
 }
 
-/// How to correct an address, by its description.
-pub fn address_advice(wrong: &str) -> &'static str {
-    if wrong.starts_with("peer_address") {
+/// Advice on how to correct an address. `problem` is the description from a failed check, which
+/// begins with the configuration key.
+pub fn address_advice(problem: &str) -> &'static str {
+    if problem.starts_with("peer_address") {
         // The cluster keeps this address from when the node joined.
         "Correct it in the node's configuration, restart the node, and run `leasehold node set-address`"
     } else {

@@ -1,4 +1,6 @@
-//! Announces this node to the cluster, once at each start: its version, addresses and the like.
+//! Registers this process with the cluster at each start. It proposes one `Announce` command with
+//! the node's version, addresses and host facts, and retries until the ledger (the Raft state
+//! machine) has accepted it.
 
 use std::time::Duration;
 
@@ -22,8 +24,9 @@ impl Announcer {
     /// as failed.
     ///
     /// # Errors
-    /// The cluster is at a format level that this version can't apply, so the node must end. The
-    /// node might not learn this from the log, because it can't read log entries of that level.
+    /// The cluster is at a format level (the version of its log format) that this version can't
+    /// apply, so the node must end. The node might not learn this from the log, because it can't
+    /// read log entries of that level.
     pub async fn run(self, stop: CancellationToken) -> Result<(), BoxError> {
         let mut ticks = tokio::time::interval(RETRY_INTERVAL);
         loop {
@@ -44,12 +47,13 @@ impl Announcer {
         consensus.read(|replica| replica.ledger.node(*node).is_some_and(|member| !member.removed))
     }
 
-    /// Returns whether the ledger has the announcement.
+    /// Makes one attempt. Returns whether the ledger has accepted the announcement.
     async fn announce(&self) -> Result<bool, CommandRefusal> {
-        let (node, mut announcement) = (self.context.node, self.announcement.clone());
+        let node = self.context.node;
+        let mut announcement = self.announcement.clone();
         let level = self.context.consensus.read(|replica| replica.ledger.level());
-        // The old flag is a `--moved` or `--restored` that an earlier start has already applied.
-        // Below format level 2, the ledger refuses an announcement that reports one.
+        // A stale start flag is a `--moved` or `--restored` that an earlier start has already
+        // applied. Below format level 2, the ledger refuses an announcement that reports one.
         announcement.has_stale_start_flag &= level >= Level(2);
         let outcomes = self.context.propose(vec![Command::Announce { node, announcement }]).await;
         match outcomes.as_deref() {

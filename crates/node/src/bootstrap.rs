@@ -1,4 +1,11 @@
-//! Founding a cluster on a node that has no data yet.
+//! Bootstraps a new Raft cluster with this node as its only member, for `leasehold cluster init`.
+//!
+//! The steps can be resumed after a crash:
+//!
+//! 1. Record the new cluster's ids in the data directory.
+//! 2. Make this node the only voter, and wait until it leads.
+//! 3. Commit the cluster's settings and this node's admission to the ledger (the state machine).
+//! 4. Record in the data directory that this node is a member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +27,7 @@ use crate::random::random;
 /// election timeout, which is much shorter.
 const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Founds a cluster, once.
+/// Bootstraps a cluster, once.
 #[derive(Clone)]
 pub struct Bootstrapper {
     pub node: NodeId,
@@ -35,7 +42,7 @@ pub struct Bootstrapper {
     pub directory: Arc<Mutex<dyn MembershipStore>>,
 }
 
-/// Why no cluster was founded.
+/// Why no cluster was bootstrapped.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
     #[error("this node already belongs to cluster {cluster}")]
@@ -47,9 +54,9 @@ pub enum BootstrapError {
 }
 
 impl Bootstrapper {
-    /// Founds a cluster with this node as its only member, and returns its id.
+    /// Bootstraps a cluster with this node as its only member, and returns its id.
     ///
-    /// If a founding was interrupted, the next attempt completes it. Timings and keys that the
+    /// If a bootstrap was interrupted, the next attempt completes it. Timings and keys that the
     /// interrupted attempt had committed to the log stay in force.
     ///
     /// # Errors
@@ -68,28 +75,28 @@ impl Bootstrapper {
         // This lock is held to the end: if two operators run `init` at the same time, there is
         // still only one cluster.
         let mut directory = self.directory.lock().await;
-        let is_founding =
+        let is_resuming =
             matches!(directory.membership_state(), MembershipState::Bootstrapping { .. });
-        if let Some(cluster) = self.bootstrapped_cluster().filter(|_| !is_founding) {
+        if let Some(cluster) = self.bootstrapped_cluster()
+            && !is_resuming
+        {
             return Err(BootstrapError::AlreadyBootstrapped { cluster });
         }
-        let ids = (
-            ClusterId(random().map_err(bootstrap_failed)?),
-            Generation(random().map_err(bootstrap_failed)?),
-        );
+        let new_cluster = ClusterId(random().map_err(bootstrap_failed)?);
+        let new_generation = Generation(random().map_err(bootstrap_failed)?);
         // If an earlier attempt was interrupted, `begin_bootstrap` returns the ids that were chosen
         // then, and this attempt continues with them.
-        let begun = directory.begin_bootstrap(ids.0, ids.1).map_err(|error| {
+        let ids = directory.begin_bootstrap(new_cluster, new_generation).map_err(|error| {
             if matches!(error, OpenError::WrongState { .. }) {
                 BootstrapError::Refused { reason: error.to_string() }
             } else {
                 bootstrap_failed(error)
             }
         });
-        let (cluster, generation) = begun?;
+        let (cluster, generation) = ids?;
         // The consensus needs the new membership state, which decides whose messages it accepts.
         self.consensus.set_membership_state(directory.membership_state());
-        // An earlier attempt may have committed the founding to the log, and have been interrupted
+        // An earlier attempt may have committed the bootstrap to the log, and have been interrupted
         // before the directory recorded the membership. Then only that record is missing.
         if self.bootstrapped_cluster() != Some(cluster) {
             self.elect_self().await?;
@@ -100,7 +107,7 @@ impl Bootstrapper {
         Ok(cluster)
     }
 
-    /// Commits the founding, and this node's admission, to the log.
+    /// Commits the `Bootstrap` command, and this node's admission, to the log.
     async fn commit_bootstrap(
         &self,
         cluster: ClusterId,
@@ -111,20 +118,20 @@ impl Bootstrapper {
         let receipt_key = random().map_err(bootstrap_failed)?;
         let level = self.consensus.read(|replica| replica.supported_levels.highest);
         let contact_day_ms = self.contact_day_ms;
-        let founding =
+        let config =
             BootstrapConfig { cluster, timings, receipt_key, trusted_keys, level, contact_day_ms };
         let Peer { site, name, .. } = self.peer.clone();
         let admit = Command::Admit { node: self.node, site, name };
-        let commands = [Command::Bootstrap(founding), admit];
+        let commands = [Command::Bootstrap(config), admit];
         let commands = commands.map(|command| with_order(order.clone(), command)).to_vec();
         let outcomes = self.proposals.propose(commands).await.map_err(bootstrap_failed)?;
-        // The outcome of the founding is enough. Both commands are in one log entry, and the ledger
+        // The outcome of `Bootstrap` is enough. Both commands are in one log entry, and the ledger
         // refuses the admission only if an earlier attempt has admitted this node already.
         match outcomes.into_iter().next() {
             Some(CommandOutcome::Done) => Ok(()),
             Some(CommandOutcome::Refused(CommandRefusal::AlreadyBootstrapped {
-                cluster: known,
-            })) if known == cluster => Ok(()),
+                cluster: existing,
+            })) if existing == cluster => Ok(()),
             Some(CommandOutcome::Refused(refusal)) => {
                 Err(BootstrapError::Refused { reason: refusal.to_string() })
             }
@@ -135,7 +142,7 @@ impl Bootstrapper {
     /// The cluster in the ledger, if there is one.
     fn bootstrapped_cluster(&self) -> Option<ClusterId> {
         self.consensus
-            .read(|replica| replica.ledger.bootstrap_config().map(|founding| founding.cluster))
+            .read(|replica| replica.ledger.bootstrap_config().map(|config| config.cluster))
     }
 
     /// Makes this node the only voter, and waits until it leads.
@@ -146,8 +153,8 @@ impl Bootstrapper {
             Err(error) => return Err(bootstrap_failed(error)),
         }
         let mut leadership = self.consensus.leadership();
-        let led = leadership.wait_for(|led| led.is_leader && led.is_ready);
-        match tokio::time::timeout(SELF_ELECTION_TIMEOUT, led).await {
+        let elected = leadership.wait_for(|current| current.is_leader && current.is_ready);
+        match tokio::time::timeout(SELF_ELECTION_TIMEOUT, elected).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) | Err(_) => Err(bootstrap_failed("this node was not elected in time")),
         }

@@ -1,4 +1,5 @@
-//! The customer's calendar, which says on which day something was used.
+//! Calendar arithmetic in the customer's time zone. It decides on which day license usage is
+//! counted, and where the hours, days and months of a history query begin.
 
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
@@ -9,7 +10,7 @@ use leasehold_core::entitlement::Date;
 #[derive(Clone, Debug)]
 pub struct Calendar(TimeZone);
 
-/// A part of the calendar.
+/// A unit that times are rounded down to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CalendarUnit {
     Month,
@@ -25,8 +26,8 @@ impl Default for Calendar {
     }
 }
 
-/// Work that an engine reports this late at most belongs to the day on which it began. If later work
-/// spans midnight, its day is not known.
+/// Work that an engine reports at most this late counts for the day on which it began, even across
+/// midnight. For older work that spans midnight, the day is unknown.
 const MAX_AGE_ACROSS_MIDNIGHT_MS: u64 = 600_000;
 
 impl Calendar {
@@ -51,17 +52,17 @@ impl Calendar {
     /// When the minute, hour, day or month began that contains this Unix time. `None`: the time is
     /// out of range.
     pub(crate) fn start_of(&self, unit: CalendarUnit, unix_s: i64) -> Option<i64> {
-        let at = self.0.to_datetime(Timestamp::from_second(unix_s).ok()?);
-        let began = match unit {
-            CalendarUnit::Month => at.date().first_of_month().to_datetime(Time::midnight()),
-            CalendarUnit::Day => at.date().to_datetime(Time::midnight()),
+        let local = self.0.to_datetime(Timestamp::from_second(unix_s).ok()?);
+        let start = match unit {
+            CalendarUnit::Month => local.date().first_of_month().to_datetime(Time::midnight()),
+            CalendarUnit::Day => local.date().to_datetime(Time::midnight()),
             // Clocks are set forward and back by whole quarters of an hour.
             CalendarUnit::Seconds(length_s) => {
-                let into = i64::from(at.minute()) * 60 + i64::from(at.second());
-                return Some(unix_s - into % length_s);
+                let seconds_into_hour = i64::from(local.minute()) * 60 + i64::from(local.second());
+                return Some(unix_s - seconds_into_hour % length_s);
             }
         };
-        Some(self.0.to_timestamp(began).ok()?.as_second())
+        Some(self.0.to_timestamp(start).ok()?.as_second())
     }
 
     #[must_use]
@@ -69,16 +70,17 @@ impl Calendar {
         self.day_at(Timestamp::now())
     }
 
-    /// The day of work of which the oldest part was done `age_ms` ago.
+    /// The day on which reported work counts, if its oldest part was done `age_ms` ago. `None`: the
+    /// day is unknown.
     pub(crate) fn day_of_work(&self, age_ms: u64) -> Option<Date> {
         self.day_of_work_until(Timestamp::now(), age_ms)
     }
 
     fn day_of_work_until(&self, now: Timestamp, age_ms: u64) -> Option<Date> {
         let age = SignedDuration::from_millis(i64::try_from(age_ms).ok()?);
-        let began_on = self.day_at(now.checked_sub(age).ok()?);
-        let is_placed = age_ms <= MAX_AGE_ACROSS_MIDNIGHT_MS || began_on == self.day_at(now);
-        began_on.filter(|_| is_placed)
+        let start_day = self.day_at(now.checked_sub(age).ok()?);
+        let is_day_known = age_ms <= MAX_AGE_ACROSS_MIDNIGHT_MS || start_day == self.day_at(now);
+        if is_day_known { start_day } else { None }
     }
 
     fn day_at(&self, time: Timestamp) -> Option<Date> {
@@ -97,7 +99,7 @@ mod tests {
         let berlin = Calendar::for_time_zone("Europe/Berlin").unwrap();
         let at = |text: &str| text.parse::<Timestamp>().unwrap().as_second();
         let time = at("2026-10-25T13:47:05Z");
-        for (unit, began) in [
+        for (unit, start) in [
             (CalendarUnit::Seconds(60), "2026-10-25T13:47:00Z"),
             (CalendarUnit::Seconds(900), "2026-10-25T13:45:00Z"),
             (CalendarUnit::Seconds(3_600), "2026-10-25T13:00:00Z"),
@@ -105,7 +107,7 @@ mod tests {
             (CalendarUnit::Day, "2026-10-24T22:00:00Z"),
             (CalendarUnit::Month, "2026-09-30T22:00:00Z"),
         ] {
-            assert_eq!(berlin.start_of(unit, time), Some(at(began)), "{unit:?}");
+            assert_eq!(berlin.start_of(unit, time), Some(at(start)), "{unit:?}");
         }
         assert_eq!(berlin.parse_unix_s("2026-10-25T14:00"), Some(at("2026-10-25T13:00:00Z")));
         assert_eq!(berlin.parse_unix_s("2026-10-25"), Some(at("2026-10-24T22:00:00Z")));

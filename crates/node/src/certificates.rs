@@ -1,4 +1,7 @@
 //! All TLS certificates of a node, with hot reload and expiry tracking.
+//!
+//! At startup, the server opens the certificates of its listeners and of its peer connections here.
+//! Later it asks when they expire, to warn operators.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,7 +21,7 @@ use crate::dependencies::{Dependencies, Dependency};
 /// one entry, so they get a new certificate at the same time.
 #[derive(Clone, Default)]
 pub struct Certificates {
-    all: Vec<Arc<Credentials>>,
+    entries: Vec<Arc<Credentials>>,
     /// The certificate that engines see. `None`: they connect without TLS.
     engines: Option<Arc<Credentials>>,
     /// Where copies of the revocation lists are kept.
@@ -45,25 +48,26 @@ impl Certificates {
 
     /// Reads all files again. If new files can't be used, the old certificates stay in use.
     pub async fn reload(&self) {
-        for credentials in &self.all {
+        for credentials in &self.entries {
             credentials.refresh().await;
         }
     }
 
     /// Each certificate file, and when the certificates in its chain of trust expire.
     pub fn expiries(&self) -> impl Iterator<Item = (PathBuf, Vec<CertificateExpiry>)> {
-        self.all.iter().filter_map(|credentials| {
+        self.entries.iter().filter_map(|credentials| {
             let (certificate, _) = credentials.files().certificate_and_key.clone()?;
             Some((certificate, credentials.expiries()))
         })
     }
 
-    /// Of all certificates of this node: the earliest expiry as Unix time, or 0 if it uses none, and the
-    /// one that operators are warned of, now or next.
+    /// Returns the earliest expiry of all certificates as Unix time (0 if the node uses none), and
+    /// the certificate that operators are warned about, now or next.
     pub fn earliest_expiries(&self) -> (u64, Option<CertificateExpiry>) {
-        let all = || self.expiries().flat_map(|(_, chain)| chain);
+        let expiries = || self.expiries().flat_map(|(_, chain)| chain);
         let now_s = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
-        (all().map(|it| it.ends_s).min().unwrap_or(0), CertificateExpiry::most_urgent(all(), now_s))
+        let earliest_s = expiries().map(|expiry| expiry.ends_s).min().unwrap_or(0);
+        (earliest_s, CertificateExpiry::most_urgent(expiries(), now_s))
     }
 
     /// If engines can't connect because the certificate that they see has expired, returns its file
@@ -72,7 +76,8 @@ impl Certificates {
         self.engines.as_ref()?.expired_certificate()
     }
 
-    /// Connects as an engine without a certificate does. `None`: the listener accepts no such engine.
+    /// A connector that acts like an engine without a client certificate, for the address check.
+    /// `None`: the listener accepts no such engine.
     pub fn engine_connector(&self, listener: &ListenerConfig) -> Option<Connector> {
         match &self.engines {
             None => Some(Connector::plain_text()),
@@ -82,12 +87,12 @@ impl Certificates {
     }
 
     /// Watches the files, and loads them when they change.
-    pub fn spawn_watchers(&self, edge: &ShutdownStage, dependencies: &Dependencies) {
-        let retry = Backoff::default();
-        for credentials in &self.all {
+    pub fn spawn_watchers(&self, stage: &ShutdownStage, dependencies: &Dependencies) {
+        let backoff = Backoff::default();
+        for credentials in &self.entries {
             dependencies.add(Dependency::CertificateFiles, credentials.health());
             let credentials = Arc::clone(credentials);
-            edge.spawn_restartable("certificates", retry, move |stop| {
+            stage.spawn_restartable("certificates", backoff, move |stop| {
                 watch_credentials(Arc::clone(&credentials), stop)
             });
         }
@@ -105,18 +110,21 @@ impl Certificates {
         }
     }
 
+    /// Returns the entry for these files, and opens them if there is none yet.
     fn find_or_open(
         &mut self,
         files: TlsFiles,
         open: impl FnOnce(CredentialPaths) -> Result<Arc<Credentials>, TlsError>,
     ) -> Result<Arc<Credentials>, TlsError> {
-        let revoked_copy = files.revoked.as_deref().map(|lists| self.crl_copy_path(lists));
+        let revoked_copy = files.revoked.as_deref().map(|crl_path| self.crl_copy_path(crl_path));
         let files = CredentialPaths { revoked_copy, ..files.into() };
-        if let Some(known) = self.all.iter().find(|credentials| *credentials.files() == files) {
-            return Ok(Arc::clone(known));
+        if let Some(existing) =
+            self.entries.iter().find(|credentials| *credentials.files() == files)
+        {
+            return Ok(Arc::clone(existing));
         }
         let opened = open(files)?;
-        self.all.push(Arc::clone(&opened));
+        self.entries.push(Arc::clone(&opened));
         Ok(opened)
     }
 }
@@ -125,13 +133,13 @@ impl Certificates {
 const MAX_COPY_NAME_CHARS: usize = 60;
 
 impl Certificates {
-    /// Where the copy of a file with revocation lists is kept. Listeners may have different files, so the
-    /// name of the copy depends on the file's path.
-    fn crl_copy_path(&self, lists: &Path) -> PathBuf {
-        let path = lists.to_string_lossy().replace('/', "_");
-        let end: Vec<char> = path.chars().rev().take(MAX_COPY_NAME_CHARS).collect();
-        let end: String = end.into_iter().rev().collect();
-        self.data_dir.join(format!("revoked{end}"))
+    /// Where the copy of a file with certificate revocation lists (CRL) is stored. Listeners may
+    /// have different files, so the name of the copy depends on the file's path.
+    fn crl_copy_path(&self, crl_path: &Path) -> PathBuf {
+        let path = crl_path.to_string_lossy().replace('/', "_");
+        let suffix: Vec<char> = path.chars().rev().take(MAX_COPY_NAME_CHARS).collect();
+        let suffix: String = suffix.into_iter().rev().collect();
+        self.data_dir.join(format!("revoked{suffix}"))
     }
 }
 

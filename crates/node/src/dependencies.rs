@@ -1,5 +1,8 @@
-//! The things around a node that granting does not need. Each fails by itself, and its failure
-//! shows in `leasehold status` and in the metric `leasehold_dependency_failing`.
+//! A health registry for a node's non-critical dependencies, such as DNS, syslog or the history
+//! database. The node keeps granting licenses when they fail.
+//!
+//! The code that uses a dependency updates its [`DependencyHealth`]. A failure shows in
+//! `leasehold status` and in the metric `leasehold_dependency_failing`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,8 +28,8 @@ pub enum Dependency {
     Threads,
 }
 
-/// The cause of each failure, by [`Dependency::name`]. Nodes send this to the leader, so it may have
-/// names that only a newer version knows.
+/// The cause of each failure, by [`Dependency::name`]. Nodes send this to the leader, so it may
+/// have names that only a newer version knows.
 pub type DependencyFailures = BTreeMap<ShortText, ShortText>;
 
 /// The health of a node's dependencies. Clones share the list.
@@ -84,14 +87,14 @@ impl Dependency {
 }
 
 impl Dependencies {
-    /// Returns the health that the user of a dependency keeps up to date.
+    /// Registers a dependency, and returns the health handle that its user keeps up to date.
     pub fn track(&self, dependency: Dependency) -> DependencyHealth {
         let health = DependencyHealth::default();
         self.add(dependency, &health);
         health
     }
 
-    /// Adds a health that exists already. A dependency may have several.
+    /// Registers an existing health handle. A dependency may have several.
     pub fn add(&self, dependency: Dependency, health: &DependencyHealth) {
         self.lock().push((dependency, health.clone()));
     }
@@ -104,7 +107,7 @@ impl Dependencies {
             .collect()
     }
 
-    /// The same, for other nodes.
+    /// The failing dependencies in the form that is sent to other nodes.
     pub fn report(&self) -> DependencyFailures {
         let failing = self.failing().into_iter();
         failing
@@ -122,8 +125,9 @@ impl Dependencies {
 /// A warning for each failure at `node`.
 pub fn warnings(node: NodeId, failures: &DependencyFailures) -> impl Iterator<Item = String> {
     failures.iter().map(move |(name, cause)| {
-        let known = Dependency::ALL.into_iter().find(|known| known.name() == name.as_str());
-        let symptom = known.map_or("has a dependency that fails", Dependency::symptom);
+        let dependency =
+            Dependency::ALL.into_iter().find(|dependency| dependency.name() == name.as_str());
+        let symptom = dependency.map_or("has a dependency that fails", Dependency::symptom);
         format!("node {node} {symptom} ({name}): {cause}")
     })
 }
@@ -136,12 +140,12 @@ mod tests {
     fn a_failure_is_a_warning_with_its_node_and_cause_until_it_ends() {
         let dependencies = Dependencies::default();
         let log = dependencies.track(Dependency::Log);
-        let shown = || warnings(NodeId(2), &dependencies.report()).collect::<Vec<_>>();
+        let current_warnings = || warnings(NodeId(2), &dependencies.report()).collect::<Vec<_>>();
         log.set_failure(Some("No space left on device".to_owned()));
         let full = "node 2 can't write its log to standard error (log): No space left on device";
-        assert_eq!(shown(), [full]);
+        assert_eq!(current_warnings(), [full]);
         log.set_failure(None);
-        assert_eq!(shown(), [""; 0]);
+        assert_eq!(current_warnings(), [""; 0]);
     }
 
     #[test]

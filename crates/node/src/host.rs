@@ -1,4 +1,5 @@
-//! Facts about this machine that are reported to the vendor.
+//! Reads facts about this Linux machine: distribution, kernel, architecture, CPUs and memory. The
+//! node announces them to the cluster at each start, and they are reported to the vendor.
 
 use std::fs;
 
@@ -25,7 +26,7 @@ fn memory_bytes() -> u64 {
     let total = memory.lines().find_map(|line| line.strip_prefix("MemTotal:"));
     let kib = total.and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
     let limit = fs::read_to_string("/sys/fs/cgroup/memory.max").ok();
-    // A container without a limit has the word `max` in this file.
+    // A container without a limit has the text `max` in this file.
     let limit = limit.and_then(|text| text.trim().parse::<u64>().ok());
     let machine = kib.unwrap_or(0).saturating_mul(1_024);
     limit.map_or(machine, |limit| limit.min(machine))

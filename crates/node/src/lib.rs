@@ -1,6 +1,7 @@
-//! The part of a node that grants licenses: its actors, its peers, its membership, and the gRPC services
-//! for engines and for other nodes. It does not depend on the operators' API or on the dashboard.
-//! `leasehold-server` joins the three into a running process.
+//! The part of a Leasehold node that grants licenses: its actors, its peers, its membership, and
+//! the gRPC services for engines (the licensed programs) and for other nodes. It does not depend on
+//! the operators' API (`leasehold-admin`) or on the dashboard. `leasehold-server` wires the three
+//! into a running process.
 //!
 //! | module | what it contains |
 //! |---|---|
@@ -9,12 +10,12 @@
 //! | [`bootstrap`] | starting a new cluster |
 //! | [`membership`] | joining a cluster, and changing its members |
 //! | [`announcer`] | what a node reports about itself to the cluster at each start |
-//! | [`actors`] | grantor, allocator, vendor sync and others; [`actors::node_context`] finds the leader |
+//! | [`actors`] | grantor, allocator and others; [`actors::node_context`] routes their requests |
 //! | [`fanout`] | queries to all nodes: who holds licenses, and who was denied |
 //! | [`peers`] | connections and requests to the other nodes |
-//! | [`observations`] | what a node adds to its grantor's report |
-//! | [`dependencies`] | the things around a node that may fail by themselves, such as the resolver |
-//! | [`address_check`] | checks that the addresses that a node announces lead to it |
+//! | [`observations`] | health facts that a node adds to its heartbeats |
+//! | [`dependencies`] | the health of non-critical dependencies, such as the resolver |
+//! | [`address_check`] | checks that a node's advertised addresses are reachable |
 //! | [`certificates`] | the node's TLS certificates, with hot reload |
 //! | [`retry`] | retries operators' commands until an election is over |
 //! | [`config`] | the configuration file |

@@ -1,6 +1,9 @@
-//! What makes a process a member of a cluster: its consensus, the actors around it, and the
-//! services that it offers to other members. The listeners are a layer above this one, because a
-//! simulation of several members in one process needs none.
+//! Assembles a cluster member: its Raft consensus, the actors around it, and the gRPC services that
+//! it offers to other members. The main actors are the grantor, which grants license units to
+//! engines, and the allocator, which divides the units among the nodes while this node leads.
+//!
+//! `leasehold-server` runs the actors and adds the listeners. They are separate because a
+//! simulation of several members in one process needs no listeners.
 
 use std::sync::Arc;
 
@@ -38,7 +41,7 @@ use crate::removal_signal::RemovalSignal;
 use crate::services::members::MembershipService;
 use crate::services::peers::PeerService;
 
-/// What a member is made of.
+/// The inputs of [`Member::new`].
 pub struct MemberParts {
     pub peer: Peer,
     pub identity: GrantorIdentity,
@@ -48,7 +51,7 @@ pub struct MemberParts {
     pub calendar: Calendar,
     pub consensus: Consensus,
     pub dialer: Dialer,
-    /// Records on disk whether the node founds, joins or belongs to a cluster.
+    /// Records on disk whether the node bootstraps, joins or belongs to a cluster.
     pub directory: Arc<Mutex<dyn MembershipStore>>,
 }
 
@@ -66,7 +69,7 @@ pub struct MemberTasks {
     pub grantor: GrantorTask,
     pub allocator: AllocatorTask,
     pub proposals: ProposalsTask,
-    /// The mailbox of the journal actor. The node makes that actor, because it opens the
+    /// The mailbox of the journal actor. The server creates that actor, because it opens the
     /// journal's disk. Simulated members run without a journal actor.
     pub journal: JournalInbox,
     /// The same for the audit trail and the history of use.
@@ -75,9 +78,9 @@ pub struct MemberTasks {
 }
 
 impl Member {
-    /// Makes all handles first, then the actors that use them.
+    /// Creates all handles first, then the actors that use them.
     #[must_use]
-    pub fn new(materials: MemberParts) -> (Self, MemberTasks) {
+    pub fn new(parts: MemberParts) -> (Self, MemberTasks) {
         let MemberParts {
             peer,
             identity,
@@ -87,16 +90,16 @@ impl Member {
             consensus,
             dialer,
             directory,
-        } = materials;
+        } = parts;
         let node = identity.config.node;
-        let restored = identity.lost_checkout_ttl_ms.map(|_| identity.process);
+        let restored_process = identity.lost_checkout_ttl_ms.map(|_| identity.process);
         let (proposals, proposals_task) = proposals_actor(consensus.clone());
         let (allocator, allocator_inbox) = allocator_mailbox();
         let (grantor, grantor_inbox) = grantor_mailbox();
         let (journal, journal_inbox) = journal_mailbox();
         let (audit, audit_inbox) = audit_mailbox();
         let (history, history_inbox) = history_mailbox();
-        let reach = NodeContext {
+        let context = NodeContext {
             node,
             clock: clock.clone(),
             is_rehearsal,
@@ -114,8 +117,8 @@ impl Member {
             calendar,
         };
         let tasks = MemberTasks {
-            grantor: GrantorTask::new(grantor_inbox, identity, clock.clone(), reach.clone()),
-            allocator: AllocatorTask::new(allocator_inbox, clock, reach.clone()),
+            grantor: GrantorTask::new(grantor_inbox, identity, clock.clone(), context.clone()),
+            allocator: AllocatorTask::new(allocator_inbox, clock, context.clone()),
             proposals: proposals_task,
             journal: journal_inbox,
             audit: audit_inbox,
@@ -127,16 +130,17 @@ impl Member {
             consensus: consensus.clone(),
             dialer,
             directory,
-            context: reach.clone(),
-            restored_process: restored,
+            context: context.clone(),
+            restored_process,
             change_lock: Arc::default(),
             is_stopping: Arc::default(),
         };
-        (Self { consensus, grantor, membership, context: reach }, tasks)
+        (Self { consensus, grantor, membership, context }, tasks)
     }
 
-    /// The services for other nodes. `certified` reads a sender's identity from its certificate.
-    pub fn peer_services(&self, certified: PeerCertificateExtractor) -> Routes {
+    /// The services for other nodes. `certificate_extractor` reads a sender's identity from its
+    /// certificate.
+    pub fn peer_services(&self, certificate_extractor: PeerCertificateExtractor) -> Routes {
         let membership = self.membership.clone();
         let joiner = membership.clone();
         let record_admission = Arc::new(move |cluster, generation| {
@@ -145,7 +149,9 @@ impl Member {
         });
         let peers = PeerService { context: self.context.clone() };
         let members = MembershipService { peers: peers.clone(), membership };
-        Routes::new(self.consensus.peer_service(certified, record_admission))
+        // On the wire, `Steward` is the allocator, `Desk` the grantor, and `Survey` the fan-out
+        // queries.
+        Routes::new(self.consensus.peer_service(certificate_extractor, record_admission))
             .add_service(StewardServer::new(peers.clone()))
             .add_service(DeskServer::new(peers.clone()))
             .add_service(SurveyServer::new(peers.clone()))
@@ -153,14 +159,14 @@ impl Member {
             .add_service(MembershipServer::new(members))
     }
 
-    /// Makes the actor that announces this start to the cluster.
+    /// Creates the actor that announces this start to the cluster.
     #[must_use]
     pub fn announcer(&self, announcement: Announcement) -> Announcer {
         Announcer { context: self.context.clone(), announcement }
     }
 
-    /// Makes the founder of a cluster with this node as its first member. `timings` are used if
-    /// the operator gives none.
+    /// Creates the bootstrapper of a cluster with this node as its first member. `timings` are used
+    /// if the operator gives none.
     #[must_use]
     pub fn bootstrapper(&self, timings: Timings) -> Bootstrapper {
         Bootstrapper {

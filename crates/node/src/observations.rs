@@ -1,4 +1,9 @@
-//! What a node observes in addition to its grantor, for its reports to the leader.
+//! Health facts that a node piggybacks on its heartbeats to the leader: which sites' engines (the
+//! clients) use it, which engines it rejects, certificate expiry, unreachable addresses and disk
+//! latency.
+//!
+//! Various parts of the node set these values. The grantor actor, which sends the heartbeats,
+//! copies them into its report with [`Observations::add_to_report`].
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,7 +17,7 @@ use leasehold_types::certificate::CertificateExpiry;
 
 use crate::dependencies::Dependencies;
 
-/// Which engines ask this node or are rejected, and the state of its certificate and disk. Clones share the state.
+/// The latest value of each fact. Clones share the state.
 #[derive(Clone, Debug)]
 pub struct Observations {
     inner: Arc<ObservationsInner>,
@@ -36,21 +41,20 @@ impl Observations {
     /// find a node that has just started.
     pub(crate) fn new(site: SiteName, now: Moment) -> Self {
         let engine_sites = Mutex::new(BTreeMap::from([(site, now)]));
-        let (certificates, wrong_addresses, disk_sync_us, rejected_engines) = Default::default();
         Self {
             inner: Arc::new(ObservationsInner {
                 engine_sites,
-                certificates,
-                wrong_addresses,
-                disk_sync_us,
-                rejected_engines,
+                certificates: Mutex::default(),
+                wrong_addresses: Mutex::default(),
+                disk_sync_us: Mutex::default(),
+                rejected_engines: Mutex::default(),
             }),
             dependencies: Dependencies::default(),
         }
     }
 
-    /// Notes that an engine of `site` asks this node. An engine may name any site, so only those
-    /// that `is_known` accepts are kept.
+    /// Records a request from an engine at `site`. An engine may name any site, so only those that
+    /// `is_known` accepts are kept.
     pub(crate) fn record_engine_site(
         &self,
         now: Moment,
@@ -60,27 +64,31 @@ impl Observations {
         if site.is_empty() {
             return;
         }
-        if let Some(at) = self.engine_sites().get_mut(site) {
-            *at = now;
+        if let Some(last_seen) = self.engine_sites().get_mut(site) {
+            *last_seen = now;
             return;
         }
-        if let Some(site) = site.parse().ok().filter(|_| is_known(site)) {
-            self.engine_sites().insert(site, now);
+        if let Ok(site_name) = site.parse()
+            && is_known(site)
+        {
+            self.engine_sites().insert(site_name, now);
         }
     }
 
     /// Sets when the first of the node's certificates expires, and which one is the most urgent.
-    pub fn set_certificates(&self, first: (u64, Option<CertificateExpiry>)) {
-        *self.inner.certificates.lock().unwrap_or_else(PoisonError::into_inner) = first;
+    pub fn set_certificates(&self, expiries: (u64, Option<CertificateExpiry>)) {
+        *self.inner.certificates.lock().unwrap_or_else(PoisonError::into_inner) = expiries;
     }
 
     pub(crate) fn set_wrong_addresses(&self, wrong: Vec<ShortText>) {
         *self.inner.wrong_addresses.lock().unwrap_or_else(PoisonError::into_inner) = wrong;
     }
 
-    pub fn set_disk_sync(&self, usual: Option<Duration>) {
-        let us = usual.map(|it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX));
-        *self.inner.disk_sync_us.lock().unwrap_or_else(PoisonError::into_inner) = us;
+    /// Sets how long a sync of the node's disk typically takes.
+    pub fn set_disk_sync(&self, typical: Option<Duration>) {
+        let micros =
+            typical.map(|duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
+        *self.inner.disk_sync_us.lock().unwrap_or_else(PoisonError::into_inner) = micros;
     }
 
     pub fn set_rejected_engines(&self, rejected: Vec<RejectedClient>) {
@@ -97,9 +105,11 @@ impl Observations {
 
     /// Adds the observations to a report of the grantor.
     pub fn add_to_report(&self, now: Moment, report: &mut GrantorReport) {
-        let asked = self.engine_sites();
-        report.engine_sites =
-            asked.iter().map(|(site, at)| (site.clone(), now.since(*at))).collect();
+        let engine_sites = self.engine_sites();
+        report.engine_sites = engine_sites
+            .iter()
+            .map(|(site, last_seen)| (site.clone(), now.since(*last_seen)))
+            .collect();
         (report.certificate_ends_s, report.urgent_certificate) =
             *self.inner.certificates.lock().unwrap_or_else(PoisonError::into_inner);
         let wrong = self.inner.wrong_addresses.lock().unwrap_or_else(PoisonError::into_inner);
@@ -123,13 +133,14 @@ mod tests {
     #[test]
     fn a_report_says_how_long_ago_engines_of_each_known_site_asked() {
         let observations = Observations::new("east".parse().unwrap(), Moment(1_000));
-        for (at, site) in [(2_000, "west"), (3_000, "nowhere"), (4_000, ""), (5_000, "west")] {
-            observations.record_engine_site(Moment(at), site, |site| site == "west");
+        for (last_seen, site) in [(2_000, "west"), (3_000, "nowhere"), (4_000, ""), (5_000, "west")]
+        {
+            observations.record_engine_site(Moment(last_seen), site, |site| site == "west");
         }
         let mut report = GrantorReport::default();
         observations.add_to_report(Moment(6_000), &mut report);
-        let asked: Vec<(&str, u64)> =
+        let engine_sites: Vec<(&str, u64)> =
             report.engine_sites.iter().map(|(site, ms)| (site.as_str(), *ms)).collect();
-        assert_eq!(asked, [("east", 5_000), ("west", 1_000)]);
+        assert_eq!(engine_sites, [("east", 5_000), ("west", 1_000)]);
     }
 }

@@ -1,4 +1,5 @@
-//! Random bytes for ids and keys. They come from the operating system, except in simulations.
+//! Random bytes for ids and keys. They come from the operating system, except in simulations, which
+//! seed a thread-local RNG so that a run can be reproduced.
 
 use std::cell::RefCell;
 
@@ -22,7 +23,9 @@ pub fn seed_thread(seed: u64) {
 pub fn random<const BYTES: usize>() -> Result<[u8; BYTES], getrandom::Error> {
     let mut bytes = [0; BYTES];
     let is_seeded = SEEDED.with_borrow_mut(|seeded| {
-        seeded.as_mut().map(|seeded| seeded.fill_bytes(&mut bytes)).is_some()
+        let Some(rng) = seeded else { return false };
+        rng.fill_bytes(&mut bytes);
+        true
     });
     if !is_seeded {
         getrandom::fill(&mut bytes)?;

@@ -1,4 +1,5 @@
-//! Removal from the cluster: when the node learns that it was removed, its process ends by itself.
+//! A one-shot signal that this node was removed from the cluster. Any part of the node that learns
+//! of the removal sets it. The server waits for it, and then ends the process.
 
 use std::sync::Arc;
 
@@ -18,19 +19,19 @@ impl Default for RemovalSignal {
 impl RemovalSignal {
     /// Records the reason, unless another part of the node has recorded one already.
     pub(crate) fn notify(&self, reason: &str) {
-        self.0.send_if_modified(|known| {
-            let is_first = known.is_none();
-            known.get_or_insert_with(|| reason.to_owned());
+        self.0.send_if_modified(|stored| {
+            let is_first = stored.is_none();
+            stored.get_or_insert_with(|| reason.to_owned());
             is_first
         });
     }
 
     /// Waits until this node is removed, and returns the reason. A node that stays a member waits
-    /// for ever.
+    /// forever.
     pub(crate) async fn wait(&self) -> String {
-        let mut known = self.0.subscribe();
+        let mut receiver = self.0.subscribe();
         // `self` holds the sender, so the channel stays open during the wait.
-        match known.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()) {
+        match receiver.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()) {
             Some(reason) => reason,
             None => std::future::pending().await,
         }

@@ -1,10 +1,13 @@
-//! The journal actor: collects the usage that the grantor has counted, keeps it in a [`Journal`] on
-//! disk, and sends it to the ledger, which adds it to the cluster's totals.
+//! The journal actor: a durable outbox for the license usage that the vendor bills.
 //!
-//! If the journal can't be saved, it stays in memory, and the actor tries again. Only saved
-//! segments are sent to the ledger. Neither granting nor voting ever waits for this actor. If this
-//! actor fails, the process ends, because the usage under way would otherwise be lost or counted
-//! twice.
+//! It polls the grantor (the actor that grants licenses) for new usage counts, and saves them to a
+//! [`Journal`] on disk, along with engines' own reports. Periodically it seals the counts into a
+//! numbered *segment* and proposes that to the ledger (the Raft state machine), which *aggregates*
+//! it: it adds each segment to the cluster's totals exactly once.
+//!
+//! If the journal can't be saved, it stays in memory, and the actor retries. Only saved segments
+//! are sent to the ledger. Neither granting nor voting ever waits for this actor. If this actor
+//! fails, the process ends, because the usage in flight would otherwise be lost or counted twice.
 
 use std::time::Duration;
 
@@ -27,12 +30,12 @@ const SAVE_INTERVAL: Duration = Duration::from_millis(200);
 /// How often usage is sent to the ledger. Each time takes a log entry. These entries are few on
 /// purpose, and small: with a thousand features, there is about one a minute.
 const AGGREGATE_INTERVAL: Duration = Duration::from_secs(10);
-/// Features for which one pause of [`AGGREGATE_INTERVAL`] is enough. After a segment with more features,
-/// the pause is longer in proportion.
+/// Features for which one pause of [`AGGREGATE_INTERVAL`] is enough. After a segment with more
+/// features, the pause is longer in proportion.
 const FEATURES_PER_INTERVAL: usize = 200;
-/// The pause before the next attempt, if the result of a fold is not known.
+/// The pause before the next attempt, if the result of an aggregation is not known.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Reports of engines that arrive until the actor has saved the last ones.
+/// Room for the engine reports that arrive while the actor saves earlier ones.
 const MAILBOX_CAPACITY: usize = 1_024;
 /// How long callers wait: the time for an answer of the grantor, and a write to the disk.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -54,7 +57,7 @@ impl JournalHandle {
         self.0.ask(REQUEST_TIMEOUT, |reply| JournalRequest::Snapshot { reply }).await.ok()
     }
 
-    /// Keeps a report of an engine for the ledger. Returns how many reports wait for the ledger, once
+    /// Stores an engine's report for the ledger. Returns how many reports wait for the ledger, once
     /// this one is on disk. `None`: there is no room for it.
     ///
     /// # Errors
@@ -63,7 +66,7 @@ impl JournalHandle {
         self.0.ask(REQUEST_TIMEOUT, |reply| JournalRequest::StoreReport { report, reply }).await
     }
 
-    /// Has everything that was counted added to the totals, if that is possible soon.
+    /// Sends all counted usage to the ledger now, and waits briefly until it is in the totals.
     pub async fn flush(&self) {
         // Usage that could not be added in time stays on disk, and is added later.
         let _ = self.0.ask(REQUEST_TIMEOUT, |reply| JournalRequest::Flush { reply }).await;
@@ -91,15 +94,14 @@ pub struct JournalTask {
     is_saved: bool,
     /// The last attempt to save the journal has failed.
     has_save_failed: bool,
-    /// What is being sent to the ledger. There is one fold at a time, and the oldest usage comes
-    /// first.
+    /// The proposal in flight. There is at most one, and the oldest usage goes first.
     aggregations: JoinSet<AggregationResult>,
     next_aggregation_at: Instant,
-    /// The pause between the last fold and the next.
+    /// The pause between the last aggregation and the next.
     aggregation_interval: Duration,
-    /// Since when the totals have lacked usage of this node.
+    /// Since when this node has had usage that is missing from the totals.
     unaggregated_since: Option<Instant>,
-    /// Callers that wait until the totals lack nothing.
+    /// Callers that wait until all usage is in the totals.
     flush_waiters: Vec<ReplyTo<()>>,
     /// Engines whose reports are in the journal, and not on disk yet.
     report_waiters: Vec<ReplyTo<Option<usize>>>,
@@ -114,10 +116,10 @@ struct AggregationResult {
 
 impl JournalTask {
     #[must_use]
-    pub fn new(JournalInbox(inbox): JournalInbox, reach: NodeContext, store: UsageStore) -> Self {
+    pub fn new(JournalInbox(inbox): JournalInbox, context: NodeContext, store: UsageStore) -> Self {
         Self {
             inbox,
-            context: reach,
+            context,
             store: Some(store),
             journal: None,
             is_damaged: false,
@@ -147,12 +149,12 @@ impl JournalTask {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {
-                    // Engines may have reported usage after `finish` was called. That usage is
+                    // Engines may have reported usage after `flush` was called. That usage is
                     // saved, too.
                     self.save_new_counts().await?;
                     return Ok(());
                 }
-                Some(folded) = self.aggregations.join_next() => self.on_aggregation_result(folded?),
+                Some(result) = self.aggregations.join_next() => self.on_aggregation_result(result?),
                 Some(request) = self.inbox.next() => self.handle(request).await?,
                 _ = ticks.tick() => self.save_new_counts().await?,
             }
@@ -166,14 +168,14 @@ impl JournalTask {
     async fn load(&mut self) -> Result<(), BoxError> {
         let checked_in = self.with_store(|store| store.checked_in()).await?;
         self.context.grantor.remember_checked_in(checked_in.into_iter().map(CheckoutId).collect());
-        let found = match self.with_store(UsageStore::load).await? {
+        let journal_on_disk = match self.with_store(UsageStore::load).await? {
             StoredJournal::Empty => return Ok(()),
             StoredJournal::Value(bytes) => Journal::from_bytes(&bytes),
             StoredJournal::Damaged => None,
         };
-        let found = found.filter(|journal| journal.node() == self.context.node);
+        let journal_on_disk = journal_on_disk.filter(|journal| journal.node() == self.context.node);
         // This seals the open segment, so the journal has to be saved again.
-        self.journal = found.map(Journal::with_open_segment_sealed);
+        self.journal = journal_on_disk.map(Journal::with_open_segment_sealed);
         self.is_damaged = self.journal.is_none();
         self.is_saved = false;
         Ok(())
@@ -183,13 +185,13 @@ impl JournalTask {
         match request {
             JournalRequest::StoreReport { report, reply } => {
                 let counted = report.counted.clone();
-                match self.journal().add_report(report) {
-                    None => {
-                        reply.send(None);
-                        return Ok(());
-                    }
-                    Some(true) => record_usage_metrics(&counted),
-                    Some(false) => {}
+                // The journal rejects a report if it is full, and ignores one that it already has.
+                let Some(is_new) = self.journal().add_report(report) else {
+                    reply.send(None);
+                    return Ok(());
+                };
+                if is_new {
+                    record_usage_metrics(&counted);
                 }
                 // The next tick saves all reports that have arrived since the last one.
                 self.is_saved = false;
@@ -208,16 +210,19 @@ impl JournalTask {
         Ok(())
     }
 
+    /// The journal. If there is none yet, a new one continues after the last segment that the
+    /// ledger has from this node.
     fn journal(&mut self) -> &mut Journal {
-        let reach = &self.context;
+        let context = &self.context;
         self.journal.get_or_insert_with(|| {
-            let last = |replica: &Replica| replica.ledger.usage().last_segment_number(reach.node);
-            Journal::new(reach.node, reach.consensus.read(last))
+            let last_segment =
+                |replica: &Replica| replica.ledger.usage().last_segment_number(context.node);
+            Journal::new(context.node, context.consensus.read(last_segment))
         })
     }
 
-    /// Takes the new counts from the grantor, and saves them. If that fails, they stay in memory for
-    /// the next attempt.
+    /// Takes the new counts from the grantor, and saves them. If that fails, they stay in memory
+    /// for the next attempt.
     async fn save_new_counts(&mut self) -> Result<(), BoxError> {
         let (counted, checked_in) = self.context.grantor.take_usage().await.unwrap_or_default();
         if !checked_in.is_empty() {
@@ -227,22 +232,26 @@ impl JournalTask {
         }
         if !counted.is_empty() {
             record_usage_metrics(&counted);
-            let (series, has_days) = self.context.consensus.read(|replica| {
+            let (series, supports_days) = self.context.consensus.read(|replica| {
                 (replica.ledger.usage().totals.series, replica.ledger.supports_engine_reports())
             });
-            let day = self.context.calendar.today().filter(|_| has_days);
+            let day = if supports_days { self.context.calendar.today() } else { None };
             self.journal().add_usage(series, day, &counted);
             self.is_saved = false;
         }
         self.save().await
     }
 
+    /// Writes the journal to disk if it has changed, and then acknowledges the engine reports in
+    /// it.
     async fn save(&mut self) -> Result<(), BoxError> {
         if self.is_damaged {
             self.set_aside_damaged().await?;
         }
-        let is_due = !self.is_saved && !self.is_damaged;
-        let Some(journal) = self.journal.as_ref().filter(|_| is_due) else { return Ok(()) };
+        if self.is_saved || self.is_damaged {
+            return Ok(());
+        }
+        let Some(journal) = &self.journal else { return Ok(()) };
         let bytes = journal.to_bytes();
         let saved = self.with_store(move |store| store.save(&bytes)).await?;
         self.is_saved = saved.is_ok();
@@ -278,13 +287,13 @@ impl JournalTask {
         work: impl FnOnce(&mut UsageStore) -> T + Send + 'static,
     ) -> Result<T, BoxError> {
         let mut store = self.store.take().ok_or("the journal's disk is in use")?;
-        let (store, done) = spawn_blocking(move || {
-            let done = work(&mut store);
-            (store, done)
+        let (store, result) = spawn_blocking(move || {
+            let result = work(&mut store);
+            (store, result)
         })
         .await?;
         self.store = Some(store);
-        Ok(done)
+        Ok(result)
     }
 
     /// Logs when saving begins to fail, and when it works again.
@@ -303,45 +312,58 @@ impl JournalTask {
         }
     }
 
+    /// Proposes the oldest sealed segment and the oldest engine reports to the ledger, if that is
+    /// due.
     async fn aggregate_if_due(&mut self) -> Result<(), BoxError> {
         let is_due = self.next_aggregation_at <= Instant::now() && self.aggregations.is_empty();
-        let Some(journal) = self.journal.as_mut().filter(|_| is_due) else { return Ok(()) };
+        if !is_due {
+            return Ok(());
+        }
+        let Some(journal) = &mut self.journal else { return Ok(()) };
         if journal.seal() {
             self.is_saved = false;
         }
         self.save().await?;
-        let Some(journal) = self.journal.as_ref().filter(|_| self.is_saved) else { return Ok(()) };
-        let takes_reports = |replica: &Replica| replica.ledger.supports_engine_reports();
-        let takes_reports = self.context.consensus.read(takes_reports);
-        let reports = if takes_reports { journal.oldest_reports() } else { Vec::new() };
+        // Only what is on disk may be sent.
+        if !self.is_saved {
+            return Ok(());
+        }
+        let Some(journal) = &self.journal else { return Ok(()) };
+        let supports_reports =
+            self.context.consensus.read(|replica| replica.ledger.supports_engine_reports());
+        let reports = if supports_reports { journal.oldest_reports() } else { Vec::new() };
         let segment = journal.oldest_sealed().cloned();
+        // Larger segments are sent less often: with 1,000 features, every 50 s instead of every 10
+        // s.
         let features = segment.as_ref().map_or(0, |segment| segment.counted.feature_count());
-        let pauses = features.div_ceil(FEATURES_PER_INTERVAL).max(1);
-        self.aggregation_interval = AGGREGATE_INTERVAL * u32::try_from(pauses).unwrap_or(1);
+        let intervals = features.div_ceil(FEATURES_PER_INTERVAL).max(1);
+        self.aggregation_interval = AGGREGATE_INTERVAL * u32::try_from(intervals).unwrap_or(1);
         let node = self.context.node;
         let number = segment.as_ref().map(|segment| segment.number);
-        let fold = segment.map(|segment| Command::AggregateUsage { node, segment });
-        let count = || Command::CountReports { node, reports: reports.clone() };
-        let count = (!reports.is_empty()).then(count);
-        let commands: Vec<Command> = fold.into_iter().chain(count).collect();
+        let aggregate = segment.map(|segment| Command::AggregateUsage { node, segment });
+        let count_reports =
+            (!reports.is_empty()).then(|| Command::CountReports { node, reports: reports.clone() });
+        let commands: Vec<Command> = aggregate.into_iter().chain(count_reports).collect();
         if commands.is_empty() {
             self.next_aggregation_at = Instant::now() + AGGREGATE_INTERVAL;
             return Ok(());
         }
-        let reach = self.context.clone();
+        let context = self.context.clone();
         self.aggregations.spawn(async move {
-            let outcomes = reach.propose(commands).await.ok();
+            let outcomes = context.propose(commands).await.ok();
             AggregationResult { segment: number, reports, outcomes }
         });
         Ok(())
     }
 
+    /// Removes from the journal what the ledger has accepted, and schedules the next aggregation.
     fn on_aggregation_result(
         &mut self,
         AggregationResult { segment, reports, outcomes }: AggregationResult,
     ) {
+        // The outcomes are in the order of the commands: the segment's, then the reports'.
         let mut outcomes = outcomes.into_iter().flatten();
-        let is_folded =
+        let is_aggregated =
             segment.is_none_or(|number| self.on_segment_outcome(number, outcomes.next()));
         let are_counted = reports.is_empty() || outcomes.next() == Some(CommandOutcome::Done);
         if are_counted {
@@ -355,18 +377,21 @@ impl JournalTask {
         if is_empty {
             self.unaggregated_since = None;
         }
-        self.flush_waiters.retain(|asker| !asker.is_abandoned());
+        self.flush_waiters.retain(|waiter| !waiter.is_abandoned());
         let is_urgent = has_more || !self.flush_waiters.is_empty();
-        self.next_aggregation_at = Instant::now()
-            + match is_folded && are_counted {
-                true if is_urgent => Duration::ZERO,
-                true => self.aggregation_interval,
-                // There is no leader, or the ledger does not know this node yet.
-                false => RETRY_DELAY,
-            };
+        let delay = if !is_aggregated || !are_counted {
+            // There is no leader, or the ledger does not know this node yet.
+            RETRY_DELAY
+        } else if is_urgent {
+            Duration::ZERO
+        } else {
+            self.aggregation_interval
+        };
+        self.next_aggregation_at = Instant::now() + delay;
     }
 
-    /// Handles the ledger's answer to a segment. Returns `false` if the segment has to be sent again.
+    /// Handles the ledger's answer to a segment. Returns `false` if the segment has to be sent
+    /// again.
     fn on_segment_outcome(&mut self, number: u64, outcome: Option<CommandOutcome>) -> bool {
         match outcome {
             Some(CommandOutcome::Done) => {
@@ -400,13 +425,13 @@ impl JournalTask {
     /// Records a change in the cluster's event log. This node's own log has a line about the
     /// change, too.
     fn record_event(&self, change: MemberChange) {
-        let reach = self.context.clone();
+        let context = self.context.clone();
         tokio::spawn(async move {
-            let note = Command::RecordMemberChange { node: reach.node, change };
+            let command = Command::RecordMemberChange { node: context.node, change };
             // A node that has just started needs some seconds to find the leader.
             for _ in 0..MAX_EVENT_ATTEMPTS {
                 if matches!(
-                    reach.propose(vec![note.clone()]).await.as_deref(),
+                    context.propose(vec![command.clone()]).await.as_deref(),
                     Ok([CommandOutcome::Done])
                 ) {
                     return;
@@ -416,7 +441,7 @@ impl JournalTask {
         });
     }
 
-    /// Answers the callers of [`JournalHandle::flush`] once the totals lack nothing.
+    /// Answers the callers of [`JournalHandle::flush`] once all usage is in the totals.
     fn notify_flush_waiters(&mut self) {
         if self.aggregations.is_empty() && self.journal.as_ref().is_none_or(Journal::is_empty) {
             self.flush_waiters.drain(..).for_each(|reply| reply.send(()));
@@ -424,15 +449,19 @@ impl JournalTask {
     }
 
     fn publish_metrics(&mut self) {
-        let lacks = self.journal.as_ref().is_some_and(|journal| !journal.is_empty());
-        self.unaggregated_since =
-            self.unaggregated_since.or_else(|| Some(Instant::now())).filter(|_| lacks);
+        let has_backlog = self.journal.as_ref().is_some_and(|journal| !journal.is_empty());
+        if has_backlog {
+            self.unaggregated_since.get_or_insert_with(Instant::now);
+        } else {
+            self.unaggregated_since = None;
+        }
         let age = self.unaggregated_since.map_or(Duration::ZERO, |since| since.elapsed());
         gauge!("leasehold_usage_unfolded_seconds").set(age.as_secs_f64());
         gauge!("leasehold_usage_unsaved").set(f64::from(u8::from(self.has_save_failed)));
     }
 }
 
+/// How often an event is proposed before the actor gives up.
 const MAX_EVENT_ATTEMPTS: usize = 30;
 
 fn record_usage_metrics(counted: &UsageCounts) {

@@ -1,19 +1,23 @@
-//! The actors of a node. Grantor, allocator and vendor sync each own one state machine of the crate
-//! `leasehold_core`. The state machine decides, and the actor performs the effects, such as sending
-//! a message.
+//! The actors of a node: tasks that own their state and receive requests through a mailbox.
+//!
+//! Three of them each drive a pure state machine from `leasehold_core`. The state machine decides,
+//! and the actor performs its effects, such as sending a message:
+//!
+//! * The [`grantor`] runs on every node, and grants license units to engines (the clients).
+//! * The [`allocator`] works only on the leader, and allocates units and leases to the nodes.
+//! * [`vendor_sync`] works only on the leader, and reports usage to the vendor.
 //!
 //! ```text
-//!  engines ─▶ services ─▶ grantor ──open, heartbeat, operate──▶ allocator (at the leader) ─▶ proposals
-//!                          ▲  └─◀──────recall─────────────┘                           │
-//!                          └──views of the ledger── consensus ◀──one entry per commit─┘
+//!  engines ─▶ services ─▶ grantor ── open, heartbeat, operate ──▶ allocator ─▶ proposals
+//!                          ▲  ▲                                       │            │
+//!                          │  └─────────────── recall ────────────────┘            │
+//!                          └── ledger views ── consensus ◀── one entry per commit ─┘
 //! ```
 //!
-//! The vendor sync also works only at the leader. It reports to the vendor.
-//!
-//! While an actor handles a message, it does not wait for another actor: the answer of the other
-//! actor comes back as a message. The journal, the history and the monitor are exceptions. They wait for other
-//! actors, but no actor waits for them. Grantor and allocator send requests to each other, so the
-//! handles of both are made first ([`node_context`] holds them), and then their tasks.
+//! While an actor handles a message, it does not wait for another actor: the other actor's response
+//! comes back as a message. The journal and the history are exceptions. They may wait for other
+//! actors, because no actor waits for them. Grantor and allocator send requests to each other, so
+//! the handles of both are created first ([`node_context`] holds them), and then their tasks.
 
 pub mod allocator;
 pub mod audit;
@@ -46,7 +50,8 @@ pub(crate) fn wake_at(now: Now, at: Moment) -> tokio::time::Instant {
 /// The time of day that most nodes' clocks show, as Unix time. `None`: the cluster has none yet.
 pub fn time_of_day_ms(replica: &Replica, now: Moment) -> Option<i64> {
     // The ledger's time of day is as old as its last change, so the time since then is added.
-    let passed_ms =
+    let elapsed_ms =
         i64::try_from(now.since(replica.applied_times.clock_advanced_at())).unwrap_or(i64::MAX);
-    Some(replica.ledger.wall_ms()).filter(|ms| *ms != 0).map(|ms| ms.saturating_add(passed_ms))
+    let wall_ms = replica.ledger.wall_ms();
+    (wall_ms != 0).then(|| wall_ms.saturating_add(elapsed_ms))
 }

@@ -1,12 +1,17 @@
-//! Finds the leader, and sends requests to it and to the grantors of other nodes.
+//! Request routing for a node: [`NodeContext`] sends a request to a local actor, or over gRPC to
+//! the same actor on the leader or on another node.
+//!
+//! The actors and the gRPC services use it, so they need not know where the leader is. The grantor
+//! is the actor that grants license units to engines, and the allocator is the leader's actor that
+//! allocates units and leases to the nodes.
 //!
 //! ```text
-//!  grantor ───── open, heartbeat, operate ──┐             ┌─▶ allocator, proposals, grantor: of this node
-//!  allocator ── recall ───────────────┼──▶ Reach ───┤
-//!  services ─ propose, node_reports ┘             └─▶ Peers ══▶ the same of another node
+//!  grantor ── open, heartbeat, operate ─┐                  ┌─▶ local allocator, proposals, grantor
+//!  allocator ── recall ─────────────────┼─▶ NodeContext ───┤
+//!  services ── propose, node_reports ───┘                  └─▶ Peers ══▶ the same on another node
 //! ```
 //!
-//! [`NodeContext`] holds only handles, so it can be made before the actors that use it.
+//! [`NodeContext`] holds only handles, so it can be created before the actors that use it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,15 +54,16 @@ pub enum LeaderLocation {
 }
 
 /// Everything that this node can send requests to; cheap to clone. Requests to actors return `None`
-/// if their result is not known: try again.
+/// if their result is not known, and the caller should retry.
 #[derive(Clone, Debug)]
 pub struct NodeContext {
     pub node: NodeId,
     pub clock: Clock,
-    /// This node is a restored copy, started to rehearse a restore while the original still runs. It
-    /// never reports to the vendor, and no other node can join it.
+    /// This node is a restored copy, started to rehearse a restore while the original still runs.
+    /// It never reports to the vendor, and no other node can join it.
     pub is_rehearsal: bool,
-    /// Shared by reports and diagnostics, so that neither sends a password that the proxy has refused.
+    /// Shared by reports and diagnostics, so that neither sends a password that the proxy has
+    /// refused.
     pub refused_password: RejectedProxyCredentials,
     pub consensus: Consensus,
     pub(crate) proposals: ProposalsHandle,
@@ -73,8 +79,8 @@ pub struct NodeContext {
 }
 
 impl NodeContext {
-    /// Where the leader is: here, if this node leads and reaches a majority, or at another node
-    /// that was in contact lately.
+    /// Where the leader is: here, if this node leads and reaches a quorum, or at another node that
+    /// was in contact recently.
     pub async fn leader(&self) -> Option<LeaderLocation> {
         if self.consensus.has_live_leader().await { self.last_known_leader() } else { None }
     }
@@ -101,25 +107,25 @@ impl NodeContext {
     pub async fn poll_voters(&self) -> VoterHealth {
         let voters = self.consensus.status().voters.into_keys();
         // Any answer counts, even from a node that is being stopped.
-        let asked = voters.map(async |voter| {
+        let probes = voters.map(async |voter| {
             (voter, voter == self.node || self.peers.is_not_stopping(voter).await.is_ok())
         });
-        VoterHealth(join_all(asked).await.into_iter().collect())
+        VoterHealth(join_all(probes).await.into_iter().collect())
     }
 
-    /// The last known leader, even if it is down. [`NodeContext::leader`] also asks the consensus whether
-    /// the leader is in contact, and the answer may take long while the consensus waits for its
-    /// disk. The grantor must not wait so long when it renews its lease, so its requests use only this
-    /// function. If the leader is down, these requests fail.
+    /// The last known leader, even if it is down. [`NodeContext::leader`] also asks the consensus
+    /// whether the leader is in contact, and the answer may take long while the consensus waits for
+    /// its disk. The grantor must not wait so long when it renews its lease, so its requests use
+    /// only this function. If the leader is down, these requests fail.
     fn last_known_leader(&self) -> Option<LeaderLocation> {
         let leadership = self.consensus.leadership();
-        let led = leadership.borrow();
-        if led.is_leader {
+        let current = leadership.borrow();
+        if current.is_leader {
             return Some(LeaderLocation::Local);
         }
         // After this node has lost the leadership, it may still be recorded as the leader.
-        let others = led.leader.as_ref().filter(|(node, _)| *node != self.node);
-        others.map(|(node, _)| LeaderLocation::Remote(*node))
+        let other_leader = current.leader.as_ref().filter(|(node, _)| *node != self.node);
+        other_leader.map(|(node, _)| LeaderLocation::Remote(*node))
     }
 
     /// Asks the leader for a lease of this node.
@@ -159,8 +165,8 @@ impl NodeContext {
     pub async fn propose(&self, commands: Vec<Command>) -> Result<Vec<CommandOutcome>, Status> {
         // If some member may not know a command, the command is refused here and not sent. The
         // leader itself may run an older version that can't read the command.
-        if let Some(refused) = self.proposals.refuse_unsupported(&commands) {
-            return Ok(refused);
+        if let Some(refusals) = self.proposals.refuse_unsupported(&commands) {
+            return Ok(refusals);
         }
         match self.require_leader().await? {
             LeaderLocation::Local => self
@@ -172,9 +178,9 @@ impl NodeContext {
         }
     }
 
-    /// What the nodes last reported to the leader, and how many log entries each node lacks.
+    /// What the nodes last reported to the leader, and each node's replication lag in log entries.
     pub async fn node_reports(&self) -> Option<(NodeReports, BTreeMap<NodeId, u64>)> {
-        // This node's own allocator is asked first. If this node is a leader without a majority,
+        // This node's own allocator is asked first. If this node is a leader without a quorum,
         // `leader` returns `None`, but the allocator still has the last reports and their age.
         if let Some(reports) = self.allocator.node_reports().await {
             return Some((reports, self.consensus.status().replication_lag()));
@@ -202,17 +208,18 @@ impl NodeContext {
         })
     }
 
-    /// Asks all members at the same time, and this node. `None`: the node did not answer.
+    /// Sends a request to all members concurrently, including this node. `None`: the node did not
+    /// answer.
     pub async fn fan_out<T, F: Future<Output = Option<T>>>(
         &self,
-        ask: impl Fn(NodeId) -> F,
+        request: impl Fn(NodeId) -> F,
     ) -> BTreeMap<NodeId, Option<T>> {
         let members = self.members();
-        let answers = join_all(members.iter().map(|node| ask(*node))).await;
+        let answers = join_all(members.iter().map(|node| request(*node))).await;
         members.into_iter().zip(answers).collect()
     }
 
-    /// The last changes and refused attempts at a node, which may be this one.
+    /// The newest audit entries of a node, which may be this one.
     pub async fn fetch_audit(
         &self,
         node: NodeId,
@@ -248,7 +255,7 @@ impl NodeContext {
         ok_or_log(self.peers.denials(node, request.clone()).await)
     }
 
-    /// What a node would tell an engine now.
+    /// The response that a node would give to a checkout now.
     pub async fn dry_run_at(
         &self,
         node: NodeId,
@@ -282,17 +289,17 @@ impl NodeContext {
         ok_or_log(self.peers.flush_usage(node).await);
     }
 
-    /// Passes receipts to the grantor of a node, which may be this one. Returns one reply per receipt,
-    /// in order.
+    /// Passes receipts to the grantor of a node, which may be this one. Returns one response per
+    /// receipt, in order.
     pub(super) async fn send_peer_call(
         &self,
-        (node, peer_call): (NodeId, PeerCallKind),
+        (node, kind): (NodeId, PeerCallKind),
         receipts: Vec<Bytes>,
     ) -> Option<Vec<PeerResponse>> {
-        let is_here = node == self.node;
-        match peer_call {
+        let is_local = node == self.node;
+        match kind {
             PeerCallKind::HandOver => {
-                let answers = if is_here {
+                let answers = if is_local {
                     self.grantor.hand_over(receipts, self.node).await.ok()
                 } else {
                     ok_or_log(self.peers.hand_over(node, receipts).await)
@@ -300,7 +307,7 @@ impl NodeContext {
                 Some(answers?.into_iter().map(PeerResponse::HandOver).collect())
             }
             PeerCallKind::Checkin => {
-                let ended = if is_here {
+                let ended = if is_local {
                     self.grantor.handle_forwarded_checkins(receipts).await.ok()
                 } else {
                     ok_or_log(self.peers.forward_checkins(node, receipts).await)
@@ -323,11 +330,12 @@ impl NodeContext {
 }
 
 /// Returns the response. After an error, logs the cause at debug level and returns `None`: the
-/// caller can only try again.
+/// caller can only retry.
 fn ok_or_log<T>(answer: Result<T, PeerError>) -> Option<T> {
     answer.inspect_err(|error| tracing::debug!(%error, "no answer from a peer")).ok()
 }
 
+/// Converts a failed proposal to a gRPC status. `NotLeader` is marked as safe to retry.
 pub(crate) fn propose_error_to_status(error: &ProposeError) -> Status {
     match error {
         ProposeError::TooLarge { .. } => Status::invalid_argument(error.to_string()),

@@ -1,8 +1,9 @@
-//! Groups commands into log entries. Only a few commits may be under way at a time. Commands that
-//! arrive meanwhile are put into the next entry together.
+//! Group commit for Raft proposals. Only a few commits may be in flight at a time, and the commands
+//! that arrive meanwhile are batched into the next log entry. The leader's actors and services
+//! propose their ledger commands through [`ProposalsHandle`].
 //!
-//! Commands that open and renew leases have a mailbox and entries of their own, and one commit is
-//! kept free for them. So no lease expires because its renewal waits behind other commands.
+//! Commands that open and renew node leases have their own mailbox and entries, and one commit slot
+//! is reserved for them. So no lease expires because its renewal waits behind other commands.
 
 use std::time::Duration;
 
@@ -12,21 +13,21 @@ use leasehold_actor::{AskError, BoxError, CancellationToken, Inbox, Mailbox, Rep
 use leasehold_consensus::{Consensus, ProposeError, UnknownOutcomeCause, encoded_len};
 use leasehold_core::ledger::command::{Command, CommandOutcome};
 
-/// The most proposals that wait for a commit. There are never so many, because every node has only
-/// a few under way.
+/// The maximum number of proposals that wait for a commit. There are never so many, because every
+/// node has only a few in flight.
 const MAILBOX_CAPACITY: usize = 1_024;
-/// The most commands that are gathered into one entry.
+/// The maximum number of commands batched into one entry.
 const MAX_COMMANDS_PER_ENTRY: usize = 256;
-/// The most bytes that are gathered into one entry. This is far below the limit for a message
+/// The maximum number of bytes batched into one entry. This is far below the limit for a message
 /// between nodes. It is also quick to sync, because heartbeats may wait for the sync. A larger
 /// proposal gets an entry of its own.
 const MAX_BYTES_PER_ENTRY: usize = 512 << 10;
-/// The most commits at the same time. If nodes are far apart, a commit that had to wait for the one
-/// before it would take two round trips instead of one. If they are close together, more commits
-/// would only mean smaller entries, with a sync each.
+/// The maximum number of commits in flight. If nodes are far apart, a commit that had to wait for
+/// the one before it would take two round trips instead of one. If they are close together, more
+/// commits would only mean smaller entries, with a sync each.
 const MAX_COMMITS_IN_FLIGHT: usize = 4;
-/// Commands that don't concern leases may begin a commit only while fewer than this are under way.
-/// So one commit is kept for leases.
+/// Commands that don't concern leases may begin a commit only while fewer than this are in flight.
+/// So one slot is reserved for leases.
 const MAX_BULK_IN_FLIGHT: usize = MAX_COMMITS_IN_FLIGHT - 1;
 /// How long to wait for a commit, which takes a round trip and two syncs. After that, its callers
 /// get an error.
@@ -62,20 +63,21 @@ impl ProposalsHandle {
         &self,
         commands: Vec<Command>,
     ) -> Result<Vec<CommandOutcome>, ProposeError> {
-        if let Some(refused) = self.refuse_unsupported(&commands) {
-            return Ok(refused);
+        if let Some(refusals) = self.refuse_unsupported(&commands) {
+            return Ok(refusals);
         }
         let bytes = encoded_len(&commands);
-        let is_lease =
-            |it: &Command| matches!(it, Command::OpenLease { .. } | Command::Heartbeat { .. });
+        let is_lease = |command: &Command| {
+            matches!(command, Command::OpenLease { .. } | Command::Heartbeat { .. })
+        };
         let mailbox = if commands.iter().all(is_lease) { &self.leases } else { &self.bulk };
         let request = |reply| ProposalRequest { commands, bytes, reply };
-        let asked = mailbox.ask(REQUEST_TIMEOUT, request).await;
-        asked.unwrap_or_else(|error| Err(to_propose_error(&error)))
+        let response = mailbox.ask(REQUEST_TIMEOUT, request).await;
+        response.unwrap_or_else(|error| Err(to_propose_error(&error)))
     }
 
-    /// The ledger's refusal of commands that some member may not know. They must not reach the log,
-    /// because that member could not read their entry.
+    /// If some member's version may not know one of the commands, returns a refusal for each. They
+    /// must not reach the log, because that member could not read their entry.
     pub(crate) fn refuse_unsupported(&self, commands: &[Command]) -> Option<Vec<CommandOutcome>> {
         let refusal = self.consensus.read(|replica| {
             commands.iter().find_map(|command| replica.ledger.check_command_level(command).err())
@@ -103,7 +105,7 @@ struct ProposalBatch {
     callers: Vec<(usize, ProposalReplyTo)>,
 }
 
-/// Makes the actor.
+/// Creates the actor and its handle.
 #[must_use]
 pub fn proposals_actor(consensus: Consensus) -> (ProposalsHandle, ProposalsTask) {
     let (leases, lease_inbox) = mailbox("lease proposals", MAILBOX_CAPACITY);
@@ -118,15 +120,15 @@ impl ProposalsTask {
     /// # Errors
     /// None: a failed consensus ends the process by itself.
     pub async fn run(mut self, stop: CancellationToken) -> Result<(), BoxError> {
-        let mut under_way = FuturesUnordered::new();
+        let mut in_flight = FuturesUnordered::new();
         loop {
-            let commits = under_way.len();
+            let commits = in_flight.len();
             // Once all callers have stopped, the mailboxes are closed, and this loop only waits for
             // `stop`.
-            let gathered = tokio::select! {
+            let batch = tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
-                Some(()) = under_way.next() => continue,
+                Some(()) = in_flight.next() => continue,
                 Some(first) = self.leases.next(), if commits < MAX_COMMITS_IN_FLIGHT => {
                     self.leases.collect_batch(first)
                 }
@@ -134,9 +136,10 @@ impl ProposalsTask {
                     self.bulk.collect_batch(first)
                 }
             };
-            under_way.push(commit_batch(self.consensus.clone(), gathered));
+            in_flight.push(commit_batch(self.consensus.clone(), batch));
         }
-        while let Some(()) = under_way.next().await {}
+        // Finish the commits in flight, so that their callers get a response.
+        while let Some(()) = in_flight.next().await {}
         Ok(())
     }
 }
@@ -152,8 +155,9 @@ impl ProposalQueue {
 
     /// Puts `first`, and as many of the proposals that wait after it as fit, into one entry.
     fn collect_batch(&mut self, first: ProposalRequest) -> ProposalBatch {
-        let (mut commands, mut bytes) = (first.commands, first.bytes);
-        let mut waiting = vec![(commands.len(), first.reply)];
+        let mut commands = first.commands;
+        let mut bytes = first.bytes;
+        let mut callers = vec![(commands.len(), first.reply)];
         while commands.len() < MAX_COMMANDS_PER_ENTRY {
             let Some(next) = self.inbox.try_next() else { break };
             bytes = bytes.saturating_add(next.bytes);
@@ -161,19 +165,19 @@ impl ProposalQueue {
                 self.next = Some(next);
                 break;
             }
-            waiting.push((next.commands.len(), next.reply));
+            callers.push((next.commands.len(), next.reply));
             commands.extend(next.commands);
         }
-        ProposalBatch { commands, callers: waiting }
+        ProposalBatch { commands, callers }
     }
 }
 
 /// Commits an entry, and answers each caller with the outcomes of its own commands.
-async fn commit_batch(consensus: Consensus, gathered: ProposalBatch) {
-    let ProposalBatch { commands, callers: waiting } = gathered;
+async fn commit_batch(consensus: Consensus, batch: ProposalBatch) {
+    let ProposalBatch { commands, callers } = batch;
     match consensus.propose(commands, COMMIT_TIMEOUT).await {
         Ok(mut outcomes) => {
-            for (count, reply) in waiting {
+            for (count, reply) in callers {
                 // The first `count` outcomes are this caller's. The rest belongs to the next
                 // callers.
                 let rest = outcomes.split_off(count.min(outcomes.len()));
@@ -181,7 +185,7 @@ async fn commit_batch(consensus: Consensus, gathered: ProposalBatch) {
             }
         }
         Err(error) => {
-            for (_, reply) in waiting {
+            for (_, reply) in callers {
                 reply.send(Err(error.clone()));
             }
         }
@@ -193,7 +197,7 @@ fn to_propose_error(error: &AskError) -> ProposeError {
         AskError::Stopped { .. } => ProposeError::Stopped,
         AskError::Overloaded { .. } | AskError::TimedOut { .. } => {
             // An overloaded mailbox rejects a proposal at once. After either error, callers do the
-            // same: they ask again.
+            // same: they retry.
             ProposeError::Unavailable { reason: UnknownOutcomeCause::Deadline(REQUEST_TIMEOUT) }
         }
     }

@@ -1,5 +1,8 @@
-//! Leases are renewed and the leader does its work under any load, and a killed process loses little of
-//! what it has counted. The tests use one node in this process, with a log in memory.
+//! Tests of the actors together: leases are renewed and the leader's timers fire under any load,
+//! and a killed process loses little of the usage that it has counted.
+//!
+//! The fixture is a one-node cluster in this process, with its Raft log in memory. Other tests of
+//! this crate use it too.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -50,8 +53,8 @@ impl MembershipStore for InMemoryMetadata {
         self.0
     }
 
-    fn set_membership_state(&mut self, standing: MembershipState) -> Result<(), OpenError> {
-        self.0 = standing;
+    fn set_membership_state(&mut self, state: MembershipState) -> Result<(), OpenError> {
+        self.0 = state;
         Ok(())
     }
 
@@ -65,7 +68,8 @@ async fn single_member() -> Member {
     single_member_with(Clock::Steady, SupportedLevels::THIS_BUILD).await
 }
 
-/// The same, with another clock, or as another version of the software that supports these format levels.
+/// The same, with another clock, or as another version of the software that supports these format
+/// levels.
 pub(crate) async fn single_member_with(clock: Clock, levels: SupportedLevels) -> Member {
     let (member, grantor) = single_member_with_idle_grantor(clock, levels).await;
     tokio::spawn(grantor.run(CancellationToken::new()));
@@ -103,9 +107,9 @@ pub(crate) async fn single_member_with_idle_grantor(
     let directory = Arc::new(Mutex::new(InMemoryMetadata(MembershipState::Fresh)));
     let calendar = Calendar::default();
     let is_rehearsal = false;
-    let materials =
+    let parts =
         MemberParts { peer, identity, is_rehearsal, clock, calendar, consensus, dialer, directory };
-    let (member, tasks) = Member::new(materials);
+    let (member, tasks) = Member::new(parts);
     tokio::spawn(tasks.proposals.run(CancellationToken::new()));
     tokio::spawn(tasks.allocator.run(CancellationToken::new()));
     (member, tasks.grantor)
@@ -125,7 +129,7 @@ fn vendor_key() -> SigningKey {
     SigningKey::from_bytes(&[7; 32])
 }
 
-/// Founds a cluster that has ten units of this feature.
+/// Bootstraps a cluster that has ten units of this feature.
 pub(crate) async fn bootstrap_with_feature(member: &Member, feature: &str) {
     bootstrap(member).await;
     let cluster =
@@ -136,16 +140,16 @@ pub(crate) async fn bootstrap_with_feature(member: &Member, feature: &str) {
     member.context.proposals.propose(vec![install]).await.unwrap();
 }
 
-/// Waits until the ledger, as this node has applied it, fulfils a condition.
-async fn wait_until(member: &Member, what: &str, is_so: impl Fn(&Replica) -> bool) {
+/// Waits until the ledger, as this node has applied it, meets a condition.
+async fn wait_until(member: &Member, what: &str, condition: impl Fn(&Replica) -> bool) {
     let mut applied = member.consensus.subscribe_applied();
-    let seen = async {
-        while !member.consensus.read(&is_so) {
+    let satisfied = async {
+        while !member.consensus.read(&condition) {
             applied.changed().await.unwrap();
         }
     };
     assert!(
-        timeout(WAIT_TIMEOUT, seen).await.is_ok(),
+        timeout(WAIT_TIMEOUT, satisfied).await.is_ok(),
         "waited {WAIT_TIMEOUT:?} in vain for {what}"
     );
 }
@@ -162,7 +166,7 @@ async fn a_lease_is_renewed_while_the_inbox_of_the_grantor_is_never_empty() {
     let member = single_member().await;
     bootstrap(&member).await;
     wait_until(&member, "the first heartbeat", |replica| newest_heartbeat(replica) > 0).await;
-    // More requests than the grantor handles in one turn.
+    // More requests than the grantor handles in one batch.
     for _ in 0..1_000 {
         let grantor = member.grantor.clone();
         tokio::spawn(async move { while grantor.recall(Vec::new()).await.is_ok() {} });
@@ -208,13 +212,14 @@ async fn a_heartbeat_does_not_wait_for_all_earlier_proposals() {
     assert!(committed <= 50, "{committed} of 100 large proposals came before the heartbeat");
 }
 
-/// The journal actor takes new counts five times a second. This test begins right after it has done so,
-/// and kills it 200 ms later.
+/// The journal actor takes new counts five times a second. This test begins right after it has done
+/// so, and kills it 200 ms later.
 #[tokio::test(start_paused = true)]
 async fn what_a_node_has_counted_is_on_its_disk_after_200_ms() {
-    let (began, wall_ms) = (Instant::now(), Clock::Steady.wall_ms());
+    let started_at = Instant::now();
+    let wall_ms = Clock::Steady.wall_ms();
     let clock = Clock::Simulated(SimulatedClock::new(move || {
-        let ms = i64::try_from(began.elapsed().as_millis()).unwrap();
+        let ms = i64::try_from(started_at.elapsed().as_millis()).unwrap();
         (ms.unsigned_abs(), wall_ms + ms)
     }));
     let member = single_member_with(clock, SupportedLevels::THIS_BUILD).await;
@@ -230,30 +235,33 @@ async fn what_a_node_has_counted_is_on_its_disk_after_200_ms() {
         let answers = member.grantor.checkout(ClientId(1), vec![Ok(item(request))]).await.unwrap();
         matches!(answers[..], [GrantorResponse::Granted { .. }])
     };
-    let mut asked = 1;
-    while !is_granted(asked).await {
+    // The first checkout succeeds once the node has a lease and units.
+    let mut request_number = 1;
+    while !is_granted(request_number).await {
         sleep(Duration::from_millis(100)).await;
-        asked += 1;
+        request_number += 1;
     }
 
+    // Start the journal actor, grant a second checkout, and kill the actor 200 ms later.
     let home = tempfile::tempdir().unwrap();
-    let by = DirectoryOpenOptions {
+    let options = DirectoryOpenOptions {
         node: NODE,
         incarnation: Incarnation([1; 16]),
         was_moved: false,
         was_restored: false,
         is_rehearsal: false,
     };
-    let store = DataDirectory::open(home.path(), by).unwrap().usage_store();
+    let store = DataDirectory::open(home.path(), options).unwrap().usage_store();
     let (_handle, inbox) = journal_mailbox();
     let journal = JournalTask::new(inbox, member.context.clone(), store);
     let journal = tokio::spawn(journal.run(CancellationToken::new()));
     sleep(Duration::from_millis(1)).await;
-    assert!(is_granted(asked + 1).await);
+    assert!(is_granted(request_number + 1).await);
     sleep(Duration::from_millis(200)).await;
     journal.abort();
     assert!(journal.await.unwrap_err().is_cancelled());
 
+    // The saved journal and the ledger's totals together must have both checkouts.
     let StoredJournal::Value(saved) = read_usage(home.path()).unwrap() else {
         panic!("nothing is saved")
     };

@@ -1,7 +1,11 @@
-//! The vendor sync actor: at the leader it feeds a [`VendorSync`], and sends its requests to the vendor.
+//! The vendor sync actor: drives the [`VendorSync`] state machine on the Raft leader.
 //!
-//! The [`VendorSync`] exists only while this node leads and has applied an entry of its own term. No
-//! failure of this actor ever stops granting or voting.
+//! The state machine decides when the cluster reports its usage to the vendor's server. This actor
+//! performs its effects: it sends the requests to the vendor, and proposes the resulting commands
+//! to the ledger (the Raft state machine).
+//!
+//! The [`VendorSync`] exists only while this node leads and has applied an entry of its own term.
+//! No failure of this actor ever stops granting or voting.
 
 use std::io;
 use std::sync::Arc;
@@ -29,14 +33,14 @@ use crate::actors::node_context::NodeContext;
 use crate::actors::{now, wake_at};
 use crate::random::random;
 
-/// Time to read the certificate authorities and the password for the proxy.
+/// The timeout for reading the CA certificates and the proxy password.
 const FILE_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct VendorSyncTask {
     clock: Clock,
     context: NodeContext,
     settings: CloudSettings,
-    /// The term in which this node leads, and the vendor sync for it.
+    /// The term in which this node leads, and that term's state machine.
     leading: Option<(u64, VendorSync)>,
     completions: JoinSet<VendorSyncCompletion>,
     /// Held by the thread that reads the files of the settings, so that there is only one.
@@ -51,14 +55,13 @@ enum VendorSyncCompletion {
 
 impl VendorSyncTask {
     #[must_use]
-    pub fn new(clock: Clock, reach: NodeContext, settings: CloudSettings) -> Self {
-        let (leading, completions) = (None, JoinSet::new());
+    pub fn new(clock: Clock, context: NodeContext, settings: CloudSettings) -> Self {
         Self {
             clock,
-            context: reach,
+            context,
             settings,
-            leading,
-            completions,
+            leading: None,
+            completions: JoinSet::new(),
             file_read_lock: Arc::default(),
         }
     }
@@ -86,19 +89,22 @@ impl VendorSyncTask {
         }
     }
 
-    fn on_leadership(&mut self, led: &Leadership) {
-        let is_leading = led.is_leader && led.is_ready && !self.context.is_rehearsal;
+    fn on_leadership(&mut self, leadership: &Leadership) {
+        // A rehearsal of a restore must not report, because the original cluster still runs.
+        let is_leading = leadership.is_leader && leadership.is_ready && !self.context.is_rehearsal;
         if !is_leading {
             self.leading = None;
-        } else if self.leading.as_ref().is_none_or(|(term, _)| *term != led.term) {
-            self.leading = Some((led.term, VendorSync::new(self.context.node, now(&self.clock))));
+        } else if self.leading.as_ref().is_none_or(|(term, _)| *term != leadership.term) {
+            self.leading =
+                Some((leadership.term, VendorSync::new(self.context.node, now(&self.clock))));
         }
     }
 
     fn tick(&mut self) -> Result<(), BoxError> {
         let Some((_, vendor_sync)) = &mut self.leading else { return Ok(()) };
-        let (now, random_bytes) = (now(&self.clock), ReportSeed(random()?));
-        self.context.consensus.read(|replica| vendor_sync.on_tick(now, replica, random_bytes));
+        let now = now(&self.clock);
+        let seed = ReportSeed(random()?);
+        self.context.consensus.read(|replica| vendor_sync.on_tick(now, replica, seed));
         Ok(())
     }
 
@@ -115,11 +121,11 @@ impl VendorSyncTask {
                         VendorSyncCompletion::Proposed { term, token, outcome }
                     });
                 }
-                VendorSyncEffect::SendRequest { token, url, request: vendor_call } => {
+                VendorSyncEffect::SendRequest { token, url, request } => {
                     let client = self.make_client();
                     self.completions.spawn(async move {
                         let answer = match client.await {
-                            Ok(client) => call_vendor(client, &url, vendor_call).await,
+                            Ok(client) => call_vendor(client, &url, request).await,
                             Err(error) => record_failed_call(
                                 &url,
                                 ExchangeStep::Connect,
@@ -138,38 +144,41 @@ impl VendorSyncTask {
     fn make_client(
         &self,
     ) -> impl Future<Output = io::Result<Result<CloudClient, CloudSettingsError>>> + use<> {
-        let (settings, refused) = (self.settings.clone(), self.context.refused_password.clone());
-        let reading = Arc::clone(&self.file_read_lock);
-        let made = async move {
-            let guard = reading.lock_owned().await;
+        let settings = self.settings.clone();
+        let refused_password = self.context.refused_password.clone();
+        let file_read_lock = Arc::clone(&self.file_read_lock);
+        let client = async move {
+            let guard = file_read_lock.lock_owned().await;
             let make = move || {
+                // The thread holds the lock until it ends, even after the timeout, so a hung mount
+                // blocks only one thread.
                 let _guard = guard;
-                CloudClient::new(&settings, &refused)
+                CloudClient::new(&settings, &refused_password)
             };
             run_on_new_thread("vendor-files", make).await
         };
-        timeout(FILE_READ_TIMEOUT, made).map(|made| {
-            made.unwrap_or_else(|_| {
+        timeout(FILE_READ_TIMEOUT, client).map(|client| {
+            client.unwrap_or_else(|_| {
                 Err(io::Error::other("the disk with the files of [cloud] does not answer"))
             })
         })
     }
 
     fn on_completion(&mut self, completion: VendorSyncCompletion) -> Result<(), BoxError> {
-        let Some((leading, vendor_sync)) = &mut self.leading else { return Ok(()) };
+        let Some((current_term, vendor_sync)) = &mut self.leading else { return Ok(()) };
         let now = now(&self.clock);
         match completion {
-            VendorSyncCompletion::Proposed { term, token, outcome } if term == *leading => {
+            VendorSyncCompletion::Proposed { term, token, outcome } if term == *current_term => {
                 vendor_sync.on_proposed(now, token, outcome.as_ref());
             }
-            VendorSyncCompletion::Answered { term, token, answer } if term == *leading => {
-                let random_bytes = ReportSeed(random()?);
+            VendorSyncCompletion::Answered { term, token, answer } if term == *current_term => {
+                let seed = ReportSeed(random()?);
                 self.context.consensus.read(|replica| {
-                    vendor_sync.on_response(now, replica, token, answer, random_bytes);
+                    vendor_sync.on_response(now, replica, token, answer, seed);
                 });
             }
-            // The result belongs to an earlier term in which this node led. The vendor sync of that
-            // term is gone.
+            // The result belongs to an earlier term in which this node led. The state machine of
+            // that term is gone.
             VendorSyncCompletion::Proposed { .. } | VendorSyncCompletion::Answered { .. } => {}
         }
         Ok(())
@@ -180,7 +189,7 @@ impl VendorSyncTask {
 async fn call_vendor(
     client: Result<CloudClient, CloudSettingsError>,
     url: &Url,
-    vendor_call: VendorRequest,
+    request: VendorRequest,
 ) -> VendorRequestOutcome {
     let client = match client {
         Ok(client) => client,
@@ -203,11 +212,11 @@ async fn call_vendor(
             );
         }
     };
-    let (fetches_keys, answered) = match vendor_call {
+    let (fetches_keys, response) = match request {
         VendorRequest::FetchKeys => (true, client.fetch_keys(url).await),
         VendorRequest::SendReport(sealed) => (false, client.exchange(url, sealed).await),
     };
-    match answered {
+    match response {
         Ok(VendorAnswer::Bytes(bytes)) if fetches_keys => VendorRequestOutcome::Keys(bytes),
         Ok(VendorAnswer::Bytes(bytes)) => {
             metrics::counter!("leasehold_cloud_attempts_total", "outcome" => "answered")
@@ -215,26 +224,21 @@ async fn call_vendor(
             VendorRequestOutcome::Reply(bytes)
         }
         Ok(VendorAnswer::UnknownKey) => VendorRequestOutcome::UnknownKey,
-        Err(VendorRequestError {
-            step,
-            message: words,
-            retry_after_ms,
-            is_request_too_large: is_too_long,
-            ..
-        }) => {
-            let failure = record_failed_call(url, step, words.clone(), retry_after_ms);
-            if is_too_long { VendorRequestOutcome::TooLong { message: words } } else { failure }
+        Err(VendorRequestError { step, message, retry_after_ms, is_request_too_large, .. }) => {
+            let failure = record_failed_call(url, step, message.clone(), retry_after_ms);
+            if is_request_too_large { VendorRequestOutcome::TooLong { message } } else { failure }
         }
     }
 }
 
+/// Logs and counts a failed request, and returns its outcome.
 fn record_failed_call(
     url: &Url,
     step: ExchangeStep,
-    words: ShortText,
+    message: ShortText,
     retry_after_ms: u64,
 ) -> VendorRequestOutcome {
-    tracing::warn!(%url, step = step.as_str(), "the vendor could not be reached: {words}");
+    tracing::warn!(%url, step = step.as_str(), "the vendor could not be reached: {message}");
     metrics::counter!("leasehold_cloud_attempts_total", "outcome" => step.as_str()).increment(1);
-    VendorRequestOutcome::Failed { step, message: words, retry_after_ms }
+    VendorRequestOutcome::Failed { step, message, retry_after_ms }
 }

@@ -1,4 +1,5 @@
-//! Errors in a configuration. Each one says what to do about it.
+//! The errors from loading and validating a node's TOML configuration file. Operators read them, so
+//! each message says what to do. A *listener* is a section such as `[engines]` or `[admin]`.
 
 use std::io;
 use std::net::SocketAddr;

@@ -1,4 +1,5 @@
-//! The configuration of a listener: its address, and how it is protected.
+//! A listener's section in the node's configuration file, such as `[engines]` or `[admin]`: its
+//! address, its TLS settings and its limits. Plain text is allowed only on loopback addresses.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -16,14 +17,14 @@ use super::InvalidConfig;
 #[serde(deny_unknown_fields)]
 pub struct ListenerConfig {
     /// An IP address of this machine, or `0.0.0.0` or `[::]` for all of them, and a port.
-    #[serde(deserialize_with = "address")]
+    #[serde(deserialize_with = "parse_listen_address")]
     pub listen: SocketAddr,
     tls: Option<TlsConfig>,
     plain_text: Option<PlainTextOptIn>,
-    /// The most open connections. More are rejected. One client may have at most half of the
-    /// connections that the other clients do not use.
+    /// The maximum number of open connections. More are rejected. One client may have at most half
+    /// of the connections that the other clients do not use.
     connections_max: Option<usize>,
-    /// Units that one client may hold at this node. Only for engines.
+    /// The license units that one client may hold at this node. Only for engines.
     units_max: Option<u64>,
 }
 
@@ -31,15 +32,14 @@ pub struct ListenerConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TlsConfig {
-    /// The certificates of the authorities (PEM). One of them must have issued this node's
-    /// certificate and those of clients.
+    /// The CA certificates (PEM). One of them must have issued this node's certificate and those of
+    /// clients.
     ca: std::path::PathBuf,
-    /// This node's certificate, followed by the intermediate certificates up to the authority
-    /// (PEM).
+    /// This node's certificate, followed by the intermediate certificates up to the CA (PEM).
     certificate: std::path::PathBuf,
     /// The certificate's key (PEM); readable by the node's user only.
     key: std::path::PathBuf,
-    /// Revoked certificates: the authorities' revocation lists (CRL, PEM or DER), or fingerprints.
+    /// Revoked certificates: the CAs' revocation lists (CRL, PEM or DER), or fingerprints.
     revoked: Option<std::path::PathBuf>,
     /// If true, engines and HTTP clients need a certificate. Admins and peers always need one.
     require_client_certificate: Option<bool>,
@@ -129,6 +129,7 @@ impl ListenerConfig {
         self.listen == other.listen && self.listen.port() != 0
     }
 
+    /// Makes relative file paths start at `directory`.
     pub(super) fn resolve_paths(&mut self, directory: &Path) {
         if let Some(tls) = &mut self.tls {
             let files = [&mut tls.ca, &mut tls.certificate, &mut tls.key];
@@ -154,7 +155,10 @@ impl TlsConfig {
 /// The limit of `connections_max`. By default, Linux allows a process about a million open files.
 const MAX_CONNECTIONS_LIMIT: usize = 1_000_000;
 
-fn address<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
+/// Deserializes `listen`, with an error that shows valid examples.
+fn parse_listen_address<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<SocketAddr, D::Error> {
     let text = String::deserialize(deserializer)?;
     text.parse().map_err(|_| {
         serde::de::Error::custom(format!(

@@ -31,7 +31,7 @@ use crate::host::collect_host_info;
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
     pub node: NodeSettings,
-    /// Where engines check units out (gRPC).
+    /// Where engines (the licensed programs) check out license units (gRPC).
     pub engines: ListenerConfig,
     /// Where operators are served (gRPC).
     pub admin: ListenerConfig,
@@ -41,8 +41,8 @@ pub struct NodeConfig {
     pub http: ListenerConfig,
     /// Pages for people (HTTP). `None`: this node serves none.
     pub dashboard: Option<ListenerConfig>,
-    /// Durations that the whole cluster agrees on. These values are used only if this node founds a
-    /// cluster.
+    /// Durations that the whole cluster agrees on. These values are used only if this node
+    /// bootstraps a cluster.
     #[serde(default)]
     pub timings: Timings,
     #[serde(default)]
@@ -125,7 +125,7 @@ pub enum LogFormat {
     Json,
 }
 
-/// Where the audit trail is written. Without any place, it goes to the log.
+/// Where the audit trail is written. If no output is set, it goes to the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AuditConfig {
@@ -157,9 +157,9 @@ impl NodeConfig {
     /// As [`NodeConfig::load`], without the file's name.
     pub fn parse(text: &str, directory: &Path) -> Result<Self, InvalidConfig> {
         let mut config: Self = toml::from_str(text).map_err(|error| {
-            let at = error.span().map_or(0, |span| span.start);
+            let offset = error.span().map_or(0, |span| span.start);
             let error = error.to_string().trim_end().to_owned();
-            let hint = file_text::explain_parse_error(text, at, &error);
+            let hint = file_text::explain_parse_error(text, offset, &error);
             let section = settings::misplaced_key_hint(&error).unwrap_or_default();
             InvalidConfig::Syntax(error + &hint + &section)
         })?;
@@ -169,15 +169,16 @@ impl NodeConfig {
         Ok(config)
     }
 
-    /// Rejects `~/data`, which would create a folder named `~`. A folder that has this name is used.
+    /// Rejects `~/data`, which would create a folder named `~`. A folder that has this name is
+    /// used.
     fn reject_tilde_paths(&self, directory: &Path) -> Result<(), InvalidConfig> {
         let listeners = self.listeners().into_iter().filter_map(|(_, listener)| listener.tls());
         let files = listeners.flat_map(|tls| {
             let TlsFiles { ca, certificate, key, revoked } = tls.files();
             [ca, certificate, key].into_iter().chain(revoked)
         });
-        let others = [self.node.data_dir.clone()].into_iter().chain(self.audit.file.clone());
-        let mut paths = others.chain(files);
+        let other_paths = [self.node.data_dir.clone()].into_iter().chain(self.audit.file.clone());
+        let mut paths = other_paths.chain(files);
         match paths.find(|path| has_unexpanded_tilde(path, directory)) {
             Some(path) => Err(InvalidConfig::TildeInPath { path }),
             None => Ok(()),
@@ -204,17 +205,20 @@ impl NodeConfig {
         for (index, (kind, listener)) in listeners.iter().enumerate() {
             let clash = listeners[..index].iter().find(|(_, other)| other.clashes_with(listener));
             if let Some((other, _)) = clash {
-                let (first, second) = (other.as_str(), kind.as_str());
+                let first = other.as_str();
+                let second = kind.as_str();
                 return Err(InvalidConfig::SameAddress { first, second, listen: listener.listen });
             }
         }
         // A node that listens on all of its addresses (`0.0.0.0` or `[::]`) must say at which one
         // the other nodes reach it.
-        let peers = self.peers.as_ref().filter(|_| self.node.peer_address.is_none());
-        match peers.map(|peers| peers.listen).filter(|listen| listen.ip().is_unspecified()) {
-            Some(listen) => Err(InvalidConfig::NoPeerAddress { listen }),
-            None => Ok(()),
+        if self.node.peer_address.is_none()
+            && let Some(peers) = &self.peers
+            && peers.listen.ip().is_unspecified()
+        {
+            return Err(InvalidConfig::NoPeerAddress { listen: peers.listen });
         }
+        Ok(())
     }
 
     /// What this node announces to the others about this start.
@@ -236,9 +240,10 @@ impl NodeConfig {
 
     /// Where engines and where operators reach this node, as far as the node knows.
     pub(crate) fn advertised_addresses(&self) -> [Option<Address>; 2] {
-        let address_of = |given: &Option<Address>, listener: &ListenerConfig| {
-            let listen = Some(listener.listen).filter(|it| !it.ip().is_unspecified());
-            given.clone().or_else(|| listen?.to_string().parse().ok())
+        // The default is the listen address, unless that is `0.0.0.0` or `[::]`.
+        let address_of = |configured: &Option<Address>, listener: &ListenerConfig| {
+            let listen = Some(listener.listen).filter(|listen| !listen.ip().is_unspecified());
+            configured.clone().or_else(|| listen?.to_string().parse().ok())
         };
         [
             address_of(&self.node.engine_address, &self.engines),
@@ -252,18 +257,20 @@ impl NodeConfig {
         let [engines, admin] =
             self.advertised_addresses().map(|address| Some(address?.to_string()));
         let peers = Some(self.peer_address()).filter(|address| !address.is_empty());
-        let all = [("engine_address", engines), ("admin_address", admin), ("peer_address", peers)];
-        all.into_iter().filter_map(|(key, address)| Some((key, address?))).collect()
+        let by_key =
+            [("engine_address", engines), ("admin_address", admin), ("peer_address", peers)];
+        by_key.into_iter().filter_map(|(key, address)| Some((key, address?))).collect()
     }
 
     /// Where the other nodes reach this one. Empty if the node has no address for them.
     #[must_use]
     pub fn peer_address(&self) -> String {
         let listen = self.peers.as_ref().map(|peers| peers.listen.to_string());
-        let given = self.node.peer_address.as_ref().map(ToString::to_string);
-        given.or(listen).unwrap_or_default()
+        let configured = self.node.peer_address.as_ref().map(ToString::to_string);
+        configured.or(listen).unwrap_or_default()
     }
 
+    /// All configured listeners.
     pub fn listeners(&self) -> Vec<(ListenerKind, &ListenerConfig)> {
         let mut listeners = vec![
             (ListenerKind::Engines, &self.engines),
@@ -271,7 +278,8 @@ impl NodeConfig {
             (ListenerKind::Http, &self.http),
         ];
         listeners.extend(self.peers.as_ref().map(|peers| (ListenerKind::Peers, peers)));
-        listeners.extend(self.dashboard.as_ref().map(|it| (ListenerKind::Dashboard, it)));
+        listeners
+            .extend(self.dashboard.as_ref().map(|dashboard| (ListenerKind::Dashboard, dashboard)));
         listeners
     }
 

@@ -1,4 +1,7 @@
-//! Every setting in force, with its default.
+//! Flattens a node's configuration into a list of its effective settings, each with its default.
+//!
+//! The command line prints this list. The parser also uses it to name the right section for a
+//! misplaced key.
 
 use std::fmt::{self, Display};
 use std::path::Path;
@@ -47,36 +50,41 @@ impl NodeConfig {
     /// Every setting of the node, section by section, in the order of the example.
     #[must_use]
     pub fn settings(&self) -> Vec<Setting> {
-        let mut all = self.node_settings();
+        let mut settings = self.node_settings();
         for (kind, listener) in self.listeners() {
-            all.extend(listener_settings(kind, listener));
+            settings.extend(listener_settings(kind, listener));
         }
+
         let mut cloud = SettingsSection::new("cloud");
         for (key, value) in self.cloud.values() {
             cloud.add(key, value.map(quoted), None);
         }
         cloud.add("ca_only", Some(self.cloud.trusts_only_ca_file()), Some(false));
-        all.extend(cloud.settings);
-        all.extend(timings_settings(&self.timings));
-        let (SnapshotPolicy { every_entries, keep_entries }, default) =
-            (self.snapshots, SnapshotPolicy::default());
+        settings.extend(cloud.settings);
+        settings.extend(timings_settings(&self.timings));
+
+        let SnapshotPolicy { every_entries, keep_entries } = self.snapshots;
+        let default = SnapshotPolicy::default();
         let mut snapshots = SettingsSection::new("snapshots");
         snapshots.add("every_entries", Some(every_entries), Some(default.every_entries));
         snapshots.add("keep_entries", Some(keep_entries), Some(default.keep_entries));
-        all.extend(snapshots.settings);
-        let (LogConfig { level, format }, default) = (self.log, LogConfig::default());
+        settings.extend(snapshots.settings);
+
+        let LogConfig { level, format } = self.log;
+        let default = LogConfig::default();
         let mut log = SettingsSection::new("log");
-        let lower = |value: &dyn fmt::Debug| quoted(format!("{value:?}").to_lowercase());
-        log.add("level", Some(lower(&level)), Some(lower(&default.level)));
-        log.add("format", Some(lower(&format)), Some(lower(&default.format)));
-        all.extend(log.settings);
+        let quoted_lowercase = |value: &dyn fmt::Debug| quoted(format!("{value:?}").to_lowercase());
+        log.add("level", Some(quoted_lowercase(&level)), Some(quoted_lowercase(&default.level)));
+        log.add("format", Some(quoted_lowercase(&format)), Some(quoted_lowercase(&default.format)));
+        settings.extend(log.settings);
+
         let AuditConfig { file, journald, syslog } = &self.audit;
         let mut audit = SettingsSection::new("audit");
         audit.add("file", file.as_deref().map(quoted_path), None);
         audit.add("journald", Some(journald), Some(&false));
         audit.add("syslog", Some(syslog), Some(&false));
-        all.extend(audit.settings);
-        all
+        settings.extend(audit.settings);
+        settings
     }
 
     fn node_settings(&self) -> Vec<Setting> {
@@ -99,9 +107,9 @@ impl NodeConfig {
 fn listener_settings(kind: ListenerKind, listener: &ListenerConfig) -> Vec<Setting> {
     let mut section = SettingsSection::new(kind.as_str());
     section.add_required("listen", quoted(listener.listen));
-    let connections_max =
-        [listener.limits(kind), ListenerLimits::for_kind(kind)].map(|it| it.connections_max);
-    section.add("connections_max", Some(connections_max[0]), Some(connections_max[1]));
+    let connections_max = listener.limits(kind).connections_max;
+    let default_connections_max = ListenerLimits::for_kind(kind).connections_max;
+    section.add("connections_max", Some(connections_max), Some(default_connections_max));
     if kind == ListenerKind::Engines {
         section.add("units_max", listener.units_max(), None);
     }
@@ -109,22 +117,22 @@ fn listener_settings(kind: ListenerKind, listener: &ListenerConfig) -> Vec<Setti
         section.add_required("plain_text", quoted("on loopback only"));
         return section.settings;
     };
-    let mut protection = SettingsSection::new(&format!("{}.tls", kind.as_str()));
+    let mut tls_section = SettingsSection::new(&format!("{}.tls", kind.as_str()));
     let files = tls.files();
-    protection.add_required("ca", quoted_path(&files.ca));
-    protection.add_required("certificate", quoted_path(&files.certificate));
-    protection.add_required("key", quoted_path(&files.key));
-    protection.add("revoked", files.revoked.as_deref().map(quoted_path), None);
-    let always = kind.always_requires_certificate();
-    let is_required = always || listener.requires_client_certificate();
-    protection.add("require_client_certificate", Some(is_required), Some(always));
-    section.settings.into_iter().chain(protection.settings).collect()
+    tls_section.add_required("ca", quoted_path(&files.ca));
+    tls_section.add_required("certificate", quoted_path(&files.certificate));
+    tls_section.add_required("key", quoted_path(&files.key));
+    tls_section.add("revoked", files.revoked.as_deref().map(quoted_path), None);
+    let is_always_required = kind.always_requires_certificate();
+    let is_required = is_always_required || listener.requires_client_certificate();
+    tls_section.add("require_client_certificate", Some(is_required), Some(is_always_required));
+    section.settings.into_iter().chain(tls_section.settings).collect()
 }
 
 fn timings_settings(timings: &Timings) -> Vec<Setting> {
-    let values = |it: &Timings| {
-        let Timings { lease_ms, heartbeat_ms, checkout_ttl_ms, .. } = *it;
-        let Timings { clock_drift_ppm, margin_ms, election_max_ms, .. } = *it;
+    let values = |timings: &Timings| {
+        let Timings { lease_ms, heartbeat_ms, checkout_ttl_ms, .. } = *timings;
+        let Timings { clock_drift_ppm, margin_ms, election_max_ms, .. } = *timings;
         [
             ("lease_ms", lease_ms),
             ("heartbeat_ms", heartbeat_ms),
@@ -150,7 +158,7 @@ admin = { listen = "127.0.0.1:2", plain_text = "on loopback only" }
 http = { listen = "127.0.0.1:3", plain_text = "on loopback only" }
 "#;
 
-/// Explains the parser's error about a key that stands in the wrong section.
+/// Explains the parser's error about a key that is in the wrong section.
 pub(super) fn misplaced_key_hint(error: &str) -> Option<String> {
     let (_, rest) = error.split_once("unknown field `")?;
     let (key, _) = rest.split_once('`')?;
@@ -177,16 +185,17 @@ impl SettingsSection {
 
     /// Adds a setting whose default depends on other settings.
     fn add_derived(&mut self, key: &'static str, value: Option<impl Display>) {
-        self.push(key, value.map(|it| it.to_string()), DefaultValue::Missing);
+        self.push(key, value.map(|value| value.to_string()), DefaultValue::Missing);
     }
 
+    /// Adds a setting with a fixed default. `None` means "not used", for the value and the default.
     fn add<Value: Display>(
         &mut self,
         key: &'static str,
         value: Option<Value>,
         default: Option<Value>,
     ) {
-        let [value, default] = [value, default].map(|it| Some(it?.to_string()));
+        let [value, default] = [value, default].map(|value| Some(value?.to_string()));
         self.push(key, value, DefaultValue::Is(default));
     }
 
@@ -195,6 +204,7 @@ impl SettingsSection {
     }
 }
 
+/// Formats text as a TOML string.
 fn quoted(text: impl Display) -> String {
     toml::Value::String(text.to_string()).to_string()
 }

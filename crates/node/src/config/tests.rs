@@ -1,4 +1,6 @@
-//! Valid configurations, and the error for each mistake.
+//! Tests of the node's configuration file: the shipped examples are valid, and each mistake gets a
+//! helpful error. Most tests replace one piece of [`MINIMAL_CONFIG`], and check parts of the
+//! message.
 
 use super::*;
 
@@ -24,7 +26,8 @@ fn parse(text: &str) -> Result<NodeConfig, InvalidConfig> {
     NodeConfig::parse(text, Path::new("/etc/leasehold"))
 }
 
-/// The error for [`MINIMAL_CONFIG`] with `from` replaced by `to`, followed by the cause of the error.
+/// The error for [`MINIMAL_CONFIG`] with `from` replaced by `to`, followed by the cause of the
+/// error.
 fn error_after_replacing(from: &str, to: &str) -> String {
     assert!(MINIMAL_CONFIG.contains(from), "{from}");
     let error = parse(&MINIMAL_CONFIG.replacen(from, to, 1)).expect_err(to);
@@ -46,7 +49,8 @@ fn the_nodes_of_the_compose_file_are_valid_and_differ() {
         include_str!("../../../../deploy/docker/nodes/central-1.toml"),
     ];
     let configs = texts.map(|text| parse(text).unwrap());
-    let ids: std::collections::BTreeSet<u64> = configs.iter().map(|it| it.node.id().0).collect();
+    let ids: std::collections::BTreeSet<u64> =
+        configs.iter().map(|config| config.node.id().0).collect();
     assert_eq!(ids.len(), configs.len());
     for config in configs {
         assert_eq!(config.peer_address(), format!("{}.example:7402", config.node.name()));
@@ -95,7 +99,7 @@ fn relative_paths_start_at_the_files_directory() {
 }
 
 #[test]
-fn an_unknown_key_is_refused_with_its_place() {
+fn an_unknown_key_is_refused_with_its_line() {
     for (section, key) in [("[node]", "idd = 1"), ("[http]", "port = 1"), ("[engines]", "tsl = 1")]
     {
         let message = error_after_replacing(section, &format!("{section}\n{key}"));
@@ -112,7 +116,7 @@ fn an_unknown_key_is_refused_with_its_place() {
 }
 
 #[test]
-fn a_missing_or_mistyped_value_is_refused_with_its_place() {
+fn a_missing_or_mistyped_value_is_refused_with_its_line() {
     let missing = error_after_replacing("site = \"east\"\n", "");
     assert_contains(&missing, &["missing field `site`", "line 2"]);
     assert_contains(&error_after_replacing("id = 7", "id = 0"), &["line 3", "id = 0", "nonzero"]);
@@ -130,13 +134,13 @@ fn a_missing_or_mistyped_value_is_refused_with_its_place() {
 }
 
 #[test]
-fn plain_text_needs_the_exact_words_and_a_loopback_address() {
-    let words = "plain_text = \"on loopback only\"\n";
+fn plain_text_needs_the_exact_phrase_and_a_loopback_address() {
+    let opt_in = "plain_text = \"on loopback only\"\n";
     assert_contains(
-        &error_after_replacing(words, "plain_text = \"yes\"\n"),
+        &error_after_replacing(opt_in, "plain_text = \"yes\"\n"),
         &["line 8", "on loopback only"],
     );
-    let message = error_after_replacing(words, "");
+    let message = error_after_replacing(opt_in, "");
     assert_contains(&message, &["[engines]", "[engines.tls]", "on loopback only"]);
     let message = error_after_replacing("127.0.0.1:0", "0.0.0.0:7400");
     assert_contains(&message, &["engines.listen = 0.0.0.0:7400", "[engines.tls]"]);
@@ -145,7 +149,7 @@ fn plain_text_needs_the_exact_words_and_a_loopback_address() {
 }
 
 #[test]
-fn admins_always_show_a_certificate() {
+fn the_admin_listener_always_requires_a_client_certificate() {
     let tls = |value: bool| {
         let listen = "[admin]\nlisten = \"127.0.0.1:0\"\n";
         let tls = "[admin.tls]\nca = \"a\"\ncertificate = \"b\"\nkey = \"c\"\n";
@@ -178,8 +182,8 @@ fn an_invalid_value_is_refused_with_an_example_of_a_valid_one() {
         &error_after_replacing("\"data\"", "\"\""),
         &["node.data_dir", "/var/lib/leasehold"],
     );
-    let most = error_after_replacing("[engines]", "[engines]\nconnections_max = 0");
-    assert_contains(&most, &["engines.connections_max = 0", "such as 16384"]);
+    let connections = error_after_replacing("[engines]", "[engines]\nconnections_max = 0");
+    assert_contains(&connections, &["engines.connections_max = 0", "such as 16384"]);
 }
 
 /// Without `peer_address`, the cluster would record `0.0.0.0` for the node, and no other node could
@@ -214,9 +218,9 @@ fn the_error_for_a_missing_file_names_the_file_and_the_example() {
     assert_contains(&message, &[path.to_str().unwrap(), "is not valid"]);
 }
 
-/// A setting that stands in the wrong section is seen only if the check prints every section.
+/// A setting that is in the wrong section is seen only if the check prints every section.
 #[test]
-fn the_settings_in_force_contain_every_key_of_the_example() {
+fn the_effective_settings_contain_every_key_of_the_example() {
     let mut section = String::new();
     let mut expected = Vec::new();
     for line in EXAMPLE.lines() {
@@ -231,13 +235,14 @@ fn the_settings_in_force_contain_every_key_of_the_example() {
     assert!(expected.len() > 30, "{expected:?}");
     let settings = parse(EXAMPLE).unwrap().settings();
     for (section, key) in expected.iter().filter(|(_, key)| *key != "plain_text") {
-        let found = settings.iter().any(|it| it.section == *section && it.key == *key);
-        assert!(found, "{section}.{key} is missing");
+        let is_listed =
+            settings.iter().any(|setting| setting.section == *section && setting.key == *key);
+        assert!(is_listed, "{section}.{key} is missing");
     }
     let changed = |text: &str| {
         let settings =
             parse(text).unwrap().settings().into_iter().filter(Setting::differs_from_default);
-        settings.map(|it| it.to_string()).collect::<Vec<_>>()
+        settings.map(|setting| setting.to_string()).collect::<Vec<_>>()
     };
     assert_eq!(changed(EXAMPLE), Vec::<String>::new());
     assert_eq!(
@@ -247,7 +252,7 @@ fn the_settings_in_force_contain_every_key_of_the_example() {
 }
 
 #[test]
-fn a_home_sign_is_refused_unless_a_folder_has_that_name() {
+fn a_tilde_is_refused_unless_a_folder_has_that_name() {
     let home = tempfile::tempdir().unwrap();
     let text = MINIMAL_CONFIG.replace("\"data\"", "\"~/data\"");
     let error = NodeConfig::parse(&text, home.path()).unwrap_err().to_string();
@@ -272,7 +277,8 @@ fn a_file_is_read_as_editors_save_it_or_the_error_names_the_character() {
         Ok("east")
     );
     let latin_1 = MINIMAL_CONFIG.replace("[node]", "[node] # Z?rich").replace('?', "\u{FC}");
-    let latin_1: Vec<u8> = latin_1.chars().map(|it| u8::try_from(u32::from(it)).unwrap()).collect();
+    let latin_1: Vec<u8> =
+        latin_1.chars().map(|character| u8::try_from(u32::from(character)).unwrap()).collect();
     assert_contains(&load(&latin_1).unwrap_err(), &["line 2", "0xFC", "save the file as UTF-8"]);
     let spaced = MINIMAL_CONFIG.replace("site =", "site\u{A0}=");
     assert_contains(

@@ -1,4 +1,11 @@
-//! What a checkout would be told now, at each site.
+//! A scatter-gather query for `leasehold explain`: would a license checkout succeed now at each
+//! site, and if not, why, and when is a unit likely to be free?
+//!
+//! Each node asks its grantor (the actor that grants license units) for a dry run. A node knows
+//! only its own units, so it may be undecided. [`merge_responses`] takes the best response of each
+//! site, and resolves undecided ones with the cluster-wide totals of the pools. A *pool* is one
+//! feature of one license set, and *frozen* units are blocked for a while because their node lost
+//! its lease.
 
 use std::collections::BTreeMap;
 
@@ -16,21 +23,22 @@ use crate::actors::node_context::NodeContext;
 use crate::peers::parse_field;
 use crate::services::licensing::wire_reason;
 
-/// What this node would tell an engine. An unspecified reason says that it depends on the units of
-/// other nodes. `None`: the grantor is too busy, or the request is not valid.
+/// The response that this node would give to a checkout. "Not granted" with an unspecified reason
+/// means that it depends on the units of other nodes. `None`: the grantor is too busy, or the
+/// request is not valid.
 pub(crate) async fn local_response(
-    reach: &NodeContext,
+    context: &NodeContext,
     request: &v1::ExplainRequest,
 ) -> Option<v1::ExplainResponse> {
-    let site = site_of(reach, reach.node)?;
+    let site = site_of(context, context.node)?;
     if !request.site.is_empty() && request.site != site.as_str() {
         return Some(v1::ExplainResponse::default());
     }
     let feature = request.feature.parse().ok()?;
-    let wanted = FeatureUnits { feature, units: request.units.max(1) };
+    let requested = FeatureUnits { feature, units: request.units.max(1) };
     let build = Some(&request.engine_build_date).filter(|date| !date.is_empty());
     let build = build.map(|date| date.parse()).transpose().ok()?;
-    let DryRun { answer, sets } = reach.grantor.dry_run(wanted, build).await.ok()?;
+    let DryRun { answer, sets } = context.grantor.dry_run(requested, build).await.ok()?;
     let (granted, reason) = match answer {
         DryRunVerdict::Granted => (true, v1::Reason::Unspecified),
         DryRunVerdict::DependsOnOtherNodes => (false, v1::Reason::Unspecified),
@@ -44,7 +52,7 @@ pub(crate) async fn local_response(
     });
     let site = v1::SiteOutlook {
         site: site.into(),
-        node_id: reach.node.0,
+        node_id: context.node.0,
         granted,
         reason: reason.into(),
         sets: sets.collect(),
@@ -53,12 +61,13 @@ pub(crate) async fn local_response(
     Some(v1::ExplainResponse { sites: vec![site], silent_nodes: Vec::new() })
 }
 
-/// Puts the answers of all nodes together. `pools` has the figures of the whole cluster.
+/// Merges the responses of all nodes into one result per site. `pools` has the totals of the whole
+/// cluster.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT`: a field is malformed. `NOT_FOUND`: no node is at the site.
 pub fn merge_responses(
-    answers: NodeResponses<v1::ExplainResponse>,
+    responses: NodeResponses<v1::ExplainResponse>,
     request: &v1::ExplainRequest,
     ledger: &Ledger,
     pools: &[v1::PoolStatus],
@@ -67,99 +76,111 @@ pub fn merge_responses(
     if !request.engine_build_date.is_empty() {
         parse_field::<Date>("engine_build_date", &request.engine_build_date)?;
     }
-    let silent_nodes = silent_node_ids(&answers);
+    let silent_nodes = silent_node_ids(&responses);
     let members = ledger.nodes().filter(|(_, node)| !node.removed);
     let sites = members.map(|(_, node)| node.site.clone());
-    let is_asked = |site: &SiteName| request.site.is_empty() || request.site == site.as_str();
-    // A site whose nodes are all silent is shown, too.
+    let is_requested = |site: &SiteName| request.site.is_empty() || request.site == site.as_str();
+    // Start with an empty result (`node_id` 0) for each site, so that a site is shown even if none
+    // of its nodes responded.
     let mut sites: BTreeMap<SiteName, v1::SiteOutlook> =
-        sites.filter(is_asked).map(|site| (site, v1::SiteOutlook::default())).collect();
+        sites.filter(is_requested).map(|site| (site, v1::SiteOutlook::default())).collect();
     if sites.is_empty() {
         return Err(Status::not_found(format!("no node is at the site `{}`", request.site)));
     }
-    for outlook in answers.into_values().flatten().flat_map(|answer| answer.sites) {
-        let Some(best) = sites.get_mut(outlook.site.as_str()) else { continue };
-        // Engines ask another node if one can't serve them.
-        if best.node_id == 0 || rank(&outlook) > rank(best) {
-            *best = outlook;
+    for site_result in responses.into_values().flatten().flat_map(|answer| answer.sites) {
+        let Some(best) = sites.get_mut(site_result.site.as_str()) else { continue };
+        // The best response counts, because engines fail over to another node if one can't serve
+        // them.
+        if best.node_id == 0 || rank(&site_result) > rank(best) {
+            *best = site_result;
         }
     }
-    let sites = sites.into_iter().map(|(site, mut outlook)| {
-        site.as_str().clone_into(&mut outlook.site);
-        add_cluster_totals(&mut outlook, &feature, pools);
-        resolve_undecided(&mut outlook, request.units.max(1));
-        if outlook.reason() == v1::Reason::Exhausted {
-            let expected = estimate_next_free(ledger, &site, &feature, &outlook);
-            outlook.expected_in_ms = expected.map(|(in_ms, _)| in_ms);
-            outlook.expectation = expected.map_or(0, |(_, kind)| kind.into());
+    let sites = sites.into_iter().map(|(site, mut site_result)| {
+        site.as_str().clone_into(&mut site_result.site);
+        add_cluster_totals(&mut site_result, &feature, pools);
+        resolve_undecided(&mut site_result, request.units.max(1));
+        if site_result.reason() == v1::Reason::Exhausted {
+            let expected = estimate_next_free(ledger, &site, &feature, &site_result);
+            site_result.expected_in_ms = expected.map(|(in_ms, _)| in_ms);
+            site_result.expectation = expected.map_or(0, |(_, kind)| kind.into());
         }
-        outlook
+        site_result
     });
     Ok(v1::ExplainResponse { sites: sites.collect(), silent_nodes })
 }
 
-/// A better answer has a higher rank.
-fn rank(outlook: &v1::SiteOutlook) -> u8 {
-    match (outlook.granted, outlook.reason()) {
+/// Orders results: granted is better than undecided, which is better than denied.
+fn rank(site_result: &v1::SiteOutlook) -> u8 {
+    match (site_result.granted, site_result.reason()) {
         (true, _) => 2,
         (false, v1::Reason::Unspecified) => 1,
         (false, _) => 0,
     }
 }
 
-/// Adds the figures of the whole cluster to the sets.
+/// Adds the cluster-wide unit counts to each license set of a result.
 fn add_cluster_totals(
-    outlook: &mut v1::SiteOutlook,
+    site_result: &mut v1::SiteOutlook,
     feature: &FeatureId,
     pools: &[v1::PoolStatus],
 ) {
     let of_feature = pools.iter().filter(|pool| pool.feature == feature.as_str());
     for pool in of_feature {
-        outlook.units_waiting = pool.waiting;
-        let Some(set) = outlook.sets.iter_mut().find(|set| set.set == pool.set) else { continue };
+        site_result.units_waiting = pool.waiting;
+        let Some(set) = site_result.sets.iter_mut().find(|set| set.set == pool.set) else {
+            continue;
+        };
         set.kind = pool.kind;
         set.units_entitled = pool.entitled;
         set.units_in_use = pool.in_use;
         set.units_frozen = pool.frozen;
         if set.obstacle() == v1::SetObstacle::None {
+            // The reserve (units that no node holds) is negative after an entitlement was reduced.
             let reserve = u64::try_from(pool.reserve).unwrap_or(0);
             set.units_free = set.units_free.max(reserve.saturating_add(pool.free_at_nodes));
         }
     }
 }
 
-/// Decides an answer that depended on the units of other nodes.
-fn resolve_undecided(outlook: &mut v1::SiteOutlook, wanted: u64) {
-    let is_open = outlook.node_id > 0 && !outlook.granted;
-    if is_open && outlook.reason() == v1::Reason::Unspecified {
-        let free = outlook.sets.iter().map(|set| set.units_free).fold(0, u64::saturating_add);
-        outlook.granted = free >= wanted;
-        if !outlook.granted {
-            outlook.reason = v1::Reason::Exhausted.into();
+/// Decides a result that depended on the units of other nodes, by the free units of all sets.
+fn resolve_undecided(site_result: &mut v1::SiteOutlook, requested: u64) {
+    let has_response = site_result.node_id > 0;
+    let is_undecided = !site_result.granted && site_result.reason() == v1::Reason::Unspecified;
+    if has_response && is_undecided {
+        let free = site_result.sets.iter().map(|set| set.units_free).fold(0, u64::saturating_add);
+        site_result.granted = free >= requested;
+        if !site_result.granted {
+            site_result.reason = v1::Reason::Exhausted.into();
         }
     }
 }
 
-/// When the next unit is expected to be free, and why.
+/// In how many milliseconds the next unit is expected to be free, and why. It is the earliest of
+/// three events: a call ends, frozen units are released, or a backup set becomes active.
 fn estimate_next_free(
     ledger: &Ledger,
     site: &SiteName,
     feature: &FeatureId,
-    outlook: &v1::SiteOutlook,
+    site_result: &v1::SiteOutlook,
 ) -> Option<(u64, v1::Expectation)> {
-    let serving = || outlook.sets.iter().filter(|set| set.obstacle() == v1::SetObstacle::None);
-    let in_use = serving().map(|set| set.units_in_use).fold(0, u64::saturating_add);
-    let is_frozen = serving().any(|set| set.units_frozen > 0);
-    let released =
-        ledger.wait_timings().filter(|_| is_frozen).map(|promised| promised.unfreeze_after_ms());
+    let usable_sets =
+        || site_result.sets.iter().filter(|set| set.obstacle() == v1::SetObstacle::None);
+    let in_use = usable_sets().map(|set| set.units_in_use).fold(0, u64::saturating_add);
+    let is_frozen = usable_sets().any(|set| set.units_frozen > 0);
+    let released = if is_frozen {
+        ledger.wait_timings().map(|timings| timings.unfreeze_after_ms())
+    } else {
+        None
+    };
+    // If calls last 60 s on average and 100 units are in use, one becomes free every 600 ms.
     let call_ends = average_use_ms(ledger, feature).and_then(|ms| ms.checked_div(in_use));
-    let all = [
+    let events = [
         (call_ends, v1::Expectation::CallsEnd),
         (released, v1::Expectation::UnitsReleased),
         (backup_activation_in_ms(ledger, site, feature), v1::Expectation::BackupActivated),
     ];
-    let known = all.into_iter().filter_map(|(in_ms, kind)| Some((in_ms?, kind)));
-    known.min_by_key(|(in_ms, _)| *in_ms)
+    let estimates = events.into_iter().filter_map(|(in_ms, kind)| Some((in_ms?, kind)));
+    estimates.min_by_key(|(in_ms, _)| *in_ms)
 }
 
 /// With fewer checkouts, an average says nothing.
@@ -169,9 +190,11 @@ const MIN_CHECKOUTS_FOR_AVERAGE: u64 = 10;
 fn average_use_ms(ledger: &Ledger, feature: &FeatureId) -> Option<u64> {
     let counted = &ledger.usage().totals.counted;
     let kinds = [SetKind::Production, SetKind::Backup].map(|kind| counted.get(feature, kind));
-    let sum = |counter| kinds.iter().map(|it| it.get(counter)).fold(0, u64::saturating_add);
-    let checkouts =
-        Some(sum(UsageCounter::Checkouts)).filter(|it| *it >= MIN_CHECKOUTS_FOR_AVERAGE)?;
+    let sum = |counter| kinds.iter().map(|counts| counts.get(counter)).fold(0, u64::saturating_add);
+    let checkouts = sum(UsageCounter::Checkouts);
+    if checkouts < MIN_CHECKOUTS_FOR_AVERAGE {
+        return None;
+    }
     Some(sum(UsageCounter::UnitMilliseconds) / checkouts)
 }
 
@@ -180,8 +203,11 @@ fn backup_activation_in_ms(ledger: &Ledger, site: &SiteName, feature: &FeatureId
     let pools = ledger.pools().values().filter(|pool| pool.spec.feature == *feature);
     let due = pools.filter_map(|pool| {
         let set = ledger.sets().get(&pool.spec.set)?;
-        let is_near = set.state == SetState::Standby && set.serves_at(site);
-        Some(ledger.next_activation(&pool.spec.set).filter(|_| is_near)?.1)
+        if set.state != SetState::Standby || !set.serves_at(site) {
+            return None;
+        }
+        let (_, due_ms) = ledger.next_activation(&pool.spec.set)?;
+        Some(due_ms)
     });
     due.min().map(|due_ms| due_ms.saturating_sub(ledger.clock_ms()))
 }
@@ -226,7 +252,7 @@ mod tests {
     #[test]
     fn a_site_gets_the_answer_of_its_best_node_and_a_silent_site_is_shown_too() {
         let ledger = cluster_ledger(&["east", "east", "west"]);
-        let answers: NodeResponses<_> = [
+        let responses: NodeResponses<_> = [
             (1, answer(1, "east", v1::Reason::Draining)),
             (2, answer(2, "east", v1::Reason::Unspecified)),
             (3, None),
@@ -234,7 +260,8 @@ mod tests {
         .map(|(node, answer)| (NodeId(node), answer))
         .into();
         let explain = |site: &str, free: i64| {
-            let (feature, set) = ("cpa".to_owned(), "main".to_owned());
+            let feature = "cpa".to_owned();
+            let set = "main".to_owned();
             let pool = v1::PoolStatus { set, feature, reserve: free, ..v1::PoolStatus::default() };
             let request = v1::ExplainRequest {
                 feature: "cpa".to_owned(),
@@ -242,11 +269,11 @@ mod tests {
                 units: 2,
                 ..v1::ExplainRequest::default()
             };
-            let joined = merge_responses(answers.clone(), &request, &ledger, &[pool])?;
-            assert_eq!(joined.silent_nodes, [3]);
-            let sites = joined.sites.into_iter();
+            let merged = merge_responses(responses.clone(), &request, &ledger, &[pool])?;
+            assert_eq!(merged.silent_nodes, [3]);
+            let sites = merged.sites.into_iter();
             Ok::<_, Status>(
-                sites.map(|it| (it.node_id, it.granted, it.reason())).collect::<Vec<_>>(),
+                sites.map(|site| (site.node_id, site.granted, site.reason())).collect::<Vec<_>>(),
             )
         };
         let unknown = (0, false, v1::Reason::Unspecified);

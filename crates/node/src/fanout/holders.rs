@@ -1,4 +1,8 @@
-//! Which clients hold licenses.
+//! A scatter-gather query for operators: which clients hold license units, and how many.
+//!
+//! Each node adds up its running checkouts per client and feature, sorts the rows, and returns them
+//! up to the end of the requested page. The node that the operator asked merges these lists, and
+//! cuts out the page. For `skip = 200` and `limit = 100`, each node sends its first 300 rows.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,7 +16,8 @@ use leasehold_proto::v1;
 use super::{NodeResponses, effective_limit, silent_node_ids, site_of, to_unix_ms};
 use crate::actors::node_context::NodeContext;
 
-/// Each node sends all rows up to the end of the page, which are some megabytes with this many.
+/// The largest allowed page offset. Each node sends all rows up to the end of the page, which is a
+/// few megabytes at this offset.
 pub const MAX_SKIP: u32 = 100_000;
 
 /// What a client holds of one feature.
@@ -23,125 +28,138 @@ struct FeatureHolding {
     since: Moment,
 }
 
-/// The holders of licenses of this node. They are not cut into pages, because only all nodes
-/// together have pages. `None`: the grantor is too busy.
+/// The holders at this node, up to the end of the requested page. No rows are skipped here, because
+/// the offset applies to the merged list. `None`: the grantor is too busy.
 pub(crate) async fn local_response(
-    reach: &NodeContext,
+    context: &NodeContext,
     request: &v1::ListHoldersRequest,
 ) -> Option<v1::ListHoldersResponse> {
-    let site = site_of(reach, reach.node).map(String::from).unwrap_or_default();
-    let is_asked = request.site.is_empty() || request.site == site;
-    let held = if is_asked { read_holdings(reach, request).await? } else { BTreeMap::new() };
+    let site = site_of(context, context.node).map(String::from).unwrap_or_default();
+    let is_requested = request.site.is_empty() || request.site == site;
+    let holdings =
+        if is_requested { read_holdings(context, request).await? } else { BTreeMap::new() };
 
     let mut features: BTreeMap<&FeatureId, v1::HeldFeature> = BTreeMap::new();
-    for ((_, feature), held) in &held {
+    for ((_, feature), holding) in &holdings {
         let sum = features.entry(feature).or_default();
-        sum.units = sum.units.saturating_add(held.units);
-        sum.checkouts += held.checkouts;
+        sum.units = sum.units.saturating_add(holding.units);
+        sum.checkouts += holding.checkouts;
         sum.clients += 1;
     }
-    let node_id = reach.node.0;
-    let features = features.into_iter().map(|(feature, sum)| {
-        let (feature, site) = (feature.to_string(), site.clone());
-        v1::HeldFeature { feature, site, node_id, ..sum }
-    });
-    let features = features.filter(|_| !request.without_sums).collect();
-
-    let count = held.len() as u64;
-    let mut held: Vec<_> = held.into_iter().collect();
-    if request.oldest_first {
-        held.sort_by_key(|(_, held)| held.since);
-    } else {
-        held.sort_by_key(|(_, held)| Reverse(held.units));
-    }
-    held.truncate(end_of_page(request));
-    let names = reach
-        .grantor
-        .client_names(held.iter().map(|((client, _), _)| *client).collect())
-        .await
-        .ok()?;
-    let holders = held.into_iter().zip(names).map(|(((_, feature), held), name)| v1::Holder {
-        client: name.unwrap_or_default(),
-        feature: feature.into(),
+    let node_id = context.node.0;
+    let features = features.into_iter().map(|(feature, sum)| v1::HeldFeature {
+        feature: feature.to_string(),
         site: site.clone(),
         node_id,
-        units: held.units,
-        checkouts: held.checkouts,
-        since_unix_ms: to_unix_ms(reach, held.since),
+        ..sum
     });
+    let mut features: Vec<_> = features.collect();
+    if request.without_sums {
+        features.clear();
+    }
+
+    let count = holdings.len() as u64;
+    let mut holdings: Vec<_> = holdings.into_iter().collect();
+    if request.oldest_first {
+        holdings.sort_by_key(|(_, holding)| holding.since);
+    } else {
+        holdings.sort_by_key(|(_, holding)| Reverse(holding.units));
+    }
+    holdings.truncate(end_of_page(request));
+    let names = context
+        .grantor
+        .client_names(holdings.iter().map(|((client, _), _)| *client).collect())
+        .await
+        .ok()?;
+    let holders =
+        holdings.into_iter().zip(names).map(|(((_, feature), holding), name)| v1::Holder {
+            client: name.unwrap_or_default(),
+            feature: feature.into(),
+            site: site.clone(),
+            node_id,
+            units: holding.units,
+            checkouts: holding.checkouts,
+            since_unix_ms: to_unix_ms(context, holding.since),
+        });
     let holders = holders.collect();
     Some(v1::ListHoldersResponse { holders, count, features, silent_nodes: Vec::new() })
 }
 
-/// Puts the answers of all nodes together, and cuts out the page.
+/// Merges the responses of all nodes, and cuts out the requested page.
 pub fn merge_responses(
-    answers: NodeResponses<v1::ListHoldersResponse>,
+    responses: NodeResponses<v1::ListHoldersResponse>,
     request: &v1::ListHoldersRequest,
 ) -> v1::ListHoldersResponse {
-    let silent_nodes = silent_node_ids(&answers);
-    let mut all = v1::ListHoldersResponse { silent_nodes, ..v1::ListHoldersResponse::default() };
-    for answer in answers.into_values().flatten() {
-        all.holders.extend(answer.holders);
-        all.features.extend(answer.features);
-        all.count += answer.count;
+    let silent_nodes = silent_node_ids(&responses);
+    let mut merged = v1::ListHoldersResponse { silent_nodes, ..v1::ListHoldersResponse::default() };
+    for response in responses.into_values().flatten() {
+        merged.holders.extend(response.holders);
+        merged.features.extend(response.features);
+        merged.count += response.count;
     }
     if request.oldest_first {
-        all.holders.sort_by_key(|holder| holder.since_unix_ms);
+        merged.holders.sort_by_key(|holder| holder.since_unix_ms);
     } else {
-        all.holders.sort_by_key(|holder| Reverse(holder.units));
+        merged.holders.sort_by_key(|holder| Reverse(holder.units));
     }
-    all.holders.truncate(end_of_page(request));
-    all.holders.drain(..all.holders.len().min(request.skip as usize));
-    all.features.sort_by(|one, other| {
-        (&one.feature, &one.site, one.node_id).cmp(&(&other.feature, &other.site, other.node_id))
+    merged.holders.truncate(end_of_page(request));
+    merged.holders.drain(..merged.holders.len().min(request.skip as usize));
+    merged.features.sort_by(|left, right| {
+        (&left.feature, &left.site, left.node_id).cmp(&(&right.feature, &right.site, right.node_id))
     });
-    all
+    merged
 }
 
 fn end_of_page(request: &v1::ListHoldersRequest) -> usize {
     (request.skip as usize).saturating_add(effective_limit(request.limit))
 }
 
-/// Reads the grantor's book step by step, so that no engine waits long.
+/// Adds up the running checkouts that match the request. It reads the grantor's checkout table page
+/// by page, so that no engine waits long.
 async fn read_holdings(
-    reach: &NodeContext,
+    context: &NodeContext,
     request: &v1::ListHoldersRequest,
 ) -> Option<BTreeMap<(ClientId, FeatureId), FeatureHolding>> {
-    let features: BTreeMap<PoolId, FeatureId> = reach.consensus.read(|replica| {
+    let features: BTreeMap<PoolId, FeatureId> = context.consensus.read(|replica| {
         let pools = replica.ledger.pools().iter();
-        let features = pools.map(|(pool, it)| (*pool, it.spec.feature.clone()));
-        let is_asked =
+        let features = pools.map(|(id, pool)| (*id, pool.spec.feature.clone()));
+        let is_requested =
             |feature: &FeatureId| request.feature.is_empty() || request.feature == feature.as_str();
-        features.filter(|(_, feature)| is_asked(feature)).collect()
+        features.filter(|(_, feature)| is_requested(feature)).collect()
     });
     let client = (!request.client.is_empty()).then(|| parse_client_id(&request.client));
-    let mut held = BTreeMap::new();
+    let mut holdings = BTreeMap::new();
     let mut from = Some(0);
     while let Some(position) = from {
-        let part = reach.grantor.read_checkouts(position).await.ok()?;
-        let asked =
-            part.checkouts.iter().filter(|it| client.is_none_or(|client| it.client == client));
-        asked.for_each(|checkout| add_checkout(&mut held, &features, checkout));
-        from = part.next;
+        let page = context.grantor.read_checkouts(position).await.ok()?;
+        for checkout in &page.checkouts {
+            if client.is_none_or(|client| checkout.client == client) {
+                add_checkout(&mut holdings, &features, checkout);
+            }
+        }
+        from = page.next;
     }
-    Some(held)
+    Some(holdings)
 }
 
+/// Adds a checkout to its client's holdings. Lines whose pool is not in `features` are skipped.
 fn add_checkout(
-    held: &mut BTreeMap<(ClientId, FeatureId), FeatureHolding>,
+    holdings: &mut BTreeMap<(ClientId, FeatureId), FeatureHolding>,
     features: &BTreeMap<PoolId, FeatureId>,
     checkout: &RunningCheckout,
 ) {
-    let feature = |pool: PoolId| features.get(&pool);
+    let feature_of = |pool: PoolId| features.get(&pool);
     for (index, line) in checkout.lines.iter().enumerate() {
-        let Some(of_line) = feature(line.pool) else { continue };
-        let sum = held
-            .entry((checkout.client, of_line.clone()))
+        let Some(line_feature) = feature_of(line.pool) else { continue };
+        let sum = holdings
+            .entry((checkout.client, line_feature.clone()))
             .or_insert(FeatureHolding { since: checkout.since, ..FeatureHolding::default() });
         sum.units = sum.units.saturating_add(line.units.get());
         sum.since = sum.since.min(checkout.since);
-        // Several sets may serve one feature of a checkout.
-        let is_first = !checkout.lines[..index].iter().any(|it| feature(it.pool) == Some(of_line));
+        // Several license sets may serve one feature of a checkout. Count the checkout only once.
+        let is_first = !checkout.lines[..index]
+            .iter()
+            .any(|earlier| feature_of(earlier.pool) == Some(line_feature));
         sum.checkouts += u64::from(is_first);
     }
 }
@@ -167,14 +185,14 @@ mod tests {
     }
 
     #[test]
-    fn pages_go_over_all_nodes_and_name_those_that_are_silent() {
-        let answers: NodeResponses<_> =
+    fn pages_span_all_nodes_and_list_those_that_did_not_respond() {
+        let responses: NodeResponses<_> =
             [(1, Some(answer(1, &[9, 5, 1]))), (2, Some(answer(2, &[7, 3]))), (3, None)]
                 .map(|(node, answer)| (NodeId(node), answer))
                 .into();
         let page = |skip| {
             let request = v1::ListHoldersRequest { skip, limit: 2, ..Default::default() };
-            let page = merge_responses(answers.clone(), &request);
+            let page = merge_responses(responses.clone(), &request);
             assert_eq!((page.count, &page.silent_nodes[..]), (5, &[3][..]));
             page.holders.iter().map(|holder| holder.units).collect::<Vec<_>>()
         };

@@ -1,13 +1,14 @@
-//! What operators ask all nodes: who holds licenses, who was denied, and what a checkout would be
-//! told now.
+//! Scatter-gather queries for operators: which clients hold licenses, which checkouts were denied,
+//! and what response a checkout would get now.
 //!
 //! ```text
-//!  operator ─▶ services/admin/engines ─▶ Reach ─┬─▶ this node's own answer ─▶ joined answer
-//!                                               └═▶ the other nodes' answers ─┘
+//!  operator ─▶ admin API ─▶ NodeContext::fan_out ─┬─▶ this node's response ───┬─▶ merged response
+//!                                                 └═▶ other nodes' responses ─┘
 //! ```
 //!
-//! Each module has the answer of one node (`of_node`), and joins the answers of all nodes
-//! (`joined`). Both use the messages of the operators' API.
+//! Each submodule computes one node's response (`local_response`), and merges the responses of all
+//! nodes (`merge_responses`). Both use the messages of the operators' API, which `leasehold-admin`
+//! serves.
 
 pub mod denials;
 pub mod dry_run;
@@ -20,29 +21,29 @@ use leasehold_core::time::Moment;
 
 use crate::actors::node_context::NodeContext;
 
-/// The answers of all members. `None`: the node did not answer.
+/// The responses of all members. `None`: the node did not answer.
 pub type NodeResponses<T> = BTreeMap<NodeId, Option<T>>;
 
 /// The members that did not answer.
-pub(crate) fn silent_node_ids<T>(answers: &NodeResponses<T>) -> Vec<u64> {
-    answers.iter().filter(|(_, answer)| answer.is_none()).map(|(node, _)| node.0).collect()
+pub(crate) fn silent_node_ids<T>(responses: &NodeResponses<T>) -> Vec<u64> {
+    responses.iter().filter(|(_, response)| response.is_none()).map(|(node, _)| node.0).collect()
 }
 
-/// How many entries are returned: `limit`, or the usual number if it is 0.
+/// How many entries are returned: `limit`, but at most [`MAX_LIMIT`]. 0 selects the default.
 pub(crate) fn effective_limit(limit: u32) -> usize {
     if limit == 0 { DEFAULT_LIMIT } else { (limit as usize).min(MAX_LIMIT) }
 }
 
 const DEFAULT_LIMIT: usize = 100;
-/// With this many entries, an answer has about a megabyte.
+/// With this many entries, a response has about a megabyte.
 const MAX_LIMIT: usize = 10_000;
 
-fn site_of(reach: &NodeContext, node: NodeId) -> Option<SiteName> {
-    reach.consensus.read(|replica| replica.ledger.site_of(node).cloned())
+fn site_of(context: &NodeContext, node: NodeId) -> Option<SiteName> {
+    context.consensus.read(|replica| replica.ledger.site_of(node).cloned())
 }
 
 /// The Unix time of a moment on this node's steady clock.
-fn to_unix_ms(reach: &NodeContext, at: Moment) -> i64 {
-    let (steady_ms, wall_ms) = reach.clock.reading();
+fn to_unix_ms(context: &NodeContext, at: Moment) -> i64 {
+    let (steady_ms, wall_ms) = context.clock.reading();
     wall_ms.saturating_sub_unsigned(Moment(steady_ms).since(at))
 }

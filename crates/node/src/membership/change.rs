@@ -1,10 +1,12 @@
-//! How the leader changes members when an operator, or a new node, asks for it.
+//! Membership changes on the leader: admit, promote, remove and fence a node, or change its
+//! address. An operator or a joining node asks for them. To *fence* a node is to end its lease, so
+//! that it grants no licenses, and to keep it from opening another one.
 //!
-//! A cluster has two records of its members. The ledger says which nodes may grant licenses. Raft's
-//! membership says which nodes have the log and a vote. A new node is entered in the ledger first,
-//! and in Raft after that. A node that leaves is removed from the ledger first, which ends its
-//! lease, and from Raft after that. If a change is interrupted between the two, the leader's
-//! [upkeep](super::upkeep) completes it.
+//! A cluster has two records of its members. The ledger (the Raft state machine) says which nodes
+//! may grant licenses. Raft's membership says which nodes have the log and a vote. A new node is
+//! added to the ledger first, and to Raft after that. A node that leaves is removed from the ledger
+//! first, which ends its lease, and from Raft after that. If a change is interrupted between the
+//! two, the leader's [reconciliation loop](super::reconcile) completes it.
 
 use std::time::Duration;
 
@@ -20,7 +22,7 @@ use tokio::time::Instant;
 
 use super::{Membership, MembershipChange, MembershipError, refused, unavailable, with_order};
 
-/// A learner that lacks at most this many entries has caught up. A busy cluster writes as many in
+/// A learner that lags by at most this many entries has caught up. A busy cluster writes as many in
 /// less than a second.
 const MAX_LEARNER_LAG: u64 = 16;
 /// How long to wait for the voters' answers to a new leader: a few heartbeats.
@@ -31,8 +33,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl Membership {
-    /// At the leader: admits a new node. If the same data directory asks again, this completes what
-    /// was begun, and returns the same answer.
+    /// At the leader: admits a new node as a learner, and returns the cluster's generation (a
+    /// secret id that all messages between members carry). This is idempotent: if the same data
+    /// directory retries, this completes the earlier attempt and returns the same answer.
     ///
     /// # Errors
     /// The id was used before, the node does not answer at its address, or the log
@@ -43,7 +46,7 @@ impl Membership {
         peer: Peer,
         order: OperatorOrder,
     ) -> Result<Generation, MembershipError> {
-        let _changing = self.change_lock.lock().await;
+        let _change_guard = self.change_lock.lock().await;
         self.require_ready_leader()?;
         self.require_restore_wait_over()?;
         if self.context.is_rehearsal {
@@ -66,11 +69,12 @@ impl Membership {
         self.require_level_supported(node, levels)?;
         if admission == AdmissionProgress::New {
             let Peer { site, name, .. } = peer.clone();
-            let entered = self.commit(with_order(order, Command::Admit { node, site, name })).await;
+            let admitted =
+                self.commit(with_order(order, Command::Admit { node, site, name })).await;
             // The ledger refuses the command if an earlier request, whose answer was lost, has
-            // entered the node already. That is no error.
+            // admitted the node already. That is no error.
             if self.consensus.check_joining_node(node, &peer) != Ok(AdmissionProgress::Started) {
-                entered?;
+                admitted?;
             }
         }
         // The format level may have risen since the first check. It can't rise any more, because
@@ -112,13 +116,13 @@ impl Membership {
         self.require_ready_leader()?;
         match change {
             MembershipChange::Promote => {
-                let _changing = self.change_lock.lock().await;
+                let _change_guard = self.change_lock.lock().await;
                 if self.consensus.committed_status().voters.contains_key(&node) {
                     return Ok(false);
                 }
                 self.promote(node).await?;
-                let noted = self.record_event(node, MemberChange::Promoted, order).await;
-                noted.map_err(|error| {
+                let recorded = self.record_event(node, MemberChange::Promoted, order).await;
+                recorded.map_err(|error| {
                     let reason = error.reason();
                     refused(format!(
                         "node {node} votes now, but the event log lacks the order: {reason}"
@@ -126,18 +130,19 @@ impl Membership {
                 })?;
             }
             MembershipChange::Remove => {
-                let _changing = self.change_lock.lock().await;
+                let _change_guard = self.change_lock.lock().await;
                 self.remove(node, order).await?;
             }
             MembershipChange::SetAddress { peer_address } => {
-                let _changing = self.change_lock.lock().await;
+                let _change_guard = self.change_lock.lock().await;
                 self.set_address(node, peer_address, order).await?;
             }
             MembershipChange::Fence { powered_off } => self.fence(node, powered_off, order).await?,
             MembershipChange::StepDown => return self.step_down(node).await,
             MembershipChange::Unfence => {
-                let is_unfenced =
-                    |ledger: &Ledger| ledger.node(node).is_some_and(|it| it.fence.is_none());
+                let is_unfenced = |ledger: &Ledger| {
+                    ledger.node(node).is_some_and(|member| member.fence.is_none())
+                };
                 if self.consensus.read(|replica| is_unfenced(&replica.ledger)) {
                     return Ok(false);
                 }
@@ -193,6 +198,7 @@ impl Membership {
         )))
     }
 
+    /// Makes a learner that has caught up a voter.
     pub(super) async fn promote(&self, node: NodeId) -> Result<(), MembershipError> {
         let status = self.consensus.committed_status();
         if status.voters.contains_key(&node) {
@@ -207,24 +213,26 @@ impl Membership {
         with_change_timeout(self.consensus.promote(node)).await
     }
 
+    /// Removes a node from the ledger, and then from Raft.
     async fn remove(&self, node: NodeId, order: OperatorOrder) -> Result<(), MembershipError> {
         let status = self.consensus.committed_status();
-        let is_last = status.voters.len() == 1 && status.voters.contains_key(&node);
-        if is_last {
+        let is_last_voter = status.voters.len() == 1 && status.voters.contains_key(&node);
+        if is_last_voter {
             return Err(refused(format!("node {node} is the last voter: stop it instead")));
         }
         if node == self.node {
             let reason = format!("node {node} leads, and could not hand leadership over");
             return Err(MembershipError::NotExecuted { reason });
         }
-        let began = Instant::now();
-        while let Err(lacking) = self.require_quorum_without(node, &status) {
+        let started_at = Instant::now();
+        while let Err(no_quorum) = self.require_quorum_without(node, &status) {
             // A new leader may not have answers from all voters yet.
-            if began.elapsed() > QUORUM_WAIT_TIMEOUT {
-                return Err(lacking);
+            if started_at.elapsed() > QUORUM_WAIT_TIMEOUT {
+                return Err(no_quorum);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+        // Get the node's license usage into the ledger's totals while it is still a member.
         self.context.flush_usage(node).await;
         match self.commit(with_order(order, Command::Remove { node })).await {
             // The node is removed already: an earlier removal was interrupted after this step. This
@@ -282,8 +290,8 @@ impl Membership {
         with_change_timeout(self.consensus.remove(node)).await
     }
 
-    /// Requires that a majority of the remaining voters answers. Otherwise neither this change nor
-    /// any later one could be committed.
+    /// Requires that a quorum of the remaining voters is reachable. Otherwise neither this change
+    /// nor any later one could be committed.
     pub(super) fn require_quorum_without(
         &self,
         node: NodeId,
@@ -294,8 +302,8 @@ impl Membership {
         }
         let remaining: Vec<NodeId> =
             status.voters.keys().copied().filter(|voter| *voter != node).collect();
-        let answering = self.consensus.reachable_nodes();
-        let up = remaining.iter().filter(|voter| answering.contains(voter)).count();
+        let reachable = self.consensus.reachable_nodes();
+        let up = remaining.iter().filter(|voter| reachable.contains(voter)).count();
         if up > remaining.len() / 2 {
             return Ok(());
         }
@@ -306,6 +314,7 @@ impl Membership {
         )))
     }
 
+    /// Fences the node's newest epoch (one opening of its lease).
     async fn fence(
         &self,
         node: NodeId,
@@ -316,13 +325,14 @@ impl Membership {
         self.commit(with_order(order, Command::Fence { node, epoch, powered_off })).await
     }
 
+    /// Commits one command to the ledger. A refusal becomes an error.
     pub(super) async fn commit(&self, command: Command) -> Result<(), MembershipError> {
         let outcomes = self
             .context
             .proposals
             .propose(vec![command])
             .await
-            .map_err(|it| to_membership_error(&it))?;
+            .map_err(|error| to_membership_error(&error))?;
         match outcomes.into_iter().next() {
             // Of the commands from this module, only a fence can get this refusal. A fence names
             // the node's epoch, and the node has opened another lease since `fence` read the epoch.
@@ -336,6 +346,7 @@ impl Membership {
     }
 }
 
+/// Whether the node's replicated log is within [`MAX_LEARNER_LAG`] entries of the leader's.
 pub(super) fn has_caught_up(status: &RaftStatus, node: NodeId) -> bool {
     let matched = status.matched.get(&node).copied().flatten();
     matched.is_some_and(|matched| matched + MAX_LEARNER_LAG >= status.last_log.unwrap_or(0))
@@ -345,7 +356,7 @@ pub(super) async fn with_change_timeout(
     change: impl Future<Output = Result<(), ProposeError>>,
 ) -> Result<(), MembershipError> {
     match tokio::time::timeout(CHANGE_TIMEOUT, change).await {
-        // The error is never `Undone`: voters change in two steps, and the first may be done.
+        // The error is never `NotExecuted`: voters change in two steps, and the first may be done.
         Ok(changed) => changed.map_err(|error| unavailable(error.to_string())),
         Err(_) => Err(unavailable(format!(
             "no majority confirmed the change within {CHANGE_TIMEOUT:?}; it may still happen"
@@ -359,7 +370,7 @@ fn to_membership_error(error: &ProposeError) -> MembershipError {
         ProposeError::NotLeader { .. } => {
             MembershipError::NotExecuted { reason: error.to_string() }
         }
-        // Another change of members is under way, or the leader is new.
+        // Another change of members is in progress, or the leader is new.
         ProposeError::Refused { .. } | ProposeError::Unavailable { .. } | ProposeError::Stopped => {
             unavailable(error.to_string())
         }

@@ -1,4 +1,5 @@
-//! Changes of members, for callers that don't know which node leads.
+//! Routes an operator's membership change to the Raft leader, which may be this node, and retries
+//! it during an election. Which errors are retried depends on whether the change is idempotent.
 
 use leasehold_core::id::NodeId;
 use leasehold_core::ledger::command::OperatorOrder;
@@ -13,15 +14,15 @@ impl Membership {
     /// there was nothing to change.
     ///
     /// # Errors
-    /// `FAILED_PRECONDITION`: refused for good; `UNAVAILABLE`: ask again.
+    /// `FAILED_PRECONDITION`: refused permanently. `UNAVAILABLE`: the caller may retry.
     pub async fn change(
         &self,
         member: NodeId,
         change: MembershipChange,
         order: OperatorOrder,
     ) -> Result<bool, Status> {
-        let ask = || self.try_change(member, change.clone(), order.clone());
-        retry_during_election(ORDER_TIMEOUT, retry_predicate(&change), ask).await
+        let attempt = || self.try_change(member, change.clone(), order.clone());
+        retry_during_election(ORDER_TIMEOUT, retry_predicate(&change), attempt).await
     }
 
     async fn try_change(
@@ -39,13 +40,12 @@ impl Membership {
     }
 }
 
-/// Returns the test that decides whether an order is repeated after an error, without asking the
-/// operator again.
+/// Returns the predicate that decides after which errors a change is retried automatically.
 fn retry_predicate(change: &MembershipChange) -> fn(&Status) -> bool {
     match change {
-        // These orders change nothing the second time, so they may be repeated in any case.
+        // These changes are idempotent, so they are retried even if they may have been executed.
         MembershipChange::Remove | MembershipChange::StepDown => is_unavailable,
-        // This order is never repeated. The node was off when the operator gave the order, but it
+        // This change is never retried. The node was off when the operator gave the order, but it
         // may have started since then, and granted units.
         MembershipChange::Fence { powered_off: true } => |_| false,
         MembershipChange::Promote
@@ -61,13 +61,17 @@ mod tests {
     use crate::retry::not_executed;
 
     #[test]
-    fn a_fence_of_a_powered_off_node_is_never_repeated() {
-        let repeats = retry_predicate(&MembershipChange::Fence { powered_off: true });
+    fn a_fence_of_a_powered_off_node_is_never_retried() {
+        let should_retry = retry_predicate(&MembershipChange::Fence { powered_off: true });
         assert!(
-            !repeats(&not_executed("no leader")) && !repeats(&Status::unavailable("no answer"))
+            !should_retry(&not_executed("no leader"))
+                && !should_retry(&Status::unavailable("no answer"))
         );
-        // Any other fence is repeated if it was certainly not carried out.
-        let repeats = retry_predicate(&MembershipChange::Fence { powered_off: false });
-        assert!(repeats(&not_executed("no leader")) && !repeats(&Status::unavailable("no answer")));
+        // Any other fence is retried if it was certainly not executed.
+        let should_retry = retry_predicate(&MembershipChange::Fence { powered_off: false });
+        assert!(
+            should_retry(&not_executed("no leader"))
+                && !should_retry(&Status::unavailable("no answer"))
+        );
     }
 }

@@ -1,4 +1,6 @@
-//! Joining a cluster, and changing who belongs to it.
+//! Cluster membership. This file has the join protocol. The submodules have the leader's side of
+//! all changes (`change`), their routing (`forward`), background repair (`reconcile`) and
+//! leadership transfer (`succession`).
 //!
 //! ```text
 //!  operator ─ join via M ─▶ new node ── Describe ──▶ M            which cluster, who leads
@@ -11,12 +13,13 @@
 //!                                                 └─ promoted once it has caught up
 //! ```
 //!
-//! M is any member of the cluster. If the leader definitely refuses, the node deletes its record of
-//! joining. If there is no answer, the node keeps joining, and the leader's first log entries tell
-//! it that it was admitted.
+//! M is any member of the cluster. The ledger is the Raft state machine, and the generation is a
+//! secret id that all messages between members carry. If the leader definitely refuses, the node
+//! deletes its record of joining. If there is no answer, the node stays in the joining state, and
+//! the leader's first log entries tell it that it was admitted.
 //!
-//! The ledger keeps every id for ever. A node that has lost its disk must not return under its old
-//! id, because it may have given a vote that it no longer remembers.
+//! The ledger keeps every node id forever. A node that has lost its disk must not return under its
+//! old id, because it may have cast a vote that it no longer remembers.
 
 mod change;
 mod forward;
@@ -52,6 +55,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 const CALL_BACK_TIMEOUT: Duration = Duration::from_secs(3);
 const CALL_BACK_RETRY_DELAY: Duration = Duration::from_millis(200);
 
+/// This node's handle for joining a cluster and for changing its members; cheap to clone.
 #[derive(Clone)]
 pub struct Membership {
     pub(crate) node: NodeId,
@@ -62,8 +66,8 @@ pub struct Membership {
     pub(crate) context: NodeContext,
     /// The id of this process, if its ledger was restored from an earlier state.
     pub(crate) restored_process: Option<ProcessId>,
-    /// Locked during a change of members. A change takes two commits. Without the lock, the upkeep
-    /// would take a change between its commits for an interrupted one.
+    /// Locked during a change of members. A change takes two commits. Without the lock, the
+    /// reconciliation loop would mistake a change between its commits for an interrupted one.
     pub(crate) change_lock: Arc<Mutex<()>>,
     /// Set when this node is being stopped, so that it is not made the leader.
     pub(crate) is_stopping: Arc<AtomicBool>,
@@ -76,10 +80,10 @@ pub enum MembershipError {
     /// The node that asks to join is a member already, but with other values than it names.
     #[error("{reason}")]
     Mismatch { reason: String },
-    /// The order may succeed later. A part of it may have been carried out.
+    /// The order may succeed later. A part of it may have been executed.
     #[error("{reason}; ask again")]
     Unavailable { reason: String },
-    /// The order may succeed later. Certainly no part of it was carried out.
+    /// The order may succeed later. Certainly no part of it was executed.
     #[error("{reason}; ask again")]
     NotExecuted { reason: String },
 }
@@ -122,27 +126,30 @@ impl Membership {
         if self.peer.address.is_empty() {
             return Err(refused("this node has no section [peers]: the others could not reach it"));
         }
-        let known = self.fetch_description(via).await?;
-        let cluster = <[u8; 16]>::try_from(&known.cluster_id[..]).map(ClusterId).map_err(|_| {
-            refused(format!("the node at {via} belongs to no cluster yet: found one there first"))
-        })?;
-        if known.is_removed {
+        let description = self.fetch_description(via).await?;
+        let cluster =
+            <[u8; 16]>::try_from(&description.cluster_id[..]).map(ClusterId).map_err(|_| {
+                refused(format!(
+                    "the node at {via} belongs to no cluster yet: found one there first"
+                ))
+            })?;
+        if description.is_removed {
             return Err(error_from_status(&node_removed_status(self.node)));
         }
-        if known.leader_address.is_empty() {
+        if description.leader_address.is_empty() {
             let reason = format!("the node at {via} knows no leader");
             return Err(MembershipError::NotExecuted { reason });
         }
         // The node records on disk that it joins, and only then asks the leader. Until it knows the
-        // result, it must neither found a cluster nor give a vote, even after a restart.
+        // result, it must neither bootstrap a cluster nor vote, even after a restart.
         directory.begin_joining(cluster).map_err(|error| refused(error.to_string()))?;
         self.consensus.set_membership_state(directory.membership_state());
-        let asked = self.request_join(cluster, &known, order).await;
-        match asked {
+        let result = self.request_join(cluster, &description, order).await;
+        match result {
             Ok(generation) => {
                 directory
                     .become_member(cluster, generation)
-                    .map_err(|it| unavailable(it.to_string()))?;
+                    .map_err(|error| unavailable(error.to_string()))?;
             }
             Err(MembershipError::Refused { .. }) => {
                 directory.abort_joining().map_err(|error| unavailable(error.to_string()))?;
@@ -155,13 +162,13 @@ impl Membership {
             ) => {}
         }
         self.consensus.set_membership_state(directory.membership_state());
-        asked.map(|_| cluster)
+        result.map(|_| cluster)
     }
 
     async fn request_join(
         &self,
         cluster: ClusterId,
-        known: &wire::DescribeResponse,
+        description: &wire::DescribeResponse,
         order: &OperatorOrder,
     ) -> Result<Generation, MembershipError> {
         let request = wire::JoinRequest {
@@ -174,14 +181,14 @@ impl Membership {
             by: order.by.to_string(),
             reason: order.reason.to_string(),
         };
-        let leader = Some(NodeId(known.leader));
-        let client = self.connect(&known.leader_address, leader, JOIN_TIMEOUT).await;
+        let leader = Some(NodeId(description.leader));
+        let client = self.connect(&description.leader_address, leader, JOIN_TIMEOUT).await;
         // The leader may have died since the node at `via` named it. Nothing was sent to it, so the
-        // error is `Undone`.
+        // error is `NotExecuted`.
         let mut client =
             client.map_err(|error| MembershipError::NotExecuted { reason: error.reason() })?;
-        let answered = client.join(request).await.map_err(|it| error_from_status(&it))?;
-        let generation = <[u8; 16]>::try_from(&answered.into_inner().generation[..]);
+        let response = client.join(request).await.map_err(|error| error_from_status(&error))?;
+        let generation = <[u8; 16]>::try_from(&response.into_inner().generation[..]);
         generation
             .map(Generation)
             .map_err(|_| unavailable("the leader's answer names no generation"))
@@ -207,11 +214,11 @@ impl Membership {
     /// id of a data directory, and `is_meant` says whether that is this node's. The response does
     /// not contain the id, because this node accepts a sender that knows the id as its leader.
     #[must_use]
-    pub fn answer_call_back(&self, asked: &wire::CallBackRequest) -> wire::CallBackResponse {
+    pub fn answer_call_back(&self, request: &wire::CallBackRequest) -> wire::CallBackResponse {
         let levels = self.consensus.read(|replica| replica.supported_levels);
         wire::CallBackResponse {
             node_id: self.node.0,
-            is_meant: asked.incarnation == self.peer.incarnation.0[..],
+            is_meant: request.incarnation == self.peer.incarnation.0[..],
             format: leasehold_consensus::MESSAGE_FORMAT,
             lowest_level: levels.lowest.0,
             highest_level: levels.highest.0,
@@ -219,9 +226,9 @@ impl Membership {
         }
     }
 
-    /// At the leader: checks that an address leads to the very node that asks, and returns the
+    /// At the leader: checks that an address leads to the same node that asks, and returns the
     /// format levels that the asking node can apply. With a wrong address, that node would stay a
-    /// learner for ever, and the address would stay in the log.
+    /// learner forever, and the address would stay in the log.
     pub(super) async fn call_back(
         &self,
         cluster: ClusterId,
@@ -234,12 +241,12 @@ impl Membership {
                 "the peer_address {address} of node {node} can't be reached from here: {reason}"
             ))
         };
-        let give_up_at = Instant::now() + CALL_BACK_TIMEOUT;
+        let retry_until = Instant::now() + CALL_BACK_TIMEOUT;
         let mut client = loop {
             match self.connect(address, Some(node), CALL_BACK_TIMEOUT).await {
                 Ok(client) => break client,
                 // One broken connection does not prove that the address is wrong.
-                Err(MembershipError::Unavailable { .. }) if Instant::now() < give_up_at => {
+                Err(MembershipError::Unavailable { .. }) if Instant::now() < retry_until => {
                     tokio::time::sleep(CALL_BACK_RETRY_DELAY).await;
                 }
                 // The node that asked to join gets a definite refusal.
@@ -250,24 +257,28 @@ impl Membership {
             cluster_id: cluster.0.to_vec().into(),
             incarnation: peer.incarnation.0.to_vec().into(),
         };
-        let answered = client.call_back(request).await;
-        let at = answered.map_err(|status| unreachable(status.message().to_owned()))?.into_inner();
-        if at.node_id != node.0 {
-            return Err(unreachable(format!("node {} answers there", at.node_id)));
+        let response = client.call_back(request).await;
+        let callee =
+            response.map_err(|status| unreachable(status.message().to_owned()))?.into_inner();
+        if callee.node_id != node.0 {
+            return Err(unreachable(format!("node {} answers there", callee.node_id)));
         }
-        if !at.is_meant {
+        if !callee.is_meant {
             return Err(unreachable(
                 "a node of the same id with another data directory answers there".to_owned(),
             ));
         }
-        if at.format != leasehold_consensus::MESSAGE_FORMAT {
+        if callee.format != leasehold_consensus::MESSAGE_FORMAT {
             return Err(unreachable(format!(
                 "its messages have format {}, this node's {}: install the version that runs here",
-                at.format,
+                callee.format,
                 leasehold_consensus::MESSAGE_FORMAT
             )));
         }
-        Ok(SupportedLevels { lowest: Level(at.lowest_level), highest: Level(at.highest_level) })
+        Ok(SupportedLevels {
+            lowest: Level(callee.lowest_level),
+            highest: Level(callee.highest_level),
+        })
     }
 
     /// Makes the node whose `peers` listener is at `address` join this node's cluster.
@@ -294,19 +305,22 @@ impl Membership {
             reason: order.reason.to_string(),
         };
         let mut client = self.connect(address, None, JOIN_TIMEOUT).await?;
-        let joined = client.invite(request).await.map_err(|it| error_from_status(&it))?;
+        let joined = client.invite(request).await.map_err(|error| error_from_status(&error))?;
         Ok(NodeId(joined.into_inner().node_id))
     }
 
     /// Asks the node at an address which cluster it belongs to, and who leads there.
-    async fn fetch_description(&self, at: &str) -> Result<wire::DescribeResponse, MembershipError> {
+    async fn fetch_description(
+        &self,
+        address: &str,
+    ) -> Result<wire::DescribeResponse, MembershipError> {
         let request = wire::DescribeRequest { node_id: self.node.0 };
-        let answered = self.connect(at, None, JOIN_TIMEOUT).await?.describe(request).await;
-        answered.map(tonic::Response::into_inner).map_err(|status| {
+        let response = self.connect(address, None, JOIN_TIMEOUT).await?.describe(request).await;
+        response.map(tonic::Response::into_inner).map_err(|status| {
             // Only an error of the connection has a cause.
             if std::error::Error::source(&status).is_some() {
                 return unavailable(format!(
-                    "{at} closed the connection: check that this is a node's peer_address, and not another port"
+                    "{address} closed the connection: check that this is a node's peer_address, and not another port"
                 ));
             }
             error_from_status(&status)
@@ -318,21 +332,21 @@ impl Membership {
         &self,
         address: &str,
         node: Option<NodeId>,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<MembershipClient<PeerGrpcChannel>, MembershipError> {
         let expected = self.consensus.expected_peer(node);
-        let connected = self.dialer.connect(address, expected, deadline).await;
+        let connected = self.dialer.connect(address, expected, timeout).await;
         connected.map(MembershipClient::new).map_err(|error| match error {
             DialError::InvalidAddress { .. } => refused(error.to_string()),
             DialError::NoConnection { .. } => unavailable(error.to_string()),
         })
     }
 
-    /// Describes this node's cluster to the node `asker`. `asker` is `None` if the id of that node
-    /// is not known. If `asker` was removed from the cluster, the response says so, and does not
-    /// name the leader.
-    pub async fn describe_cluster(&self, asker: Option<NodeId>) -> wire::DescribeResponse {
-        let is_removed = asker.is_some_and(|asker| self.consensus.has_left(asker));
+    /// Describes this node's cluster to the node `caller`. `caller` is `None` if the id of that
+    /// node is not known. If `caller` was removed from the cluster, the response says so, and does
+    /// not name the leader.
+    pub async fn describe_cluster(&self, caller: Option<NodeId>) -> wire::DescribeResponse {
+        let is_removed = caller.is_some_and(|caller| self.consensus.has_left(caller));
         let leader = if is_removed { None } else { self.context.leader_id().await };
         let leader_address = leader.and_then(|leader| self.consensus.address(leader));
         // A node that is still joining names no cluster, because it doesn't know yet whether it was

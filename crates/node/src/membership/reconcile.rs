@@ -1,6 +1,9 @@
-//! Changes of members that happen by themselves. The leader promotes learners, and
-//! completes what an earlier leader left half done. A node without a leader asks whether it
-//! still belongs to the cluster.
+//! The membership reconciliation loop, which runs on every node.
+//!
+//! The leader promotes learners that have caught up, and completes changes that an earlier leader
+//! left half done. It hands over leadership if its ledger (the Raft state machine) has diverged, or
+//! if it can't reach the vendor's server. A node that finds no leader asks the others whether it
+//! was removed.
 
 use std::time::Duration;
 
@@ -16,8 +19,8 @@ use crate::random::random;
 
 /// How often to check the members. A learner gets its vote within this time after it has caught up.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
-/// How often to check that the data directory still has its file `stamp`, and to write it again if
-/// it is missing.
+/// How often to check that the data directory still has its metadata file `metadata_repairs`, and
+/// to write it again if it is missing.
 const METADATA_REPAIR_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a node looks for a leader before it asks whether it was removed: the time of a few
 /// elections. A node that was removed while it was down never finds a leader again, because no
@@ -25,21 +28,21 @@ const METADATA_REPAIR_INTERVAL: Duration = Duration::from_secs(30);
 const REMOVAL_CHECK_AFTER: Duration = Duration::from_secs(5);
 
 impl Membership {
-    /// Looks after the members until `stop`.
+    /// Reconciles the membership until `stop`.
     ///
     /// # Errors
     /// None.
     pub async fn run(self, stop: CancellationToken) -> Result<(), BoxError> {
         let mut ticks = tokio::time::interval(RECONCILE_INTERVAL);
-        let mut stamp = tokio::time::interval(METADATA_REPAIR_INTERVAL);
+        let mut metadata_repairs = tokio::time::interval(METADATA_REPAIR_INTERVAL);
         let mut leader_seen_at = Instant::now();
-        let mut noted_term = 0;
-        let mut noted_exchange = 0;
+        let mut recorded_term = 0;
+        let mut last_seen_exchange = 0;
         loop {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
-                _ = stamp.tick() => {
+                _ = metadata_repairs.tick() => {
                     if let Err(error) = self.directory.lock().await.repair() {
                         tracing::warn!(
                             %error,
@@ -55,10 +58,10 @@ impl Membership {
             }
             let Leadership { is_ready, term, .. } = *self.consensus.leadership().borrow();
             if is_ready {
-                if noted_term < term && self.record_leadership(term).await {
-                    noted_term = term;
+                if recorded_term < term && self.record_leadership(term).await {
+                    recorded_term = term;
                 }
-                self.reconcile_members(&mut noted_exchange).await;
+                self.reconcile_members(&mut last_seen_exchange).await;
             } else if leader_seen_at.elapsed() > REMOVAL_CHECK_AFTER {
                 self.check_if_removed().await;
                 leader_seen_at = Instant::now();
@@ -72,12 +75,12 @@ impl Membership {
         self.commit(Command::RecordMemberChange { node: self.node, change }).await.is_ok()
     }
 
-    async fn reconcile_members(&self, noted_exchange: &mut u64) {
-        // If the lock is taken, a change of members is under way. Then the next check looks after
-        // the members.
+    async fn reconcile_members(&self, last_seen_exchange: &mut u64) {
+        // If the lock is taken, a membership change is in progress. Leave the work to the next
+        // tick.
         let Ok(_changing) = self.change_lock.try_lock() else { return };
         self.step_down_if_diverged().await;
-        self.step_down_if_vendor_unreachable(noted_exchange).await;
+        self.step_down_if_vendor_unreachable(last_seen_exchange).await;
         self.finish_joint_change().await;
         self.publish_own_address().await;
         self.complete_removals().await;
@@ -88,12 +91,12 @@ impl Membership {
     /// Hands over leadership if this node's ledger differs from most others. Such a leader would
     /// decide by data that no other node has.
     async fn step_down_if_diverged(&self) {
-        let odd =
+        let diverged =
             self.consensus.read(|replica| replica.divergence_detector.diverged_nodes(self.node));
-        if !odd.contains(&self.node) {
+        if !diverged.contains(&self.node) {
             return;
         }
-        let Some(successor) = self.choose_successor(|node| !odd.contains(&node)).await else {
+        let Some(successor) = self.choose_successor(|node| !diverged.contains(&node)).await else {
             return;
         };
         tracing::error!(
@@ -105,15 +108,21 @@ impl Membership {
         }
     }
 
-    /// Hands over leadership if this node can't reach the vendor, because only the leader reports. The
-    /// ledger says whose turn it is. Each further failed exchange leads to one attempt. `noted_exchange`
-    /// is the number of the newest exchange that this function has seen.
-    async fn step_down_if_vendor_unreachable(&self, noted_exchange: &mut u64) {
-        let (has_had_its_turn, newest) = self.consensus.read(|replica| {
-            let newest = replica.ledger.cloud().exchanges().next_back().map_or(0, |it| it.number);
+    /// Hands over leadership if this node can't reach the vendor, because only the leader reports.
+    /// The ledger says which node may try next. Each further failed exchange leads to one attempt
+    /// to hand over. `last_seen_exchange` is the number of the newest exchange that this function
+    /// has seen.
+    async fn step_down_if_vendor_unreachable(&self, last_seen_exchange: &mut u64) {
+        let (has_exhausted_attempts, newest) = self.consensus.read(|replica| {
+            let newest = replica
+                .ledger
+                .cloud()
+                .exchanges()
+                .next_back()
+                .map_or(0, |exchange| exchange.number);
             (replica.ledger.has_exhausted_report_attempts(self.node), newest)
         });
-        if !has_had_its_turn || newest == std::mem::replace(noted_exchange, newest) {
+        if !has_exhausted_attempts || newest == std::mem::replace(last_seen_exchange, newest) {
             return;
         }
         let may_try =
@@ -142,16 +151,20 @@ impl Membership {
         }
     }
 
-    /// Records the address in this node's configuration, if the node is the only member. It may have
-    /// founded the cluster without an address, or with another one. Nodes that join ask there.
+    /// Records the address in this node's configuration, if the node is the only member. It may
+    /// have bootstrapped the cluster without an address, or with another one. Nodes that join ask
+    /// there.
     async fn publish_own_address(&self) {
         let status = self.consensus.committed_status();
-        let members = status.voters.len() + status.learners.len();
-        let Some(own) = status.member(self.node).filter(|_| members == 1) else { return };
-        if self.peer.address.is_empty() || self.peer.address == own.address {
+        let member_count = status.voters.len() + status.learners.len();
+        if member_count != 1 {
             return;
         }
-        let peer = Peer { address: self.peer.address.clone(), ..own.clone() };
+        let Some(recorded) = status.member(self.node) else { return };
+        if self.peer.address.is_empty() || self.peer.address == recorded.address {
+            return;
+        }
+        let peer = Peer { address: self.peer.address.clone(), ..recorded.clone() };
         if let Err(error) = with_change_timeout(self.consensus.set_peer(self.node, peer)).await {
             tracing::debug!(%error, "the cluster still has the former address of this node");
         }
@@ -171,8 +184,9 @@ impl Membership {
         }
     }
 
-    /// Replaces the key of the receipts after a node was removed. This waits until the removed node
-    /// is out of Raft, because until then it gets the log, and with it the new key.
+    /// Rotates the key that authenticates receipts (engines' proofs of their checkouts) after a
+    /// node was removed. This waits until the removed node is out of Raft, because until then it
+    /// gets the log, and with it the new key.
     async fn rotate_receipt_key(&self) {
         let status = self.consensus.committed_status();
         let is_due = self.consensus.read(|replica| replica.ledger.needs_new_receipt_key());
@@ -180,11 +194,11 @@ impl Membership {
         if !is_due || status.is_joint || members.any(|node| self.is_removed(*node)) {
             return;
         }
-        let replaced = match random() {
+        let rotated = match random() {
             Ok(secret) => self.commit(Command::RotateReceiptKey { secret }).await,
             Err(error) => Err(unavailable(format!("no random key: {error}"))),
         };
-        match replaced {
+        match rotated {
             Ok(()) => tracing::info!("receipts have a new key, because a node was removed"),
             Err(error) => {
                 tracing::warn!(%error, "this node can't replace the key of the receipts yet, and tries again")
@@ -218,10 +232,10 @@ impl Membership {
     async fn check_if_removed(&self) {
         let status = self.consensus.status();
         let members = status.voters.iter().chain(&status.learners);
-        let Some((own, _)) = self.consensus.membership_state().generation() else { return };
+        let Some((own_cluster, _)) = self.consensus.membership_state().generation() else { return };
         for (_, peer) in members.filter(|(node, _)| **node != self.node) {
-            let Ok(known) = self.fetch_description(&peer.address).await else { continue };
-            if known.is_removed && known.cluster_id == own.0[..] {
+            let Ok(description) = self.fetch_description(&peer.address).await else { continue };
+            if description.is_removed && description.cluster_id == own_cluster.0[..] {
                 self.context
                     .removal_signal
                     .notify("this node was removed from the cluster while it was away");

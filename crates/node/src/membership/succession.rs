@@ -1,4 +1,7 @@
-//! Chooses the node that leads after this one.
+//! Raft leadership transfer: picks the best successor among the voters, and hands over to it.
+//!
+//! The leader does this before it stops or is removed, on an operator's order, and when the
+//! reconciliation loop finds it unfit to lead.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
@@ -42,10 +45,14 @@ impl Membership {
         }
     }
 
-    /// Chooses one of the voters that `may_lead`, answer and are not being stopped. A voter whose ledger
-    /// differs from most others is chosen only if there is no other. Next, a voter with a live
-    /// lease is preferred, then one that has not failed to reach the vendor, and then the one that
-    /// has most of the log. Equal voters take turns, in the order of their ids.
+    /// Chooses a successor among the voters that pass `may_lead`, respond, and are not stopping. It
+    /// prefers, in this order, a voter:
+    ///
+    /// 1. whose ledger (the Raft state machine) has not diverged from most others,
+    /// 2. that has a live lease to grant licenses,
+    /// 3. that has not failed to reach the vendor,
+    /// 4. that has the longest log,
+    /// 5. that comes next by id, wrapping around: node 2 prefers node 3 to node 1.
     pub(super) async fn choose_successor(
         &self,
         may_lead: impl Fn(NodeId) -> bool,
@@ -53,26 +60,27 @@ impl Membership {
         let status = self.consensus.status();
         let others = status.voters.keys().copied();
         let others = others.filter(|voter| *voter != self.node && may_lead(*voter));
-        let asked =
+        let probes =
             others.map(async |voter| (voter, self.context.peers.is_not_stopping(voter).await));
-        let candidates = join_all(asked).await.into_iter();
+        let candidates = join_all(probes).await.into_iter();
         let candidates =
             candidates.filter(|(_, is_not_stopping)| matches!(is_not_stopping, Ok(true)));
         // A node with an older version does not report that it is being stopped. But it has given
         // up its lease, so a live lease shows that a node is not stopping.
-        let (odd, live, failed) = self.consensus.read(|replica| {
+        let (diverged, live, failed_to_report) = self.consensus.read(|replica| {
             let live = replica.ledger.leases().filter(|(_, lease)| lease.live);
             let live: Vec<NodeId> = live.map(|(node, _)| node).collect();
             let has_failed = |node: &NodeId| replica.ledger.last_report_failure_ms(*node).is_some();
-            let failed: Vec<NodeId> = status.voters.keys().copied().filter(has_failed).collect();
-            (replica.divergence_detector.diverged_nodes(self.node), live, failed)
+            let failed_to_report: Vec<NodeId> =
+                status.voters.keys().copied().filter(has_failed).collect();
+            (replica.divergence_detector.diverged_nodes(self.node), live, failed_to_report)
         });
         let matched = self.consensus.status().matched;
         candidates.map(|(voter, _)| voter).max_by_key(|voter| {
             let matched = matched.get(voter).copied().flatten();
-            let has_failed = failed.contains(voter);
-            let turn = Reverse(voter.0.wrapping_sub(self.node.0));
-            (!odd.contains(voter), live.contains(voter), !has_failed, matched, turn)
+            let has_failed = failed_to_report.contains(voter);
+            let next_by_id = Reverse(voter.0.wrapping_sub(self.node.0));
+            (!diverged.contains(voter), live.contains(voter), !has_failed, matched, next_by_id)
         })
     }
 }

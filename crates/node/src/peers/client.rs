@@ -1,4 +1,12 @@
-//! Requests to other nodes.
+//! The gRPC client for requests to other nodes, with one method per RPC and a cache of channels.
+//!
+//! `NodeContext` calls it when a request's target is not this node. Each method builds a request
+//! around the common header, and sends it with its own timeout. Most payloads are MessagePack. The
+//! generated clients have the names of the wire protocol:
+//!
+//! * `Steward` is the leader's allocator, which allocates license units and leases to nodes.
+//! * `Desk` is a node's grantor, which grants units to engines.
+//! * `Survey` serves the queries that operators fan out to all nodes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -29,7 +37,7 @@ use super::{MAX_RESPONSE_BYTES, MembershipChange, NodeReports, decode, encode, n
 use crate::retry::{not_executed, was_not_executed};
 
 /// For requests to the leader's allocator: the time of a commit across sites. It can be short,
-/// because the caller tries again.
+/// because the caller retries.
 const ALLOCATOR_TIMEOUT: Duration = Duration::from_secs(3);
 /// For receipts that are sent to another node. Before that node hands over a checkout, the ledger
 /// must move it, and an engine waits for that.
@@ -44,7 +52,7 @@ const NODE_REPORTS_TIMEOUT: Duration = Duration::from_secs(1);
 const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// For [`Peers::is_not_stopping`]: one round trip. A leader that is being stopped waits for it.
 const STOPPING_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
-/// For what operators ask all nodes. An operator waits, and is told which nodes did not answer.
+/// For operators' fan-out queries. An operator waits, and is told which nodes did not answer.
 const FANOUT_TIMEOUT: Duration = Duration::from_secs(4);
 /// For operators' orders. A change of members takes two commits, and an operator waits for it.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,7 +67,7 @@ pub struct Peers {
     runtime: Handle,
 }
 
-/// The channels to other nodes. Each one is kept with its address, so that a changed address is
+/// The channels to other nodes. Each one is stored with its address, so that a changed address is
 /// noticed.
 type PeerChannels = BTreeMap<(NodeId, PeerLane), (String, PeerGrpcChannel)>;
 
@@ -124,12 +132,12 @@ impl Peers {
     pub async fn open_lease(
         &self,
         leader: NodeId,
-        asked: OpenLeaseRequest,
+        open: OpenLeaseRequest,
     ) -> Result<OpenLeaseResponse, PeerError> {
         let mut allocator = self.allocator_client(leader, PeerLane::Lease)?;
-        let message = |header| Ok(wire::OpenRequest { header, payload: encode(&asked)? });
+        let build_request = |header| Ok(wire::OpenRequest { header, payload: encode(&open)? });
         let send = async |request| decode(&allocator.open(request).await?.get_ref().payload);
-        self.call(leader, ALLOCATOR_TIMEOUT, message, send).await
+        self.call(leader, ALLOCATOR_TIMEOUT, build_request, send).await
     }
 
     /// Sends a heartbeat to the leader, which renews this node's lease.
@@ -139,17 +147,16 @@ impl Peers {
     pub async fn heartbeat(
         &self,
         leader: NodeId,
-        asked: HeartbeatRequest,
+        heartbeat: HeartbeatRequest,
     ) -> Result<HeartbeatAck, PeerError> {
         let mut allocator = self.allocator_client(leader, PeerLane::Lease)?;
-        let message = |header| {
-            let payload = encode(&(&asked.report, asked.applied, asked.since))?;
-            let HeartbeatRequest { epoch: Epoch(epoch), seq, last_answered_seq: heard_seq, .. } =
-                asked;
-            Ok(wire::BeatRequest { header, epoch, seq, heard_seq, payload })
+        let build_request = |header| {
+            let payload = encode(&(&heartbeat.report, heartbeat.applied, heartbeat.since))?;
+            let HeartbeatRequest { epoch: Epoch(epoch), seq, last_answered_seq, .. } = heartbeat;
+            Ok(wire::BeatRequest { header, epoch, seq, heard_seq: last_answered_seq, payload })
         };
         let send = async |request| decode(&allocator.beat(request).await?.get_ref().payload);
-        self.call(leader, ALLOCATOR_TIMEOUT, message, send).await
+        self.call(leader, ALLOCATOR_TIMEOUT, build_request, send).await
     }
 
     /// Sends an operation of this node's grantor to the leader.
@@ -159,19 +166,20 @@ impl Peers {
     pub async fn operate(
         &self,
         leader: NodeId,
-        asked: LedgerOperation,
+        operation: LedgerOperation,
     ) -> Result<OperationResponse, PeerError> {
         let mut allocator = self.allocator_client(leader, PeerLane::General)?;
-        let message = |header| {
-            let payload = encode(&(&asked.actions, &asked.requests, asked.since))?;
-            let LedgerOperation { epoch: Epoch(epoch), number: operation, .. } = asked;
-            Ok(wire::OperateRequest { header, epoch, operation, payload })
+        let build_request = |header| {
+            let payload = encode(&(&operation.actions, &operation.requests, operation.since))?;
+            let LedgerOperation { epoch: Epoch(epoch), number, .. } = operation;
+            Ok(wire::OperateRequest { header, epoch, operation: number, payload })
         };
         let send = async |request| decode(&allocator.operate(request).await?.get_ref().payload);
-        self.call(leader, ALLOCATOR_TIMEOUT, message, send).await
+        self.call(leader, ALLOCATOR_TIMEOUT, build_request, send).await
     }
 
-    /// Asks the node `from` for running checkouts. Returns one answer per receipt, in order.
+    /// Asks the node `from` to hand over running checkouts, which the receipts identify. Returns
+    /// one answer per receipt, in order.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
@@ -181,9 +189,9 @@ impl Peers {
         receipts: Vec<Bytes>,
     ) -> Result<Vec<HandOverOutcome>, PeerError> {
         let mut grantor = self.grantor_client(from)?;
-        let message = |header| Ok(wire::HandOverRequest { header, receipts });
+        let build_request = |header| Ok(wire::HandOverRequest { header, receipts });
         let send = async |request| decode(&grantor.hand_over(request).await?.get_ref().payload);
-        self.call(from, HAND_OVER_TIMEOUT, message, send).await
+        self.call(from, HAND_OVER_TIMEOUT, build_request, send).await
     }
 
     /// Passes on check-ins to the node that has the checkouts. Returns whether each checkout has
@@ -197,9 +205,9 @@ impl Peers {
         receipts: Vec<Bytes>,
     ) -> Result<Vec<bool>, PeerError> {
         let mut grantor = self.grantor_client(to)?;
-        let message = |header| Ok(wire::PassCheckinRequest { header, receipts });
+        let build_request = |header| Ok(wire::PassCheckinRequest { header, receipts });
         let send = async |request| Ok(grantor.pass_checkin(request).await?.into_inner().ended);
-        self.call(to, HAND_OVER_TIMEOUT, message, send).await
+        self.call(to, HAND_OVER_TIMEOUT, build_request, send).await
     }
 
     /// Asks a node to return idle units. Returns how many units of each pool it will return.
@@ -212,9 +220,9 @@ impl Peers {
         recalls: Vec<Recall>,
     ) -> Result<Vec<(PoolId, u64)>, PeerError> {
         let mut grantor = self.grantor_client(node)?;
-        let message = |header| Ok(wire::RecallRequest { header, payload: encode(&recalls)? });
+        let build_request = |header| Ok(wire::RecallRequest { header, payload: encode(&recalls)? });
         let send = async |request| decode(&grantor.recall(request).await?.get_ref().payload);
-        self.call(node, RECALL_TIMEOUT, message, send).await
+        self.call(node, RECALL_TIMEOUT, build_request, send).await
     }
 
     /// Returns the node's journal, with everything that the node has counted.
@@ -235,12 +243,12 @@ impl Peers {
 
     async fn request_usage(&self, node: NodeId, finish: bool) -> Result<Journal, PeerError> {
         let mut grantor = self.grantor_client(node)?;
-        let message = |header| Ok(wire::UsageRequest { header, finish });
+        let build_request = |header| Ok(wire::UsageRequest { header, finish });
         let send = async |request| decode(&grantor.usage(request).await?.get_ref().payload);
-        self.call(node, USAGE_TIMEOUT, message, send).await
+        self.call(node, USAGE_TIMEOUT, build_request, send).await
     }
 
-    /// Returns the last changes and refused attempts at a node.
+    /// Returns the newest audit entries of a node.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
@@ -249,12 +257,12 @@ impl Peers {
         node: NodeId,
         request: v1::ListAuditRequest,
     ) -> Result<Vec<v1::AuditEntry>, PeerError> {
-        let mut survey = self.fanout_client(node)?;
-        let message = |header| Ok(wire::AuditSurvey { header, request: Some(request) });
+        let mut fanout = self.fanout_client(node)?;
+        let build_request = |header| Ok(wire::AuditSurvey { header, request: Some(request) });
         let send = async |request| {
-            Ok(survey.audit(request).await?.into_inner().response.unwrap_or_default().entries)
+            Ok(fanout.audit(request).await?.into_inner().response.unwrap_or_default().entries)
         };
-        self.call(node, FANOUT_TIMEOUT, message, send).await
+        self.call(node, FANOUT_TIMEOUT, build_request, send).await
     }
 
     /// Returns which clients hold licenses of a node.
@@ -266,12 +274,12 @@ impl Peers {
         node: NodeId,
         request: v1::ListHoldersRequest,
     ) -> Result<v1::ListHoldersResponse, PeerError> {
-        let mut survey = self.fanout_client(node)?;
-        let message = |header| Ok(wire::HoldersSurvey { header, request: Some(request) });
+        let mut fanout = self.fanout_client(node)?;
+        let build_request = |header| Ok(wire::HoldersSurvey { header, request: Some(request) });
         let send = async |request| {
-            Ok(survey.holders(request).await?.into_inner().response.unwrap_or_default())
+            Ok(fanout.holders(request).await?.into_inner().response.unwrap_or_default())
         };
-        self.call(node, FANOUT_TIMEOUT, message, send).await
+        self.call(node, FANOUT_TIMEOUT, build_request, send).await
     }
 
     /// Returns the last checkouts that a node has denied.
@@ -283,15 +291,15 @@ impl Peers {
         node: NodeId,
         request: v1::ListDenialsRequest,
     ) -> Result<v1::ListDenialsResponse, PeerError> {
-        let mut survey = self.fanout_client(node)?;
-        let message = |header| Ok(wire::DenialsSurvey { header, request: Some(request) });
+        let mut fanout = self.fanout_client(node)?;
+        let build_request = |header| Ok(wire::DenialsSurvey { header, request: Some(request) });
         let send = async |request| {
-            Ok(survey.denials(request).await?.into_inner().response.unwrap_or_default())
+            Ok(fanout.denials(request).await?.into_inner().response.unwrap_or_default())
         };
-        self.call(node, FANOUT_TIMEOUT, message, send).await
+        self.call(node, FANOUT_TIMEOUT, build_request, send).await
     }
 
-    /// Returns what a node would tell an engine now.
+    /// Returns the response that a node would give to a checkout now.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
@@ -300,12 +308,12 @@ impl Peers {
         node: NodeId,
         request: v1::ExplainRequest,
     ) -> Result<v1::ExplainResponse, PeerError> {
-        let mut survey = self.fanout_client(node)?;
-        let message = |header| Ok(wire::OutlookSurvey { header, request: Some(request) });
+        let mut fanout = self.fanout_client(node)?;
+        let build_request = |header| Ok(wire::OutlookSurvey { header, request: Some(request) });
         let send = async |request| {
-            Ok(survey.outlook(request).await?.into_inner().response.unwrap_or_default())
+            Ok(fanout.outlook(request).await?.into_inner().response.unwrap_or_default())
         };
-        self.call(node, FANOUT_TIMEOUT, message, send).await
+        self.call(node, FANOUT_TIMEOUT, build_request, send).await
     }
 
     /// Sends the record of a minute to a node.
@@ -319,9 +327,9 @@ impl Peers {
         is_over: bool,
     ) -> Result<(), PeerError> {
         let mut history = self.history_client(node)?;
-        let message = |header| Ok(wire::KeepRequest { header, payload, is_over });
+        let build_request = |header| Ok(wire::KeepRequest { header, payload, is_over });
         let send = async |request| history.keep(request).await.map(drop);
-        self.call(node, FANOUT_TIMEOUT, message, send).await
+        self.call(node, FANOUT_TIMEOUT, build_request, send).await
     }
 
     /// Returns a block of a node's history.
@@ -335,9 +343,9 @@ impl Peers {
         block: u64,
     ) -> Result<wire::FetchResponse, PeerError> {
         let mut history = self.history_client(node)?;
-        let message = |header| Ok(wire::FetchRequest { header, quarters, block });
+        let build_request = |header| Ok(wire::FetchRequest { header, quarters, block });
         let send = async |request| Ok(history.fetch(request).await?.into_inner());
-        self.call(node, FANOUT_TIMEOUT, message, send).await
+        self.call(node, FANOUT_TIMEOUT, build_request, send).await
     }
 
     /// Returns what the leader has recorded of the current minute.
@@ -346,13 +354,13 @@ impl Peers {
     /// No answer in time, or a refusal.
     pub async fn current_history(&self, leader: NodeId) -> Result<MinuteRecord, PeerError> {
         let mut history = self.history_client(leader)?;
-        let message = |header| Ok(wire::CurrentRequest { header });
+        let build_request = |header| Ok(wire::CurrentRequest { header });
         let send = async |request| decode(&history.current(request).await?.get_ref().payload);
-        self.call(leader, FANOUT_TIMEOUT, message, send).await
+        self.call(leader, FANOUT_TIMEOUT, build_request, send).await
     }
 
-    /// Returns what every node last reported to the leader, and how many log entries each node
-    /// lacks.
+    /// Returns what every node last reported to the leader, and each node's replication lag in log
+    /// entries.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
@@ -361,10 +369,10 @@ impl Peers {
         leader: NodeId,
     ) -> Result<(NodeReports, BTreeMap<NodeId, u64>), PeerError> {
         let mut allocator = self.allocator_client(leader, PeerLane::General)?;
-        let message = |header| Ok(wire::FiguresRequest { header, takes_lists: true });
+        let build_request = |header| Ok(wire::FiguresRequest { header, takes_lists: true });
         let send =
             async |request| node_reports::unpack(allocator.figures(request).await?.into_inner());
-        self.call(leader, NODE_REPORTS_TIMEOUT, message, send).await
+        self.call(leader, NODE_REPORTS_TIMEOUT, build_request, send).await
     }
 
     /// Has the leader commit commands.
@@ -376,10 +384,11 @@ impl Peers {
         leader: NodeId,
         commands: &[Command],
     ) -> Result<Vec<CommandOutcome>, PeerError> {
-        let mut members = self.membership_client(leader)?;
-        let message = |header| Ok(wire::ProposeRequest { header, payload: encode(&commands)? });
-        let send = async |request| decode(&members.propose(request).await?.get_ref().payload);
-        self.call(leader, CHANGE_TIMEOUT, message, send).await
+        let mut membership = self.membership_client(leader)?;
+        let build_request =
+            |header| Ok(wire::ProposeRequest { header, payload: encode(&commands)? });
+        let send = async |request| decode(&membership.propose(request).await?.get_ref().payload);
+        self.call(leader, CHANGE_TIMEOUT, build_request, send).await
     }
 
     /// Has the leader change a member. Returns `false` if there was nothing to change.
@@ -393,12 +402,14 @@ impl Peers {
         change: MembershipChange,
         order: &OperatorOrder,
     ) -> Result<bool, PeerError> {
-        let mut members = self.membership_client(leader)?;
-        let (by, reason) = (order.by.to_string(), order.reason.to_string());
+        let mut membership = self.membership_client(leader)?;
+        let by = order.by.to_string();
+        let reason = order.reason.to_string();
         let change = Some(change.into_wire());
-        let message = |header| Ok(wire::ChangeRequest { header, node_id, change, by, reason });
-        let send = async |request| Ok(!members.change(request).await?.into_inner().was_so);
-        self.call(leader, CHANGE_TIMEOUT, message, send).await
+        let build_request =
+            |header| Ok(wire::ChangeRequest { header, node_id, change, by, reason });
+        let send = async |request| Ok(!membership.change(request).await?.into_inner().was_so);
+        self.call(leader, CHANGE_TIMEOUT, build_request, send).await
     }
 
     /// Whether a node answers and is not being stopped. Older versions never report a stop.
@@ -406,27 +417,27 @@ impl Peers {
     /// # Errors
     /// No answer in time.
     pub async fn is_not_stopping(&self, node: NodeId) -> Result<bool, PeerError> {
-        let mut members = self.membership_client(node)?;
+        let mut membership = self.membership_client(node)?;
         // This request can stay empty, because every response says whether the node is being
         // stopped.
-        let message = |_| Ok(wire::CallBackRequest::default());
-        let send = async |request| Ok(!members.call_back(request).await?.get_ref().leaves);
-        self.call(node, STOPPING_CHECK_TIMEOUT, message, send).await
+        let build_request = |_| Ok(wire::CallBackRequest::default());
+        let send = async |request| Ok(!membership.call_back(request).await?.get_ref().leaves);
+        self.call(node, STOPPING_CHECK_TIMEOUT, build_request, send).await
     }
 
-    /// Sends one request to another node. `message` builds the request around the header, and
+    /// Sends one request to another node. `build_request` builds the request around the header, and
     /// `send` sends it and reads the response.
-    async fn call<Q, A, S: Future<Output = Result<A, Status>>>(
+    async fn call<Message, Answer, Sending: Future<Output = Result<Answer, Status>>>(
         &self,
         node: NodeId,
-        deadline: Duration,
-        message: impl FnOnce(Option<wire::Header>) -> Result<Q, Status>,
-        send: impl FnOnce(Request<Q>) -> S,
-    ) -> Result<A, PeerError> {
+        timeout: Duration,
+        build_request: impl FnOnce(Option<wire::Header>) -> Result<Message, Status>,
+        send: impl FnOnce(Request<Message>) -> Sending,
+    ) -> Result<Answer, PeerError> {
         let header = self.consensus.header_for(node).ok_or(PeerError::NoCluster)?;
         let failed = |status| PeerError::Call { node, status };
-        let mut request = Request::new(message(Some(header)).map_err(failed)?);
-        request.set_timeout(deadline);
+        let mut request = Request::new(build_request(Some(header)).map_err(failed)?);
+        request.set_timeout(timeout);
         send(request).await.map_err(failed)
     }
 
@@ -468,16 +479,17 @@ impl Peers {
     ) -> Result<PeerGrpcChannel, PeerError> {
         let address = self.consensus.address(node).ok_or(PeerError::UnknownNode { node })?;
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((known, channel)) = channels.get(&(node, lane))
-            && *known == address
+        if let Some((cached_address, channel)) = channels.get(&(node, lane))
+            && *cached_address == address
         {
             return Ok(channel.clone());
         }
+        // A general channel runs on the main runtime, whichever thread creates it.
         let _runtime = (lane == PeerLane::General).then(|| self.runtime.enter());
-        let made = self.dialer.channel(&address, self.consensus.expected_peer(Some(node)));
-        let made = made.map_err(|source| PeerError::InvalidAddress { node, source })?;
-        channels.insert((node, lane), (address, made.clone()));
-        Ok(made)
+        let channel = self.dialer.channel(&address, self.consensus.expected_peer(Some(node)));
+        let channel = channel.map_err(|source| PeerError::InvalidAddress { node, source })?;
+        channels.insert((node, lane), (address, channel.clone()));
+        Ok(channel)
     }
 }
 

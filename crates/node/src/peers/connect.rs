@@ -1,5 +1,6 @@
-//! Channels to other nodes. All use the node's one connector, with mutual TLS if that
-//! is configured.
+//! Dials gRPC channels to other nodes, for Raft and for all other peer requests. All channels use
+//! the node's one connector, with mutual TLS if that is configured. Simulations replace the network
+//! with in-process channels.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,8 +75,8 @@ impl Dialer {
                 let endpoint = endpoint(&address())
                     .map_err(|_| DialError::InvalidAddress { address: address() })?
                     .timeout(request_timeout);
-                // This connection has only one attempt, so it waits for a slow resolver. The
-                // attempt reports a failure.
+                // This connection has only one attempt, so it waits for a slow resolver. A failed
+                // lookup is ignored here, because the connection attempt reports it.
                 if connector.resolver().cached_addresses(&address()).is_empty() {
                     let _ =
                         timeout(RESOLVER_TIMEOUT, connector.resolver().look_up(&address())).await;

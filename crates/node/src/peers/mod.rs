@@ -1,9 +1,12 @@
-//! Requests to the other nodes. Each node has two long-lived channels to every other node, and one
-//! of them is only for leases.
+//! RPCs between nodes: the client ([`Peers`]), and the payload types that it shares with the
+//! server.
+//!
+//! Each node has two long-lived channels to every other node. One of them is only for opening and
+//! renewing node leases, so that no other request delays those.
 //!
 //! ```text
-//!  grantor ── Reach ──▶ Peers ══ mutual TLS ══▶ PeerService ──▶ allocator, grantor
-//!                (header: cluster, from, to)   (checks it, and the certificate's node)
+//!  actors ── NodeContext ──▶ Peers ══ mutual TLS ══▶ PeerService ──▶ allocator, grantor
+//!                  (header: cluster, from, to)   (checks it, and the certificate's node)
 //! ```
 //!
 //! Raft's own messages use channels of the same kind, which the consensus crate holds.
@@ -27,13 +30,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
-/// The size limit of an allocator's response. The largest response contains the complete view of a
-/// node that has taken over as many calls as one machine can carry. Most responses are small,
+/// The size limit of an allocator's response. The largest response contains all allocations of a
+/// node that has taken over as many checkouts as one machine can carry. Most responses are small,
 /// because they contain only what has changed.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// Encodes a payload as MessagePack with named fields. [`leasehold_consensus::FORMAT`] is the
-/// version of this encoding.
+/// Encodes a payload as MessagePack with named fields. [`leasehold_consensus::MESSAGE_FORMAT`] is
+/// the version of this encoding.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<bytes::Bytes, Status> {
     rmp_serde::to_vec_named(value)
         .map(bytes::Bytes::from)
@@ -68,6 +71,7 @@ pub enum MembershipChange {
     /// Gives a learner its vote.
     Promote,
     Remove,
+    /// Ends the member's lease, and keeps it from opening another one.
     Fence {
         /// The operator confirms that the node's machine is off. Then its checkouts may move at
         /// once.

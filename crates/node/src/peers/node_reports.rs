@@ -1,7 +1,8 @@
-//! The leader's answer with the reports of all nodes.
+//! The wire encoding of the leader's response with the latest reports of all nodes.
 //!
-//! In a large cluster, the use of pools is nearly all of this answer, and each `status` reads it. So
-//! it is sent as lists of numbers, which are read many times faster than MessagePack.
+//! In a large cluster, the unit counts per pool (one feature of one license set) are nearly all of
+//! this response, and each `leasehold status` reads it. So they are sent in columns, as protobuf
+//! lists of numbers, which decode many times faster than the MessagePack of the rest.
 
 use std::collections::BTreeMap;
 
@@ -12,36 +13,41 @@ use tonic::Status;
 
 use super::{NodeReports, decode, encode};
 
-/// The reports, and how many log entries each node lacks.
+/// The reports, and each node's replication lag in log entries.
 pub(crate) type ReportsAndLag = (NodeReports, BTreeMap<NodeId, u64>);
 
-/// `takes_lists` is not set by nodes of older software, which look for the pools in the reports.
+/// Encodes the response. Older versions don't set `takes_lists`, and expect the pools inside the
+/// reports.
 pub fn pack(
-    mut figures: ReportsAndLag,
+    mut reports_and_lag: ReportsAndLag,
     takes_lists: bool,
 ) -> Result<wire::FiguresResponse, Status> {
     let mut pools = Vec::new();
-    for (node, known) in figures.0.iter_mut().filter(|_| takes_lists) {
-        let used = std::mem::take(&mut known.report.pools);
-        pools.push(wire::PoolsOfNode {
-            node_id: node.0,
-            pool_ids: used.iter().map(|(pool, _)| pool.0).collect(),
-            in_use: used.iter().map(|(_, used)| used.in_use).collect(),
-            free: used.iter().map(|(_, used)| used.free).collect(),
-        });
-    }
-    Ok(wire::FiguresResponse { payload: encode(&figures)?, pools })
-}
-
-pub fn unpack(response: wire::FiguresResponse) -> Result<ReportsAndLag, Status> {
-    let (mut reports, behind): ReportsAndLag = decode(&response.payload)?;
-    for wire::PoolsOfNode { node_id, pool_ids, in_use, free } in response.pools {
-        let used = in_use.into_iter().zip(free).map(|(in_use, free)| PoolUse { in_use, free });
-        if let Some(known) = reports.get_mut(&NodeId(node_id)) {
-            known.report.pools = pool_ids.into_iter().map(PoolId).zip(used).collect();
+    if takes_lists {
+        let (reports, _) = &mut reports_and_lag;
+        for (node, aged) in reports {
+            let used = std::mem::take(&mut aged.report.pools);
+            pools.push(wire::PoolsOfNode {
+                node_id: node.0,
+                pool_ids: used.iter().map(|(pool, _)| pool.0).collect(),
+                in_use: used.iter().map(|(_, used)| used.in_use).collect(),
+                free: used.iter().map(|(_, used)| used.free).collect(),
+            });
         }
     }
-    Ok((reports, behind))
+    Ok(wire::FiguresResponse { payload: encode(&reports_and_lag)?, pools })
+}
+
+/// Decodes the response, and puts the columns back into the reports.
+pub fn unpack(response: wire::FiguresResponse) -> Result<ReportsAndLag, Status> {
+    let (mut reports, lag): ReportsAndLag = decode(&response.payload)?;
+    for wire::PoolsOfNode { node_id, pool_ids, in_use, free } in response.pools {
+        let used = in_use.into_iter().zip(free).map(|(in_use, free)| PoolUse { in_use, free });
+        if let Some(aged) = reports.get_mut(&NodeId(node_id)) {
+            aged.report.pools = pool_ids.into_iter().map(PoolId).zip(used).collect();
+        }
+    }
+    Ok((reports, lag))
 }
 
 #[cfg(test)]
@@ -60,9 +66,9 @@ mod tests {
             running: 4,
             ..GrantorReport::default()
         };
-        let known = AgedReport { epoch: Epoch(1), age_ms: 9, report: report.clone() };
+        let aged = AgedReport { epoch: Epoch(1), age_ms: 9, report: report.clone() };
         let packed = |takes_lists| {
-            pack(([(NodeId(2), known.clone())].into(), BTreeMap::new()), takes_lists).unwrap()
+            pack(([(NodeId(2), aged.clone())].into(), BTreeMap::new()), takes_lists).unwrap()
         };
         let of_older_node: ReportsAndLag = decode(&packed(false).payload).unwrap();
         for (reports, _) in

@@ -1,7 +1,8 @@
-//! Keeps the connections open that a failover needs, although they carry nothing until then.
+//! Warm standby connections: pings keep open the connections that a leader failover will need,
+//! although they carry nothing until then.
 //!
 //! Any voter may be the next leader. So each node stays connected to all voters, and each voter to
-//! all nodes. A failover then needs no resolver, no certificate file and no new file descriptor.
+//! all nodes. A failover then needs no DNS lookup, no certificate file and no new file descriptor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -29,7 +30,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Peers {
-    /// Keeps the connections for leases open. This must run on the grantor's thread: see [`PeerLane::Lease`].
+    /// Keeps the connections for leases open. This must run on the grantor's thread: see
+    /// [`PeerLane::Lease`].
     pub async fn maintain_lease_connections(self) -> Infallible {
         self.keep_open(|node| self.channel(node, PeerLane::Lease).ok()).await
     }
@@ -42,6 +44,7 @@ impl Peers {
         }
     }
 
+    /// Pings each failover peer periodically, over the channel that `channel` returns for it.
     async fn keep_open(&self, channel: impl Fn(NodeId) -> Option<PeerGrpcChannel>) -> Infallible {
         let mut checks = tokio::time::interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -56,7 +59,9 @@ impl Peers {
                 }
                 now = checks.tick() => {
                     for node in failover_peers(self.consensus.node(), &self.consensus.status()) {
-                        if due.entry(node).or_insert(Some(now)).take_if(|at| *at <= now).is_some() {
+                        // A new node is due at once. Taking the time marks the ping as in flight.
+                        let next_ping = due.entry(node).or_insert(Some(now));
+                        if next_ping.take_if(|due_at| *due_at <= now).is_some() {
                             pings.push(ping(node, channel(node)));
                         }
                     }
@@ -66,13 +71,15 @@ impl Peers {
     }
 }
 
-/// The nodes that `own` talks to after some election.
+/// The nodes that `this_node` may talk to after an election: all voters, and also the learners if
+/// it is a voter itself.
 fn failover_peers(
-    own: NodeId,
+    this_node: NodeId,
     ConsensusStatus { voters, learners, .. }: &ConsensusStatus,
 ) -> BTreeSet<NodeId> {
-    let learners = learners.keys().filter(|_| voters.contains_key(&own));
-    voters.keys().chain(learners).copied().filter(|node| *node != own).collect()
+    let is_voter = voters.contains_key(&this_node);
+    let learners = is_voter.then(|| learners.keys()).into_iter().flatten();
+    voters.keys().chain(learners).copied().filter(|node| *node != this_node).collect()
 }
 
 /// Sends a request that changes nothing. Returns the node, and whether it has answered.

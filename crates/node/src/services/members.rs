@@ -1,4 +1,7 @@
-//! The membership service, for requests from other nodes.
+//! The server side of the membership RPCs between nodes: the join protocol (`Invite`, `Describe`,
+//! `Join`, `CallBack`), and the membership changes and ledger commands that followers forward to
+//! the leader. The handlers authenticate the sender and parse the request. [`Membership`] does the
+//! work.
 
 use leasehold_consensus::{Peer, node_removed_status};
 use leasehold_core::id::{Address, Incarnation, NodeId, ShortText};
@@ -19,15 +22,15 @@ pub struct MembershipService {
 }
 
 impl MembershipService {
-    /// Checks the sender of a request that has no header. `claimed` is the node id that the sender
-    /// claims to have.
+    /// Authenticates the sender of a request that has no header, and rejects a removed node.
+    /// `stated_id` is the node id that the sender gives in the request.
     fn require_sender(
         &self,
-        claimed: Option<NodeId>,
+        stated_id: Option<NodeId>,
         extensions: &Extensions,
     ) -> Result<(), Status> {
         let consensus = &self.peers.context.consensus;
-        match consensus.check_caller(peer_certificate(extensions).as_ref(), claimed)? {
+        match consensus.check_caller(peer_certificate(extensions).as_ref(), stated_id)? {
             Some(caller) if consensus.has_left(caller) => Err(node_removed_status(caller)),
             Some(_) | None => Ok(()),
         }
@@ -51,10 +54,10 @@ impl MembershipRpc for MembershipService {
         &self,
         request: Request<wire::DescribeRequest>,
     ) -> Result<Response<wire::DescribeResponse>, Status> {
-        let claimed = Some(request.get_ref().node_id).filter(|node| *node != 0).map(NodeId);
-        let holder = peer_certificate(request.extensions());
-        let asker = self.peers.context.consensus.check_caller(holder.as_ref(), claimed)?;
-        Ok(Response::new(self.membership.describe_cluster(asker).await))
+        let stated_id = Some(request.get_ref().node_id).filter(|node| *node != 0).map(NodeId);
+        let certificate = peer_certificate(request.extensions());
+        let caller = self.peers.context.consensus.check_caller(certificate.as_ref(), stated_id)?;
+        Ok(Response::new(self.membership.describe_cluster(caller).await))
     }
 
     async fn join(
@@ -66,22 +69,22 @@ impl MembershipRpc for MembershipService {
             return Err(Status::invalid_argument("node_id must be given"));
         }
         self.require_sender(Some(node), request.extensions())?;
-        let asked = request.into_inner();
-        if asked.cluster_id != self.membership.describe_cluster(None).await.cluster_id {
+        let join = request.into_inner();
+        if join.cluster_id != self.membership.describe_cluster(None).await.cluster_id {
             return Err(Status::failed_precondition("this node belongs to another cluster"));
         }
-        let address: Address = parse_field("peer_address", &asked.peer_address)?;
-        let incarnation = <[u8; 16]>::try_from(&asked.incarnation[..]).map(Incarnation);
+        let address: Address = parse_field("peer_address", &join.peer_address)?;
+        let incarnation = <[u8; 16]>::try_from(&join.incarnation[..]).map(Incarnation);
         let incarnation = incarnation.map_err(|_| {
             Status::invalid_argument("incarnation: expected the 16 bytes of a data directory's id")
         })?;
         let peer = Peer {
             address: address.to_string(),
-            site: parse_field("site", &asked.site)?,
-            name: parse_field("name", &asked.name)?,
+            site: parse_field("site", &join.site)?,
+            name: parse_field("name", &join.name)?,
             incarnation,
         };
-        let order = order_from_wire(&asked.by, &asked.reason);
+        let order = order_from_wire(&join.by, &join.reason);
         let generation = self.membership.admit(node, peer, order).await?;
         tracing::info!(%node, "a node has joined the cluster");
         Ok(Response::new(wire::JoinResponse { generation: generation.0.to_vec().into() }))
@@ -103,13 +106,14 @@ impl MembershipRpc for MembershipService {
         self.peers.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
         let wire::ChangeRequest { node_id, change, by, reason, .. } = request.into_inner();
         let change = MembershipChange::from_wire(change)?;
-        let is_new = self
+        let is_changed = self
             .membership
             .change_as_leader(NodeId(node_id), change, order_from_wire(&by, &reason))
             .await?;
-        Ok(Response::new(wire::ChangeResponse { was_so: !is_new }))
+        Ok(Response::new(wire::ChangeResponse { was_so: !is_changed }))
     }
 
+    /// Commits commands for another node, if that node is allowed to propose them.
     async fn propose(
         &self,
         request: Request<wire::ProposeRequest>,
@@ -121,11 +125,12 @@ impl MembershipRpc for MembershipService {
         // node's disk.
         let consensus = &self.peers.context.consensus;
         let is_down = |node| !consensus.read(|replica| replica.ledger.is_live_and_connected(node));
-        let is_salvaged = |it: &Command| {
-            matches!(it, Command::AggregateUsage { node, .. } | Command::CountReports { node, .. }
+        let is_salvaged = |command: &Command| {
+            matches!(command, Command::AggregateUsage { node, .. } | Command::CountReports { node, .. }
                 if is_down(*node))
         };
-        let mut forbidden = commands.iter().filter(|it| !may_propose(from, it) && !is_salvaged(it));
+        let mut forbidden =
+            commands.iter().filter(|command| !may_propose(from, command) && !is_salvaged(command));
         if let Some(command) = forbidden.next() {
             return Err(Status::permission_denied(format!(
                 "node {from} may not propose this for others: {}",
@@ -134,12 +139,12 @@ impl MembershipRpc for MembershipService {
         }
         // This node, the leader, may have been rolled back to an older version a moment ago. The
         // older version could not run at the new level.
-        let can = consensus.read(|replica| replica.supported_levels.highest);
-        let is_too_high = |it: &Command| matches!(it, Command::RaiseLevel { to, .. } if *to > can);
+        let max_level = consensus.read(|replica| replica.supported_levels.highest);
+        let is_too_high = |command: &Command| matches!(command, Command::RaiseLevel { to, .. } if *to > max_level);
         if commands.iter().any(is_too_high) {
             let node = self.peers.context.node;
             return Err(Status::failed_precondition(format!(
-                "node {node} leads, and supports format level {can} at most: upgrade it first"
+                "node {node} leads, and supports format level {max_level} at most: upgrade it first"
             )));
         }
         let outcomes = self.peers.context.proposals.propose(commands).await;

@@ -1,4 +1,10 @@
-//! Requests from other nodes.
+//! The server side of the RPCs between nodes. Each handler authenticates the sender, decodes the
+//! request, and passes it to a local actor. The traits have the names of the wire protocol:
+//!
+//! * `Steward`: the leader's allocator, which allocates license units and leases to nodes.
+//! * `Desk`: this node's grantor, which grants units to engines, and its usage journal.
+//! * `Survey`: the queries that operators fan out to all nodes.
+//! * `History`: replication of the usage history.
 
 use bytes::Bytes;
 use leasehold_consensus::{PeerCertificate, node_removed_status};
@@ -22,8 +28,8 @@ use crate::fanout::{denials, dry_run, holders};
 use crate::peers::{decode, encode, node_reports};
 
 /// The services for other nodes, except Raft's and [membership](crate::services::members). These
-/// services don't check whether this node leads, because the allocator actor rejects requests if this
-/// node does not lead.
+/// services don't check whether this node leads, because the allocator actor rejects requests if
+/// this node does not lead.
 #[derive(Clone)]
 pub struct PeerService {
     pub context: NodeContext,
@@ -39,21 +45,23 @@ impl PeerService {
     ) -> Result<NodeId, Status> {
         self.context.consensus.check_header(header, peer_certificate(extensions).as_ref())?;
         let from = NodeId(header.map_or(0, |header| header.from_node));
-        let standing = self
+        let is_removed = self
             .context
             .consensus
             .read(|replica| replica.ledger.node(from).map(|member| member.removed));
-        match standing {
-            Some(false) => Ok(from),
+        let Some(is_removed) = is_removed else {
+            // This node may be behind, and not have applied the sender's admission yet.
+            return Err(Status::unavailable(format!("node {from} is not known here yet")));
+        };
+        if !is_removed {
+            return Ok(from);
+        }
+        if !self.context.consensus.has_left(from) {
             // The sender must not be told that it was removed, because then it would end. It is
             // needed until the change that removes it is committed.
-            Some(true) if !self.context.consensus.has_left(from) => {
-                Err(Status::unavailable(format!("node {from} is being removed")))
-            }
-            Some(true) => Err(node_removed_status(from)),
-            // This node has not applied the sender's admission yet, because it may be behind.
-            None => Err(Status::unavailable(format!("node {from} is not known here yet"))),
+            return Err(Status::unavailable(format!("node {from} is being removed")));
         }
+        Err(node_removed_status(from))
     }
 }
 
@@ -64,13 +72,14 @@ impl Steward for PeerService {
         request: Request<wire::OpenRequest>,
     ) -> Result<Response<wire::OpenResponse>, Status> {
         let from = self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
-        let asked: OpenLeaseRequest = decode(&request.get_ref().payload)?;
+        let open: OpenLeaseRequest = decode(&request.get_ref().payload)?;
         let answer =
-            self.context.allocator.open_lease(OpenLeaseRequest { node: from, ..asked }).await;
+            self.context.allocator.open_lease(OpenLeaseRequest { node: from, ..open }).await;
         let payload = encode(&answer.ok_or_else(outcome_unknown_status)?)?;
         Ok(Response::new(wire::OpenResponse { payload }))
     }
 
+    /// A heartbeat, which renews the sender's lease.
     async fn beat(
         &self,
         request: Request<wire::BeatRequest>,
@@ -78,24 +87,32 @@ impl Steward for PeerService {
         let node = self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
         let wire::BeatRequest { epoch, seq, heard_seq, payload, .. } = request.into_inner();
         let (report, applied, since): (GrantorReport, Option<Checkpoint>, u64) = decode(&payload)?;
-        let (epoch, heard) = (Epoch(epoch), heard_seq);
-        let asked =
-            HeartbeatRequest { node, epoch, seq, last_answered_seq: heard, since, applied, report };
+        let epoch = Epoch(epoch);
+        let heartbeat = HeartbeatRequest {
+            node,
+            epoch,
+            seq,
+            last_answered_seq: heard_seq,
+            since,
+            applied,
+            report,
+        };
         let answer =
-            self.context.allocator.heartbeat(asked).await.ok_or_else(outcome_unknown_status)?;
+            self.context.allocator.heartbeat(heartbeat).await.ok_or_else(outcome_unknown_status)?;
         Ok(Response::new(wire::BeatResponse { payload: encode(&answer)? }))
     }
 
+    /// The sender's request to take, return or move units in the ledger.
     async fn operate(
         &self,
         request: Request<wire::OperateRequest>,
     ) -> Result<Response<wire::OperateResponse>, Status> {
         let node = self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
-        let wire::OperateRequest { epoch, operation, payload, .. } = request.into_inner();
-        let (actions, wants, since): (Vec<AllocationAction>, Vec<AllocationRequest>, u64) =
+        let wire::OperateRequest { epoch, operation: number, payload, .. } = request.into_inner();
+        let (actions, requests, since): (Vec<AllocationAction>, Vec<AllocationRequest>, u64) =
             decode(&payload)?;
-        let (epoch, number) = (Epoch(epoch), operation);
-        let operation = LedgerOperation { epoch, number, since, actions, requests: wants };
+        let epoch = Epoch(epoch);
+        let operation = LedgerOperation { epoch, number, since, actions, requests };
         let answer = self
             .context
             .allocator
@@ -105,6 +122,7 @@ impl Steward for PeerService {
         Ok(Response::new(wire::OperateResponse { payload: encode(&answer)? }))
     }
 
+    /// The latest reports of all nodes, and their replication lag.
     async fn figures(
         &self,
         request: Request<wire::FiguresRequest>,
@@ -112,13 +130,14 @@ impl Steward for PeerService {
         self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
         let reports = self.context.allocator.node_reports().await;
         let reports = reports.ok_or_else(|| Status::unavailable("not the leader"))?;
-        let behind = self.context.consensus.status().replication_lag();
-        node_reports::pack((reports, behind), request.get_ref().takes_lists).map(Response::new)
+        let lag = self.context.consensus.status().replication_lag();
+        node_reports::pack((reports, lag), request.get_ref().takes_lists).map(Response::new)
     }
 }
 
 #[tonic::async_trait]
 impl Desk for PeerService {
+    /// Moves running checkouts from this node to the sender.
     async fn hand_over(
         &self,
         request: Request<wire::HandOverRequest>,
@@ -130,6 +149,7 @@ impl Desk for PeerService {
         Ok(Response::new(wire::HandOverResponse { payload: encode(&answers)? }))
     }
 
+    /// Ends checkouts that engines have checked in at the sender.
     async fn pass_checkin(
         &self,
         request: Request<wire::PassCheckinRequest>,
@@ -145,6 +165,7 @@ impl Desk for PeerService {
         Ok(Response::new(wire::PassCheckinResponse { ended }))
     }
 
+    /// The leader asks this node to return idle units.
     async fn recall(
         &self,
         request: Request<wire::RecallRequest>,
@@ -155,6 +176,7 @@ impl Desk for PeerService {
         Ok(Response::new(wire::RecallResponse { payload: encode(&returning)? }))
     }
 
+    /// This node's usage journal. With `finish`, the journal is flushed to the ledger first.
     async fn usage(
         &self,
         request: Request<wire::UsageRequest>,
@@ -176,8 +198,8 @@ impl Survey for PeerService {
         request: Request<wire::AuditSurvey>,
     ) -> Result<Response<wire::AuditAnswer>, Status> {
         self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
-        let question = request.into_inner().request.unwrap_or_default();
-        let entries = self.context.audit.list(question).await.ok_or_else(too_busy_status)?;
+        let query = request.into_inner().request.unwrap_or_default();
+        let entries = self.context.audit.list(query).await.ok_or_else(too_busy_status)?;
         let response = Some(v1::ListAuditResponse { entries, silent_nodes: Vec::new() });
         Ok(Response::new(wire::AuditAnswer { response }))
     }
@@ -187,8 +209,8 @@ impl Survey for PeerService {
         request: Request<wire::HoldersSurvey>,
     ) -> Result<Response<wire::HoldersAnswer>, Status> {
         self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
-        let question = request.into_inner().request.unwrap_or_default();
-        let answer = holders::local_response(&self.context, &question).await;
+        let query = request.into_inner().request.unwrap_or_default();
+        let answer = holders::local_response(&self.context, &query).await;
         Ok(Response::new(wire::HoldersAnswer {
             response: Some(answer.ok_or_else(too_busy_status)?),
         }))
@@ -199,20 +221,21 @@ impl Survey for PeerService {
         request: Request<wire::DenialsSurvey>,
     ) -> Result<Response<wire::DenialsAnswer>, Status> {
         self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
-        let question = request.into_inner().request.unwrap_or_default();
-        let answer = denials::local_response(&self.context, &question).await;
+        let query = request.into_inner().request.unwrap_or_default();
+        let answer = denials::local_response(&self.context, &query).await;
         Ok(Response::new(wire::DenialsAnswer {
             response: Some(answer.ok_or_else(too_busy_status)?),
         }))
     }
 
+    /// A dry run of a checkout.
     async fn outlook(
         &self,
         request: Request<wire::OutlookSurvey>,
     ) -> Result<Response<wire::OutlookAnswer>, Status> {
         self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
-        let question = request.into_inner().request.unwrap_or_default();
-        let answer = dry_run::local_response(&self.context, &question).await;
+        let query = request.into_inner().request.unwrap_or_default();
+        let answer = dry_run::local_response(&self.context, &query).await;
         Ok(Response::new(wire::OutlookAnswer {
             response: Some(answer.ok_or_else(too_busy_status)?),
         }))
@@ -221,6 +244,7 @@ impl Survey for PeerService {
 
 #[tonic::async_trait]
 impl History for PeerService {
+    /// Stores a minute that the leader has broadcast.
     async fn keep(
         &self,
         request: Request<wire::KeepRequest>,
@@ -231,6 +255,7 @@ impl History for PeerService {
         Ok(Response::new(wire::KeepResponse {}))
     }
 
+    /// A block of history for the sender's backfill.
     async fn fetch(
         &self,
         request: Request<wire::FetchRequest>,

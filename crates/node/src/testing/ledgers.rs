@@ -1,4 +1,5 @@
-//! Small ledgers for tests.
+//! Test fixtures that build small ledgers. The ledger is the cluster's Raft state machine, and
+//! these helpers apply commands to it directly, without consensus.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is how a test helper fails its test")]
 
@@ -16,10 +17,11 @@ fn vendor_key() -> SigningKey {
     SigningKey::from_bytes(&[7; 32])
 }
 
-/// A cluster on 2026-12-20. Each node has a live lease; `sites` has the site of node 1, 2 and so on.
+/// A cluster on 2026-12-20. Each node has a live lease; `sites` has the site of node 1, 2 and so
+/// on.
 pub fn cluster_ledger(sites: &[&str]) -> Ledger {
     let mut ledger = Ledger::default();
-    let founding = BootstrapConfig {
+    let config = BootstrapConfig {
         cluster: CLUSTER,
         timings: Timings::default(),
         receipt_key: [3; 32],
@@ -27,23 +29,19 @@ pub fn cluster_ledger(sites: &[&str]) -> Ledger {
         level: Level(1),
         contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
     };
-    apply(&mut ledger, &Command::Bootstrap(founding));
+    apply(&mut ledger, &Command::Bootstrap(config));
     apply(&mut ledger, &Command::SetDay { day: "2026-12-20".parse().unwrap() });
     for (node, site) in (1..).map(NodeId).zip(sites) {
         let site = site.parse().unwrap();
         apply(&mut ledger, &Command::Admit { node, site, name: node.into() });
-        let (process, after) = (ProcessId([1; 16]), Epoch::default());
-        let (gone, contest) = (Vec::new(), None);
-        apply(
-            &mut ledger,
-            &Command::OpenLease {
-                node,
-                process,
-                after,
-                dead_processes: gone,
-                takeover_seq: contest,
-            },
-        );
+        let open_lease = Command::OpenLease {
+            node,
+            process: ProcessId([1; 16]),
+            after: Epoch::default(),
+            dead_processes: Vec::new(),
+            takeover_seq: None,
+        };
+        apply(&mut ledger, &open_lease);
     }
     ledger
 }
@@ -63,6 +61,7 @@ pub fn production_set(name: &str, starts: &str, end: &str, units: u64) -> Licens
     }
 }
 
+/// The command that installs an entitlement (the vendor's signed list of license sets).
 pub fn install_command(serial: u64, sets: Vec<LicenseSet>) -> Command {
     let entitlement = Entitlement {
         format: FORMAT,
@@ -76,6 +75,7 @@ pub fn install_command(serial: u64, sets: Vec<LicenseSet>) -> Command {
     Command::install_entitlement(entitlement.sign(&vendor_key()))
 }
 
+/// Applies a command, and panics if the ledger refuses it.
 pub fn apply(ledger: &mut Ledger, command: &Command) {
     let outcome = ledger.apply(command);
     assert!(!matches!(outcome, CommandOutcome::Refused(_)), "{command:?}: {outcome:?}");

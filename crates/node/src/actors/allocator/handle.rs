@@ -1,4 +1,8 @@
-//! Requests to the allocator actor.
+//! The handle and mailbox of the allocator actor, which allocates license units and leases to the
+//! nodes while this node is the Raft leader.
+//!
+//! Requests come from the grantors (the actors that grant units to engines): from the local one
+//! through `NodeContext`, and from those of other nodes through `PeerService`.
 
 use std::time::Duration;
 
@@ -11,10 +15,10 @@ use leasehold_core::id::NodeId;
 
 use crate::peers::NodeReports;
 
-/// Room for all requests that can wait: every node has one heartbeat and one operation under way,
-/// and no cluster has a thousand nodes.
+/// Enough for all requests that can wait: each node has at most one heartbeat and one operation in
+/// flight, and no cluster has a thousand nodes.
 const MAILBOX_CAPACITY: usize = 4_096;
-/// How long to wait for an answer, which takes a commit. A node without an answer asks again.
+/// How long to wait for a response, which takes a commit. A node that gets none retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
@@ -26,7 +30,7 @@ pub(crate) enum AllocatorRequest {
 }
 
 impl AllocatorRequest {
-    /// Answers a request that only the leader's allocator can handle.
+    /// Rejects the request, because this node is not the leader.
     pub(crate) fn reply_not_leader(self) {
         match self {
             Self::OpenLease(_, reply) | Self::Heartbeat(_, reply) | Self::Operate(_, _, reply) => {
@@ -45,33 +49,33 @@ pub struct AllocatorHandle {
 impl AllocatorHandle {
     /// Opens a node's lease. `None`: this node does not lead, or the result is not known.
     pub async fn open_lease(&self, request: OpenLeaseRequest) -> Option<OpenLeaseResponse> {
-        let asked = self
+        let response = self
             .mailbox
             .ask(REQUEST_TIMEOUT, |reply| AllocatorRequest::OpenLease(request, reply))
             .await;
-        if let Ok(PeerResponse::OpenLease(answer)) = asked { Some(answer) } else { None }
+        if let Ok(PeerResponse::OpenLease(answer)) = response { Some(answer) } else { None }
     }
 
     /// Renews a node's lease. `None`: this node does not lead, or the result is not known.
     pub async fn heartbeat(&self, request: HeartbeatRequest) -> Option<HeartbeatAck> {
         let request = Box::new(request);
-        let asked = self
+        let response = self
             .mailbox
             .ask(REQUEST_TIMEOUT, |reply| AllocatorRequest::Heartbeat(request, reply))
             .await;
-        if let Ok(PeerResponse::Heartbeat(answer)) = asked { Some(answer) } else { None }
+        if let Ok(PeerResponse::Heartbeat(answer)) = response { Some(answer) } else { None }
     }
 
-    /// Handles an operation of a node's grantor. `None`: this node does not lead, or the result is not
-    /// known.
+    /// Handles a grantor's operation: its request to take, return or move units in the ledger.
+    /// `None`: this node does not lead, or the result is not known.
     pub async fn operate(
         &self,
         node: NodeId,
         operation: LedgerOperation,
     ) -> Option<OperationResponse> {
         let request = |reply| AllocatorRequest::Operate(node, operation, reply);
-        let asked = self.mailbox.ask(REQUEST_TIMEOUT, request).await;
-        if let Ok(PeerResponse::Operated(answer)) = asked { Some(answer) } else { None }
+        let response = self.mailbox.ask(REQUEST_TIMEOUT, request).await;
+        if let Ok(PeerResponse::Operated(answer)) = response { Some(answer) } else { None }
     }
 
     /// What the nodes last reported; `None` while this node does not lead.
@@ -80,8 +84,8 @@ impl AllocatorHandle {
     }
 }
 
-/// The allocator's mailbox. It is made before the allocator, because grantor and allocator
-/// need each other's handles.
+/// The allocator's mailbox. It is created before the allocator, because grantor and allocator need
+/// each other's handles.
 pub struct AllocatorInbox(pub(crate) Inbox<AllocatorRequest>);
 
 #[must_use]

@@ -1,7 +1,11 @@
-//! The allocator actor: at the leader it feeds a [`Allocator`] and performs its effects.
+//! The allocator actor: drives the [`Allocator`] state machine on the Raft leader.
+//!
+//! The allocator renews the nodes' leases and decides how many license units each node gets. It
+//! does no I/O itself. This actor feeds it requests and timer ticks, and performs its effects:
+//! responses, Raft proposals, and recalls (requests to a node to return idle units).
 //!
 //! The [`Allocator`] exists only while this node leads and has applied an entry of its own term. At
-//! other times the actor answers every request with "not here".
+//! other times the actor rejects every request.
 
 pub mod handle;
 
@@ -33,7 +37,7 @@ pub struct AllocatorTask {
     context: NodeContext,
     role: AllocatorRole,
     last_ticket: ResponseTicket,
-    /// The callers that wait for a reply of the [`Allocator`].
+    /// The callers that wait for a response, by the ticket that the [`Allocator`] returns with it.
     pending_replies: BTreeMap<ResponseTicket, ReplyTo<PeerResponse>>,
     completions: JoinSet<AllocatorCompletion>,
 }
@@ -52,11 +56,11 @@ enum AllocatorCompletion {
 
 impl AllocatorTask {
     #[must_use]
-    pub fn new(inbox: AllocatorInbox, clock: Clock, reach: NodeContext) -> Self {
+    pub fn new(inbox: AllocatorInbox, clock: Clock, context: NodeContext) -> Self {
         Self {
             inbox,
             clock,
-            context: reach,
+            context,
             role: AllocatorRole::Follower,
             last_ticket: 0,
             pending_replies: BTreeMap::new(),
@@ -71,15 +75,15 @@ impl AllocatorTask {
         // The loop below then begins with the current leadership, and does not wait for a change.
         leadership.mark_changed();
         loop {
-            let wake = self.tick_if_due();
+            let wake_time = self.tick_if_due();
             self.perform_effects();
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
                 changed = leadership.changed() => {
                     changed?;
-                    let led = leadership.borrow_and_update().clone();
-                    self.on_leadership(&led);
+                    let current = leadership.borrow_and_update().clone();
+                    self.on_leadership(&current);
                 }
                 Some(completion) = self.completions.join_next() => self.on_completion(completion?),
                 request = self.inbox.0.next() => {
@@ -91,13 +95,13 @@ impl AllocatorTask {
                     };
                     self.handle(request);
                 }
-                () = tokio::time::sleep_until(wake) => {}
+                () = tokio::time::sleep_until(wake_time) => {}
             }
         }
     }
 
-    /// Lets the [`Allocator`] do what is due, and returns the time at which it has to run again. This
-    /// is called between any two requests, so that leases end in time under any load.
+    /// Lets the [`Allocator`] do what is due, and returns the time at which it has to run again.
+    /// This is called between any two requests, so that leases end in time under any load.
     fn tick_if_due(&mut self) -> tokio::time::Instant {
         let AllocatorRole::Leader { allocator, .. } = &mut self.role else {
             return tokio::time::Instant::now() + FOLLOWER_SLEEP;
@@ -109,14 +113,18 @@ impl AllocatorTask {
         wake_at(now, allocator.next_wake())
     }
 
-    fn on_leadership(&mut self, led: &Leadership) {
-        if !led.is_leader || !led.is_ready {
+    /// Starts a fresh [`Allocator`] for each term in which this node leads, and drops it
+    /// afterwards.
+    fn on_leadership(&mut self, leadership: &Leadership) {
+        if !leadership.is_leader || !leadership.is_ready {
             self.become_follower();
             return;
         }
         match self.role {
-            AllocatorRole::Leader { term, .. } if term == led.term => {}
-            AllocatorRole::Leader { .. } | AllocatorRole::Follower => self.become_leader(led.term),
+            AllocatorRole::Leader { term, .. } if term == leadership.term => {}
+            AllocatorRole::Leader { .. } | AllocatorRole::Follower => {
+                self.become_leader(leadership.term)
+            }
         }
     }
 
@@ -142,7 +150,8 @@ impl AllocatorTask {
         };
         self.last_ticket += 1;
         let ticket = self.last_ticket;
-        let (now, consensus) = (now(&self.clock), &self.context.consensus);
+        let now = now(&self.clock);
+        let consensus = &self.context.consensus;
         let reply = match request {
             AllocatorRequest::OpenLease(open, reply) => {
                 consensus.read(|replica| allocator.handle_open(now, replica, open, ticket));
@@ -166,14 +175,16 @@ impl AllocatorTask {
         self.pending_replies.insert(ticket, reply);
     }
 
+    /// Sends responses at once. Proposals and recalls run as tasks, whose results come back through
+    /// `completions`.
     fn perform_effects(&mut self) {
         let AllocatorRole::Leader { term, allocator } = &mut self.role else { return };
         let term = *term;
         for effect in allocator.take_effects() {
             match effect {
-                AllocatorEffect::Respond { ticket, response: reply } => {
-                    if let Some(waiting) = self.pending_replies.remove(&ticket) {
-                        waiting.send(reply);
+                AllocatorEffect::Respond { ticket, response } => {
+                    if let Some(reply) = self.pending_replies.remove(&ticket) {
+                        reply.send(response);
                     }
                 }
                 AllocatorEffect::Propose { token, commands } => {
@@ -184,10 +195,10 @@ impl AllocatorTask {
                     });
                 }
                 AllocatorEffect::Recall { node, recalls } => {
-                    let reach = self.context.clone();
+                    let context = self.context.clone();
                     self.completions.spawn(async move {
                         let pools = recalls.iter().map(|recall| recall.pool).collect();
-                        let returning = reach.recall(node, recalls).await;
+                        let returning = context.recall(node, recalls).await;
                         AllocatorCompletion::Recalled { term, node, pools, returning }
                     });
                 }
@@ -196,15 +207,19 @@ impl AllocatorTask {
     }
 
     fn on_completion(&mut self, completion: AllocatorCompletion) {
-        let AllocatorRole::Leader { term: leading, allocator } = &mut self.role else { return };
+        let AllocatorRole::Leader { term: current_term, allocator } = &mut self.role else {
+            return;
+        };
         match completion {
-            AllocatorCompletion::Proposed { term, token, outcomes } if term == *leading => {
+            AllocatorCompletion::Proposed { term, token, outcomes } if term == *current_term => {
                 let now = now(&self.clock);
                 self.context.consensus.read(|replica| {
                     allocator.on_proposed(now, replica, token, outcomes.as_deref());
                 });
             }
-            AllocatorCompletion::Recalled { term, node, pools, returning } if term == *leading => {
+            AllocatorCompletion::Recalled { term, node, pools, returning }
+                if term == *current_term =>
+            {
                 allocator.on_recall_response(node, &pools, returning.as_deref());
             }
             // The result belongs to an earlier term in which this node led. The allocator of that
@@ -217,9 +232,9 @@ impl AllocatorTask {
 /// Copies the newest reports of all nodes. They name all pools, so they are copied only when a
 /// request needs them.
 fn node_reports(allocator: &Allocator, now: Moment) -> NodeReports {
-    let reports = allocator.reports().iter().map(|(node, known)| {
-        let NodeReport { epoch, received_at: at, report, .. } = known;
-        let age_ms = now.since(*at);
+    let reports = allocator.reports().iter().map(|(node, latest)| {
+        let NodeReport { epoch, received_at, report, .. } = latest;
+        let age_ms = now.since(*received_at);
         (*node, AgedReport { epoch: *epoch, age_ms, report: report.clone() })
     });
     reports.collect()

@@ -1,4 +1,8 @@
-//! Counts equal refusals and sign-ins, so that a client that tries again and again can't fill a disk.
+//! Deduplication for the audit trail, so that a client in a retry loop can't fill the disk.
+//!
+//! The audit actor passes every entry through [`AuditDeduplicator`]. Only refusals, sign-ins and
+//! sign-outs are deduplicated. For example, 1,000 equal refusals within a minute make two lines:
+//! the first refusal at once, and a line with `times: 999` when the minute is over.
 
 use std::collections::BTreeMap;
 
@@ -7,14 +11,22 @@ use tokio::time::{Duration, Instant};
 
 /// The first refusal is written at once. Equal ones that follow within this time make one line.
 pub(super) const DEDUP_WINDOW: Duration = Duration::from_secs(60);
-/// How many different refusals are told apart at a time. All others count as equal. So there are at
-/// most this many lines a minute, whatever clients do.
+/// The maximum number of distinct keys at a time. Further refusals share one overflow key. This
+/// bounds the lines per minute, whatever clients do.
 const MAX_KEYS: usize = 100;
-/// The same for one client, so that it can't hide the attempts of others.
+/// The maximum number of distinct keys per client, so that one client can't use up all keys and
+/// hide the attempts of others.
 const MAX_KEYS_PER_CLIENT: usize = 10;
 
-/// What makes two refusals equal: the client's name and IP address, and the request with its fields.
-type DedupKey = (AuditClientKey, String);
+/// Entries with the same key count as duplicates.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct DedupKey {
+    client: AuditClientKey,
+    /// The action with its parameters and its result.
+    request: String,
+}
+
+/// The client's name and IP address.
 type AuditClientKey = [String; 2];
 
 #[derive(Debug, Default)]
@@ -25,64 +37,75 @@ pub(super) struct AuditDeduplicator {
 #[derive(Debug)]
 struct DedupWindow {
     ends_at: Instant,
-    /// The newest refusal, with the number of those that were not written.
+    /// The newest duplicate in this window. Its field `times` counts the duplicates not yet
+    /// written.
     suppressed: Option<v1::AuditEntry>,
 }
 
 impl AuditDeduplicator {
     /// Returns the entry if it is to be written now. Otherwise it is counted.
     pub(super) fn admit(&mut self, now: Instant, entry: v1::AuditEntry) -> Option<v1::AuditEntry> {
-        // A request that has failed may have changed something. Even a viewer can sign in at any rate.
+        // Failed requests are always written, because they may have changed something. Sign-ins are
+        // deduplicated, because even a viewer can sign in at any rate.
         let is_sign_in = ["SignIn", "SignOut"].contains(&entry.action.as_str());
         if entry.result() != v1::AuditResult::Refused && !is_sign_in {
             return Some(entry);
         }
-        let kind = self.key_for(&entry);
-        let Some(repeated) = self.windows.get_mut(&kind) else {
-            self.windows
-                .insert(kind, DedupWindow { ends_at: now + DEDUP_WINDOW, suppressed: None });
+        let key = self.key_for(&entry);
+        let Some(window) = self.windows.get_mut(&key) else {
+            self.windows.insert(key, DedupWindow { ends_at: now + DEDUP_WINDOW, suppressed: None });
             return Some(entry);
         };
-        let times = repeated.suppressed.as_ref().map_or(0, |it| it.times).saturating_add(1);
-        repeated.suppressed = Some(v1::AuditEntry { times, ..entry });
+        let times =
+            window.suppressed.as_ref().map_or(0, |previous| previous.times).saturating_add(1);
+        window.suppressed = Some(v1::AuditEntry { times, ..entry });
         None
     }
 
+    /// When the next window ends.
     pub(super) fn next_due(&self) -> Option<Instant> {
-        self.windows.values().map(|repeated| repeated.ends_at).min()
+        self.windows.values().map(|window| window.ends_at).min()
     }
 
-    /// The entries whose minute is over. If there was another refusal, the next minute begins.
+    /// Returns one summary entry for each window that has ended and had duplicates. Such a window
+    /// restarts, and the other ended windows are removed.
     pub(super) fn take_due(&mut self, now: Instant) -> Vec<v1::AuditEntry> {
         let mut due = Vec::new();
-        self.windows.retain(|_, repeated| {
-            if repeated.ends_at > now {
+        self.windows.retain(|_, window| {
+            if window.ends_at > now {
                 return true;
             }
-            repeated.ends_at = now + DEDUP_WINDOW;
-            let unwritten = repeated.suppressed.take();
-            let is_repeated = unwritten.is_some();
-            due.extend(unwritten);
-            is_repeated
+            window.ends_at = now + DEDUP_WINDOW;
+            let summary = window.suppressed.take();
+            let had_duplicates = summary.is_some();
+            due.extend(summary);
+            had_duplicates
         });
         due
     }
 
+    /// Ends all windows at shutdown, and returns their summary entries.
     pub(super) fn take_all(&mut self) -> Vec<v1::AuditEntry> {
-        std::mem::take(&mut self.windows).into_values().filter_map(|it| it.suppressed).collect()
+        std::mem::take(&mut self.windows)
+            .into_values()
+            .filter_map(|window| window.suppressed)
+            .collect()
     }
 
+    /// The key under which an entry is counted. It gets coarser when a limit is reached.
     fn key_for(&self, entry: &v1::AuditEntry) -> DedupKey {
         let host = entry.address.rsplit_once(':').map_or("", |(host, _)| host);
         let client = [entry.who.clone(), host.to_owned()];
         let parameters: BTreeMap<_, _> = entry.parameters.iter().collect();
-        let of_client = self.windows.keys().filter(|(known, _)| *known == client).count();
-        let mut kind = (client, format!("{} {parameters:?} {}", entry.action, entry.result));
-        if of_client >= MAX_KEYS_PER_CLIENT && !self.windows.contains_key(&kind) {
-            kind.1.clear();
+        let client_key_count = self.windows.keys().filter(|key| key.client == client).count();
+        let request = format!("{} {parameters:?} {}", entry.action, entry.result);
+        let mut key = DedupKey { client, request };
+        if client_key_count >= MAX_KEYS_PER_CLIENT && !self.windows.contains_key(&key) {
+            // All further requests of this client share one key.
+            key.request.clear();
         }
-        let has_room = self.windows.len() < MAX_KEYS || self.windows.contains_key(&kind);
-        if has_room { kind } else { DedupKey::default() }
+        let has_room = self.windows.len() < MAX_KEYS || self.windows.contains_key(&key);
+        if has_room { key } else { DedupKey::default() }
     }
 }
 
@@ -92,19 +115,22 @@ mod tests {
 
     #[test]
     fn sign_ins_of_one_person_make_one_line_a_minute() {
-        let (mut repeats, now) = (AuditDeduplicator::default(), Instant::now());
-        let (action, result) = ("SignIn".to_owned(), v1::AuditResult::Done.into());
+        let mut deduplicator = AuditDeduplicator::default();
+        let now = Instant::now();
+        let action = "SignIn".to_owned();
+        let result = v1::AuditResult::Done.into();
         let entry = v1::AuditEntry { action, result, ..v1::AuditEntry::default() };
-        assert_eq!((0..100).filter_map(|_| repeats.admit(now, entry.clone())).count(), 1);
+        assert_eq!((0..100).filter_map(|_| deduplicator.admit(now, entry.clone())).count(), 1);
     }
 
     #[test]
     fn attempts_on_different_nodes_have_lines_of_their_own_but_one_client_has_only_a_few() {
-        let (mut repeats, now) = (AuditDeduplicator::default(), Instant::now());
+        let mut deduplicator = AuditDeduplicator::default();
+        let now = Instant::now();
         let mut is_written = |node: usize, result: v1::AuditResult| {
             let parameters = [("node_id".to_owned(), node.to_string())].into();
             let entry = v1::AuditEntry { parameters, result: result.into(), ..Default::default() };
-            repeats.admit(now, entry).is_some()
+            deduplicator.admit(now, entry).is_some()
         };
         let refused = v1::AuditResult::Refused;
         assert_eq!([2, 3, 2].map(|node| is_written(node, refused)), [true, true, false]);
@@ -114,17 +140,18 @@ mod tests {
 
     #[test]
     fn no_number_of_different_clients_gets_more_than_a_hundred_lines_a_minute() {
-        let mut repeats = AuditDeduplicator::default();
+        let mut deduplicator = AuditDeduplicator::default();
         let now = Instant::now();
         let refused = |number: u32| v1::AuditEntry {
             who: number.to_string(),
             result: v1::AuditResult::Refused.into(),
             ..v1::AuditEntry::default()
         };
-        let written = (0..10_000).filter_map(|it| repeats.admit(now, refused(it))).count();
+        let written =
+            (0..10_000).filter_map(|number| deduplicator.admit(now, refused(number))).count();
         assert_eq!(written, MAX_KEYS + 1);
         let later: Vec<u32> =
-            repeats.take_due(now + DEDUP_WINDOW).iter().map(|it| it.times).collect();
+            deduplicator.take_due(now + DEDUP_WINDOW).iter().map(|entry| entry.times).collect();
         assert_eq!(later, [10_000 - u32::try_from(written).unwrap()]);
     }
 }

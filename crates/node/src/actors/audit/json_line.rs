@@ -1,4 +1,6 @@
-//! An entry of the audit trail as one line of JSON.
+//! The JSON Lines format of the audit trail, which records operators' changes and refused requests.
+//!
+//! All audit outputs write this format. The node parses it to read the copy in its data directory.
 
 use jiff::Timestamp;
 use leasehold_proto::v1;
@@ -22,7 +24,8 @@ pub(super) fn format_entry(entry: &v1::AuditEntry) -> String {
     .to_string()
 }
 
-/// Reads a line again. `None`: it is not whole, because the machine failed while it was written.
+/// Parses a line from [`format_entry`]. `None`: the line is incomplete, because the machine failed
+/// while it was written.
 pub(super) fn parse_entry(line: &[u8]) -> Option<v1::AuditEntry> {
     let line: Value = serde_json::from_slice(line).ok()?;
     let text = |field: &str| line[field].as_str().unwrap_or_default().to_owned();
@@ -51,6 +54,7 @@ pub(super) fn parse_entry(line: &[u8]) -> Option<v1::AuditEntry> {
     })
 }
 
+/// The result's name in a line, such as `done` for `AUDIT_RESULT_DONE`.
 fn result_name(result: v1::AuditResult) -> String {
     result.as_str_name().trim_start_matches("AUDIT_RESULT_").to_lowercase()
 }
@@ -60,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_read_as_the_entry_that_it_was_written_for() {
+    fn an_entry_survives_a_round_trip_and_a_truncated_line_is_rejected() {
         let written = v1::AuditEntry {
             unix_ms: 1_795_608_000_123,
             node_id: 2,

@@ -1,7 +1,9 @@
-//! The audit trail: every change that an operator makes at this node, and every refused attempt.
+//! The audit log actor. It records every change that an operator makes at this node, and every
+//! refused attempt. The operators' API sends it the entries through [`AuditHandle`].
 //!
-//! The actor keeps the last entries in memory, and queues each one for the data directory and for
-//! the configured outputs. It never waits for any of them, except for a moment when it stops.
+//! The actor keeps the newest entries in memory for queries. It also queues each entry for a file
+//! in the data directory and for the configured outputs (a file, journald, syslog). It never waits
+//! for those writers, except for a short flush when it stops.
 
 mod dedup;
 mod json_line;
@@ -24,11 +26,11 @@ use tokio::time::{Instant, sleep_until};
 use crate::config::AuditConfig;
 use crate::dependencies::{Dependencies, Dependency};
 
-/// Entries that wait for the actor, which only queues them.
+/// The maximum number of entries that wait for the actor, which only passes them on to queues.
 const MAILBOX_CAPACITY: usize = 1_024;
 /// An operator waits for the answer, which comes from memory.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a stop waits for each output. One that works needs milliseconds.
+/// How long a shutdown waits for each output. A working output needs milliseconds.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
@@ -43,11 +45,12 @@ pub struct AuditHandle(Mailbox<AuditRequest>);
 impl AuditHandle {
     /// Adds an entry to the trail.
     pub fn record(&self, entry: v1::AuditEntry) {
-        let change =
+        let fallback_line =
             (entry.result() != v1::AuditResult::Refused).then(|| json_line::format_entry(&entry));
         let sent = self.0.try_send(AuditRequest::Record(Box::new(entry)));
-        // Refusals that find no room are not logged, because any client could fill the log with them.
-        if let (Err(error), Some(line)) = (sent, change) {
+        // If the mailbox is full, the entry goes to the node's log instead. Refusals don't, because
+        // any client could fill the log with them.
+        if let (Err(error), Some(line)) = (sent, fallback_line) {
             tracing::error!(%error, "the audit trail can't take this entry: {line}");
         }
     }
@@ -58,7 +61,7 @@ impl AuditHandle {
     }
 }
 
-/// The audit trail's mailbox. It is made before the actor, because services need the handle.
+/// The audit trail's mailbox. It is created before the actor, because services need the handle.
 pub struct AuditInbox(Inbox<AuditRequest>);
 
 #[must_use]
@@ -82,7 +85,7 @@ impl AuditTask {
     /// `data` is the node's data directory. Each output is tried at once, in the background.
     ///
     /// # Errors
-    /// The system gives no thread.
+    /// A writer thread can't be started.
     pub fn new(
         AuditInbox(inbox): AuditInbox,
         config: &AuditConfig,
@@ -90,7 +93,7 @@ impl AuditTask {
         dependencies: &Dependencies,
     ) -> io::Result<Self> {
         let path = data.join("audit.log");
-        let kept = store::read_last_entries(&path).unwrap_or_default();
+        let recent_entries = store::read_last_entries(&path).unwrap_or_default();
         let store = LineWriter::start(Dependency::AuditStore.name(), AuditStoreFile(path))?;
         let outputs = outputs::start_writers(config)?;
         let task = Self {
@@ -98,7 +101,7 @@ impl AuditTask {
             outputs,
             store,
             deduplicator: AuditDeduplicator::default(),
-            recent_entries: kept,
+            recent_entries,
         };
         for (dependency, writer) in task.writers() {
             dependencies.add(dependency, writer.health());
@@ -123,6 +126,8 @@ impl AuditTask {
                 }
             }
         }
+        // Shutdown: write what is still in the mailbox and the pending duplicate counts, then
+        // flush.
         while let Some(request) = self.inbox.try_next() {
             self.handle(request);
         }
@@ -143,7 +148,7 @@ impl AuditTask {
     fn handle(&mut self, request: AuditRequest) {
         match request {
             AuditRequest::Record(entry) => {
-                // Refusals that became due go first, so that the trail stays in order.
+                // Summaries of duplicates that are due go first, so that the trail stays in order.
                 self.write_due_repeats(Instant::now());
                 if let Some(entry) = self.deduplicator.admit(Instant::now(), *entry) {
                     self.write(entry);
@@ -163,7 +168,7 @@ impl AuditTask {
 
     fn write(&mut self, entry: v1::AuditEntry) {
         let line = json_line::format_entry(&entry);
-        // If no output works, or none is configured, the node's log stands in.
+        // If no output works, or none is configured, the entry goes to the node's log.
         if self.outputs.iter().all(|(_, writer)| writer.health().failure().is_some()) {
             if entry.result() == v1::AuditResult::Done {
                 tracing::info!("audit: {line}");
@@ -181,6 +186,7 @@ impl AuditTask {
         self.recent_entries.push_back(entry);
     }
 
+    /// The configured outputs, and the file in the data directory.
     fn writers(&self) -> impl Iterator<Item = (Dependency, &LineWriter)> {
         let outputs = self.outputs.iter().map(|(dependency, writer)| (*dependency, writer));
         outputs.chain([(Dependency::AuditStore, &self.store)])
@@ -199,12 +205,12 @@ pub fn newest_entries<'a>(
 ) -> Vec<v1::AuditEntry> {
     let v1::ListAuditRequest { limit, without_done } = request;
     let limit = if limit == 0 { DEFAULT_LIST_LIMIT } else { limit as usize };
-    let is_shown =
+    let matches_filter =
         |entry: &&v1::AuditEntry| !without_done || entry.result() != v1::AuditResult::Done;
-    let mut shown: Vec<_> =
-        entries.into_iter().rev().filter(is_shown).take(limit).cloned().collect();
-    shown.reverse();
-    shown
+    let mut newest: Vec<_> =
+        entries.into_iter().rev().filter(matches_filter).take(limit).cloned().collect();
+    newest.reverse();
+    newest
 }
 
 /// Entries that are returned if the request names no limit.
@@ -230,7 +236,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("missing/trail.log");
         let config = AuditConfig { file: Some(file.clone()), ..AuditConfig::default() };
-        let ((_, inbox), dependencies) = (audit_mailbox(), Dependencies::default());
+        let (_, inbox) = audit_mailbox();
+        let dependencies = Dependencies::default();
         let mut task = AuditTask::new(inbox, &config, directory.path(), &dependencies).unwrap();
         let reported = async {
             while !dependencies.failing().contains_key(&Dependency::AuditFile) {
@@ -258,7 +265,7 @@ mod tests {
         let request = v1::ListAuditRequest::default();
         let times = async |audit: &AuditHandle| {
             let entries = audit.list(request).await.unwrap();
-            entries.iter().map(|it| (it.action.clone(), it.times)).collect::<Vec<_>>()
+            entries.iter().map(|entry| (entry.action.clone(), entry.times)).collect::<Vec<_>>()
         };
         for _ in 0..1_000 {
             audit.record(entry("RemoveNode", v1::AuditResult::Refused));

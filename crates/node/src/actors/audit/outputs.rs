@@ -1,5 +1,7 @@
-//! The configured outputs of the audit trail: a file, journald and syslog. Each has a queue and a
-//! thread of its own, so one that is full or hangs delays no other.
+//! The configured outputs of the audit log: a file, journald and syslog.
+//!
+//! The audit actor sends each entry to all of them as one line of JSON. Each output has its own
+//! queue and thread (a [`LineWriter`]), so an output that is full or hangs delays no other.
 
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::{self, Write};
@@ -18,13 +20,13 @@ const JOURNALD_SOCKET: &str = "/run/systemd/journal/socket";
 const SYSLOG_SOCKET: &str = "/dev/log";
 /// The facility for security messages that only few may read (10), and the severity "notice" (5).
 const SYSLOG_PRIORITY: u8 = 10 * 8 + 5;
-/// A log service that takes no line for so long hangs.
+/// A log service that accepts no line for this long is considered hung.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct AuditSink {
     kind: AuditSinkKind,
     path: PathBuf,
-    /// Whether the current line has failed before, and is in the node's log.
+    /// Whether the line being retried has already failed and was copied to the node's log.
     is_failure_logged: bool,
 }
 
@@ -38,7 +40,7 @@ enum AuditSinkKind {
 /// Starts a writer for each configured output.
 ///
 /// # Errors
-/// The system gives no thread.
+/// A writer thread can't be started.
 pub(super) fn start_writers(config: &AuditConfig) -> io::Result<Vec<(Dependency, LineWriter)>> {
     let start = |(dependency, output): (Dependency, AuditSink)| {
         Ok((dependency, LineWriter::start(dependency.name(), output)?))
@@ -46,7 +48,7 @@ pub(super) fn start_writers(config: &AuditConfig) -> io::Result<Vec<(Dependency,
     configured_outputs(config).map(start).collect()
 }
 
-/// Says which of the configured outputs this user can't write to. Writes nothing.
+/// Returns a message for each configured output that this user can't write to. Writes nothing.
 pub fn unusable_outputs(config: &AuditConfig) -> impl Iterator<Item = String> {
     configured_outputs(config).filter_map(|(_, mut output)| {
         let error = match output.kind {
@@ -102,10 +104,12 @@ impl LineSink for AuditSink {
                 )
             }
         };
+        // Copy a failed line to the node's log, but only once, however often it is retried.
         if written.is_err() && !self.is_failure_logged {
             tracing::warn!(failed = %self.path.display(), "audit: {text}");
         }
-        // A line that is too long for a socket would fail for ever, and hold up all others.
+        // A line that is too long for a socket counts as written, because it would fail forever and
+        // block all later lines.
         let is_too_long = |error: &io::Error| Errno::from_io_error(error) == Some(Errno::MSGSIZE);
         let written =
             written.or_else(|error| if is_too_long(&error) { Ok(()) } else { Err(error) });
@@ -125,23 +129,23 @@ impl AuditSink {
 /// it at any time.
 pub(super) fn append_line(path: &Path, line: &[u8]) -> io::Result<()> {
     let mut file = open_for_append(path)?;
-    let before = file.metadata()?;
+    let metadata = file.metadata()?;
     // A pipe or a terminal can be neither synced nor truncated.
-    if !before.is_file() {
+    if !metadata.is_file() {
         return file.write_all(&[line, b"\n"].concat());
     }
-    let separator: &[u8] = if ends_with_partial_line(path, before.len()) { b"\n" } else { b"" };
+    let separator: &[u8] = if ends_with_partial_line(path, metadata.len()) { b"\n" } else { b"" };
     let written =
         file.write_all(&[separator, line, b"\n"].concat()).and_then(|()| file.sync_data());
     if written.is_err() {
-        // If this fails, too, the next line begins with a separator.
-        let _ = file.set_len(before.len());
+        // Remove the partial line. If that fails too, the next line begins with a separator.
+        let _ = file.set_len(metadata.len());
     }
     written
 }
 
-/// Creates the operator's file if it is missing. Its group may read it, for example to collect logs,
-/// although the node's umask leaves the group out.
+/// Creates the operator's file if it is missing. Its group may read it, for example to collect
+/// logs, although the node's umask leaves the group out.
 fn create_group_readable(path: &Path) -> io::Result<()> {
     if !path.try_exists()? {
         // Some file systems have no permissions.
@@ -154,11 +158,12 @@ fn open_for_append(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).mode(0o600).open(path)
 }
 
-/// Whether the last line of a file has no end, as after a power cut.
+/// Whether the last line of a file has no newline, as after a power cut.
 fn ends_with_partial_line(path: &Path, length: u64) -> bool {
-    let Some(last) = length.checked_sub(1) else { return false };
+    let Some(last_offset) = length.checked_sub(1) else { return false };
     let mut byte = [0];
-    File::open(path).and_then(|file| file.read_exact_at(&mut byte, last)).is_ok() && byte != [b'\n']
+    File::open(path).and_then(|file| file.read_exact_at(&mut byte, last_offset)).is_ok()
+        && byte != [b'\n']
 }
 
 /// Checks that the file can be written, or else that its folder lets it be created.
@@ -219,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_never_continues_a_cut_line() {
+    fn an_entry_after_a_truncated_line_starts_a_new_line() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "{\"time\":").unwrap();
         for line in ["{}", "[]"] {

@@ -1,5 +1,7 @@
-//! The last entries of the audit trail, in the node's data directory. So a restart of the node loses
-//! none of them.
+//! An append-only file in the data directory with the newest entries of the audit log.
+//!
+//! The audit actor reads it at startup, so a restart loses none of them. Each entry is one line of
+//! JSON. When the file gets too large, it is compacted to its last entries.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -19,13 +21,13 @@ const MAX_FILE_BYTES: u64 = 8 << 20;
 /// The file with the entries.
 pub(super) struct AuditStoreFile(pub(super) PathBuf);
 
-/// Reads the last entries in the file, the oldest first. Lines that are not whole are skipped.
+/// Reads the last entries in the file, the oldest first. Incomplete lines are skipped.
 pub(super) fn read_last_entries(path: &Path) -> io::Result<VecDeque<v1::AuditEntry>> {
     let text = fs::read(path)?;
     let lines = text.rsplit(|byte| *byte == b'\n');
-    let mut last: VecDeque<_> = lines.filter_map(parse_entry).take(MAX_STORED_ENTRIES).collect();
-    last.make_contiguous().reverse();
-    Ok(last)
+    let mut entries: VecDeque<_> = lines.filter_map(parse_entry).take(MAX_STORED_ENTRIES).collect();
+    entries.make_contiguous().reverse();
+    Ok(entries)
 }
 
 impl LineSink for AuditStoreFile {
@@ -38,12 +40,13 @@ impl LineSink for AuditStoreFile {
 }
 
 impl AuditStoreFile {
+    /// Rewrites the file with only its last entries, through a temporary file and a rename.
     fn compact(&self) -> io::Result<()> {
         let lines: Vec<String> = read_last_entries(&self.0)?.iter().map(format_entry).collect();
-        let new = self.0.with_extension("new");
-        let _ = fs::remove_file(&new);
-        append_line(&new, lines.join("\n").as_bytes())?;
-        fs::rename(new, &self.0)
+        let temporary = self.0.with_extension("new");
+        let _ = fs::remove_file(&temporary);
+        append_line(&temporary, lines.join("\n").as_bytes())?;
+        fs::rename(temporary, &self.0)
     }
 }
 
@@ -52,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restart_keeps_the_last_entries_and_the_file_does_not_grow_for_ever() {
+    fn a_restart_keeps_the_last_entries_and_the_file_does_not_grow_forever() {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("audit.log");
         let entry = |number: i64| v1::AuditEntry {

@@ -1,6 +1,8 @@
-//! The names of clients, for operators. They are kept in memory only, and only for clients that hold
-//! or await something here, or that were denied lately. Receipts, the ledger, logs and reports have
-//! no name of a client.
+//! An in-memory cache of client names, so that operators can see who holds or was denied a license.
+//!
+//! The grantor (the actor that grants license units) knows clients only by id. A name is cached
+//! only while its client holds or waits for units at this node, or was denied recently. Receipts,
+//! the ledger, logs and reports contain no client names.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -36,7 +38,7 @@ impl std::fmt::Display for ClientName {
 #[derive(Debug, Default)]
 pub(super) struct ClientNames {
     names: BTreeMap<ClientId, ClientName>,
-    /// The last client that [`ClientNames::prune_some`] has looked at.
+    /// The last client that [`ClientNames::prune_some`] has checked.
     prune_cursor: ClientId,
 }
 
@@ -52,15 +54,17 @@ impl ClientNames {
         self.names.get(&client).map(ToString::to_string)
     }
 
-    /// Looks at the next names, and forgets those of clients that are not `needed`.
-    pub(super) fn prune_some(&mut self, needed: impl Fn(ClientId) -> bool) {
-        let next =
+    /// Checks the next chunk of names, and removes those whose client fails `is_needed`.
+    pub(super) fn prune_some(&mut self, is_needed: impl Fn(ClientId) -> bool) {
+        let chunk =
             self.names.range((Excluded(self.prune_cursor), Unbounded)).take(MAX_NAMES_PER_PRUNE);
-        let next: Vec<ClientId> = next.map(|(client, _)| *client).collect();
-        // After the last name, it begins with the first one again.
-        self.prune_cursor =
-            next.last().copied().filter(|_| next.len() == MAX_NAMES_PER_PRUNE).unwrap_or_default();
-        for client in next.into_iter().filter(|client| !needed(*client)) {
+        let chunk: Vec<ClientId> = chunk.map(|(client, _)| *client).collect();
+        // A short chunk is the last one, so the next call starts over.
+        self.prune_cursor = match chunk.last() {
+            Some(last) if chunk.len() == MAX_NAMES_PER_PRUNE => *last,
+            Some(_) | None => ClientId::default(),
+        };
+        for client in chunk.into_iter().filter(|client| !is_needed(*client)) {
             self.names.remove(&client);
         }
     }
@@ -71,18 +75,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_forgotten_step_by_step_once_nothing_needs_them() {
+    fn names_that_are_not_needed_are_pruned_in_chunks() {
         let mut names = ClientNames::default();
         let name = ClientName { identity: None, address: "192.0.2.1:9".parse().unwrap() };
         (1..=2_500).for_each(|client| names.record(ClientId(client), name.clone()));
-        let kept = |names: &ClientNames| names.names.len();
-        let seen: Vec<usize> = (0..3)
+        let name_count = |names: &ClientNames| names.names.len();
+        let counts: Vec<usize> = (0..3)
             .map(|_| {
                 names.prune_some(|client| client.0 % 10 == 0);
-                kept(&names)
+                name_count(&names)
             })
             .collect();
-        assert_eq!(seen, [1_600, 700, 250]);
+        assert_eq!(counts, [1_600, 700, 250]);
         assert_eq!(names.get(ClientId(10)).as_deref(), Some("192.0.2.1"));
         assert_eq!(names.get(ClientId(11)), None);
     }

@@ -1,4 +1,13 @@
-//! Requests to the grantor actor.
+//! The handle and mailbox of the grantor actor, which grants license units to engines (the
+//! clients). The gRPC services and the node's other actors call the grantor through
+//! [`GrantorHandle`].
+//!
+//! A request may carry many *items*, such as checkouts or renewals, and each gets its own response.
+//! A semaphore limits the items in flight, with a fair share for each client.
+//!
+//! Engines' items use flat combining: after the caller has put its request into the mailbox, it
+//! tries to lock the grantor's state and process the request on its own thread. All other requests
+//! wake the actor's thread.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,8 +31,8 @@ use tokio::sync::watch;
 use super::client_names::ClientName;
 use super::state::GrantorState;
 
-/// The most requests that wait until the grantor puts them on its agenda. The grantor does that between
-/// any two turns of work.
+/// The maximum number of requests in the mailbox. The grantor moves them to its scheduler before
+/// each batch of work.
 pub(super) const MAILBOX_CAPACITY: usize = 8_192;
 /// How long to wait for the answers to checkouts: the longest wait in the grantor's queue, and one
 /// more second. An answer that takes longer is a bug.
@@ -33,10 +42,10 @@ const CHECKOUT_TIMEOUT: Duration = Duration::from_millis(WAIT_MS_MAX + 1_000);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// If the grantor takes longer than this, an operator gets the state that it published last.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
-/// How many turns a caller works at most, for itself and for those that came meanwhile. Its thread has
-/// other clients to serve, so the actor's own thread does the rest.
+/// The maximum number of batches that a caller processes, for itself and for callers that arrived
+/// meanwhile. Its thread has other clients to serve, so the actor's thread does the rest.
 const MAX_CALLER_BATCHES: usize = 3;
-/// The grantor looks up this many names in a fraction of a millisecond, and engines wait for it.
+/// The grantor looks up this many names in a fraction of a millisecond. Engines wait meanwhile.
 const MAX_NAMES_PER_REQUEST: usize = 500;
 
 #[derive(Debug)]
@@ -46,9 +55,9 @@ pub(crate) enum GrantorRequest {
         /// The client's name, for operators. `None`: the items are not from an engine.
         name: Option<ClientName>,
         items: Vec<GrantorItem>,
-        /// The client's share of all items under way. It is held until the last item is answered,
-        /// even if the caller stops waiting. `None`: the items are not from an engine.
-        share: Option<FairPermit>,
+        /// The client's permit for these items in flight. It is held until the last item is
+        /// answered, even if the caller stops waiting. `None`: the items are not from an engine.
+        permit: Option<FairPermit>,
         reply: ReplyTo<Vec<GrantorResponse>>,
     },
     Recall {
@@ -64,7 +73,7 @@ pub(crate) enum GrantorRequest {
     RememberCheckedIn(BTreeSet<CheckoutId>),
     AssignWork {
         reports: Vec<Checkin>,
-        share: FairPermit,
+        permit: FairPermit,
         reply: ReplyTo<Vec<Result<AssignedWork, DenialKind>>>,
     },
     Status {
@@ -82,7 +91,7 @@ pub(crate) enum GrantorRequest {
         reply: ReplyTo<Vec<Option<String>>>,
     },
     DryRun {
-        wanted: FeatureUnits,
+        requested: FeatureUnits,
         build: Option<Date>,
         reply: ReplyTo<DryRun>,
     },
@@ -100,13 +109,14 @@ pub(crate) enum GrantorItem {
     ForwardedCheckin {
         receipt: Bytes,
     },
+    /// Another node asks to take over a running checkout.
     HandOver {
         receipt: Bytes,
         to: NodeId,
     },
 }
 
-/// A receipt that an engine wants to renew.
+/// An engine's request to renew a checkout. The receipt is its proof of the checkout.
 #[derive(Clone, Debug)]
 pub struct Renewal {
     /// The client that presents the receipt.
@@ -117,7 +127,7 @@ pub struct Renewal {
     pub usage: EngineUsage,
 }
 
-/// A receipt that an engine gives back.
+/// An engine's request to end a checkout, with the usage that it reports.
 #[derive(Clone, Debug)]
 pub struct Checkin {
     /// The client that presents the receipt.
@@ -143,7 +153,7 @@ impl From<ClientId> for NamedClient {
 pub struct GrantorHandle {
     mailbox: Mailbox<GrantorRequest>,
     combining_lock: Arc<CombiningLock<GrantorState>>,
-    /// Limits the items of engines' requests that are under way. The mailbox limits only the number
+    /// Limits the items of engines' requests that are in flight. The mailbox limits only the number
     /// of requests, and each request may have many items.
     item_budget: FairSemaphore,
     status: watch::Receiver<GrantorStatus>,
@@ -214,18 +224,18 @@ impl GrantorHandle {
         let receipts = receipts.into_iter();
         let items = receipts.map(|receipt| GrantorItem::HandOver { receipt, to });
         let answers = self.submit_items(ClientId::ANYONE.into(), items, None, REQUEST_TIMEOUT);
-        let answer = |answer| match answer {
-            GrantorResponse::HandOver(answer) => answer,
+        let into_outcome = |answer| match answer {
+            GrantorResponse::HandOver(outcome) => outcome,
             GrantorResponse::Granted { .. }
             | GrantorResponse::Renewed { .. }
             | GrantorResponse::Accepted
             | GrantorResponse::Denied(_) => HandOverOutcome::NotNow,
         };
-        Ok(answers.await?.into_iter().map(answer).collect())
+        Ok(answers.await?.into_iter().map(into_outcome).collect())
     }
 
-    /// Makes the grantor give idle units back to the reserve. Returns how many units of each pool the
-    /// grantor will give back.
+    /// Makes the grantor return idle units to the ledger's reserve, for use by other nodes. Returns
+    /// how many units of each pool it will return.
     ///
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
@@ -234,8 +244,8 @@ impl GrantorHandle {
             .await
     }
 
-    /// Makes the grantor stop granting and renewing. Returns the command that ends the node's lease in
-    /// the ledger. `None`: there is no lease to end.
+    /// Makes the grantor stop granting and renewing. Returns the command that ends the node's lease
+    /// in the ledger. `None`: there is no lease to end.
     ///
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
@@ -252,14 +262,15 @@ impl GrantorHandle {
         self.ask_actor_thread(REQUEST_TIMEOUT, |reply| GrantorRequest::TakeUsage { reply }).await
     }
 
-    /// Tells the grantor which checkouts were given back to the process before this one.
-    pub fn remember_checked_in(&self, before: BTreeSet<CheckoutId>) {
+    /// Tells the grantor which checkouts were checked in at this node's previous process.
+    pub fn remember_checked_in(&self, checkouts: BTreeSet<CheckoutId>) {
         // A stopped grantor renews nothing anyway.
-        let _ = self.mailbox.try_send(GrantorRequest::RememberCheckedIn(before));
+        let _ = self.mailbox.try_send(GrantorRequest::RememberCheckedIn(checkouts));
         self.combining_lock.wake();
     }
 
-    /// Finds out what reports count for. Returns one answer for each, in order.
+    /// Attributes the work that engines report to the features of their checkouts. Returns one
+    /// result per report, in order.
     ///
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
@@ -268,68 +279,85 @@ impl GrantorHandle {
         client: ClientId,
         reports: Vec<Checkin>,
     ) -> Result<Vec<Result<AssignedWork, DenialKind>>, AskError> {
-        let share = self.reserve_items(client, reports.len())?;
+        let permit = self.reserve_items(client, reports.len())?;
         self.ask_actor_thread(REQUEST_TIMEOUT, |reply| GrantorRequest::AssignWork {
             reports,
-            share,
+            permit,
             reply,
         })
         .await
     }
 
+    /// Acquires the client's permit for this many items, or fails at once (backpressure).
     fn reserve_items(&self, client: ClientId, items: usize) -> Result<FairPermit, AskError> {
         let overloaded = AskError::Overloaded { actor: "desk", capacity: ITEMS_IN_FLIGHT_MAX };
         self.item_budget.try_acquire(client, items).ok_or(overloaded)
     }
 
-    /// Sends the items of an engine, if its share of all items under way has room for them.
+    /// Submits the items of an engine, unless they exceed its share of the items in flight.
     async fn submit_engine_items<T>(
         &self,
         client: impl Into<NamedClient>,
         items: Vec<Result<T, Denial>>,
-        item_of: fn(T) -> GrantorItem,
-        deadline: Duration,
+        into_item: fn(T) -> GrantorItem,
+        timeout: Duration,
     ) -> Result<Vec<GrantorResponse>, AskError> {
         let client = client.into();
-        let share = self.reserve_items(client.id, items.len())?;
-        let items = items.into_iter().map(|item| item.map_or_else(GrantorItem::Malformed, item_of));
-        self.submit_items(client, items, Some(share), deadline).await
+        let permit = self.reserve_items(client.id, items.len())?;
+        let items =
+            items.into_iter().map(|item| item.map_or_else(GrantorItem::Malformed, into_item));
+        self.submit_items(client, items, Some(permit), timeout).await
     }
 
     async fn submit_items(
         &self,
         NamedClient { id: client, name }: NamedClient,
         items: impl Iterator<Item = GrantorItem>,
-        share: Option<FairPermit>,
-        deadline: Duration,
+        permit: Option<FairPermit>,
+        timeout: Duration,
     ) -> Result<Vec<GrantorResponse>, AskError> {
-        // Requests of other nodes arrive on the threads of the log, which must not work for engines.
-        let (items, may_work) = (items.collect(), share.is_some());
-        let request = |reply| GrantorRequest::Items { client, name, items, share, reply };
-        self.mailbox.ask_with_hook(deadline, request, || self.run_inline_or_wake(may_work)).await
+        // Only engines' requests have a permit. Requests of other nodes arrive on the Raft log's
+        // threads, which must not do work for engines.
+        let may_run_inline = permit.is_some();
+        let items = items.collect();
+        let request = |reply| GrantorRequest::Items { client, name, items, permit, reply };
+        self.mailbox
+            .ask_with_hook(timeout, request, || self.run_inline_or_wake(may_run_inline))
+            .await
     }
 
-    /// Works the grantor on this thread if it is free. If it is taken, whoever has it finds the request.
-    fn run_inline_or_wake(&self, may_work: bool) {
-        for _ in 0..if may_work { MAX_CALLER_BATCHES } else { 0 } {
-            match self.combining_lock.try_with_state(GrantorState::run_on_caller_thread) {
-                Some(true) => break,
-                Some(false) if !self.mailbox.is_empty() => {}
-                Some(false) | None => return,
+    /// Runs the grantor on this thread if that is allowed and its lock is free. Wakes the actor's
+    /// thread for any work that remains.
+    fn run_inline_or_wake(&self, may_run_inline: bool) {
+        let max_batches = if may_run_inline { MAX_CALLER_BATCHES } else { 0 };
+        for _ in 0..max_batches {
+            let Some(needs_actor_thread) =
+                self.combining_lock.try_with_state(GrantorState::run_on_caller_thread)
+            else {
+                // The lock's holder checks the mailbox after it unlocks, so it finds the request.
+                return;
+            };
+            if needs_actor_thread {
+                break;
+            }
+            // Other callers may have left requests while this thread held the lock.
+            if self.mailbox.is_empty() {
+                return;
             }
         }
         self.combining_lock.wake();
     }
 
+    /// Sends a request that only the actor's thread handles, and wakes that thread.
     async fn ask_actor_thread<A>(
         &self,
-        deadline: Duration,
+        timeout: Duration,
         request: impl FnOnce(ReplyTo<A>) -> GrantorRequest,
     ) -> Result<A, AskError> {
-        self.mailbox.ask_with_hook(deadline, request, || self.combining_lock.wake()).await
+        self.mailbox.ask_with_hook(timeout, request, || self.combining_lock.wake()).await
     }
 
-    /// Reads the part of the book that begins at `from`.
+    /// Reads one page of the grantor's checkout table, starting at position `from`.
     ///
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
@@ -365,25 +393,25 @@ impl GrantorHandle {
         Ok(names)
     }
 
-    /// Returns what a checkout would be told now.
+    /// Returns the response that a checkout would get now, without granting anything.
     ///
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
     pub async fn dry_run(
         &self,
-        wanted: FeatureUnits,
+        requested: FeatureUnits,
         build: Option<Date>,
     ) -> Result<DryRun, AskError> {
         self.ask_actor_thread(REQUEST_TIMEOUT, |reply| GrantorRequest::DryRun {
-            wanted,
+            requested,
             build,
             reply,
         })
         .await
     }
 
-    /// Returns the grantor's state at this moment. If the grantor is too busy to answer, this is the
-    /// state that it published last.
+    /// Returns the grantor's state at this moment. If the grantor is too busy to answer, this is
+    /// the state that it published last.
     pub async fn status(&self) -> GrantorStatus {
         let status =
             self.ask_actor_thread(STATUS_TIMEOUT, |reply| GrantorRequest::Status { reply }).await;
@@ -397,7 +425,7 @@ impl GrantorHandle {
     }
 }
 
-/// The grantor's mailbox. It is made before the grantor, because grantor and allocator need each
+/// The grantor's mailbox. It is created before the grantor, because grantor and allocator need each
 /// other's handles.
 pub struct GrantorInbox {
     pub(crate) inbox: Inbox<GrantorRequest>,
@@ -409,10 +437,14 @@ pub struct GrantorInbox {
 #[must_use]
 pub fn grantor_mailbox() -> (GrantorHandle, GrantorInbox) {
     let (mailbox, inbox) = mailbox("desk", MAILBOX_CAPACITY);
-    let (status, observed) = watch::channel(GrantorStatus::default());
-    let items = FairSemaphore::new(ITEMS_IN_FLIGHT_MAX, "engines", "items");
-    let seat = Arc::default();
-    let inbox =
-        GrantorInbox { inbox, mailbox: mailbox.clone(), combining_lock: Arc::clone(&seat), status };
-    (GrantorHandle { mailbox, combining_lock: seat, item_budget: items, status: observed }, inbox)
+    let (status, status_receiver) = watch::channel(GrantorStatus::default());
+    let item_budget = FairSemaphore::new(ITEMS_IN_FLIGHT_MAX, "engines", "items");
+    let combining_lock = Arc::default();
+    let inbox = GrantorInbox {
+        inbox,
+        mailbox: mailbox.clone(),
+        combining_lock: Arc::clone(&combining_lock),
+        status,
+    };
+    (GrantorHandle { mailbox, combining_lock, item_budget, status: status_receiver }, inbox)
 }

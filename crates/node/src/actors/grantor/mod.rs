@@ -1,12 +1,17 @@
-//! The grantor actor: feeds the node's [`Grantor`] and performs its effects.
+//! The grantor actor: drives the node's [`Grantor`] state machine and performs its effects.
+//!
+//! The grantor grants license units to engines (the clients), out of the units that the ledger (the
+//! Raft state machine) has allocated to this node. It may do so only while the node has a lease,
+//! which it renews by heartbeats to the leader.
 //!
 //! ```text
-//!  engine's thread ── mailbox ──▶ Workplace ◀── own thread: timers, the ledger's news, heartbeats
-//!        └── works one turn there, if it is free          └──▶ other threads: all other requests
+//!  engine's thread ── mailbox ──▶ GrantorState ◀── actor's thread: timers, ledger, heartbeats
+//!     └── runs a batch there, if the lock is free     └──▶ main runtime: all other peer requests
 //! ```
 //!
-//! Requests are handled in the `GrantorState`, in turns of some items. The actor's own thread gets the
-//! workplace after the current turn, however many engines ask.
+//! `GrantorState` is behind a combining lock, and processes requests in small batches. The actor's
+//! thread gets the lock after the current batch, however many engines compete for it. This file is
+//! the loop of that thread.
 
 mod client_names;
 pub mod handle;
@@ -44,19 +49,19 @@ use tokio::task::{JoinSet, yield_now};
 use crate::actors::node_context::NodeContext;
 use crate::actors::{now, wake_at};
 
-/// Writes down that this process has opened a lease.
+/// A callback that records on disk that this process has opened a lease.
 pub type RecordLeaseOpened =
     Arc<dyn Fn(ProcessId) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>;
 
-/// Who this grantor's process is.
+/// Identifies the node and the process that a grantor runs in.
 #[derive(Clone)]
 pub struct GrantorIdentity {
     pub config: GrantorConfig,
     pub process: ProcessId,
-    /// The processes before this one that are certainly gone.
+    /// Earlier processes of this node that have certainly ended.
     pub former_processes: Vec<ProcessId>,
-    /// Set if its ledger was set back to an earlier state: the longest lifetime of the checkouts
-    /// that were granted after that state.
+    /// Set if the node's ledger was restored to an earlier state: the longest lifetime of the
+    /// checkouts that were granted after that state.
     pub lost_checkout_ttl_ms: Option<u64>,
     pub record_lease_opened: RecordLeaseOpened,
 }
@@ -72,16 +77,17 @@ struct GrantorThread {
     identity: GrantorIdentity,
     clock: Clock,
     context: NodeContext,
-    /// Does what must not keep the lease waiting.
+    /// Runs the work that must not delay lease renewals on the actor's thread.
     main_runtime: Handle,
     peer_calls: PeerCallBatcher<(PeerRequestKey, Bytes)>,
     completions: JoinSet<GrantorCompletion>,
     status_due: Moment,
-    /// The places for engines' connections. `None` in simulations, which have no listener.
+    /// The semaphore that limits engines' connections. `None` in simulations, which have no
+    /// listener.
     connection_budget: Option<FairSemaphore>,
 }
 
-/// What came of an effect.
+/// The result of a task that the actor has spawned.
 enum GrantorCompletion {
     Responded(PeerRequestKey, PeerResponse),
     PeerCallEnded {
@@ -92,219 +98,229 @@ enum GrantorCompletion {
     LeaseRecorded,
 }
 
-/// The observable state is published this often; making it visits every pool.
+/// How often the grantor's status is published. Computing it iterates over all pools.
 const STATUS_INTERVAL_MS: u64 = 500;
 
 impl GrantorTask {
-    /// To be made in the runtime that does the node's other work.
+    /// Call this on the node's main runtime, because the actor spawns its slow work on the current
+    /// one.
     #[must_use]
     pub fn new(
         inbox: GrantorInbox,
         identity: GrantorIdentity,
         clock: Clock,
-        reach: NodeContext,
+        context: NodeContext,
     ) -> Self {
         let mut grantor = Grantor::new(identity.config.clone());
         if let Some(longest_ttl_ms) = identity.lost_checkout_ttl_ms {
             grantor.on_restored(now(&clock), longest_ttl_ms);
         }
-        let own = GrantorThread {
+        let actor_thread = GrantorThread {
             identity,
             clock,
-            context: reach,
+            context,
             main_runtime: Handle::current(),
             peer_calls: PeerCallBatcher::new(),
             completions: JoinSet::new(),
             status_due: Moment::default(),
             connection_budget: None,
         };
-        Self { inbox, grantor, actor_thread: own }
+        Self { inbox, grantor, actor_thread }
     }
 
     /// Has the grantor report how many connections of engines there are, and how many more can be
     /// accepted.
-    pub fn report_connections(&mut self, places: FairSemaphore) {
-        self.actor_thread.connection_budget = Some(places);
+    pub fn report_connections(&mut self, budget: FairSemaphore) {
+        self.actor_thread.connection_budget = Some(budget);
     }
 
     /// # Errors
-    /// If a task of an effect has panicked, or a caller while it worked at the grantor.
+    /// A spawned task panicked, or a caller panicked while it held the grantor's state.
     pub async fn run(self, stop: CancellationToken) -> Result<(), BoxError> {
         let Self {
-            inbox: GrantorInbox { inbox, combining_lock: seat, mailbox, status },
+            inbox: GrantorInbox { inbox, combining_lock, mailbox, status },
             grantor,
-            actor_thread: mut own,
+            mut actor_thread,
         } = self;
-        let mut applied = own.context.consensus.subscribe_applied();
-        let mut workplace = GrantorState::new(grantor, inbox, own.clock.clone(), applied.clone());
-        workplace.applied.mark_changed();
-        let seated = seat.install(workplace);
+        let mut applied = actor_thread.context.consensus.subscribe_applied();
+        let mut state =
+            GrantorState::new(grantor, inbox, actor_thread.clock.clone(), applied.clone());
+        // The first batch then reads the ledger, without waiting for a change.
+        state.applied.mark_changed();
+        let installed = combining_lock.install(state);
         let mut completion = None;
         loop {
-            let (wakes_at, has_work) = seated.with_state(|workplace| {
-                own.run_batch(workplace, completion.take(), &status);
-                let has_due_checkouts = workplace.grantor.has_due_checkouts(now(&own.clock));
-                (workplace.wakes_at, workplace.has_work() || has_due_checkouts)
+            let (wakes_at, has_work) = installed.with_state(|state| {
+                actor_thread.run_batch(state, completion.take(), &status);
+                let has_due_checkouts = state.grantor.has_due_checkouts(now(&actor_thread.clock));
+                (state.wakes_at, state.has_work() || has_due_checkouts)
             })?;
-            // Heartbeats travel on this thread. They go on here, even if the next turn is due at once.
+            // Heartbeat tasks run on this thread. Let them make progress, even if the next batch is
+            // due at once.
             yield_now().await;
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
-                Some(done) = own.completions.join_next() => completion = Some(done?),
+                Some(joined) = actor_thread.completions.join_next() => completion = Some(joined?),
                 changed = applied.changed() => changed?,
                 () = std::future::ready(()), if has_work || !mailbox.is_empty() => {}
-                () = seated.wait_for_wakeup() => {}
-                () = tokio::time::sleep_until(wake_at(now(&own.clock), wakes_at)) => {}
+                () = installed.wait_for_wakeup() => {}
+                () = tokio::time::sleep_until(wake_at(now(&actor_thread.clock), wakes_at)) => {}
             }
         }
     }
 }
 
 impl GrantorThread {
-    /// Timers come in every turn, and not only when no request waits: a lease must not end because
-    /// engines ask without a pause.
+    /// One iteration of the actor: applies a finished task and ledger changes, processes a batch of
+    /// requests, runs timers, and sends the grantor's peer requests.
+    ///
+    /// Timers are checked in every iteration, not only when the mailbox is empty, so that the lease
+    /// does not expire under constant load.
     fn run_batch(
         &mut self,
-        workplace: &mut GrantorState,
+        state: &mut GrantorState,
         completion: Option<GrantorCompletion>,
         status: &watch::Sender<GrantorStatus>,
     ) {
         if let Some(completion) = completion {
-            self.on_completion(workplace, completion);
+            self.on_completion(state, completion);
         }
-        if workplace.applied.has_changed().unwrap_or(false) {
-            workplace.applied.mark_unchanged();
-            self.on_applied(&mut workplace.grantor);
+        if state.applied.has_changed().unwrap_or(false) {
+            state.applied.mark_unchanged();
+            self.on_applied(&mut state.grantor);
         }
-        workplace.run_on_actor_thread();
+        state.run_on_actor_thread();
         let now = now(&self.clock);
-        if workplace.grantor.next_wake().min(self.status_due) <= now.steady {
-            workplace.grantor.on_tick(now);
-            self.publish_status(workplace, now, status);
-            workplace.perform_effects();
+        if state.grantor.next_wake().min(self.status_due) <= now.steady {
+            state.grantor.on_tick(now);
+            self.publish_status(state, now, status);
+            state.perform_effects();
         }
-        for question in std::mem::take(&mut workplace.peer_requests) {
-            self.send_peer_request(workplace, question);
+        for request in std::mem::take(&mut state.peer_requests) {
+            self.send_peer_request(state, request);
         }
         self.send_peer_calls();
-        if let Some(discarded) = workplace.grantor.take_discarded() {
+        // Freeing the checkouts of an ended lease can take tens of milliseconds, so do it
+        // elsewhere.
+        if let Some(discarded) = state.grantor.take_discarded() {
             self.main_runtime.spawn_blocking(move || drop(discarded));
         }
-        workplace.wakes_at = workplace.grantor.next_wake().min(self.status_due);
+        state.wakes_at = state.grantor.next_wake().min(self.status_due);
     }
 
-    fn send_peer_request(&mut self, workplace: &mut GrantorState, question: PeerRequest) {
-        let (node, reach) = (self.identity.config.node, self.context.clone());
-        let asked = question.key();
-        match question {
+    /// Starts a request to the leader, or queues a receipt for another node's grantor. Lease
+    /// requests run on this thread, so that the node's other work can't delay them.
+    fn send_peer_request(&mut self, state: &mut GrantorState, request: PeerRequest) {
+        let node = self.identity.config.node;
+        let context = self.context.clone();
+        let key = request.key();
+        match request {
             PeerRequest::OpenLease { after } => {
-                let GrantorIdentity { process, former_processes: gone, .. } = self.identity.clone();
-                let request = OpenLeaseRequest { node, process, after, ended_processes: gone };
+                let GrantorIdentity { process, former_processes, .. } = self.identity.clone();
+                let request =
+                    OpenLeaseRequest { node, process, after, ended_processes: former_processes };
                 self.completions.spawn(async move {
-                    let answer = reach.open_lease(request).await;
-                    GrantorCompletion::Responded(
-                        asked,
-                        answer.map_or(PeerResponse::NoResponse, PeerResponse::OpenLease),
-                    )
+                    let answer = context.open_lease(request).await;
+                    let response = answer.map_or(PeerResponse::NoResponse, PeerResponse::OpenLease);
+                    GrantorCompletion::Responded(key, response)
                 });
             }
-            PeerRequest::Heartbeat { epoch, seq, last_answered_seq: heard, since, mut report } => {
-                reach.observations.add_to_report(now(&self.clock).steady, &mut report);
-                // Of this very node's ledger, not of a view that the leader sent.
+            PeerRequest::Heartbeat { epoch, seq, last_answered_seq, since, mut report } => {
+                context.observations.add_to_report(now(&self.clock).steady, &mut report);
+                // The checkpoint is of this node's own replica, not of a view from the leader.
                 let applied =
                     Some(self.context.consensus.read(|replica| replica.ledger.checkpoint()));
-                let connections = self.connection_budget.as_ref().map(|places| {
-                    let (open, room) = places.usage();
-                    ConnectionUse { open: open as u64, available: room as u64 }
+                let connections = self.connection_budget.as_ref().map(|budget| {
+                    let (open, available) = budget.usage();
+                    ConnectionUse { open: open as u64, available: available as u64 }
                 });
                 let report = GrantorReport { connections, ..*report };
                 let request = HeartbeatRequest {
                     node,
                     epoch,
                     seq,
-                    last_answered_seq: heard,
+                    last_answered_seq,
                     since,
                     applied,
                     report,
                 };
                 self.completions.spawn(async move {
-                    let answer = reach.heartbeat(request).await;
-                    GrantorCompletion::Responded(
-                        asked,
-                        answer.map_or(PeerResponse::NoResponse, PeerResponse::Heartbeat),
-                    )
+                    let answer = context.heartbeat(request).await;
+                    let response = answer.map_or(PeerResponse::NoResponse, PeerResponse::Heartbeat);
+                    GrantorCompletion::Responded(key, response)
                 });
             }
             PeerRequest::Operate(operation) => {
-                let operated = async move {
-                    let answer = reach.operate(operation).await;
-                    GrantorCompletion::Responded(
-                        asked,
-                        answer.map_or(PeerResponse::NoResponse, PeerResponse::Operated),
-                    )
+                let task = async move {
+                    let answer = context.operate(operation).await;
+                    let response = answer.map_or(PeerResponse::NoResponse, PeerResponse::Operated);
+                    GrantorCompletion::Responded(key, response)
                 };
-                self.completions.spawn_on(operated, &self.main_runtime);
+                self.completions.spawn_on(task, &self.main_runtime);
             }
             PeerRequest::HandOver { from, receipt, .. } => {
-                self.add_peer_call(workplace, (from, PeerCallKind::HandOver), asked, receipt);
+                self.add_peer_call(state, (from, PeerCallKind::HandOver), key, receipt);
             }
             PeerRequest::ForwardCheckin { to, receipt, .. } => {
-                self.add_peer_call(workplace, (to, PeerCallKind::Checkin), asked, receipt);
+                self.add_peer_call(state, (to, PeerCallKind::Checkin), key, receipt);
             }
         }
     }
 
+    /// Queues a receipt for another node. If that queue is full, the request fails at once.
     fn add_peer_call(
         &mut self,
-        workplace: &mut GrantorState,
+        state: &mut GrantorState,
         to: (NodeId, PeerCallKind),
-        asked: PeerRequestKey,
+        key: PeerRequestKey,
         receipt: Vec<u8>,
     ) {
-        let refused = self.peer_calls.add(to, (asked, receipt.into()));
-        if refused.is_some() {
-            workplace.push_peer_response(asked, PeerResponse::NoResponse);
+        let overflow = self.peer_calls.add(to, (key, receipt.into()));
+        if overflow.is_some() {
+            state.push_peer_response(key, PeerResponse::NoResponse);
         }
     }
 
     fn send_peer_calls(&mut self) {
-        while let Some((to, peer_calls)) = self.peer_calls.next_call() {
-            let reach = self.context.clone();
-            let (asked, receipts) = peer_calls.into_iter().unzip();
-            let called = async move {
-                let replies = reach.send_peer_call(to, receipts).await;
-                GrantorCompletion::PeerCallEnded { to, requests: asked, responses: replies }
+        while let Some((to, batch)) = self.peer_calls.next_call() {
+            let context = self.context.clone();
+            let (requests, receipts) = batch.into_iter().unzip();
+            let task = async move {
+                let responses = context.send_peer_call(to, receipts).await;
+                GrantorCompletion::PeerCallEnded { to, requests, responses }
             };
-            self.completions.spawn_on(called, &self.main_runtime);
+            self.completions.spawn_on(task, &self.main_runtime);
         }
     }
 
-    fn on_completion(&mut self, workplace: &mut GrantorState, completion: GrantorCompletion) {
+    fn on_completion(&mut self, state: &mut GrantorState, completion: GrantorCompletion) {
         let now = now(&self.clock);
         match completion {
-            GrantorCompletion::Responded(asked, reply) => {
-                if let PeerResponse::OpenLease(OpenLeaseResponse { outcome: opening, .. }) = &reply
-                {
-                    self.on_lease_opening(&workplace.grantor, *opening);
+            GrantorCompletion::Responded(key, response) => {
+                if let PeerResponse::OpenLease(OpenLeaseResponse { outcome, .. }) = &response {
+                    self.on_lease_opening(&state.grantor, *outcome);
                 }
-                workplace.grantor.on_peer_response(now, asked, reply);
+                state.grantor.on_peer_response(now, key, response);
             }
-            GrantorCompletion::PeerCallEnded { to, requests: asked, responses: replies } => {
-                let given_up = self.peer_calls.on_call_ended(to, replies.is_some());
-                let replies = replies.into_iter().flatten().chain(repeat(PeerResponse::NoResponse));
-                let given_up =
-                    given_up.into_iter().map(|(asked, _)| (asked, PeerResponse::NoResponse));
-                for (asked, reply) in asked.into_iter().zip(replies).chain(given_up) {
-                    workplace.push_peer_response(asked, reply);
+            GrantorCompletion::PeerCallEnded { to, requests, responses } => {
+                let abandoned = self.peer_calls.on_call_ended(to, responses.is_some());
+                // Every request gets a response. It is `NoResponse` if the call failed, also for
+                // the receipts that were still queued for the same node.
+                let responses =
+                    responses.into_iter().flatten().chain(repeat(PeerResponse::NoResponse));
+                let abandoned =
+                    abandoned.into_iter().map(|(key, _)| (key, PeerResponse::NoResponse));
+                for (key, response) in requests.into_iter().zip(responses).chain(abandoned) {
+                    state.push_peer_response(key, response);
                 }
             }
             GrantorCompletion::LeaseRecorded => {}
         }
     }
 
-    fn on_lease_opening(&mut self, grantor: &Grantor, opening: OpenLeaseOutcome) {
-        match opening {
+    fn on_lease_opening(&mut self, grantor: &Grantor, outcome: OpenLeaseOutcome) {
+        match outcome {
             OpenLeaseOutcome::Opened(epoch) => {
                 tracing::info!(%epoch, "this node has a new lease, and may grant units");
                 let recorded = (self.identity.record_lease_opened)(self.identity.process);
@@ -326,21 +342,23 @@ impl GrantorThread {
         }
     }
 
-    /// The local ledger has moved on: what it says this node holds is looked at afresh.
+    /// Passes changes of the local ledger replica to the grantor: the catalog (pools, license sets,
+    /// timings) and the view (the units allocated to this node).
     fn on_applied(&self, grantor: &mut Grantor) {
-        let (known, covered) = (grantor.catalog_version(), grantor.synced_version());
+        let catalog_version = grantor.catalog_version();
+        let synced_version = grantor.synced_version();
         let node = self.identity.config.node;
-        let (view, catalog, is_odd) = self.context.consensus.read(|replica| {
-            let view = replica.ledger.view_since(node, covered);
-            let is_newer = replica.ledger.catalog_version() > known;
-            let is_odd = replica.divergence_detector.is_diverged(node);
-            (view, is_newer.then(|| replica.ledger.catalog()), is_odd)
+        let (view, catalog, is_diverged) = self.context.consensus.read(|replica| {
+            let view = replica.ledger.view_since(node, synced_version);
+            let is_newer = replica.ledger.catalog_version() > catalog_version;
+            let is_diverged = replica.divergence_detector.is_diverged(node);
+            (view, is_newer.then(|| replica.ledger.catalog()), is_diverged)
         });
         if self.context.consensus.has_left(node) {
             self.context.removal_signal.notify("this node was removed from the cluster");
         }
         let now = now(&self.clock);
-        grantor.on_ledger_compared(now, is_odd);
+        grantor.on_ledger_compared(now, is_diverged);
         if let Some(catalog) = catalog {
             grantor.on_catalog(now, catalog);
         }
@@ -349,7 +367,7 @@ impl GrantorThread {
 
     fn publish_status(
         &mut self,
-        workplace: &mut GrantorState,
+        state: &mut GrantorState,
         now: Now,
         published: &watch::Sender<GrantorStatus>,
     ) {
@@ -357,9 +375,10 @@ impl GrantorThread {
             return;
         }
         self.status_due = now.steady + STATUS_INTERVAL_MS;
-        workplace.client_names.prune_some(|client| workplace.grantor.knows_client(client));
-        let status = workplace.grantor.status();
+        state.client_names.prune_some(|client| state.grantor.knows_client(client));
+        let status = state.grantor.status();
         debug_assert_eq!(status.invariant_violation, None);
+        // Log a violation only when it first appears.
         if let Some(discrepancy) = &status.invariant_violation
             && published.borrow().invariant_violation.is_none()
         {

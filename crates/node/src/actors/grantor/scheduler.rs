@@ -1,5 +1,9 @@
-//! The items that wait for the grantor actor, in the order in which it handles them. Clients take
-//! turns. Items of running calls come before those of new calls three times out of four.
+//! A two-level fair queue that orders the work of the grantor (the actor that grants license
+//! units).
+//!
+//! A *call* is a phone call that uses a license. Items of running calls, such as renewals and
+//! check-ins, come before the checkouts of new calls three times out of four. Within each of the
+//! two classes, clients are served round-robin.
 
 use leasehold_core::id::ClientId;
 use leasehold_transport::FairQueue;
@@ -11,18 +15,18 @@ const NEW_CALL_PERIOD: usize = 4;
 #[derive(Debug)]
 pub(crate) struct RequestScheduler<T> {
     running_calls: FairQueue<T>,
-    new: FairQueue<T>,
+    new_calls: FairQueue<T>,
     /// How often [`RequestScheduler::pop`] was called.
     pop_count: usize,
 }
 
 impl<T> RequestScheduler<T> {
     pub(crate) fn new() -> Self {
-        Self { running_calls: FairQueue::new(), new: FairQueue::new(), pop_count: 0 }
+        Self { running_calls: FairQueue::new(), new_calls: FairQueue::new(), pop_count: 0 }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.running_calls.is_empty() && self.new.is_empty()
+        self.running_calls.is_empty() && self.new_calls.is_empty()
     }
 
     pub(crate) fn push_running_call(&mut self, client: ClientId, item: T) {
@@ -30,16 +34,17 @@ impl<T> RequestScheduler<T> {
     }
 
     pub(crate) fn push_new_call(&mut self, client: ClientId, item: T) {
-        self.new.push(client, item);
+        self.new_calls.push(client, item);
     }
 
+    /// Takes an item from the class that has priority this time, or else from the other class.
     pub(crate) fn pop(&mut self) -> Option<T> {
         self.pop_count = self.pop_count.wrapping_add(1);
-        let (first, then) = match self.pop_count.is_multiple_of(NEW_CALL_PERIOD) {
-            true => (&mut self.new, &mut self.running_calls),
-            false => (&mut self.running_calls, &mut self.new),
-        };
-        first.pop().or_else(|| then.pop())
+        if self.pop_count.is_multiple_of(NEW_CALL_PERIOD) {
+            self.new_calls.pop().or_else(|| self.running_calls.pop())
+        } else {
+            self.running_calls.pop().or_else(|| self.new_calls.pop())
+        }
     }
 }
 
@@ -48,18 +53,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_take_turns_and_running_calls_get_three_turns_in_four() {
-        let mut agenda = RequestScheduler::new();
+    fn clients_are_served_round_robin_and_running_calls_get_three_pops_in_four() {
+        let mut scheduler = RequestScheduler::new();
         let [crowd, other] = [ClientId(1), ClientId(2)];
-        (0..1_000).for_each(|_| agenda.push_running_call(crowd, "crowd's renewal"));
-        (0..1_000).for_each(|_| agenda.push_new_call(crowd, "crowd's checkout"));
-        agenda.push_running_call(other, "renewal");
-        agenda.push_new_call(other, "checkout");
-        let first: Vec<&str> = std::iter::from_fn(|| agenda.pop()).take(8).collect();
+        (0..1_000).for_each(|_| scheduler.push_running_call(crowd, "crowd's renewal"));
+        (0..1_000).for_each(|_| scheduler.push_new_call(crowd, "crowd's checkout"));
+        scheduler.push_running_call(other, "renewal");
+        scheduler.push_new_call(other, "checkout");
+        let first: Vec<&str> = std::iter::from_fn(|| scheduler.pop()).take(8).collect();
         assert_eq!(first[..2], ["crowd's renewal", "renewal"]);
         // Every fourth item is one of a new call.
         assert_eq!((first[3], first[7]), ("crowd's checkout", "checkout"));
-        assert_eq!(std::iter::from_fn(|| agenda.pop()).count(), 2_002 - 8);
-        assert!(agenda.is_empty());
+        assert_eq!(std::iter::from_fn(|| scheduler.pop()).count(), 2_002 - 8);
+        assert!(scheduler.is_empty());
     }
 }

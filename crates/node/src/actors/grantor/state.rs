@@ -1,7 +1,9 @@
-//! The [`Grantor`] with its mailbox and its agenda: all that is needed to answer requests.
+//! The state behind the grantor actor's combining lock: the [`Grantor`] state machine, which grants
+//! license units to engines, with its mailbox and its request scheduler.
 //!
-//! One thread at a time works here. Mostly that is the thread that has read an engine's request. It
-//! leaves timers, the ledger's news and questions to other nodes to the actor's own thread.
+//! One thread at a time holds the lock and processes a batch of items (checkouts, renewals,
+//! check-ins). Usually that is the thread that received an engine's request. It leaves timers,
+//! ledger changes and requests to other nodes to the actor's own thread.
 
 use leasehold_actor::Inbox;
 use leasehold_clock::Clock;
@@ -20,33 +22,33 @@ use super::pending_responses::PendingResponses;
 use super::scheduler::RequestScheduler;
 use crate::actors::now;
 
-/// The items of one turn: a tenth of a millisecond's work. The actor's own thread waits for one turn.
+/// The size of a batch: about 0.1 ms of work. The actor's thread waits for at most one batch.
 const MAX_ITEMS_PER_BATCH: usize = 64;
-/// How often to check whether callers still wait. Units that become free in between may go to one that
-/// has gone.
+/// How often to check whether callers still wait. Units that become free in between may go to a
+/// caller that has disconnected.
 const ABANDONED_CHECK_INTERVAL_MS: u64 = 20;
 
 pub(crate) struct GrantorState {
     pub(super) grantor: Grantor,
     pub(super) client_names: ClientNames,
-    /// What the grantor wants to ask others. The actor's own thread sends it.
+    /// The grantor's requests to the leader and to other nodes. The actor's thread sends them.
     pub(super) peer_requests: Vec<PeerRequest>,
     /// When the actor's own thread will wake by itself.
     pub(super) wakes_at: Moment,
-    /// Has changed if the ledger has news that the grantor has not seen.
+    /// Marked as changed if the ledger has applied entries that the grantor has not seen.
     pub(super) applied: watch::Receiver<u64>,
     inbox: Inbox<GrantorRequest>,
     clock: Clock,
     pending_responses: PendingResponses,
     scheduler: RequestScheduler<ScheduledWork>,
     abandoned_check_due: Moment,
-    /// Requests that a caller has found in the mailbox, and that may take long.
+    /// Requests that a caller's thread has left to the actor's thread, because they may take long.
     deferred: Vec<GrantorRequest>,
 }
 
 enum ScheduledWork {
     Item(ResponseTicket, GrantorItem),
-    /// What another node said of a checkout.
+    /// Another node's response to a hand-over or a forwarded check-in.
     PeerResponse(PeerRequestKey, PeerResponse),
 }
 
@@ -72,14 +74,16 @@ impl GrantorState {
         }
     }
 
-    /// Works one turn on a caller's thread. Returns whether the actor's own thread has to go on.
+    /// Processes one batch on a caller's thread. Returns whether the actor's thread must be woken.
     pub(super) fn run_on_caller_thread(&mut self) -> bool {
-        // An engine must not be told something that this node's ledger has outdated. And the caller's
-        // client is charged for this time, so it does not work off what others have left.
+        // Leave the work to the actor's thread if the ledger has changed, because an engine must
+        // not get an outdated answer. Also leave it if there is a backlog, because this thread's
+        // time is charged to the caller's client.
         if self.applied.has_changed().unwrap_or(true) || self.has_work() {
             return true;
         }
         self.run_batch(|request| matches!(request, GrantorRequest::Items { .. }));
+        // Only the actor's thread works off a backlog, sends peer requests and sets its timer.
         self.has_work()
             || !self.peer_requests.is_empty()
             || self.grantor.next_wake() < self.wakes_at
@@ -89,12 +93,12 @@ impl GrantorState {
         !self.scheduler.is_empty() || !self.deferred.is_empty()
     }
 
-    pub(super) fn push_peer_response(&mut self, asked: PeerRequestKey, reply: PeerResponse) {
+    pub(super) fn push_peer_response(&mut self, key: PeerRequestKey, response: PeerResponse) {
         self.scheduler
-            .push_running_call(ClientId::ANYONE, ScheduledWork::PeerResponse(asked, reply));
+            .push_running_call(ClientId::ANYONE, ScheduledWork::PeerResponse(key, response));
     }
 
-    /// Works one turn on the actor's own thread.
+    /// Processes the deferred requests and one batch on the actor's thread.
     pub(super) fn run_on_actor_thread(&mut self) {
         for request in std::mem::take(&mut self.deferred) {
             self.handle(request);
@@ -102,27 +106,31 @@ impl GrantorState {
         self.run_batch(|_| true);
     }
 
-    fn run_batch(&mut self, takes: fn(&GrantorRequest) -> bool) {
-        // All requests go on the agenda first, so that each takes turns with the others. Other threads
-        // may refill the mailbox meanwhile, so this needs an end.
+    /// Drains the mailbox, and processes up to [`MAX_ITEMS_PER_BATCH`] items. Requests that fail
+    /// `may_handle` are deferred.
+    fn run_batch(&mut self, may_handle: fn(&GrantorRequest) -> bool) {
+        // Move all requests to the scheduler first, so that it can order them fairly. The loop is
+        // bounded, because other threads may refill the mailbox meanwhile.
         for _ in 0..MAILBOX_CAPACITY {
             let Some(request) = self.inbox.try_next() else { break };
-            if takes(&request) { self.handle(request) } else { self.deferred.push(request) }
+            if may_handle(&request) { self.handle(request) } else { self.deferred.push(request) }
         }
         let now = now(&self.clock);
         self.prune_abandoned_if_due(now);
         for _ in 0..MAX_ITEMS_PER_BATCH {
             let Some(work) = self.scheduler.pop() else { break };
-            let is_reply = matches!(work, ScheduledWork::PeerResponse(..));
+            let is_peer_response = matches!(work, ScheduledWork::PeerResponse(..));
             self.process(now, work);
-            // With each reply, the grantor would check another thousand of them.
-            if is_reply && self.grantor.has_due_checkouts(now) {
+            // End the batch, because with each further peer response the grantor would check
+            // another thousand due checkouts.
+            if is_peer_response && self.grantor.has_due_checkouts(now) {
                 break;
             }
         }
         self.perform_effects();
     }
 
+    /// Removes checkouts from the grantor's wait queue if their callers have stopped waiting.
     fn prune_abandoned_if_due(&mut self, now: Now) {
         if self.abandoned_check_due <= now.steady {
             self.abandoned_check_due = now.steady + ABANDONED_CHECK_INTERVAL_MS;
@@ -134,16 +142,19 @@ impl GrantorState {
         }
     }
 
+    /// Puts the items of a request into the scheduler. Other requests are answered at once.
     fn handle(&mut self, request: GrantorRequest) {
         match request {
-            GrantorRequest::Items { client, name, items, share, reply } => {
-                name.into_iter().for_each(|name| self.client_names.record(client, name));
-                let first = self.pending_responses.open(items.len(), share, reply);
-                for (item, ticket) in items.into_iter().zip(first..) {
-                    let is_new =
+            GrantorRequest::Items { client, name, items, permit, reply } => {
+                if let Some(name) = name {
+                    self.client_names.record(client, name);
+                }
+                let first_ticket = self.pending_responses.open(items.len(), permit, reply);
+                for (item, ticket) in items.into_iter().zip(first_ticket..) {
+                    let is_new_call =
                         matches!(item, GrantorItem::Checkout(_) | GrantorItem::Malformed(_));
                     let work = ScheduledWork::Item(ticket, item);
-                    if is_new {
+                    if is_new_call {
                         self.scheduler.push_new_call(client, work);
                     } else {
                         self.scheduler.push_running_call(client, work);
@@ -164,32 +175,33 @@ impl GrantorState {
                     clients.into_iter().map(|client| self.client_names.get(client)).collect(),
                 );
             }
-            GrantorRequest::DryRun { wanted, build, reply } => {
-                reply.send(self.grantor.dry_run(now(&self.clock), &wanted, build));
+            GrantorRequest::DryRun { requested, build, reply } => {
+                reply.send(self.grantor.dry_run(now(&self.clock), &requested, build));
             }
-            GrantorRequest::AssignWork { reports, share, reply } => {
+            GrantorRequest::AssignWork { reports, permit, reply } => {
                 let now = now(&self.clock);
-                let assigned = reports.into_iter().map(|Checkin { bearer: by, receipt, usage }| {
-                    self.grantor.assign_work(now, by, &receipt, &usage)
+                let assigned = reports.into_iter().map(|Checkin { bearer, receipt, usage }| {
+                    self.grantor.assign_work(now, bearer, &receipt, &usage)
                 });
                 reply.send(assigned.collect());
-                drop(share);
+                drop(permit);
             }
             GrantorRequest::TakeUsage { reply } => {
                 let taken = (self.grantor.take_usage(), self.grantor.take_checked_in());
+                // If the caller has stopped waiting, keep the usage for the next request.
                 if let Err((usage, _)) = reply.try_send(taken) {
                     self.grantor.put_back_usage(&usage);
                 }
             }
-            GrantorRequest::RememberCheckedIn(before) => {
-                self.grantor.restore_checked_in(now(&self.clock), before);
+            GrantorRequest::RememberCheckedIn(checkouts) => {
+                self.grantor.restore_checked_in(now(&self.clock), checkouts);
             }
         }
     }
 
     fn process(&mut self, now: Now, work: ScheduledWork) {
         match work {
-            // The caller has gone. A check-in is done anyway.
+            // Skip checkouts and renewals whose caller has stopped waiting. Check-ins still run.
             ScheduledWork::Item(ticket, GrantorItem::Checkout(_) | GrantorItem::Renew(_))
                 if self.pending_responses.is_abandoned(ticket) =>
             {
@@ -204,15 +216,15 @@ impl GrantorState {
             }
             ScheduledWork::Item(
                 ticket,
-                GrantorItem::Renew(Renewal { bearer: by, receipt, age_ms, usage }),
+                GrantorItem::Renew(Renewal { bearer, receipt, age_ms, usage }),
             ) => {
-                self.grantor.handle_renew(now, by, &receipt, age_ms, &usage, ticket);
+                self.grantor.handle_renew(now, bearer, &receipt, age_ms, &usage, ticket);
             }
             ScheduledWork::Item(
                 ticket,
-                GrantorItem::Checkin(Checkin { bearer: by, receipt, usage }),
+                GrantorItem::Checkin(Checkin { bearer, receipt, usage }),
             ) => {
-                self.grantor.handle_checkin(now, by, &receipt, &usage, ticket);
+                self.grantor.handle_checkin(now, bearer, &receipt, &usage, ticket);
             }
             ScheduledWork::Item(ticket, GrantorItem::ForwardedCheckin { receipt }) => {
                 self.grantor.handle_forwarded_checkin(now, &receipt, ticket);
@@ -220,25 +232,27 @@ impl GrantorState {
             ScheduledWork::Item(ticket, GrantorItem::HandOver { receipt, to }) => {
                 self.grantor.handle_hand_over(now, &receipt, to, ticket);
             }
-            ScheduledWork::PeerResponse(asked, reply) => {
-                self.grantor.on_peer_response(now, asked, reply)
+            ScheduledWork::PeerResponse(key, response) => {
+                self.grantor.on_peer_response(now, key, response)
             }
         }
     }
 
-    /// Sends answers, and keeps questions for the actor's own thread.
+    /// Sends the grantor's answers, and queues its peer requests for the actor's thread.
     pub(super) fn perform_effects(&mut self) {
         while let Some(effect) = self.grantor.next_effect() {
             match effect {
                 GrantorEffect::Answer { ticket, answer } => self.send_answer(ticket, answer),
-                GrantorEffect::SendRequest(question) => self.peer_requests.push(question),
+                GrantorEffect::SendRequest(request) => self.peer_requests.push(request),
             }
         }
     }
 
+    /// Delivers an answer. If the caller has stopped waiting, the grantor takes back what it
+    /// granted.
     fn send_answer(&mut self, ticket: ResponseTicket, answer: GrantorResponse) {
-        for unheard in self.pending_responses.record_answer(ticket, answer) {
-            if let GrantorResponse::Granted { receipt, .. } = unheard {
+        for undelivered in self.pending_responses.record_answer(ticket, answer) {
+            if let GrantorResponse::Granted { receipt, .. } = undelivered {
                 self.grantor.on_grant_undelivered(now(&self.clock), &receipt);
             }
         }

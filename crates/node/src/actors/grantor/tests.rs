@@ -1,4 +1,8 @@
-//! Who works at the grantor. Each test has one thread, and acts within a turn through the grantor's clock.
+//! Tests of the grantor actor's flat combining: which work an engine's thread does inline, and
+//! which it leaves to the actor's own task.
+//!
+//! Each test runs on one thread. So a request that completes on its first poll (`now_or_never`) was
+//! processed inline. To act in the middle of a batch, a test hooks into the grantor's clock.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
@@ -34,7 +38,7 @@ async fn start_grantor(
     (member.grantor, running)
 }
 
-/// The answers to an engine, if they come without the grantor's own task.
+/// Sends a checkout as an engine. Returns its answers if they were computed inline.
 fn try_checkout_inline(grantor: &GrantorHandle) -> Option<Vec<GrantorResponse>> {
     let answers =
         grantor.checkout(ClientId(1), vec![Err(DenialKind::BadRequest.into())]).now_or_never();
@@ -42,7 +46,7 @@ fn try_checkout_inline(grantor: &GrantorHandle) -> Option<Vec<GrantorResponse>> 
 }
 
 #[tokio::test]
-async fn the_thread_of_an_engine_works_at_a_free_grantor_and_that_of_another_node_does_not() {
+async fn an_engine_request_runs_inline_and_a_request_of_another_node_does_not() {
     let (grantor, _running) = start_grantor(|| ()).await;
     assert_eq!(
         try_checkout_inline(&grantor),
@@ -52,7 +56,7 @@ async fn the_thread_of_an_engine_works_at_a_free_grantor_and_that_of_another_nod
 }
 
 #[tokio::test]
-async fn the_thread_of_an_engine_leaves_other_requests_and_the_news_of_the_ledger_to_the_actor() {
+async fn an_engine_thread_leaves_other_requests_and_ledger_changes_to_the_actor() {
     let (member, actor) =
         single_member_with_idle_grantor(Clock::Steady, SupportedLevels::THIS_BUILD).await;
     // The actor works only where this test lets it.
@@ -68,29 +72,30 @@ async fn the_thread_of_an_engine_leaves_other_requests_and_the_news_of_the_ledge
 
     assert!(try_checkout_inline(grantor).is_some());
     bootstrap_with_feature(&member, "cpa").await;
-    assert!(try_checkout_inline(grantor).is_none(), "the desk has answered before it saw the news");
+    assert!(try_checkout_inline(grantor).is_none(), "the grantor answered from an outdated ledger");
 }
 
-/// Otherwise a checkout that needs more units, or whose wait is over, would wait for the next heartbeat.
+/// Otherwise a checkout that needs more units, or whose wait is over, would wait for the next
+/// heartbeat.
 #[tokio::test]
-async fn the_thread_of_an_engine_wakes_the_actor_for_an_earlier_timer_and_for_a_question() {
+async fn an_engine_thread_wakes_the_actor_for_an_earlier_timer_and_for_a_peer_request() {
     let (member, actor) =
         single_member_with_idle_grantor(Clock::Steady, SupportedLevels::THIS_BUILD).await;
     bootstrap_with_feature(&member, "cpa").await;
-    let GrantorTask { inbox, grantor, actor_thread: own } = actor;
+    let GrantorTask { inbox, grantor, actor_thread } = actor;
     let (_ledger, applied) = watch::channel(0);
-    let mut workplace = GrantorState::new(grantor, inbox.inbox, Clock::Steady, applied);
-    workplace.wakes_at = workplace.grantor.next_wake();
-    assert!(!workplace.run_on_caller_thread(), "the actor has nothing to do");
+    let mut state = GrantorState::new(grantor, inbox.inbox, Clock::Steady, applied);
+    state.wakes_at = state.grantor.next_wake();
+    assert!(!state.run_on_caller_thread(), "the actor has nothing to do");
 
-    workplace.wakes_at = workplace.grantor.next_wake() + 1;
-    assert!(workplace.run_on_caller_thread(), "the actor would wake too late");
+    state.wakes_at = state.grantor.next_wake() + 1;
+    assert!(state.run_on_caller_thread(), "the actor would wake too late");
 
     // A grantor that learns of its cluster asks for a lease.
-    own.on_applied(&mut workplace.grantor);
-    workplace.grantor.on_tick(now(&Clock::Steady));
-    workplace.wakes_at = workplace.grantor.next_wake();
-    assert!(workplace.run_on_caller_thread(), "the question would not be sent");
+    actor_thread.on_applied(&mut state.grantor);
+    state.grantor.on_tick(now(&Clock::Steady));
+    state.wakes_at = state.grantor.next_wake();
+    assert!(state.run_on_caller_thread(), "the peer request would not be sent");
 }
 
 /// Lets the actor work until `answer` is there.
@@ -102,7 +107,7 @@ async fn drive_actor_until<T>(actor: impl Future, answer: impl Future<Output = T
 }
 
 #[tokio::test]
-async fn a_panic_on_the_thread_of_an_engine_ends_the_actor() {
+async fn a_panic_on_an_engine_thread_ends_the_actor() {
     static HAS_BUG: AtomicBool = AtomicBool::new(false);
     let (grantor, running) =
         start_grantor(|| assert!(!HAS_BUG.swap(false, Ordering::Relaxed))).await;
@@ -113,14 +118,14 @@ async fn a_panic_on_the_thread_of_an_engine_ends_the_actor() {
 }
 
 #[tokio::test]
-async fn heartbeats_get_the_thread_although_requests_come_during_each_turn() {
+async fn heartbeats_are_not_starved_by_requests_that_arrive_during_every_batch() {
     const REQUESTS: usize = 100_000;
     static SENT: AtomicUsize = AtomicUsize::new(0);
-    let flooded = Arc::new(OnceLock::<GrantorHandle>::new());
+    let flood_target = Arc::new(OnceLock::<GrantorHandle>::new());
     let send = {
-        let flooded = Arc::clone(&flooded);
+        let flood_target = Arc::clone(&flood_target);
         move || {
-            if let Some(grantor) = flooded.get()
+            if let Some(grantor) = flood_target.get()
                 && SENT.fetch_add(1, Ordering::Relaxed) < REQUESTS
             {
                 grantor.remember_checked_in([].into());
@@ -128,11 +133,11 @@ async fn heartbeats_get_the_thread_although_requests_come_during_each_turn() {
         }
     };
     let (grantor, _running) = start_grantor(send.clone()).await;
-    flooded.set(grantor).unwrap();
+    flood_target.set(grantor).unwrap();
     send();
-    // This task stands for that of a heartbeat.
+    // This task plays the role of a heartbeat's task.
     while SENT.load(Ordering::Relaxed) < 100 {
         yield_now().await;
     }
-    assert!(SENT.load(Ordering::Relaxed) < REQUESTS, "the desk has kept the thread to the end");
+    assert!(SENT.load(Ordering::Relaxed) < REQUESTS, "the grantor never yielded the thread");
 }

@@ -1,14 +1,19 @@
-//! A node's copy of the history of use: minutes in blocks of an hour, and quarters of an hour in
-//! blocks of a day.
+//! A small time-series store on RocksDB, with this node's copy of the license usage history. It
+//! keeps one-minute samples for 48 hours, and downsamples them to 15 minutes (*quarters*) for 400
+//! days. The history actor writes it, and operators' queries read it.
+//!
+//! Records are grouped in blocks, with one slot per record: 60 minutes in an hour's block, 96
+//! quarters in a day's block. A block is stored as one part per feature:
 //!
 //! ```text
 //! "m" | hour u32 | feature   a part of a block of minutes
 //! "q" | day u32  | feature   a part of a block of quarters
-//! "b"                        the minute that the leader has begun to record
-//! "g"                        the minute after which this node lacks records that others may have
+//! "b"                        the open minute, which the leader is still recording
+//! "g"                        the gap: after this minute, records may be missing that others have
 //! ```
 //!
-//! The part without a feature has the times that are known.
+//! The part with an empty feature name holds the *coverage*: for how many seconds of each slot the
+//! usage is known. Of two records for one slot, the one with more coverage wins.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -27,7 +32,7 @@ const GAP_KEY: &[u8] = b"g";
 const MINUTE_RETENTION_S: u64 = 48 * 3_600;
 const QUARTER_RETENTION_S: u64 = 400 * 86_400;
 
-/// The length of the time of one record.
+/// The time span of one record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Resolution {
     Minute,
@@ -42,11 +47,11 @@ pub(crate) struct TimedBlock {
     pub(crate) block: HistoryBlock,
 }
 
-/// A clone reads the same database, so that another thread can answer a question.
+/// A clone reads the same database, so that a query can run on another thread.
 #[derive(Clone)]
 pub struct HistoryArchive {
     store: Arc<HistoryStore>,
-    /// The newest minute that is kept. 0: there is none.
+    /// The newest stored minute, counted since 1970. 0: there is none.
     newest_minute: u64,
     /// After this minute, records are missing that other nodes may have.
     gap: Option<u64>,
@@ -106,17 +111,15 @@ impl HistoryArchive {
             store.get(GAP_KEY)?.and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
         let mut archive = Self { store: Arc::new(store), newest_minute: 0, gap };
         if let Some(hour) = archive.block_numbers(Resolution::Minute)?.pop() {
-            let (block, slots) = (
-                archive.read_whole_block(Resolution::Minute, hour)?,
-                Resolution::Minute.slots_per_block(),
-            );
-            let known = (0..slots).rev().find(|slot| block.get(as_slot(*slot)).is_some());
-            archive.newest_minute = hour * slots + known.unwrap_or(0);
+            let block = archive.read_whole_block(Resolution::Minute, hour)?;
+            let slots = Resolution::Minute.slots_per_block();
+            let newest_slot = (0..slots).rev().find(|slot| block.get(as_slot(*slot)).is_some());
+            archive.newest_minute = hour * slots + newest_slot.unwrap_or(0);
         }
         Ok(archive)
     }
 
-    /// An archive that has read nothing yet, and so takes its store for empty.
+    /// An archive that has read nothing yet, and so assumes that its store is empty.
     #[cfg(test)]
     pub(crate) fn without_loading(store: HistoryStore) -> Self {
         Self { store: Arc::new(store), newest_minute: 0, gap: None }
@@ -135,18 +138,19 @@ impl HistoryArchive {
         self.gap
     }
 
-    /// Notes after which minute records are missing. `None`: other nodes have no more than this one.
+    /// Records after which minute records are missing. `None`: other nodes have no more than this
+    /// one.
     pub(crate) fn set_gap(&mut self, gap: Option<u64>) -> Result<(), StorageError> {
         self.gap = gap;
         let bytes = gap.map(|minute| minute.to_be_bytes().to_vec()).unwrap_or_default();
         self.store.put_batch(&[(GAP_KEY.to_vec(), bytes)])
     }
 
-    /// The minute with which a new leader goes on. It is empty if none was begun after the last one
-    /// that is over.
+    /// The incomplete minute that a new leader resumes. It is empty if no minute was started after
+    /// the last complete one.
     pub(crate) fn open_minute(&self) -> Result<MinuteRecord, StorageError> {
-        let begun = self.store.get(OPEN_MINUTE_KEY)?;
-        Ok(begun.and_then(|bytes| decode(&bytes).ok()).unwrap_or_default())
+        let stored = self.store.get(OPEN_MINUTE_KEY)?;
+        Ok(stored.and_then(|bytes| decode(&bytes).ok()).unwrap_or_default())
     }
 
     pub(crate) fn set_open_minute(&self, minute: &MinuteRecord) -> Result<(), StorageError> {
@@ -154,26 +158,29 @@ impl HistoryArchive {
         self.store.put_batch(&[(OPEN_MINUTE_KEY.to_vec(), bytes)])
     }
 
-    /// Keeps the record of a minute that is over. If two leaders have sent one, the longer one counts.
+    /// Stores a complete minute. If two leaders have sent it, the record with more coverage wins.
     pub fn store_minute(&mut self, minute: &MinuteRecord) -> Result<(), StorageError> {
-        let MinuteRecord { number, ref record, unlicensed_totals: ref counted } = *minute;
+        let MinuteRecord { number, ref record, ref unlicensed_totals } = *minute;
+        // Minutes were skipped. An older gap stays as it is, because a backfill starts there.
         if self.newest_minute + 1 < number && self.gap.is_none() {
             self.set_gap(Some(self.newest_minute))?;
         }
         self.store_record(Resolution::Minute, number, record)?;
+        // Reset the open minute, but carry the running totals over.
         self.set_open_minute(&MinuteRecord {
-            unlicensed_totals: counted.clone(),
+            unlicensed_totals: unlicensed_totals.clone(),
             ..MinuteRecord::default()
         })?;
-        let before = std::mem::replace(&mut self.newest_minute, number);
-        if before > 0 && number / MINUTES_PER_QUARTER != before / MINUTES_PER_QUARTER {
-            self.downsample(before / MINUTES_PER_QUARTER)?;
+        let previous = std::mem::replace(&mut self.newest_minute, number);
+        // The first minute of another quarter closes the previous quarter.
+        if previous > 0 && number / MINUTES_PER_QUARTER != previous / MINUTES_PER_QUARTER {
+            self.downsample(previous / MINUTES_PER_QUARTER)?;
             self.prune()?;
         }
         Ok(())
     }
 
-    /// Makes the record of a quarter of an hour from its minutes.
+    /// Adds up the 15 minutes of a quarter, and stores the sum as the quarter's record.
     fn downsample(&self, quarter: u64) -> Result<(), StorageError> {
         let mut sum = UseRecord::default();
         let first = quarter * MINUTES_PER_QUARTER;
@@ -181,100 +188,107 @@ impl HistoryArchive {
             .read_whole_block(Resolution::Minute, first / Resolution::Minute.slots_per_block())?;
         for minute in first..first + MINUTES_PER_QUARTER {
             let record = block.get(as_slot(minute % Resolution::Minute.slots_per_block()));
-            record.iter().for_each(|record| sum.add(record));
+            if let Some(record) = &record {
+                sum.add(record);
+            }
         }
         self.store_record(Resolution::Quarter, quarter, &sum)
     }
 
-    /// Stores a record, unless the one in its slot is known for a longer time.
+    /// Stores a record, unless the one in its slot has more coverage.
     fn store_record(
         &self,
-        length: Resolution,
+        resolution: Resolution,
         number: u64,
         record: &UseRecord,
     ) -> Result<(), StorageError> {
-        let (number, slot) =
-            (number / length.slots_per_block(), as_slot(number % length.slots_per_block()));
-        let mut block = self.read_whole_block(length, number)?;
+        let block_number = number / resolution.slots_per_block();
+        let slot = as_slot(number % resolution.slots_per_block());
+        let mut block = self.read_whole_block(resolution, block_number)?;
         if block.total_coverage_s(slot) > record.coverage_s.values().sum() {
             return Ok(());
         }
         block.set(slot, record);
-        self.store_block(length, number, &block)
+        self.store_block(resolution, block_number, &block)
     }
 
     fn store_block(
         &self,
-        length: Resolution,
+        resolution: Resolution,
         number: u64,
         block: &HistoryBlock,
     ) -> Result<(), StorageError> {
         let features = block.pack_features();
-        let features = features.map(|(it, part)| (length.key(number, it.as_str()), part));
-        let known = (length.key(number, ""), block.pack_coverage());
-        self.store.put_batch(&features.chain([known]).collect::<Vec<_>>())
+        let features =
+            features.map(|(feature, part)| (resolution.key(number, feature.as_str()), part));
+        let coverage = (resolution.key(number, ""), block.pack_coverage());
+        self.store.put_batch(&features.chain([coverage]).collect::<Vec<_>>())
     }
 
     fn read_whole_block(
         &self,
-        length: Resolution,
+        resolution: Resolution,
         number: u64,
     ) -> Result<HistoryBlock, StorageError> {
-        self.read_block(length, number, &[], LocationFilter::All)
+        self.read_block(resolution, number, &[], LocationFilter::All)
     }
 
-    /// Reads a block with these features, or with all if there are none.
+    /// Reads a block with these features, or with all features if the list is empty.
     fn read_block(
         &self,
-        length: Resolution,
+        resolution: Resolution,
         number: u64,
         features: &[FeatureId],
-        places: LocationFilter,
+        locations: LocationFilter,
     ) -> Result<HistoryBlock, StorageError> {
-        let (known, features) = self.read_packed_parts(length, number, features)?;
+        let (coverage, features) = self.read_packed_parts(resolution, number, features)?;
         let parts = features.iter().map(|(feature, part)| (feature.clone(), &part[..]));
-        let slots = as_slot(length.slots_per_block());
-        Ok(HistoryBlock::unpack(slots, places, &known, parts).unwrap_or_else(|error| {
+        let slots = as_slot(resolution.slots_per_block());
+        Ok(HistoryBlock::unpack(slots, locations, &coverage, parts).unwrap_or_else(|error| {
             tracing::warn!(%error, number, "a part of the history of use is skipped");
             HistoryBlock::new(slots)
         }))
     }
 
-    /// The stored parts of a block: the known times, and the use of features.
+    /// The stored parts of a block: its coverage, and the usage of these features (empty: of all).
     #[allow(clippy::type_complexity, reason = "the parts as they are stored")]
     pub(crate) fn read_packed_parts(
         &self,
-        length: Resolution,
+        resolution: Resolution,
         number: u64,
         features: &[FeatureId],
     ) -> Result<(Vec<u8>, Vec<(FeatureId, Vec<u8>)>), StorageError> {
-        let prefix = length.key(number, "");
+        let prefix = resolution.key(number, "");
         if features.is_empty() {
             let mut parts = self.store.scan_prefix(&prefix)?.into_iter();
-            let known = parts.next().filter(|(key, _)| *key == prefix);
+            // The coverage has the bare prefix as its key, so it sorts first.
+            let coverage = parts.next().filter(|(key, _)| *key == prefix);
             let feature = |key: &[u8]| std::str::from_utf8(&key[prefix.len()..]).ok()?.parse().ok();
             let features = parts.filter_map(|(key, part)| Some((feature(&key)?, part)));
-            return Ok((known.map(|(_, known)| known).unwrap_or_default(), features.collect()));
+            return Ok((
+                coverage.map(|(_, coverage)| coverage).unwrap_or_default(),
+                features.collect(),
+            ));
         }
-        let part = |feature: &str| self.store.get(&length.key(number, feature));
+        let part = |feature: &str| self.store.get(&resolution.key(number, feature));
         let mut parts = Vec::new();
         for feature in features {
-            let found = part(feature.as_str())?.map(|part| (feature.clone(), part));
-            parts.extend(found);
+            let stored = part(feature.as_str())?.map(|part| (feature.clone(), part));
+            parts.extend(stored);
         }
         Ok((part("")?.unwrap_or_default(), parts))
     }
 
-    /// Adds the records of another node's block of which this node has less, or nothing.
+    /// Copies each record of another node's block that has more coverage than the local record.
     pub(crate) fn backfill(
         &mut self,
-        length: Resolution,
+        resolution: Resolution,
         number: u64,
         other: &HistoryBlock,
     ) -> Result<(), StorageError> {
-        let mut block = self.read_whole_block(length, number)?;
+        let mut block = self.read_whole_block(resolution, number)?;
         let mut is_changed = false;
-        for slot in 0..length.slots_per_block() {
+        for slot in 0..resolution.slots_per_block() {
             if other.total_coverage_s(as_slot(slot)) > block.total_coverage_s(as_slot(slot))
                 && let Some(record) = other.get(as_slot(slot))
             {
@@ -282,58 +296,62 @@ impl HistoryArchive {
                 is_changed = true;
             }
         }
-        if is_changed { self.store_block(length, number, &block) } else { Ok(()) }
+        if is_changed { self.store_block(resolution, number, &block) } else { Ok(()) }
     }
 
-    /// From when on minutes are kept. Before that, there are only quarters of an hour.
+    /// The time from which minutes are retained. Before it, there are only quarters.
     pub(crate) fn minute_retention_start_s(now_s: u64) -> u64 {
         now_s.saturating_sub(MINUTE_RETENTION_S).next_multiple_of(Resolution::Quarter.seconds())
     }
 
-    /// The blocks of a time, the oldest first. Minutes are used as far back as they are kept.
+    /// Reads the blocks of a time range, the oldest first: minutes as far back as they are
+    /// retained, and quarters before that.
     pub(crate) fn read<'a>(
         &'a self,
-        asked: Range<u64>,
+        range_s: Range<u64>,
         now_s: u64,
         features: &'a [FeatureId],
-        places: LocationFilter,
+        locations: LocationFilter,
     ) -> Result<impl Iterator<Item = Result<TimedBlock, StorageError>> + use<'a>, StorageError>
     {
-        // The newest quarter is not summed up yet, however old it is.
+        // The newest quarter is not downsampled yet, however old it is, so it is read as minutes.
         let newest_quarter_s =
             self.newest_minute / MINUTES_PER_QUARTER * Resolution::Quarter.seconds();
-        let minutes_from = Self::minute_retention_start_s(now_s).min(newest_quarter_s);
+        let minutes_from_s = Self::minute_retention_start_s(now_s).min(newest_quarter_s);
         let mut blocks = Vec::new();
-        for (length, time) in [
-            (Resolution::Quarter, asked.start..asked.end.min(minutes_from)),
-            (Resolution::Minute, asked.start.max(minutes_from)..asked.end),
+        for (resolution, span_s) in [
+            (Resolution::Quarter, range_s.start..range_s.end.min(minutes_from_s)),
+            (Resolution::Minute, range_s.start.max(minutes_from_s)..range_s.end),
         ] {
-            for number in self.block_numbers(length)? {
-                let slots =
-                    number * length.slots_per_block()..(number + 1) * length.slots_per_block();
-                let began = slots.map(|slot| Some(slot * length.seconds()));
-                let from_s: Vec<_> = began.map(|it| it.filter(|at| time.contains(at))).collect();
-                if from_s.iter().any(Option::is_some) {
-                    blocks.push((length, number, from_s));
+            for number in self.block_numbers(resolution)? {
+                let slots = number * resolution.slots_per_block()
+                    ..(number + 1) * resolution.slots_per_block();
+                let slot_starts_s: Vec<_> = slots
+                    .map(|slot| slot * resolution.seconds())
+                    .map(|start_s| span_s.contains(&start_s).then_some(start_s))
+                    .collect();
+                if slot_starts_s.iter().any(Option::is_some) {
+                    blocks.push((resolution, number, slot_starts_s));
                 }
             }
         }
-        Ok(blocks.into_iter().map(move |(length, number, from_s)| {
+        Ok(blocks.into_iter().map(move |(resolution, number, slot_starts_s)| {
             Ok(TimedBlock {
-                slot_starts_s: from_s,
-                block: self.read_block(length, number, features, places)?,
+                slot_starts_s,
+                block: self.read_block(resolution, number, features, locations)?,
             })
         }))
     }
 
     /// The numbers of the blocks that are stored, the oldest first.
-    fn block_numbers(&self, length: Resolution) -> Result<Vec<u64>, StorageError> {
+    fn block_numbers(&self, resolution: Resolution) -> Result<Vec<u64>, StorageError> {
         let mut numbers: Vec<u64> = Vec::new();
         loop {
+            // Seek to the first key after the last block that was found, skipping its other parts.
             let from = numbers.last().map_or(0, |last| last + 1);
-            let key = self.store.next_key(&length.key(from, ""))?;
+            let key = self.store.next_key(&resolution.key(from, ""))?;
             match key
-                .and_then(|key| length.parse_block_number(&key))
+                .and_then(|key| resolution.parse_block_number(&key))
                 .filter(|number| *number >= from)
             {
                 Some(number) => numbers.push(number),
@@ -342,20 +360,22 @@ impl HistoryArchive {
         }
     }
 
-    /// Deletes the oldest blocks. They are counted, so that a wrong clock can't delete the history.
+    /// Deletes the oldest blocks. Retention goes by the number of blocks and not by their age, so
+    /// that a wrong clock can't delete the history.
     fn prune(&self) -> Result<(), StorageError> {
-        for length in [Resolution::Minute, Resolution::Quarter] {
-            let numbers = self.block_numbers(length)?;
-            let surplus = numbers.len().saturating_sub(as_slot(length.retained_blocks()) + 1);
+        for resolution in [Resolution::Minute, Resolution::Quarter] {
+            let numbers = self.block_numbers(resolution)?;
+            let surplus = numbers.len().saturating_sub(as_slot(resolution.retained_blocks()) + 1);
             if surplus > 0 {
-                self.store.delete_range(&length.key(0, ""), &length.key(numbers[surplus], ""))?;
+                self.store
+                    .delete_range(&resolution.key(0, ""), &resolution.key(numbers[surplus], ""))?;
             }
         }
         Ok(())
     }
 }
 
-/// Slots and blocks are counted in hundreds at most.
+/// Converts a slot number or a count of blocks, which is a few hundred at most.
 fn as_slot(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
@@ -380,40 +400,45 @@ pub(crate) mod tests {
     }
 
     pub(crate) fn directory(home: &TempDir) -> leasehold_storage::HistoryDirectory {
-        let by = DirectoryOpenOptions {
+        let options = DirectoryOpenOptions {
             node: NodeId(1),
             incarnation: Incarnation([1; 16]),
             was_moved: false,
             was_restored: false,
             is_rehearsal: false,
         };
-        DataDirectory::open(home.path(), by).unwrap().history()
+        DataDirectory::open(home.path(), options).unwrap().history()
     }
 
     /// A minute of which `coverage_s` seconds are known. One caller went without a license.
-    pub(crate) fn minute(number: u64, known_s: u64, peak: u64) -> MinuteRecord {
-        let used = UsedUnits { unit_s: known_s * peak, peak, waiting: 0, unlicensed_callers: 1 };
+    pub(crate) fn minute(number: u64, coverage_s: u64, peak: u64) -> MinuteRecord {
+        let used = UsedUnits { unit_s: coverage_s * peak, peak, waiting: 0, unlicensed_callers: 1 };
         let record = UseRecord {
-            coverage_s: BTreeMap::from([(None, known_s)]),
+            coverage_s: BTreeMap::from([(None, coverage_s)]),
             used: BTreeMap::from([("cpa".parse().unwrap(), BTreeMap::from([(None, used)]))]),
         };
         MinuteRecord { number, record, unlicensed_totals: UnlicensedTotals::default() }
     }
 
-    /// The records of the day: when each began, in minutes, for how long it is known, the peak, and how
-    /// many callers went without.
+    /// The records of the test day, each as: start in minutes, coverage in seconds, peak, and
+    /// callers without a license.
     fn read(archive: &HistoryArchive, now_s: u64) -> Vec<[u64; 4]> {
-        let mut seen = Vec::new();
+        let mut rows = Vec::new();
         for timed in archive.read(DAY_S..DAY_S + 86_400, now_s, &[], LocationFilter::All).unwrap() {
-            let TimedBlock { slot_starts_s: from_s, block } = timed.unwrap();
-            for (slot, from_s) in from_s.into_iter().enumerate() {
+            let TimedBlock { slot_starts_s, block } = timed.unwrap();
+            for (slot, from_s) in slot_starts_s.into_iter().enumerate() {
                 let Some((from_s, record)) = from_s.zip(block.get(slot)) else { continue };
-                let used = record.used.values().find_map(|places| places.get(&None)).unwrap();
-                let began = (from_s - DAY_S) / MINUTE_S;
-                seen.push([began, record.coverage_s[&None], used.peak, used.unlicensed_callers]);
+                let used = record.used.values().find_map(|locations| locations.get(&None)).unwrap();
+                let start_minute = (from_s - DAY_S) / MINUTE_S;
+                rows.push([
+                    start_minute,
+                    record.coverage_s[&None],
+                    used.peak,
+                    used.unlicensed_callers,
+                ]);
             }
         }
-        seen
+        rows
     }
 
     #[test]
@@ -438,8 +463,8 @@ pub(crate) mod tests {
     fn a_minute_that_two_leaders_send_counts_once() {
         let home = tempfile::tempdir().unwrap();
         let mut archive = open(&home);
-        for known_s in [40, 60, 60, 20] {
-            archive.store_minute(&minute(FIRST_MINUTE, known_s, 5)).unwrap();
+        for coverage_s in [40, 60, 60, 20] {
+            archive.store_minute(&minute(FIRST_MINUTE, coverage_s, 5)).unwrap();
         }
         assert_eq!(read(&archive, DAY_S + 60), [[0, 60, 5, 1]]);
     }
@@ -456,26 +481,28 @@ pub(crate) mod tests {
         for day in 1..500 {
             archive.store_minute(&minute(ahead + day * 1_440, 60, 5)).unwrap();
         }
-        let kept = [Resolution::Minute, Resolution::Quarter]
-            .map(|it| archive.block_numbers(it).unwrap().len());
-        assert_eq!(kept, [49, 401]);
+        let block_counts = [Resolution::Minute, Resolution::Quarter]
+            .map(|resolution| archive.block_numbers(resolution).unwrap().len());
+        assert_eq!(block_counts, [49, 401]);
     }
 
     #[test]
-    fn a_node_takes_from_others_only_what_it_knows_less_of() {
+    fn a_backfill_copies_only_records_with_more_coverage() {
         let homes = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let [mut archive, mut other] = homes.each_ref().map(open);
         for (number, own_s, others_s) in [(0, 60, 30), (1, 30, 60), (2, 0, 60)] {
-            for (archive, known_s) in [(&mut archive, own_s), (&mut other, others_s)] {
-                if known_s > 0 {
-                    archive.store_minute(&minute(FIRST_MINUTE + number, known_s, known_s)).unwrap();
+            for (archive, coverage_s) in [(&mut archive, own_s), (&mut other, others_s)] {
+                if coverage_s > 0 {
+                    archive
+                        .store_minute(&minute(FIRST_MINUTE + number, coverage_s, coverage_s))
+                        .unwrap();
                 }
             }
         }
         let block = FIRST_MINUTE / Resolution::Minute.slots_per_block();
         let others = other.read_whole_block(Resolution::Minute, block).unwrap();
         archive.backfill(Resolution::Minute, block, &others).unwrap();
-        let known = read(&archive, DAY_S + 86_400);
-        assert_eq!(known, [[0, 60, 60, 1], [1, 60, 60, 1], [2, 60, 60, 1]]);
+        let rows = read(&archive, DAY_S + 86_400);
+        assert_eq!(rows, [[0, 60, 60, 1], [1, 60, 60, 1], [2, 60, 60, 1]]);
     }
 }

@@ -1,11 +1,13 @@
-//! The history of use. At the leader, this actor records what all nodes use, and sends each minute's
-//! record to all nodes. At every node, it keeps the records and answers operators.
+//! The history actor: a replicated time series of license usage, kept outside the Raft log.
 //!
-//! A node that was down gets the records that it lacks from others, block by block. If that fails, it tries
-//! again a minute later.
+//! On the leader, it samples what all nodes use, and broadcasts each minute's record. On every
+//! node, it stores the records (see [`archive`]) and answers operators' queries. A node that was
+//! down backfills its missing records from other nodes, block by block. If that fails, it retries a
+//! minute later.
 //!
-//! This actor waits for others, such as the allocator. Nothing but operators waits for it. While
-//! its disk is full or damaged, it keeps recording for the other nodes. A disk that hangs stops it.
+//! This actor may wait for other actors, such as the allocator, because only operators wait for it.
+//! While its disk is full or damaged, it keeps recording for the other nodes. A disk that hangs
+//! blocks it.
 
 pub mod archive;
 pub mod query;
@@ -40,15 +42,15 @@ use crate::peers::encode;
 
 /// Requests of operators and of other nodes, which ask one after the other.
 const MAILBOX_CAPACITY: usize = 64;
-/// A question about 400 days takes some seconds if there are a thousand features.
+/// A query over 400 days takes some seconds if there are a thousand features.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(9);
-/// Questions that are answered at the same time. Each takes a thread.
+/// The maximum number of queries that run at the same time. Each takes a thread.
 const MAX_CONCURRENT_QUERIES: usize = 8;
 
-/// The leader sends the minute that is not over yet after each sample, but no more than this on average.
-/// Only large clusters reach it.
+/// A rate limit for broadcasts of the open (incomplete) minute, which the leader otherwise sends
+/// after each sample. Only large clusters reach it.
 const MAX_OPEN_MINUTE_BYTES_PER_MS: u64 = 100;
-/// How many nodes the leader asks for what it lacks. Nearly every node has all of it.
+/// How many nodes the leader asks for its missing blocks. Nearly every node has all of them.
 const MAX_BACKFILL_SOURCES: usize = 2;
 
 #[derive(Debug)]
@@ -72,10 +74,11 @@ enum HistoryRequest {
 pub struct HistoryHandle(Mailbox<HistoryRequest>);
 
 impl HistoryHandle {
-    /// Keeps a minute that the leader `from` has sent. If it is not over, the leader sends it again.
-    pub(crate) fn store_minute(&self, from: NodeId, minute: MinuteRecord, is_over: bool) {
+    /// Stores a minute that the leader `from` has sent. If it is incomplete, the leader sends it
+    /// again.
+    pub(crate) fn store_minute(&self, from: NodeId, minute: MinuteRecord, is_complete: bool) {
         if let Err(error) =
-            self.0.try_send(HistoryRequest::StoreMinute { from, minute, is_complete: is_over })
+            self.0.try_send(HistoryRequest::StoreMinute { from, minute, is_complete })
         {
             tracing::debug!(%error, "a record of the history is fetched later");
         }
@@ -105,13 +108,13 @@ impl HistoryHandle {
         request: v1::ShowHistoryRequest,
         current: Option<MinuteRecord>,
     ) -> Result<v1::ShowHistoryResponse, Status> {
-        let show = |reply| HistoryRequest::Query { request, current, reply };
-        let asked = self.0.ask(REQUEST_TIMEOUT, show).await;
-        asked.unwrap_or_else(|error| Err(Status::unavailable(error.to_string())))
+        let into_request = |reply| HistoryRequest::Query { request, current, reply };
+        let response = self.0.ask(REQUEST_TIMEOUT, into_request).await;
+        response.unwrap_or_else(|error| Err(Status::unavailable(error.to_string())))
     }
 }
 
-/// The history's mailbox. It is made before the actor, because services need the handle.
+/// The history's mailbox. It is created before the actor, because services need the handle.
 pub struct HistoryInbox(Inbox<HistoryRequest>);
 
 #[must_use]
@@ -126,39 +129,38 @@ pub struct HistoryTask {
     archive: RecoveringArchive,
     /// `None`: this node does not lead.
     recorder: Option<HistoryRecorder>,
-    /// At the leader: when to send the begun minute again.
+    /// At the leader: when to send the open minute again.
     next_broadcast_at: Instant,
-    /// Blocks that this node lacks or has only in part, and the node to ask for them.
+    /// Blocks that are missing or incomplete here: the node to ask, the resolution, the block's
+    /// number.
     missing_blocks: VecDeque<(NodeId, Resolution, u64)>,
     /// Returns a block, or the node that did not answer.
     fetches: JoinSet<Result<(Resolution, u64, HistoryBlock), NodeId>>,
-    /// Answers questions on other threads, so that no question delays a sample.
+    /// Queries in flight. They run on other threads, so that they don't delay a sample.
     queries: JoinSet<()>,
     /// Talks to other nodes, because this actor's thread may be busy with the disk for seconds.
     main_runtime: Handle,
 }
 
 impl HistoryTask {
-    /// To be made in the runtime that does the node's other work.
+    /// Call this on the node's main runtime, because the actor spawns its RPCs on the current one.
     pub fn new(
         HistoryInbox(inbox): HistoryInbox,
-        reach: NodeContext,
+        context: NodeContext,
         directory: HistoryDirectory,
     ) -> Self {
-        let health = reach.observations.dependencies.track(Dependency::History);
+        let health = context.observations.dependencies.track(Dependency::History);
         let archive = RecoveringArchive::new(directory, health);
-        let (recorder, lacking, fetching, answering) = Default::default();
-        let (next_sent, others) = (Instant::now(), Handle::current());
         Self {
             inbox,
-            context: reach,
+            context,
             archive,
-            recorder,
-            next_broadcast_at: next_sent,
-            missing_blocks: lacking,
-            fetches: fetching,
-            queries: answering,
-            main_runtime: others,
+            recorder: None,
+            next_broadcast_at: Instant::now(),
+            missing_blocks: VecDeque::new(),
+            fetches: JoinSet::new(),
+            queries: JoinSet::new(),
+            main_runtime: Handle::current(),
         }
     }
 
@@ -166,12 +168,14 @@ impl HistoryTask {
     /// None. This runs until `stop`.
     pub async fn run(mut self, stop: CancellationToken) -> Result<(), BoxError> {
         let mut samples = tokio::time::interval(Duration::from_millis(SAMPLE_INTERVAL_MS));
-        // A sample that was not taken in time is not known, so it is not made up for.
+        // The usage at a missed tick is unknown, so there is no point in catching up.
         samples.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
-            // A question in flight keeps the database open.
+            // A query in flight keeps the database open, so it can't be reopened until all have
+            // ended.
             if self.queries.is_empty() && self.archive.recover() {
-                // These blocks were for the gap of the history that was open before.
+                // The archive was reopened. The pending fetches were for the previous archive's
+                // gap.
                 self.missing_blocks.clear();
                 self.fetches = JoinSet::new();
             }
@@ -186,8 +190,10 @@ impl HistoryTask {
                 _ = samples.tick() => self.sample().await,
                 Some(fetched) = self.fetches.join_next() => {
                     match fetched {
-                        Ok(Ok((length, number, block))) => self.backfill(length, number, &block),
-                        Ok(Err(silent)) => self.missing_blocks.retain(|(node, ..)| *node != silent),
+                        Ok(Ok((resolution, number, block))) => self.backfill(resolution, number, &block),
+                        Ok(Err(failed_node)) => {
+                            self.missing_blocks.retain(|(node, ..)| *node != failed_node);
+                        }
                         Err(_is_stopping) => {}
                     }
                 }
@@ -205,15 +211,15 @@ impl HistoryTask {
                 self.store_minute(&minute, &[from])
             }
             HistoryRequest::FetchBlock(request, reply) => {
-                let length =
+                let resolution =
                     if request.quarters { Resolution::Quarter } else { Resolution::Minute };
-                let parts = self
-                    .archive
-                    .with_archive(|archive| archive.read_packed_parts(length, request.block, &[]));
-                reply.send(parts.map(|(known, features)| wire::FetchResponse {
-                    known: known.into(),
-                    features:
-                        features.into_iter().map(|(it, part)| (it.into(), part.into())).collect(),
+                let parts = self.archive.with_archive(|archive| {
+                    archive.read_packed_parts(resolution, request.block, &[])
+                });
+                reply.send(parts.map(|(coverage, features)| {
+                    let features =
+                        features.into_iter().map(|(feature, part)| (feature.into(), part.into()));
+                    wire::FetchResponse { known: coverage.into(), features: features.collect() }
                 }));
             }
             HistoryRequest::CurrentMinute(reply) => {
@@ -243,7 +249,8 @@ impl HistoryTask {
         let Some(archive) = self.archive.get().cloned() else {
             return reply.send(Err(unavailable(self.archive.health.failure().unwrap_or_default())));
         };
-        let (calendar, now_s) = (self.context.calendar.clone(), cluster_time_s(&self.context));
+        let calendar = self.context.calendar.clone();
+        let now_s = cluster_time_s(&self.context);
         let answer = run_on_new_thread("history-read", move || {
             // Without a leader, this node's own copy has the minute up to the last sample.
             let current = current.or_else(|| archive.open_minute().ok());
@@ -254,7 +261,7 @@ impl HistoryTask {
         });
     }
 
-    /// Keeps the minute that is not over, so that this node can go on with it if it leads again.
+    /// Stores the open minute, so that this node can resume it if it leads again.
     fn stop_recording(&mut self) {
         if let Some(recorder) = self.recorder.take() {
             self.archive.with_archive(|archive| archive.set_open_minute(recorder.current()));
@@ -263,13 +270,21 @@ impl HistoryTask {
 
     /// At the leader, records what is in use now.
     async fn sample(&mut self) {
+        // Only the leader's allocator has reports.
         let Some(reports) = self.context.allocator.node_reports().await else {
             return self.stop_recording();
         };
         let reports: BTreeMap<NodeId, LatestNodeReport<'_>> = reports
             .iter()
-            .map(|(node, it)| {
-                (*node, LatestNodeReport { report: &it.report, epoch: it.epoch, age_ms: it.age_ms })
+            .map(|(node, aged)| {
+                (
+                    *node,
+                    LatestNodeReport {
+                        report: &aged.report,
+                        epoch: aged.epoch,
+                        age_ms: aged.age_ms,
+                    },
+                )
             })
             .collect();
         let recorder = self.recorder.get_or_insert_with(|| {
@@ -280,9 +295,11 @@ impl HistoryTask {
         let now_s = cluster_time_s(&self.context);
         let roster =
             self.context.consensus.read(|replica| ClusterRoster::from_ledger(&replica.ledger));
+        // The recorder returns a minute when it is complete. Until then, the open minute is stored
+        // and broadcast, so that the next leader can resume it.
         if let Some(minute) = recorder.sample(now_s, &roster, &reports) {
             broadcast_minute(&self.context, &self.main_runtime, &minute, true);
-            // A node may lead soon after it was down.
+            // The leader may have a gap too, if it was elected soon after it was down.
             let others =
                 self.context.members().into_iter().filter(|node| *node != self.context.node);
             self.store_minute(&minute, &others.take(MAX_BACKFILL_SOURCES).collect::<Vec<_>>());
@@ -295,71 +312,78 @@ impl HistoryTask {
         }
     }
 
-    /// Keeps a minute. If records before it are missing, asks these nodes for their blocks.
-    fn store_minute(&mut self, minute: &MinuteRecord, from: &[NodeId]) {
+    /// Stores a complete minute. If earlier records are missing, starts a backfill from `sources`.
+    fn store_minute(&mut self, minute: &MinuteRecord, sources: &[NodeId]) {
         let gap = self
             .archive
             .with_archive(|archive| archive.store_minute(minute).map(|()| archive.gap()));
-        let Some(gap) = gap.flatten().filter(|_| self.missing_blocks.is_empty()) else { return };
-        for length in [Resolution::Minute, Resolution::Quarter] {
-            let number = |minute: u64| minute * 60 / length.seconds() / length.slots_per_block();
-            let newest = number(minute.number);
-            let oldest = newest.saturating_sub(length.retained_blocks());
+        let Some(gap) = gap.flatten() else { return };
+        if !self.missing_blocks.is_empty() {
+            // A backfill is already running.
+            return;
+        }
+        for resolution in [Resolution::Minute, Resolution::Quarter] {
+            let block_of =
+                |minute: u64| minute * 60 / resolution.seconds() / resolution.slots_per_block();
+            let newest = block_of(minute.number);
+            let oldest = newest.saturating_sub(resolution.retained_blocks());
             // The newest blocks first, because operators ask for them most.
-            let blocks = (number(gap).max(oldest)..=newest).rev();
-            let asked =
-                blocks.flat_map(|number| from.iter().map(move |node| (*node, length, number)));
-            self.missing_blocks.extend(asked);
+            let blocks = (block_of(gap).max(oldest)..=newest).rev();
+            let fetches = blocks
+                .flat_map(|number| sources.iter().map(move |node| (*node, resolution, number)));
+            self.missing_blocks.extend(fetches);
         }
     }
 
-    /// Adds another node's block. After the last one, nothing is missing.
-    fn backfill(&mut self, length: Resolution, number: u64, block: &HistoryBlock) {
+    /// Merges another node's block into the archive. After the last block, the gap is closed.
+    fn backfill(&mut self, resolution: Resolution, number: u64, block: &HistoryBlock) {
         self.archive.with_archive(|archive| {
-            archive.backfill(length, number, block)?;
+            archive.backfill(resolution, number, block)?;
             if self.missing_blocks.is_empty() { archive.set_gap(None) } else { Ok(()) }
         });
     }
 
-    /// Fetches one block at a time, so that no node is busy with it.
+    /// Fetches one block at a time, so that a backfill puts little load on any node.
     fn fetch_next_block(&mut self) {
         if !self.fetches.is_empty() {
             return;
         }
-        let Some((from, length, number)) = self.missing_blocks.pop_front() else { return };
+        let Some((from, resolution, number)) = self.missing_blocks.pop_front() else { return };
         let peers = self.context.peers.clone();
-        let fetched = async move {
-            let quarters = length == Resolution::Quarter;
+        let fetch = async move {
+            let quarters = resolution == Resolution::Quarter;
             let fetched = peers.fetch_history(from, quarters, number).await;
-            let wire::FetchResponse { known, features } = fetched
+            let wire::FetchResponse { known: coverage, features } = fetched
                 .inspect_err(|error| tracing::debug!(%error, "a block of the history is missing"))
                 .map_err(|_| from)?;
             let parts = features.iter();
-            let parts = parts.filter_map(|(it, part)| Some((it.parse().ok()?, &part[..])));
-            let slots = usize::try_from(length.slots_per_block()).map_err(|_| from)?;
-            let block = HistoryBlock::unpack(slots, LocationFilter::All, &known, parts)
+            let parts =
+                parts.filter_map(|(feature, part)| Some((feature.parse().ok()?, &part[..])));
+            let slots = usize::try_from(resolution.slots_per_block()).map_err(|_| from)?;
+            let block = HistoryBlock::unpack(slots, LocationFilter::All, &coverage, parts)
                 .map_err(|_| from)?;
-            Ok((length, number, block))
+            Ok((resolution, number, block))
         };
-        self.fetches.spawn_on(fetched, &self.main_runtime);
+        self.fetches.spawn_on(fetch, &self.main_runtime);
     }
 }
 
 /// Sends a minute to all other members. Returns the bytes of all copies, with this node's own.
 fn broadcast_minute(
-    reach: &NodeContext,
+    context: &NodeContext,
     runtime: &Handle,
     minute: &MinuteRecord,
-    is_over: bool,
+    is_complete: bool,
 ) -> u64 {
     let Ok(payload) = encode(minute) else { return 0 };
     let others: Vec<NodeId> =
-        reach.members().into_iter().filter(|node| *node != reach.node).collect();
+        context.members().into_iter().filter(|node| *node != context.node).collect();
     let bytes = payload.len().saturating_mul(others.len() + 1) as u64;
-    let peers = reach.peers.clone();
+    let peers = context.peers.clone();
     runtime.spawn(async move {
-        let sent =
-            others.iter().map(|node| peers.send_history_minute(*node, payload.clone(), is_over));
+        let sent = others
+            .iter()
+            .map(|node| peers.send_history_minute(*node, payload.clone(), is_complete));
         for error in join_all(sent).await.into_iter().filter_map(Result::err) {
             tracing::debug!(%error, "a node fetches a minute of the history later");
         }
@@ -368,8 +392,8 @@ fn broadcast_minute(
 }
 
 /// The cluster's time of day, so that one wrong clock does not move records to another time.
-fn cluster_time_s(reach: &NodeContext) -> u64 {
-    let now = Moment(reach.clock.now());
-    let agreed = reach.consensus.read(|replica| time_of_day_ms(replica, now));
-    u64::try_from(agreed.unwrap_or_else(|| reach.clock.wall_ms()) / 1_000).unwrap_or(0)
+fn cluster_time_s(context: &NodeContext) -> u64 {
+    let now = Moment(context.clock.now());
+    let cluster_ms = context.consensus.read(|replica| time_of_day_ms(replica, now));
+    u64::try_from(cluster_ms.unwrap_or_else(|| context.clock.wall_ms()) / 1_000).unwrap_or(0)
 }

@@ -1,4 +1,9 @@
-//! Answers an operator's question about the history of use.
+//! Range queries over the license usage history, a time series of minutes and quarter hours.
+//!
+//! The history actor calls [`run_query`] for an operator. It splits the requested time into *steps*
+//! (buckets such as hours or days, in the customer's time zone), and adds up the stored records per
+//! step, feature and location. A location is a site, or `None` for the whole cluster. *Coverage* is
+//! the number of seconds of a step for which the usage is known.
 
 use std::collections::BTreeMap;
 
@@ -14,12 +19,12 @@ use super::archive::{HistoryArchive, TimedBlock};
 use crate::calendar::{Calendar, CalendarUnit};
 use crate::peers::parse_field;
 
-/// The most rows of an answer, with about five megabytes.
+/// The maximum number of rows in a response, about five megabytes.
 const MAX_ROWS: usize = 100_000;
-/// The most features that a request can name. Each one is looked up in each block.
+/// The maximum number of features that a request can name. Each one is looked up in each block.
 const MAX_FEATURES: usize = 1_000;
 
-/// What is asked, in seconds since 1970.
+/// A validated request. Times are in seconds since 1970.
 struct HistoryQuery {
     /// Sorted. Empty: all features.
     features: Vec<FeatureId>,
@@ -44,7 +49,7 @@ struct StepUsage {
     peak_at_s: u64,
 }
 
-/// `current` is the minute that is not over yet.
+/// Answers a request from the archive and from `current`, the minute that is still being recorded.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT`: a field is malformed, or the answer is too long.
@@ -55,26 +60,29 @@ pub fn run_query(
     now_s: u64,
     request: &v1::ShowHistoryRequest,
 ) -> Result<v1::ShowHistoryResponse, Status> {
-    let question = HistoryQuery::from_request(calendar, now_s, request)?;
-    let time = question.from_s..question.until_s;
-    // The error's own text advises what to do about a node's log. `status` shows the cause.
+    let query = HistoryQuery::from_request(calendar, now_s, request)?;
+    let range_s = query.from_s..query.until_s;
+    // The storage error's own text is not used, because its advice is about the Raft log.
+    // `leasehold status` shows the cause.
     let unreadable = |_: leasehold_storage::StorageError| {
         Status::unavailable("this node can't read its history: ask another node")
     };
     let mut sums = QueryAccumulator::default();
-    let places = if question.by_site { LocationFilter::All } else { LocationFilter::WholeCluster };
+    let locations = if query.by_site { LocationFilter::All } else { LocationFilter::WholeCluster };
     for timed in
-        archive.read(time.clone(), now_s, &question.features, places).map_err(unreadable)?
+        archive.read(range_s.clone(), now_s, &query.features, locations).map_err(unreadable)?
     {
-        sums.add(&question, &timed.map_err(unreadable)?)?;
+        sums.add(&query, &timed.map_err(unreadable)?)?;
     }
+    // Add the current minute as a block with one slot, unless the archive has it already.
     if let Some(minute) = current.filter(|minute| minute.number != archive.newest_minute()) {
         let mut block = HistoryBlock::new(1);
         block.set(0, &minute.record);
-        let from_s = vec![Some(minute.number * 60).filter(|began| time.contains(began))];
-        sums.add(&question, &TimedBlock { slot_starts_s: from_s, block })?;
+        let slot_starts_s =
+            vec![Some(minute.number * 60).filter(|start_s| range_s.contains(start_s))];
+        sums.add(&query, &TimedBlock { slot_starts_s, block })?;
     }
-    let rows = sums.into_rows(&question)?;
+    let rows = sums.into_rows(&query)?;
     Ok(v1::ShowHistoryResponse { rows, time_zone: calendar.time_zone_name().to_owned() })
 }
 
@@ -85,23 +93,25 @@ impl HistoryQuery {
         request: &v1::ShowHistoryRequest,
     ) -> Result<Self, Status> {
         let v1::ShowHistoryRequest { feature, more_features, from, until, last_s, .. } = request;
-        let time = |field: &str, text: &str| {
-            let seconds = calendar.parse_unix_s(text).map(|it| it.max(0).cast_unsigned());
+        let parse_time = |field: &str, text: &str| {
+            let seconds = calendar.parse_unix_s(text).map(|unix_s| unix_s.max(0).cast_unsigned());
             seconds.ok_or_else(|| {
                 let expected = "expected a day or a time such as 2026-12-24 or 2026-12-24T14:30";
                 Status::invalid_argument(format!("{field} `{text}`: {expected}"))
             })
         };
         let unit = step_unit(request.step());
+        // Without `from`, the range starts `last_s` ago, rounded down to a step. Without both, it
+        // starts at midnight.
         let from_s = match (&**from, last_s) {
             ("", 0) => step_start_s(calendar, CalendarUnit::Day, now_s),
             ("", _) => {
                 step_start_s(calendar, unit.unwrap_or(MINUTE), now_s.saturating_sub(*last_s))
             }
-            (from, _) => time("from", from)?,
+            (from, _) => parse_time("from", from)?,
         };
-        let until_s = if until.is_empty() { u64::MAX } else { time("until", until)? };
-        // The present second belongs to the time, so that a minute is never empty.
+        let until_s = if until.is_empty() { u64::MAX } else { parse_time("until", until)? };
+        // The present second belongs to the range, so that a minute is never empty.
         let until_s = until_s.min(now_s + 1);
         if from_s >= until_s {
             let text = format!("`{from}` is in the future, or not before the end of the time");
@@ -114,25 +124,25 @@ impl HistoryQuery {
         if more_features.len() > MAX_FEATURES {
             return Err(Status::invalid_argument(format!("name at most {MAX_FEATURES} features")));
         }
-        let features = more_features.iter().chain(Some(feature).filter(|it| !it.is_empty()));
+        let features = more_features.iter().chain(Some(feature).filter(|name| !name.is_empty()));
         let mut features: Vec<FeatureId> =
-            features.map(|it| parse_field("feature", it)).collect::<Result<_, _>>()?;
+            features.map(|name| parse_field("feature", name)).collect::<Result<_, _>>()?;
         features.sort();
-        let next = |began: &u64| {
+        // Days and months differ in length, so jump into the next step and round down to its start.
+        let next_start = |start_s: &u64| {
             let unit = unit?;
-            let next = step_start_s(
-                calendar,
-                unit,
-                step_start_s(calendar, unit, *began) + max_step_length_s(unit),
-            );
-            Some(next).filter(|next| (began + 1..until_s).contains(next))
+            let within_next_s = step_start_s(calendar, unit, *start_s) + max_step_length_s(unit);
+            let next_s = step_start_s(calendar, unit, within_next_s);
+            (start_s + 1..until_s).contains(&next_s).then_some(next_s)
         };
-        let steps = std::iter::successors(Some(from_s), next).take(MAX_ROWS + 1).collect();
-        Ok(Self { features, from_s, until_s, step_starts_s: steps, by_site: request.by_site })
+        let step_starts_s =
+            std::iter::successors(Some(from_s), next_start).take(MAX_ROWS + 1).collect();
+        Ok(Self { features, from_s, until_s, step_starts_s, by_site: request.by_site })
     }
 
-    fn includes_place(&self, place: &HistoryLocation) -> bool {
-        place.is_some() == self.by_site
+    /// A query shows either the sites or the whole cluster, never both.
+    fn includes_location(&self, location: &HistoryLocation) -> bool {
+        location.is_some() == self.by_site
     }
 }
 
@@ -150,7 +160,7 @@ fn step_unit(step: HistoryStep) -> Option<CalendarUnit> {
     }
 }
 
-/// After this time the next step has begun, even if clocks were set back, and no later one has.
+/// A step's start plus this time always falls within the next step, even if clocks were set back.
 fn max_step_length_s(unit: CalendarUnit) -> u64 {
     match unit {
         CalendarUnit::Seconds(seconds) => seconds.cast_unsigned(),
@@ -159,42 +169,48 @@ fn max_step_length_s(unit: CalendarUnit) -> u64 {
     }
 }
 
+/// The start of the step that contains `at_s`.
 fn step_start_s(calendar: &Calendar, unit: CalendarUnit, at_s: u64) -> u64 {
-    calendar.start_of(unit, at_s.cast_signed()).map_or(at_s, |it| it.max(0).cast_unsigned())
+    calendar
+        .start_of(unit, at_s.cast_signed())
+        .map_or(at_s, |start_s| start_s.max(0).cast_unsigned())
 }
 
 impl QueryAccumulator {
+    /// Adds each requested slot of a block to the step that contains it.
     fn add(
         &mut self,
-        question: &HistoryQuery,
-        TimedBlock { slot_starts_s: from_s, block }: &TimedBlock,
+        query: &HistoryQuery,
+        TimedBlock { slot_starts_s, block }: &TimedBlock,
     ) -> Result<(), Status> {
-        let steps = &question.step_starts_s;
+        let steps = &query.step_starts_s;
         // Each slot that was asked for, when it began, and its step.
-        let slots = from_s.iter().enumerate().filter_map(|(slot, at_s)| {
+        let slots = slot_starts_s.iter().enumerate().filter_map(|(slot, at_s)| {
             let at_s = (*at_s)?;
-            Some((slot, at_s, steps.partition_point(|began| *began <= at_s).checked_sub(1)?))
+            Some((slot, at_s, steps.partition_point(|start_s| *start_s <= at_s).checked_sub(1)?))
         });
         let slots: Vec<(usize, u64, usize)> = slots.collect();
-        for (place, known_s) in
-            block.coverage_s().filter(|(place, _)| question.includes_place(place))
+        for (location, coverage_s) in
+            block.coverage_s().filter(|(location, _)| query.includes_location(location))
         {
-            let sums = self.coverage_s.entry(place.clone()).or_insert_with(|| vec![0; steps.len()]);
+            let sums =
+                self.coverage_s.entry(location.clone()).or_insert_with(|| vec![0; steps.len()]);
             for (slot, _, step) in &slots {
-                sums[*step] = sums[*step].saturating_add(known_s[*slot]);
+                sums[*step] = sums[*step].saturating_add(coverage_s[*slot]);
             }
         }
-        for (feature, place, series) in block.series() {
-            let is_asked =
-                question.features.is_empty() || question.features.binary_search(feature).is_ok();
+        for (feature, location, series) in block.series() {
+            let is_requested =
+                query.features.is_empty() || query.features.binary_search(feature).is_ok();
             let is_used =
                 || slots.iter().any(|(slot, ..)| series.at(*slot) != UsedUnits::default());
-            if !(is_asked && question.includes_place(place) && is_used()) {
+            if !(is_requested && query.includes_location(location) && is_used()) {
                 continue;
             }
-            let sums = self.series_mut(question, feature, place)?;
+            let sums = self.series_mut(query, feature, location)?;
             for (slot, at_s, step) in &slots {
-                let (used, sum) = (series.at(*slot), &mut sums[*step]);
+                let used = series.at(*slot);
+                let sum = &mut sums[*step];
                 if used.peak > sum.used.peak {
                     sum.peak_at_s = *at_s;
                 }
@@ -204,38 +220,41 @@ impl QueryAccumulator {
         Ok(())
     }
 
-    /// The sums of a feature at a place.
+    /// The per-step sums of a feature at a location. Fails if a new series would exceed
+    /// [`MAX_ROWS`].
     fn series_mut(
         &mut self,
-        question: &HistoryQuery,
+        query: &HistoryQuery,
         feature: &FeatureId,
-        place: &HistoryLocation,
+        location: &HistoryLocation,
     ) -> Result<&mut [StepUsage], Status> {
-        let (key, steps) = ((feature.clone(), place.clone()), question.step_starts_s.len());
+        let key = (feature.clone(), location.clone());
+        let steps = query.step_starts_s.len();
         if !self.used.contains_key(&key) && (self.used.len() + 1) * steps > MAX_ROWS {
             return Err(too_many_rows_error());
         }
         Ok(self.used.entry(key).or_insert_with(|| vec![StepUsage::default(); steps]))
     }
 
-    /// A row for each step, feature and place, even if nothing was used or known.
-    fn into_rows(mut self, question: &HistoryQuery) -> Result<Vec<v1::HistoryRow>, Status> {
-        let whole_cluster = (!question.by_site).then_some(None);
-        for place in self.coverage_s.keys().cloned().chain(whole_cluster).collect::<Vec<_>>() {
-            for feature in &question.features {
-                self.series_mut(question, feature, &place)?;
+    /// A row for each step, feature and location, even if nothing was used or known.
+    fn into_rows(mut self, query: &HistoryQuery) -> Result<Vec<v1::HistoryRow>, Status> {
+        // Features that the request names get rows even if they were never used.
+        let whole_cluster = (!query.by_site).then_some(None);
+        for location in self.coverage_s.keys().cloned().chain(whole_cluster).collect::<Vec<_>>() {
+            for feature in &query.features {
+                self.series_mut(query, feature, &location)?;
             }
         }
-        let ends = question.step_starts_s.iter().skip(1).chain([&question.until_s]);
+        let ends = query.step_starts_s.iter().skip(1).chain([&query.until_s]);
         let mut rows = Vec::new();
-        for (step, (from_s, until_s)) in question.step_starts_s.iter().zip(ends).enumerate() {
-            rows.extend(self.used.iter().map(|((feature, place), sums)| {
-                let known_s = self.coverage_s.get(place).map_or(0, |known_s| known_s[step]);
+        for (step, (from_s, until_s)) in query.step_starts_s.iter().zip(ends).enumerate() {
+            rows.extend(self.used.iter().map(|((feature, location), sums)| {
+                let known_s = self.coverage_s.get(location).map_or(0, |known_s| known_s[step]);
                 v1::HistoryRow {
                     from_unix_s: from_s.cast_signed(),
                     until_unix_s: until_s.cast_signed(),
                     feature: feature.to_string(),
-                    site: place.as_ref().map(ToString::to_string).unwrap_or_default(),
+                    site: location.as_ref().map(ToString::to_string).unwrap_or_default(),
                     known_s,
                     used: (known_s > 0).then(|| wire_usage(&sums[step])),
                 }
@@ -246,11 +265,15 @@ impl QueryAccumulator {
 }
 
 fn wire_usage(sum: &StepUsage) -> v1::HistoryUse {
-    let StepUsage {
-        used: UsedUnits { unit_s, peak, waiting, unlicensed_callers: without },
-        peak_at_s,
-    } = *sum;
-    v1::HistoryUse { unit_s, peak, peak_unix_s: peak_at_s.cast_signed(), waiting, without }
+    let StepUsage { used: UsedUnits { unit_s, peak, waiting, unlicensed_callers }, peak_at_s } =
+        *sum;
+    v1::HistoryUse {
+        unit_s,
+        peak,
+        peak_unix_s: peak_at_s.cast_signed(),
+        waiting,
+        without: unlicensed_callers,
+    }
 }
 
 fn too_many_rows_error() -> Status {
@@ -272,7 +295,7 @@ mod tests {
         for number in 0..30 {
             archive.store_minute(&minute(FIRST_MINUTE + number, 60, number)).unwrap();
         }
-        let ask = |from: &str, step: HistoryStep| {
+        let query_from = |from: &str, step: HistoryStep| {
             let request = v1::ShowHistoryRequest {
                 feature: "cpa".to_owned(),
                 from: from.to_owned(),
@@ -283,14 +306,15 @@ mod tests {
             let current = Some(minute(FIRST_MINUTE + 60, 20, 77));
             run_query(&archive, current, &Calendar::default(), DAY_S + 86_400, &request)
         };
-        let rows = ask("2026-12-20", HistoryStep::Hour).unwrap().rows;
-        let used = |row: &v1::HistoryRow| row.used.map(|it| (it.peak, it.peak_unix_s, it.without));
+        let rows = query_from("2026-12-20", HistoryStep::Hour).unwrap().rows;
+        let used =
+            |row: &v1::HistoryRow| row.used.map(|used| (used.peak, used.peak_unix_s, used.without));
         let peak_s = (DAY_S + 29 * 60).cast_signed();
-        let seen: Vec<_> = rows.iter().map(|row| (row.known_s, used(row))).collect();
+        let actual: Vec<_> = rows.iter().map(|row| (row.known_s, used(row))).collect();
         let current_s = (DAY_S + 3_600).cast_signed();
         let current = (20, Some((77, current_s, 1)));
-        assert_eq!(seen, [(1_800, Some((29, peak_s, 30))), current, (0, None)]);
-        let months = ask("2026-10-15", HistoryStep::Month).unwrap().rows;
+        assert_eq!(actual, [(1_800, Some((29, peak_s, 30))), current, (0, None)]);
+        let months = query_from("2026-10-15", HistoryStep::Month).unwrap().rows;
         assert_eq!(months.iter().map(|row| row.known_s).collect::<Vec<_>>(), [0, 0, 1_820]);
         for (from, step) in [
             ("soon", HistoryStep::Hour),
@@ -298,7 +322,7 @@ mod tests {
             ("2027-01-01", HistoryStep::Day),
             ("1970-01-01", HistoryStep::Quarter),
         ] {
-            let refused = ask(from, step).unwrap_err();
+            let refused = query_from(from, step).unwrap_err();
             assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{refused}");
         }
     }

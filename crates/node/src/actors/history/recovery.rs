@@ -1,7 +1,7 @@
-//! Opens a node's copy of the history, and opens it again after a failure.
+//! Opens the node's usage history database for the history actor, and reopens it after a failure.
 //!
-//! A damaged copy is set aside, whenever the damage is noticed. The new one is empty, so the node
-//! fetches all blocks from the others, as after any gap.
+//! A damaged database is quarantined (moved aside), whenever the damage is noticed. The new one is
+//! empty, so the node backfills all blocks from the other nodes, as after any gap.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub(super) struct RecoveringArchive {
     /// `None` before the first [`RecoveringArchive::recover`], and after a failure.
     archive: Option<HistoryArchive>,
     next_open_at: Instant,
-    /// What is damaged in the copy that has to be set aside.
+    /// What is damaged in the copy that has to be quarantined.
     damage: Option<String>,
     pub(super) health: DependencyHealth,
 }
@@ -76,12 +76,13 @@ impl RecoveringArchive {
             self.damage = None;
         }
         let mut archive = HistoryArchive::open(self.directory.open()?)?;
-        // A disk that is still full shows only with a write.
+        // Rewrite the gap unchanged, because only a write shows whether the disk is still full.
         archive.set_gap(archive.gap())?;
         Ok(archive)
     }
 
-    /// The error's own text is not used, because it advises what to do about a node's log.
+    /// Reports the failure and schedules a reopen. The error's own text is not used, because its
+    /// advice is about the Raft log.
     fn on_failure(&mut self, error: &StorageError) {
         self.next_open_at = Instant::now() + REOPEN_DELAY;
         let cause = if let StorageError::Damaged { what, .. } = error {
@@ -120,12 +121,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_damaged_history_is_set_aside_and_the_new_one_asks_for_all_it_lacks() {
+    async fn a_damaged_history_is_quarantined_and_the_new_one_needs_a_full_backfill() {
+        // Each case: how the files are damaged, and whether the database is open at that time.
         for (damage, is_open) in
             [(corrupt_table as fn(&Path), false), (corrupt_table, true), (remove_manifest, false)]
         {
             let home = tempfile::tempdir().unwrap();
-            let (folder, directory) = (home.path().join("history"), directory(&home));
+            let folder = home.path().join("history");
+            let directory = directory(&home);
             HistoryArchive::open(directory.open().unwrap())
                 .unwrap()
                 .store_minute(&minute(FIRST_MINUTE, 60, 3))

@@ -1,4 +1,8 @@
-//! The engines' API: checks the form of a request, asks the grantor, and writes the response. The
+//! The gRPC service that engines (the licensed programs) call to check out, renew and check in
+//! license units, and to report their usage.
+//!
+//! Each handler validates the request, passes its items to the grantor actor, and converts the
+//! answers. A checkout comes with a *receipt*, which the engine presents to renew or end it. The
 //! remaining lifetime of each checkout is computed last, when the response is written.
 
 mod parse;
@@ -39,7 +43,7 @@ pub struct LicensingService {
     clock: Clock,
     observations: Observations,
     calendar: Calendar,
-    /// Whether the cluster is known to take numbered reports. It never stops taking them.
+    /// Caches that the cluster accepts engines' numbered usage reports. Once true, it stays true.
     takes_reports: Arc<AtomicBool>,
     uncounted_log: Arc<UncountedWorkLog>,
     checkout_duration: Histogram,
@@ -49,8 +53,8 @@ pub struct LicensingService {
 
 impl LicensingService {
     #[must_use]
-    pub fn new(reach: NodeContext, clock: Clock) -> Self {
-        let NodeContext { grantor, journal, consensus, observations, calendar, .. } = reach;
+    pub fn new(context: NodeContext, clock: Clock) -> Self {
+        let NodeContext { grantor, journal, consensus, observations, calendar, .. } = context;
         let duration =
             |call| metrics::histogram!("leasehold_call_duration_seconds", "call" => call);
         Self {
@@ -73,17 +77,18 @@ impl LicensingService {
     }
 
     fn takes_reports(&self) -> bool {
-        self.takes_reports.load(Ordering::Relaxed) || {
-            let takes_reports =
-                self.consensus.read(|replica| replica.ledger.supports_engine_reports());
-            self.takes_reports.store(takes_reports, Ordering::Relaxed);
-            takes_reports
+        if self.takes_reports.load(Ordering::Relaxed) {
+            return true;
         }
+        let takes_reports = self.consensus.read(|replica| replica.ledger.supports_engine_reports());
+        self.takes_reports.store(takes_reports, Ordering::Relaxed);
+        takes_reports
     }
 
     fn record_engine_site(&self, site: &str) {
         let is_known = |site: &str| {
-            self.consensus.read(|replica| replica.ledger.sites().any(|(it, _)| it.as_str() == site))
+            self.consensus
+                .read(|replica| replica.ledger.sites().any(|(name, _)| name.as_str() == site))
         };
         self.observations.record_engine_site(self.now(), site, is_known);
     }
@@ -95,7 +100,7 @@ impl Licensing for LicensingService {
         &self,
         request: Request<v1::CheckoutRequest>,
     ) -> Result<Response<v1::CheckoutResponse>, Status> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let client = named_client_of(request.extensions());
         let request = request.into_inner();
         require_valid(request.items.len(), &request.engine_instance, &request.sdk_version)?;
@@ -103,11 +108,12 @@ impl Licensing for LicensingService {
         let items =
             request.items.into_iter().map(|item| parse_checkout_item(item, client.id)).collect();
         let answers = self.grantor.checkout(client, items).await.map_err(ask_error_to_status)?;
-        let (now, takes_reports) = (self.now(), self.takes_reports());
+        let now = self.now();
+        let takes_reports = self.takes_reports();
         let answers = answers.into_iter();
         let answers =
             answers.map(|answer| wire_checkout_answer(answer, now, takes_reports)).collect();
-        self.checkout_duration.record(began.elapsed());
+        self.checkout_duration.record(started_at.elapsed());
         Ok(Response::new(v1::CheckoutResponse { answers }))
     }
 
@@ -115,21 +121,22 @@ impl Licensing for LicensingService {
         &self,
         request: Request<v1::RenewRequest>,
     ) -> Result<Response<v1::RenewResponse>, Status> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let extensions = request.extensions();
-        let (client, bearer) = (named_client_of(extensions), bearer_of(extensions));
+        let client = named_client_of(extensions);
+        let bearer = bearer_of(extensions);
         let request = request.into_inner();
         require_valid(request.items.len(), &request.engine_instance, &request.sdk_version)?;
         self.record_engine_site(&request.site);
         let reports = request.items.iter().map(|item| (&item.receipt, &item.usage[..]));
         let reports = ReportedItem::parse_all(reports, bearer);
         let items = request.items.into_iter().map(|item| parse_renewal(item, bearer)).collect();
-        let id = client.id;
+        let client_id = client.id;
         let answers = self.grantor.renew(client, items).await.map_err(ask_error_to_status)?;
-        let uncounted = self.find_uncounted(id, reports).await;
+        let uncounted = self.find_uncounted(client_id, reports).await;
         let now = self.now();
         let answers = answers.into_iter().map(|answer| wire_renew_answer(answer, now)).collect();
-        self.renew_duration.record(began.elapsed());
+        self.renew_duration.record(started_at.elapsed());
         Ok(Response::new(v1::RenewResponse { answers, uncounted }))
     }
 
@@ -137,8 +144,9 @@ impl Licensing for LicensingService {
         &self,
         request: Request<v1::CheckinRequest>,
     ) -> Result<Response<v1::CheckinResponse>, Status> {
-        let began = Instant::now();
-        let (client, bearer) = (client_of(request.extensions()), bearer_of(request.extensions()));
+        let started_at = Instant::now();
+        let client = client_of(request.extensions());
+        let bearer = bearer_of(request.extensions());
         let request = request.into_inner();
         require_valid(request.items.len(), &request.engine_instance, &request.sdk_version)?;
         let reports = request.items.iter().map(|item| (&item.receipt, &item.usage[..]));
@@ -147,7 +155,7 @@ impl Licensing for LicensingService {
         let answers = self.grantor.checkin(client, items).await.map_err(ask_error_to_status)?;
         let uncounted = self.find_uncounted(client, reports).await;
         let answers = answers.into_iter().map(wire_checkin_answer).collect();
-        self.checkin_duration.record(began.elapsed());
+        self.checkin_duration.record(started_at.elapsed());
         Ok(Response::new(v1::CheckinResponse { answers, uncounted }))
     }
 
@@ -155,10 +163,12 @@ impl Licensing for LicensingService {
         &self,
         request: Request<v1::ReportRequest>,
     ) -> Result<Response<v1::ReportResponse>, Status> {
-        let (client, bearer) = (client_of(request.extensions()), bearer_of(request.extensions()));
+        let client = client_of(request.extensions());
+        let bearer = bearer_of(request.extensions());
         self.store_report(client, bearer, request.into_inner()).await.map(Response::new)
     }
 
+    /// Service discovery: the members that have announced an address for engines.
     async fn list_nodes(
         &self,
         _request: Request<v1::ListNodesRequest>,

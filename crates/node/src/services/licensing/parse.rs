@@ -1,4 +1,8 @@
-//! Converts the engines' wire format to the core's types, and back.
+//! Validates the protobuf requests of engines (the licensed programs), converts them to the types
+//! of `leasehold_core`, and converts the grantor's answers back. The licensing service calls this.
+//!
+//! A request has many items. A malformed item gets a [`Denial`] of its own, while a malformed
+//! common field fails the whole request with a gRPC status.
 
 use leasehold_core::entitlement::Date;
 use leasehold_core::grantor::message::{
@@ -36,13 +40,13 @@ pub(crate) fn bearer_of(extensions: &Extensions) -> ClientId {
 
 /// Checks the fields that checkout, renewal and check-in requests have in common.
 pub(crate) fn require_valid(
-    items: usize,
+    item_count: usize,
     engine_instance: &[u8],
     sdk_version: &str,
 ) -> Result<(), Status> {
-    if items == 0 || items > ITEMS_PER_CALL_MAX {
+    if item_count == 0 || item_count > ITEMS_PER_CALL_MAX {
         return Err(Status::invalid_argument(format!(
-            "items: {items} were sent, expected 1 to {ITEMS_PER_CALL_MAX}; split the request"
+            "items: {item_count} were sent, expected 1 to {ITEMS_PER_CALL_MAX}; split the request"
         )));
     }
     if !matches!(engine_instance.len(), 0 | 16) {
@@ -92,21 +96,22 @@ pub(crate) fn parse_checkout_item(
     })
 }
 
-pub(crate) fn parse_renewal(item: v1::RenewItem, by: ClientId) -> Result<Renewal, Denial> {
+pub(crate) fn parse_renewal(item: v1::RenewItem, bearer: ClientId) -> Result<Renewal, Denial> {
     let v1::RenewItem { receipt, age_ms, overrun_ms, usage } = item;
     Ok(Renewal {
-        bearer: by,
+        bearer,
         receipt,
         age_ms,
         usage: EngineUsage { work: parse_work(usage)?, overrun_ms },
     })
 }
 
-pub(crate) fn parse_checkin(item: v1::CheckinItem, by: ClientId) -> Result<Checkin, Denial> {
+pub(crate) fn parse_checkin(item: v1::CheckinItem, bearer: ClientId) -> Result<Checkin, Denial> {
     let v1::CheckinItem { receipt, usage, overrun_ms } = item;
-    Ok(Checkin { bearer: by, receipt, usage: EngineUsage { work: parse_work(usage)?, overrun_ms } })
+    Ok(Checkin { bearer, receipt, usage: EngineUsage { work: parse_work(usage)?, overrun_ms } })
 }
 
+/// Parses the usage that an engine reports for the features of one checkout.
 pub(crate) fn parse_work(reported: Vec<v1::FeatureUsage>) -> Result<Vec<FeatureWork>, Denial> {
     if reported.len() > WORK_PER_REPORT_MAX {
         return Err(InvalidRequestField::new(
@@ -115,8 +120,8 @@ pub(crate) fn parse_work(reported: Vec<v1::FeatureUsage>) -> Result<Vec<FeatureW
         )
         .into());
     }
-    let work = reported.into_iter().map(|done| {
-        let v1::FeatureUsage { feature, recognitions, syntheses, cpa_results } = done;
+    let work = reported.into_iter().map(|usage| {
+        let v1::FeatureUsage { feature, recognitions, syntheses, cpa_results } = usage;
         if [recognitions, syntheses, cpa_results].iter().any(|count| *count > COUNT_PER_REPORT_MAX)
         {
             return Err(InvalidRequestField::new("usage", "counts up to 1000000").into());
@@ -135,9 +140,9 @@ pub(crate) fn wire_checkout_answer(
 ) -> v1::CheckoutAnswer {
     use v1::checkout_answer::Answer as Wire;
     let wire = match answer {
-        GrantorResponse::Granted { receipt, lifetime: life } => Wire::Granted(v1::Granted {
+        GrantorResponse::Granted { receipt, lifetime } => Wire::Granted(v1::Granted {
             receipt: receipt.into(),
-            valid_for_ms: life.valid_for_ms(now),
+            valid_for_ms: lifetime.valid_for_ms(now),
             takes_reports,
         }),
         other @ (GrantorResponse::Renewed { .. }
@@ -151,9 +156,9 @@ pub(crate) fn wire_checkout_answer(
 pub(crate) fn wire_renew_answer(answer: GrantorResponse, now: Moment) -> v1::RenewAnswer {
     use v1::renew_answer::Answer as Wire;
     let wire = match answer {
-        GrantorResponse::Renewed { receipt, lifetime: life } => Wire::Renewed(v1::Renewed {
+        GrantorResponse::Renewed { receipt, lifetime } => Wire::Renewed(v1::Renewed {
             receipt: receipt.unwrap_or_default().into(),
-            valid_for_ms: life.valid_for_ms(now),
+            valid_for_ms: lifetime.valid_for_ms(now),
         }),
         other @ (GrantorResponse::Granted { .. }
         | GrantorResponse::Accepted
@@ -175,10 +180,11 @@ pub(crate) fn wire_checkin_answer(answer: GrantorResponse) -> v1::CheckinAnswer 
     v1::CheckinAnswer { answer: Some(wire) }
 }
 
+/// The denial in an answer that is not the success that the request expects.
 fn into_denial(answer: GrantorResponse) -> Denial {
     match answer {
         GrantorResponse::Denied(denial) => denial,
-        // Any other answer would be a bug in the grantor. `NotReady` makes the engine ask again.
+        // Any other answer would be a bug in the grantor. `NotReady` makes the engine retry.
         GrantorResponse::Granted { .. }
         | GrantorResponse::Renewed { .. }
         | GrantorResponse::Accepted
@@ -194,8 +200,11 @@ fn wire_denial(denial: Denial) -> v1::Denied {
         units_in_use: denial.units_in_use,
         units_entitled: denial.units_entitled,
         units_frozen: denial.units_frozen,
-        field: denial.invalid_field.map(|fault| fault.path()).unwrap_or_default(),
-        expected: denial.invalid_field.map(|fault| fault.expected.to_owned()).unwrap_or_default(),
+        field: denial.invalid_field.map(|invalid| invalid.path()).unwrap_or_default(),
+        expected: denial
+            .invalid_field
+            .map(|invalid| invalid.expected.to_owned())
+            .unwrap_or_default(),
     }
 }
 

@@ -1,4 +1,10 @@
-//! Reports of engines: the work that the vendor bills.
+//! Usage reports: engines (the licensed programs) report the work that the vendor bills, such as
+//! speech recognitions. This is part of the licensing service.
+//!
+//! Work arrives in numbered `Report` requests, or from older engines with renewals and check-ins.
+//! Each item carries the receipt of its checkout, by which the grantor actor attributes the work to
+//! a feature. A numbered report is stored in the node's journal, and goes from there to the ledger
+//! (the Raft state machine). Work that can't be counted is listed in the response, and logged.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -17,57 +23,56 @@ use crate::actors::grantor::Checkin;
 
 /// How long an engine waits from one report to the next. A report takes a part of a log entry.
 const REPORT_INTERVAL_MS: u64 = 10_000;
-/// The same while this node can't pass reports on to the ledger, and a tenth of its room is taken. Then
-/// the rest of the room lasts for a day.
+/// The interval under backpressure: while this node can't pass reports on to the ledger, and a
+/// tenth of its report queue is full. At this rate, the rest of the queue lasts for a day.
 const BACKLOG_REPORT_INTERVAL_MS: u64 = 600_000;
 
 /// The work that one item of a request reports.
 pub(super) struct ReportedItem {
     /// The index of the item.
     index: u32,
-    /// Names that no feature can have.
+    /// Reported feature names that are malformed.
     invalid_features: Vec<String>,
     work: Checkin,
 }
 
 impl ReportedItem {
-    /// The reports in renewals or check-ins, which are given by their receipts and usage. Items whose
-    /// usage is outside its limits are denied, so they are left out here.
+    /// The reports in renewals or check-ins, which are given by their receipts and usage. Items
+    /// whose usage is outside its limits are denied, so they are left out here.
     pub(super) fn parse_all<'a>(
         items: impl Iterator<Item = (&'a Bytes, &'a [v1::FeatureUsage])>,
-        by: ClientId,
+        bearer: ClientId,
     ) -> Vec<Self> {
         let reporting = (0..).zip(items).filter(|(_, (_, usage))| !usage.is_empty());
-        let reports = reporting.filter_map(|(item, (receipt, usage))| {
-            Self::parse(item, receipt.clone(), usage.to_vec(), 0, by).ok()
+        let reports = reporting.filter_map(|(index, (receipt, usage))| {
+            Self::parse(index, receipt.clone(), usage.to_vec(), 0, bearer).ok()
         });
         reports.collect()
     }
 
     fn parse(
-        item: u32,
+        index: u32,
         receipt: Bytes,
         usage: Vec<v1::FeatureUsage>,
         overrun_ms: u64,
-        by: ClientId,
+        bearer: ClientId,
     ) -> Result<Self, Status> {
-        let names = usage.iter().map(|done| done.feature.clone());
-        let misspelt = names.filter(|name| name.parse::<FeatureId>().is_err()).collect();
+        let names = usage.iter().map(|entry| entry.feature.clone());
+        let invalid_features = names.filter(|name| name.parse::<FeatureId>().is_err()).collect();
         let work = parse_work(usage).map_err(|denial| {
-            let fault = denial.invalid_field.map(|it| (it.path(), it.expected)).unwrap_or_default();
-            Status::invalid_argument(format!("items[{item}].{}: expected {}", fault.0, fault.1))
+            let (path, expected) = denial
+                .invalid_field
+                .map(|field| (field.path(), field.expected))
+                .unwrap_or_default();
+            Status::invalid_argument(format!("items[{index}].{path}: expected {expected}"))
         })?;
         let usage = EngineUsage { work, overrun_ms };
-        Ok(Self {
-            index: item,
-            invalid_features: misspelt,
-            work: Checkin { bearer: by, receipt, usage },
-        })
+        Ok(Self { index, invalid_features, work: Checkin { bearer, receipt, usage } })
     }
 }
 
 impl LicensingService {
-    /// Keeps a numbered report on this node's disk, from where it goes to the ledger.
+    /// Stores a numbered report on this node's disk, from where it goes to the ledger.
     pub(super) async fn store_report(
         &self,
         client: ClientId,
@@ -121,7 +126,7 @@ impl LicensingService {
         self.assign_work(client, reports).await.map(|(_, uncounted)| uncounted).unwrap_or_default()
     }
 
-    /// What these reports count for, and the work that counts for nothing.
+    /// Splits the reported work into the usage counts, and the work that can't be counted.
     async fn assign_work(
         &self,
         client: ClientId,
@@ -129,15 +134,16 @@ impl LicensingService {
     ) -> Result<(UsageCounts, Vec<v1::UncountedWork>), Status> {
         let work = reports.iter().map(|report| report.work.clone()).collect();
         let assigned = self.grantor.assign_work(client, work).await.map_err(ask_error_to_status)?;
-        let (mut counted, mut uncounted) = (UsageCounts::default(), Vec::new());
-        for (ReportedItem { index: item, invalid_features: misspelt, .. }, assigned) in
+        let mut counted = UsageCounts::default();
+        let mut uncounted = Vec::new();
+        for (ReportedItem { index: item, invalid_features, .. }, assigned) in
             reports.into_iter().zip(assigned)
         {
-            let unknown = match assigned {
+            let unknown_features = match assigned {
                 Ok(assigned) => {
                     counted.add_all(&assigned.counted);
-                    let unknown = assigned.unknown_features.into_iter().map(String::from);
-                    misspelt.into_iter().chain(unknown).collect()
+                    let unknown_features = assigned.unknown_features.into_iter().map(String::from);
+                    invalid_features.into_iter().chain(unknown_features).collect()
                 }
                 Err(reason) if reason.is_node_specific() => {
                     return Err(Status::unavailable(
@@ -150,7 +156,7 @@ impl LicensingService {
                     Vec::new()
                 }
             };
-            uncounted.extend(unknown.into_iter().map(|feature| {
+            uncounted.extend(unknown_features.into_iter().map(|feature| {
                 let reason = "the checkout does not have this feature: is it misspelt?".to_owned();
                 v1::UncountedWork { item, feature, reason }
             }));
@@ -160,7 +166,7 @@ impl LicensingService {
     }
 }
 
-/// Tells operators of work that can't be counted, each kind of it once.
+/// Logs work that can't be counted, once per feature name, and counts it in a metric.
 #[derive(Debug, Default)]
 pub(super) struct UncountedWorkLog(Mutex<BTreeSet<String>>);
 

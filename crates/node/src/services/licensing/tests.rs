@@ -1,4 +1,5 @@
-//! What engines and operators learn about reported work, from one node in this process.
+//! Tests of usage reporting in the licensing service: what the engine's response, the log and the
+//! metrics say about reported work. They call the service of a one-node cluster in this process.
 
 use std::fs::File;
 use std::io::{Read, Seek};
@@ -17,14 +18,14 @@ use super::LicensingService;
 use super::reports::UncountedWorkLog;
 use crate::actors::tests::{bootstrap_with_feature, single_member_with};
 
-/// The service of a node that runs alone, and supports these format levels.
+/// The service of a one-node cluster that supports these format levels.
 async fn start_service(levels: SupportedLevels) -> LicensingService {
     let member = single_member_with(Clock::Steady, levels).await;
     bootstrap_with_feature(&member, "cpa").await;
     LicensingService::new(member.context, Clock::Steady)
 }
 
-/// Asks until the node grants a unit. It needs a lease first.
+/// Retries until the node grants a unit. It needs a lease first.
 async fn checkout(service: &LicensingService) -> v1::Granted {
     for request in 1..100 {
         let lines = vec![v1::CheckoutLine { feature: "cpa".to_owned(), units: 1 }];
@@ -40,7 +41,8 @@ async fn checkout(service: &LicensingService) -> v1::Granted {
     panic!("no unit is granted within 10 s");
 }
 
-/// While some node of the cluster runs an older version, that node would not count them.
+/// While some node of the cluster runs an older version, that node would not count numbered
+/// reports.
 #[tokio::test]
 async fn a_cluster_takes_numbered_reports_from_format_level_2_on() {
     for (level, takes_reports) in [(1, false), (2, true)] {
@@ -56,12 +58,12 @@ async fn a_cluster_takes_numbered_reports_from_format_level_2_on() {
 async fn renewals_and_check_ins_succeed_and_name_the_work_that_was_not_counted() {
     let service = start_service(SupportedLevels::THIS_BUILD).await;
     let receipt = checkout(&service).await.receipt;
-    let done = |feature: &str| v1::FeatureUsage {
+    let usage_of = |feature: &str| v1::FeatureUsage {
         feature: feature.to_owned(),
         recognitions: 1,
         ..v1::FeatureUsage::default()
     };
-    let usage = vec![done("cpa"), done("cap"), done("CPA")];
+    let usage = vec![usage_of("cpa"), usage_of("cap"), usage_of("CPA")];
     let names = |uncounted: Vec<v1::UncountedWork>| {
         let mut names: Vec<String> = uncounted.into_iter().map(|work| work.feature).collect();
         names.sort_unstable();
@@ -92,10 +94,11 @@ fn work_that_is_not_counted_is_in_a_metric_and_each_feature_once_in_the_log() {
     let recorder = PrometheusBuilder::new().build_recorder();
     metrics::with_local_recorder(&recorder, || {
         tracing::subscriber::with_default(subscriber, || {
-            let misreported = UncountedWorkLog::default();
+            let uncounted_log = UncountedWorkLog::default();
             for feature in ["cap", "CPA", "cap"] {
-                let (feature, reason) = (feature.to_owned(), "is it misspelt?".to_owned());
-                misreported.record(&[v1::UncountedWork { item: 0, feature, reason }]);
+                let feature = feature.to_owned();
+                let reason = "is it misspelt?".to_owned();
+                uncounted_log.record(&[v1::UncountedWork { item: 0, feature, reason }]);
             }
         });
     });
