@@ -1,4 +1,5 @@
-//! What a node offers to operators and to monitoring. Granting licenses needs none of it.
+//! The management plane of a node: the operators' API, diagnostics, metrics and health checks.
+//! `leasehold-server` connects these to listeners. Granting licenses needs none of them.
 //!
 //! | module | what it contains |
 //! |---|---|

@@ -1,8 +1,10 @@
-//! Ends a node in which a loop that granting needs hangs.
+//! A liveness watchdog: it fails the health checks, and then aborts the process, if a loop that is
+//! needed to grant licenses hangs.
 //!
-//! Such a node harms the others: if the allocator hangs at a leader whose Raft core still runs, every
-//! node loses its lease within 10 s. Only loops are watched, never their results. So a lost quorum, a
-//! drain, a fence or missing units don't count as a hang.
+//! Such a node harms the others. For example, the leader's allocator commits the heartbeats of all
+//! nodes. If it hangs while the Raft core still runs, no new leader is elected, and every node
+//! loses its lease within 10 s. The watchdog checks only that loops make progress, never their
+//! results. So a lost quorum, a drained site, a fenced node or missing units don't count as a hang.
 
 use std::io;
 use std::time::Duration;
@@ -11,12 +13,14 @@ use leasehold_admin::http::{RESPONSIVE_CHECK, Readiness};
 use leasehold_consensus::Consensus;
 use leasehold_host::{LogQueue, LoopStall, Watchdog};
 
-/// After this silence of a loop, all health checks fail. A step of a loop takes milliseconds.
+/// All health checks fail once a loop has stalled for this long. An iteration normally takes
+/// milliseconds.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(3);
-/// After this silence, the process ends. So the others have a new leader before their leases end.
+/// The process aborts once a loop has stalled for this long, so that the others elect a new leader
+/// before their leases end.
 const ABORT_AFTER: Duration = Duration::from_secs(5);
-/// The same while the data disk stalls, because loops may wait for it. Consensus ends the process
-/// after 10 s of that, with a message about the disk.
+/// The longer limit while the data disk stalls, because loops may be waiting for it. The consensus
+/// ends the process after 10 s of that, with a message about the disk.
 const ABORT_AFTER_DISK_STALL: Duration = Duration::from_secs(12);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +33,7 @@ enum LivenessVerdict {
 /// Starts the checks. They have a thread of their own, so they need no runtime that may hang.
 ///
 /// # Errors
-/// The system gives no thread.
+/// The thread can't be spawned.
 pub(crate) fn start(
     watchdog: &Watchdog,
     consensus: Consensus,
@@ -38,11 +42,12 @@ pub(crate) fn start(
 ) -> io::Result<()> {
     readiness.set(RESPONSIVE_CHECK, true, "yes");
     let mut has_disk_stalled = false;
-    watchdog.start(move |LoopStall { name, duration: lasted }| {
-        // A loop needs a moment to resume after the disk has answered, so this stays set until then.
+    watchdog.start(move |LoopStall { name, duration: stalled_for }| {
+        // A loop needs a moment to resume after the disk has answered, so this stays set until
+        // then.
         has_disk_stalled =
-            lasted >= UNRESPONSIVE_AFTER && (has_disk_stalled || consensus.is_disk_stalled());
-        match classify_silence(lasted, has_disk_stalled) {
+            stalled_for >= UNRESPONSIVE_AFTER && (has_disk_stalled || consensus.is_disk_stalled());
+        match classify_stall(stalled_for, has_disk_stalled) {
             LivenessVerdict::Responsive => readiness.set(RESPONSIVE_CHECK, true, "yes"),
             LivenessVerdict::Unresponsive => {
                 readiness.set(RESPONSIVE_CHECK, false, format!("{name} hangs"))
@@ -50,23 +55,23 @@ pub(crate) fn start(
             LivenessVerdict::MustAbort => {
                 tracing::error!(
                     actor = name,
-                    ?lasted,
+                    lasted = ?stalled_for,
                     "a part of this node hangs, so the process aborts: check the data disk and the \
                      machine's load, or report this bug"
                 );
                 log.iter().for_each(LogQueue::drain);
-                // An ordered stop would wait for the part that hangs, and so may `exit`.
+                // A graceful shutdown would wait for the part that hangs, and `exit` might too.
                 std::process::abort();
             }
         }
     })
 }
 
-fn classify_silence(silence: Duration, has_disk_stalled: bool) -> LivenessVerdict {
-    let ends_after = if has_disk_stalled { ABORT_AFTER_DISK_STALL } else { ABORT_AFTER };
-    if silence >= ends_after {
+fn classify_stall(stalled_for: Duration, has_disk_stalled: bool) -> LivenessVerdict {
+    let abort_after = if has_disk_stalled { ABORT_AFTER_DISK_STALL } else { ABORT_AFTER };
+    if stalled_for >= abort_after {
         LivenessVerdict::MustAbort
-    } else if silence >= UNRESPONSIVE_AFTER {
+    } else if stalled_for >= UNRESPONSIVE_AFTER {
         LivenessVerdict::Unresponsive
     } else {
         LivenessVerdict::Responsive
@@ -88,7 +93,7 @@ mod tests {
         ];
         for (seconds, has_disk_stalled, expected) in rows {
             assert_eq!(
-                classify_silence(Duration::from_secs(seconds), has_disk_stalled),
+                classify_stall(Duration::from_secs(seconds), has_disk_stalled),
                 expected,
                 "{seconds}"
             );

@@ -1,4 +1,8 @@
-//! The gRPC servers: which services each listener serves.
+//! gRPC routing: which services and tower middleware each listener gets.
+//!
+//! Engines (the programs that check out licenses) get the licensing service and gRPC health.
+//! Operators get the admin services behind the role check, and the dashboard calls the same
+//! services in process. Other nodes get the internal services.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -52,23 +56,25 @@ pub(crate) async fn serve_engines<H: Health>(
     let licensing =
         LicensingServer::new(licensing).max_decoding_message_size(ENGINE_CALL_BYTES_MAX);
     let services = [LICENSING_SERVICE, HEALTH_SERVICE];
-    let others = Routes::new(health)
+    let router = Routes::new(health)
         .add_service(reflection(&services).build_v1()?)
         .add_service(reflection(&services).build_v1alpha()?)
         .prepare();
-    // Requests for licenses don't pass the router, which costs several allocations for each.
+    // The hot path: licensing requests bypass the router, which costs several heap allocations for
+    // each request.
     let routes = tower::service_fn(move |request: Request<Body>| {
         if request.uri().path().split('/').nth(1) == Some(LICENSING_SERVICE) {
             Either::Left(licensing.clone().call(request))
         } else {
-            Either::Right(others.clone().call(request))
+            Either::Right(router.clone().call(request))
         }
     });
     serve_with_explanations(listener, routes, stop).await;
     Ok(())
 }
 
-/// The services for operators, behind the check of roles. Commands and the dashboard use the same ones.
+/// The services for operators, behind the check of roles. Commands and the dashboard use the same
+/// ones.
 #[derive(Clone)]
 pub(crate) struct OperatorsApi {
     services: AdminServices,
@@ -82,18 +88,19 @@ impl OperatorsApi {
         dashboard: DashboardService,
         doctor: DoctorService,
     ) -> Result<Self, BoxError> {
-        let (clock, reach) = (admin.clock.clone(), admin.context.clone());
+        let clock = admin.clock.clone();
+        let context = admin.context.clone();
         let access =
-            AccessLayer { node: reach.node, clock: clock.clone(), audit: reach.audit.clone() };
+            AccessLayer { node: context.node, clock: clock.clone(), audit: context.audit.clone() };
         let sessions = dashboard.sessions.clone();
-        let failover = FailoverService { clock: clock.clone(), context: reach.clone() };
+        let failover = FailoverService { clock: clock.clone(), context: context.clone() };
         let routes = Routes::new(AdminServer::new(admin))
             .add_service(FailoverServer::new(failover))
-            .add_service(UsageServer::new(UsageService { context: reach.clone() }))
-            .add_service(AuditServer::new(AuditService { context: reach.clone() }))
-            .add_service(EnginesServer::new(EnginesService { context: reach.clone() }))
-            .add_service(HistoryServer::new(HistoryService { context: reach.clone() }))
-            .add_service(CloudServer::new(CloudService { clock, context: reach }))
+            .add_service(UsageServer::new(UsageService { context: context.clone() }))
+            .add_service(AuditServer::new(AuditService { context: context.clone() }))
+            .add_service(EnginesServer::new(EnginesService { context: context.clone() }))
+            .add_service(HistoryServer::new(HistoryService { context: context.clone() }))
+            .add_service(CloudServer::new(CloudService { clock, context }))
             .add_service(DashboardServer::new(dashboard))
             .add_service(DiagnosticsServer::new(doctor))
             .add_service(reflection(&ADMIN_SERVICES).build_v1()?)
@@ -106,8 +113,9 @@ impl OperatorsApi {
         listener: Listener,
         stop: CancellationToken,
     ) -> Result<(), BoxError> {
-        listener
-            .report_rejections(Box::new(move |peer, why| self.access.record_rejected(peer, why)));
+        listener.report_rejections(Box::new(move |peer, reason| {
+            self.access.record_rejected(peer, reason)
+        }));
         serve_with_explanations(listener, self.services, stop).await;
         Ok(())
     }
@@ -118,7 +126,7 @@ impl OperatorsApi {
         stop: CancellationToken,
     ) -> Result<(), BoxError> {
         let Self { services, access, sessions } = self;
-        let pages = leasehold_dashboard::router(DashboardBackend {
+        let router = leasehold_dashboard::router(DashboardBackend {
             services,
             required_role,
             node_id: access.node.0,
@@ -128,7 +136,7 @@ impl OperatorsApi {
             is_encrypted: listener.is_encrypted(),
             shutdown: stop.clone(),
         });
-        serve_http(listener, pages, stop).await;
+        serve_http(listener, router, stop).await;
         Ok(())
     }
 }
@@ -171,7 +179,8 @@ fn reflection(services: &[&str]) -> tonic_reflection::server::Builder<'static> {
     names.fold(builder, |builder, name| builder.with_service_name(*name))
 }
 
-/// For each mistake, the code and the words of the gRPC library, and the words for the client.
+/// For each client mistake: the code and a part of the message that tonic returns, and the
+/// explanation for the client.
 const CLIENT_ERROR_EXPLANATIONS: [(Code, &str, &str); 3] = [
     (Code::Internal, "failed to decode Protobuf message", "the request can't be read"),
     (Code::OutOfRange, "decoded message length too large", "the request is too large: split it"),
@@ -182,18 +191,17 @@ const CLIENT_ERROR_EXPLANATIONS: [(Code, &str, &str); 3] = [
     ),
 ];
 
-/// Explains the client's mistake in a response, if the gRPC library has rejected the request. The
-/// library does so before any service sees it, with codes that blame the node: an internal error,
-/// or a version that is too old. This function returns `INVALID_ARGUMENT` instead, and is applied
-/// to every response.
+/// Rewrites a response in which tonic has rejected a malformed request. Tonic does so before any
+/// service sees the request, with codes that blame the node: an internal error, or a version that
+/// is too old. This function returns `INVALID_ARGUMENT` instead. It is applied to every response.
 fn explain_client_errors<B>(mut response: Response<B>) -> Response<B> {
     // Most responses have no status in their headers, because the status follows the body. The
     // errors that are explained here have no body.
     let Some(status) = Status::from_header_map(response.headers()) else { return response };
-    let mistake = CLIENT_ERROR_EXPLANATIONS
-        .iter()
-        .find(|(code, words, _)| *code == status.code() && status.message().contains(words));
-    if let Some((.., explanation)) = mistake {
+    let matching_row = CLIENT_ERROR_EXPLANATIONS.iter().find(|(code, library_message, _)| {
+        *code == status.code() && status.message().contains(library_message)
+    });
+    if let Some((.., explanation)) = matching_row {
         let status = Status::invalid_argument(format!("{explanation}: {}", status.message()));
         // This can't fail, because the text has only characters that a header may have.
         let _ = status.add_header(response.headers_mut());

@@ -1,9 +1,9 @@
-//! Reports the node's state to systemd, by the protocol of sd_notify(3): that the node serves, that
-//! it still works, and that it stops. If the node no longer reports that it works, systemd ends and
-//! restarts it.
+//! The systemd integration, by the protocol of sd_notify(3). The node sends `READY=1` once it
+//! serves, `WATCHDOG=1` regularly, and `STOPPING=1` at shutdown. If the watchdog messages stop,
+//! systemd kills and restarts the node.
 //!
-//! The socket is opened once, so a node that can open no more files still reports. It never blocks,
-//! so a systemd that reads nothing delays nothing.
+//! The socket is opened once, so a node that runs out of file descriptors still reports. It is
+//! nonblocking, so a systemd that reads nothing delays nothing.
 
 use std::ffi::OsStr;
 use std::io;
@@ -17,11 +17,13 @@ use leasehold_admin::http::Readiness;
 use leasehold_host::DependencyHealth;
 use sd_notify::{NotifyState, watchdog_enabled};
 
-/// The longest pause between two attempts. So a failure of the socket shows soon, and so does its end.
+/// The longest pause between two notifications, so that a failure of the socket, and its recovery,
+/// show soon.
 const MAX_NOTIFY_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct ServiceManager {
     pub(crate) readiness: Readiness,
+    /// Records whether notifications can be sent.
     pub(crate) health: DependencyHealth,
 }
 
@@ -31,8 +33,10 @@ struct NotifySocket {
 }
 
 impl ServiceManager {
+    /// Notifies systemd until `stop`. Does nothing if `NOTIFY_SOCKET` is not set.
+    ///
     /// # Errors
-    /// None. This runs until `stop`.
+    /// None.
     pub(crate) async fn run(self, stop: CancellationToken) -> Result<(), BoxError> {
         let opened = std::env::var_os("NOTIFY_SOCKET").map(|name| NotifySocket::open(&name));
         if let Some(Ok(socket)) = &opened {
@@ -45,15 +49,15 @@ impl ServiceManager {
         Ok(())
     }
 
-    /// Reports that the node serves, until that has arrived. Then feeds systemd's watchdog, which
-    /// restarts the node after the time `watchdog` without a report, for as long as no loop hangs.
-    async fn report(&self, socket: &NotifySocket, watchdog: Option<Duration>) {
-        let pause =
-            watchdog.map_or(MAX_NOTIFY_INTERVAL, |within| MAX_NOTIFY_INTERVAL.min(within / 4));
+    /// Retries `READY=1` until it is sent. Then feeds systemd's watchdog for as long as no loop
+    /// hangs. systemd restarts the node after `watchdog_timeout` without a message.
+    async fn report(&self, socket: &NotifySocket, watchdog_timeout: Option<Duration>) {
+        let pause = watchdog_timeout
+            .map_or(MAX_NOTIFY_INTERVAL, |timeout| MAX_NOTIFY_INTERVAL.min(timeout / 4));
         while !self.notify(socket, &NotifyState::Ready) {
             tokio::time::sleep(pause).await;
         }
-        if watchdog.is_none() {
+        if watchdog_timeout.is_none() {
             return std::future::pending().await;
         }
         loop {
@@ -108,14 +112,15 @@ mod tests {
         let path = home.path().join("notify");
         let systemd = UnixDatagram::bind(&path).unwrap();
         systemd.set_nonblocking(true).unwrap();
-        let (readiness, health) = (Readiness::requiring(&["lending"]), DependencyHealth::default());
+        let readiness = Readiness::requiring(&["lending"]);
+        let health = DependencyHealth::default();
         let manager = ServiceManager { readiness: readiness.clone(), health: health.clone() };
         let socket = NotifySocket::open(path.as_os_str()).unwrap();
         let messages_in = async |seconds: u32| {
             tokio::time::sleep(seconds * SECOND).await;
             std::iter::from_fn(|| systemd.recv(&mut [0; 64]).ok()).count()
         };
-        let story = async {
+        let scenario = async {
             assert!(messages_in(5).await >= 5, "a node that is not ready is still alive");
             readiness.set(RESPONSIVE_CHECK, false, "desk hangs");
             assert_eq!(messages_in(60).await, 0);
@@ -126,7 +131,7 @@ mod tests {
         };
         tokio::select! {
             () = manager.report(&socket, Some(4 * SECOND)) => panic!("the reports have ended"),
-            () = story => {}
+            () = scenario => {}
         }
     }
 }

@@ -1,8 +1,12 @@
-//! The least role that each request of operators needs.
+//! The role-based access control (RBAC) table: the minimum role for each gRPC method of the
+//! operators' API.
+//!
+//! The roles are ordered: `Viewer` < `Operator` < `Admin`. The access layer and the dashboard both
+//! look methods up here.
 
 use leasehold_transport::Role::{self, Admin, Operator, Viewer};
 
-/// One row for each request at the operators' port.
+/// The gRPC path and the minimum role of each method on the operators' port.
 const REQUIRED_ROLES: &[(&str, Role)] = &[
     ("/leasehold.v1.Admin/InitCluster", Admin),
     ("/leasehold.v1.Admin/Status", Viewer),
@@ -71,12 +75,14 @@ pub const ADMIN_SERVICES: [&str; 9] = [
     "leasehold.v1.Usage",
 ];
 
-/// Requests that are not in the table need the highest role.
+/// The minimum role for the method at `path`. This fails closed: a method that is missing from the
+/// table needs `Admin`.
 pub fn required_role(path: &str) -> Role {
-    REQUIRED_ROLES.iter().find(|(known, _)| *known == path).map_or(Admin, |(_, role)| *role)
+    let row = REQUIRED_ROLES.iter().find(|(listed_path, _)| *listed_path == path);
+    row.map_or(Admin, |(_, role)| *role)
 }
 
-/// The request's name, such as `RemoveNode`.
+/// The last segment of a gRPC path, such as `RemoveNode`.
 pub(super) fn method_name(path: &str) -> &str {
     path.rsplit_once('/').map_or(path, |(_, name)| name)
 }
@@ -96,8 +102,8 @@ mod tests {
             methods.into_iter().map(move |method| format!("/{name}/{}", method.name()))
         });
         let served: BTreeSet<String> = served.collect();
-        let known = REQUIRED_ROLES.iter().map(|(path, _)| (*path).to_owned());
-        let known: BTreeSet<String> = known.filter(|path| path.contains("leasehold")).collect();
-        assert_eq!(known, served);
+        let listed = REQUIRED_ROLES.iter().map(|(path, _)| (*path).to_owned());
+        let listed: BTreeSet<String> = listed.filter(|path| path.contains("leasehold")).collect();
+        assert_eq!(listed, served);
     }
 }

@@ -1,7 +1,9 @@
-//! Checks which operators may send which request, and notes changes in the audit trail.
+//! Authorization and audit logging for the operators' API, as a tower middleware.
 //!
-//! [`AccessLayer`] is a layer around all services at the operators' port. So no service can forget the
-//! check. Requests that only read are checked, and not noted unless they are refused.
+//! [`AccessLayer`] wraps all services on the operators' port, so no service can forget the check.
+//! It compares the role in the client's certificate with the role that the method requires, and
+//! records the request and its result in the audit trail. Read-only requests are checked too, but
+//! are recorded only if they are refused.
 
 mod methods;
 mod parameters;
@@ -27,10 +29,10 @@ use tonic::codegen::http::{Extensions, Request, Response};
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
-/// The limit of tonic for a message.
+/// The default limit of tonic for the size of a message.
 const MAX_MESSAGE_BYTES: usize = 4 << 20;
 
-/// Puts the checks around services.
+/// Wraps services in an [`AccessService`].
 #[derive(Clone)]
 pub struct AccessLayer {
     pub node: NodeId,
@@ -38,14 +40,15 @@ pub struct AccessLayer {
     pub audit: AuditHandle,
 }
 
+/// Authorizes and audits each request, and passes the allowed ones to the inner service.
 #[derive(Clone)]
 pub struct AccessService<S> {
-    services: S,
+    inner: S,
     access: AccessLayer,
 }
 
-/// A noted request, until its result is known. If the client stops waiting before that, the entry
-/// says so.
+/// The audit entry of a request in flight, which is recorded when the guard is dropped. If the
+/// client cancels the request before its result is known, the entry has the result `Unknown`.
 struct AuditGuard {
     audit: AuditHandle,
     entry: v1::AuditEntry,
@@ -54,8 +57,8 @@ struct AuditGuard {
 impl<S> Layer<S> for AccessLayer {
     type Service = AccessService<S>;
 
-    fn layer(&self, services: S) -> AccessService<S> {
-        AccessService { services, access: self.clone() }
+    fn layer(&self, inner: S) -> AccessService<S> {
+        AccessService { inner, access: self.clone() }
     }
 }
 
@@ -70,55 +73,59 @@ where
     type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.services.poll_ready(cx)
+        self.inner.poll_ready(cx)
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        // The clone is not ready yet, so this call takes the service that is.
-        let another = self.services.clone();
-        let mut services = replace(&mut self.services, another);
-        let wanted = required_role(request.uri().path());
+        // Only the service on which `poll_ready` was called is ready, so take that one and leave a
+        // clone in its place.
+        let clone = self.inner.clone();
+        let mut inner = replace(&mut self.inner, clone);
+        let required = required_role(request.uri().path());
         let peer = request.extensions().get::<PeerInfo>();
         let role = Role::highest_operator_role(peer.and_then(|peer| peer.identity.as_deref()));
-        if wanted == Role::Viewer && role.is_some() {
-            return Box::pin(services.call(request));
+        // An allowed read-only request is not audited, so its body need not be buffered.
+        if required == Role::Viewer && role.is_some() {
+            return Box::pin(inner.call(request));
         }
         let access = self.access.clone();
         Box::pin(async move {
-            let (head, body) = request.into_parts();
+            // The audit entry lists the request's fields, so buffer the whole body first.
+            let (parts, body) = request.into_parts();
             let message = match read_whole_body(body).await {
                 Ok(message) => message,
                 Err(status) => return Ok(status.into_http()),
             };
-            let (path, extensions) = (head.uri.path(), &head.extensions);
-            let attempt = access.begin_audit(path, role, extensions, &message);
-            if role.is_none_or(|role| role < wanted) {
-                let status = permission_denied(path, role, wanted);
-                attempt.finish(Some(&status));
+            let path = parts.uri.path();
+            let audit_guard = access.begin_audit(path, role, &parts.extensions, &message);
+            if role.is_none_or(|role| role < required) {
+                let status = permission_denied(path, role, required);
+                audit_guard.finish(Some(&status));
                 return Ok(status.into_http());
             }
-            let request = Request::from_parts(head, Body::new(Full::new(message)));
-            let response = services.call(request).await?;
+            let request = Request::from_parts(parts, Body::new(Full::new(message)));
+            let response = inner.call(request).await?;
             // An error has its status in the headers, because it has no body.
-            attempt.finish(Status::from_header_map(response.headers()).as_ref());
+            audit_guard.finish(Status::from_header_map(response.headers()).as_ref());
             Ok(response)
         })
     }
 }
 
 impl AccessLayer {
-    /// Notes a client that was rejected before it could send a request.
-    pub fn record_rejected(&self, address: SocketAddr, why: &str) {
+    /// Audits a connection that was rejected before the client could send a request.
+    pub fn record_rejected(&self, address: SocketAddr, reason: &str) {
         self.record(v1::AuditEntry {
             address: address.to_string(),
             action: "connect".to_owned(),
             result: v1::AuditResult::Refused.into(),
-            detail: ShortText::from_text_lossy(why).into(),
+            detail: ShortText::from_text_lossy(reason).into(),
             ..v1::AuditEntry::default()
         });
     }
 
-    /// Notes something that is no request of the API, such as a sign-in.
+    /// Audits an action that is not an API request, such as a sign-in to the dashboard. Fills in
+    /// the node, the time and the count.
     pub fn record(&self, entry: v1::AuditEntry) {
         let v1::AuditEntry { node_id, unix_ms, times, .. } = self.base_entry();
         self.audit.record(v1::AuditEntry { node_id, unix_ms, times, ..entry });
@@ -134,11 +141,9 @@ impl AccessLayer {
         let peer = extensions.get::<PeerInfo>();
         let identity = peer.and_then(|peer| peer.identity.as_deref());
         let mut parameters = request_parameters(path, message);
+        let client_name = identity.and_then(|identity| identity.name.as_deref());
         let entry = v1::AuditEntry {
-            who: ShortText::from_text_lossy(
-                identity.and_then(|it| it.name.as_deref()).unwrap_or_default(),
-            )
-            .into(),
+            who: ShortText::from_text_lossy(client_name.unwrap_or_default()).into(),
             role: identity.and(role).map_or("", Role::as_str).to_owned(),
             address: peer.map(|peer| peer.address.to_string()).unwrap_or_default(),
             action: ShortText::from_text_lossy(method_name(path)).into(),
@@ -151,13 +156,15 @@ impl AccessLayer {
     }
 
     fn base_entry(&self) -> v1::AuditEntry {
-        let (node_id, unix_ms) = (self.node.0, self.clock.wall_ms());
+        let node_id = self.node.0;
+        let unix_ms = self.clock.wall_ms();
         v1::AuditEntry { node_id, unix_ms, times: 1, ..v1::AuditEntry::default() }
     }
 }
 
 impl AuditGuard {
-    /// Notes the result. `None`: the request was successful.
+    /// Sets the result, and records the entry by dropping the guard. A `status` of `None` means
+    /// success.
     fn finish(mut self, status: Option<&Status>) {
         let code = status.map_or(Code::Ok, Status::code);
         let result = match code {
@@ -190,29 +197,32 @@ impl Drop for AuditGuard {
     }
 }
 
-fn permission_denied(path: &str, role: Option<Role>, wanted: Role) -> Status {
-    let (name, wanted) = (method_name(path), wanted.as_str());
+fn permission_denied(path: &str, role: Option<Role>, required: Role) -> Status {
+    let name = method_name(path);
+    let required = required.as_str();
     let role = role.map_or("no role for operators", Role::as_str);
     Status::permission_denied(format!(
-        "{name} needs a certificate with the role {wanted}, and yours has {role}"
+        "{name} needs a certificate with the role {required}, and yours has {role}"
     ))
 }
 
-/// Reads the whole request. One that announces too much is rejected before it has arrived.
+/// Buffers the request body. If a gRPC length prefix announces too many bytes, the request is
+/// rejected without waiting for them.
 async fn read_whole_body(mut body: Body) -> Result<Bytes, Status> {
-    let (mut read, mut framing) = (Vec::new(), GrpcFrameTracker::default());
+    let mut buffer = Vec::new();
+    let mut framing = GrpcFrameTracker::default();
     while let Some(frame) = body.frame().await {
-        let part = frame?.into_data().unwrap_or_default();
-        framing.advance(&part);
-        read.extend_from_slice(&part);
-        let announced = read.len().saturating_add(framing.missing());
-        if announced > GrpcFrameTracker::PREFIX_BYTES + MAX_MESSAGE_BYTES {
+        let chunk = frame?.into_data().unwrap_or_default();
+        framing.advance(&chunk);
+        buffer.extend_from_slice(&chunk);
+        let announced_bytes = buffer.len().saturating_add(framing.missing());
+        if announced_bytes > GrpcFrameTracker::PREFIX_BYTES + MAX_MESSAGE_BYTES {
             return Err(Status::invalid_argument(format!(
                 "the request is too large: it may have {MAX_MESSAGE_BYTES} bytes at most"
             )));
         }
     }
-    Ok(read.into())
+    Ok(buffer.into())
 }
 
 #[cfg(test)]
@@ -229,32 +239,33 @@ mod tests {
 
     #[test]
     fn the_highest_role_counts_and_other_roles_give_no_right() {
-        let with = |roles: &[Role]| {
+        let highest_of = |roles: &[Role]| {
             let roles = roles.iter().copied().collect();
             Role::highest_operator_role(Some(&Identity { roles, ..Identity::default() }))
         };
         assert_eq!(Role::highest_operator_role(None), Some(Role::Admin));
-        assert_eq!(with(&[Role::Viewer, Role::Operator, Role::Peer]), Some(Role::Operator));
-        assert_eq!(with(&[Role::Engine, Role::Peer]), None);
+        assert_eq!(highest_of(&[Role::Viewer, Role::Operator, Role::Peer]), Some(Role::Operator));
+        assert_eq!(highest_of(&[Role::Engine, Role::Peer]), None);
     }
 
-    /// Otherwise the listener would tell the client to retry, because its share is too small for so much.
+    /// Without this check, the listener would tell the client to retry, because the request exceeds
+    /// the client's share of the listener.
     #[tokio::test]
-    async fn a_request_that_announces_too_much_is_rejected_for_good() {
+    async fn an_oversized_request_is_rejected_permanently() {
         let prefix = |length| [&[0][..], &u32::try_from(length).unwrap().to_be_bytes()].concat();
         let read = async |length: usize, rest: Vec<u8>| {
             let body = Body::new(Full::from([prefix(length), rest].concat()));
             read_whole_body(body).await.map(|read| read.len()).map_err(|status| status.code())
         };
-        let most = MAX_MESSAGE_BYTES;
-        assert_eq!(read(most, vec![0; most]).await, Ok(GrpcFrameTracker::PREFIX_BYTES + most));
-        assert_eq!(read(most + 1, Vec::new()).await, Err(Code::InvalidArgument));
-        assert_eq!(read(0, vec![0; most + 1]).await, Err(Code::InvalidArgument));
-        assert_eq!(read(0, prefix(most)).await, Err(Code::InvalidArgument), "a second message");
+        let max = MAX_MESSAGE_BYTES;
+        assert_eq!(read(max, vec![0; max]).await, Ok(GrpcFrameTracker::PREFIX_BYTES + max));
+        assert_eq!(read(max + 1, Vec::new()).await, Err(Code::InvalidArgument));
+        assert_eq!(read(0, vec![0; max + 1]).await, Err(Code::InvalidArgument));
+        assert_eq!(read(0, prefix(max)).await, Err(Code::InvalidArgument), "a second message");
     }
 
     #[tokio::test]
-    async fn a_change_is_noted_with_its_result_even_if_the_client_does_not_wait() {
+    async fn a_change_is_audited_with_its_result_even_if_the_client_cancels() {
         let (audit, inbox) = audit_mailbox();
         let stop = CancellationToken::new();
         let home = tempfile::tempdir().unwrap();
@@ -263,10 +274,11 @@ mod tests {
         tokio::spawn(task.run(stop.clone()));
         let access = AccessLayer { node: NodeId(7), clock: Clock::Steady, audit: audit.clone() };
         let request = |path: &str| {
+            // A gRPC frame of two bytes, in which field 1 (`node_id`) is 2.
             let message = [&[0, 0, 0, 0, 2][..], b"\x08\x02"].concat();
             Request::builder().uri(path).body(Body::new(Full::from(message))).unwrap()
         };
-        let answering = access.layer(service_fn(|request: Request<Body>| {
+        let responsive = access.layer(service_fn(|request: Request<Body>| {
             let status = if request.uri().path().ends_with("FenceNode") {
                 Status::failed_precondition("fenced already")
             } else {
@@ -276,19 +288,21 @@ mod tests {
         }));
         for name in ["RemoveNode", "FenceNode", "Status"] {
             let path = format!("/leasehold.v1.Admin/{name}");
-            answering.clone().oneshot(request(&path)).await.unwrap();
+            responsive.clone().oneshot(request(&path)).await.unwrap();
         }
-        let silent = access.layer(service_fn(|_: Request<Body>| pending()));
-        let asked = silent.oneshot(request("/leasehold.v1.Admin/RemoveNode"));
-        let waited = tokio::time::timeout(std::time::Duration::from_millis(1), asked).await;
-        assert!(waited.is_err());
+        let hanging = access.layer(service_fn(|_: Request<Body>| pending()));
+        let in_flight = hanging.oneshot(request("/leasehold.v1.Admin/RemoveNode"));
+        let outcome = tokio::time::timeout(std::time::Duration::from_millis(1), in_flight).await;
+        assert!(outcome.is_err());
         let entries = audit.list(v1::ListAuditRequest::default()).await.unwrap();
-        let seen = entries.iter().map(|it| (&*it.action, &*it.parameters["node_id"], it.result()));
+        let recorded = entries
+            .iter()
+            .map(|entry| (&*entry.action, &*entry.parameters["node_id"], entry.result()));
         let expected = [
             ("RemoveNode", "2", v1::AuditResult::Done),
             ("FenceNode", "2", v1::AuditResult::Refused),
             ("RemoveNode", "2", v1::AuditResult::Unknown),
         ];
-        assert!(seen.eq(expected), "{entries:?}");
+        assert!(recorded.eq(expected), "{entries:?}");
     }
 }

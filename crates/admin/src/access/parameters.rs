@@ -1,4 +1,7 @@
-//! Reads the fields of any request, for the audit trail.
+//! Decodes any gRPC request by protobuf reflection, and formats its fields for the audit trail.
+//!
+//! The access layer calls this with the raw request body, so a new method is audited without new
+//! code. Secrets are redacted.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -7,25 +10,26 @@ use leasehold_core::id::ShortText;
 use leasehold_proto::FILE_DESCRIPTOR_SET;
 use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Kind, Value};
 
+/// The protobuf descriptors of the API.
 pub(super) static DESCRIPTORS: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap_or_default());
 
-/// Fields that no log may show. Fields of type `bytes` are never shown, only their length.
+/// Fields that are redacted. Of a `bytes` field, only the length is shown in any case.
 const SECRET_FIELDS: [&str; 1] = ["activation_code"];
 
-/// gRPC puts this many bytes before a message: whether it is compressed, and its length.
+/// The size of the gRPC frame header: a compression flag and the length of the message.
 const HEADER_BYTES: usize = 5;
 
-/// The fields of a request that are set, by name. Empty if the request can't be read.
+/// The fields that are set in a request, by name. Empty if the request can't be decoded.
 pub(super) fn request_parameters(path: &str, request: &[u8]) -> BTreeMap<String, String> {
     let message = decode_request(path, request);
     message.map(|message| format_fields(&message).collect()).unwrap_or_default()
 }
 
 fn decode_request(path: &str, request: &[u8]) -> Option<DynamicMessage> {
-    let (service, method) = path.strip_prefix('/')?.split_once('/')?;
-    let service = DESCRIPTORS.get_service_by_name(service)?;
-    let method = service.methods().find(|it| it.name() == method)?;
+    let (service_name, method_name) = path.strip_prefix('/')?.split_once('/')?;
+    let service = DESCRIPTORS.get_service_by_name(service_name)?;
+    let method = service.methods().find(|method| method.name() == method_name)?;
     DynamicMessage::decode(method.input(), request.get(HEADER_BYTES..)?).ok()
 }
 
@@ -49,8 +53,10 @@ fn format_value(field: &FieldDescriptor, value: &Value) -> String {
         Value::String(value) => value.clone(),
         Value::Bytes(value) => format!("({} bytes)", value.len()),
         Value::EnumNumber(number) => {
-            let Kind::Enum(known) = field.kind() else { return number.to_string() };
-            known.get_value(*number).map_or(number.to_string(), |it| it.name().to_owned())
+            let Kind::Enum(enum_type) = field.kind() else { return number.to_string() };
+            enum_type
+                .get_value(*number)
+                .map_or(number.to_string(), |variant| variant.name().to_owned())
         }
         Value::Message(message) => {
             let fields = format_fields(message).map(|(name, text)| format!("{name}={text}"));
@@ -71,34 +77,34 @@ mod tests {
 
     use super::*;
 
-    /// What the gRPC library of a client sends.
+    /// A message behind a frame header. The header is all zeros, because the decoder skips it.
     fn grpc_frame(message: &impl prost::Message) -> Vec<u8> {
         [&[0; HEADER_BYTES][..], &message.encode_to_vec()].concat()
     }
 
     #[test]
-    fn secrets_and_contents_are_not_shown_and_everything_else_is() {
-        let enrol = v1::EnrolRequest {
+    fn secrets_and_bytes_are_redacted_and_other_fields_are_shown() {
+        let enroll = v1::EnrolRequest {
             urls: vec!["https://a.example".to_owned(), "https://b.example".to_owned()],
             activation_code: "canary".to_owned(),
             reason: "new\ncluster".to_owned(),
         };
-        let shown = request_parameters("/leasehold.v1.Cloud/Enrol", &grpc_frame(&enrol));
-        assert_eq!(shown["urls"], "https://a.example, https://b.example");
-        assert_eq!(shown["activation_code"], "(secret)");
-        assert_eq!(shown["reason"], "new cluster");
+        let parameters = request_parameters("/leasehold.v1.Cloud/Enrol", &grpc_frame(&enroll));
+        assert_eq!(parameters["urls"], "https://a.example, https://b.example");
+        assert_eq!(parameters["activation_code"], "(secret)");
+        assert_eq!(parameters["reason"], "new cluster");
         let install = v1::InstallEntitlementRequest {
             entitlement: Bytes::from_static(b"canary"),
             force: true,
             ..v1::InstallEntitlementRequest::default()
         };
-        let shown =
+        let parameters =
             request_parameters("/leasehold.v1.Admin/InstallEntitlement", &grpc_frame(&install));
-        assert_eq!((&*shown["entitlement"], &*shown["force"]), ("(6 bytes)", "true"));
+        assert_eq!((&*parameters["entitlement"], &*parameters["force"]), ("(6 bytes)", "true"));
         let timings = v1::Timings { lease_ms: 9_000, ..v1::Timings::default() };
         let set = v1::SetTimingsRequest { timings: Some(timings), ..Default::default() };
-        let shown = request_parameters("/leasehold.v1.Admin/SetTimings", &grpc_frame(&set));
-        assert_eq!(shown["timings"], "lease_ms=9000");
+        let parameters = request_parameters("/leasehold.v1.Admin/SetTimings", &grpc_frame(&set));
+        assert_eq!(parameters["timings"], "lease_ms=9000");
         assert!(request_parameters("/leasehold.v1.Admin/SetTimings", b"").is_empty());
         assert!(request_parameters("/nobody/Knows", &grpc_frame(&set)).is_empty());
     }

@@ -1,4 +1,9 @@
-//! Compares two runs.
+//! Diffs two runs of the network diagnostics (`leasehold doctor`), so that an operator sees what a
+//! repair has changed.
+//!
+//! A run lists *paths*, each from a node to another node or to the vendor. A path consists of
+//! *steps* (DNS name, connection, TLS and so on), which pass, warn or fail. The run store calls
+//! [`diff_runs`] when a run is added or shown.
 
 use std::collections::BTreeSet;
 
@@ -7,27 +12,47 @@ use leasehold_proto::v1::{
     DiagnosticStepKind as Kind,
 };
 
-/// What makes a path the same in two runs: its two ends, and the URL if it leads to the vendor.
+/// Identifies a path across runs: source node, target node, and the URL if the target is the
+/// vendor.
 type DiagnosticPathKey<'a> = (u64, u64, &'a str);
+
+/// The `to_node` of a path that leads to the vendor.
+const VENDOR_NODE_ID: u64 = 0;
+
+/// The verbs for a path that passes, fails or warns.
+const PRESENT_TENSE: [&str; 3] = ["passes", "fails", "warns"];
+const PAST_TENSE: [&str; 3] = ["passed", "failed", "warned"];
 
 /// The paths that differ between two runs. Times are not compared, because they always differ.
 pub(super) fn diff_runs(before: &DiagnosticRun, now: &DiagnosticRun) -> Vec<DiagnosticChange> {
-    let in_both = &checking_nodes(before) & &checking_nodes(now);
-    let sides = before.paths.iter().map(|path| (path_key(path), Some(path), None));
-    let sides = sides.chain(now.paths.iter().map(|path| (path_key(path), None, Some(path))));
-    let mut sides: Vec<_> = sides.filter(|((from, ..), ..)| in_both.contains(from)).collect();
-    // The sort is stable, so the earlier side of a path comes first.
-    sides.sort_by_key(|(ends, ..)| *ends);
-    let paths = sides.chunk_by(|one, other| one.0 == other.0);
-    paths.filter_map(|sides| diff_path(sides.first()?.1, sides.last()?.2)).collect()
+    // A node that took part in only one run is left out, or all its paths would be new or gone.
+    let nodes_in_both = &checking_nodes(before) & &checking_nodes(now);
+    // Join the runs by key. Each row is (key, earlier path, later path), with one path set.
+    let earlier_rows = before.paths.iter().map(|path| (path_key(path), Some(path), None));
+    let later_rows = now.paths.iter().map(|path| (path_key(path), None, Some(path)));
+    let mut rows: Vec<_> = earlier_rows
+        .chain(later_rows)
+        .filter(|((from, ..), ..)| nodes_in_both.contains(from))
+        .collect();
+    // The sort is stable, so the row from the earlier run comes first among those of a path.
+    rows.sort_by_key(|(key, ..)| *key);
+    let rows_by_path = rows.chunk_by(|(key, ..), (next_key, ..)| key == next_key);
+    let changes = rows_by_path.filter_map(|path_rows| {
+        let (_, earlier_path, _) = path_rows.first()?;
+        let (_, _, later_path) = path_rows.last()?;
+        diff_path(*earlier_path, *later_path)
+    });
+    changes.collect()
 }
 
+/// The nodes that checked their own paths in this run.
 fn checking_nodes(run: &DiagnosticRun) -> BTreeSet<u64> {
     run.paths.iter().map(|path| path.from_node).chain([run.node_id]).collect()
 }
 
 fn path_key(path: &DiagnosticPath) -> DiagnosticPathKey<'_> {
-    (path.from_node, path.to_node, if path.to_node == 0 { &path.address } else { "" })
+    let vendor_url = if path.to_node == VENDOR_NODE_ID { &path.address } else { "" };
+    (path.from_node, path.to_node, vendor_url)
 }
 
 fn diff_path(
@@ -37,7 +62,7 @@ fn diff_path(
     let text = match (before, now) {
         (Some(before), Some(now)) => describe_difference(before, now)?,
         (None, Some(now)) => {
-            format!("is new, and {}", describe_result(now, ["passes", "fails", "warns"]))
+            format!("is new, and {}", describe_result(now, PRESENT_TENSE))
         }
         (Some(_), None) => "is gone".to_owned(),
         (None, None) => return None,
@@ -54,27 +79,33 @@ fn diff_path(
     })
 }
 
+/// Describes how a path that is in both runs has changed. `None` if it has not.
 fn describe_difference(before: &DiagnosticPath, now: &DiagnosticPath) -> Option<String> {
-    let is = || describe_result(now, ["passes", "fails", "warns"]);
+    let current_result = || describe_result(now, PRESENT_TENSE);
     let outcome = |step: &DiagnosticStep| (step.kind, step.result);
     if !problem_steps(before).map(outcome).eq(problem_steps(now).map(outcome)) {
         return Some(format!(
             "{}, and {} before",
-            is(),
-            describe_result(before, ["passed", "failed", "warned"])
+            current_result(),
+            describe_result(before, PAST_TENSE)
         ));
     }
     if before.address != now.address {
-        return Some(format!("{}, and had the address {} before", is(), before.address));
+        return Some(format!(
+            "{}, and had the address {} before",
+            current_result(),
+            before.address
+        ));
     }
-    // A large run may have lost its texts.
-    let differs = |(one, other): (&DiagnosticStep, &DiagnosticStep)| {
-        one.repair != other.repair && !one.repair.is_empty() && !other.repair.is_empty()
+    // The same fault always has the same repair text, so another text means another cause. Empty
+    // texts are ignored, because the store drops texts from a large run.
+    let has_other_repair = |(earlier, later): (&DiagnosticStep, &DiagnosticStep)| {
+        earlier.repair != later.repair && !earlier.repair.is_empty() && !later.repair.is_empty()
     };
     problem_steps(before)
         .zip(problem_steps(now))
-        .any(differs)
-        .then(|| format!("{}, for another reason", is()))
+        .any(has_other_repair)
+        .then(|| format!("{}, for another reason", current_result()))
 }
 
 /// The steps that have failed or have a warning.
@@ -86,7 +117,7 @@ pub(super) fn is_problem(step: &DiagnosticStep) -> bool {
     matches!(step.result(), DiagnosticResult::Failed | DiagnosticResult::Warned)
 }
 
-/// Such as `fails at “connection”`.
+/// Summarizes a path in the given tense, such as `fails at “connection”`.
 fn describe_result(path: &DiagnosticPath, [passes, fails, warns]: [&str; 3]) -> String {
     let steps = problem_steps(path).map(|step| {
         let verb = if step.result() == DiagnosticResult::Failed { fails } else { warns };
@@ -113,14 +144,17 @@ fn step_name(kind: Kind) -> &'static str {
 mod tests {
     use super::*;
 
-    /// A path from, to and at an address. It fails at "connection" if it has a repair.
+    /// Source node, target node, address and repair. The path fails at "connection" if it has a
+    /// repair.
     type PathRow = (u64, u64, &'static str, &'static str);
 
     fn run(rows: &[PathRow]) -> DiagnosticRun {
         let path = |&(from_node, to_node, address, repair): &PathRow| {
             let failed = !repair.is_empty();
             let result = if failed { DiagnosticResult::Failed } else { DiagnosticResult::Passed };
-            let (kind, result, repair) = (Kind::Connection.into(), result.into(), repair.into());
+            let kind = Kind::Connection.into();
+            let result = result.into();
+            let repair = repair.into();
             let steps = vec![DiagnosticStep { kind, result, repair, ..DiagnosticStep::default() }];
             let address = address.into();
             DiagnosticPath { from_node, to_node, address, result, steps, round_trip_us: 0 }
@@ -131,7 +165,8 @@ mod tests {
 
     #[test]
     fn each_kind_of_change_has_its_text() {
-        let (good, bad) = ((1, 2, "b:1", ""), (1, 2, "b:1", "open it"));
+        let good = (1, 2, "b:1", "");
+        let bad = (1, 2, "b:1", "open it");
         let rows: [(&[PathRow], &[PathRow], &[&str]); 7] = [
             (&[bad], &[bad], &[]),
             (&[good], &[bad], &["fails at “connection”, and passed before"]),
@@ -147,8 +182,8 @@ mod tests {
             (&[good, (2, 1, "a:1", "open it")], &[good], &[]),
         ];
         for (before, now, expected) in rows {
-            let found = diff_runs(&run(before), &run(now));
-            let texts: Vec<&str> = found.iter().map(|change| change.text.as_str()).collect();
+            let changes = diff_runs(&run(before), &run(now));
+            let texts: Vec<&str> = changes.iter().map(|change| change.text.as_str()).collect();
             assert_eq!(texts, expected, "{before:?} {now:?}");
         }
     }

@@ -1,5 +1,8 @@
-//! The step "clock". It is judged when all paths of a node are checked, because only the other paths
-//! show which of two clocks is the wrong one.
+//! Clock skew detection: the "clock" step of the network diagnostics.
+//!
+//! While a node checks its path to another node or to the vendor, it measures the skew of that
+//! target's clock. [`check_skew`] runs after all paths are checked, because one measurement can't
+//! tell which of two clocks is wrong: the clock that fewer others agree with is blamed.
 
 use std::cmp::Ordering;
 
@@ -7,56 +10,71 @@ use leasehold_proto::v1::DiagnosticStepKind as Kind;
 
 use super::path_recorder::{PathRecorder, PathTarget, StepFinding};
 
-/// Time services keep clocks within a second. So a larger difference shows that one of the machines
-/// has none.
+/// NTP keeps clocks within a second, so a skew this large shows that one of the machines has no
+/// time service.
 const WARN_SKEW_MS: u64 = 5_000;
-/// From this difference on, `leasehold status` calls a clock wrong, too.
+/// From this skew on, `leasehold status` reports a wrong clock, too.
 const FAIL_SKEW_MS: u64 = 60_000;
 
-/// How far another clock is at least ahead of this node's. That clock showed a time within `other` at
-/// some moment within `own`. So a slow answer never makes a clock seem wrong.
+/// A lower bound on how far the remote clock is ahead of the local one; negative if it is behind.
+///
+/// At some moment between the local times `sent` and `received`, the remote clock showed a time
+/// between `earliest` and `latest`. Only the gap between these two intervals counts, so a slow
+/// response never makes a clock look wrong. For example, a request is sent at 1,000 and answered at
+/// 2,000 with the time 9,000: the remote clock is at least 7,000 ms ahead. If the answer has the
+/// time 1,500, the result is 0.
 pub(super) fn min_skew_ms([sent, received]: [i64; 2], [earliest, latest]: [i64; 2]) -> i64 {
-    earliest.saturating_sub(received).max(0).saturating_add(latest.saturating_sub(sent).min(0))
+    let ahead_ms = earliest.saturating_sub(received).max(0);
+    let behind_ms = latest.saturating_sub(sent).min(0);
+    ahead_ms.saturating_add(behind_ms)
 }
 
-pub(super) fn check_skew(trails: &mut [PathRecorder]) {
-    // This node's own clock is one of the clocks.
-    let all: Vec<i64> = trails.iter().filter_map(|trail| trail.clock_skew_ms).chain([0]).collect();
-    let agreeing = |with: i64| all.iter().filter(|it| it.abs_diff(with) < WARN_SKEW_MS).count();
-    for trail in trails {
-        let Some(ahead_ms) = trail.clock_skew_ms else { continue };
-        let (own, other) = (PathTarget::Node(trail.from), trail.to);
-        trail.restart_step_timer();
+/// Records the "clock" step of each path whose skew was measured.
+pub(super) fn check_skew(recorders: &mut [PathRecorder]) {
+    // The local clock has a vote too, with a skew of 0.
+    let skews_ms: Vec<i64> =
+        recorders.iter().filter_map(|recorder| recorder.clock_skew_ms).chain([0]).collect();
+    let count_agreeing = |reference_ms: i64| {
+        skews_ms.iter().filter(|skew_ms| skew_ms.abs_diff(reference_ms) < WARN_SKEW_MS).count()
+    };
+    for recorder in recorders {
+        let Some(ahead_ms) = recorder.clock_skew_ms else { continue };
+        let local = PathTarget::Node(recorder.from);
+        let remote = recorder.to;
+        recorder.restart_step_timer();
         if ahead_ms.unsigned_abs() < WARN_SKEW_MS {
-            trail.pass(Kind::Clock, "the clocks agree");
+            recorder.pass(Kind::Clock, "the clocks agree");
             continue;
         }
-        let finding = match (agreeing(0).cmp(&agreeing(ahead_ms)), other) {
+        let finding = match (count_agreeing(0).cmp(&count_agreeing(ahead_ms)), remote) {
+            // More clocks agree with the remote one, so the local clock is wrong.
             (Ordering::Less, _) => StepFinding::new(
-                describe_skew(own, ahead_ms.saturating_neg(), other),
-                clock_repair(own),
+                describe_skew(local, ahead_ms.saturating_neg(), remote),
+                clock_repair(local),
             ),
             (Ordering::Greater, PathTarget::Node(_)) => {
-                StepFinding::new(describe_skew(other, ahead_ms, own), clock_repair(other))
+                StepFinding::new(describe_skew(remote, ahead_ms, local), clock_repair(remote))
             }
+            // A tie: either clock may be wrong.
             (Ordering::Equal, PathTarget::Node(_)) => StepFinding::new(
-                describe_skew(other, ahead_ms, own),
+                describe_skew(remote, ahead_ms, local),
                 format!(
-                    "Compare the clocks of {own} and {other} with a time server, and turn on NTP on both."
+                    "Compare the clocks of {local} and {remote} with a time server, and turn on NTP on both."
                 ),
             ),
-            // All nodes of a site may follow one wrong time server.
+            // The vendor is not blamed even if it is outvoted, because all nodes of a site may
+            // follow the same wrong time server.
             (Ordering::Equal | Ordering::Greater, PathTarget::Vendor) => StepFinding::new(
-                describe_skew(other, ahead_ms, own),
+                describe_skew(remote, ahead_ms, local),
                 format!(
-                    "Check the clock and the time server of {own}. If they are right, tell the vendor."
+                    "Check the clock and the time server of {local}. If they are right, tell the vendor."
                 ),
             ),
         };
         if ahead_ms.unsigned_abs() < FAIL_SKEW_MS {
-            trail.warn(Kind::Clock, &finding);
+            recorder.warn(Kind::Clock, &finding);
         } else {
-            trail.fail(Kind::Clock, &finding);
+            recorder.fail(Kind::Clock, &finding);
         }
     }
 }
@@ -68,15 +86,15 @@ fn clock_repair(node: PathTarget) -> String {
     )
 }
 
-fn describe_skew(of: PathTarget, ahead_ms: i64, other: PathTarget) -> String {
+fn describe_skew(subject: PathTarget, ahead_ms: i64, other: PathTarget) -> String {
     const UNITS: [(u64, &str); 3] =
         [(86_400_000, "days"), (3_600_000, "hours"), (60_000, "minutes")];
-    let off_ms = ahead_ms.unsigned_abs();
-    let fitting = UNITS.into_iter().find(|(unit_ms, _)| off_ms >= 2 * unit_ms);
-    let (unit_ms, unit) = fitting.unwrap_or((1_000, "seconds"));
-    let side = if ahead_ms < 0 { "behind" } else { "ahead of" };
-    let count = (off_ms + unit_ms / 2) / unit_ms;
-    format!("the clock of {of} is {count} {unit} {side} that of {other}")
+    let skew_ms = ahead_ms.unsigned_abs();
+    let largest_unit = UNITS.into_iter().find(|(unit_ms, _)| skew_ms >= 2 * unit_ms);
+    let (unit_ms, unit) = largest_unit.unwrap_or((1_000, "seconds"));
+    let direction = if ahead_ms < 0 { "behind" } else { "ahead of" };
+    let count = (skew_ms + unit_ms / 2) / unit_ms;
+    format!("the clock of {subject} is {count} {unit} {direction} that of {other}")
 }
 
 #[cfg(test)]
@@ -116,16 +134,16 @@ mod tests {
             (&[300_000], Failed, "Compare the clocks of node 1 and node 2"),
             (&[i64::MIN], Failed, "days behind"),
         ];
-        for (differences, result, expected) in rows {
-            let trail = |(node, ahead_ms): (u64, &i64)| {
+        for (skews_ms, result, expected) in rows {
+            let recorder = |(node, ahead_ms): (u64, &i64)| {
                 let to = PathTarget::Node(NodeId(node));
-                let mut trail = PathRecorder::new(NodeId(1), to, String::new(), Instant::now());
-                trail.clock_skew_ms = Some(*ahead_ms);
-                trail
+                let mut recorder = PathRecorder::new(NodeId(1), to, String::new(), Instant::now());
+                recorder.clock_skew_ms = Some(*ahead_ms);
+                recorder
             };
-            let mut trails: Vec<PathRecorder> = (2..).zip(differences).map(trail).collect();
-            check_skew(&mut trails);
-            let path = trails.remove(0).into_path();
+            let mut recorders: Vec<PathRecorder> = (2..).zip(skews_ms).map(recorder).collect();
+            check_skew(&mut recorders);
+            let path = recorders.remove(0).into_path();
             let step = path.steps.iter().find(|step| step.kind() == Kind::Clock).unwrap();
             assert_eq!(step.result(), result, "{step:?}");
             assert!(format!("{} {}", step.seen, step.repair).contains(expected), "{step:?}");

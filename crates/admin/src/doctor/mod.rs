@@ -1,17 +1,22 @@
-//! Network diagnostics: a node checks its paths to the other members and to the vendor, step by step.
+//! Network diagnostics (`leasehold doctor`): a node tests its connectivity to the other members and
+//! to the vendor, layer by layer, and suggests a repair for each failure.
+//!
+//! A *path* leads from one node to one target, and is checked in *steps*. A *run* is the result for
+//! all paths of one node, or of all members. Runs are stored, and compared with earlier ones.
 //!
 //! ```text
-//!  operator ─▶ Doctor::run ─┬─▶ own_paths ─┬─▶ peer ───┐ name, connection, proxy, TLS,
-//!                  │        │              └─▶ vendor ─┘ answer, clock, large bodies
-//!                  ▼        └═▶ own_paths of the other members, with `all`
-//!            kept, changes
+//!  operator ─▶ Doctor::run ─┬─▶ check_own_paths ─┬─▶ peer ───┐ name, connection, proxy, TLS,
+//!                  │        │                    └─▶ vendor ─┘ answer, clock, large bodies
+//!                  ▼        └═▶ check_own_paths at the other members, with `--all`
+//!            store, changes
 //! ```
 //!
-//! * The targets come from the membership, the ledger and the configuration, and never from a request.
+//! * The targets come from the membership, the ledger (the replicated state) and the configuration,
+//!   and never from a request.
 //! * Nothing needs a leader.
-//! * Every check opens connections of its own. So it sees what a restarted node would see, and a
+//! * Every check opens its own connections. So it sees what a restarted node would see, and a
 //!   stalled check delays no other request between nodes.
-//! * A node checks its paths once at a time. Requests that arrive meanwhile share the result.
+//! * A node runs one check of its paths at a time. Concurrent requests share the result.
 
 mod changes;
 mod clocks;
@@ -54,16 +59,17 @@ use self::store::DiagnosticRunStore;
 const ALL_PATHS_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long to wait for the paths of another member: its check, a connection, and the answer.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(14);
-/// How many nodes are checked at a time, and how many names are looked up. It is enough for all
-/// members of the largest cluster, so that no path waits for one that is down.
+/// The limit on concurrent path checks, and so on concurrent DNS lookups. It is enough for all
+/// members of the largest cluster, so that no path waits behind one that is down.
 const MAX_CONCURRENT_PATHS: usize = 128;
-/// The largest filler between two nodes. It fills several packets of any size, and passes a line of
-/// 1 Mbit/s in time.
+/// The largest padding in the "large bodies" step between two nodes. It fills several packets at
+/// any MTU, and still crosses a link of 1 Mbit/s in time.
 pub(crate) const MAX_FILLER_BYTES: u32 = 256 << 10;
-/// The filler that a node sends to all other nodes together, so that a check of a large cluster does
-/// not delay its heartbeats. With 100 nodes, each one gets 41 KiB.
+/// The padding that a node sends to all other nodes together. It is limited so that checking a
+/// large cluster does not delay heartbeats. With 100 nodes, each one gets 41 KiB.
 const FILLER_BYTES_PER_CHECK: u32 = 4 << 20;
-/// Time to read or write the kept runs. With it, a run still ends before the command gives up.
+/// The timeout for reading or writing stored runs. It is short enough that a run still ends before
+/// the command line gives up.
 const DISK_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// What diagnostics need of a node's configuration.
@@ -73,7 +79,7 @@ pub struct DoctorSettings {
     directory: PathBuf,
 }
 
-/// Runs diagnostics, and keeps their results; cheap to clone.
+/// Runs diagnostics, and stores their results; cheap to clone.
 #[derive(Clone)]
 pub struct Doctor(Arc<DoctorInner>);
 
@@ -82,20 +88,24 @@ struct DoctorInner {
     connector: Connector,
     cloud: CloudSettings,
     store: Arc<Mutex<DiagnosticRunStore>>,
+    /// The check of this node's paths, which operators and other members share.
     own_paths: SingleFlight<Vec<DiagnosticPath>>,
+    /// The run in flight for this node only.
     local_run: SingleFlight<v1::RunDiagnosticsResponse>,
+    /// The run in flight for all members.
     cluster_run: SingleFlight<v1::RunDiagnosticsResponse>,
 }
 
-/// What a member answers when it is asked for its paths.
+/// The result of asking another member to check its paths.
 enum CheckPathsOutcome {
     Paths(Vec<DiagnosticPath>),
+    /// The member runs a release without diagnostics.
     OlderRelease,
     NoAnswer,
 }
 
 impl DoctorSettings {
-    /// `connector` is the one to other nodes.
+    /// `connector` must be the one that connects to other nodes.
     pub fn from_config(config: &NodeConfig, connector: Connector) -> Self {
         let directory = config.node.data_dir.join("diagnostics");
         Self { connector, cloud: config.cloud.clone(), directory }
@@ -103,13 +113,13 @@ impl DoctorSettings {
 }
 
 impl Doctor {
-    pub fn new(reach: NodeContext, settings: DoctorSettings) -> Self {
+    pub fn new(context: NodeContext, settings: DoctorSettings) -> Self {
         let DoctorSettings { connector, cloud, directory } = settings;
-        let kept = DiagnosticRunStore::new(reach.node, directory);
-        reach.observations.dependencies.add(Dependency::Diagnostics, &kept.health);
+        let store = DiagnosticRunStore::new(context.node, directory);
+        context.observations.dependencies.add(Dependency::Diagnostics, &store.health);
         Self(Arc::new(DoctorInner {
-            store: Arc::new(Mutex::new(kept)),
-            context: reach,
+            store: Arc::new(Mutex::new(store)),
+            context,
             connector,
             cloud,
             own_paths: SingleFlight::default(),
@@ -122,22 +132,27 @@ impl Doctor {
         &self.0.context
     }
 
-    /// Checks the paths of this node, or of `all` members, and keeps the run. The run goes on if the
-    /// operator stops waiting.
-    pub(crate) async fn run(&self, all: bool, who: ShortText) -> v1::RunDiagnosticsResponse {
+    /// Checks the paths of this node, or of all members, and stores the run. The run continues if
+    /// the operator cancels the request.
+    pub(crate) async fn run(
+        &self,
+        all_members: bool,
+        requested_by: ShortText,
+    ) -> v1::RunDiagnosticsResponse {
         let doctor = self.clone();
-        let work = if all { &self.0.cluster_run } else { &self.0.local_run };
-        work.join_or_start(async move {
-            let run = doctor.collect_run(all, who).await;
-            // If the disk hangs, the operator gets the run without a number.
-            let unkept =
-                v1::RunDiagnosticsResponse { run: Some(run.clone()), ..Default::default() };
-            doctor.with_store(|kept| kept.add(run)).await.unwrap_or(unkept)
-        })
-        .await
+        let single_flight = if all_members { &self.0.cluster_run } else { &self.0.local_run };
+        single_flight
+            .join_or_start(async move {
+                let run = doctor.collect_run(all_members, requested_by).await;
+                // If the disk hangs, the operator gets the run without a number.
+                let unstored =
+                    v1::RunDiagnosticsResponse { run: Some(run.clone()), ..Default::default() };
+                doctor.with_store(|store| store.add(run)).await.unwrap_or(unstored)
+            })
+            .await
     }
 
-    /// The kept runs without their paths, the newest first.
+    /// The stored runs without their paths, newest first.
     pub(crate) async fn list(&self) -> Result<Vec<DiagnosticRun>, Status> {
         self.with_store(DiagnosticRunStore::list).await
     }
@@ -146,26 +161,28 @@ impl Doctor {
         &self,
         request: v1::ShowDiagnosticsRequest,
     ) -> Result<v1::ShowDiagnosticsResponse, Status> {
-        self.with_store(move |kept| kept.show(request)).await?
+        self.with_store(move |store| store.show(request)).await?
     }
 
     /// Checks the paths from this node.
     pub(crate) async fn check_own_paths(&self) -> Vec<DiagnosticPath> {
-        let parts = Arc::clone(&self.0);
-        self.0.own_paths.join_or_start(async move { parts.check_paths().await }).await
+        let inner = Arc::clone(&self.0);
+        self.0.own_paths.join_or_start(async move { inner.check_paths().await }).await
     }
 
     async fn collect_run(&self, all: bool, who: ShortText) -> DiagnosticRun {
         let NodeContext { node, clock, .. } = self.context();
-        let (node_id, unix_ms, who) = (node.0, clock.wall_ms(), who.into());
+        let node_id = node.0;
+        let unix_ms = clock.wall_ms();
+        let who = who.into();
         let mut run = DiagnosticRun { node_id, unix_ms, who, all, ..DiagnosticRun::default() };
         let others = if all { self.0.other_members() } else { Vec::new() };
-        let asked =
+        let remote_checks =
             join_all(others.iter().map(|(node, address)| self.0.request_paths(*node, address)));
-        let (own, answers) = join(self.check_own_paths(), asked).await;
-        run.paths = own;
-        for ((NodeId(node), _), answer) in others.iter().zip(answers) {
-            match answer {
+        let (own_paths, outcomes) = join(self.check_own_paths(), remote_checks).await;
+        run.paths = own_paths;
+        for ((NodeId(node), _), outcome) in others.iter().zip(outcomes) {
+            match outcome {
                 CheckPathsOutcome::Paths(paths) => {
                     run.paths.extend(paths.into_iter().filter(|path| path.from_node == *node));
                 }
@@ -184,40 +201,42 @@ impl Doctor {
         run
     }
 
-    /// Uses the kept runs on a thread that may wait for the disk.
+    /// Runs `work` on the store, on a new thread because it blocks on disk I/O.
     async fn with_store<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut DiagnosticRunStore) -> T + Send + 'static,
     ) -> Result<T, Status> {
-        let done = async {
-            let mut kept = Arc::clone(&self.0.store).lock_owned().await;
+        let disk_work = async {
+            let mut store = Arc::clone(&self.0.store).lock_owned().await;
             run_on_new_thread("doctor", move || {
-                let _operation = kept.health.start_operation();
-                work(&mut kept)
+                let _operation = store.health.start_operation();
+                work(&mut store)
             })
             .await
         };
-        let done = timeout(DISK_TIMEOUT, done).await;
-        let done = done.unwrap_or_else(|_| Err(io::Error::other("their disk does not answer")));
-        done.map_err(|error| Status::unavailable(format!("the kept runs can't be used: {error}")))
+        let result = timeout(DISK_TIMEOUT, disk_work).await;
+        let result = result.unwrap_or_else(|_| Err(io::Error::other("their disk does not answer")));
+        result.map_err(|error| Status::unavailable(format!("the kept runs can't be used: {error}")))
     }
 }
 
 impl DoctorInner {
+    /// Checks the paths to all other members and to the vendor concurrently.
     async fn check_paths(&self) -> Vec<DiagnosticPath> {
-        let ends = Instant::now() + ALL_PATHS_TIMEOUT;
+        let deadline = Instant::now() + ALL_PATHS_TIMEOUT;
         let members = self.other_members();
-        let count = u32::try_from(members.len()).unwrap_or(u32::MAX).max(1);
-        let filler_bytes = (FILLER_BYTES_PER_CHECK / count).min(MAX_FILLER_BYTES);
+        let member_count = u32::try_from(members.len()).unwrap_or(u32::MAX).max(1);
+        let filler_bytes = (FILLER_BYTES_PER_CHECK / member_count).min(MAX_FILLER_BYTES);
         let to_members = futures::stream::iter(members)
-            .map(|(node, address)| peer::check_path(self, node, address, filler_bytes, ends))
+            .map(|(node, address)| peer::check_path(self, node, address, filler_bytes, deadline))
             .buffer_unordered(MAX_CONCURRENT_PATHS)
             .collect::<Vec<PathRecorder>>();
         let urls = self.vendor_urls();
-        let (mut trails, to_members) = join(vendor::check_all(self, &urls, ends), to_members).await;
-        trails.extend(to_members);
-        clocks::check_skew(&mut trails);
-        trails.into_iter().map(PathRecorder::into_path).collect()
+        let (mut recorders, to_members) =
+            join(vendor::check_all(self, &urls, deadline), to_members).await;
+        recorders.extend(to_members);
+        clocks::check_skew(&mut recorders);
+        recorders.into_iter().map(PathRecorder::into_path).collect()
     }
 
     /// The other members, each with its peer address.
@@ -226,32 +245,36 @@ impl DoctorInner {
         others.filter_map(|node| Some((node, self.context.consensus.address(node)?))).collect()
     }
 
-    /// The rehearsal of a restore has none, because it never contacts the vendor.
+    /// The vendor's URLs. A cluster that only rehearses a restore has none, because it never
+    /// contacts the vendor.
     fn vendor_urls(&self) -> Vec<Url> {
         self.context.consensus.read(|replica| {
-            let enrolment =
-                replica.ledger.cloud().enrollment().filter(|_| !self.context.is_rehearsal);
-            enrolment.map(|enrolment| enrolment.urls().to_vec()).unwrap_or_default()
+            if self.context.is_rehearsal {
+                return Vec::new();
+            }
+            let enrollment = replica.ledger.cloud().enrollment();
+            enrollment.map(|enrollment| enrollment.urls().to_vec()).unwrap_or_default()
         })
     }
 
-    /// Has another member check its paths.
+    /// Asks another member to check its own paths.
     async fn request_paths(&self, node: NodeId, address: &str) -> CheckPathsOutcome {
         let consensus = &self.context.consensus;
-        let asked = async {
+        let call = async {
             let dialer = Dialer::Network(self.connector.clone());
-            let connected =
+            let connecting =
                 dialer.connect(address, consensus.expected_peer(Some(node)), MEMBER_TIMEOUT);
-            let wire = connected.await.map_err(|error| Status::unavailable(error.to_string()))?;
+            let channel =
+                connecting.await.map_err(|error| Status::unavailable(error.to_string()))?;
             let request = wire::CheckPathsRequest { header: consensus.header_for(node) };
-            DoctorClient::new(wire).check_paths(request).await
+            DoctorClient::new(channel).check_paths(request).await
         };
-        match timeout(MEMBER_TIMEOUT, asked).await {
-            Ok(Ok(answer)) => CheckPathsOutcome::Paths(answer.into_inner().paths),
+        match timeout(MEMBER_TIMEOUT, call).await {
+            Ok(Ok(response)) => CheckPathsOutcome::Paths(response.into_inner().paths),
             Ok(Err(status)) if status.code() == Code::Unimplemented => {
                 CheckPathsOutcome::OlderRelease
             }
-            // The path from this node to that member says why.
+            // The error is dropped, because the check of the path to that member shows the cause.
             Ok(Err(_)) | Err(_) => CheckPathsOutcome::NoAnswer,
         }
     }

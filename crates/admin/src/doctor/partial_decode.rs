@@ -1,5 +1,8 @@
-//! Decodes a part of a run. A run of a hundred nodes has 70,000 steps, of which a page shows a few
-//! hundred.
+//! Partial protobuf decoding of stored diagnostic runs, for the run store.
+//!
+//! A run has a network path for each pair of nodes, and seven steps for each path. With a hundred
+//! nodes that makes 70,000 steps, of which a page shows a few hundred. So this module walks the
+//! wire format itself, and skips the repeated fields that are not needed.
 
 use leasehold_proto::v1::{DiagnosticPath, DiagnosticResult, DiagnosticRun};
 use prost::{Message, decode_length_delimiter as decode_varint};
@@ -8,43 +11,55 @@ use prost::{Message, decode_length_delimiter as decode_varint};
 const PATHS_FIELD: usize = 8;
 const STEPS_FIELD: usize = 5;
 
+/// A protobuf key is `field_number << 3 | wire_type`.
+const WIRE_TYPE_BITS: usize = 3;
+const WIRE_TYPE_MASK: usize = 0b111;
+const WIRE_TYPE_VARINT: usize = 0;
+
 /// Decodes a run without its paths. `None`: it is malformed.
 pub(super) fn decode_summary(bytes: &[u8]) -> Option<DiagnosticRun> {
     decode_without(bytes, PATHS_FIELD, |_| ())
 }
 
-/// Decodes a run with all paths. Those that have passed get their steps only if `has_steps` is true
-/// for the node that has checked them.
+/// Decodes a run with all its paths. A path that has passed gets its steps only if `needs_steps` is
+/// true for its source node. `None`: the run is malformed.
 pub(super) fn decode_outline(
     bytes: &[u8],
-    has_steps: impl Fn(u64) -> bool,
+    needs_steps: impl Fn(u64) -> bool,
 ) -> Option<DiagnosticRun> {
     let mut paths = Vec::new();
     let run = decode_without(bytes, PATHS_FIELD, |path| paths.push(path))?;
     let paths = paths.into_iter().map(|bytes| {
         let path: DiagnosticPath = decode_without(bytes, STEPS_FIELD, |_| ())?;
-        let is_enough = path.result() == DiagnosticResult::Passed && !has_steps(path.from_node);
-        if is_enough { Some(path) } else { DiagnosticPath::decode(bytes).ok() }
+        let can_omit_steps =
+            path.result() == DiagnosticResult::Passed && !needs_steps(path.from_node);
+        if can_omit_steps { Some(path) } else { DiagnosticPath::decode(bytes).ok() }
     });
     Some(DiagnosticRun { paths: paths.collect::<Option<_>>()?, ..run })
 }
 
-/// Decodes a message, except for one field whose entries go to `skipped`.
+/// Decodes a message without one of its fields. The bytes of each occurrence of that field go to
+/// `on_skipped`.
 fn decode_without<'a, M: Message + Default>(
     mut rest: &'a [u8],
-    field: usize,
-    mut skipped: impl FnMut(&'a [u8]),
+    skipped_field: usize,
+    mut on_skipped: impl FnMut(&'a [u8]),
 ) -> Option<M> {
     let mut message = M::default();
     while !rest.is_empty() {
-        let entry = rest;
-        let [key, value] = [decode_varint(&mut rest).ok()?, decode_varint(&mut rest).ok()?];
-        // These messages have only two wire types: a number, and a length with so many bytes.
-        let content = rest.split_off(..if key & 0b111 == 0 { 0 } else { value })?;
-        if key >> 3 == field {
-            skipped(content);
+        let entry_start = rest;
+        let key = decode_varint(&mut rest).ok()?;
+        // These messages have only two wire types. A varint is complete after this number. In a
+        // length-delimited field, this number is the length of the content that follows.
+        let value_or_length = decode_varint(&mut rest).ok()?;
+        let is_varint = key & WIRE_TYPE_MASK == WIRE_TYPE_VARINT;
+        let content_length = if is_varint { 0 } else { value_or_length };
+        let content = rest.split_off(..content_length)?;
+        if key >> WIRE_TYPE_BITS == skipped_field {
+            on_skipped(content);
         } else {
-            message.merge(&entry[..entry.len() - rest.len()]).ok()?;
+            let entry_length = entry_start.len() - rest.len();
+            message.merge(&entry_start[..entry_length]).ok()?;
         }
     }
     Some(message)
@@ -66,7 +81,8 @@ mod tests {
             round_trip_us: u64::MAX,
             ..DiagnosticPath::default()
         };
-        let (passed, warned) = (DiagnosticResult::Passed, DiagnosticResult::Warned);
+        let passed = DiagnosticResult::Passed;
+        let warned = DiagnosticResult::Warned;
         let paths = vec![path(1, passed), path(2, passed), path(2, warned)];
         let mut run = DiagnosticRun { unix_ms: -1, paths, node_id: 1, ..DiagnosticRun::default() };
         let bytes = run.encode_to_vec();

@@ -1,5 +1,9 @@
-//! The record of one path while a node checks it: which steps have ended how, and how long the next
-//! one may take.
+//! Collects the results while the network diagnostics check one *path*: the connection from this
+//! node to another node or to the vendor.
+//!
+//! A path is checked in a fixed sequence of steps, from the DNS lookup to large bodies. The checks
+//! in `peer` and `vendor` report each step to a [`PathRecorder`], which times the steps, enforces
+//! the path's deadline, and builds the `DiagnosticPath` for the operator.
 
 use std::fmt;
 use std::time::Duration;
@@ -21,10 +25,10 @@ const STEP_KINDS: [Kind; 7] = [
     Kind::Clock,
     Kind::LargeBodies,
 ];
-/// The time for one step. It is enough for some round trips around the globe and a lost packet, and
-/// the steps of a path that fails at its last one fit into a run.
+/// The timeout of one step. It allows for several round trips around the globe and a lost packet,
+/// and a path that fails at its last step still fits into a run.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(3);
-/// The longest text of a step, in characters. Texts quote what strangers have sent.
+/// The longest text of a step, in characters. Texts quote untrusted input from the network.
 const MAX_TEXT_CHARS: usize = 600;
 
 /// The far end of a path.
@@ -37,8 +41,10 @@ pub(super) enum PathTarget {
 /// What is wrong at a step, and what repairs it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct StepFinding {
+    /// What the check observed.
     pub(super) seen: String,
-    /// It is the same each time that a fault is seen, so that runs can be compared by it.
+    /// What the operator should do. The same fault always gives the same text, because runs are
+    /// compared by it.
     pub(super) repair: String,
 }
 
@@ -52,7 +58,8 @@ pub(super) struct PathRecorder {
     pub(super) to: PathTarget,
     pub(super) address: String,
     pub(super) round_trip: Option<Duration>,
-    /// How far the target's clock is at least ahead of this node's. Negative if it is behind.
+    /// A lower bound on how far the target's clock is ahead of this node's. Negative if it is
+    /// behind.
     pub(super) clock_skew_ms: Option<i64>,
     steps: [DiagnosticStep; STEP_KINDS.len()],
     step_began: Instant,
@@ -60,8 +67,8 @@ pub(super) struct PathRecorder {
 }
 
 impl PathRecorder {
-    /// A path whose steps are all skipped so far. No step may go on after `ends`.
-    pub(super) fn new(from: NodeId, to: PathTarget, address: String, ends: Instant) -> Self {
+    /// Starts with all steps marked as skipped. No step may continue after `deadline`.
+    pub(super) fn new(from: NodeId, to: PathTarget, address: String, deadline: Instant) -> Self {
         let steps = STEP_KINDS.map(|kind| DiagnosticStep {
             kind: kind.into(),
             result: DiagnosticResult::Skipped.into(),
@@ -76,18 +83,20 @@ impl PathRecorder {
             clock_skew_ms: None,
             steps,
             step_began,
-            deadline: ends,
+            deadline,
         }
     }
 
-    /// Waits for `work`. `None`: it took longer than `limit`, or the time of the path is over.
+    /// Waits for `work`. Returns `None` after `step_timeout` or at the path's deadline, whichever
+    /// comes first.
     pub(super) fn with_timeout<T>(
         &self,
-        limit: Duration,
+        step_timeout: Duration,
         work: impl Future<Output = T>,
     ) -> impl Future<Output = Option<T>> {
+        let step_deadline = self.deadline.min(Instant::now() + step_timeout);
         // Boxed, because handshakes and requests are large futures, and a path has several.
-        timeout_at(self.deadline.min(Instant::now() + limit), Box::pin(work)).map(Result::ok)
+        timeout_at(step_deadline, Box::pin(work)).map(Result::ok)
     }
 
     /// How long the current step has taken so far, such as `3 s`.
@@ -104,8 +113,8 @@ impl PathRecorder {
         self.record_step(ended, kind, DiagnosticResult::Passed, [seen, ""]);
     }
 
-    pub(super) fn skip(&mut self, kind: Kind, why: &str) {
-        self.record_step(self.step_began, kind, DiagnosticResult::Skipped, [why, ""]);
+    pub(super) fn skip(&mut self, kind: Kind, reason: &str) {
+        self.record_step(self.step_began, kind, DiagnosticResult::Skipped, [reason, ""]);
     }
 
     pub(super) fn warn(&mut self, kind: Kind, StepFinding { seen, repair }: &StepFinding) {
@@ -121,11 +130,12 @@ impl PathRecorder {
         PathAborted
     }
 
-    /// Begins the next step now, because the time since the last one belongs to no step.
+    /// Restarts the timer, so that the time since the last step is not charged to the next one.
     pub(super) fn restart_step_timer(&mut self) {
         self.step_began = Instant::now();
     }
 
+    /// Finishes the path. Its result is that of its worst step.
     pub(super) fn into_path(self) -> DiagnosticPath {
         let worst = [DiagnosticResult::Failed, DiagnosticResult::Warned]
             .into_iter()
@@ -139,10 +149,13 @@ impl PathRecorder {
             address: self.address,
             result: worst.unwrap_or(DiagnosticResult::Passed).into(),
             steps: self.steps.into(),
+            // 0 means "not measured", so a measured time is at least 1.
             round_trip_us: self.round_trip.map_or(0, |time| microseconds(time).max(1)),
         }
     }
 
+    /// Stores the result of a step, and starts the timer of the next one. `texts` is `[seen,
+    /// repair]`.
     fn record_step(
         &mut self,
         ended: Instant,
@@ -154,7 +167,8 @@ impl PathRecorder {
         self.step_began = ended;
         let [seen, repair] = texts.map(sanitize_text);
         if let Some(step) = self.steps.iter_mut().find(|step| step.kind() == kind) {
-            let (kind, result) = (kind.into(), result.into());
+            let kind = kind.into();
+            let result = result.into();
             *step = DiagnosticStep { kind, result, took_us, seen, repair };
         }
     }
@@ -179,36 +193,44 @@ fn microseconds(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Removes the characters with which a stranger's text could control an operator's terminal.
+/// Truncates untrusted text, and replaces control characters, which could inject escape sequences
+/// into an operator's terminal.
 fn sanitize_text(text: &str) -> String {
-    text.chars().take(MAX_TEXT_CHARS).map(|it| if it.is_control() { ' ' } else { it }).collect()
+    text.chars()
+        .take(MAX_TEXT_CHARS)
+        .map(|character| if character.is_control() { ' ' } else { character })
+        .collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn trail(time: Duration) -> PathRecorder {
+    fn recorder(time: Duration) -> PathRecorder {
         PathRecorder::new(NodeId(1), PathTarget::Vendor, String::new(), Instant::now() + time)
     }
 
     #[tokio::test]
     async fn a_path_has_the_result_of_its_worst_step_and_texts_without_control_characters() {
-        let mut trail = trail(STEP_TIMEOUT);
-        trail.warn(Kind::Name, &StepFinding::new("a\u{1b}[2J\nb", "c".repeat(2 * MAX_TEXT_CHARS)));
-        trail.fail(Kind::Tls, &StepFinding::new("", ""));
-        let path = trail.into_path();
+        let mut recorder = recorder(STEP_TIMEOUT);
+        recorder
+            .warn(Kind::Name, &StepFinding::new("a\u{1b}[2J\nb", "c".repeat(2 * MAX_TEXT_CHARS)));
+        recorder.fail(Kind::Tls, &StepFinding::new("", ""));
+        let path = recorder.into_path();
         assert_eq!(path.result(), DiagnosticResult::Failed);
         assert_eq!((&*path.steps[0].seen, path.steps[0].repair.len()), ("a [2J b", MAX_TEXT_CHARS));
         assert!(path.steps.iter().map(DiagnosticStep::kind).eq(STEP_KINDS));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn no_step_goes_on_after_the_end_of_the_path() {
-        let trail = trail(Duration::from_secs(4));
+    async fn no_step_continues_after_the_deadline_of_the_path() {
+        let recorder = recorder(Duration::from_secs(4));
         for waited in ["3 s", "4 s", "4 s"] {
-            assert_eq!(trail.with_timeout(STEP_TIMEOUT, std::future::pending::<()>()).await, None);
-            assert_eq!(trail.elapsed_text(), waited);
+            assert_eq!(
+                recorder.with_timeout(STEP_TIMEOUT, std::future::pending::<()>()).await,
+                None
+            );
+            assert_eq!(recorder.elapsed_text(), waited);
         }
     }
 }

@@ -1,5 +1,9 @@
-//! Checks the path to another node, with the certificates and the headers of all requests between
-//! nodes.
+//! Network diagnostics for the path from this node to another node.
+//!
+//! [`check_path`] opens a new connection and tests it in steps: DNS name, TCP connection, TLS
+//! handshake, a small echo request, and large bodies in both directions. It uses the same
+//! certificates and headers as all requests between nodes. The first step that fails ends the
+//! check, with a [`StepFinding`]: what was observed, and how the operator can repair it.
 
 use std::error::Error as _;
 use std::future::ready;
@@ -27,40 +31,41 @@ use super::steps::{
 };
 use super::{DoctorInner, clocks};
 
-/// How many small requests are sent. The quickest one counts, because the first one also waits for
-/// the start of HTTP/2.
+/// How many small echo requests are sent. The fastest one counts, because the first one also waits
+/// for the HTTP/2 handshake.
 const ECHO_COUNT: usize = 3;
 
-/// A path to a node whose connection is open.
+/// The state of a check once its TCP connection is open.
 struct PeerCheck<'a> {
     doctor: &'a DoctorInner,
     recorder: &'a mut PathRecorder,
     node: NodeId,
     hop: FirstHop,
+    /// The firewall rule that this connection needs, for the repair texts.
     firewall_rule: String,
 }
 
+/// Checks the path to `node`. `filler_bytes` is the size of the large bodies.
 pub(super) async fn check_path(
-    parts: &DoctorInner,
+    doctor: &DoctorInner,
     node: NodeId,
     address: String,
     filler_bytes: u32,
-    ends: Instant,
+    deadline: Instant,
 ) -> PathRecorder {
-    let mut trail =
-        PathRecorder::new(parts.context.node, PathTarget::Node(node), address.clone(), ends);
-    let correction = format!("correct it with `leasehold node set-address {node} HOST:PORT`");
-    let hop = FirstHop { name: trail.to.to_string(), address, address_advice: correction };
-    if let Ok(OpenedTcpConnection { tcp, remote, firewall_rule: rule }) =
-        steps::resolve_and_connect(&mut trail, &hop, parts.connector.resolver()).await
+    let mut recorder =
+        PathRecorder::new(doctor.context.node, PathTarget::Node(node), address.clone(), deadline);
+    let address_advice = format!("correct it with `leasehold node set-address {node} HOST:PORT`");
+    let hop = FirstHop { name: recorder.to.to_string(), address, address_advice };
+    if let Ok(OpenedTcpConnection { tcp, remote, firewall_rule }) =
+        steps::resolve_and_connect(&mut recorder, &hop, doctor.connector.resolver()).await
     {
-        trail.skip(Kind::Proxy, "nodes connect to each other without a proxy");
-        let mut check =
-            PeerCheck { doctor: parts, recorder: &mut trail, node, hop, firewall_rule: rule };
-        // The trail has the step that has failed.
+        recorder.skip(Kind::Proxy, "nodes connect to each other without a proxy");
+        let mut check = PeerCheck { doctor, recorder: &mut recorder, node, hop, firewall_rule };
+        // The error carries nothing, because the recorder already has the failed step.
         let _ = check.run_steps(tcp, remote, filler_bytes).await;
     }
-    trail
+    recorder
 }
 
 impl PeerCheck<'_> {
@@ -70,11 +75,13 @@ impl PeerCheck<'_> {
         remote: SocketAddr,
         filler_bytes: u32,
     ) -> Result<(), PathAborted> {
-        let (channel, refusal) = self.check_tls(tcp, remote).await?;
-        self.check_answer(&channel, &refusal).await?;
+        let (channel, rejection) = self.check_tls(tcp, remote).await?;
+        self.check_answer(&channel, &rejection).await?;
         self.check_large_bodies(&channel, filler_bytes).await
     }
 
+    /// The "TLS" step. Returns a gRPC channel over this connection, and a handle that tells later
+    /// whether the other node has rejected this node's certificate.
     async fn check_tls(
         &mut self,
         tcp: TcpStream,
@@ -85,25 +92,26 @@ impl PeerCheck<'_> {
             return Err(self.recorder.fail(Kind::Tls, &finding));
         };
         let expected = self.doctor.context.consensus.expected_peer(Some(self.node));
-        let secured = self.doctor.connector.clone().handshake_with_peer(
+        let handshake = self.doctor.connector.clone().handshake_with_peer(
             tcp,
             endpoint.uri().clone(),
             expected,
         );
-        let finding = match self.recorder.with_timeout(STEP_TIMEOUT, secured).await {
-            Some(Ok((socket, refusal))) => {
+        let finding = match self.recorder.with_timeout(STEP_TIMEOUT, handshake).await {
+            Some(Ok((socket, rejection))) => {
                 if self.doctor.connector.is_encrypted() {
                     let seen = format!("the certificate is that of node {}", self.node);
                     self.recorder.pass(Kind::Tls, &seen);
                 } else {
                     self.recorder.skip(Kind::Tls, "the nodes use plain text");
                 }
-                // The channel gets only this connection, so that it can't hide a break.
+                // The channel gets only this one connection, so it can't hide a break by
+                // reconnecting.
                 let mut socket = Some(socket);
-                let once = tower::service_fn(move |_| {
+                let single_use_connector = tower::service_fn(move |_| {
                     ready(socket.take().ok_or_else(|| io::Error::other("the connection broke")))
                 });
-                return Ok((endpoint.connect_with_connector_lazy(once), refusal));
+                return Ok((endpoint.connect_with_connector_lazy(single_use_connector), rejection));
             }
             Some(Err(error)) => self.diagnose_tls_failure(error, remote).await,
             None => StepFinding::new(
@@ -122,8 +130,10 @@ impl PeerCheck<'_> {
         let from = self.recorder.from;
         match error {
             PeerConnectError::Connect(ConnectorError::Handshake { source, host, .. }) => {
-                if let Some(refusal) = CertificateRejection::from_error(&source) {
-                    return self.rejected_certificate_finding(refusal);
+                // Either the other node rejected this node's certificate, or the connection broke,
+                // or the fault is in the other node's TLS.
+                if let Some(rejection) = CertificateRejection::from_error(&source) {
+                    return self.rejected_certificate_finding(rejection);
                 }
                 let Some(fault) = TlsFault::from_handshake_error(&source) else {
                     let seen = format!("the connection broke during the handshake: {source}");
@@ -132,14 +142,15 @@ impl PeerCheck<'_> {
                         handshake_repair(self.recorder, &self.firewall_rule),
                     );
                 };
-                let shown = async {
+                // Connect again without verification, to show the operator the certificate.
+                let fetch = async {
                     UnverifiedCertificate::fetch(TcpStream::connect(remote).await.ok()?, &host)
                         .await
                 };
-                let shown = self.recorder.with_timeout(STEP_TIMEOUT, shown).await.flatten();
+                let certificate = self.recorder.with_timeout(STEP_TIMEOUT, fetch).await.flatten();
                 let seen = describe_rejected_certificate(
                     fault,
-                    shown.as_ref(),
+                    certificate.as_ref(),
                     &host,
                     &source.to_string(),
                 );
@@ -169,11 +180,14 @@ impl PeerCheck<'_> {
         }
     }
 
+    /// The repair if this node rejects the other node's certificate.
     fn certificate_repair(&self, fault: TlsFault) -> String {
-        let (from, to, rule) = (self.recorder.from, self.node, &self.firewall_rule);
+        let from = self.recorder.from;
+        let to = self.node;
+        let firewall_rule = &self.firewall_rule;
         match fault {
             TlsFault::UnknownCa => format!(
-                "If a firewall intercepts TLS, {rule}, without TLS inspection. If this is the \
+                "If a firewall intercepts TLS, {firewall_rule}, without TLS inspection. If this is the \
                  authority of node {to}, add it to the file `ca` in [peers.tls] on node {from}."
             ),
             TlsFault::Expired | TlsFault::NotValidYet => format!(
@@ -194,9 +208,11 @@ impl PeerCheck<'_> {
         }
     }
 
-    fn rejected_certificate_finding(&self, refusal: CertificateRejection) -> StepFinding {
-        let (from, to) = (self.recorder.from, self.node);
-        let repair = match refusal {
+    /// The finding if the other node rejects this node's certificate.
+    fn rejected_certificate_finding(&self, rejection: CertificateRejection) -> StepFinding {
+        let from = self.recorder.from;
+        let to = self.node;
+        let repair = match rejection {
             CertificateRejection::UnknownCa => format!(
                 "Add the authority of node {from} to the file `ca` in [peers.tls] on node {to}."
             ),
@@ -215,31 +231,29 @@ impl PeerCheck<'_> {
             }
         };
         StepFinding::new(
-            format!("node {to} rejects the certificate of node {from}: {refusal}"),
+            format!("node {to} rejects the certificate of node {from}: {rejection}"),
             repair,
         )
     }
 
     fn wrong_address_finding(&self, seen: &str) -> StepFinding {
-        let FirstHop { name, address, address_advice: correction } = &self.hop;
+        let FirstHop { name, address, address_advice } = &self.hop;
         let repair = format!(
-            "Check that {name} listens at {address}. If the address is wrong, {correction}."
+            "Check that {name} listens at {address}. If the address is wrong, {address_advice}."
         );
         StepFinding::new(seen, repair)
     }
 
-    /// The step "answer". It also reads the other node's clock.
+    /// The "answer" step: small echo requests. They also measure the other node's clock skew.
     async fn check_answer(
         &mut self,
         channel: &Channel,
-        refusal: &LastCertificateRejection,
+        rejection: &LastCertificateRejection,
     ) -> Result<(), PathAborted> {
-        let (from, to) = (self.recorder.from, self.node);
-        let finding = match self
-            .recorder
-            .with_timeout(STEP_TIMEOUT, self.quickest_echo(channel))
-            .await
-        {
+        let from = self.recorder.from;
+        let to = self.node;
+        let echo = self.recorder.with_timeout(STEP_TIMEOUT, self.fastest_echo(channel)).await;
+        let finding = match echo {
             Some((round_trip, Ok(ahead_ms))) => {
                 self.recorder.round_trip = Some(round_trip);
                 self.recorder.clock_skew_ms = Some(ahead_ms);
@@ -256,10 +270,10 @@ impl PeerCheck<'_> {
                 return Err(PathAborted);
             }
             Some((_, Err(status))) => {
-                match (refusal.reason_for(&status), connection_error(&status)) {
+                match (rejection.reason_for(&status), connection_error(&status)) {
                     // With TLS 1.3, this rejection arrives after the handshake.
-                    (Some(refusal), _) => {
-                        let finding = self.rejected_certificate_finding(refusal);
+                    (Some(rejection), _) => {
+                        let finding = self.rejected_certificate_finding(rejection);
                         return Err(self.recorder.fail(Kind::Tls, &finding));
                     }
                     (None, Some(cause)) => {
@@ -281,38 +295,44 @@ impl PeerCheck<'_> {
         Err(self.recorder.fail(Kind::Answer, &finding))
     }
 
-    /// Returns the shortest round trip, and how far the other node's clock was ahead in it.
-    async fn quickest_echo(&self, channel: &Channel) -> (Duration, Result<i64, Status>) {
-        let mut quickest = (Duration::MAX, Ok(0));
+    /// Returns the shortest round trip and the clock skew measured in it, or the first error.
+    async fn fastest_echo(&self, channel: &Channel) -> (Duration, Result<i64, Status>) {
+        let mut fastest = (Duration::MAX, Ok(0));
         for _ in 0..ECHO_COUNT {
-            let (sent, sent_ms) = (Instant::now(), self.doctor.context.clock.wall_ms());
-            let answer = self.echo(channel, 0, 0).await;
-            let round_trip = sent.elapsed();
-            let own = [sent_ms, self.doctor.context.clock.wall_ms()];
-            match answer {
-                Ok(answer) if round_trip < quickest.0 => {
-                    quickest = (round_trip, Ok(clocks::min_skew_ms(own, [answer.unix_ms; 2])));
+            let sent_at = Instant::now();
+            let sent_ms = self.doctor.context.clock.wall_ms();
+            let response = self.echo(channel, 0, 0).await;
+            let round_trip = sent_at.elapsed();
+            let local_interval = [sent_ms, self.doctor.context.clock.wall_ms()];
+            match response {
+                Ok(response) if round_trip < fastest.0 => {
+                    fastest = (
+                        round_trip,
+                        Ok(clocks::min_skew_ms(local_interval, [response.unix_ms; 2])),
+                    );
                 }
                 Ok(_) => {}
                 Err(status) => return (round_trip, Err(status)),
             }
         }
-        quickest
+        fastest
     }
 
-    /// Sends a large request, and then asks for a large answer, so that a failure names its direction.
+    /// The "large bodies" step. Sends a large request, and then asks for a large response, so that
+    /// a failure names its direction.
     async fn check_large_bodies(
         &mut self,
         channel: &Channel,
         bytes: u32,
     ) -> Result<(), PathAborted> {
-        let (from, to, size) = (self.recorder.from, self.node, bytes >> 10);
-        for (sent, wanted, [sender, receiver]) in [(bytes, 0, [from, to]), (0, bytes, [to, from])] {
-            let how = match self
-                .recorder
-                .with_timeout(STEP_TIMEOUT, self.echo(channel, sent, wanted))
-                .await
-            {
+        let from = self.recorder.from;
+        let to = self.node;
+        let size_kib = bytes >> 10;
+        let upload = (bytes, 0, [from, to]);
+        let download = (0, bytes, [to, from]);
+        for (request_bytes, response_bytes, [sender, receiver]) in [upload, download] {
+            let echo = self.echo(channel, request_bytes, response_bytes);
+            let failure = match self.recorder.with_timeout(STEP_TIMEOUT, echo).await {
                 Some(Ok(_)) => continue,
                 Some(Err(status)) => {
                     let cause =
@@ -322,30 +342,31 @@ impl PeerCheck<'_> {
                 None => format!("they did not arrive in {}", self.recorder.elapsed_text()),
             };
             let seen = format!(
-                "large bodies are cut: node {sender} sent {size} KiB to node {receiver}, but {how}"
+                "large bodies are cut: node {sender} sent {size_kib} KiB to node {receiver}, but {failure}"
             );
             let finding =
                 StepFinding::new(seen, large_bodies_repair(self.recorder, &self.firewall_rule));
             return Err(self.recorder.fail(Kind::LargeBodies, &finding));
         }
-        self.recorder.pass(Kind::LargeBodies, &format!("{size} KiB arrived in both directions"));
+        self.recorder
+            .pass(Kind::LargeBodies, &format!("{size_kib} KiB arrived in both directions"));
         Ok(())
     }
 
     async fn echo(
         &self,
         channel: &Channel,
-        sent_bytes: u32,
-        wanted_bytes: u32,
+        request_bytes: u32,
+        response_bytes: u32,
     ) -> Result<EchoResponse, Status> {
         let header = self.doctor.context.consensus.header_for(self.node);
-        let request =
-            EchoRequest { header, filler: vec![0; sent_bytes as usize].into(), wanted_bytes };
+        let filler = vec![0; request_bytes as usize].into();
+        let request = EchoRequest { header, filler, wanted_bytes: response_bytes };
         Ok(DoctorClient::new(channel.clone()).echo(request).await?.into_inner())
     }
 }
 
-/// Why the connection of a request broke. `None`: the status is the other node's answer.
+/// The root cause of a transport error. `None`: the other node itself sent this status.
 fn connection_error(status: &Status) -> Option<String> {
     std::iter::successors(status.source(), |cause| (*cause).source())
         .last()

@@ -1,4 +1,8 @@
-//! Network diagnostics, for operators and for other nodes.
+//! The gRPC handlers of the network diagnostics, which delegate to the [`Doctor`].
+//!
+//! Operators use the `Diagnostics` service to start, list and show runs. Other nodes use the
+//! internal `Doctor` service, as the echo target of their checks, and to have this node check its
+//! own network paths.
 
 use leasehold_core::id::ShortText;
 use leasehold_node::services::peers::PeerService;
@@ -17,10 +21,12 @@ pub struct DoctorService {
 }
 
 impl DoctorService {
+    /// The internal service, for the listener that other nodes connect to.
     pub fn for_peers(&self) -> DoctorServer<Self> {
         DoctorServer::new(self.clone())
     }
 
+    /// Authenticates the sender as a node of this cluster.
     fn require_member(
         &self,
         header: Option<&wire::Header>,
@@ -38,11 +44,11 @@ impl Diagnostics for DoctorService {
         &self,
         request: Request<v1::RunDiagnosticsRequest>,
     ) -> Result<Response<v1::RunDiagnosticsResponse>, Status> {
-        let identity = request.extensions().get::<PeerInfo>().and_then(|it| it.identity.as_deref());
-        let who = ShortText::from_text_lossy(
-            identity.and_then(|it| it.name.as_deref()).unwrap_or_default(),
-        );
-        Ok(Response::new(self.doctor.run(request.get_ref().all, who).await))
+        let peer = request.extensions().get::<PeerInfo>();
+        let identity = peer.and_then(|peer| peer.identity.as_deref());
+        let operator_name = identity.and_then(|identity| identity.name.as_deref());
+        let requested_by = ShortText::from_text_lossy(operator_name.unwrap_or_default());
+        Ok(Response::new(self.doctor.run(request.get_ref().all, requested_by).await))
     }
 
     async fn list_diagnostics(
@@ -67,7 +73,8 @@ impl doctor_server::Doctor for DoctorService {
         request: Request<wire::EchoRequest>,
     ) -> Result<Response<wire::EchoResponse>, Status> {
         self.require_member(request.get_ref().header.as_ref(), request.extensions())?;
-        let filler = vec![0; request.get_ref().wanted_bytes.min(MAX_FILLER_BYTES) as usize].into();
+        let response_bytes = request.get_ref().wanted_bytes.min(MAX_FILLER_BYTES);
+        let filler = vec![0; response_bytes as usize].into();
         let unix_ms = self.doctor.context().clock.wall_ms();
         Ok(Response::new(wire::EchoResponse { unix_ms, filler }))
     }

@@ -1,5 +1,9 @@
-//! What the paths to nodes and to the vendor have in common: the steps "name" and "connection", and the
-//! findings about certificates.
+//! The steps of the network diagnostics that paths to nodes and paths to the vendor share: the DNS
+//! lookup ("name") and the TCP connect ("connection"). Also the shared texts about certificates and
+//! firewalls.
+//!
+//! Each step reports to a [`PathRecorder`]. A failure is a [`StepFinding`]: what was observed, and
+//! how the operator can repair it.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -11,7 +15,8 @@ use tokio::net::TcpStream;
 
 use super::path_recorder::{PathAborted, PathRecorder, PathTarget, STEP_TIMEOUT, StepFinding};
 
-/// How many addresses of a name share the time of the step "connection". Each gets a second or more.
+/// The timeout of the "connection" step is divided among a name's addresses, but into at most this
+/// many shares, so that each attempt gets a second or more.
 const MAX_TIMEOUT_SHARES: u32 = 3;
 
 /// What a node opens its connection to: the target of the path, or a proxy.
@@ -32,42 +37,55 @@ pub(super) struct OpenedTcpConnection {
     pub(super) firewall_rule: String,
 }
 
-/// The steps "name" and "connection".
+/// A failed attempt to connect to one of a name's addresses.
+struct ConnectFailure {
+    /// The attempt timed out, which suggests that packets are dropped.
+    is_timeout: bool,
+    finding: StepFinding,
+}
+
+/// Runs the steps "name" and "connection". Tries the addresses in order until one connects.
 pub(super) async fn resolve_and_connect(
-    trail: &mut PathRecorder,
+    recorder: &mut PathRecorder,
     hop: &FirstHop,
     resolver: &Resolver,
 ) -> Result<OpenedTcpConnection, PathAborted> {
-    let addresses = resolve(trail, hop, resolver).await?;
+    let addresses = resolve(recorder, hop, resolver).await?;
     let shares = u32::try_from(addresses.len()).unwrap_or(u32::MAX).clamp(1, MAX_TIMEOUT_SHARES);
-    let mut first: Option<(bool, StepFinding)> = None;
+    let mut reported_failure: Option<ConnectFailure> = None;
     for remote in addresses {
-        let rule = firewall_rule_for(trail, remote);
-        let error =
-            match trail.with_timeout(STEP_TIMEOUT / shares, TcpStream::connect(remote)).await {
-                Some(Ok(tcp)) => {
-                    match first {
-                        // An address that drops packets delays new connections between nodes.
-                        Some((true, finding)) if trail.to != PathTarget::Vendor => {
-                            trail.warn(Kind::Connection, &finding);
-                        }
-                        Some(_) | None => {
-                            trail.pass(Kind::Connection, &format!("connected to {remote}"))
-                        }
+        let firewall_rule = firewall_rule_for(recorder, remote);
+        let attempt =
+            recorder.with_timeout(STEP_TIMEOUT / shares, TcpStream::connect(remote)).await;
+        let error = match attempt {
+            Some(Ok(tcp)) => {
+                match reported_failure {
+                    // An earlier address that drops packets delays new connections between nodes.
+                    Some(ConnectFailure { is_timeout: true, finding })
+                        if recorder.to != PathTarget::Vendor =>
+                    {
+                        recorder.warn(Kind::Connection, &finding);
                     }
-                    return Ok(OpenedTcpConnection { tcp, remote, firewall_rule: rule });
+                    Some(_) | None => {
+                        recorder.pass(Kind::Connection, &format!("connected to {remote}"));
+                    }
                 }
-                Some(Err(error)) => error,
-                None => ErrorKind::TimedOut.into(),
-            };
-        // An address that drops packets says more than one without a route, such as one of IPv6.
-        let is_silent = error.kind() == ErrorKind::TimedOut;
-        if first.as_ref().is_none_or(|(was_silent, _)| is_silent && !was_silent) {
-            first = Some((is_silent, connect_failure_finding(trail, hop, remote, &error, &rule)));
+                return Ok(OpenedTcpConnection { tcp, remote, firewall_rule });
+            }
+            Some(Err(error)) => error,
+            None => ErrorKind::TimedOut.into(),
+        };
+        // Report the first timeout, or else the first failure. Dropped packets tell more than a
+        // missing route, such as for an IPv6 address.
+        let is_timeout = error.kind() == ErrorKind::TimedOut;
+        if reported_failure.as_ref().is_none_or(|earlier| is_timeout && !earlier.is_timeout) {
+            let finding = connect_failure_finding(recorder, hop, remote, &error, &firewall_rule);
+            reported_failure = Some(ConnectFailure { is_timeout, finding });
         }
     }
-    let finding = first.map_or_else(|| name_not_found_finding(trail, hop), |(_, finding)| finding);
-    Err(trail.fail(Kind::Connection, &finding))
+    let finding = reported_failure
+        .map_or_else(|| name_not_found_finding(recorder, hop), |failure| failure.finding);
+    Err(recorder.fail(Kind::Connection, &finding))
 }
 
 /// The host in `HOST:PORT`, without the brackets of an IPv6 address.
@@ -75,26 +93,28 @@ pub(super) fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
+/// The "name" step: resolves the first hop to its addresses.
 async fn resolve(
-    trail: &mut PathRecorder,
+    recorder: &mut PathRecorder,
     hop: &FirstHop,
     resolver: &Resolver,
 ) -> Result<Vec<SocketAddr>, PathAborted> {
-    let (from, host) = (trail.from, host_of(&hop.address));
+    let from = recorder.from;
+    let host = host_of(&hop.address);
     if let Ok(address) = hop.address.parse() {
-        trail.pass(Kind::Name, &format!("{host} is an IP address"));
+        recorder.pass(Kind::Name, &format!("{host} is an IP address"));
         return Ok(vec![address]);
     }
-    let finding = match trail.with_timeout(STEP_TIMEOUT, resolver.look_up(&hop.address)).await {
+    let finding = match recorder.with_timeout(STEP_TIMEOUT, resolver.look_up(&hop.address)).await {
         Some(Ok(addresses)) => {
-            trail.pass(Kind::Name, &format!("{host} is {}", format_addresses(&addresses)));
+            recorder.pass(Kind::Name, &format!("{host} is {}", format_addresses(&addresses)));
             return Ok(addresses);
         }
-        Some(Err(LookupError::NotFound { .. })) => name_not_found_finding(trail, hop),
+        Some(Err(LookupError::NotFound { .. })) => name_not_found_finding(recorder, hop),
         Some(Err(_)) | None => StepFinding::new(
             format!(
                 "the resolver is slow or down: no name server answered the question for {host} in {}",
-                trail.elapsed_text()
+                recorder.elapsed_text()
             ),
             format!(
                 "Check the name servers in /etc/resolv.conf on node {from}: each one that is down \
@@ -103,14 +123,15 @@ async fn resolve(
             ),
         ),
     };
-    // Nodes keep each other's addresses, so the path may still work. Requests to the vendor don't.
-    let known = resolver.cached_addresses(&hop.address);
-    if known.is_empty() || trail.to == PathTarget::Vendor {
-        return Err(trail.fail(Kind::Name, &finding));
+    // Nodes cache each other's addresses, so the path may work although DNS fails. Requests to the
+    // vendor don't use the cache.
+    let cached = resolver.cached_addresses(&hop.address);
+    if cached.is_empty() || recorder.to == PathTarget::Vendor {
+        return Err(recorder.fail(Kind::Name, &finding));
     }
-    let seen = format!("{}. The node keeps using {}", finding.seen, format_addresses(&known));
-    trail.warn(Kind::Name, &StepFinding { seen, ..finding });
-    Ok(known)
+    let seen = format!("{}. The node keeps using {}", finding.seen, format_addresses(&cached));
+    recorder.warn(Kind::Name, &StepFinding { seen, ..finding });
+    Ok(cached)
 }
 
 fn format_addresses(addresses: &[SocketAddr]) -> String {
@@ -118,39 +139,40 @@ fn format_addresses(addresses: &[SocketAddr]) -> String {
 }
 
 fn name_not_found_finding(
-    trail: &PathRecorder,
-    FirstHop { address, address_advice: correction, .. }: &FirstHop,
+    recorder: &PathRecorder,
+    FirstHop { address, address_advice, .. }: &FirstHop,
 ) -> StepFinding {
-    let (from, host) = (trail.from, host_of(address));
+    let from = recorder.from;
+    let host = host_of(address);
     StepFinding::new(
         format!("the name {host} was not found"),
         format!(
-            "Add {host} to the DNS, or to /etc/hosts on node {from}. If the name is wrong, {correction}."
+            "Add {host} to the DNS, or to /etc/hosts on node {from}. If the name is wrong, {address_advice}."
         ),
     )
 }
 
 fn connect_failure_finding(
-    trail: &PathRecorder,
-    FirstHop { name, address_advice: correction, .. }: &FirstHop,
+    recorder: &PathRecorder,
+    FirstHop { name, address_advice, .. }: &FirstHop,
     remote: SocketAddr,
     error: &io::Error,
-    rule: &str,
+    firewall_rule: &str,
 ) -> StepFinding {
     if error.kind() == ErrorKind::ConnectionRefused {
         return StepFinding::new(
             format!("the port is closed: {remote} refused the connection"),
             format!(
                 "Check that {name} runs and listens at {remote}. If a firewall rejects the \
-                 connection, {rule}. If the address is wrong, {correction}."
+                 connection, {firewall_rule}. If the address is wrong, {address_advice}."
             ),
         );
     }
     if error.kind() == ErrorKind::TimedOut {
         return StepFinding::new(
-            format!("packets are dropped: {remote} did not answer in {}", trail.elapsed_text()),
+            format!("packets are dropped: {remote} did not answer in {}", recorder.elapsed_text()),
             format!(
-                "In the firewall, {rule}. If that is allowed, check that the machine of {name} is up."
+                "In the firewall, {firewall_rule}. If that is allowed, check that the machine of {name} is up."
             ),
         );
     }
@@ -158,54 +180,68 @@ fn connect_failure_finding(
         format!("no connection to {remote}: {error}"),
         format!(
             "Check that the machine of {name} is up, and that node {} has a route to it. In the \
-             firewall, {rule}.",
-            trail.from
+             firewall, {firewall_rule}.",
+            recorder.from
         ),
     )
 }
 
 /// The firewall rule that lets this node connect to `remote`.
-fn firewall_rule_for(trail: &PathRecorder, remote: SocketAddr) -> String {
-    let own = source_address(remote).map(|own| format!(" ({own})")).unwrap_or_default();
-    format!("allow TCP from node {}{own} to {}, port {}", trail.from, remote.ip(), remote.port())
+fn firewall_rule_for(recorder: &PathRecorder, remote: SocketAddr) -> String {
+    let source = source_address(remote).map(|source| format!(" ({source})")).unwrap_or_default();
+    format!(
+        "allow TCP from node {}{source} to {}, port {}",
+        recorder.from,
+        remote.ip(),
+        remote.port()
+    )
 }
 
 /// The address from which this machine sends to `remote`. Connecting a UDP socket only chooses the
 /// route, and sends nothing.
 fn source_address(remote: SocketAddr) -> Option<IpAddr> {
-    let any: IpAddr =
+    let any_address: IpAddr =
         if remote.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
+    let socket = UdpSocket::bind((any_address, 0)).ok()?;
     socket.connect(remote).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// What a node has seen of a certificate that it rejects. `error` is the text of the TLS library.
+/// Describes why this node rejects a server's certificate. `certificate` adds details if it could
+/// be fetched. `error` is the text of the TLS library.
 pub(super) fn describe_rejected_certificate(
     fault: TlsFault,
-    shown: Option<&UnverifiedCertificate>,
+    certificate: Option<&UnverifiedCertificate>,
     host: &str,
     error: &str,
 ) -> String {
-    let detail = |of: fn(&UnverifiedCertificate) -> String| shown.map(of).unwrap_or_default();
+    let detail = |describe: fn(&UnverifiedCertificate) -> String| {
+        certificate.map(describe).unwrap_or_default()
+    };
     match fault {
         TlsFault::UnknownCa => {
-            let issuer = detail(|it| format!(": “{}”", it.issuer));
+            let issuer = detail(|certificate| format!(": “{}”", certificate.issuer));
             format!("the certificate comes from an authority that is not trusted{issuer}")
         }
-        TlsFault::Expired | TlsFault::NotValidYet if shown.is_some_and(|it| it.is_current) => {
+        // The leaf certificate is within its validity, so the fault is further up the chain.
+        TlsFault::Expired | TlsFault::NotValidYet
+            if certificate.is_some_and(|certificate| certificate.is_current) =>
+        {
             "an authority in the certificate's chain has expired, or is not valid yet".to_owned()
         }
         TlsFault::Expired => {
-            let until = detail(|it| format!(": it was valid until {}", it.valid_until));
+            let until =
+                detail(|certificate| format!(": it was valid until {}", certificate.valid_until));
             format!("the certificate has expired{until}")
         }
         TlsFault::NotValidYet => {
-            let from = detail(|it| format!(": it is valid from {}", it.valid_from));
+            let from =
+                detail(|certificate| format!(": it is valid from {}", certificate.valid_from));
             format!("the certificate is not valid yet{from}")
         }
         TlsFault::WrongHost => {
-            let subject = detail(|it| format!(": it belongs to “{}”", it.subject));
+            let subject =
+                detail(|certificate| format!(": it belongs to “{}”", certificate.subject));
             format!("the certificate is not valid for {host}{subject}")
         }
         TlsFault::Revoked => "the certificate was revoked".to_owned(),
@@ -215,19 +251,19 @@ pub(super) fn describe_rejected_certificate(
 }
 
 /// The repair for a connection that opens, and then stalls or breaks during the TLS handshake.
-pub(super) fn handshake_repair(trail: &PathRecorder, rule: &str) -> String {
+pub(super) fn handshake_repair(recorder: &PathRecorder, firewall_rule: &str) -> String {
     format!(
         "Check that {} is not stalled, and that all devices on the way have the same MTU. In the \
-         firewall, {rule}, without TLS inspection.",
-        trail.to
+         firewall, {firewall_rule}, without TLS inspection.",
+        recorder.to
     )
 }
 
 /// The repair for a path that carries small messages, and no large ones.
-pub(super) fn large_bodies_repair(trail: &PathRecorder, rule: &str) -> String {
+pub(super) fn large_bodies_repair(recorder: &PathRecorder, firewall_rule: &str) -> String {
     format!(
         "Give all devices between node {} and {} the same MTU, or let ICMP “packet too big” and \
-         “fragmentation needed” pass. In firewalls and proxies, {rule}, without a limit of size.",
-        trail.from, trail.to
+         “fragmentation needed” pass. In firewalls and proxies, {firewall_rule}, without a limit of size.",
+        recorder.from, recorder.to
     )
 }

@@ -1,7 +1,8 @@
-//! The last runs of a node, in the folder `diagnostics` of its data directory.
+//! A small file store for a node's last runs of the network diagnostics (`leasehold doctor`).
 //!
-//! Each run is a file `<number>.run`: a line that names the format, and then the message
-//! `DiagnosticRun`. A node works without these files, so it passes over one that it can't read.
+//! Each run is a file `<number>.run` in the folder `diagnostics` of the data directory: a header
+//! line that names the format, and then the protobuf message `DiagnosticRun`. A node works without
+//! these files, so it skips one that it can't read. All methods block on disk I/O.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -17,10 +18,10 @@ use tonic::Status;
 use super::changes::{diff_runs, is_problem};
 use super::partial_decode::{decode_outline, decode_summary};
 
-/// How many runs are kept: enough to look back over the attempts at one repair.
+/// How many runs are retained: enough to look back over the attempts at one repair.
 const MAX_STORED_RUNS: usize = 20;
-/// The most text in one run. With it, a run of 100 nodes has about 2 MB, which gRPC clients accept
-/// with their default limit.
+/// The limit on all texts in one run. With it, a run of 100 nodes has about 2 MB, which gRPC
+/// clients accept with their default limit.
 const MAX_TEXT_BYTES: usize = 1 << 20;
 const FILE_HEADER: &[u8] = b"leasehold diagnostics 1\n";
 
@@ -28,9 +29,9 @@ const FILE_HEADER: &[u8] = b"leasehold diagnostics 1\n";
 pub(crate) struct DiagnosticRunStore {
     node: NodeId,
     directory: PathBuf,
-    /// The runs without their paths, by number. `None`: the folder was not read yet.
+    /// A cache of the runs without their paths, by number. `None` until the folder is first read.
     summaries: Option<BTreeMap<u64, DiagnosticRun>>,
-    /// The highest number that a run has got.
+    /// The highest run number so far.
     last_number: u64,
     /// Whether the last run could be written.
     pub(super) health: DependencyHealth,
@@ -47,16 +48,17 @@ impl DiagnosticRunStore {
         }
     }
 
-    /// Gives a run its number, keeps it, and compares it with the run before it. The operator gets
-    /// the run even if the disk does not take it.
+    /// Numbers a run, stores it, and compares it with the previous run. Returns the run even if it
+    /// can't be written.
     pub(crate) fn add(&mut self, mut run: DiagnosticRun) -> v1::RunDiagnosticsResponse {
-        let before = self.newest_before(u64::MAX, |_| false);
+        // This also loads the summaries, and with them `last_number`, on first use.
+        let previous = self.newest_before(u64::MAX, |_| false);
         self.last_number = self.last_number.saturating_add(1);
         run.number = self.last_number;
         truncate_texts(&mut run);
-        let written = self.write(&run);
-        self.health.record(&written);
-        match written {
+        let write_result = self.write(&run);
+        self.health.record(&write_result);
+        match write_result {
             Ok(()) => {
                 self.summaries()
                     .insert(run.number, DiagnosticRun { paths: Vec::new(), ..run.clone() });
@@ -67,7 +69,7 @@ impl DiagnosticRunStore {
                 tracing::warn!(%error, "{directory}: run {} of the diagnostics is not kept", run.number);
             }
         }
-        let (changes, compared_with) = compare(&run, before);
+        let (changes, compared_with) = compare(&run, previous);
         v1::RunDiagnosticsResponse { run: Some(run), changes, compared_with }
     }
 
@@ -75,12 +77,15 @@ impl DiagnosticRunStore {
         self.summaries().values().rev().cloned().collect()
     }
 
+    /// Returns a run, and how it differs from another one. In the request, 0 selects the defaults:
+    /// the newest run, the run before it, and the passed paths of all nodes.
     pub(crate) fn show(
         &mut self,
-        v1::ShowDiagnosticsRequest { number, compare_with, passed_only_from }: v1::ShowDiagnosticsRequest,
+        request: v1::ShowDiagnosticsRequest,
     ) -> Result<v1::ShowDiagnosticsResponse, Status> {
+        let v1::ShowDiagnosticsRequest { number, compare_with, passed_only_from } = request;
         let node = self.node;
-        let missing = |number| {
+        let not_found = |number| {
             Status::not_found(match number {
                 0 => format!("node {node} has kept no run: start one with `leasehold doctor`"),
                 _ => format!(
@@ -88,46 +93,49 @@ impl DiagnosticRunStore {
                 ),
             })
         };
-        let is_shown = |node| [0, node].contains(&passed_only_from);
+        let shows_passed_from = |from_node| passed_only_from == 0 || passed_only_from == from_node;
         let run = match number {
-            0 => self.newest_before(u64::MAX, is_shown),
-            _ => self.read(number, |bytes| decode_outline(bytes, is_shown)),
+            0 => self.newest_before(u64::MAX, shows_passed_from),
+            _ => self.read(number, |bytes| decode_outline(bytes, shows_passed_from)),
         };
-        let mut run = run.ok_or_else(|| missing(number))?;
-        // Steps that have passed are not compared.
-        let other = match compare_with {
+        let mut run = run.ok_or_else(|| not_found(number))?;
+        // Passed steps are not compared, so the baseline is decoded without those of passed paths.
+        let baseline = match compare_with {
             0 => self.newest_before(run.number, |_| false),
-            other => Some(
-                self.read(other, |it| decode_outline(it, |_| false))
-                    .ok_or_else(|| missing(other))?,
-            ),
+            _ => {
+                let baseline = self.read(compare_with, |bytes| decode_outline(bytes, |_| false));
+                Some(baseline.ok_or_else(|| not_found(compare_with))?)
+            }
         };
-        let (changes, compared_with) = compare(&run, other);
+        let (changes, compared_with) = compare(&run, baseline);
         run.paths.retain(|path| {
-            is_shown(path.from_node) || path.result() != v1::DiagnosticResult::Passed
+            shows_passed_from(path.from_node) || path.result() != v1::DiagnosticResult::Passed
         });
         Ok(v1::ShowDiagnosticsResponse { run: Some(run), changes, compared_with })
     }
 
-    /// The [`decode_outline`] of the newest run with a number below `number`.
+    /// The newest readable run with a number below `number`, decoded by [`decode_outline`].
     fn newest_before(
         &mut self,
         number: u64,
-        has_steps: impl Fn(u64) -> bool,
+        needs_steps: impl Fn(u64) -> bool,
     ) -> Option<DiagnosticRun> {
-        let earlier: Vec<u64> = self.summaries().range(..number).map(|(it, _)| *it).collect();
+        let earlier: Vec<u64> =
+            self.summaries().range(..number).map(|(number, _)| *number).collect();
         earlier
             .into_iter()
             .rev()
-            .find_map(|number| self.read(number, |it| decode_outline(it, &has_steps)))
+            .find_map(|number| self.read(number, |bytes| decode_outline(bytes, &needs_steps)))
     }
 
+    /// The cached summaries, which are loaded from the folder on first use.
     fn summaries(&mut self) -> &mut BTreeMap<u64, DiagnosticRun> {
         if self.summaries.is_none() {
             let numbers = self.stored_numbers();
             self.last_number = numbers.last().copied().unwrap_or(0);
-            let runs =
-                numbers.into_iter().filter_map(|it| Some((it, self.read(it, decode_summary)?)));
+            let runs = numbers
+                .into_iter()
+                .filter_map(|number| Some((number, self.read(number, decode_summary)?)));
             self.summaries = Some(runs.collect());
         }
         self.summaries.get_or_insert_default()
@@ -152,16 +160,18 @@ impl DiagnosticRunStore {
         decode(bytes.strip_prefix(FILE_HEADER)?).filter(|run| run.number == number)
     }
 
-    /// The file gets its name only when it is whole, because a part of a run could be read, too.
+    /// Writes atomically, by renaming a synced temporary file, because a truncated run could still
+    /// decode.
     fn write(&self, run: &DiagnosticRun) -> io::Result<()> {
         fs::create_dir_all(&self.directory)?;
-        let unfinished = self.directory.join("unfinished");
-        let mut file = File::create(&unfinished)?;
+        let temp_path = self.directory.join("unfinished");
+        let mut file = File::create(&temp_path)?;
         file.write_all(&[FILE_HEADER, &run.encode_to_vec()].concat())?;
         file.sync_data()?;
-        fs::rename(unfinished, self.path(run.number))
+        fs::rename(temp_path, self.path(run.number))
     }
 
+    /// Deletes all but the newest [`MAX_STORED_RUNS`] runs.
     fn prune(&mut self) {
         for number in self.stored_numbers().into_iter().rev().skip(MAX_STORED_RUNS) {
             self.summaries().remove(&number);
@@ -175,20 +185,23 @@ impl DiagnosticRunStore {
     }
 }
 
-/// Returns what has changed since the other run, and its number. 0: there is none.
-fn compare(run: &DiagnosticRun, other: Option<DiagnosticRun>) -> (Vec<v1::DiagnosticChange>, u64) {
-    other.map(|other| (diff_runs(&other, run), other.number)).unwrap_or_default()
+/// Returns the changes since `baseline`, and its number. Without a baseline, the number is 0.
+fn compare(
+    run: &DiagnosticRun,
+    baseline: Option<DiagnosticRun>,
+) -> (Vec<v1::DiagnosticChange>, u64) {
+    baseline.map(|baseline| (diff_runs(&baseline, run), baseline.number)).unwrap_or_default()
 }
 
-/// Removes the texts beyond [`MAX_TEXT_BYTES`]. Those about failures and warnings are kept first.
+/// Drops the texts beyond [`MAX_TEXT_BYTES`]. Texts of failures and warnings have priority.
 fn truncate_texts(run: &mut DiagnosticRun) {
     let mut steps: Vec<&mut DiagnosticStep> =
         run.paths.iter_mut().flat_map(|path| &mut path.steps).collect();
     steps.sort_by_key(|step| !is_problem(step));
-    let mut bytes = 0;
+    let mut total_bytes = 0;
     for step in steps {
-        bytes += step.seen.len() + step.repair.len();
-        if bytes > MAX_TEXT_BYTES {
+        total_bytes += step.seen.len() + step.repair.len();
+        if total_bytes > MAX_TEXT_BYTES {
             (step.seen, step.repair) = Default::default();
         }
     }
@@ -202,7 +215,8 @@ mod tests {
     use super::*;
 
     fn step(result: DiagnosticResult, seen: &str, repair: &str) -> DiagnosticStep {
-        let (seen, repair) = (seen.to_owned(), repair.to_owned());
+        let seen = seen.to_owned();
+        let repair = repair.to_owned();
         DiagnosticStep { kind: 2, result: result.into(), took_us: 3_000, seen, repair }
     }
 
@@ -212,7 +226,8 @@ mod tests {
         address: &str,
         steps: Vec<DiagnosticStep>,
     ) -> DiagnosticPath {
-        let (address, result) = (address.to_owned(), DiagnosticResult::Failed.into());
+        let address = address.to_owned();
+        let result = DiagnosticResult::Failed.into();
         DiagnosticPath { from_node, to_node, address, result, steps, round_trip_us: 200 }
     }
 
@@ -220,7 +235,9 @@ mod tests {
     fn a_run_has_the_bytes_of_format_1() {
         let home = tempfile::tempdir().unwrap();
         let paths = vec![path(1, 2, "b:1", vec![step(DiagnosticResult::Failed, "s", "r")])];
-        let (who, silent_nodes, older_nodes) = ("al".to_owned(), vec![2], vec![3]);
+        let who = "al".to_owned();
+        let silent_nodes = vec![2];
+        let older_nodes = vec![3];
         let run = DiagnosticRun {
             number: 1,
             unix_ms: 9,
@@ -246,35 +263,37 @@ mod tests {
     }
 
     #[test]
-    fn the_last_runs_outlast_a_restart_and_a_damaged_one_is_passed_over() {
+    fn the_last_runs_survive_a_restart_and_a_damaged_one_is_skipped() {
         let home = tempfile::tempdir().unwrap();
         let open = || DiagnosticRunStore::new(NodeId(1), home.path().join("diagnostics"));
         let show = |number, compare_with| {
-            let shown = open().show(v1::ShowDiagnosticsRequest {
+            let response = open().show(v1::ShowDiagnosticsRequest {
                 number,
                 compare_with,
                 passed_only_from: 0,
             });
-            shown.map(|it| (it.run.unwrap().number, it.compared_with)).map_err(|it| it.code())
+            response
+                .map(|response| (response.run.unwrap().number, response.compared_with))
+                .map_err(|status| status.code())
         };
         assert_eq!(show(0, 0), Err(Code::NotFound));
-        let mut kept = open();
+        let mut store = open();
         for number in 1..=25 {
-            assert_eq!(kept.add(DiagnosticRun::default()).compared_with, number - 1);
+            assert_eq!(store.add(DiagnosticRun::default()).compared_with, number - 1);
         }
-        assert!(kept.list().iter().map(|run| run.number).eq((6..=25).rev()));
-        for (asked, expected) in
+        assert!(store.list().iter().map(|run| run.number).eq((6..=25).rev()));
+        for (numbers, expected) in
             [((0, 0), (25, 24)), ((25, 9), (25, 9)), ((25, 0), (25, 24)), ((24, 24), (24, 24))]
         {
             let request = v1::ShowDiagnosticsRequest {
-                number: asked.0,
-                compare_with: asked.1,
+                number: numbers.0,
+                compare_with: numbers.1,
                 passed_only_from: 0,
             };
-            let shown = kept.show(request).unwrap();
-            assert_eq!((shown.run.unwrap().number, shown.compared_with), expected);
+            let response = store.show(request).unwrap();
+            assert_eq!((response.run.unwrap().number, response.compared_with), expected);
         }
-        fs::write(kept.path(25), "damaged").unwrap();
+        fs::write(store.path(25), "damaged").unwrap();
         let added = open().add(DiagnosticRun::default());
         assert_eq!((added.run.unwrap().number, added.compared_with), (26, 24));
         assert_eq!([show(0, 0), show(7, 0), show(9, 20)], [Ok((26, 24)), Ok((7, 0)), Ok((9, 20))]);
@@ -282,11 +301,11 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_the_disk_does_not_take_is_still_answered() {
+    fn a_run_that_cannot_be_written_is_still_returned() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let mut kept = DiagnosticRunStore::new(NodeId(1), file.path().join("diagnostics"));
-        assert_eq!(kept.add(DiagnosticRun::default()).run.unwrap().number, 1);
-        assert_eq!(kept.list(), []);
+        let mut store = DiagnosticRunStore::new(NodeId(1), file.path().join("diagnostics"));
+        assert_eq!(store.add(DiagnosticRun::default()).run.unwrap().number, 1);
+        assert_eq!(store.list(), []);
     }
 
     #[test]
@@ -294,17 +313,17 @@ mod tests {
         let run = |result| {
             let mut steps = vec![step(DiagnosticResult::Passed, &"s".repeat(40), ""); 6];
             steps.push(step(result, &"s".repeat(100), &"r".repeat(300)));
-            let ends = (1..=100).flat_map(|from| (1..=100).map(move |to| (from, to)));
+            let node_pairs = (1..=100).flat_map(|from| (1..=100).map(move |to| (from, to)));
             let path = |(from, to)| path(from, to, "node-100.licenses.example:7402", steps.clone());
-            DiagnosticRun { paths: ends.map(path).collect(), ..DiagnosticRun::default() }
+            DiagnosticRun { paths: node_pairs.map(path).collect(), ..DiagnosticRun::default() }
         };
         let home = tempfile::tempdir().unwrap();
-        let mut kept = DiagnosticRunStore::new(NodeId(1), home.path().into());
-        kept.add(run(DiagnosticResult::Passed));
-        let answer = kept.add(run(DiagnosticResult::Failed));
-        assert_eq!(answer.changes.len(), 10_000);
-        assert!(answer.encoded_len() < 4 << 20, "{}", answer.encoded_len());
-        assert!(fs::metadata(kept.path(2)).unwrap().len() < 2_500_000);
-        assert_eq!(answer.run.unwrap().paths[0].steps[6].repair.len(), 300);
+        let mut store = DiagnosticRunStore::new(NodeId(1), home.path().into());
+        store.add(run(DiagnosticResult::Passed));
+        let response = store.add(run(DiagnosticResult::Failed));
+        assert_eq!(response.changes.len(), 10_000);
+        assert!(response.encoded_len() < 4 << 20, "{}", response.encoded_len());
+        assert!(fs::metadata(store.path(2)).unwrap().len() < 2_500_000);
+        assert_eq!(response.run.unwrap().paths[0].steps[6].repair.len(), 300);
     }
 }

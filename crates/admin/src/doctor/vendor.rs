@@ -1,4 +1,10 @@
-//! Checks the paths to the vendor's URLs, with the proxy and the authorities that reports use.
+//! Network diagnostics for the paths from this node to the vendor's server (the License Node), one
+//! for each of its URLs.
+//!
+//! A path is tested in steps: DNS name, TCP connection, HTTP proxy, TLS, a small request for the
+//! vendor's key set, and an upload of 1 MiB. The check uses the same proxy and CAs as the usage
+//! reports. The first step that fails ends the check, with a [`StepFinding`]: what was observed,
+//! and how the operator can repair it.
 
 use std::error::Error as _;
 use std::pin::pin;
@@ -23,91 +29,94 @@ use super::steps::{
 };
 use super::{DoctorInner, clocks};
 
-/// How long the other URLs wait for the first one, if the proxy gets a password. A proxy refuses a
-/// wrong password within this time, and then does not get it again.
+/// If the proxy needs a password, the other URLs wait this long for the first one. A proxy rejects
+/// a wrong password within this time, so the other checks don't send it again.
 const PASSWORD_HEAD_START: Duration = Duration::from_secs(1);
-/// The time for a new connection, its handshake and a small request.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for a new connection, its handshake and the small request for the key set.
+const KEY_SET_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for a new connection and a megabyte. It is enough at 2 Mbit/s.
 const LARGE_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 const CORRECT_URL_ADVICE: &str = "correct it with `leasehold cloud endpoints URL`";
 
-/// A path to the vendor whose first connection is open.
+/// The state of a check once its first TCP connection is open.
 struct VendorCheck<'a> {
     doctor: &'a DoctorInner,
     recorder: &'a mut PathRecorder,
     url: &'a Url,
     /// `HOST:PORT` of the URL.
     server: String,
+    /// The firewall rule that this connection needs, for the repair texts.
     firewall_rule: String,
 }
 
+/// Checks the paths to all `urls` concurrently.
 pub(super) async fn check_all(
-    parts: &DoctorInner,
+    doctor: &DoctorInner,
     urls: &[Url],
-    ends: Instant,
+    deadline: Instant,
 ) -> Vec<PathRecorder> {
     let Some((first, others)) = urls.split_first() else { return Vec::new() };
-    let mut first = pin!(maybe_done(check_path(parts, first, ends)));
-    if parts.cloud.proxy_user().is_some() {
-        // The first check goes on below if it takes longer.
+    let mut first = pin!(maybe_done(check_path(doctor, first, deadline)));
+    if doctor.cloud.proxy_user().is_some() {
+        // If the first check takes longer, it continues below.
         let _ = timeout(PASSWORD_HEAD_START, &mut first).await;
     }
-    let others = join_all(others.iter().map(|url| check_path(parts, url, ends)));
+    let others = join_all(others.iter().map(|url| check_path(doctor, url, deadline)));
     let ((), others) = join(&mut first, others).await;
     first.take_output().into_iter().chain(others).collect()
 }
 
-async fn check_path(parts: &DoctorInner, url: &Url, ends: Instant) -> PathRecorder {
-    let from = parts.context.node;
-    let mut trail = PathRecorder::new(from, PathTarget::Vendor, url.to_string(), ends);
+async fn check_path(doctor: &DoctorInner, url: &Url, deadline: Instant) -> PathRecorder {
+    let from = doctor.context.node;
+    let mut recorder = PathRecorder::new(from, PathTarget::Vendor, url.to_string(), deadline);
     let server = host_and_port(url);
-    let hop = match parts.cloud.proxy_address() {
+    let hop = match doctor.cloud.proxy_address() {
         Some(proxy) => FirstHop {
             name: "the proxy".to_owned(),
             address: proxy.to_owned(),
             address_advice: format!("correct [cloud] proxy on node {from}"),
         },
         None => FirstHop {
-            name: trail.to.to_string(),
+            name: recorder.to.to_string(),
             address: server.clone(),
             address_advice: CORRECT_URL_ADVICE.to_owned(),
         },
     };
-    if let Ok(OpenedTcpConnection { tcp, firewall_rule: rule, .. }) =
-        steps::resolve_and_connect(&mut trail, &hop, parts.connector.resolver()).await
+    if let Ok(OpenedTcpConnection { tcp, firewall_rule, .. }) =
+        steps::resolve_and_connect(&mut recorder, &hop, doctor.connector.resolver()).await
     {
-        let mut check =
-            VendorCheck { doctor: parts, recorder: &mut trail, url, server, firewall_rule: rule };
-        // The trail has the step that has failed.
+        let mut check = VendorCheck { doctor, recorder: &mut recorder, url, server, firewall_rule };
+        // The error carries nothing, because the recorder already has the failed step.
         let _ = Box::pin(check.run_steps(tcp)).await;
     }
-    trail
+    recorder
 }
 
 impl VendorCheck<'_> {
-    /// `tcp` leads to the proxy, or else to the vendor. The requests use a connection of the client
-    /// that sends reports, so `tcp` serves only to ask the proxy, and to read a rejected certificate.
+    /// Runs the steps after "connection". `tcp` leads to the proxy if there is one, or else to the
+    /// vendor. It is used only to test the proxy's tunnel and to fetch a rejected certificate: the
+    /// requests go through the HTTP client that also sends reports.
     async fn run_steps(&mut self, mut tcp: TcpStream) -> Result<(), PathAborted> {
         let probe = self.build_probe().await?;
         match (self.proxy(), is_https(self.url)) {
             (None, _) => self.recorder.skip(Kind::Proxy, "[cloud] names no proxy"),
             (Some(_), true) => self.check_tunnel(&probe, &mut tcp).await?,
-            // The proxy shows what it does only with the first request.
+            // Plain HTTP has no tunnel, so only the first request shows whether the proxy works.
             (Some(_), false) => {}
         }
         self.check_tls_and_answer(&probe, tcp).await?;
         self.check_large_body(&probe).await
     }
 
-    /// Makes the client, on a thread that may wait for its files.
+    /// Builds the HTTP client, on a new thread because reading its files may block.
     async fn build_probe(&mut self) -> Result<CloudProbe, PathAborted> {
-        let (cloud, refused) =
-            (self.doctor.cloud.clone(), self.doctor.context.refused_password.clone());
-        let made =
-            leasehold_host::run_on_new_thread("doctor", move || CloudProbe::new(&cloud, &refused));
-        let seen = match self.recorder.with_timeout(STEP_TIMEOUT, made).await {
+        let cloud = self.doctor.cloud.clone();
+        let rejected_password = self.doctor.context.refused_password.clone();
+        let build = leasehold_host::run_on_new_thread("doctor", move || {
+            CloudProbe::new(&cloud, &rejected_password)
+        });
+        let seen = match self.recorder.with_timeout(STEP_TIMEOUT, build).await {
             Some(Ok(Ok(probe))) => {
                 self.recorder.restart_step_timer();
                 return Ok(probe);
@@ -116,7 +125,7 @@ impl VendorCheck<'_> {
                 return Err(self.recorder.fail(Kind::Proxy, &self.proxy_password_finding()));
             }
             Some(Ok(Err(error))) => {
-                let source = error.source().map(|it| format!(": {it}")).unwrap_or_default();
+                let source = error.source().map(|source| format!(": {source}")).unwrap_or_default();
                 format!("{error}{source}")
             }
             Some(Err(_)) | None => "the files that [cloud] names can't be read in time".to_owned(),
@@ -125,20 +134,19 @@ impl VendorCheck<'_> {
             "Correct the files that [cloud] names on node {}. `leasehold config check` checks them.",
             self.recorder.from
         );
+        // No step is about files, so blame the proxy if it has a user, and otherwise TLS.
         let kind = if self.doctor.cloud.proxy_user().is_some() { Kind::Proxy } else { Kind::Tls };
         Err(self.recorder.fail(kind, &StepFinding::new(seen, repair)))
     }
 
+    /// The "proxy" step for HTTPS: asks the proxy for a tunnel to the vendor.
     async fn check_tunnel(
         &mut self,
         probe: &CloudProbe,
         tcp: &mut TcpStream,
     ) -> Result<(), PathAborted> {
-        let finding = match self
-            .recorder
-            .with_timeout(STEP_TIMEOUT, probe.open_tunnel(tcp, &self.server))
-            .await
-        {
+        let tunnel = probe.open_tunnel(tcp, &self.server);
+        let finding = match self.recorder.with_timeout(STEP_TIMEOUT, tunnel).await {
             Some(Ok(())) => {
                 self.recorder.pass(Kind::Proxy, &format!("the proxy connected to {}", self.server));
                 return Ok(());
@@ -150,19 +158,21 @@ impl VendorCheck<'_> {
         Err(self.recorder.fail(Kind::Proxy, &finding))
     }
 
-    /// The steps "TLS" and "answer". It also reads the server's clock.
+    /// The steps "TLS" and "answer", which share one request. It also measures the server's clock
+    /// skew.
     async fn check_tls_and_answer(
         &mut self,
         probe: &CloudProbe,
         tcp: TcpStream,
     ) -> Result<(), PathAborted> {
-        let answer =
-            self.recorder.with_timeout(GREETING_TIMEOUT, probe.fetch_key_set(self.url)).await;
-        let connected = probe.connected_at().map(Instant::from_std);
-        match (is_https(self.url), connected) {
+        let response =
+            self.recorder.with_timeout(KEY_SET_TIMEOUT, probe.fetch_key_set(self.url)).await;
+        // The moment at which the client got its connection separates the two steps.
+        let connected_at = probe.connected_at().map(Instant::from_std);
+        match (is_https(self.url), connected_at) {
             (true, Some(at)) => self.recorder.pass_at(at, Kind::Tls, "the certificate is trusted"),
             (true, None) => {
-                let finding = self.diagnose_tls_failure(answer.and_then(Result::err), tcp).await;
+                let finding = self.diagnose_tls_failure(response.and_then(Result::err), tcp).await;
                 return Err(self.recorder.fail(Kind::Tls, &finding));
             }
             (false, _) => {
@@ -170,12 +180,12 @@ impl VendorCheck<'_> {
             }
         }
         let is_forwarded = self.proxy().is_some() && !is_https(self.url);
-        let (kind, finding) = match &answer {
-            Some(Ok(greeting)) => {
+        let (kind, finding) = match &response {
+            Some(Ok(key_set)) => {
                 if is_forwarded {
                     self.recorder.pass(Kind::Proxy, "the proxy passed the request on");
                 }
-                self.record_greeting(greeting);
+                self.record_answer(key_set);
                 return Ok(());
             }
             Some(Err(failure)) if failure.cause == FailureCause::Busy => {
@@ -201,7 +211,8 @@ impl VendorCheck<'_> {
         Err(self.recorder.fail(kind, &finding))
     }
 
-    fn record_greeting(&mut self, KeySetProbeResult { round_trip, date }: &KeySetProbeResult) {
+    /// Passes the "answer" step, and measures the clock skew by the response's `Date` header.
+    fn record_answer(&mut self, KeySetProbeResult { round_trip, date }: &KeySetProbeResult) {
         self.recorder.round_trip = Some(*round_trip);
         self.recorder.pass(Kind::Answer, "a License Node answered");
         let date = date.as_ref().and_then(|date| DateTimeParser::new().parse_timestamp(date).ok());
@@ -210,15 +221,17 @@ impl VendorCheck<'_> {
         };
         let now_ms = self.doctor.context.clock.wall_ms();
         let sent_ms = now_ms.saturating_sub(round_trip.as_millis().try_into().unwrap_or(i64::MAX));
-        // The date has whole seconds, and servers write it anew only once a second.
+        // The header is up to 2 s behind: it has whole seconds, and servers refresh it only once a
+        // second.
         self.recorder.clock_skew_ms =
             Some(clocks::min_skew_ms([sent_ms, now_ms], [date_ms, date_ms + 2_000]));
     }
 
+    /// The "large bodies" step: uploads 1 MiB.
     async fn check_large_body(&mut self, probe: &CloudProbe) -> Result<(), PathAborted> {
-        let sent =
+        let upload =
             self.recorder.with_timeout(LARGE_BODY_TIMEOUT, probe.send_large_body(self.url)).await;
-        let how = match &sent {
+        let outcome = match &upload {
             Some(Ok(())) => {
                 self.recorder.pass(Kind::LargeBodies, "1 MiB arrived at the License Node");
                 return Ok(());
@@ -234,34 +247,34 @@ impl VendorCheck<'_> {
             None => format!("got no answer in {}", self.recorder.elapsed_text()),
         };
         let from = self.recorder.from;
-        let is_answered =
-            matches!(&sent, Some(Err(it)) if it.cause != FailureCause::ConnectionFailed);
-        let repair = match is_answered {
-            true => {
-                format!("Allow POST requests of 1 MiB to {} in each proxy on the way.", self.url)
-            }
-            false => large_bodies_repair(self.recorder, &self.firewall_rule),
+        // An error response points to a proxy's size limit. No response points to the network.
+        let is_answered = matches!(&upload, Some(Err(failure)) if failure.cause != FailureCause::ConnectionFailed);
+        let repair = if is_answered {
+            format!("Allow POST requests of 1 MiB to {} in each proxy on the way.", self.url)
+        } else {
+            large_bodies_repair(self.recorder, &self.firewall_rule)
         };
-        let seen = format!("large bodies are cut: node {from} sent 1 MiB, but {how}");
+        let seen = format!("large bodies are cut: node {from} sent 1 MiB, but {outcome}");
         Err(self.recorder.fail(Kind::LargeBodies, &StepFinding::new(seen, repair)))
     }
 
-    /// Why there was no TLS. `None`: the handshake did not end.
+    /// Explains why no TLS connection was established. A `failure` of `None` means that the
+    /// handshake timed out.
     async fn diagnose_tls_failure(
         &self,
         failure: Option<VendorRequestError>,
         tcp: TcpStream,
     ) -> StepFinding {
-        let broken =
+        let handshake_finding =
             |seen| StepFinding::new(seen, handshake_repair(self.recorder, &self.firewall_rule));
         let Some(failure) = failure else {
-            return broken(format!(
+            return handshake_finding(format!(
                 "the handshake did not end in {}",
                 self.recorder.elapsed_text()
             ));
         };
         if failure.cause == FailureCause::ConnectionFailed {
-            return broken(format!(
+            return handshake_finding(format!(
                 "the connection broke during the handshake: {}",
                 failure.observation
             ));
@@ -269,9 +282,10 @@ impl VendorCheck<'_> {
         let FailureCause::Tls(error) = &failure.cause else {
             return self.diagnose_failure(&failure);
         };
-        let (from, host, fault) =
-            (self.recorder.from, host_of(&self.server), TlsFault::from_tls_error(error));
-        let shown = self
+        let from = self.recorder.from;
+        let host = host_of(&self.server);
+        let fault = TlsFault::from_tls_error(error);
+        let certificate = self
             .recorder
             .with_timeout(STEP_TIMEOUT, UnverifiedCertificate::fetch(tcp, host))
             .await
@@ -291,7 +305,7 @@ impl VendorCheck<'_> {
         StepFinding::new(
             describe_rejected_certificate(
                 fault,
-                shown.as_ref(),
+                certificate.as_ref(),
                 host,
                 failure.observation.as_str(),
             ),
@@ -299,14 +313,17 @@ impl VendorCheck<'_> {
         )
     }
 
+    /// Turns a failed request into a finding for the operator.
     fn diagnose_failure(
         &self,
-        VendorRequestError { cause: hindrance, observation: seen, step, .. }: &VendorRequestError,
+        VendorRequestError { cause, observation: seen, step, .. }: &VendorRequestError,
     ) -> StepFinding {
-        let (from, server) = (self.recorder.from, &self.server);
-        let proxy =
-            self.proxy().map_or("a filter on the way".into(), |it| format!("the proxy {it}"));
-        match hindrance {
+        let from = self.recorder.from;
+        let server = &self.server;
+        let proxy = self
+            .proxy()
+            .map_or("a filter on the way".into(), |address| format!("the proxy {address}"));
+        match cause {
             FailureCause::ProxyAuth => self.proxy_password_finding(),
             FailureCause::Forbidden => StepFinding::new(
                 format!("{proxy} forbids the host: {seen}"),
@@ -349,8 +366,9 @@ impl VendorCheck<'_> {
 
     fn proxy_password_finding(&self) -> StepFinding {
         let from = self.recorder.from;
-        let proxy =
-            self.proxy().map_or("a proxy on the way".into(), |it| format!("the proxy {it}"));
+        let proxy = self
+            .proxy()
+            .map_or("a proxy on the way".into(), |address| format!("the proxy {address}"));
         match self.doctor.cloud.proxy_user() {
             Some(user) => StepFinding::new(
                 format!("{proxy} has refused the password of the user {user}"),
@@ -408,8 +426,9 @@ fn is_https(url: &Url) -> bool {
 
 /// `HOST:PORT` of a URL.
 fn host_and_port(url: &Url) -> String {
+    // `https://host:port/path` splits into "https:", "", "host:port" and "path".
     let server = url.as_str().split('/').nth(2).unwrap_or_default();
-    // The colons of an IPv6 address are in brackets.
+    // Look for a port only after the brackets, because an IPv6 address has colons too.
     if server.rsplit(']').next().is_some_and(|end| end.contains(':')) {
         return server.to_owned();
     }

@@ -1,10 +1,11 @@
-//! HTTP for machines: `/metrics` for Prometheus, `/livez` and `/readyz` for health checks. There
-//! is no user interface, and no request changes anything.
+//! The HTTP endpoints for monitoring: `/metrics` for Prometheus, and `/livez` and `/readyz` for
+//! Kubernetes-style health checks. There is no user interface, and no request changes anything.
 //!
-//! `/livez` reports that the process answers, and that no loop hangs that granting needs. It checks
-//! nothing else, because a restart doesn't help a node that waits for a leader.
-//! `/readyz` reports whether engines should use this node. It names the failed checks, and
-//! with `?verbose` every check.
+//! `/livez` reports that the process responds, and that none of the loops needed to grant licenses
+//! hangs. It checks nothing else, because a restart doesn't help a node that waits for a leader.
+//!
+//! `/readyz` reports whether engines (the programs that check out licenses) should use this node.
+//! It lists the failed checks, and with `?verbose` every check.
 
 mod readiness;
 mod scrapes;
@@ -34,9 +35,9 @@ pub struct HttpState {
     pub readiness: Readiness,
 }
 
-/// Serves the pages until `stop`, then lets running requests finish.
-pub async fn serve(listener: Listener, pages: HttpState, stop: CancellationToken) {
-    let telemetry = pages.telemetry.clone();
+/// Serves the endpoints until `stop`, then lets the requests in flight finish.
+pub async fn serve(listener: Listener, state: HttpState, stop: CancellationToken) {
+    let telemetry = state.telemetry.clone();
     let upkeep = async move {
         let mut interval = tokio::time::interval(UPKEEP_INTERVAL);
         loop {
@@ -45,7 +46,7 @@ pub async fn serve(listener: Listener, pages: HttpState, stop: CancellationToken
         }
     };
     tokio::select! {
-        () = serve_http(listener, router(pages), stop) => {}
+        () = serve_http(listener, router(state), stop) => {}
         () = upkeep => {}
     }
 }
@@ -54,31 +55,31 @@ pub async fn serve(listener: Listener, pages: HttpState, stop: CancellationToken
 /// the samples of 5 s take a few megabytes.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-fn router(pages: HttpState) -> Router {
-    let page = ScrapeCoalescer::default();
+fn router(state: HttpState) -> Router {
+    let scrapes = ScrapeCoalescer::default();
     Router::new()
-        .route("/metrics", get(move |pages| metrics(pages, page)))
+        .route("/metrics", get(move |state| metrics(state, scrapes)))
         .route("/livez", get(livez))
         .route("/readyz", get(readyz))
         .fallback(not_found)
-        .with_state(pages)
+        .with_state(state)
 }
 
-async fn metrics(State(pages): State<HttpState>, page: ScrapeCoalescer) -> Response {
-    let format = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
-    (format, page.get_or_render(|| pages.telemetry.render()).await).into_response()
+async fn metrics(State(state): State<HttpState>, scrapes: ScrapeCoalescer) -> Response {
+    let content_type = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
+    (content_type, scrapes.get_or_render(|| state.telemetry.render()).await).into_response()
 }
 
-async fn livez(State(pages): State<HttpState>) -> (StatusCode, String) {
-    match pages.readiness.hang_detail() {
+async fn livez(State(state): State<HttpState>) -> (StatusCode, String) {
+    match state.readiness.hang_detail() {
         None => (StatusCode::OK, "ok\n".to_owned()),
         Some(hang) => (StatusCode::SERVICE_UNAVAILABLE, format!("{hang}\n")),
     }
 }
 
-async fn readyz(State(pages): State<HttpState>, RawQuery(query): RawQuery) -> Response {
+async fn readyz(State(state): State<HttpState>, RawQuery(query): RawQuery) -> Response {
     let is_verbose = query.is_some_and(|query| query.split('&').any(|key| key == "verbose"));
-    let (is_ready, text) = pages.readiness.report(is_verbose);
+    let (is_ready, text) = state.readiness.report(is_verbose);
     let counter = if is_ready {
         metrics::counter!("leasehold_server_health_success_total")
     } else {

@@ -1,4 +1,14 @@
-//! The readiness checks: whether engines should be sent to this node.
+//! A registry of named readiness checks, which decide whether engines (the programs that check out
+//! licenses) should be sent to this node.
+//!
+//! The monitor and the liveness watchdog set the checks. `/readyz`, `/livez` and the gRPC health
+//! service read them, and each ignores different ones:
+//!
+//! | method | checks that it ignores |
+//! |---|---|
+//! | [`Readiness::can_grant_new`] | none |
+//! | [`Readiness::is_ready`] | [`NEW_CHECKOUTS_CHECK`] |
+//! | [`Readiness::can_serve`] | [`NEW_CHECKOUTS_CHECK`], [`SITE_OPEN_CHECK`] |
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -6,13 +16,13 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-/// The check that fails while operators drain the node's site. New engines should go elsewhere, but
-/// the node itself is well: engines with running checkouts renew them here.
+/// Fails while operators drain the node's site. New engines should go elsewhere, but the node
+/// itself is healthy: engines with running checkouts renew them here.
 pub const SITE_OPEN_CHECK: &str = "site_open";
-/// The check that fails while the cluster denies every new checkout. The node stays ready, because
-/// no other node is better, and engines still renew here.
+/// Fails while the cluster denies every new checkout. The node stays ready, because no other node
+/// is better, and engines still renew here.
 pub const NEW_CHECKOUTS_CHECK: &str = "new_checkouts";
-/// The check that fails while a loop hangs that granting needs. Only this one fails `/livez`.
+/// Fails while a loop that is needed to grant licenses hangs. Only this check fails `/livez`.
 pub const RESPONSIVE_CHECK: &str = "responsive";
 
 /// Named checks; cheap to clone. Ready means that all pass, except [`NEW_CHECKOUTS_CHECK`].
@@ -25,18 +35,18 @@ pub struct Readiness {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadinessCheck {
     pub ok: bool,
-    /// For people: what is in order, or what is missing.
+    /// A text for operators: what is fine, or what is missing.
     pub detail: String,
 }
 
 type ReadinessChecks = BTreeMap<&'static str, ReadinessCheck>;
 
 impl Readiness {
-    /// Checks that all fail until they are first set.
+    /// Registers the named checks. Each one fails until it is first set.
     #[must_use]
     pub fn requiring(names: &[&'static str]) -> Self {
-        let unknown = || ReadinessCheck { ok: false, detail: "not checked yet".to_owned() };
-        let checks = names.iter().map(|name| (*name, unknown())).collect();
+        let unchecked = || ReadinessCheck { ok: false, detail: "not checked yet".to_owned() };
+        let checks = names.iter().map(|name| (*name, unchecked())).collect();
         Self { checks: Arc::new(watch::Sender::new(checks)) }
     }
 
@@ -44,9 +54,9 @@ impl Readiness {
     pub fn set(&self, name: &'static str, ok: bool, detail: impl Into<String>) {
         let check = ReadinessCheck { ok, detail: detail.into() };
         self.checks.send_if_modified(|checks| {
-            let is_new = checks.get(name) != Some(&check);
+            let has_changed = checks.get(name) != Some(&check);
             checks.insert(name, check);
-            is_new
+            has_changed
         });
         metrics::gauge!("leasehold_ready").set(f64::from(u8::from(self.can_serve())));
     }
@@ -69,7 +79,8 @@ impl Readiness {
         checks.get(RESPONSIVE_CHECK).filter(|check| !check.ok).map(|check| check.detail.clone())
     }
 
-    /// Whether the node can serve engines. Unlike readiness, this does not depend on [`SITE_OPEN_CHECK`].
+    /// Whether the node can serve engines. Unlike readiness, this does not depend on
+    /// [`SITE_OPEN_CHECK`].
     #[must_use]
     pub fn can_serve(&self) -> bool {
         all_pass(&self.checks.borrow(), &[SITE_OPEN_CHECK, NEW_CHECKOUTS_CHECK])
@@ -93,9 +104,9 @@ impl Readiness {
         let checks = self.checks.borrow();
         let is_ready = is_ready(&checks);
         let mut page = String::new();
-        for (name, check) in
-            checks.iter().filter(|(_, check)| is_verbose || !(check.ok || is_ready))
-        {
+        // Without `?verbose`, a ready node lists nothing, even if a check that it ignores fails.
+        let is_listed = |check: &ReadinessCheck| is_verbose || (!is_ready && !check.ok);
+        for (name, check) in checks.iter().filter(|(_, check)| is_listed(check)) {
             let sign = if check.ok { '+' } else { '-' };
             // Writing to a string does not fail.
             let _ = writeln!(page, "[{sign}] {name}: {}", check.detail);
@@ -109,8 +120,8 @@ fn is_ready(checks: &ReadinessChecks) -> bool {
     all_pass(checks, &[NEW_CHECKOUTS_CHECK])
 }
 
-fn all_pass(checks: &ReadinessChecks, except: &[&str]) -> bool {
-    checks.iter().all(|(name, check)| check.ok || except.contains(name))
+fn all_pass(checks: &ReadinessChecks, ignored: &[&str]) -> bool {
+    checks.iter().all(|(name, check)| check.ok || ignored.contains(name))
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
-//! Request coalescing for `/metrics`. A page takes milliseconds of processor time, so scrapers that
-//! ask without a pause would take the processors away from the Raft log.
+//! Request coalescing and rate limiting for `/metrics`.
+//!
+//! Rendering the page takes milliseconds of CPU time, so scrapers that poll without a pause would
+//! starve Raft. Each render is therefore followed by a pause, and all requests that arrive during
+//! the pause share the next page.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,10 +11,10 @@ use bytes::Bytes;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-/// The pause after a page is this many times as long as the page took. So pages take a twentieth
-/// of one processor at most.
+/// The pause after a render is this many times as long as the render took, so rendering uses a
+/// twentieth of one core at most. For example, a render of 5 ms is followed by 95 ms of pause.
 const PAUSE_FACTOR: u32 = 19;
-/// A scrape never waits for longer, even if one page was very slow.
+/// The limit on the pause, even after a very slow render.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The newest page. Clones share it.
@@ -25,21 +28,23 @@ struct RenderedMetrics {
 }
 
 impl ScrapeCoalescer {
-    /// Returns a page that was begun after this call, so it is never older than the request. All
-    /// requests that wait get the same one.
+    /// Returns a page whose rendering began after this call, so it is never older than the request.
+    /// All requests that wait get the same page.
     pub(super) async fn get_or_render(&self, render: impl FnOnce() -> String) -> Bytes {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let mut newest = self.0.lock().await;
         if let Some(page) = &*newest {
-            if page.began > asked {
+            // Another request rendered this page while this one waited for the lock.
+            if page.began > requested_at {
                 return page.text.clone();
             }
+            // The lock is held during the pause, so later requests queue up behind this one.
             sleep_until(page.next_render_at).await;
         }
         let began = Instant::now();
         let text = Bytes::from(render());
-        let next_at = Instant::now() + MAX_PAUSE.min(began.elapsed() * PAUSE_FACTOR);
-        newest.insert(RenderedMetrics { text, began, next_render_at: next_at }).text.clone()
+        let next_render_at = Instant::now() + MAX_PAUSE.min(began.elapsed() * PAUSE_FACTOR);
+        newest.insert(RenderedMetrics { text, began, next_render_at }).text.clone()
     }
 }
 
@@ -53,13 +58,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn requests_that_come_during_a_pause_share_one_new_page() {
-        let next_at = Instant::now() + MAX_PAUSE;
-        let old =
-            RenderedMetrics { text: Bytes::new(), began: Instant::now(), next_render_at: next_at };
-        let (page, renders) = (ScrapeCoalescer(Arc::new(Mutex::new(Some(old)))), Cell::new(0));
+        let next_render_at = Instant::now() + MAX_PAUSE;
+        let old = RenderedMetrics { text: Bytes::new(), began: Instant::now(), next_render_at };
+        let page = ScrapeCoalescer(Arc::new(Mutex::new(Some(old))));
+        let renders = Cell::new(0);
         let render = || format!("page {}", renders.replace(renders.get() + 1));
         assert_eq!(join_all((0..100).map(|_| page.get_or_render(render))).await, ["page 0"; 100]);
-        assert_eq!(Instant::now(), next_at);
+        assert_eq!(Instant::now(), next_render_at);
         assert_eq!(page.get_or_render(render).await, "page 1");
     }
 }

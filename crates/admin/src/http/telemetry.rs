@@ -1,4 +1,8 @@
-//! The process's metrics: where they are gathered and how Prometheus reads them.
+//! The Prometheus exporter of the process, which `/metrics` renders.
+//!
+//! It has two registries. The global recorder collects what any code records through the `metrics`
+//! crate. A second registry holds the metrics that describe the node's current state, and the
+//! monitor replaces it as a whole, so that stale series disappear.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -8,8 +12,7 @@ use metrics_exporter_prometheus::{
 };
 use metrics_process::Collector;
 
-/// Everything that was recorded through the `metrics` crate, and the process's own numbers; cheap
-/// to clone.
+/// A handle to all recorded metrics and to the process's own (CPU, memory); cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Telemetry {
     handle: PrometheusHandle,
@@ -50,7 +53,7 @@ impl Telemetry {
         Ok(telemetry)
     }
 
-    /// Makes the node report whether this log is written.
+    /// Attaches the process's log queue, so that the node reports whether its log is being written.
     #[must_use]
     pub fn with_log(self, log: LogQueue) -> Self {
         Self { log: Some(log), ..self }
@@ -74,7 +77,9 @@ impl Telemetry {
         self.process.collect();
         self.log.iter().for_each(LogQueue::publish_metrics);
         let state = self.state().clone();
-        self.handle.render() + &state.map(|state| state.render()).unwrap_or_default()
+        let global_metrics = self.handle.render();
+        let state_metrics = state.map(|state| state.render()).unwrap_or_default();
+        global_metrics + &state_metrics
     }
 
     fn state(&self) -> MutexGuard<'_, Option<PrometheusHandle>> {
@@ -87,7 +92,8 @@ impl Telemetry {
     }
 }
 
-/// Buckets for durations: from the grantor's microseconds to the longest wait in a queue.
+/// Buckets for durations: from the microseconds of an in-memory grant to the longest wait in a
+/// queue.
 const DURATION_BUCKETS: [f64; 16] = [
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
     1.0, 5.0, 30.0,

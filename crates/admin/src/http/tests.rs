@@ -1,4 +1,7 @@
-//! The pages of the HTTP listener, and its stop.
+//! Tests of `/metrics`, `/livez` and `/readyz`, and of the server's shutdown.
+//!
+//! Each test starts a real HTTP server on a free loopback port, sets its readiness checks by hand,
+//! and asserts on the raw response. All tests share one metrics recorder.
 
 use std::net::SocketAddr;
 
@@ -16,9 +19,10 @@ struct TestHttpServer {
     server: JoinHandle<()>,
 }
 
+/// Starts a server with the checks `leader` and `storage`, which both fail at first.
 fn start() -> TestHttpServer {
     let readiness = Readiness::requiring(&["leader", "storage"]);
-    let pages = HttpState { telemetry: test_telemetry().clone(), readiness: readiness.clone() };
+    let state = HttpState { telemetry: test_telemetry().clone(), readiness: readiness.clone() };
     let address = "127.0.0.1:0".parse().expect("an address");
     let listener = Listener::bind(
         ListenerKind::Http,
@@ -27,19 +31,21 @@ fn start() -> TestHttpServer {
         ListenerLimits::for_kind(ListenerKind::Http),
     );
     let listener = listener.expect("a free port");
-    let (address, stop) = (listener.address(), CancellationToken::new());
-    let server = tokio::spawn(serve(listener, pages, stop.clone()));
+    let address = listener.address();
+    let stop = CancellationToken::new();
+    let server = tokio::spawn(serve(listener, state, stop.clone()));
     TestHttpServer { address, readiness, stop, server }
 }
 
 impl TestHttpServer {
+    /// Returns the whole response: status line, headers and body.
     async fn get(&self, path: &str) -> std::io::Result<String> {
         let mut connection = TcpStream::connect(self.address).await?;
         let request = format!("GET {path} HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n");
         connection.write_all(request.as_bytes()).await?;
-        let mut answer = String::new();
-        connection.read_to_string(&mut answer).await?;
-        Ok(answer)
+        let mut response = String::new();
+        connection.read_to_string(&mut response).await?;
+        Ok(response)
     }
 }
 
@@ -60,7 +66,7 @@ async fn readiness_follows_its_checks_and_liveness_does_not() {
 }
 
 #[tokio::test]
-async fn a_loop_that_hangs_fails_both_pages_and_lapsed_contact_fails_neither() {
+async fn a_hanging_loop_fails_both_probes_and_lapsed_vendor_contact_fails_neither() {
     let http = start();
     ["leader", "storage"].into_iter().for_each(|name| http.readiness.set(name, true, "yes"));
     http.readiness.set(NEW_CHECKOUTS_CHECK, false, "lapsed");
@@ -69,8 +75,11 @@ async fn a_loop_that_hangs_fails_both_pages_and_lapsed_contact_fails_neither() {
     assert!(verbose.starts_with("HTTP/1.1 200 ") && verbose.contains("[-] new_checkouts: lapsed"));
     http.readiness.set(RESPONSIVE_CHECK, false, "desk hangs");
     for page in ["/livez", "/readyz"] {
-        let answer = http.get(page).await.unwrap();
-        assert!(answer.starts_with("HTTP/1.1 503 ") && answer.contains("desk hangs"), "{answer}");
+        let response = http.get(page).await.unwrap();
+        assert!(
+            response.starts_with("HTTP/1.1 503 ") && response.contains("desk hangs"),
+            "{response}"
+        );
     }
 }
 
@@ -95,8 +104,11 @@ async fn metrics_are_histograms_and_gauges_with_help() {
 async fn any_other_path_is_not_found() {
     let http = start();
     for path in ["/", "/metricsx", "/admin"] {
-        let answer = http.get(path).await.unwrap();
-        assert!(answer.starts_with("HTTP/1.1 404 ") && answer.contains("/readyz"), "{answer}");
+        let response = http.get(path).await.unwrap();
+        assert!(
+            response.starts_with("HTTP/1.1 404 ") && response.contains("/readyz"),
+            "{response}"
+        );
     }
 }
 

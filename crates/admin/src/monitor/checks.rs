@@ -1,9 +1,15 @@
-//! The checks of `/readyz`: whether engines should use this node, and if not, why. The gRPC
-//! health, for load balancers, probes and engines, follows these checks.
+//! Evaluates the readiness checks behind `/readyz`: whether engines (the programs that check out
+//! licenses) should use this node, and if not, why.
+//!
+//! The monitor calls [`Monitor::update_readiness`] on each tick. Its inputs are the ledger (the
+//! replicated state) and the status of the grantor (the actor that grants license units on this
+//! node). [`follow_readiness`] mirrors the checks into the gRPC health service, for load balancers,
+//! probes and engines.
 
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_core::entitlement::Date;
 use leasehold_core::grantor::GrantorStatus;
+use leasehold_core::id::NodeId;
 use leasehold_core::ledger::event::OperatorOverride;
 use leasehold_core::ledger::{ContractPhase, DrainOrder, Ledger};
 use leasehold_core::time::Moment;
@@ -14,7 +20,8 @@ use tonic_health::server::HealthReporter;
 use super::Monitor;
 use crate::http::{NEW_CHECKOUTS_CHECK, Readiness, SITE_OPEN_CHECK};
 
-/// The names of the checks.
+/// The names of the checks, as `/readyz` prints them. `founded` means that the cluster is
+/// bootstrapped, and `lending` that this node may grant units.
 pub const READINESS_CHECKS: [&str; 7] = [
     "founded",
     "leader_known",
@@ -27,62 +34,78 @@ pub const READINESS_CHECKS: [&str; 7] = [
 
 impl Monitor {
     pub(super) fn update_readiness(&self, grantor: &GrantorStatus, has_leader: bool) {
-        let (is_founded, is_entitled, drained) = self.context.consensus.read(|replica| {
+        let (is_bootstrapped, is_entitled, drain_detail) = self.context.consensus.read(|replica| {
             let ledger = &replica.ledger;
-            let site = ledger.site_of(self.context.node);
-            let drain = ledger.sites().find(|(name, _)| Some(*name) == site);
-            let drain = drain.and_then(|(name, site)| {
-                Some((name, site.drain.as_ref().filter(|_| site.is_drained())?))
-            });
-            let drained = drain.map(|(name, drain)| describe_drain(ledger, name.as_str(), drain));
-            (ledger.bootstrap_config().is_some(), ledger.installed_entitlement().is_some(), drained)
+            let drain_detail = describe_own_drain(ledger, self.context.node);
+            (
+                ledger.bootstrap_config().is_some(),
+                ledger.installed_entitlement().is_some(),
+                drain_detail,
+            )
         });
         let now = Moment(self.clock.now());
         let is_isolated = grantor.is_isolated(now);
-        let is_leased =
+        let has_lease =
             grantor.grant_until.is_some_and(|until| now < until) && !grantor.is_diverged;
-        let is_lending = is_leased || is_isolated;
-        let set = |name, ok: bool, missing: &str| {
-            self.readiness.set(name, ok, if ok { "yes" } else { missing });
+        let can_grant = has_lease || is_isolated;
+        let set_check = |name, ok: bool, failure_detail: &str| {
+            self.readiness.set(name, ok, if ok { "yes" } else { failure_detail });
         };
         let lost = self.context.consensus.lost_membership().map(|lost| lost.to_string());
         let advice =
             lost.unwrap_or_else(|| membership_advice(self.context.consensus.membership_state()));
-        set("founded", is_founded, &advice);
+        set_check("founded", is_bootstrapped, &advice);
         // An isolated site keeps granting its own units without a leader, so it must
         // stay ready for its engines.
-        set(
+        set_check(
             "leader_known",
             has_leader || is_isolated,
             "no leader is known: is a majority of nodes up?",
         );
-        set("entitled", is_entitled, "no entitlement: run `leasehold entitlement install FILE`");
-        set("lending", is_lending, not_granting_reason(grantor, now));
-        let expired = self.certificates.expired_for_engines().map(|(file, at)| {
+        set_check(
+            "entitled",
+            is_entitled,
+            "no entitlement: run `leasehold entitlement install FILE`",
+        );
+        set_check("lending", can_grant, not_granting_reason(grantor, now));
+        let expiry_detail = self.certificates.expired_for_engines().map(|(file, at)| {
             let file = file.display();
             format!("engines can't connect, because {file} has expired on {at}: renew it")
         });
-        set("certificate", expired.is_none(), &expired.unwrap_or_default());
-        set(SITE_OPEN_CHECK, drained.is_none(), &drained.unwrap_or_default());
-        let denial = self.context.consensus.read(|replica| cluster_denial_reason(&replica.ledger));
-        set(NEW_CHECKOUTS_CHECK, denial.is_none(), denial.unwrap_or_default());
+        set_check("certificate", expiry_detail.is_none(), &expiry_detail.unwrap_or_default());
+        set_check(SITE_OPEN_CHECK, drain_detail.is_none(), &drain_detail.unwrap_or_default());
+        let denial_reason =
+            self.context.consensus.read(|replica| cluster_denial_reason(&replica.ledger));
+        set_check(NEW_CHECKOUTS_CHECK, denial_reason.is_none(), denial_reason.unwrap_or_default());
     }
+}
+
+/// Describes the drain of `node`'s site. `None` if there is no drain, or if it is suspended.
+fn describe_own_drain(ledger: &Ledger, node: NodeId) -> Option<String> {
+    let own_site = ledger.site_of(node)?;
+    let (name, site) = ledger.sites().find(|(name, _)| *name == own_site)?;
+    if !site.is_drained() {
+        return None;
+    }
+    Some(describe_drain(ledger, name.as_str(), site.drain.as_ref()?))
 }
 
 /// Why the cluster denies every new checkout, if it does although it has an entitlement.
 fn cluster_denial_reason(ledger: &Ledger) -> Option<&'static str> {
-    let is_running = ledger.sets().iter().any(|(_, set)| set.contract == ContractPhase::Running);
+    let has_running_contract =
+        ledger.sets().iter().any(|(_, set)| set.contract == ContractPhase::Running);
     if ledger.has_contact_lapsed() {
         Some(
             "the vendor could not be reached for too long (CONTACT_LAPSED): see `leasehold cloud status`",
         )
-    } else if ledger.installed_entitlement().is_some() && !is_running {
+    } else if ledger.installed_entitlement().is_some() && !has_running_contract {
         Some("no license set has a running contract: see `leasehold set list`")
     } else {
         None
     }
 }
 
+/// Why this node can't grant units, as advice for the operator.
 fn not_granting_reason(grantor: &GrantorStatus, now: Moment) -> &'static str {
     if grantor.is_diverged {
         "this node's ledger differs from the others': remove it and join under a new id"
@@ -102,17 +125,19 @@ fn not_granting_reason(grantor: &GrantorStatus, now: Moment) -> &'static str {
 /// Says who has drained a site, why, and until when.
 fn describe_drain(ledger: &Ledger, site: &str, drain: &DrainOrder) -> String {
     let OperatorOverride { order, .. } = &drain.operator_override;
-    let ends = match drain.until_ms {
+    let end = match drain.until_ms {
         // The ledger's clock has no date, so the time that is left is added to the time of day.
         Some(until_ms) => {
+            // `until_ms` is on the ledger's clock, which has no date. So add the remaining time to
+            // the ledger's wall time.
             let left_ms = until_ms.saturating_sub(ledger.clock_ms());
             let left_ms = i64::try_from(left_ms).unwrap_or(i64::MAX);
             format!("until {}", format_utc_minute(ledger.wall_ms().saturating_add(left_ms)))
         }
         None => format!("until `leasehold site resume {site}`"),
     };
-    let reason = if order.reason.as_str().is_empty() { "" } else { ": " };
-    format!("{} has drained site {site} {ends}{reason}{}", order.by, order.reason)
+    let separator = if order.reason.as_str().is_empty() { "" } else { ": " };
+    format!("{} has drained site {site} {end}{separator}{}", order.by, order.reason)
 }
 
 /// A Unix time as a date with hours and minutes, such as `2026-12-24 03:15 UTC`.
@@ -123,9 +148,9 @@ fn format_utc_minute(unix_ms: i64) -> String {
 }
 
 /// The next step for a node that has no ledger yet. After a join this must never be `init`, which
-/// would found a second cluster.
-fn membership_advice(standing: MembershipState) -> String {
-    match standing {
+/// would bootstrap a second cluster.
+fn membership_advice(state: MembershipState) -> String {
+    match state {
         MembershipState::Fresh => {
             "no cluster yet: run `leasehold cluster init` at one node, `leasehold cluster join` at \
              the others"
@@ -149,7 +174,7 @@ pub const LICENSING_SERVICE: &str = "leasehold.v1.Licensing";
 /// The name under which a node reports whether it grants new checkouts.
 const CHECKOUT_SERVICE: &str = "leasehold.v1.Licensing/Checkout";
 
-/// Makes the health follow the readiness checks, until `stop`.
+/// Mirrors the readiness checks into the gRPC health service, until `stop`.
 ///
 /// # Errors
 /// None.
@@ -207,7 +232,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_that_grants_nothing_new_still_serves_running_calls_unless_it_hangs() {
-        let (health, readiness) = (HealthReporter::new(), Readiness::requiring(&["lending"]));
+        let health = HealthReporter::new();
+        let readiness = Readiness::requiring(&["lending"]);
         let service = HealthService::from_health_reporter(health.clone());
         let steps = [
             ("starting", Some("lending"), [false; 3]),

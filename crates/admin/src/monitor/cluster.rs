@@ -1,5 +1,8 @@
-//! Metrics with the totals of the whole cluster. Only the leader has them, because all nodes report
-//! to it. So they are complete even while Prometheus can't read one of the nodes.
+//! Prometheus metrics with cluster-wide totals: the units of each pool (one feature of one license
+//! set), running checkouts, queues and denials.
+//!
+//! Only the leader's monitor publishes them, because all nodes send their reports to the leader. So
+//! the totals are complete even while Prometheus can't scrape one of the nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +16,7 @@ use metrics::{counter, gauge};
 use super::publish::{PoolPeaks, PoolsSnapshot, to_gauge};
 use crate::service::status::LiveReports;
 
-/// What the leader remembers from one look at the nodes' reports to the next.
+/// The state that the leader carries from one tick of the monitor to the next.
 #[derive(Default)]
 pub(super) struct ClusterTotals {
     peaks: PoolPeaks,
@@ -35,26 +38,27 @@ impl ClusterTotals {
             return;
         }
         // Nothing limits the numbers that nodes report, so the sum must not overflow.
-        let sum = |of: &dyn Fn(&GrantorReport) -> u64| {
-            live.reports.values().map(|report| of(report)).fold(0, u64::saturating_add)
+        let sum = |value_of: &dyn Fn(&GrantorReport) -> u64| {
+            live.reports.values().map(|report| value_of(report)).fold(0, u64::saturating_add)
         };
-        for (id, terms, total) in pools.iter() {
-            let set = |state, units| {
-                gauge!("leasehold_cluster_pool_units", &PoolsSnapshot::labels(terms, state))
+        for (id, spec, total) in pools.iter() {
+            let set_units = |state, units| {
+                gauge!("leasehold_cluster_pool_units", &PoolsSnapshot::labels(spec, state))
                     .set(units);
             };
-            PoolsSnapshot::units_by_state(total)
-                .into_iter()
-                .for_each(|(state, units)| set(state, units));
-            set("in_use", to_gauge(sum(&|report| reported_pool_use(report, *id).in_use)));
-            set("free", to_gauge(sum(&|report| reported_pool_use(report, *id).free)));
+            for (state, units) in PoolsSnapshot::units_by_state(total) {
+                set_units(state, units);
+            }
+            set_units("in_use", to_gauge(sum(&|report| reported_pool_use(report, *id).in_use)));
+            set_units("free", to_gauge(sum(&|report| reported_pool_use(report, *id).free)));
         }
         let peaks = self.peaks.update(now, pools, |id| sum(&|report| report.peak(id)));
         for (labels, peak) in peaks {
             gauge!("leasehold_cluster_pool_peak_units", &labels).set(peak);
         }
-        gauge!("leasehold_cluster_checkouts_running").set(to_gauge(sum(&|it| it.running)));
-        let features: BTreeSet<&FeatureId> = pools.iter().map(|(_, it, _)| &it.feature).collect();
+        gauge!("leasehold_cluster_checkouts_running").set(to_gauge(sum(&|report| report.running)));
+        let features: BTreeSet<&FeatureId> =
+            pools.iter().map(|(_, spec, _)| &spec.feature).collect();
         for feature in features {
             let label = [("feature", feature.to_string())];
             let waiting = sum(&|report| report.waiting.get(feature).copied().unwrap_or(0));
@@ -80,21 +84,23 @@ struct ClusterDenialCounter {
 }
 
 impl ClusterDenialCounter {
+    /// Adds the increase of each node's counter since the last call. For example, if a node reports
+    /// 7, 8 and then 1 after a restart, the total is 0, 1 and then 2.
     fn add(&mut self, reports: &NodeReports) {
-        let newest = reports.iter().flat_map(|(node, known)| {
-            let denied = known.report.denied.iter();
+        let current = reports.iter().flat_map(|(node, aged)| {
+            let denied = aged.report.denied.iter();
             denied.map(|(feature, denied)| ((*node, feature.clone()), *denied))
         });
         let Some(reported) = &mut self.last_reported else {
-            self.last_reported = Some(newest.collect());
+            self.last_reported = Some(current.collect());
             return;
         };
-        for ((node, feature), denied) in newest {
-            let before = reported.insert((node, feature.clone()), denied).unwrap_or(0);
+        for ((node, feature), denied) in current {
+            let previous = reported.insert((node, feature.clone()), denied).unwrap_or(0);
             // A node that has restarted counts from 0 again.
-            let new = denied.checked_sub(before).unwrap_or(denied);
-            let counted = self.totals.entry(feature).or_default();
-            *counted = counted.saturating_add(new);
+            let increase = denied.checked_sub(previous).unwrap_or(denied);
+            let total = self.totals.entry(feature).or_default();
+            *total = total.saturating_add(increase);
         }
     }
 }
@@ -110,7 +116,7 @@ mod tests {
     fn denials_of_all_nodes_are_added_up_also_after_a_restart() {
         let mut denials = ClusterDenialCounter::default();
         let cpa: FeatureId = "cpa".parse().unwrap();
-        for (reported, counted) in [([7, 2], 0), ([8, 2], 1), ([8, 5], 4), ([1, 5], 5)] {
+        for (reported, expected_total) in [([7, 2], 0), ([8, 2], 1), ([8, 5], 4), ([1, 5], 5)] {
             let report = |denied| GrantorReport {
                 denied: BTreeMap::from([(cpa.clone(), denied)]),
                 ..GrantorReport::default()
@@ -121,7 +127,11 @@ mod tests {
                 report: report(denied),
             });
             denials.add(&(1..).map(NodeId).zip(reports).collect());
-            assert_eq!(denials.totals.get(&cpa).copied().unwrap_or(0), counted, "{reported:?}");
+            assert_eq!(
+                denials.totals.get(&cpa).copied().unwrap_or(0),
+                expected_total,
+                "{reported:?}"
+            );
         }
     }
 }

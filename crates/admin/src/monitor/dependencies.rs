@@ -1,4 +1,8 @@
-//! Probes the dependencies that no actor uses regularly, and publishes the state of all.
+//! Health probes for a node's external dependencies, such as DNS, file descriptors and threads.
+//!
+//! Most dependencies report their health when an actor uses them. The monitor calls this module on
+//! each tick to probe those that no actor uses regularly, and to publish the state of all as a
+//! metric and in the log.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -14,11 +18,13 @@ use tower::Service;
 
 /// How often each name is looked up, at most.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
-/// In a large cluster, names are looked up less often, so that a node asks for two in a second.
+/// In a large cluster, each name is looked up less often, so that a node averages two lookups a
+/// second at most.
 const MIN_LOOKUP_SPACING: Duration = Duration::from_millis(500);
-/// How often the node starts a thread, and tries addresses that have changed.
+/// How often the node tests that it can start a thread, and connects to addresses that have
+/// changed.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// For the connection to a changed address. It ends before the next probe.
+/// The timeout for connecting to a changed address. It ends before the next probe.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
@@ -36,7 +42,7 @@ pub struct DependencyMonitor {
 }
 
 impl DependencyMonitor {
-    /// `connector` is the one to other nodes.
+    /// `connector` must be the one that connects to other nodes.
     pub fn new(
         dependencies: Dependencies,
         connector: Connector,
@@ -63,11 +69,12 @@ impl DependencyMonitor {
         self.refresh_addresses(&addresses);
         for (rejections, health) in &self.listeners {
             let mut recent = rejections.list().into_iter();
-            let crowded = recent.find(|rejected| rejected.reason == "too_many_connections");
+            let over_limit = recent.find(|rejected| rejected.reason == "too_many_connections");
             health.set_failure(
-                crowded.map(|rejected| format!("{} has too many open", rejected.address)),
+                over_limit.map(|rejected| format!("{} has too many open", rejected.address)),
             );
         }
+        // Opening any file shows whether the process has a file descriptor left.
         self.open_files.record(&File::open("/dev/null"));
         if self.probe_due <= Instant::now() {
             self.probe_due = Instant::now() + PROBE_INTERVAL;
@@ -89,8 +96,8 @@ impl DependencyMonitor {
         self.resolver_health.set_failure(failure.map(|error| error.to_string()));
     }
 
-    /// Connects in the background if a name has got a new address. Open connections would not notice
-    /// that it is wrong. The resolver remembers the result.
+    /// Connects in the background if a name resolves to a new address, because open connections
+    /// would not notice that the new one is wrong. The resolver remembers the result.
     fn probe_if_changed(&self, address: &str, expected: ExpectedPeer) {
         if self.connector.resolver().is_answer_unproven(address)
             && let Ok(uri) = format!("http://{address}").parse()
@@ -105,7 +112,8 @@ impl DependencyMonitor {
     pub(super) fn publish(&mut self) {
         let failing = self.dependencies.failing();
         for dependency in Dependency::ALL {
-            let (name, cause) = (dependency.name(), failing.get(&dependency));
+            let name = dependency.name();
+            let cause = failing.get(&dependency);
             gauge!("leasehold_dependency_failing", "dependency" => name)
                 .set(f64::from(u8::from(cause.is_some())));
             match cause {

@@ -1,7 +1,9 @@
-//! The help text of each metric, as Prometheus shows it.
+//! The `# HELP` text of each Prometheus metric, grouped by topic. The monitor registers them
+//! through [`all`]. The values are set elsewhere, many of them in `publish`.
 
 use metrics::{describe_counter, describe_gauge, describe_histogram};
 
+/// Registers all help texts with the current recorder.
 pub(super) fn all() {
     raft();
     peers();

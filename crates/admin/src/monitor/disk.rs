@@ -1,4 +1,5 @@
-//! The size of the data directory, and the free space on its disk.
+//! Two Prometheus gauges: the size of the data directory, and the free space on its disk. The
+//! monitor calls [`DiskMonitor::publish_when_due`] on each tick, and never waits for the disk.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,22 +18,25 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(15);
 pub(super) struct DiskMonitor {
     data_dir: PathBuf,
     due: Instant,
-    /// These are separate, because only the size includes folders that may be other disks. If one
-    /// of those hangs, the free space is still known.
+    /// The two measurements are separate, because only the size walks into subfolders, which may be
+    /// other disks. If one of those hangs, the free space is still known.
     size: DiskMeasurement,
     available: DiskMeasurement,
 }
 
-/// The measurement in progress. It has a thread of its own, so a disk that hangs doesn't delay the
-/// other metrics. The next one begins only after this one has ended, so there is never a second
-/// thread.
+/// The measurement in flight. It runs on its own thread, so a hanging disk doesn't delay the other
+/// metrics. The next one starts only after this one has ended, so threads can't pile up.
 #[derive(Default)]
 struct DiskMeasurement(Option<JoinHandle<()>>);
 
 impl DiskMonitor {
     pub(super) fn new(data_dir: PathBuf) -> Self {
-        let (size, available) = Default::default();
-        Self { data_dir, due: Instant::now(), size, available }
+        Self {
+            data_dir,
+            due: Instant::now(),
+            size: DiskMeasurement::default(),
+            available: DiskMeasurement::default(),
+        }
     }
 
     pub(super) fn publish_when_due(&mut self) {
@@ -48,7 +52,8 @@ impl DiskMonitor {
 }
 
 impl DiskMeasurement {
-    /// `gauge` is made only for a result, because a new gauge shows 0.
+    /// Starts a measurement, unless the last one is still in flight. `gauge` is called only once
+    /// there is a result, because a new gauge shows 0.
     fn start(&mut self, path: &Path, measure: fn(&Path) -> io::Result<u64>, gauge: fn() -> Gauge) {
         if self.0.as_ref().is_some_and(|task| !task.is_finished()) {
             return;
@@ -74,9 +79,12 @@ fn directory_size(directory: &Path) -> io::Result<u64> {
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
         // Logs and snapshots are cleaned up, so a file may disappear meanwhile.
-        let Ok(about) = entry.metadata() else { continue };
-        bytes +=
-            if about.is_dir() { directory_size(&entry.path()).unwrap_or(0) } else { about.len() };
+        let Ok(metadata) = entry.metadata() else { continue };
+        bytes += if metadata.is_dir() {
+            directory_size(&entry.path()).unwrap_or(0)
+        } else {
+            metadata.len()
+        };
     }
     Ok(bytes)
 }

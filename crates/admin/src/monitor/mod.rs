@@ -1,5 +1,10 @@
-//! The monitor: once a second, it turns the state of the other actors into readiness and
-//! metrics. It decides nothing, and is restarted if it fails.
+//! The monitor: a polling loop that turns the state of the other actors into readiness checks,
+//! Prometheus metrics and log lines, once a second. It decides nothing, and is restarted if it
+//! fails.
+//!
+//! It reads Raft's status, the ledger (the replicated record of which node may grant how many
+//! license units), the status of the grantor (the actor that grants units on this node), and the
+//! reports that all nodes send to the leader.
 
 mod checks;
 mod cluster;
@@ -50,7 +55,7 @@ pub struct Monitor {
     pub data_dir: PathBuf,
 }
 
-/// The leader that this node knew last, to notice changes.
+/// Logs and counts leader changes.
 #[derive(Default)]
 struct LeaderTracker {
     /// The leader at the last check. `None`: there was no leader.
@@ -62,9 +67,9 @@ struct LeaderTracker {
 impl LeaderTracker {
     fn record(&mut self, leader: Option<NodeId>, term: u64) {
         match (leader, self.current) {
-            (Some(leader), known) if known != Some(leader) => {
+            (Some(leader), previous) if previous != Some(leader) => {
                 tracing::info!(%leader, term, "the cluster has a leader");
-                if self.last_seen.is_some_and(|newest| newest != leader) {
+                if self.last_seen.is_some_and(|last_seen| last_seen != leader) {
                     counter!("leasehold_server_leader_changes_seen_total").increment(1);
                 }
                 self.last_seen = Some(leader);
@@ -103,8 +108,9 @@ impl LedgerCheck {
     }
 }
 
-/// Notices new catalogs of the ledger. A catalog changes with the entitlement, and when operators
-/// drain a site. Readiness must follow at once.
+/// Wakes the monitor when the ledger's catalog (its license sets, pools and settings) changes. That
+/// happens with a new entitlement, and when operators drain a site, and readiness must follow at
+/// once.
 struct CatalogWatcher {
     consensus: Consensus,
     applied: watch::Receiver<u64>,
@@ -120,11 +126,11 @@ impl CatalogWatcher {
         }
     }
 
-    /// Completes when there is a new catalog. If it is dropped before, it misses none.
+    /// Completes when there is a new catalog. Cancel safe: dropping the future loses no change.
     async fn changed(&mut self) {
         loop {
-            let newest = self.consensus.read(|replica| replica.ledger.catalog_version());
-            if std::mem::replace(&mut self.last_seen_version, newest) != newest {
+            let version = self.consensus.read(|replica| replica.ledger.catalog_version());
+            if std::mem::replace(&mut self.last_seen_version, version) != version {
                 return;
             }
             if self.applied.changed().await.is_err() {
@@ -136,18 +142,23 @@ impl CatalogWatcher {
 }
 
 impl Monitor {
+    /// Runs the polling loop until `stop`.
+    ///
     /// # Errors
-    /// None. This runs until `stop`.
+    /// None.
     pub async fn run(mut self, stop: CancellationToken) -> Result<(), BoxError> {
         describe::all();
         let mut disk = disk::DiskMonitor::new(self.data_dir.clone());
         let mut ticks = tokio::time::interval(TICK_INTERVAL);
         let mut catalogs = CatalogWatcher::new(&self.context.consensus);
-        let mut last_leader = LeaderTracker::default();
-        let (mut differing, mut was_isolated) = (BTreeMap::new(), false);
-        let (mut reports, mut peaks) = (NodeReportsCache::default(), PoolPeaks::default());
-        let (mut totals, mut missing) = (None, ShortfallCache::default());
-        let mut check = LedgerCheck { due: Instant::now(), has_failed: false };
+        let mut leader_tracker = LeaderTracker::default();
+        let mut logged_divergences = BTreeMap::new();
+        let mut was_isolated = false;
+        let mut reports_cache = NodeReportsCache::default();
+        let mut peaks = PoolPeaks::default();
+        let mut cluster_totals = None;
+        let mut shortfalls = ShortfallCache::default();
+        let mut ledger_check = LedgerCheck { due: Instant::now(), has_failed: false };
         loop {
             tokio::select! {
                 biased;
@@ -156,44 +167,46 @@ impl Monitor {
                 () = catalogs.changed() => {}
             }
             let leader = self.context.leader_id().await;
-            let status = self.context.consensus.status();
-            last_leader.record(leader, status.term);
+            let raft_status = self.context.consensus.status();
+            leader_tracker.record(leader, raft_status.term);
             let grantor = self.context.grantor.subscribe_status().borrow().clone();
             self.update_observations();
             self.update_readiness(&grantor, leader.is_some());
             self.log_isolation_change(&grantor, &mut was_isolated);
-            self.log_divergences(&mut differing);
+            self.log_divergences(&mut logged_divergences);
             self.dependencies.probe(&self.context.consensus).await;
             self.dependencies.publish();
-            check.run_when_due(&self.context.consensus);
-            let pools = self
-                .context
-                .consensus
-                .read(|replica| publish::PoolsSnapshot::from_ledger(&replica.ledger));
+            ledger_check.run_when_due(&self.context.consensus);
+            let consensus = &self.context.consensus;
+            let pools =
+                consensus.read(|replica| publish::PoolsSnapshot::from_ledger(&replica.ledger));
             let is_leader = leader == Some(self.context.node);
-            let now_at = now(&self.clock);
-            reports.refresh(&self.context, is_leader, now_at.steady).await;
+            let time = now(&self.clock);
+            reports_cache.refresh(&self.context, is_leader, time.steady).await;
             self.telemetry.publish_state(|| {
+                // Each tick has a fresh registry, which needs the help texts again.
                 describe::all();
-                let now = now_at.steady;
-                publish::raft(&status, self.context.node, leader);
+                let now = time.steady;
+                publish::raft(&raft_status, self.context.node, leader);
                 publish::grantor(&grantor, now);
                 pools.publish(&grantor.report, &mut peaks, now);
                 self.context.consensus.read(|replica| {
                     let ledger = &replica.ledger;
                     publish::node_info(self.context.node, ledger);
                     publish::nodes(replica, now);
-                    publish::ledger(ledger, check.has_failed, now_at.wall_ms);
-                    missing.publish(ledger);
-                    if let Some((at, reports)) = reports.get(now) {
+                    publish::ledger(ledger, ledger_check.has_failed, time.wall_ms);
+                    shortfalls.publish(ledger);
+                    if let Some((received_at, reports)) = reports_cache.get(now) {
                         publish::sites(ledger, reports);
                         publish::certificates(ledger, reports);
-                        publish::clocks(&wrong_clocks(replica, at, reports));
+                        publish::clocks(&wrong_clocks(replica, received_at, reports));
                     }
                     publish::divergences(&replica.divergence_detector);
-                    totals = totals.take().filter(|_| is_leader);
-                    if let Some((_, reports)) = reports.get(now).filter(|_| is_leader) {
-                        let totals = totals.get_or_insert_with(ClusterTotals::default);
+                    if !is_leader {
+                        // The totals start again if this node becomes the leader later.
+                        cluster_totals = None;
+                    } else if let Some((_, reports)) = reports_cache.get(now) {
+                        let totals = cluster_totals.get_or_insert_with(ClusterTotals::default);
                         totals.publish(now, ledger, &pools, reports);
                     }
                 });
@@ -202,7 +215,7 @@ impl Monitor {
         }
     }
 
-    /// Notes what the node's next heartbeats tell the leader.
+    /// Records the local facts that this node's next heartbeats report to the leader.
     fn update_observations(&self) {
         let observations = &self.context.observations;
         observations.set_certificates(self.certificates.earliest_expiries());
@@ -210,7 +223,8 @@ impl Monitor {
         observations.set_rejected_engines(self.rejected_engines.list());
     }
 
-    /// Logs when this node becomes isolated, and when that ends.
+    /// Logs when this node becomes isolated, and when that ends. An isolated node can't renew its
+    /// lease, but may keep granting some license sets for a limited time, their *autonomy*.
     fn log_isolation_change(&self, grantor: &GrantorStatus, was_isolated: &mut bool) {
         let now = Moment(self.clock.now());
         let is_isolated = grantor.is_isolated(now);
@@ -233,22 +247,22 @@ impl Monitor {
         }
     }
 
-    /// Logs when the ledger of a node begins to differ from this node's. `known` has the nodes for
-    /// which that was logged.
-    fn log_divergences(&self, known: &mut BTreeMap<NodeId, u64>) {
-        let (seen, odd) = self.context.consensus.read(|replica| {
-            let seen: Vec<Divergence> = replica.divergence_detector.divergences().collect();
-            (seen, replica.divergence_detector.diverged_nodes(self.context.node))
+    /// Logs once when a node's ledger diverges from this node's. `logged` has the nodes for which
+    /// that was done.
+    fn log_divergences(&self, logged: &mut BTreeMap<NodeId, u64>) {
+        let (divergences, diverged_nodes) = self.context.consensus.read(|replica| {
+            let divergences: Vec<Divergence> = replica.divergence_detector.divergences().collect();
+            (divergences, replica.divergence_detector.diverged_nodes(self.context.node))
         });
-        known.retain(|node, _| seen.iter().any(|it| it.node == *node));
-        for Divergence { node, version } in seen {
-            if known.insert(node, version).is_some() {
+        logged.retain(|node, _| divergences.iter().any(|divergence| divergence.node == *node));
+        for Divergence { node, version } in divergences {
+            if logged.insert(node, version).is_some() {
                 continue;
             }
             tracing::error!(
                 %node,
                 version,
-                odd = ?odd,
+                odd = ?diverged_nodes,
                 "the ledger of a node differs from this node's: nodes in the minority grant \
                  nothing. Remove them, and let them join under new ids with empty data directories"
             );
@@ -256,13 +270,13 @@ impl Monitor {
     }
 }
 
-/// How often a follower asks the leader for the reports, which name all pools.
+/// How often a follower polls the leader for the nodes' reports, which list all pools.
 const REPORTS_POLL_INTERVAL_MS: u64 = 10_000;
-/// Reports are used for this long if there is no newer answer. So no metric disappears, and no
-/// alert fires again, during an election.
+/// Cached reports are used for this long if polling fails. So during an election no metric
+/// disappears, and no alert fires again.
 const MAX_REPORTS_AGE_MS: u64 = 60_000;
 
-/// The newest reports, and when this node received them.
+/// The newest reports of all nodes, and when this node received them.
 #[derive(Default)]
 struct NodeReportsCache {
     polled_at: Option<Moment>,
@@ -271,16 +285,17 @@ struct NodeReportsCache {
 
 impl NodeReportsCache {
     /// Gets the newest reports: at the leader each time, at other nodes every few seconds.
-    async fn refresh(&mut self, reach: &NodeContext, is_leader: bool, now: Moment) {
+    async fn refresh(&mut self, context: &NodeContext, is_leader: bool, now: Moment) {
         if !is_leader && self.polled_at.is_some_and(|at| now.since(at) < REPORTS_POLL_INTERVAL_MS) {
             return;
         }
         self.polled_at = Some(now);
-        if let Some((reports, _)) = reach.node_reports().await {
+        if let Some((reports, _)) = context.node_reports().await {
             self.newest = Some((now, reports));
         }
     }
 
+    /// The reports and the time of their receipt, unless they are too old.
     fn get(&self, now: Moment) -> Option<(Moment, &NodeReports)> {
         let (at, reports) = self.newest.as_ref()?;
         (now.since(*at) < MAX_REPORTS_AGE_MS).then_some((*at, reports))

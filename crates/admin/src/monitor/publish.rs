@@ -1,4 +1,9 @@
-//! Turns the state that other actors publish into metrics.
+//! Sets the Prometheus gauges and counters that describe the node's current state.
+//!
+//! The monitor calls these functions once a second, with a fresh registry, so counters are set to
+//! absolute values. The inputs are Raft's status, the status of the grantor (the actor that grants
+//! license units on this node), the ledger (the replicated state), and the nodes' reports to the
+//! leader. A *pool* is one feature of one license set. The help texts are in `describe`.
 
 use leasehold_consensus::ConsensusStatus;
 use leasehold_core::analysis::{loss, served_elsewhere};
@@ -37,6 +42,7 @@ pub(super) fn raft(status: &ConsensusStatus, node: NodeId, leader: Option<NodeId
     counter!("leasehold_server_proposals_applied_total").absolute(entries(status.applied));
 }
 
+/// Publishes the node's lease and its checkout counters.
 pub(super) fn grantor(grantor: &GrantorStatus, now: Moment) {
     let left_ms = grantor.grant_until.map_or(0, |until| until.since(now));
     gauge!("leasehold_lease_left_seconds").set(ms_to_seconds(left_ms));
@@ -70,14 +76,15 @@ const REASONS_WITH_ALERT: [DenialKind; 5] = [
 
 /// Publishes what engines asked for, what they were denied, and their overrun.
 fn engines(counters: &GrantorCounters) {
-    let none = REASONS_WITH_ALERT.iter().filter(|it| !counters.denied.contains_key(*it));
-    for (reason, denied) in counters.denied.iter().chain(none.map(|reason| (reason, &0))) {
+    let never_denied =
+        REASONS_WITH_ALERT.iter().filter(|reason| !counters.denied.contains_key(*reason));
+    for (reason, denied) in counters.denied.iter().chain(never_denied.map(|reason| (reason, &0))) {
         counter!("leasehold_denials_total", "reason" => reason.as_str()).absolute(*denied);
     }
-    for (feature, counted) in &counters.features {
+    for (feature, feature_counters) in &counters.features {
         let label = || feature.as_str().to_owned();
-        let FeatureCounters { requested: asked, denied } = *counted;
-        counter!("leasehold_feature_checkouts_total", "feature" => label()).absolute(asked);
+        let FeatureCounters { requested, denied } = *feature_counters;
+        counter!("leasehold_feature_checkouts_total", "feature" => label()).absolute(requested);
         counter!("leasehold_feature_denials_total", "feature" => label()).absolute(denied);
     }
     if counters.overrun_ms > 0 {
@@ -85,8 +92,8 @@ fn engines(counters: &GrantorCounters) {
     }
 }
 
-/// A copy of the cluster's pools. To make the metrics of a thousand pools takes milliseconds. They
-/// are made from this copy, so that the ledger is not locked for so long.
+/// A copy of the cluster's pools. Building the metrics of a thousand pools takes milliseconds, so
+/// they are built from this copy, without holding the ledger's lock.
 pub(super) struct PoolsSnapshot(Vec<(PoolId, PoolSpec, PoolTotals)>);
 
 impl PoolsSnapshot {
@@ -104,17 +111,17 @@ impl PoolsSnapshot {
     /// Publishes the cluster's pools, and what this node uses of each. The sum over all nodes is
     /// the cluster's use.
     pub(super) fn publish(&self, report: &GrantorReport, peaks: &mut PoolPeaks, now: Moment) {
-        for (id, terms, total) in &self.0 {
+        for (id, spec, total) in &self.0 {
             for (state, units) in Self::units_by_state(total) {
-                gauge!("leasehold_pool_units", &Self::labels(terms, state)).set(units);
+                gauge!("leasehold_pool_units", &Self::labels(spec, state)).set(units);
             }
             let PoolUse { in_use, free } = report.pools.get_or_default(*id);
             for (state, units) in [("in_use", in_use), ("free", free)] {
-                let labels = Self::labels(terms, state);
+                let labels = Self::labels(spec, state);
                 gauge!("leasehold_node_pool_units", &labels).set(to_gauge(units));
             }
-            let waiting = report.waiting.get(&terms.feature).copied().unwrap_or(0);
-            gauge!("leasehold_feature_waiting_units", "feature" => terms.feature.to_string())
+            let waiting = report.waiting.get(&spec.feature).copied().unwrap_or(0);
+            gauge!("leasehold_feature_waiting_units", "feature" => spec.feature.to_string())
                 .set(to_gauge(waiting));
         }
         for (labels, peak) in peaks.update(now, self, |pool| report.peak(pool)) {
@@ -122,26 +129,29 @@ impl PoolsSnapshot {
         }
     }
 
-    /// Where the ledger says that the units of a pool are.
+    /// A pool's units by their `state` label: `entitled` in total, in the `reserve` (allocated to
+    /// no node), `lent` (allocated to nodes), and `frozen` (held back after a node's lease has
+    /// ended).
     pub(super) fn units_by_state(total: &PoolTotals) -> [(&'static str, f64); 4] {
         let PoolTotals { entitled, reserve, live, frozen } = *total;
         #[expect(clippy::cast_precision_loss, reason = "a gauge is a float; units are below 2^53")]
         let reserve = reserve as f64;
-        let [entitled, live, frozen] = [entitled, live, frozen].map(|it| to_gauge(it.get()));
+        let [entitled, live, frozen] = [entitled, live, frozen].map(|units| to_gauge(units.get()));
         [("entitled", entitled), ("reserve", reserve), ("lent", live), ("frozen", frozen)]
     }
 
-    pub(super) fn labels(terms: &PoolSpec, state: &str) -> [(&'static str, String); 3] {
-        let (set, feature) = (terms.set.to_string(), terms.feature.to_string());
+    pub(super) fn labels(spec: &PoolSpec, state: &str) -> [(&'static str, String); 3] {
+        let set = spec.set.to_string();
+        let feature = spec.feature.to_string();
         [("set", set), ("feature", feature), ("state", state.to_owned())]
     }
 }
 
-/// Peaks are published for at least this long, and Prometheus reads the metrics more often. So it
-/// learns of each peak between two readings.
+/// A peak stays visible for at least this long. Prometheus scrapes more often, so it sees every
+/// peak that occurs between two scrapes.
 const PEAKS_WINDOW_MS: u64 = 60_000;
 
-/// The most units of each pool that were in use at the same time within the last minute.
+/// The peak concurrent use of each pool, over a sliding window of one minute.
 pub(super) struct PoolPeaks(PeakTracker);
 
 impl Default for PoolPeaks {
@@ -151,20 +161,20 @@ impl Default for PoolPeaks {
 }
 
 impl PoolPeaks {
-    /// Notes the newest peaks. Returns the labels and the peak of each pool.
+    /// Records the current peaks. Returns the labels and the windowed peak of each pool.
     pub(super) fn update(
         &mut self,
         now: Moment,
         pools: &PoolsSnapshot,
-        newest: impl Fn(PoolId) -> u64,
+        current_peak: impl Fn(PoolId) -> u64,
     ) -> Vec<([(&'static str, String); 2], f64)> {
-        pools.iter().for_each(|(id, ..)| self.0.record(now, *id, newest(*id)));
+        pools.iter().for_each(|(id, ..)| self.0.record(now, *id, current_peak(*id)));
         let peaks = self.0.by_pool();
-        let labelled = pools.iter().map(|(id, terms, _)| {
-            let [set, feature, _] = PoolsSnapshot::labels(terms, "");
+        let labeled = pools.iter().map(|(id, spec, _)| {
+            let [set, feature, _] = PoolsSnapshot::labels(spec, "");
             ([set, feature], to_gauge(peaks.get(id).copied().unwrap_or(0)))
         });
-        labelled.collect()
+        labeled.collect()
     }
 }
 
@@ -191,17 +201,18 @@ fn member_labels(node: NodeId, site: &SiteName) -> [(&'static str, String); 2] {
     [("member", node.to_string()), ("member_site", site.to_string())]
 }
 
+/// Publishes the cluster-wide state: timings, the entitlement, vendor contact, sites and backup
+/// sets.
 pub(super) fn ledger(ledger: &Ledger, has_failed_check: bool, now_ms: i64) {
     oldest_override(ledger, now_ms);
     let lease_ms = ledger.timings().map_or(0, |timings| timings.lease_ms);
     gauge!("leasehold_lease_seconds").set(ms_to_seconds(lease_ms));
     let serial = ledger.entitlement_serial().unwrap_or(0);
     gauge!("leasehold_entitlement_serial").set(to_gauge(serial));
-    for set in
-        ledger.installed_entitlement().iter().flat_map(|installed| &installed.entitlement.sets)
-    {
-        for (term, end) in ExpiryKind::end_dates(set) {
-            let labels = [("set", set.name.to_string()), ("term", term.as_str().to_owned())];
+    let installed = ledger.installed_entitlement();
+    for set in installed.iter().flat_map(|installed| &installed.entitlement.sets) {
+        for (expiry_kind, end) in ExpiryKind::end_dates(set) {
+            let labels = [("set", set.name.to_string()), ("term", expiry_kind.as_str().to_owned())];
             gauge!("leasehold_set_ends_seconds", &labels).set(ms_to_seconds(end.end_ms()));
         }
     }
@@ -245,25 +256,25 @@ pub(super) fn sites(ledger: &Ledger, reports: &NodeReports) {
         let labels = [("member_site", site.to_string()), ("feature", feature.to_string())];
         gauge!("leasehold_site_loss_uncovered_units", &labels).set(to_gauge(units));
     }
-    let elsewhere = served_elsewhere::sites_served_elsewhere(ledger, &reports);
+    let sites_served_elsewhere = served_elsewhere::sites_served_elsewhere(ledger, &reports);
     for (site, _) in ledger.sites() {
         let label = [("member_site", site.to_string())];
         gauge!("leasehold_site_served_elsewhere", &label)
-            .set(bool_to_gauge(elsewhere.contains(site)));
+            .set(bool_to_gauge(sites_served_elsewhere.contains(site)));
     }
 }
 
 /// Publishes when the first certificate of each node expires. A node whose certificate has expired
 /// can't report, so its last report counts.
 pub(super) fn certificates(ledger: &Ledger, reports: &NodeReports) {
-    for (node, known) in reports {
-        let member = ledger.node(*node).filter(|it| !it.removed);
-        if let Some((member, urgent)) = member.zip(known.report.certificate_to_renew()) {
+    for (node, aged) in reports {
+        let member = ledger.node(*node).filter(|member| !member.removed);
+        if let Some((member, most_urgent)) = member.zip(aged.report.certificate_to_renew()) {
             let labels = member_labels(*node, &member.site);
             gauge!("leasehold_member_certificate_not_after_seconds", &labels)
-                .set(to_gauge(known.report.certificate_ends_s));
+                .set(to_gauge(aged.report.certificate_ends_s));
             gauge!("leasehold_member_certificate_warn_from_seconds", &labels)
-                .set(to_gauge(urgent.warn_from_s));
+                .set(to_gauge(most_urgent.warn_from_s));
         }
     }
 }
@@ -271,26 +282,30 @@ pub(super) fn certificates(ledger: &Ledger, reports: &NodeReports) {
 /// Publishes the clocks that are certainly wrong. If fewer than three nodes report their clocks,
 /// `wrong` lists those that have jumped. These may be right, because a correction is a jump, too.
 pub(super) fn clocks(wrong: &[WrongClock]) {
-    for WrongClock { node, ahead_ms, .. } in wrong.iter().filter(|it| it.is_certain) {
-        let ahead = ms_to_seconds(ahead_ms.unsigned_abs()) * if *ahead_ms < 0 { -1.0 } else { 1.0 };
-        gauge!("leasehold_clock_wrong_seconds", "of" => node.to_string()).set(ahead);
+    for WrongClock { node, ahead_ms, .. } in wrong.iter().filter(|clock| clock.is_certain) {
+        let sign = if *ahead_ms < 0 { -1.0 } else { 1.0 };
+        let ahead_s = ms_to_seconds(ahead_ms.unsigned_abs()) * sign;
+        gauge!("leasehold_clock_wrong_seconds", "of" => node.to_string()).set(ahead_s);
     }
 }
 
-/// The age of the oldest override, which operators may have forgotten.
+/// Publishes the age of the oldest operator override, such as a drain or a fence, because operators
+/// may have forgotten it.
 fn oldest_override(ledger: &Ledger, now_ms: i64) {
-    let since = ledger.overrides().into_iter().map(|(_, order)| order.wall_ms).filter(|ms| *ms > 0);
-    let age_ms = since.min().map_or(0, |since| now_ms.saturating_sub(since).max(0));
+    let ordered_at_ms = ledger.overrides().into_iter().map(|(_, order)| order.wall_ms);
+    let oldest_ms = ordered_at_ms.filter(|wall_ms| *wall_ms > 0).min();
+    let age_ms = oldest_ms.map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms).max(0));
     gauge!("leasehold_override_age_seconds").set(ms_to_seconds(age_ms.unsigned_abs()));
 }
 
-fn invariant_violations(books: &'static str, is_any: bool) {
-    counter!("leasehold_invariant_violations_total", "books" => books).absolute(u64::from(is_any));
+fn invariant_violations(component: &'static str, is_violated: bool) {
+    counter!("leasehold_invariant_violations_total", "books" => component)
+        .absolute(u64::from(is_violated));
 }
 
 /// Counts the heartbeats of nodes whose ledger differs from this node's.
-pub(super) fn divergences(agreement: &DivergenceDetector) {
-    for (node, heartbeats) in agreement.mismatch_counts() {
+pub(super) fn divergences(detector: &DivergenceDetector) {
+    for (node, heartbeats) in detector.mismatch_counts() {
         let label = ("member", node.to_string());
         counter!("leasehold_replica_divergences_total", &[label]).absolute(*heartbeats);
     }

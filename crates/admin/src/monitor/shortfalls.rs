@@ -1,5 +1,6 @@
-//! Metrics of units that are missing, or will be soon, because a contract or maintenance ends. There
-//! are none if another license set replaces the units.
+//! Prometheus metrics for *shortfalls*: license units that are missing, or soon will be, because
+//! the contract or the maintenance of a license set ends. There is no shortfall if another set
+//! replaces the units. The monitor publishes them on each tick.
 
 use leasehold_core::analysis::shortfall::{Shortfall, next_day, shortfalls};
 use leasehold_core::entitlement::Date;
@@ -9,10 +10,11 @@ use metrics::gauge;
 use super::publish::{ms_to_seconds, to_gauge};
 use crate::service::warnings::EXPIRY_WARNING_DAYS;
 
-/// The newest shortfalls. It takes long to find those of many license sets, and the ledger is locked
-/// meanwhile. So they are computed again only if the catalog or the day has changed.
+/// Memoizes the shortfalls. Computing them for many license sets is slow and holds the ledger's
+/// lock, so they are recomputed only if the ledger's catalog or the date has changed.
 #[derive(Default)]
 pub(super) struct ShortfallCache {
+    /// The cache key: the catalog version and the date.
     computed_for: Option<(u64, Date)>,
     shortfalls: Vec<Shortfall>,
 }
@@ -23,10 +25,10 @@ impl ShortfallCache {
         else {
             return;
         };
-        let newest = Some((ledger.catalog_version(), today));
-        if self.computed_for != newest {
+        let cache_key = Some((ledger.catalog_version(), today));
+        if self.computed_for != cache_key {
             self.shortfalls = shortfalls(&installed.entitlement.sets, today, EXPIRY_WARNING_DAYS);
-            self.computed_for = newest;
+            self.computed_for = cache_key;
         }
         self.shortfalls.iter().for_each(publish_shortfall);
     }
@@ -64,7 +66,7 @@ mod tests {
         let old = || production_set("main-2026", "2026-01-01", "2026-12-31", 200);
         let new = |units| production_set("main-2027", "2027-01-01", "2027-12-31", units);
         let mut ledger = cluster_ledger(&["east"]);
-        let mut units = ShortfallCache::default();
+        let mut cache = ShortfallCache::default();
         for (serial, sets, missing) in [
             (1, vec![old()], Some(200)),
             (2, vec![old(), new(150)], Some(50)),
@@ -72,21 +74,22 @@ mod tests {
         ] {
             apply(&mut ledger, &install_command(serial, sets));
             let recorder = PrometheusBuilder::new().build_recorder();
-            metrics::with_local_recorder(&recorder, || units.publish(&ledger));
+            metrics::with_local_recorder(&recorder, || cache.publish(&ledger));
             let page = recorder.handle().render();
-            let about = "kind=\"production\",feature=\"cpa\",term=\"contract\",from=\"2027-01-01\"";
+            let labels =
+                "kind=\"production\",feature=\"cpa\",term=\"contract\",from=\"2027-01-01\"";
             let expected = missing.map(|missing| {
                 [
-                    format!("leasehold_shortfall_begins_seconds{{{about}}} 1798761600"),
-                    format!("leasehold_shortfall_units{{{about},state=\"missing\"}} {missing}"),
-                    format!("leasehold_shortfall_units{{{about},state=\"before\"}} 200"),
+                    format!("leasehold_shortfall_begins_seconds{{{labels}}} 1798761600"),
+                    format!("leasehold_shortfall_units{{{labels},state=\"missing\"}} {missing}"),
+                    format!("leasehold_shortfall_units{{{labels},state=\"before\"}} 200"),
                 ]
             });
             let mut expected: Vec<String> = expected.into_iter().flatten().collect();
-            let mut shown: Vec<&str> = page.lines().filter(|it| it.contains('{')).collect();
+            let mut series: Vec<&str> = page.lines().filter(|line| line.contains('{')).collect();
             expected.sort_unstable();
-            shown.sort_unstable();
-            assert_eq!(shown, expected, "serial {serial}");
+            series.sort_unstable();
+            assert_eq!(series, expected, "serial {serial}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The audit trail of all nodes, for operators.
+//! The `Audit` gRPC service, which lists operators' actions. Each node stores its own audit trail,
+//! so a request fans out to all members and merges their entries by time.
 
 use leasehold_node::actors::audit::newest_entries;
 use leasehold_node::actors::node_context::NodeContext;
@@ -18,10 +19,10 @@ impl Audit for AuditService {
         request: Request<v1::ListAuditRequest>,
     ) -> Result<Response<v1::ListAuditResponse>, Status> {
         let request = request.into_inner();
-        let answers = self.context.fan_out(|node| self.context.fetch_audit(node, request)).await;
-        let silent = answers.iter().filter(|(_, entries)| entries.is_none());
-        let silent_nodes = silent.map(|(node, _)| node.0).collect();
-        let mut entries: Vec<_> = answers.into_values().flatten().flatten().collect();
+        let responses = self.context.fan_out(|node| self.context.fetch_audit(node, request)).await;
+        let unreachable = responses.iter().filter(|(_, entries)| entries.is_none());
+        let silent_nodes = unreachable.map(|(node, _)| node.0).collect();
+        let mut entries: Vec<_> = responses.into_values().flatten().flatten().collect();
         entries.sort_by_key(|entry| entry.unix_ms);
         let entries = newest_entries(&entries, request);
         Ok(Response::new(v1::ListAuditResponse { entries, silent_nodes }))

@@ -1,4 +1,5 @@
-//! Finds nodes with a wrong clock, for operators' warnings and for an alert.
+//! Detects nodes whose wall clock is wrong, from the readings in their reports to the leader.
+//! `leasehold status` shows the result as warnings, and the monitor publishes it for an alert.
 
 use leasehold_core::clocks::{ClockReading, WrongClock, find_wrong_clocks};
 use leasehold_core::ledger::Replica;
@@ -8,12 +9,18 @@ use leasehold_node::peers::NodeReports;
 
 /// Compares the clock readings that the nodes last reported to the leader with the cluster's time
 /// of day. `now` is the time at which this node received the reports.
-pub(crate) fn wrong_clocks(replica: &Replica, now: Moment, all: &NodeReports) -> Vec<WrongClock> {
+pub(crate) fn wrong_clocks(
+    replica: &Replica,
+    now: Moment,
+    reports: &NodeReports,
+) -> Vec<WrongClock> {
     let Some(time_ms) = time_of_day_ms(replica, now) else { return Vec::new() };
-    let live = all.iter().filter(|(node, _)| replica.ledger.is_live_and_connected(**node));
+    let live_reports =
+        reports.iter().filter(|(node, _)| replica.ledger.is_live_and_connected(**node));
     find_wrong_clocks(
         time_ms,
-        live.map(|(node, it)| ClockReading::from_report(*node, it.age_ms, it.report.clock)),
+        live_reports
+            .map(|(node, aged)| ClockReading::from_report(*node, aged.age_ms, aged.report.clock)),
     )
 }
 
@@ -21,15 +28,15 @@ pub(crate) fn wrong_clocks(replica: &Replica, now: Moment, all: &NodeReports) ->
 pub(crate) fn warnings(
     replica: &Replica,
     now: Moment,
-    all: &NodeReports,
+    reports: &NodeReports,
 ) -> impl Iterator<Item = String> {
-    wrong_clocks(replica, now, all).into_iter().map(|WrongClock { node, ahead_ms, is_certain }| {
-        let by = describe_skew(ahead_ms / 1_000);
+    wrong_clocks(replica, now, reports).into_iter().map(|WrongClock { node, ahead_ms, is_certain }| {
+        let skew = describe_skew(ahead_ms / 1_000);
         if is_certain {
-            format!("the clock of node {node} is {by} what most others show: set it right")
+            format!("the clock of node {node} is {skew} what most others show: set it right")
         } else {
             format!(
-                "the clock of node {node} has jumped, or differs from the other's: it is {by} what was \
+                "the clock of node {node} has jumped, or differs from the other's: it is {skew} what was \
                  expected. Set it right if it is wrong, because contracts start and end by it"
             )
         }
@@ -40,11 +47,12 @@ pub(crate) fn warnings(
 pub(crate) fn describe_skew(ahead_s: i64) -> String {
     const UNITS: [(u64, &str); 4] =
         [(86_400, "day"), (3_600, "hour"), (60, "minute"), (1, "second")];
-    let off = ahead_s.unsigned_abs();
+    let skew_s = ahead_s.unsigned_abs();
     // The number is rounded, because reports are some seconds old: a clock that is 365 days ahead
     // must not seem to be 364 days ahead.
-    let (in_unit, name) = UNITS.into_iter().find(|(unit, _)| off >= *unit).unwrap_or((1, "second"));
-    let count = (off + in_unit / 2) / in_unit;
+    let (unit_s, name) =
+        UNITS.into_iter().find(|(unit, _)| skew_s >= *unit).unwrap_or((1, "second"));
+    let count = (skew_s + unit_s / 2) / unit_s;
     let plural = if count == 1 { "" } else { "s" };
     format!("{count} {name}{plural} {}", if ahead_s < 0 { "behind" } else { "ahead of" })
 }

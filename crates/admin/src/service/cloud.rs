@@ -1,5 +1,10 @@
-//! The connection to the vendor, for operators. Operators' decisions are committed to the log, and
-//! the vendor sync at the leader acts on them.
+//! The `Cloud` gRPC service (`leasehold cloud`), with which operators manage the cluster's
+//! connection to the vendor.
+//!
+//! A cluster enrolls once with an activation code. Then it regularly sends an encrypted usage
+//! report and gets a reply; one such round is an *exchange*. The handlers here never contact the
+//! vendor. They commit commands to the Raft log, and the vendor sync task on the leader acts on
+//! them. For an air gap, operators export the report and import the reply as files.
 
 use leasehold_core::exchange::ActivationCode;
 use leasehold_core::id::{Secret, Url};
@@ -39,7 +44,7 @@ impl Cloud for CloudService {
         let code: ActivationCode = activation_code
             .parse()
             .map_err(|error| Status::invalid_argument(format!("activation_code: {error}")))?;
-        let identity = Secret(random_bytes()?.0);
+        let identity = Secret(random_seed()?.0);
         let command = CloudCommand::Enroll { urls: parse_urls(urls)?, code, identity };
         commit_order(&self.context, parse_order(&request, reason)?, Command::Cloud(command))
             .await?;
@@ -79,8 +84,8 @@ impl Cloud for CloudService {
         request: Request<v1::SetCloudUrlsRequest>,
     ) -> Result<Response<v1::SetCloudUrlsResponse>, Status> {
         let v1::SetCloudUrlsRequest { urls, reason } = request.get_ref();
-        let reach = CloudCommand::SetUrls { urls: parse_urls(urls)? };
-        self.commit_cloud_order(&request, reason, reach).await?;
+        let set_urls = CloudCommand::SetUrls { urls: parse_urls(urls)? };
+        self.commit_cloud_order(&request, reason, set_urls).await?;
         Ok(Response::new(v1::SetCloudUrlsResponse {}))
     }
 
@@ -88,7 +93,7 @@ impl Cloud for CloudService {
         &self,
         request: Request<v1::RenewIdentityRequest>,
     ) -> Result<Response<v1::RenewIdentityResponse>, Status> {
-        let rekey = CloudCommand::Rekey { identity: Secret(random_bytes()?.0) };
+        let rekey = CloudCommand::Rekey { identity: Secret(random_seed()?.0) };
         self.commit_cloud_order(&request, &request.get_ref().reason, rekey).await?;
         Ok(Response::new(v1::RenewIdentityResponse {}))
     }
@@ -100,10 +105,14 @@ impl Cloud for CloudService {
         let v1::InstallVendorKeysRequest { keys, reason } = request.get_ref();
         require_length("keys", keys.len(), KEY_SET_BYTES_MAX)?;
         let envelope = keys.to_vec();
-        let parser = self.context.consensus.read(|it| it.ledger.exchange_parser());
-        let newer =
-            self.context.consensus.read(|it| it.ledger.verify_newer_keys(&envelope, parser));
-        let version = newer.map_err(|error| Status::invalid_argument(error.to_string()))?.version;
+        let parser = self.context.consensus.read(|replica| replica.ledger.exchange_parser());
+        let verified_keys = self
+            .context
+            .consensus
+            .read(|replica| replica.ledger.verify_newer_keys(&envelope, parser));
+        // Invalid or outdated keys are rejected here, before they reach the log.
+        let version =
+            verified_keys.map_err(|error| Status::invalid_argument(error.to_string()))?.version;
         let install = CloudCommand::InstallKeys { envelope, parser };
         self.commit_cloud_order(&request, reason, install).await?;
         Ok(Response::new(v1::InstallVendorKeysResponse { version }))
@@ -113,14 +122,17 @@ impl Cloud for CloudService {
         &self,
         _request: Request<v1::SampleReportRequest>,
     ) -> Result<Response<v1::SampleReportResponse>, Status> {
-        let (report, is_under_way) = self.context.consensus.read(|replica| {
+        let (report, is_in_flight) = self.context.consensus.read(|replica| {
             let ledger = &replica.ledger;
             match ledger.cloud().pending_report() {
-                Some(flight) => (flight.body.clone(), true),
+                Some(pending) => (pending.body.clone(), true),
                 None => (ledger.next_report(ReportSeed::default()).payload(), false),
             }
         });
-        Ok(Response::new(v1::SampleReportResponse { report: report.into(), is_under_way }))
+        Ok(Response::new(v1::SampleReportResponse {
+            report: report.into(),
+            is_under_way: is_in_flight,
+        }))
     }
 
     async fn export_report(
@@ -129,21 +141,23 @@ impl Cloud for CloudService {
     ) -> Result<Response<v1::ExportReportResponse>, Status> {
         self.refuse_in_rehearsal()?;
         let consensus = &self.context.consensus;
-        let random = random_bytes()?;
-        // If no report is under way, the content of the next one is committed first.
-        let cut = consensus.read(|replica| {
+        let seed = random_seed()?;
+        // If no report is pending, commit the content of the next one first.
+        let prepare_report = consensus.read(|replica| {
             let cloud = replica.ledger.cloud();
-            cloud.pending_report().is_none().then(|| replica.ledger.next_report_command(random))
+            cloud.pending_report().is_none().then(|| replica.ledger.next_report_command(seed))
         });
-        if let Some(cut) = cut {
-            self.propose(cut).await?;
+        if let Some(prepare_report) = prepare_report {
+            self.propose(prepare_report).await?;
             wait_until_applied(consensus, |ledger| ledger.cloud().pending_report().is_some()).await;
         }
-        let random = random_bytes()?;
-        let sealed = consensus.read(|replica| replica.ledger.sealed_report(random));
+        let seed = random_seed()?;
+        let sealed = consensus.read(|replica| replica.ledger.sealed_report(seed));
         let sealed = sealed.map_err(|error| Status::failed_precondition(error.to_string()))?;
-        let (report, sealed) = (sealed.seq, sealed.bytes.into());
-        Ok(Response::new(v1::ExportReportResponse { sealed, report }))
+        Ok(Response::new(v1::ExportReportResponse {
+            sealed: sealed.bytes.into(),
+            report: sealed.seq,
+        }))
     }
 
     async fn import_reply(
@@ -154,11 +168,14 @@ impl Cloud for CloudService {
         require_length("sealed", sealed.len(), SEALED_REPLY_BYTES_MAX)?;
         let next_series = Series::from_random_bytes(random().map_err(rng_error_status)?);
         let consensus = &self.context.consensus;
-        let settle = consensus.read(|it| it.ledger.apply_reply_command(sealed, next_series));
-        let settle = settle.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let before = consensus.read(|it| newest_exchange(&it.ledger));
-        self.propose(settle).await?;
-        wait_until_applied(consensus, |ledger| newest_exchange(ledger) > before).await;
+        let apply_reply =
+            consensus.read(|replica| replica.ledger.apply_reply_command(sealed, next_series));
+        let apply_reply =
+            apply_reply.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let previous_exchange = consensus.read(|replica| newest_exchange(&replica.ledger));
+        self.propose(apply_reply).await?;
+        // Applying the reply adds an exchange record, which has the vendor's verdict.
+        wait_until_applied(consensus, |ledger| newest_exchange(ledger) > previous_exchange).await;
         let verdict = consensus.read(|replica| {
             let newest = replica.ledger.cloud().exchanges().next_back();
             newest.map(|exchange| wire_exchange(exchange).verdict).unwrap_or_default()
@@ -168,7 +185,8 @@ impl Cloud for CloudService {
 }
 
 impl CloudService {
-    /// Refuses requests that would make a report for the vendor, if this cluster is a rehearsal.
+    /// Refuses a request that would produce a report, if this cluster only rehearses a restore from
+    /// a backup.
     fn refuse_in_rehearsal(&self) -> Result<(), Status> {
         if !self.context.is_rehearsal {
             return Ok(());
@@ -178,6 +196,7 @@ impl CloudService {
         ))
     }
 
+    /// Commits `command` together with the operator's name and reason.
     async fn commit_cloud_order<T>(
         &self,
         request: &Request<T>,
@@ -188,7 +207,7 @@ impl CloudService {
         commit_order(&self.context, order, Command::Cloud(command)).await.map(drop)
     }
 
-    /// Commits a command that is not an operator's decision.
+    /// Commits a command that is not attributed to an operator.
     async fn propose(&self, command: CloudCommand) -> Result<(), Status> {
         let outcome = commit_with_retry(&self.context, Command::Cloud(command)).await?;
         outcome.map(drop).map_err(|refusal| refusal_status(&refusal))
@@ -197,34 +216,37 @@ impl CloudService {
 
 fn build_status(replica: &Replica, now: Moment) -> v1::CloudStatusResponse {
     let ledger = &replica.ledger;
-    let (cloud, contact) = (ledger.cloud(), ledger.contact_age(replica.clock_ms(now)));
-    let enrolment = cloud.enrollment();
+    let cloud = ledger.cloud();
+    let contact = ledger.contact_age(replica.clock_ms(now));
+    let enrollment = cloud.enrollment();
     let state = match contact.state {
         ContactState::NotCounted => v1::ContactState::NotCounted,
         ContactState::Current => v1::ContactState::Current,
         ContactState::Overdue => v1::ContactState::Overdue,
         ContactState::Lapsed => v1::ContactState::Lapsed,
     };
-    let urls = enrolment.map(|enrolment| enrolment.urls()).unwrap_or_default();
+    let urls = enrollment.map(|enrollment| enrollment.urls()).unwrap_or_default();
     v1::CloudStatusResponse {
-        is_enrolled: enrolment.is_some(),
-        is_new: enrolment.is_some_and(|enrolment| enrolment.is_pending()),
-        is_retired: enrolment.is_some_and(|enrolment| enrolment.is_retired()),
+        is_enrolled: enrollment.is_some(),
+        is_new: enrollment.is_some_and(|enrollment| enrollment.is_pending()),
+        is_retired: enrollment.is_some_and(|enrollment| enrollment.is_retired()),
         urls: urls.iter().map(ToString::to_string).collect(),
-        identity: enrolment.map(|it| it.identity().0.to_vec().into()).unwrap_or_default(),
+        identity: enrollment
+            .map(|enrollment| enrollment.identity().0.to_vec().into())
+            .unwrap_or_default(),
         keys_version: cloud.keys().map_or(0, |keys| keys.version),
         contact: state.into(),
         contact_age_ms: contact.age_ms,
         contact_limit_ms: contact.limit_ms,
         day_ms: ledger.day_ms(),
-        report_under_way: cloud.pending_report().map_or(0, |flight| flight.seq),
+        report_under_way: cloud.pending_report().map_or(0, |pending| pending.seq),
         is_asked: cloud.exchange_requested_at().is_some(),
         exchanges: cloud.exchanges().map(wire_exchange).collect(),
         is_rehearsal: false,
     }
 }
 
-/// The number of the newest exchange of a report and a reply with the vendor, or 0.
+/// The number of the newest exchange with the vendor, or 0 if there was none.
 fn newest_exchange(ledger: &Ledger) -> u64 {
     ledger.cloud().exchanges().next_back().map_or(0, |exchange| exchange.number)
 }
@@ -244,8 +266,9 @@ fn wire_exchange(exchange: &ExchangeRecord) -> v1::VendorExchange {
 }
 
 fn wire_failure(failure: &FailedAttempt) -> v1::CloudFailure {
-    let FailedAttempt { node, url, step, message: words } = failure;
-    let (url, text) = (url.to_string(), words.to_string());
+    let FailedAttempt { node, url, step, message } = failure;
+    let url = url.to_string();
+    let text = message.to_string();
     v1::CloudFailure { node_id: node.0, url, step: step.as_str().to_owned(), text }
 }
 
@@ -258,14 +281,14 @@ fn parse_urls(urls: &[String]) -> Result<Vec<Url>, Status> {
     parsed.collect::<Result<_, _>>().map_err(Status::invalid_argument)
 }
 
-fn require_length(field: &str, length: usize, most: usize) -> Result<(), Status> {
-    if (1..=most).contains(&length) {
+fn require_length(field: &str, length: usize, max: usize) -> Result<(), Status> {
+    if (1..=max).contains(&length) {
         return Ok(());
     }
-    Err(Status::invalid_argument(format!("{field}: {length} bytes, expected 1 to {most}")))
+    Err(Status::invalid_argument(format!("{field}: {length} bytes, expected 1 to {max}")))
 }
 
-fn random_bytes() -> Result<ReportSeed, Status> {
+fn random_seed() -> Result<ReportSeed, Status> {
     random().map(ReportSeed).map_err(rng_error_status)
 }
 

@@ -1,4 +1,7 @@
-//! Sign-in links and sessions of this node's dashboard, and the settings that it shows.
+//! The `Dashboard` gRPC service, which manages this node's web dashboard: it creates sign-in links,
+//! shows the node's settings, certificates and browser sessions, and ends sessions.
+//!
+//! A sign-in link carries the identity of the client that requested it over to a browser.
 
 use std::net::SocketAddr;
 
@@ -16,6 +19,7 @@ pub struct DashboardService {
     /// Where the dashboard listens, and whether with TLS. `None`: this node has no dashboard.
     pub listener: Option<(SocketAddr, bool)>,
     pub sessions: SessionStore,
+    /// The node's configuration, as lines for display.
     pub settings: Vec<String>,
     pub certificates: Certificates,
 }
@@ -48,12 +52,14 @@ impl Dashboard for DashboardService {
         &self,
         _request: Request<v1::ShowSettingsRequest>,
     ) -> Result<Response<v1::ShowSettingsResponse>, Status> {
-        let signed =
-            |time_s: Option<u64>| time_s.and_then(|it| it.try_into().ok()).unwrap_or(i64::MAX);
+        let to_unix_s = |time_s: Option<u64>| {
+            time_s.and_then(|time_s| time_s.try_into().ok()).unwrap_or(i64::MAX)
+        };
+        // A chain is valid only until its first certificate expires.
         let certificates = self.certificates.expiries().map(|(file, chain)| v1::CertificateInUse {
             file: file.display().to_string(),
-            ends_unix_s: signed(chain.iter().map(|it| it.ends_s).min()),
-            warn_from_unix_s: signed(chain.iter().map(|it| it.warn_from_s).min()),
+            ends_unix_s: to_unix_s(chain.iter().map(|expiry| expiry.ends_s).min()),
+            warn_from_unix_s: to_unix_s(chain.iter().map(|expiry| expiry.warn_from_s).min()),
         });
         Ok(Response::new(v1::ShowSettingsResponse {
             settings: self.settings.clone(),
@@ -67,6 +73,7 @@ impl Dashboard for DashboardService {
         request: Request<v1::EndSessionRequest>,
     ) -> Result<Response<v1::EndSessionResponse>, Status> {
         let v1::EndSessionRequest { number, reason } = request.get_ref();
+        // Nothing is committed to the log, so this only validates the reason.
         parse_order(&request, reason)?;
         if !self.sessions.end(*number) {
             return Err(Status::not_found(format!("this node has no session {number}")));

@@ -1,4 +1,8 @@
-//! Which engines hold licenses, and why engines are denied, for operators.
+//! The `Engines` gRPC service. It shows operators which engines (the programs that check out
+//! licenses) hold units, which were denied, and how a checkout would be decided now.
+//!
+//! Each node knows only its own checkouts, so every request fans out to all members and merges
+//! their responses.
 
 use leasehold_core::id::{FeatureId, SiteName};
 use leasehold_node::actors::node_context::NodeContext;
@@ -15,21 +19,22 @@ pub struct EnginesService {
     pub context: NodeContext,
 }
 
-/// Refuses a mistyped name, because an empty answer would say that nothing is in use.
+/// Rejects an unknown feature or site, because the empty result for a typo would suggest that
+/// nothing is in use. An empty name means no filter.
 pub(super) fn require_known_names(
-    reach: &NodeContext,
+    context: &NodeContext,
     feature: &str,
     site: &str,
 ) -> Result<(), Status> {
-    reach.consensus.read(|replica| {
-        let mut features = replica.ledger.pools().values().map(|it| it.spec.feature.as_str());
-        if !feature.is_empty() && !features.any(|known| known == feature) {
+    context.consensus.read(|replica| {
+        let mut features = replica.ledger.pools().values().map(|pool| pool.spec.feature.as_str());
+        if !feature.is_empty() && !features.any(|name| name == feature) {
             let feature: FeatureId = parse_field("feature", feature)?;
             let text = format!("no license set has `{feature}`: see `leasehold set list`");
             return Err(Status::not_found(text));
         }
         let mut sites = replica.ledger.nodes().map(|(_, node)| node.site.as_str());
-        if !site.is_empty() && !sites.any(|known| known == site) {
+        if !site.is_empty() && !sites.any(|name| name == site) {
             let site: SiteName = parse_field("site", site)?;
             return Err(Status::not_found(format!("no node is at the site `{site}`")));
         }
@@ -45,14 +50,14 @@ impl Engines for EnginesService {
     ) -> Result<Response<v1::ListHoldersResponse>, Status> {
         let request = request.into_inner();
         if request.skip > holders::MAX_SKIP {
-            let most = holders::MAX_SKIP;
-            let text =
-                format!("at most {most} rows can be skipped: name a feature, client or site");
+            let max = holders::MAX_SKIP;
+            let text = format!("at most {max} rows can be skipped: name a feature, client or site");
             return Err(Status::invalid_argument(text));
         }
         require_known_names(&self.context, &request.feature, &request.site)?;
-        let answers = self.context.fan_out(|node| self.context.fetch_holders(node, &request)).await;
-        Ok(Response::new(holders::merge_responses(answers, &request)))
+        let responses =
+            self.context.fan_out(|node| self.context.fetch_holders(node, &request)).await;
+        Ok(Response::new(holders::merge_responses(responses, &request)))
     }
 
     async fn list_denials(
@@ -60,8 +65,9 @@ impl Engines for EnginesService {
         request: Request<v1::ListDenialsRequest>,
     ) -> Result<Response<v1::ListDenialsResponse>, Status> {
         let request = request.into_inner();
-        let answers = self.context.fan_out(|node| self.context.fetch_denials(node, &request)).await;
-        Ok(Response::new(denials::merge_responses(answers, &request)))
+        let responses =
+            self.context.fan_out(|node| self.context.fetch_denials(node, &request)).await;
+        Ok(Response::new(denials::merge_responses(responses, &request)))
     }
 
     async fn explain(
@@ -69,12 +75,12 @@ impl Engines for EnginesService {
         request: Request<v1::ExplainRequest>,
     ) -> Result<Response<v1::ExplainResponse>, Status> {
         let request = request.into_inner();
-        let answers = self.context.fan_out(|node| self.context.dry_run_at(node, &request)).await;
+        let responses = self.context.fan_out(|node| self.context.dry_run_at(node, &request)).await;
         let sources = StatusSources::gather(&self.context, &self.context.clock).await;
-        let joined = self.context.consensus.read(|replica| {
+        let merged = self.context.consensus.read(|replica| {
             let pools = cluster_pool_statuses(&replica.ledger, &sources);
-            dry_run::merge_responses(answers, &request, &replica.ledger, &pools)
+            dry_run::merge_responses(responses, &request, &replica.ledger, &pools)
         });
-        joined.map(Response::new)
+        merged.map(Response::new)
     }
 }

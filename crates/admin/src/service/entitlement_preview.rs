@@ -1,4 +1,9 @@
-//! What an entitlement would change, for operators who are about to install it.
+//! The dry run of an entitlement installation. An entitlement is the vendor's signed list of the
+//! cluster's license sets.
+//!
+//! The `PreviewEntitlement` handler installs it in a copy of the ledger (the replicated state).
+//! This module compares the two ledgers, and warns of lost units, of operators' placements that
+//! stop applying, and of unknown sites.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +18,8 @@ use crate::service::warnings::{missing_units, unplaced_successors};
 
 /// Compares the ledger before and after an entitlement is installed.
 pub(crate) fn build_preview(before: &Ledger, after: &Ledger) -> v1::PreviewEntitlementResponse {
-    let (old, new) = (installed_sets(before), installed_sets(after));
+    let old = installed_sets(before);
+    let new = installed_sets(after);
     let mut warnings = Vec::new();
     if let Some(today) = after.today() {
         warnings.extend(reduction_warnings(old, new, today));
@@ -36,25 +42,26 @@ fn installed_sets(ledger: &Ledger) -> &[LicenseSet] {
 
 /// Features that lose units on the day of the installation.
 fn reduction_warnings(old: &[LicenseSet], new: &[LicenseSet], today: Date) -> Vec<String> {
-    let then = units_on(new, today, ExpiryKind::Contract);
-    let now = units_on(old, today, ExpiryKind::Contract).into_iter();
-    let fewer = now.filter_map(|((kind, feature), had)| {
-        let has = then.get(&(kind, feature.clone())).copied().unwrap_or(0);
+    let new_units = units_on(new, today, ExpiryKind::Contract);
+    let old_units = units_on(old, today, ExpiryKind::Contract).into_iter();
+    let warnings = old_units.filter_map(|((kind, feature), old_count)| {
+        let new_count = new_units.get(&(kind, feature.clone())).copied().unwrap_or(0);
         let kind = if kind == SetKind::Backup { " in backup sets" } else { "" };
-        (has < had).then(|| {
+        (new_count < old_count).then(|| {
             format!(
-                "from today on, there are {has} units of {feature}{kind}, and not {had} as before"
+                "from today on, there are {new_count} units of {feature}{kind}, and not {old_count} as before"
             )
         })
     });
-    fewer.collect()
+    warnings.collect()
 }
 
-/// Settings by operators for sets that the new entitlement lacks.
+/// Warns of placements (operators' settings for where a set is granted) whose set is missing from
+/// the new entitlement.
 fn dropped_placement_warnings(before: &Ledger, new: &[LicenseSet]) -> Vec<String> {
-    let kept: BTreeSet<&SetName> = new.iter().map(|set| &set.name).collect();
+    let new_names: BTreeSet<&SetName> = new.iter().map(|set| &set.name).collect();
     let dropped =
-        installed_sets(before).iter().map(|set| &set.name).filter(|name| !kept.contains(name));
+        installed_sets(before).iter().map(|set| &set.name).filter(|name| !new_names.contains(name));
     let placed = dropped.filter(|name| before.placement(name).is_some());
     let warnings = placed.map(|name| {
         format!(
@@ -64,16 +71,17 @@ fn dropped_placement_warnings(before: &Ledger, new: &[LicenseSet]) -> Vec<String
     warnings.collect()
 }
 
-/// Sites that sets name and that have no nodes, such as misspelt ones.
+/// Warns of sites that a set names but that have no nodes, which suggests a typo.
 fn unknown_site_warnings(after: &Ledger) -> Vec<String> {
     let members = after.nodes().filter(|(_, node)| !node.removed);
-    let known: BTreeSet<&SiteName> = members.map(|(_, node)| &node.site).collect();
-    let named = installed_sets(after).iter().flat_map(|set| {
+    let sites_with_nodes: BTreeSet<&SiteName> = members.map(|(_, node)| &node.site).collect();
+    let referenced_sites = installed_sets(after).iter().flat_map(|set| {
         let sites = set.home.iter().chain(&set.covers);
         sites.map(move |site| (site, &set.name))
     });
-    let unknown = named.filter(|(site, _)| site.as_str() != ANY_SITE && !known.contains(site));
-    let names = known.iter().map(|site| site.as_str()).collect::<Vec<_>>().join(", ");
+    let unknown = referenced_sites
+        .filter(|(site, _)| site.as_str() != ANY_SITE && !sites_with_nodes.contains(site));
+    let names = sites_with_nodes.iter().map(|site| site.as_str()).collect::<Vec<_>>().join(", ");
     let warnings = unknown.map(|(site, set)| {
         format!(
             "set {set} names site {site}, which has no nodes. The sites with nodes are: {names}"
@@ -92,7 +100,7 @@ mod tests {
 
     use super::*;
 
-    /// What operators are told about an entitlement with these sets. The one before has a set that
+    /// The warnings for an entitlement with these sets. The previous entitlement has one set, which
     /// operators have placed at site east.
     fn warnings(sets: Vec<LicenseSet>) -> String {
         let mut before = cluster_ledger(&["east"]);
@@ -111,24 +119,26 @@ mod tests {
     fn a_renewal_shows_what_would_be_missing_and_what_no_longer_applies() {
         let old = || production_set("main-2026", "2026-01-01", "2026-12-31", 200);
         let new = || production_set("main-2027", "2027-01-01", "2027-12-31", 150);
-        let told = warnings(vec![new()]);
-        assert!(told.contains("there are 0 units of cpa, and not 200 as before"), "{told}");
-        assert!(told.contains("no set main-2026: what operators have set for it"), "{told}");
-        assert!(told.contains("set place main-2027 --like main-2026"), "{told}");
+        let text = warnings(vec![new()]);
+        assert!(text.contains("there are 0 units of cpa, and not 200 as before"), "{text}");
+        assert!(text.contains("no set main-2026: what operators have set for it"), "{text}");
+        assert!(text.contains("set place main-2027 --like main-2026"), "{text}");
 
-        let told = warnings(vec![old(), new()]);
-        assert!(told.contains("11 days left. From then on, 50 of 200 units of cpa"), "{told}");
-        assert!(!told.contains("as before") && !told.contains("no set main-2026"), "{told}");
+        let text = warnings(vec![old(), new()]);
+        assert!(text.contains("11 days left. From then on, 50 of 200 units of cpa"), "{text}");
+        assert!(!text.contains("as before") && !text.contains("no set main-2026"), "{text}");
 
-        let misspelt = LicenseSet {
+        let misspelled = LicenseSet {
             kind: SetKind::Backup,
             covers: vec!["esat".parse().unwrap(), "east".parse().unwrap()],
             ..production_set("spare", "2026-01-01", "2027-12-31", 10)
         };
-        let told =
-            warnings(vec![production_set("main-2026", "2026-01-01", "2027-12-31", 200), misspelt]);
+        let text = warnings(vec![
+            production_set("main-2026", "2026-01-01", "2027-12-31", 200),
+            misspelled,
+        ]);
         assert_eq!(
-            told,
+            text,
             "set spare names site esat, which has no nodes. The sites with nodes are: east"
         );
     }

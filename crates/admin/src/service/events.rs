@@ -1,4 +1,12 @@
-//! The texts of the events in the replicated event log.
+//! Formats the entries of the replicated event log for the `Events` stream (`leasehold events`).
+//!
+//! Each event gets a *kind*, such as `node.admitted`, and a sentence for operators. Other programs
+//! match on the kinds, so they never change. Scripts extract them from this file, so they must stay
+//! string literals here.
+//!
+//! Terms in the texts: a node grants license units under a lease, and each new lease has a higher
+//! *epoch*. When a lease ends, the node's units are *frozen* until no checkout can still use them.
+//! *Autonomy* is how long an isolated node may keep granting its own site's license sets.
 
 use leasehold_core::entitlement::Date;
 use leasehold_core::exchange::ReportVerdict;
@@ -7,7 +15,7 @@ use leasehold_core::ledger::cloud::command::CloudEvent;
 use leasehold_core::ledger::command::{MemberChange, Provenance};
 use leasehold_core::ledger::event::{EventKind, LedgerEvent, OperatorOverride};
 use leasehold_core::ledger::{
-    ActivationCause, ExpiryKind, NotServedReason, OverrideTarget, SetState,
+    ActivationCause, ExpiryKind, Level, NotServedReason, OverrideTarget, SetState,
 };
 use leasehold_core::time::Timings;
 use leasehold_core::usage::journal::DroppedSegments;
@@ -37,6 +45,7 @@ pub(crate) fn wire_event(event: &LedgerEvent) -> v1::Event {
     wire
 }
 
+/// The site that an event is about, if any.
 fn site_of(kind: &EventKind) -> Option<&SiteName> {
     let (EventKind::Admitted { site, .. }
     | EventKind::SiteDown { site, .. }
@@ -50,6 +59,7 @@ fn site_of(kind: &EventKind) -> Option<&SiteName> {
     Some(site)
 }
 
+/// The license set that an event is about, if any.
 fn set_of(kind: &EventKind) -> Option<&SetName> {
     let (EventKind::SetChanged { set, .. }
     | EventKind::SetEnds { set, .. }
@@ -72,11 +82,8 @@ fn kind_and_text(kind: &EventKind) -> KindAndText {
         EventKind::Removed { node } => {
             ("node.removed", format!("node {node} was removed; its id is never used again"))
         }
-        EventKind::EntitlementInstalled { serial } => (
-            "entitlement.installed",
-            format!("the entitlement with serial {serial} was put in force"),
-        ),
-        EventKind::SetChanged { set, availability: lends } => set_changed(set, *lends),
+        EventKind::EntitlementInstalled { serial } => entitlement_installed(*serial),
+        EventKind::SetChanged { set, availability } => set_changed(set, *availability),
         EventKind::SetEnds { set, term, on } => set_ends(set, *term, *on),
         EventKind::LeaseOpened { node, epoch, frozen } => lease_opened(*node, *epoch, *frozen),
         EventKind::LeaseEnded { node, epoch, units } => lease_ended(*node, *epoch, *units),
@@ -88,10 +95,7 @@ fn kind_and_text(kind: &EventKind) -> KindAndText {
         EventKind::Fenced { node, epoch, units, powered_off } => {
             fenced(*node, *epoch, *units, *powered_off)
         }
-        EventKind::Unfenced { node } => (
-            "node.unfenced",
-            format!("an operator unfenced node {node}: it may grant licenses again"),
-        ),
+        EventKind::Unfenced { node } => unfenced(*node),
         EventKind::NodeIdContested { node, process } => {
             node_id_contested(*node, &process.to_string())
         }
@@ -108,10 +112,7 @@ fn kind_and_text(kind: &EventKind) -> KindAndText {
         EventKind::EntrySkipped { index } => {
             ("log.skipped", format!("ALARM: operators made the nodes skip log entry {index}"))
         }
-        EventKind::LevelRaised { to, .. } => (
-            "cluster.level",
-            format!("every node supports format level {to}: the cluster uses it from now on"),
-        ),
+        EventKind::LevelRaised { to, .. } => level_raised(*to),
         EventKind::TimingsChanged { timings } => timings_changed(timings),
         EventKind::Unfrozen { node, units } => {
             ("units.thawed", format!("{units} units of node {node} are free again"))
@@ -128,14 +129,23 @@ fn kind_and_text(kind: &EventKind) -> KindAndText {
             ("site.resumed", format!("site {site} is no longer drained"))
         }
         EventKind::DrainsSuspended { is_suspended } => drains_suspended(*is_suspended),
-        EventKind::StillOverridden { target: of, operator_override: word, days } => {
-            still_overridden(of, word, *days)
+        EventKind::StillOverridden { target, operator_override, days } => {
+            still_overridden(target, operator_override, *days)
         }
         EventKind::SetPlaced { set } => set_placed(set),
         EventKind::BackupStateChanged { set, state, causes } => {
             set_state_changed(set, *state, causes)
         }
     }
+}
+
+fn entitlement_installed(serial: u64) -> KindAndText {
+    ("entitlement.installed", format!("the entitlement with serial {serial} was put in force"))
+}
+
+fn level_raised(to: Level) -> KindAndText {
+    let text = format!("every node supports format level {to}: the cluster uses it from now on");
+    ("cluster.level", text)
 }
 
 fn leaderless(for_ms: u64) -> KindAndText {
@@ -157,6 +167,7 @@ fn lease_closed(node: NodeId, epoch: Epoch, units: u64) -> KindAndText {
     ("lease.closed", text)
 }
 
+/// Events about the cluster's connection to the vendor.
 fn cloud_event(event: &CloudEvent) -> KindAndText {
     let (kind, text) = match event {
         CloudEvent::CodeEntered => {
@@ -199,6 +210,7 @@ fn cloud_event(event: &CloudEvent) -> KindAndText {
     (kind, text)
 }
 
+/// The vendor's verdict on a usage report.
 fn verdict_text(verdict: ReportVerdict) -> KindAndText {
     match verdict {
         ReportVerdict::Accepted => ("cloud.accepted", "the vendor accepted a report".to_owned()),
@@ -219,17 +231,22 @@ fn verdict_text(verdict: ReportVerdict) -> KindAndText {
     }
 }
 
-fn still_overridden(of: &OverrideTarget, word: &OperatorOverride, days: u64) -> KindAndText {
+/// The daily reminder that an operator's override, such as a drain, is still in force.
+fn still_overridden(
+    target: &OverrideTarget,
+    operator_override: &OperatorOverride,
+    days: u64,
+) -> KindAndText {
     let days = if days == 1 { "a day".to_owned() } else { format!("{days} days") };
-    ("override.lasts", format!("for {days} now {}", describe_override(of, word)))
+    ("override.lasts", format!("for {days} now {}", describe_override(target, operator_override)))
 }
 
 fn lease_opened(node: NodeId, epoch: Epoch, frozen: u64) -> KindAndText {
-    let before = match frozen {
+    let frozen_suffix = match frozen {
         0 => String::new(),
         units => format!("; {units} units of the lease before were frozen"),
     };
-    ("lease.opened", format!("node {node} opened its lease, epoch {epoch}{before}"))
+    ("lease.opened", format!("node {node} opened its lease, epoch {epoch}{frozen_suffix}"))
 }
 
 fn lease_ended(node: NodeId, epoch: Epoch, units: u64) -> KindAndText {
@@ -248,12 +265,16 @@ fn node_isolated(node: NodeId, epoch: Epoch, units: u64) -> KindAndText {
 }
 
 fn fenced(node: NodeId, epoch: Epoch, units: u64, powered_off: bool) -> KindAndText {
-    let word = if powered_off { ", and confirmed that it is powered off" } else { "" };
+    let confirmation = if powered_off { ", and confirmed that it is powered off" } else { "" };
     let text = format!(
-        "an operator fenced node {node}{word}: it grants nothing until it is unfenced; {units} \
+        "an operator fenced node {node}{confirmation}: it grants nothing until it is unfenced; {units} \
          units of its epoch {epoch} were frozen"
     );
     ("node.fenced", text)
+}
+
+fn unfenced(node: NodeId) -> KindAndText {
+    ("node.unfenced", format!("an operator unfenced node {node}: it may grant licenses again"))
 }
 
 fn site_up(site: &SiteName, outage: u64) -> KindAndText {
@@ -262,8 +283,11 @@ fn site_up(site: &SiteName, outage: u64) -> KindAndText {
 }
 
 fn site_drained(site: &SiteName, for_ms: Option<u64>) -> KindAndText {
-    let time = for_ms.map(|ms| format!(" for {} s", ms / 1_000)).unwrap_or_default();
-    ("site.drained", format!("an operator drained site {site}{time}: it grants no new licenses"))
+    let duration = for_ms.map(|ms| format!(" for {} s", ms / 1_000)).unwrap_or_default();
+    (
+        "site.drained",
+        format!("an operator drained site {site}{duration}: it grants no new licenses"),
+    )
 }
 
 fn drains_suspended(is_suspended: bool) -> KindAndText {
@@ -275,8 +299,8 @@ fn drains_suspended(is_suspended: bool) -> KindAndText {
     (kind, text.to_owned())
 }
 
-fn set_changed(set: &SetName, lends: Result<(), NotServedReason>) -> KindAndText {
-    match lends {
+fn set_changed(set: &SetName, availability: Result<(), NotServedReason>) -> KindAndText {
+    match availability {
         Ok(()) => ("set.opened", format!("set {set} grants licenses")),
         Err(reason) => ("set.closed", format!("set {set} grants nothing: {reason}")),
     }
@@ -371,7 +395,7 @@ fn member_changed(node: NodeId, change: &MemberChange) -> KindAndText {
 }
 
 fn directory_started(node: NodeId, provenance: Provenance) -> KindAndText {
-    let (kind, word) = match provenance {
+    let (kind, statement) = match provenance {
         Provenance::InPlace => ("node.started", "is where it was"),
         Provenance::Moved => ("node.moved", "was moved there for good"),
         Provenance::Restored => ("node.restored", "was set back to an earlier state"),
@@ -379,7 +403,7 @@ fn directory_started(node: NodeId, provenance: Provenance) -> KindAndText {
     (
         kind,
         format!(
-            "node {node} was started, and its operator confirmed that its data directory {word}"
+            "node {node} was started, and its operator confirmed that its data directory {statement}"
         ),
     )
 }

@@ -1,4 +1,13 @@
-//! Sites, outages and backup sets, for operators.
+//! The `Failover` gRPC service: operators inspect and control failover between sites (data
+//! centers).
+//!
+//! A *backup set* is a license set that stays on standby until a site that it covers has an outage.
+//! Operators can activate it by hand or stand it down, *drain* a site so that it grants nothing
+//! new, and *place* a set, which overrides where it may be granted.
+//!
+//! Each change is committed through Raft to the ledger, the replicated state. The handler then
+//! waits until this node has applied it, so that the operator's next read shows it. `was_so` in a
+//! response means that the order was already in force.
 
 use std::time::Duration;
 
@@ -50,20 +59,22 @@ impl Failover for FailoverService {
         &self,
         request: Request<v1::WhatIfRequest>,
     ) -> Result<Response<v1::WhatIfResponse>, Status> {
-        let wanted = request.get_ref();
-        let lost = match wanted.node_id {
-            0 => FailureDomain::Site(parse_field("site", &wanted.site)?),
+        let query = request.get_ref();
+        // The request names a node, or a whole site if `node_id` is 0.
+        let lost = match query.node_id {
+            0 => FailureDomain::Site(parse_field("site", &query.site)?),
             node => FailureDomain::Node(NodeId(node)),
         };
-        let (reports, votes) =
+        let (reports, voters) =
             tokio::join!(self.context.node_reports(), self.context.poll_voters());
         let (reports, _) = reports.ok_or_else(|| {
             Status::unavailable("the leader, which knows what nodes use, gave no answer")
         })?;
         self.context.consensus.read(|replica| {
             require_known(&replica.ledger, &lost)?;
-            let departure = wanted.departure();
-            what_if::what_if(&replica.ledger, &lost, departure, &votes, &reports).map(Response::new)
+            let departure = query.departure();
+            what_if::what_if(&replica.ledger, &lost, departure, &voters, &reports)
+                .map(Response::new)
         })
     }
 
@@ -73,23 +84,26 @@ impl Failover for FailoverService {
     ) -> Result<Response<v1::PlaceSetResponse>, Status> {
         let v1::PlaceSetRequest { set, placement, after, reason, dry_run, like } =
             request.get_ref();
-        let (set, order): (SetName, _) = (parse_field("set", set)?, parse_order(&request, reason)?);
+        let set: SetName = parse_field("set", set)?;
+        let order = parse_order(&request, reason)?;
+        // `like` names another set whose placement is copied.
         let placement = match like.as_str() {
             "" => placement_from_wire(&placement.clone().unwrap_or_default())?,
-            other => self.copy_placement(&parse_field("like", other)?)?,
+            template_set => self.copy_placement(&parse_field("like", template_set)?)?,
         };
         let command =
             Command::Place { set: set.clone(), after: *after, placement: placement.clone() };
         if *dry_run {
-            let (then, changes) = self.preview(&command)?;
+            let (ledger_after, changes) = self.preview(&command)?;
             return Ok(Response::new(v1::PlaceSetResponse {
-                warnings: placement_warnings(&then, &set),
+                warnings: placement_warnings(&ledger_after, &set),
                 changes,
             }));
         }
         commit_order(&self.context, order, command).await?;
         let is_applied = |ledger: &Ledger| {
-            ledger.placement(&set).map(|(_, it)| it).unwrap_or(&Placement::default()) == &placement
+            ledger.placement(&set).map(|(_, stored)| stored).unwrap_or(&Placement::default())
+                == &placement
         };
         wait_until_applied(&self.context.consensus, is_applied).await;
         let warnings =
@@ -102,7 +116,8 @@ impl Failover for FailoverService {
         request: Request<v1::ActivateSetRequest>,
     ) -> Result<Response<v1::ActivateSetResponse>, Status> {
         let v1::ActivateSetRequest { set, for_ms, reason, drill } = request.get_ref();
-        let (set, order): (SetName, _) = (parse_field("set", set)?, parse_order(&request, reason)?);
+        let set: SetName = parse_field("set", set)?;
+        let order = parse_order(&request, reason)?;
         let for_ms = parse_time_limit(*for_ms)?;
         let command = Command::Activate { set: set.clone(), for_ms, is_drill: *drill };
         commit_order(&self.context, order, command).await?;
@@ -115,11 +130,12 @@ impl Failover for FailoverService {
         request: Request<v1::StandDownSetRequest>,
     ) -> Result<Response<v1::StandDownSetResponse>, Status> {
         let v1::StandDownSetRequest { set, reason } = request.get_ref();
-        let (set, order): (SetName, _) = (parse_field("set", set)?, parse_order(&request, reason)?);
+        let set: SetName = parse_field("set", set)?;
+        let order = parse_order(&request, reason)?;
         let command = Command::StandDown { set: set.clone() };
-        let is_repeated =
+        let is_duplicate =
             |refusal: &CommandRefusal| matches!(refusal, CommandRefusal::AlreadyOnStandby { .. });
-        let was_so = commit_order_idempotent(&self.context, order, command, is_repeated).await?;
+        let was_so = commit_order_idempotent(&self.context, order, command, is_duplicate).await?;
         self.wait_for_state(&set, |state| state != SetState::Active).await;
         Ok(Response::new(v1::StandDownSetResponse { was_so }))
     }
@@ -129,20 +145,21 @@ impl Failover for FailoverService {
         request: Request<v1::DrainSiteRequest>,
     ) -> Result<Response<v1::DrainSiteResponse>, Status> {
         let v1::DrainSiteRequest { site, for_ms, reason, dry_run } = request.get_ref();
-        let (site, order): (SiteName, _) =
-            (parse_field("site", site)?, parse_order(&request, reason)?);
+        let site: SiteName = parse_field("site", site)?;
+        let order = parse_order(&request, reason)?;
         let for_ms = parse_time_limit(*for_ms)?;
         let command = Command::DrainSite { site: site.clone(), for_ms };
         if *dry_run {
             let (_, changes) = self.preview(&command)?;
             return Ok(Response::new(v1::DrainSiteResponse { changes, was_so: false }));
         }
-        let is_repeated = |refusal: &CommandRefusal| {
+        let is_duplicate = |refusal: &CommandRefusal| {
+            // An existing drain counts as the same order only if it has the same time limit.
             let is_drained = |ledger: &Ledger| is_drained_for(ledger, &site, for_ms);
             matches!(refusal, CommandRefusal::SiteDrained { .. })
                 && self.context.consensus.read(|replica| is_drained(&replica.ledger))
         };
-        let was_so = commit_order_idempotent(&self.context, order, command, is_repeated).await?;
+        let was_so = commit_order_idempotent(&self.context, order, command, is_duplicate).await?;
         wait_until_applied(&self.context.consensus, |ledger| drain_number(ledger, &site).is_some())
             .await;
         Ok(Response::new(v1::DrainSiteResponse { changes: Vec::new(), was_so }))
@@ -153,21 +170,22 @@ impl Failover for FailoverService {
         request: Request<v1::ResumeSiteRequest>,
     ) -> Result<Response<v1::ResumeSiteResponse>, Status> {
         let v1::ResumeSiteRequest { site, reason } = request.get_ref();
-        let (site, order): (SiteName, _) =
-            (parse_field("site", site)?, parse_order(&request, reason)?);
+        let site: SiteName = parse_field("site", site)?;
+        let order = parse_order(&request, reason)?;
+        // The command names the drain that it ends, or 0 if this node knows of none.
         let drain = self.context.consensus.read(|replica| {
             require_site(&replica.ledger, &site)?;
             Ok::<_, Status>(drain_number(&replica.ledger, &site).unwrap_or(0))
         })?;
         let consensus = &self.context.consensus;
         let command = Command::ResumeSite { site: site.clone(), drain };
-        let is_repeated = |refusal: &CommandRefusal| {
+        let is_duplicate = |refusal: &CommandRefusal| {
             drain == 0 && matches!(refusal, CommandRefusal::SiteNotDrained { .. })
         };
-        let was_so = commit_order_idempotent(&self.context, order, command, is_repeated).await?;
+        let was_so = commit_order_idempotent(&self.context, order, command, is_duplicate).await?;
         if was_so {
-            // This node may not have applied the newest orders yet, and one of them may have
-            // drained the site.
+            // This node may lag behind, and an order that it has not applied yet may have drained
+            // the site. Wait for that before reporting that there was no drain.
             wait_until_applied(consensus, |ledger| drain_number(ledger, &site).is_some()).await;
             if consensus.read(|replica| drain_number(&replica.ledger, &site).is_some()) {
                 return Err(refusal_status(&CommandRefusal::SiteNotDrained { site }));
@@ -180,22 +198,23 @@ impl Failover for FailoverService {
 }
 
 impl FailoverService {
-    /// Returns the ledger as `command` would leave it, and the sites that would gain or lose the
-    /// right to draw from a set.
+    /// Dry-runs `command` on a copy of the ledger. Returns that copy, and the sites that would gain
+    /// or lose the right to take units from a set.
     fn preview(&self, command: &Command) -> Result<(Ledger, Vec<v1::DrawChange>), Status> {
         let ledger = self.context.consensus.read(|replica| replica.ledger.clone());
-        let (then, changes) = preview::dry_run(&ledger, command)
+        let (ledger_after, changes) = preview::dry_run(&ledger, command)
             .map_err(|refusal| Status::failed_precondition(refusal.to_string()))?;
         let changes = changes.into_iter().map(|DrawChange { site, set, may_draw }| {
             v1::DrawChange { site: site.to_string(), set: set.to_string(), may_draw }
         });
-        Ok((then, changes.collect()))
+        Ok((ledger_after, changes.collect()))
     }
 
     /// The placement that operators have made for a set, even if the entitlement in force lacks it.
     fn copy_placement(&self, set: &SetName) -> Result<Placement, Status> {
-        let known = |ledger: &Ledger| ledger.placement(set).map(|(_, placement)| placement.clone());
-        self.context.consensus.read(|replica| known(&replica.ledger)).ok_or_else(|| {
+        let placement_of =
+            |ledger: &Ledger| ledger.placement(set).map(|(_, placement)| placement.clone());
+        self.context.consensus.read(|replica| placement_of(&replica.ledger)).ok_or_else(|| {
             Status::failed_precondition(format!(
                 "operators have changed nothing for a set called {set}, so there is nothing to copy"
             ))
@@ -209,13 +228,13 @@ impl FailoverService {
     }
 }
 
-/// A repeated order with a time limit counts as the same order if its end differs by this much at
-/// most. An operator repeats an order if its answer was lost.
+/// An operator retries an order if its response was lost. A retry with a time limit ends slightly
+/// later, so it counts as the same order if the ends differ by this much at most.
 const RETRY_TOLERANCE_MS: u64 = 60_000;
 
 /// Whether operators have drained the site, and for as long as `for_ms` asks for.
 fn is_drained_for(ledger: &Ledger, name: &SiteName, for_ms: Option<u64>) -> bool {
-    let mut drains = ledger.sites().filter(|(known, _)| *known == name);
+    let mut drains = ledger.sites().filter(|(site_name, _)| *site_name == name);
     let drain = drains.find_map(|(_, site)| site.drain.as_ref());
     drain.is_some_and(|drain| match (drain.until_ms, for_ms) {
         (None, None) => true,
@@ -226,7 +245,7 @@ fn is_drained_for(ledger: &Ledger, name: &SiteName, for_ms: Option<u64>) -> bool
     })
 }
 
-/// Reads how long an order is in force. `None`: until an operator takes it back.
+/// Parses how long an order stays in force. 0 becomes `None`: until an operator revokes it.
 fn parse_time_limit(for_ms: u64) -> Result<Option<u64>, Status> {
     if u128::from(for_ms) > MAX_ORDER_DURATION.as_millis() {
         return Err(Status::invalid_argument("for_ms: expected at most a year, or 0 for no end"));
@@ -235,16 +254,19 @@ fn parse_time_limit(for_ms: u64) -> Result<Option<u64>, Status> {
 }
 
 fn require_site(ledger: &Ledger, name: &SiteName) -> Result<(), Status> {
-    if ledger.sites().any(|(known, _)| known == name) {
+    if ledger.sites().any(|(site_name, _)| site_name == name) {
         return Ok(());
     }
     Err(refusal_status(&CommandRefusal::UnknownSite { site: name.clone() }))
 }
 
+/// Rejects a site or node that is not part of the cluster.
 fn require_known(ledger: &Ledger, lost: &FailureDomain) -> Result<(), Status> {
     match lost {
         FailureDomain::Site(site) => require_site(ledger, site),
-        FailureDomain::Node(node) if ledger.node(*node).is_some_and(|it| !it.removed) => Ok(()),
+        FailureDomain::Node(node) if ledger.node(*node).is_some_and(|record| !record.removed) => {
+            Ok(())
+        }
         FailureDomain::Node(node) => {
             Err(refusal_status(&CommandRefusal::UnknownNode { node: *node }))
         }
@@ -253,12 +275,15 @@ fn require_known(ledger: &Ledger, lost: &FailureDomain) -> Result<(), Status> {
 
 /// The number of the order that drains a site. `None`: the site is not drained.
 fn drain_number(ledger: &Ledger, name: &SiteName) -> Option<u64> {
-    let (_, site) = ledger.sites().find(|(known, _)| *known == name)?;
+    let (_, site) = ledger.sites().find(|(site_name, _)| *site_name == name)?;
     Some(site.drain.as_ref()?.operator_override.number)
 }
 
+/// The state of all sites and backup sets, and the backup sets' activations (episodes). The
+/// ledger's clock has no date, so all times are relative to `now`.
 fn build_response(replica: &Replica, now: Moment) -> v1::ShowFailoverResponse {
-    let (ledger, clock_ms) = (&replica.ledger, replica.clock_ms(now));
+    let ledger = &replica.ledger;
+    let clock_ms = replica.clock_ms(now);
     let steady_ms = ledger.steady_after_ms();
     let sites = ledger.sites().map(|(name, site)| wire_site(name, site, clock_ms, steady_ms));
     let backups = ledger.sets().iter().filter(|(_, set)| set.kind == SetKind::Backup);
@@ -296,7 +321,8 @@ fn wire_site(
 
 fn wire_backup(ledger: &Ledger, name: &SetName, set: &SetRecord, clock_ms: u64) -> v1::BackupSet {
     let backup = ledger.backup_state(name);
-    let next = ledger.next_activation(name).filter(|_| set.state == SetState::Standby);
+    let next_activation =
+        if set.state == SetState::Standby { ledger.next_activation(name) } else { None };
     let causes = backup.iter().flat_map(|backup| &backup.causes);
     let placement = ledger.placement(name).map(|(_, placement)| placement);
     v1::BackupSet {
@@ -304,15 +330,15 @@ fn wire_backup(ledger: &Ledger, name: &SetName, set: &SetRecord, clock_ms: u64) 
         state: wire_set_state(Some(set)).into(),
         covers: set.covers.iter().map(ToString::to_string).collect(),
         causes: causes.map(|cause| wire_cause(cause, clock_ms)).collect(),
-        next: next.map(|(site, due_ms)| v1::Activation {
+        next: next_activation.map(|(site, due_ms)| v1::Activation {
             site: site.to_string(),
             in_ms: due_ms.saturating_sub(clock_ms),
         }),
-        manual: placement.and_then(|it| it.activation) == Some(FailoverMode::Manual),
+        manual: placement.and_then(|placement| placement.activation) == Some(FailoverMode::Manual),
         too_late_for_running: !ledger.can_save_running_calls(name),
         silenced: backup
             .iter()
-            .flat_map(|it| it.ignored_outages.keys())
+            .flat_map(|backup| backup.ignored_outages.keys())
             .map(ToString::to_string)
             .collect(),
         word: backup.and_then(|backup| backup.operator_override.as_ref()).map(wire_override),

@@ -1,4 +1,5 @@
-//! The history of use, for operators.
+//! The `History` gRPC service: operators query the time series of license use. The handler forwards
+//! to this node's history actor, which stores them.
 
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_proto::v1;
@@ -20,11 +21,16 @@ impl History for HistoryService {
     ) -> Result<Response<v1::ShowHistoryResponse>, Status> {
         let current = self.context.current_history().await;
         let feature = request.get_ref().feature.clone();
-        let answer = self.context.history.query(request.into_inner(), current).await?;
-        // The history also has features that the entitlement has dropped.
-        if answer.rows.iter().all(|row| row.used.unwrap_or_default() == v1::HistoryUse::default()) {
+        let response = self.context.history.query(request.into_inner(), current).await?;
+        // The history also has features that the entitlement has dropped. So an unknown feature is
+        // rejected only if the history shows no use of it either.
+        let is_unused = response
+            .rows
+            .iter()
+            .all(|row| row.used.unwrap_or_default() == v1::HistoryUse::default());
+        if is_unused {
             require_known_names(&self.context, &feature, "")?;
         }
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 }

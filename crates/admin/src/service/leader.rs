@@ -1,5 +1,5 @@
-//! Who leads, for operators. If there is no leader, they learn how old this node's picture of the
-//! cluster is, and which voters answer.
+//! Answers the `ShowLeader` request: which node is the Raft leader. If there is none, the operator
+//! learns how stale this node's state is, and which voters are reachable.
 
 use std::time::Duration;
 
@@ -16,20 +16,25 @@ use tokio::time::Instant;
 const ELECTION_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(crate) async fn build_response(reach: &NodeContext, clock: &Clock) -> v1::ShowLeaderResponse {
+/// Polls for a leader. It keeps polling only while a quorum is reachable, because an election can
+/// succeed only then.
+pub(crate) async fn build_response(context: &NodeContext, clock: &Clock) -> v1::ShowLeaderResponse {
     let began = Instant::now();
     loop {
-        if let Some(leader) = reach.leader_id().await {
+        if let Some(leader) = context.leader_id().await {
             return v1::ShowLeaderResponse { leader: Some(leader.0), leaderless: None };
         }
-        if reach.consensus.read(|replica| replica.ledger.bootstrap_config().is_none()) {
+        // The node belongs to no cluster yet, so there are no voters to ask.
+        if context.consensus.read(|replica| replica.ledger.bootstrap_config().is_none()) {
             return v1::ShowLeaderResponse::default();
         }
-        let votes = reach.poll_voters().await;
-        if !votes.has_quorum() || began.elapsed() > ELECTION_WAIT_TIMEOUT {
-            let (now, wall_ms) = (Moment(clock.now()), clock.wall_ms());
-            let leaderless =
-                reach.consensus.read(|replica| wire_leaderless(replica, now, wall_ms, &votes));
+        let voter_health = context.poll_voters().await;
+        if !voter_health.has_quorum() || began.elapsed() > ELECTION_WAIT_TIMEOUT {
+            let now = Moment(clock.now());
+            let wall_ms = clock.wall_ms();
+            let leaderless = context
+                .consensus
+                .read(|replica| wire_leaderless(replica, now, wall_ms, &voter_health));
             return v1::ShowLeaderResponse { leader: None, leaderless: Some(leaderless) };
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -40,19 +45,19 @@ fn wire_leaderless(
     replica: &Replica,
     now: Moment,
     wall_ms: i64,
-    votes: &VoterHealth,
+    voter_health: &VoterHealth,
 ) -> v1::Leaderless {
-    let voters = votes.0.iter().map(|(node, answers)| v1::Voter {
+    let voters = voter_health.0.iter().map(|(node, is_reachable)| v1::Voter {
         node_id: node.0,
         site: replica.ledger.site_of(*node).map(ToString::to_string).unwrap_or_default(),
-        answers: *answers,
+        answers: *is_reachable,
     });
-    // A node that was restarted knows the time since the last heartbeat only from the time of day.
-    let by_wall_clock = wall_ms.saturating_sub(replica.ledger.wall_ms());
-    let by_wall_clock = u64::try_from(by_wall_clock).unwrap_or(0);
+    // A restarted node can tell the time since the last heartbeat only by the wall clock.
+    let wall_age_ms = wall_ms.saturating_sub(replica.ledger.wall_ms());
+    let wall_age_ms = u64::try_from(wall_age_ms).unwrap_or(0);
     v1::Leaderless {
-        picture_age_ms: now.since(replica.applied_times.clock_advanced_at()).max(by_wall_clock),
+        picture_age_ms: now.since(replica.applied_times.clock_advanced_at()).max(wall_age_ms),
         voters: voters.collect(),
-        needed: u32::try_from(votes.quorum_size()).unwrap_or(u32::MAX),
+        needed: u32::try_from(voter_health.quorum_size()).unwrap_or(u32::MAX),
     }
 }

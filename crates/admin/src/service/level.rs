@@ -1,4 +1,9 @@
-//! The cluster's format level, as an operator sees and raises it.
+//! Shows and raises the cluster's *format level*, for the `ShowLevel` and `RaiseLevel` requests.
+//!
+//! Like etcd's cluster version, the level says which log commands all nodes can apply, so that
+//! releases can be mixed during a rolling upgrade. Each member announces the highest level that it
+//! supports. The leader raises the level some time after all support a higher one, and an operator
+//! can raise it at once.
 
 use leasehold_core::allocator::RAISE_LEVEL_AFTER_MS;
 use leasehold_core::ledger::Replica;
@@ -6,25 +11,27 @@ use leasehold_core::ledger::command::Command;
 use leasehold_core::time::Moment;
 use leasehold_proto::v1;
 
-/// The level in force, and the highest level that each member can apply. `None` before the cluster
-/// is founded. The leader raises the level by its own clock, so only a node that leads also says
-/// when.
+/// The level in force, and the highest level that each member supports. `None` before the cluster
+/// is bootstrapped. The leader times the automatic raise by its own clock, so only the leader
+/// reports when it is due.
 pub(crate) fn build_response(
     replica: &Replica,
     now: Moment,
-    leads: bool,
+    is_leader: bool,
 ) -> Option<v1::ShowLevelResponse> {
     replica.ledger.bootstrap_config()?;
     let members = replica.ledger.nodes().filter(|(_, node)| !node.removed).map(|(id, node)| {
         let announced = node.announced.as_ref();
         v1::MemberLevel {
             node_id: id.0,
-            software_version: announced.map(|it| it.build.to_string()).unwrap_or_default(),
-            highest: announced.map_or(0, |it| it.level.0),
+            software_version: announced
+                .map(|announcement| announcement.build.to_string())
+                .unwrap_or_default(),
+            highest: announced.map_or(0, |announcement| announcement.level.0),
         }
     });
-    let next = replica.applied_times.next_level().filter(|_| leads);
-    let rises_in_ms = next.map(|(_, since)| (since + RAISE_LEVEL_AFTER_MS).since(now));
+    let pending_raise = if is_leader { replica.applied_times.next_level() } else { None };
+    let rises_in_ms = pending_raise.map(|(_, since)| (since + RAISE_LEVEL_AFTER_MS).since(now));
     Some(v1::ShowLevelResponse {
         level: replica.ledger.level().0,
         members: members.collect(),
@@ -36,8 +43,9 @@ pub(crate) fn build_response(
 /// some member can apply no higher level, this function still returns the command, because the
 /// ledger's refusal names that member. `None`: this node itself can apply no higher level.
 pub(crate) fn raise_command(replica: &Replica) -> Option<Command> {
-    let (from, can) = (replica.ledger.level(), replica.supported_levels.highest);
-    let to = replica.ledger.next_level().map_or(can, |next| next.min(can));
+    let from = replica.ledger.level();
+    let own_highest = replica.supported_levels.highest;
+    let to = replica.ledger.next_level().map_or(own_highest, |next| next.min(own_highest));
     (to > from).then_some(Command::RaiseLevel { from, to })
 }
 
@@ -85,7 +93,8 @@ mod tests {
             contact_day_ms: 1_000,
         }));
         for node in [1, 2] {
-            let (node, site) = (NodeId(node), "east".parse().unwrap());
+            let node = NodeId(node);
+            let site = "east".parse().unwrap();
             apply(&Command::Admit { node, site, name: node.into() });
         }
         apply(&announce(1, 3));

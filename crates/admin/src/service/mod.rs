@@ -1,5 +1,13 @@
-//! The operator's API. Responses show the ledger as this node has applied it. Changes are committed
-//! to the log.
+//! The gRPC services of the operators' API, which the command line and the dashboard call.
+//!
+//! This file implements the `Admin` service: bootstrap, status, membership, timings, the event
+//! stream, and entitlements (the vendor's signed list of the cluster's licenses). The public
+//! submodules implement the other services.
+//!
+//! Reads come from the *ledger*, the Raft state machine, as this node has applied it, so they may
+//! be stale. Writes are committed to the Raft log, most of them as an *order* with the operator's
+//! name and reason. `was_so` in a response means that there was nothing to change. Roles are
+//! checked before a request gets here, in [`access`](crate::access).
 
 pub mod audit;
 pub(crate) mod clocks;
@@ -48,7 +56,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-/// The most events that are buffered for one reader. If the reader is slow, the stream waits.
+/// How many events are buffered for one reader. A slow reader gets backpressure: the stream waits.
 const EVENTS_BUFFER_CAPACITY: usize = 64;
 /// A reader that follows the events gets new ones at the latest after this time.
 const FOLLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -72,7 +80,11 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::InitClusterResponse>, Status> {
         let v1::InitClusterRequest { timings, trusted_keys: keys, reason, contact_day_ms, force } =
             request.get_ref();
-        if let Some(lost) = self.context.consensus.lost_membership().filter(|_| !force) {
+        // An existing cluster still contacts this node as its member, so bootstrapping another
+        // cluster here is probably a mistake.
+        if let Some(lost) = self.context.consensus.lost_membership()
+            && !force
+        {
             return Err(Status::failed_precondition(format!(
                 "{lost}. To found a second, separate cluster at this address, add --force"
             )));
@@ -81,9 +93,9 @@ impl Admin for AdminService {
             timings.map(|wire| timings::timings_from_wire(wire, self.bootstrapper.default_timings));
         let order = parse_order(&request, reason)?;
         let contact_day_ms = if *contact_day_ms == 0 { DAY_MS } else { *contact_day_ms };
-        let founder = Bootstrapper { contact_day_ms, ..self.bootstrapper.clone() };
-        let founded = founder.bootstrap(timings, parse_trusted_keys(keys)?, &order).await;
-        let cluster = founded.map_err(|error| bootstrap_error_to_status(&error))?;
+        let bootstrapper = Bootstrapper { contact_day_ms, ..self.bootstrapper.clone() };
+        let bootstrapped = bootstrapper.bootstrap(timings, parse_trusted_keys(keys)?, &order).await;
+        let cluster = bootstrapped.map_err(|error| bootstrap_error_to_status(&error))?;
         tracing::info!(%cluster, "this node has founded the cluster");
         Ok(Response::new(v1::InitClusterResponse { cluster_id: cluster.0.to_vec().into() }))
     }
@@ -117,9 +129,10 @@ impl Admin for AdminService {
         request: Request<v1::InstallEntitlementRequest>,
     ) -> Result<Response<v1::InstallEntitlementResponse>, Status> {
         let v1::InstallEntitlementRequest { entitlement, reason, force } = request.get_ref();
-        let (envelope, order) = (parse_envelope(entitlement)?, parse_order(&request, reason)?);
-        // The ledger checks the entitlement, too. It is checked here first, so that an invalid one
-        // takes no place in the log.
+        let envelope = parse_envelope(entitlement)?;
+        let order = parse_order(&request, reason)?;
+        // The ledger validates the entitlement, too. Checking it here first keeps an invalid one
+        // out of the log.
         let is_new = self.check_entitlement(&envelope, *force)?;
         let parser = self.context.consensus.read(|replica| replica.ledger.entitlement_parser());
         let install = Command::InstallEntitlement { envelope, parser };
@@ -150,7 +163,7 @@ impl Admin for AdminService {
         &self,
         _request: Request<v1::ShowEntitlementRequest>,
     ) -> Result<Response<v1::ShowEntitlementResponse>, Status> {
-        let shown = self.context.consensus.read(|replica| {
+        let response = self.context.consensus.read(|replica| {
             let ledger = &replica.ledger;
             let installed = ledger.installed_entitlement()?;
             let entitlement = &installed.entitlement;
@@ -165,7 +178,7 @@ impl Admin for AdminService {
                 sets: status::wire_sets(ledger),
             })
         });
-        shown.map(Response::new).ok_or_else(|| {
+        response.map(Response::new).ok_or_else(|| {
             Status::not_found("no entitlement is installed: run `leasehold entitlement install`")
         })
     }
@@ -176,8 +189,8 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::JoinClusterResponse>, Status> {
         let v1::JoinClusterRequest { via, reason } = request.get_ref();
         let order = parse_order(&request, reason)?;
-        let ask = async || Ok(self.membership.join(via, &order).await?);
-        let cluster = retry_during_election(JOIN_TIMEOUT, was_not_executed, ask).await?;
+        let attempt = async || Ok(self.membership.join(via, &order).await?);
+        let cluster = retry_during_election(JOIN_TIMEOUT, was_not_executed, attempt).await?;
         tracing::info!(%cluster, "this node has joined the cluster");
         let warnings = self.new_node_warnings(self.context.node).await;
         Ok(Response::new(v1::JoinClusterResponse {
@@ -192,8 +205,8 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::AddNodeResponse>, Status> {
         let v1::AddNodeRequest { peer_address, reason } = request.get_ref();
         let order = parse_order(&request, reason)?;
-        let ask = async || Ok(self.membership.invite(peer_address, &order).await?);
-        let node = retry_during_election(JOIN_TIMEOUT, was_not_executed, ask).await?;
+        let attempt = async || Ok(self.membership.invite(peer_address, &order).await?);
+        let node = retry_during_election(JOIN_TIMEOUT, was_not_executed, attempt).await?;
         let warnings = self.new_node_warnings(node).await;
         Ok(Response::new(v1::AddNodeResponse { node_id: node.0, warnings }))
     }
@@ -269,8 +282,9 @@ impl Admin for AdminService {
         &self,
         _request: Request<v1::ShowTimingsRequest>,
     ) -> Result<Response<v1::ShowTimingsResponse>, Status> {
-        let shown = self.context.consensus.read(|replica| timings::build_response(&replica.ledger));
-        shown.map(Response::new).ok_or_else(not_bootstrapped)
+        let response =
+            self.context.consensus.read(|replica| timings::build_response(&replica.ledger));
+        response.map(Response::new).ok_or_else(not_bootstrapped)
     }
 
     async fn set_timings(
@@ -279,16 +293,16 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::SetTimingsResponse>, Status> {
         let v1::SetTimingsRequest { timings, after, reason } = request.get_ref();
         let order = parse_order(&request, reason)?;
-        let wanted = |ledger: &Ledger| timings::parse_requested(ledger, *timings, *after);
-        let timings = self.context.consensus.read(|replica| wanted(&replica.ledger))?;
+        let parse_requested = |ledger: &Ledger| timings::parse_requested(ledger, *timings, *after);
+        let timings = self.context.consensus.read(|replica| parse_requested(&replica.ledger))?;
         commit_order(&self.context, order, Command::SetTimings { after: *after, timings }).await?;
         let is_applied = |ledger: &Ledger| ledger.timings() == Some(timings);
         wait_until_applied(&self.context.consensus, is_applied).await;
-        let members = self
+        let member_count = self
             .context
             .consensus
             .read(|replica| replica.ledger.nodes().filter(|(_, node)| !node.removed).count());
-        let warnings = timings::restore_warning(timings, members).into_iter().collect();
+        let warnings = timings::restore_warning(timings, member_count).into_iter().collect();
         Ok(Response::new(v1::SetTimingsResponse { warnings }))
     }
 
@@ -296,11 +310,11 @@ impl Admin for AdminService {
         &self,
         _request: Request<v1::ShowLevelRequest>,
     ) -> Result<Response<v1::ShowLevelResponse>, Status> {
-        let leads = self.context.leader_id().await == Some(self.context.node);
+        let is_leader = self.context.leader_id().await == Some(self.context.node);
         let now = Moment(self.clock.now());
-        let shown =
-            self.context.consensus.read(|replica| level::build_response(replica, now, leads));
-        shown.map(Response::new).ok_or_else(not_bootstrapped)
+        let response =
+            self.context.consensus.read(|replica| level::build_response(replica, now, is_leader));
+        response.map(Response::new).ok_or_else(not_bootstrapped)
     }
 
     async fn raise_level(
@@ -314,11 +328,11 @@ impl Admin for AdminService {
         let raise = consensus.read(level::raise_command);
         let was_so = raise.is_none();
         if let Some(raise) = raise {
-            let before = consensus.read(|replica| replica.ledger.level());
+            let previous_level = consensus.read(|replica| replica.ledger.level());
             commit_with_retry(&self.context, raise)
                 .await?
                 .map_err(|refusal| refusal_status(&refusal))?;
-            wait_until_applied(consensus, |ledger| ledger.level() > before).await;
+            wait_until_applied(consensus, |ledger| ledger.level() > previous_level).await;
         }
         Ok(Response::new(v1::RaiseLevelResponse { was_so }))
     }
@@ -331,7 +345,8 @@ impl Admin for AdminService {
     ) -> Result<Response<Self::EventsStream>, Status> {
         let v1::EventsRequest { since, follow } = request.into_inner();
         let (sender, events) = mpsc::channel(EVENTS_BUFFER_CAPACITY);
-        let (consensus, stop) = (self.context.consensus.clone(), self.stop.clone());
+        let consensus = self.context.consensus.clone();
+        let stop = self.stop.clone();
         tokio::spawn(async move {
             tokio::select! {
                 biased;
@@ -351,15 +366,15 @@ async fn send_events(
     since: u64,
     follow: bool,
 ) {
-    let mut last = since;
+    let mut last_sent = since;
     let mut applied = consensus.subscribe_applied();
     loop {
-        let new: Vec<v1::Event> = consensus.read(|replica| {
-            let events = replica.ledger.events().filter(|event| event.number > last);
+        let new_events: Vec<v1::Event> = consensus.read(|replica| {
+            let events = replica.ledger.events().filter(|event| event.number > last_sent);
             events.map(wire_event).collect()
         });
-        for event in new {
-            last = event.number;
+        for event in new_events {
+            last_sent = event.number;
             if sender.send(Ok(v1::EventsResponse { event: Some(event) })).await.is_err() {
                 return;
             }
@@ -370,6 +385,7 @@ async fn send_events(
         tokio::select! {
             () = sender.closed() => return,
             changed = tokio::time::timeout(FOLLOW_POLL_INTERVAL, applied.changed()) => {
+                // The channel is closed, so the consensus has stopped.
                 if matches!(changed, Ok(Err(_))) {
                     return;
                 }
@@ -379,31 +395,36 @@ async fn send_events(
 }
 
 impl AdminService {
-    /// What an operator should know about the cluster with this new node.
+    /// Warnings about the cluster's fault tolerance after `node` has joined.
     async fn new_node_warnings(&self, node: NodeId) -> Vec<String> {
         let consensus = &self.context.consensus;
         // A node that has just joined gets the ledger, and announces its addresses, within moments.
         // After that, engines can learn of it.
-        let is_known = |ledger: &Ledger| ledger.node(node).is_some_and(|it| it.announced.is_some());
-        wait_until_applied(consensus, is_known).await;
+        let has_announced =
+            |ledger: &Ledger| ledger.node(node).is_some_and(|record| record.announced.is_some());
+        wait_until_applied(consensus, has_announced).await;
         let warning =
             consensus.read(|replica| what_if::half_of_votes_warning(&replica.ledger, node));
         warning.into_iter().collect()
     }
 
-    /// Checks an entitlement. Returns `false` if it is in force already. Without `force`, an
-    /// entitlement is rejected if the contact with the vendor would lapse at once.
+    /// Validates an entitlement. Returns `false` if it is already installed. An entitlement limits
+    /// how many days the cluster may go without contact with the vendor. Without `force`, it is
+    /// rejected if that limit is already exceeded.
     fn check_entitlement(&self, envelope: &[u8], force: bool) -> Result<bool, Status> {
         self.context.consensus.read(|replica| {
             let ledger = &replica.ledger;
-            let founding = ledger.bootstrap_config().ok_or_else(not_bootstrapped)?;
-            if ledger.installed_entitlement().is_some_and(|installed| installed.envelope == envelope) {
+            let bootstrap_config = ledger.bootstrap_config().ok_or_else(not_bootstrapped)?;
+            let installed = ledger.installed_entitlement();
+            if installed.is_some_and(|installed| installed.envelope == envelope) {
                 return Ok(false);
             }
             let newer_than = ledger.entitlement_serial();
             let signers = ledger.entitlement_signers();
             let parser = ledger.entitlement_parser();
-            let opened = Entitlement::open_with_parser(parser, envelope, &signers, founding.cluster, newer_than);
+            let cluster = bootstrap_config.cluster;
+            let opened =
+                Entitlement::open_with_parser(parser, envelope, &signers, cluster, newer_than);
             let entitlement = opened
                 .map_err(|error: EntitlementError| Status::invalid_argument(error.to_string()))?;
             let days = entitlement.contact_days;
@@ -435,7 +456,7 @@ impl AdminService {
     }
 }
 
-/// The vendor's signed document, if it can be one by its size.
+/// Checks the size of the vendor's signed document, and copies it.
 fn parse_envelope(entitlement: &[u8]) -> Result<Vec<u8>, Status> {
     if entitlement.is_empty() || entitlement.len() > ENTITLEMENT_BYTES_MAX {
         return Err(Status::invalid_argument(format!(

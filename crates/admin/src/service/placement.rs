@@ -1,4 +1,9 @@
-//! Where a license set may be used: the operators' settings, to and from the wire format.
+//! Converts *placements* to and from protobuf, and warns of surprising ones.
+//!
+//! A placement is the operators' settings for one license set, which take precedence over the
+//! vendor's entitlement: its home site, when other sites may use it, which sites a backup set
+//! covers and how it is activated, and its autonomy (how long an isolated site may keep granting
+//! it). The `Failover` service and the status use this module.
 
 use leasehold_core::entitlement::{ANY_SITE, SetKind};
 use leasehold_core::id::{SetName, SiteName};
@@ -15,16 +20,21 @@ pub(crate) fn wire_set_placement(
     ledger: &Ledger,
     set: &SetName,
 ) -> (Option<v1::Override>, Option<v1::Placement>) {
-    let (word, placement) = ledger.placement(set).map(|(word, it)| (word, it)).unzip();
-    (word.map(wire_override), placement.map(wire_placement))
+    match ledger.placement(set) {
+        Some((operator_override, placement)) => {
+            (Some(wire_override(operator_override)), Some(wire_placement(placement)))
+        }
+        None => (None, None),
+    }
 }
 
-pub(crate) fn wire_override(word: &OperatorOverride) -> v1::Override {
+/// Who gave an order that is still in force, when, and why.
+pub(crate) fn wire_override(operator_override: &OperatorOverride) -> v1::Override {
     v1::Override {
-        number: word.number,
-        by: word.order.by.to_string(),
-        reason: word.order.reason.to_string(),
-        unix_ms: word.wall_ms,
+        number: operator_override.number,
+        by: operator_override.order.by.to_string(),
+        reason: operator_override.order.reason.to_string(),
+        unix_ms: operator_override.wall_ms,
     }
 }
 
@@ -69,7 +79,7 @@ fn wire_placement(placement: &Placement) -> v1::Placement {
     }
 }
 
-/// Reads a placement as an operator has sent it. The ledger decides whether it is possible.
+/// Parses a placement that an operator has sent. The ledger validates it later.
 pub(crate) fn placement_from_wire(wire: &v1::Placement) -> Result<Placement, Status> {
     let home = match &wire.home {
         None | Some(WireHome::Floating(false)) => None,
@@ -81,10 +91,13 @@ pub(crate) fn placement_from_wire(wire: &v1::Placement) -> Result<Placement, Sta
         v1::Mode::Auto => Some(FailoverMode::Auto),
         v1::Mode::Manual => Some(FailoverMode::Manual),
     };
-    let sites = |field, named: &[String]| -> Result<Option<Vec<SiteName>>, Status> {
-        let sites: Result<Vec<_>, Status> =
-            named.iter().map(|site| parse_field(field, site)).collect();
-        Ok(Some(sites?).filter(|sites| !sites.is_empty()))
+    let parse_sites = |field, site_names: &[String]| -> Result<Option<Vec<SiteName>>, Status> {
+        let sites: Vec<SiteName> = site_names
+            .iter()
+            .map(|site| parse_field(field, site))
+            .collect::<Result<_, Status>>()?;
+        // An empty list means that the operator has not set this field.
+        Ok(if sites.is_empty() { None } else { Some(sites) })
     };
     Ok(Placement {
         home,
@@ -95,8 +108,8 @@ pub(crate) fn placement_from_wire(wire: &v1::Placement) -> Result<Placement, Sta
             v1::Away::Idle => Some(AwayPolicy::Idle),
         },
         keep: wire.keep,
-        covers: sites("covers", &wire.covers)?,
-        serves_sites: sites("serve_at", &wire.serve_at)?,
+        covers: parse_sites("covers", &wire.covers)?,
+        serves_sites: parse_sites("serve_at", &wire.serve_at)?,
         activation: mode(wire.activate()),
         deactivation: mode(wire.stand_down()),
         activate_after_ms: wire.activate_after_ms,
@@ -109,8 +122,9 @@ pub(crate) fn placement_warnings(ledger: &Ledger, name: &SetName) -> Vec<String>
     let Some(set) = ledger.sets().get(name) else { return Vec::new() };
     let has_members =
         |site: &SiteName| ledger.nodes().any(|(_, node)| !node.removed && node.site == *site);
-    let named = set.home.iter().chain(&set.covers).filter(|site| site.as_str() != ANY_SITE);
-    let empty_sites = named.filter(|site| !has_members(site));
+    let referenced_sites =
+        set.home.iter().chain(&set.covers).filter(|site| site.as_str() != ANY_SITE);
+    let empty_sites = referenced_sites.filter(|site| !has_members(site));
     let mut warnings: Vec<String> =
         empty_sites.map(|site| format!("no node is in site {site}: is its name right?")).collect();
     if set.kind == SetKind::Backup && !ledger.can_save_running_calls(name) {

@@ -1,4 +1,12 @@
-//! The status of the cluster, as this node knows it.
+//! Builds the response to `leasehold status`: the cluster's nodes, sites, pools and warnings.
+//!
+//! It joins two sources. The *ledger* (the replicated state) says how many units of each *pool*
+//! (one feature of one license set) are allocated to each node. The nodes' *reports* to the leader
+//! say how many of these are in use. Reports may be old or missing, so the response says whether
+//! they are complete.
+//!
+//! The API calls allocated units `allocated`, an isolated node `alone`, and the membership state
+//! `membership_state`.
 
 use std::collections::BTreeMap;
 use std::hash::Hash;
@@ -36,29 +44,33 @@ pub(crate) struct StatusSources {
     leader: Option<NodeId>,
     raft: ConsensusStatus,
     reports: NodeReports,
-    /// How many log entries each node lacks, as the leader knows.
+    /// How many log entries each node lags behind, according to the leader.
     entries_behind: BTreeMap<NodeId, u64>,
     /// Until when this node may grant licenses while it is isolated. `None` if it is not isolated.
     isolated_until: Option<Moment>,
-    /// This node's own. They are known even if it has no lease, and so no report.
+    /// This node's failing dependencies. They are separate from `reports`, because a node without a
+    /// lease has no report.
     failing_dependencies: DependencyFailures,
 }
 
 impl StatusSources {
     /// Collects what can be learned within a second. This node's own report is always included.
-    pub(crate) async fn gather(reach: &NodeContext, clock: &Clock) -> Self {
-        // This node's grantor has newer numbers than its last report to the leader.
-        let (reports, grantor) = tokio::join!(reach.node_reports(), reach.grantor.status());
-        let (mut reports, behind) = reports.unwrap_or_default();
+    pub(crate) async fn gather(context: &NodeContext, clock: &Clock) -> Self {
+        // The local grantor, which serves this node's checkouts, has newer numbers than its last
+        // report to the leader. They replace that report below.
+        let (reports, grantor) = tokio::join!(context.node_reports(), context.grantor.status());
+        let (mut reports, entries_behind) = reports.unwrap_or_default();
         let now = Moment(clock.now());
-        let isolated_until = grantor.grant_isolated_until.filter(|_| grantor.is_isolated(now));
+        let isolated_until =
+            if grantor.is_isolated(now) { grantor.grant_isolated_until } else { None };
         let GrantorStatus { epoch, mut report, .. } = grantor;
         report.clock.ms = clock.wall_ms();
-        reach.observations.add_to_report(now, &mut report);
-        reports.extend(epoch.map(|epoch| (reach.node, AgedReport { epoch, age_ms: 0, report })));
-        let (leader, raft) = (reach.leader_id().await, reach.consensus.status());
-        let NodeContext { node, is_rehearsal, .. } = *reach;
-        let failing_dependencies = reach.observations.dependencies.report();
+        context.observations.add_to_report(now, &mut report);
+        reports.extend(epoch.map(|epoch| (context.node, AgedReport { epoch, age_ms: 0, report })));
+        let leader = context.leader_id().await;
+        let raft = context.consensus.status();
+        let NodeContext { node, is_rehearsal, .. } = *context;
+        let failing_dependencies = context.observations.dependencies.report();
         Self {
             node,
             is_rehearsal,
@@ -66,18 +78,20 @@ impl StatusSources {
             leader,
             raft,
             reports,
-            entries_behind: behind,
+            entries_behind,
             isolated_until,
             failing_dependencies,
         }
     }
 
-    /// What node 1 has when node 2 leads.
+    /// The sources of node 1 while node 2 is the leader.
     #[cfg(test)]
     pub(crate) fn for_follower(reports: NodeReports) -> Self {
-        let (node, leader, now, raft) =
-            (NodeId(1), Some(NodeId(2)), Moment(0), ConsensusStatus::default());
-        let behind = BTreeMap::new();
+        let node = NodeId(1);
+        let leader = Some(NodeId(2));
+        let now = Moment(0);
+        let raft = ConsensusStatus::default();
+        let entries_behind = BTreeMap::new();
         Self {
             node,
             is_rehearsal: false,
@@ -85,7 +99,7 @@ impl StatusSources {
             leader,
             raft,
             reports,
-            entries_behind: behind,
+            entries_behind,
             isolated_until: None,
             failing_dependencies: DependencyFailures::new(),
         }
@@ -97,9 +111,9 @@ pub(crate) fn build_status(
     sources: &StatusSources,
     certificates: &Certificates,
 ) -> v1::StatusResponse {
-    let standing = consensus.membership_state();
-    let mut status =
-        consensus.read(|replica| status_from_replica(replica, standing, sources, certificates));
+    let membership_state = consensus.membership_state();
+    let mut status = consensus
+        .read(|replica| status_from_replica(replica, membership_state, sources, certificates));
     if let Some(lost) = consensus.lost_membership() {
         status.counted_by_cluster_id = lost.cluster.0.to_vec().into();
         status.warnings.push(lost.to_string());
@@ -109,7 +123,7 @@ pub(crate) fn build_status(
 
 pub(crate) fn status_from_replica(
     replica: &Replica,
-    standing: MembershipState,
+    membership_state: MembershipState,
     sources: &StatusSources,
     certificates: &Certificates,
 ) -> v1::StatusResponse {
@@ -118,9 +132,9 @@ pub(crate) fn status_from_replica(
     let nodes: Vec<v1::NodeStatus> = ledger
         .nodes()
         .map(|(id, node)| {
-            let (lent, frozen) = ledger.live_and_frozen_units(id);
+            let (allocated, frozen) = ledger.live_and_frozen_units(id);
             v1::NodeStatus {
-                units_lent: lent,
+                units_lent: allocated,
                 units_frozen: frozen,
                 ..node_status(replica, id, node, sources, &live)
             }
@@ -129,7 +143,7 @@ pub(crate) fn status_from_replica(
     v1::StatusResponse {
         cluster_id: ledger
             .bootstrap_config()
-            .map(|founding| founding.cluster.0.to_vec().into())
+            .map(|config| config.cluster.0.to_vec().into())
             .unwrap_or_default(),
         answering_node: sources.node.0,
         format_level: ledger.level().0,
@@ -155,16 +169,16 @@ pub(crate) fn status_from_replica(
             .chain(warnings::sites_served_elsewhere(ledger, &live.reports))
             .collect(),
         counted_by_cluster_id: bytes::Bytes::new(),
-        standing: wire_membership_state(standing).into(),
-        standing_cluster_id: standing
+        standing: wire_membership_state(membership_state).into(),
+        standing_cluster_id: membership_state
             .cluster()
             .map(|cluster| cluster.0.to_vec().into())
             .unwrap_or_default(),
     }
 }
 
-fn wire_membership_state(standing: MembershipState) -> v1::Standing {
-    match standing {
+fn wire_membership_state(membership_state: MembershipState) -> v1::Standing {
+    match membership_state {
         MembershipState::Fresh => v1::Standing::Fresh,
         MembershipState::Bootstrapping { .. } => v1::Standing::Founding,
         MembershipState::Joining { .. } => v1::Standing::Joining,
@@ -172,8 +186,8 @@ fn wire_membership_state(standing: MembershipState) -> v1::Standing {
     }
 }
 
-/// The reports of nodes that have a live lease and are not isolated. Other nodes are left out: what
-/// they had in use is frozen or withheld.
+/// The reports of the nodes that have a live lease and are not isolated. Other nodes are left out,
+/// because the units that they had in use are frozen or otherwise unavailable.
 pub(crate) struct LiveReports<'a> {
     pub(crate) reports: BTreeMap<NodeId, &'a GrantorReport>,
     /// Whether there is a report of every such node.
@@ -186,10 +200,11 @@ impl<'a> LiveReports<'a> {
     pub(crate) fn new(ledger: &Ledger, reports: &'a NodeReports) -> Self {
         let mut live = Self { reports: BTreeMap::new(), is_complete: true, age_ms: None };
         for (node, lease) in ledger.leases().filter(|(_, lease)| lease.is_live_and_connected()) {
-            match reports.get(&node).filter(|known| known.epoch == lease.epoch) {
-                Some(known) => {
-                    live.reports.insert(node, &known.report);
-                    live.age_ms = live.age_ms.max(Some(known.age_ms));
+            // A report from another epoch belongs to a different lease of that node.
+            match reports.get(&node).filter(|aged| aged.epoch == lease.epoch) {
+                Some(aged) => {
+                    live.reports.insert(node, &aged.report);
+                    live.age_ms = live.age_ms.max(Some(aged.age_ms));
                 }
                 None => live.is_complete = false,
             }
@@ -221,28 +236,23 @@ fn node_status(
         Some(lease) if lease.is_isolated => {
             heartbeat.map(|(_, at)| at + replica.ledger.max_grant_window_ms(id))
         }
-        _ => sources.isolated_until.filter(|_| sources.node == id),
+        _ if sources.node == id => sources.isolated_until,
+        _ => None,
     };
-    let lease = match &node.lease {
-        _ if node.removed => v1::LeaseState::Removed,
-        _ if node.fence.is_some() => v1::LeaseState::Fenced,
-        None => v1::LeaseState::None,
-        Some(lease) if lease.live && isolated_until.is_some() => v1::LeaseState::Alone,
-        Some(lease) if lease.live && is_silent => v1::LeaseState::Silent,
-        Some(lease) if lease.live => v1::LeaseState::Live,
-        Some(_) => v1::LeaseState::Ended,
-    };
+    let lease = lease_state(node, isolated_until.is_some(), is_silent);
     let report = live.reports.get(&id);
     let announced = node.announced.as_ref();
-    let address = |of: fn(&Announcement) -> &Option<Address>| {
-        let address = announced.and_then(|it| of(it).as_ref());
+    let address = |field: fn(&Announcement) -> &Option<Address>| {
+        let address = announced.and_then(|announcement| field(announcement).as_ref());
         address.map(ToString::to_string).unwrap_or_default()
     };
     v1::NodeStatus {
-        software_version: announced.map(|it| it.build.to_string()).unwrap_or_default(),
-        highest_level: announced.map_or(0, |it| it.level.0),
-        engine_address: address(|it| &it.engine_address),
-        admin_address: address(|it| &it.admin_address),
+        software_version: announced
+            .map(|announcement| announcement.build.to_string())
+            .unwrap_or_default(),
+        highest_level: announced.map_or(0, |announcement| announcement.level.0),
+        engine_address: address(|announcement| &announcement.engine_address),
+        admin_address: address(|announcement| &announcement.admin_address),
         node_id: id.0,
         name: node.name.to_string(),
         site: node.site.to_string(),
@@ -255,7 +265,7 @@ fn node_status(
         disk_sync_us: report.and_then(|report| report.disk_sync_us),
         rejected_engines: report
             .iter()
-            .flat_map(|it| &it.rejected_engines)
+            .flat_map(|report| &report.rejected_engines)
             .map(wire_rejected)
             .collect(),
         is_contested: node.lease.as_ref().is_some_and(|lease| lease.is_contested()),
@@ -264,6 +274,19 @@ fn node_status(
         units_in_use: report
             .map(|report| saturating_sum(report.pools.iter().map(|(_, pool)| pool.in_use))),
         ..v1::NodeStatus::default()
+    }
+}
+
+/// The one lease state that operators see. If several apply, the first one here wins.
+fn lease_state(node: &NodeRecord, is_isolated: bool, is_silent: bool) -> v1::LeaseState {
+    match &node.lease {
+        _ if node.removed => v1::LeaseState::Removed,
+        _ if node.fence.is_some() => v1::LeaseState::Fenced,
+        None => v1::LeaseState::None,
+        Some(lease) if lease.live && is_isolated => v1::LeaseState::Alone,
+        Some(lease) if lease.live && is_silent => v1::LeaseState::Silent,
+        Some(lease) if lease.live => v1::LeaseState::Live,
+        Some(_) => v1::LeaseState::Ended,
     }
 }
 
@@ -285,6 +308,7 @@ fn peer_address_of(raft: &ConsensusStatus, id: NodeId) -> String {
     raft.member(id).map(|peer| peer.address.clone()).unwrap_or_default()
 }
 
+/// Aggregates the node statuses by site.
 fn site_statuses(ledger: &Ledger, nodes: &[v1::NodeStatus]) -> Vec<v1::SiteStatus> {
     let mut sites: BTreeMap<&str, v1::SiteStatus> = BTreeMap::new();
     for node in nodes.iter().filter(|node| node.lease() != v1::LeaseState::Removed) {
@@ -316,26 +340,31 @@ pub(crate) fn cluster_pool_statuses(
 fn pool_statuses(
     ledger: &Ledger,
     reports: &NodeReports,
-    reported: &LiveReports<'_>,
+    live: &LiveReports<'_>,
 ) -> Vec<v1::PoolStatus> {
     let totals = ledger.all_pool_totals();
-    let (live, all) = (reported.reports.values(), reports.values().map(|known| &known.report));
-    let used = live.clone().flat_map(|report| report.pools.iter());
-    let in_use = sum_by_key(used.clone(), |it| it.in_use);
-    // If reports are missing, what is lent and not in use would include what silent nodes have in use.
-    let free = (!reported.is_complete).then(|| sum_by_key(used, |it| it.free));
-    let waiting = sum_by_key(live.flat_map(|report| &report.waiting), |units| *units);
-    let denied = sum_by_key(all.clone().flat_map(|report| &report.denied), |times| *times);
-    let overrun_ms = sum_by_key(all.flat_map(|report| &report.overrun_ms), |ms| *ms);
+    // Current use comes from live nodes only. Cumulative counters come from all reports.
+    let live_reports = live.reports.values();
+    let all_reports = reports.values().map(|aged| &aged.report);
+    let pool_uses = live_reports.clone().flat_map(|report| report.pools.iter());
+    let in_use = sum_by_key(pool_uses.clone(), |pool_use| pool_use.in_use);
+    // Free units are normally computed as allocated minus in use. If reports are missing, that
+    // would count the use at silent nodes as free, so the reported free units are summed instead.
+    let reported_free =
+        (!live.is_complete).then(|| sum_by_key(pool_uses, |pool_use| pool_use.free));
+    let waiting = sum_by_key(live_reports.flat_map(|report| &report.waiting), |units| *units);
+    let denied = sum_by_key(all_reports.clone().flat_map(|report| &report.denied), |times| *times);
+    let overrun_ms = sum_by_key(all_reports.flat_map(|report| &report.overrun_ms), |ms| *ms);
     let pools = ledger.pools().iter().map(|(id, pool)| {
         let totals = totals.get(id).copied().unwrap_or_default();
-        let PoolTotals { entitled, reserve, live, frozen } = totals;
-        let lent = live.get();
+        let PoolTotals { entitled, reserve, live: allocated, frozen } = totals;
+        let allocated = allocated.get();
         let feature = &pool.spec.feature;
         let set = ledger.sets().get(&pool.spec.set);
-        let not_lending = not_granting_reason(ledger.sets().check_grantable(&pool.spec));
-        let of_pool = |sums: &HashMap<&PoolId, u64>| sums.get(id).copied().unwrap_or(0);
-        let (in_use, overrun_ms) = (of_pool(&in_use), of_pool(&overrun_ms));
+        let not_granting = not_granting_reason(ledger.sets().check_grantable(&pool.spec));
+        let for_this_pool = |sums: &HashMap<&PoolId, u64>| sums.get(id).copied().unwrap_or(0);
+        let in_use = for_this_pool(&in_use);
+        let overrun_ms = for_this_pool(&overrun_ms);
         let usable_at = ledger.sites().map(|(site, _)| site);
         let usable_at = usable_at.filter(|site| ledger.sets().check_draw(&pool.spec, site).is_ok());
         v1::PoolStatus {
@@ -345,16 +374,18 @@ fn pool_statuses(
             feature: feature.to_string(),
             entitled: entitled.get(),
             reserve,
-            lent,
+            lent: allocated,
             frozen: frozen.get(),
             // A report is up to a second older than the ledger, so it may count units that the node
             // has returned since.
-            in_use: in_use.min(lent),
-            free_at_nodes: free.as_ref().map_or(lent.saturating_sub(in_use), of_pool),
+            in_use: in_use.min(allocated),
+            free_at_nodes: reported_free
+                .as_ref()
+                .map_or(allocated.saturating_sub(in_use), for_this_pool),
             waiting: waiting.get(feature).copied().unwrap_or(0),
             denied: denied.get(feature).copied().unwrap_or(0),
             overrun_ms,
-            withheld_reason: u32::try_from(i32::from(not_lending)).unwrap_or(0),
+            withheld_reason: u32::try_from(i32::from(not_granting)).unwrap_or(0),
             state: wire_set_state(set).into(),
             usable_at: usable_at.map(ToString::to_string).collect(),
         }
@@ -364,13 +395,13 @@ fn pool_statuses(
 
 /// Adds up what all nodes report, by pool or by feature.
 fn sum_by_key<'a, K: Eq + Hash, V: 'a>(
-    reported: impl Iterator<Item = (&'a K, &'a V)>,
-    number: impl Fn(&V) -> u64,
+    entries: impl Iterator<Item = (&'a K, &'a V)>,
+    to_number: impl Fn(&V) -> u64,
 ) -> HashMap<&'a K, u64> {
     let mut sums: HashMap<&K, u64> = HashMap::default();
-    for (key, value) in reported {
+    for (key, value) in entries {
         let sum = sums.entry(key).or_default();
-        *sum = sum.saturating_add(number(value));
+        *sum = sum.saturating_add(to_number(value));
     }
     sums
 }
@@ -380,8 +411,9 @@ fn saturating_sum(numbers: impl Iterator<Item = u64>) -> u64 {
     numbers.fold(0, u64::saturating_add)
 }
 
-fn not_granting_reason(lends: Result<(), NotServedReason>) -> v1::Reason {
-    match lends {
+/// Why a pool grants nothing, if that needs an operator's attention.
+fn not_granting_reason(grantable: Result<(), NotServedReason>) -> v1::Reason {
+    match grantable {
         // These states are normal, such as a backup set on standby, or a set that
         // serves only its home.
         Ok(())
@@ -406,6 +438,7 @@ pub(crate) fn wire_set_state(set: Option<&SetRecord>) -> v1::SetState {
     }
 }
 
+/// The license sets of the installed entitlement, with their state and placement.
 pub(crate) fn wire_sets(ledger: &Ledger) -> Vec<v1::LicenseSet> {
     let Some(installed) = ledger.installed_entitlement() else { return Vec::new() };
     installed.entitlement.sets.iter().map(|set| wire_set(ledger, set)).collect()
@@ -422,12 +455,19 @@ fn wire_set(ledger: &Ledger, set: &LicenseSet) -> v1::LicenseSet {
         name: set.name.to_string(),
         kind: wire_set_kind(set.kind).into(),
         state: wire_set_state(record).into(),
-        home: record.and_then(|it| it.home.as_ref()).map(ToString::to_string).unwrap_or_default(),
-        covers: record.iter().flat_map(|it| &it.covers).map(ToString::to_string).collect(),
+        home: record
+            .and_then(|record| record.home.as_ref())
+            .map(ToString::to_string)
+            .unwrap_or_default(),
+        covers: record.iter().flat_map(|record| &record.covers).map(ToString::to_string).collect(),
         away: placement::wire_away(record).into(),
-        keep: record.map_or(0, |it| it.keep),
-        autonomy_ms: record.map_or(0, |it| it.autonomy_ms),
-        serve_at: record.iter().flat_map(|it| &it.serves_sites).map(ToString::to_string).collect(),
+        keep: record.map_or(0, |record| record.keep),
+        autonomy_ms: record.map_or(0, |record| record.autonomy_ms),
+        serve_at: record
+            .iter()
+            .flat_map(|record| &record.serves_sites)
+            .map(ToString::to_string)
+            .collect(),
         placed,
         placement,
         contract_start: set.starts.to_string(),

@@ -1,4 +1,8 @@
-//! The cluster's timings, as an operator sees and sets them.
+//! Shows and validates the cluster's timings (lease duration, heartbeat interval, checkout TTL and
+//! so on), for the `ShowTimings` and `SetTimings` requests.
+//!
+//! A change is a compare-and-swap: the operator sends the number of the last change that they know,
+//! and the request fails if there was another one since.
 
 use leasehold_core::ledger::Ledger;
 use leasehold_core::ledger::command::CommandRefusal;
@@ -21,19 +25,19 @@ pub(crate) fn wire_timings(timings: Timings) -> v1::Timings {
 
 /// Reads timings from the wire format. Fields that are 0 get their value from `defaults`.
 pub(crate) fn timings_from_wire(wire: v1::Timings, defaults: Timings) -> Timings {
-    let or = |value: u64, other: u64| if value == 0 { other } else { value };
+    let or_default = |value: u64, default: u64| if value == 0 { default } else { value };
     Timings {
-        lease_ms: or(wire.lease_ms, defaults.lease_ms),
-        heartbeat_ms: or(wire.heartbeat_ms, defaults.heartbeat_ms),
-        checkout_ttl_ms: or(wire.checkout_ttl_ms, defaults.checkout_ttl_ms),
-        clock_drift_ppm: or(wire.clock_drift_ppm, defaults.clock_drift_ppm),
-        margin_ms: or(wire.margin_ms, defaults.margin_ms),
-        election_max_ms: or(wire.election_max_ms, defaults.election_max_ms),
+        lease_ms: or_default(wire.lease_ms, defaults.lease_ms),
+        heartbeat_ms: or_default(wire.heartbeat_ms, defaults.heartbeat_ms),
+        checkout_ttl_ms: or_default(wire.checkout_ttl_ms, defaults.checkout_ttl_ms),
+        clock_drift_ppm: or_default(wire.clock_drift_ppm, defaults.clock_drift_ppm),
+        margin_ms: or_default(wire.margin_ms, defaults.margin_ms),
+        election_max_ms: or_default(wire.election_max_ms, defaults.election_max_ms),
     }
 }
 
 /// The timings in force. After a change, also the longer timings that nodes may still rely on.
-/// `None` before the cluster is founded.
+/// `None` before the cluster is bootstrapped.
 pub(crate) fn build_response(ledger: &Ledger) -> Option<v1::ShowTimingsResponse> {
     Some(v1::ShowTimingsResponse {
         timings: Some(wire_timings(ledger.timings()?)),
@@ -42,16 +46,16 @@ pub(crate) fn build_response(ledger: &Ledger) -> Option<v1::ShowTimingsResponse>
     })
 }
 
-/// Returns the timings that an operator asks for. `known_change` is the newest change that the
+/// Merges the requested timings into the current ones. `known_change` is the newest change that the
 /// operator knows. If there was another one since, or the timings are invalid, the ledger would
-/// refuse them. They are refused here already, so that they take no place in the log.
+/// refuse them. Refusing them here already keeps them out of the log.
 pub(crate) fn parse_requested(
     ledger: &Ledger,
-    wanted: Option<v1::Timings>,
+    requested: Option<v1::Timings>,
     known_change: u64,
 ) -> Result<Timings, Status> {
-    let before = ledger.timings().ok_or_else(not_bootstrapped)?;
-    let wanted = wanted.ok_or_else(|| {
+    let current = ledger.timings().ok_or_else(not_bootstrapped)?;
+    let requested = requested.ok_or_else(|| {
         Status::invalid_argument("timings: missing; give those that are to change")
     })?;
     let number = ledger.timings_change_number();
@@ -60,7 +64,7 @@ pub(crate) fn parse_requested(
             CommandRefusal::TimingsChanged { number }.to_string(),
         ));
     }
-    let timings = timings_from_wire(wanted, before);
+    let timings = timings_from_wire(requested, current);
     timings
         .validate()
         .map_err(|invalid| Status::invalid_argument(format!("timings: {invalid}")))?;
@@ -70,10 +74,10 @@ pub(crate) fn parse_requested(
 /// Warns if checkouts outlast the default wait of a node that is restored from an earlier backup.
 /// Only a cluster of one member can be restored. The advised time includes the drift and the
 /// margin, because the backup may have smaller ones.
-pub(crate) fn restore_warning(timings: Timings, members: usize) -> Option<String> {
+pub(crate) fn restore_warning(timings: Timings, member_count: usize) -> Option<String> {
     let needed_ms = timings.unfreeze_after_ms();
     let default_ms = Timings::default().wait_after_restore_ms(LOST_CHECKOUT_TTL_MS);
-    (members == 1 && needed_ms > default_ms).then(|| {
+    (member_count == 1 && needed_ms > default_ms).then(|| {
         format!(
             "earlier backups don't contain these timings, so make a new backup. To restore an \
              earlier one, use `leasehold serve --restored --longest-checkout {}s`. Otherwise the \

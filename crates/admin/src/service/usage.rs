@@ -1,4 +1,9 @@
-//! Usage of the whole cluster, for operators.
+//! The `Usage` gRPC service: the cluster's metered usage, which the vendor bills.
+//!
+//! Each node counts usage in a local *journal*, in numbered *segments*. Each segment is aggregated
+//! exactly once into the totals in the ledger (the replicated state), and the totals are reported
+//! to the vendor. A *series* is one unbroken line of totals; a restore starts a new one. The API
+//! calls aggregated usage `folded`.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -31,16 +36,16 @@ impl Usage for UsageService {
         _request: Request<v1::UsageTotalsRequest>,
     ) -> Result<Response<v1::UsageTotalsResponse>, Status> {
         let (journals, silent_nodes) = self.fetch_journals().await;
-        // The totals are read after the journals. If a segment was folded in between, it is in
-        // both, and `lacking` leaves it out.
+        // Read the totals after the journals. A segment that was aggregated in between is then in
+        // both, and `unaggregated_usage` leaves it out.
         let (series, rows) = self.context.consensus.read(|replica| {
             let usage = replica.ledger.usage();
-            let under_way =
-                replica.ledger.cloud().pending_report().and_then(|flight| flight.parse());
+            let pending_report =
+                replica.ledger.cloud().pending_report().and_then(|pending| pending.parse());
             let rows = usage.all_totals().flat_map(|totals| {
-                let lacking = usage.unaggregated_usage(totals.series, &journals);
-                let mut rows = usage_rows(totals, &lacking);
-                add_reported(&mut rows, totals, under_way.as_ref());
+                let unaggregated = usage.unaggregated_usage(totals.series, &journals);
+                let mut rows = usage_rows(totals, &unaggregated);
+                add_reported(&mut rows, totals, pending_report.as_ref());
                 rows
             });
             (usage.totals.series.0, rows.collect())
@@ -53,19 +58,22 @@ impl Usage for UsageService {
         request: Request<v1::UsageByDayRequest>,
     ) -> Result<Response<v1::UsageByDayResponse>, Status> {
         let v1::UsageByDayRequest { from, to } = request.get_ref();
-        let limit = |field: &str, day: &str| -> Result<Option<Date>, Status> {
+        let parse_day = |field: &str, day: &str| -> Result<Option<Date>, Status> {
             let day = (!day.is_empty()).then(|| parse_field(field, day));
             day.transpose()
         };
-        let (from, to) = (limit("from", from)?, limit("to", to)?);
-        let is_shown = |day: Option<Date>| match day {
+        let from = parse_day("from", from)?;
+        let to = parse_day("to", to)?;
+        let is_in_range = |day: Option<Date>| match day {
             Some(day) => from.is_none_or(|from| from <= day) && to.is_none_or(|to| day <= to),
+            // Usage without a date is shown only if the request has no range.
             None => from.is_none() && to.is_none(),
         };
         let days = self.context.consensus.read(|replica| {
-            let days = replica.ledger.usage().totals.days.iter().filter(|(day, _)| is_shown(*day));
-            let rows = days.flat_map(|(day, of_day)| {
-                of_day.counted.rows().map(move |(feature, kind, counts)| v1::UsageOfDay {
+            let days =
+                replica.ledger.usage().totals.days.iter().filter(|(day, _)| is_in_range(*day));
+            let rows = days.flat_map(|(day, day_usage)| {
+                day_usage.counted.rows().map(move |(feature, kind, counts)| v1::UsageOfDay {
                     day: day.map(|day| day.to_string()).unwrap_or_default(),
                     feature: feature.to_string(),
                     set_kind: wire_set_kind(kind).into(),
@@ -77,23 +85,24 @@ impl Usage for UsageService {
         Ok(Response::new(v1::UsageByDayResponse { days }))
     }
 
-    /// Adds to the totals what a dead node had counted, from the journal on that node's disk.
+    /// Recovers the usage of a dead node: aggregates the journal that an operator has read from its
+    /// disk.
     async fn salvage_usage(
         &self,
         request: Request<v1::SalvageUsageRequest>,
     ) -> Result<Response<v1::SalvageUsageResponse>, Status> {
-        // `with_open_segment_sealed` seals the journal's open segment, so that it can be added, too.
+        // Seal the open segment, so that it can be aggregated too.
         let mut journal = Journal::from_bytes(&request.get_ref().journal)
             .ok_or_else(|| Status::invalid_argument("journal: these are not bytes of a journal"))?
             .with_open_segment_sealed();
         let node = journal.node();
-        let (is_ours, has_live_lease) = self.context.consensus.read(|replica| {
+        let (is_known_series, has_live_lease) = self.context.consensus.read(|replica| {
             (
                 replica.ledger.usage().knows_series_of(&journal),
                 replica.ledger.is_live_and_connected(node),
             )
         });
-        if !is_ours {
+        if !is_known_series {
             return Err(Status::failed_precondition(format!(
                 "the journal is that of node {node} of another cluster, or this cluster no longer \
                  has the totals that it belongs to"
@@ -105,7 +114,8 @@ impl Usage for UsageService {
                  itself; if the node is dead, try again in a moment"
             )));
         }
-        let (found, mut refused) = (journal.sealed().count(), 0);
+        let segment_count = journal.sealed().count();
+        let mut refused = 0;
         while let Some(segment) = journal.oldest_sealed().cloned() {
             let number = segment.number;
             match commit_with_retry(&self.context, Command::AggregateUsage { node, segment })
@@ -123,16 +133,18 @@ impl Usage for UsageService {
                 Ok(_) => return Err(Status::internal("the ledger gave another answer")),
             }
         }
+        // Engines' numbered reports are in the journal beside the segments, and are committed
+        // separately.
         let reports: Vec<EngineReport> = journal.reports().cloned().collect();
-        for reports in reports.chunks(REPORTS_PER_COMMAND_MAX) {
-            let count = Command::CountReports { node, reports: reports.to_vec() };
-            commit_with_retry(&self.context, count)
+        for batch in reports.chunks(REPORTS_PER_COMMAND_MAX) {
+            let count_reports = Command::CountReports { node, reports: batch.to_vec() };
+            commit_with_retry(&self.context, count_reports)
                 .await?
                 .map_err(|refusal| refusal_status(&refusal))?;
         }
         Ok(Response::new(v1::SalvageUsageResponse {
             node_id: node.0,
-            segments_folded: (found - refused) as u64,
+            segments_folded: (segment_count - refused) as u64,
             segments_refused: refused as u64,
         }))
     }
@@ -141,36 +153,41 @@ impl Usage for UsageService {
 impl UsageService {
     /// The journals of all members, and the ids of the members that did not answer.
     async fn fetch_journals(&self) -> (Vec<Journal>, Vec<u64>) {
-        let answers = self.context.fan_out(|node| self.context.fetch_journal(node)).await;
-        let silent = answers.iter().filter(|(_, journal)| journal.is_none());
+        let responses = self.context.fan_out(|node| self.context.fetch_journal(node)).await;
+        let silent = responses.iter().filter(|(_, journal)| journal.is_none());
         let silent = silent.map(|(node, _)| node.0).collect();
-        (answers.into_values().flatten().collect(), silent)
+        (responses.into_values().flatten().collect(), silent)
     }
 }
 
-/// The rows of one series: what its totals have, and what they are still lacking.
-fn usage_rows(totals: &SeriesUsageTotals, lacking: &UsageCounts) -> Vec<v1::UsageRow> {
+/// The rows of one series: its aggregated totals, and the usage that still waits in journals.
+fn usage_rows(totals: &SeriesUsageTotals, unaggregated: &UsageCounts) -> Vec<v1::UsageRow> {
     let mut rows: BTreeMap<(FeatureId, SetKind), v1::UsageRow> = BTreeMap::new();
-    let mut row = |feature: &FeatureId, kind, counts: &CounterValues, is_folded| {
-        let row = rows.entry((feature.clone(), kind)).or_default();
-        *(if is_folded { &mut row.folded } else { &mut row.waiting }) = by_counter_name(counts);
-    };
-    totals.counted.rows().for_each(|(feature, kind, counts)| row(feature, kind, counts, true));
-    lacking.rows().for_each(|(feature, kind, counts)| row(feature, kind, counts, false));
+    for (feature, kind, counts) in totals.counted.rows() {
+        rows.entry((feature.clone(), kind)).or_default().folded = by_counter_name(counts);
+    }
+    for (feature, kind, counts) in unaggregated.rows() {
+        rows.entry((feature.clone(), kind)).or_default().waiting = by_counter_name(counts);
+    }
     let rows = rows.into_iter().map(|((feature, kind), row)| {
-        let (series, set_kind) = (totals.series.0, wire_set_kind(kind).into());
+        let series = totals.series.0;
+        let set_kind = wire_set_kind(kind).into();
         v1::UsageRow { series, feature: feature.into(), set_kind, ..row }
     });
     rows.collect()
 }
 
 /// Adds the counts that were reported to the vendor, and those that the vendor has acknowledged.
-/// `under_way` is the report that has no reply yet. Without one, everything that was reported is
-/// acknowledged.
-fn add_reported(rows: &mut [v1::UsageRow], totals: &SeriesUsageTotals, under_way: Option<&Report>) {
-    let all_series = under_way.into_iter().flat_map(Report::usage_by_series);
-    let of_these_totals = all_series.filter(|(series, _)| *series == totals.series);
-    let reported: Vec<&ReportedUse> = of_these_totals.flat_map(|(_, rows)| rows).collect();
+/// `pending_report` is the report that has no reply yet. Without one, everything that was reported
+/// is acknowledged.
+fn add_reported(
+    rows: &mut [v1::UsageRow],
+    totals: &SeriesUsageTotals,
+    pending_report: Option<&Report>,
+) {
+    let all_series = pending_report.into_iter().flat_map(Report::usage_by_series);
+    let this_series = all_series.filter(|(series, _)| *series == totals.series);
+    let reported: Vec<&ReportedUse> = this_series.flat_map(|(_, rows)| rows).collect();
     for row in rows {
         let Ok(feature) = row.feature.parse::<FeatureId>() else { continue };
         let kind = if row.set_kind() == v1::SetKind::Backup {
@@ -179,15 +196,16 @@ fn add_reported(rows: &mut [v1::UsageRow], totals: &SeriesUsageTotals, under_way
             SetKind::Production
         };
         row.acknowledged = by_counter_name(&totals.acknowledged.get(&feature, kind));
-        let reported = reported.iter().find(|it| (&it.feature, it.kind) == (&feature, kind));
+        let reported =
+            reported.iter().find(|entry| (&entry.feature, entry.kind) == (&feature, kind));
         row.reported = reported.map_or_else(
             || row.acknowledged.clone(),
-            |it| by_counter_name(&CounterValues::from(*it)),
+            |entry| by_counter_name(&CounterValues::from(*entry)),
         );
     }
 }
 
-/// Counters that are 0 are left out.
+/// Maps the name of each counter to its value, without those that are 0.
 fn by_counter_name(counts: &CounterValues) -> HashMap<String, u64> {
     let counted =
         UsageCounter::ALL.into_iter().map(|counter| (counter.as_str(), counts.get(counter)));

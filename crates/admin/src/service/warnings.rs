@@ -1,4 +1,10 @@
-//! Warnings: what an operator should fix before it does harm.
+//! The warnings of `leasehold status`: conditions that an operator should fix before they do harm,
+//! such as expiring contracts and certificates, isolated nodes and forgotten overrides.
+//!
+//! Each function checks one condition, in the ledger (the replicated state) or in the nodes' last
+//! reports to the leader, and returns sentences for the operator. An *override* is an operator's
+//! order that stays in force, such as a drained site. The entitlement preview and the event log
+//! reuse some of the texts.
 
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -18,14 +24,15 @@ use leasehold_node::dependencies;
 use leasehold_node::peers::NodeReports;
 use leasehold_types::certificate::CertificateExpiry;
 
-/// Warnings begin this many days before a set's contract or maintenance ends. People need so long to
-/// renew a contract.
+/// Warnings begin this many days before a set's contract or maintenance ends, because renewing a
+/// contract takes that long.
 pub(crate) const EXPIRY_WARNING_DAYS: u64 = 30;
 
 pub(crate) const REHEARSAL_WARNING: &str = "this cluster is a rehearsal of a restore: it never reports to the \
      vendor, and real engines must not use it";
 
-/// All warnings, except those about [clocks](super::clocks).
+/// The warnings that follow from the ledger and from this node's certificates. The status adds
+/// those that need the nodes' reports, such as about [clocks](super::clocks).
 pub(crate) fn collect(ledger: &Ledger, certificates: &Certificates) -> Vec<String> {
     let mut warnings = Vec::new();
     if let (Some(today), Some(installed)) = (ledger.today(), ledger.installed_entitlement()) {
@@ -46,52 +53,56 @@ pub(crate) fn collect(ledger: &Ledger, certificates: &Certificates) -> Vec<Strin
     warnings
 }
 
-/// Warnings about certificates of nodes other than `answering`, by the nodes' last reports. A node
+/// Warnings about certificates of nodes other than `local_node`, by the nodes' last reports. A node
 /// with an expired certificate can't warn by itself, because no operator can connect to it.
 pub(crate) fn certificates_of_others(
     ledger: &Ledger,
-    answering: NodeId,
+    local_node: NodeId,
     reports: &NodeReports,
 ) -> Vec<String> {
     let others = reports.iter().filter(|(node, _)| {
         let is_member = ledger.node(**node).is_some_and(|member| !member.removed);
-        is_member && **node != answering
+        is_member && **node != local_node
     });
-    let ending = others.filter_map(|(node, known)| {
-        let expires = describe_upcoming_expiry(known.report.certificate_to_renew(), now_s())?;
+    let warnings = others.filter_map(|(node, aged)| {
+        let expires = describe_upcoming_expiry(aged.report.certificate_to_renew(), now_s())?;
         Some(format!("a certificate of node {node}, or what issued it, {expires}: renew it there"))
     });
-    ending.collect()
+    warnings.collect()
 }
 
-/// Says when the most urgent of these certificates expires, such as `expires on 2026-12-31`, if that is
-/// soon. Within a day of the expiry, it also says the time.
+/// Says when the most urgent of these certificates expires, such as `expires on 2026-12-31`, if
+/// that is soon. Within a day of the expiry, it also says the time.
 fn describe_upcoming_expiry(
-    all: impl IntoIterator<Item = CertificateExpiry>,
+    expiries: impl IntoIterator<Item = CertificateExpiry>,
     now_s: u64,
 ) -> Option<String> {
     const DAY_S: u64 = 86_400;
-    let ends_s =
-        CertificateExpiry::most_urgent(all, now_s).filter(|it| it.is_warning_due(now_s))?.ends_s;
+    let ends_s = CertificateExpiry::most_urgent(expiries, now_s)
+        .filter(|expiry| expiry.is_warning_due(now_s))?
+        .ends_s;
     let ends_ms = i64::try_from(ends_s.saturating_mul(1_000)).ok();
-    let on =
+    let on_date =
         ends_ms.and_then(Date::from_unix_ms).map(|day| format!(" on {day}")).unwrap_or_default();
-    let (hour, minute) = (ends_s % DAY_S / 3_600, ends_s % 3_600 / 60);
-    let at = (ends_s.abs_diff(now_s) < DAY_S).then(|| format!(" at {hour:02}:{minute:02} UTC"));
-    let expires = if ends_s < now_s { "has expired" } else { "expires" };
-    Some(format!("{expires}{on}{}", at.unwrap_or_default()))
+    let hour = ends_s % DAY_S / 3_600;
+    let minute = ends_s % 3_600 / 60;
+    let at_time =
+        (ends_s.abs_diff(now_s) < DAY_S).then(|| format!(" at {hour:02}:{minute:02} UTC"));
+    let verb = if ends_s < now_s { "has expired" } else { "expires" };
+    Some(format!("{verb}{on_date}{}", at_time.unwrap_or_default()))
 }
 
 fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
-/// Warnings about the things that fail around other nodes than `answering`, by their last reports.
+/// Warnings about failing dependencies, such as DNS, that nodes other than `local_node` have
+/// reported.
 pub(crate) fn dependencies_of_others(
-    answering: NodeId,
+    local_node: NodeId,
     reports: &BTreeMap<NodeId, &GrantorReport>,
 ) -> Vec<String> {
-    let others = reports.iter().filter(|(node, _)| **node != answering);
+    let others = reports.iter().filter(|(node, _)| **node != local_node);
     others
         .flat_map(|(node, report)| dependencies::warnings(*node, &report.failing_dependencies))
         .collect()
@@ -101,7 +112,9 @@ pub(crate) fn dependencies_of_others(
 pub(crate) fn wrong_addresses(reports: &BTreeMap<NodeId, &GrantorReport>) -> Vec<String> {
     let wrong = reports.iter().flat_map(|(node, report)| {
         let wrong = report.wrong_addresses.iter();
-        wrong.map(move |it| format!("node {node}: {it}. {}", address_advice(it.as_str())))
+        wrong.map(move |address| {
+            format!("node {node}: {address}. {}", address_advice(address.as_str()))
+        })
     });
     wrong.collect()
 }
@@ -117,7 +130,7 @@ fn duplicate_addresses(ledger: &Ledger) -> Vec<String> {
             ("admin_address", &announced.admin_address),
         ];
         for (key, address) in
-            addresses.into_iter().filter_map(|(key, it)| Some((key, it.as_ref()?)))
+            addresses.into_iter().filter_map(|(key, address)| Some((key, address.as_ref()?)))
         {
             nodes.entry((key, address)).or_default().push(id.to_string());
         }
@@ -155,11 +168,12 @@ pub(crate) fn missing_units(sets: &[LicenseSet], today: Date) -> Vec<String> {
 fn describe_shortfall(shortfall: &Shortfall, today: Date) -> String {
     let Shortfall { term, last_day, sets, missing } = shortfall;
     let sets: Vec<&str> = sets.iter().map(SetName::as_str).collect();
-    let (sets, term_name) = (sets.join(", "), term.as_str());
-    let units = missing.iter().map(|((kind, feature), (missing, had))| {
+    let sets = sets.join(", ");
+    let term_name = term.as_str();
+    let units = missing.iter().map(|((kind, feature), (missing, before))| {
         let kind = if *kind == SetKind::Backup { " in backup sets" } else { "" };
-        let part = if missing == had { "all ".to_owned() } else { format!("{missing} of ") };
-        format!("{part}{had} units of {feature}{kind}")
+        let part = if missing == before { "all ".to_owned() } else { format!("{missing} of ") };
+        format!("{part}{before} units of {feature}{kind}")
     });
     let units = units.collect::<Vec<_>>().join(", ");
     let effect = match term {
@@ -170,16 +184,17 @@ fn describe_shortfall(shortfall: &Shortfall, today: Date) -> String {
         None => format!(
             "ENDED: the {term_name} of set {sets} ended after {last_day}, and {effect}. Install the vendor's renewal"
         ),
-        Some(left) => {
-            let days = if left == 1 { "day" } else { "days" };
+        Some(days_left) => {
+            let days = if days_left == 1 { "day" } else { "days" };
             format!(
-                "the {term_name} of set {sets} ends after {last_day}: {left} {days} left. From then on, {effect}"
+                "the {term_name} of set {sets} ends after {last_day}: {days_left} {days} left. From then on, {effect}"
             )
         }
     }
 }
 
-/// Warnings that what operators decided for a set does not apply to the set that replaces it.
+/// Warns if operators have placed a set (overridden where it is granted), but not the set that
+/// replaces it.
 pub(crate) fn unplaced_successors(ledger: &Ledger, today: Date) -> Vec<String> {
     let pairs = ledger.unplaced_successors(today, EXPIRY_WARNING_DAYS).into_iter();
     let pairs = pairs.map(|(old, new)| {
@@ -191,7 +206,8 @@ pub(crate) fn unplaced_successors(ledger: &Ledger, today: Date) -> Vec<String> {
     pairs.collect()
 }
 
-/// The warning that the vendor has not answered the last report, or none for long.
+/// Warns if the last report to the vendor failed, or if the vendor has not answered for a long
+/// time.
 fn contact_warning(ledger: &Ledger) -> Option<String> {
     let contact = ledger.contact_age(ledger.clock_ms());
     let days = |ms: u64| ms / ledger.day_ms();
@@ -213,13 +229,14 @@ fn contact_warning(ledger: &Ledger) -> Option<String> {
     }
 }
 
-/// Warnings about start flags that were not removed. With such a flag, a node would accept the next
-/// copy of its data directory, or not notice the next restore.
+/// Warns if `--moved` or `--restored` is still in a node's start command. With such a flag, the
+/// node would accept the next copy of its data directory, or not notice the next restore.
 fn stale_start_flags(ledger: &Ledger) -> impl Iterator<Item = String> {
     let members = ledger.nodes().filter(|(_, node)| !node.removed);
-    let old = members
-        .filter(|(_, node)| node.announced.as_ref().is_some_and(|it| it.has_stale_start_flag));
-    old.map(|(node, _)| {
+    let flagged = members.filter(|(_, node)| {
+        node.announced.as_ref().is_some_and(|announcement| announcement.has_stale_start_flag)
+    });
+    flagged.map(|(node, _)| {
         format!(
             "node {node} is started with `--moved` or `--restored`, which was meant for one start: remove it from \
              its start command"
@@ -243,22 +260,28 @@ fn isolated_nodes(ledger: &Ledger) -> impl Iterator<Item = String> {
 /// active without an operator's order.
 fn override_warnings(ledger: &Ledger) -> Vec<String> {
     let overrides = ledger.overrides();
-    let is_ordered = |name: &SetName| {
-        overrides.iter().any(|(of, _)| *of == OverrideTarget::Activated(name.clone()))
+    let is_manually_activated = |name: &SetName| {
+        overrides.iter().any(|(target, _)| *target == OverrideTarget::Activated(name.clone()))
     };
     let active = ledger.sets().iter().filter(|(name, set)| {
-        set.kind == SetKind::Backup && set.state == SetState::Active && !is_ordered(name)
+        set.kind == SetKind::Backup && set.state == SetState::Active && !is_manually_activated(name)
     });
     let active = active
         .map(|(name, _)| format!("backup set {name} is active: see `leasehold failover status`"));
     let placed = ledger.placed_sets();
-    let ordered = overrides.iter().chain(&placed).map(|(of, word)| describe_override(of, word));
+    let ordered = overrides
+        .iter()
+        .chain(&placed)
+        .map(|(target, operator_override)| describe_override(target, operator_override));
     ordered.chain(active).collect()
 }
 
 /// Describes an override, such as `site east is drained, by anna since 2026-12-19: new disks`.
-pub(crate) fn describe_override(of: &OverrideTarget, word: &OperatorOverride) -> String {
-    let what = match of {
+pub(crate) fn describe_override(
+    target: &OverrideTarget,
+    operator_override: &OperatorOverride,
+) -> String {
+    let description = match target {
         OverrideTarget::Drained(site) => format!("site {site} is drained"),
         OverrideTarget::Activated(set) => {
             format!("backup set {set} is active: see `leasehold failover status`")
@@ -270,15 +293,16 @@ pub(crate) fn describe_override(of: &OverrideTarget, word: &OperatorOverride) ->
             format!("set {set} is used as operators have placed it: see `leasehold set show {set}`")
         }
     };
-    what + &describe_order(word)
+    description + &describe_order(operator_override)
 }
 
 /// Says who ordered an override, such as `, by anna since 2026-12-19: a new switch`.
-fn describe_order(word: &OperatorOverride) -> String {
-    let OperatorOverride { order: OperatorOrder { by, reason }, wall_ms, .. } = word;
-    let day = Date::from_unix_ms(*wall_ms).filter(|_| *wall_ms > 0);
+fn describe_order(operator_override: &OperatorOverride) -> String {
+    let OperatorOverride { order: OperatorOrder { by, reason }, wall_ms, .. } = operator_override;
+    let day = if *wall_ms > 0 { Date::from_unix_ms(*wall_ms) } else { None };
     let since = day.map(|day| format!(" since {day}")).unwrap_or_default();
-    let reason = if reason.as_str().is_empty() { "" } else { ": " }.to_owned() + reason.as_str();
+    let reason =
+        if reason.as_str().is_empty() { String::new() } else { ": ".to_owned() + reason.as_str() };
     format!(", by {by}{since}{reason}")
 }
 
@@ -287,9 +311,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_for_a_day_is_warned_of_late_unless_its_node_reports_no_lifetime() {
+    fn a_one_day_certificate_warns_only_near_its_end_unless_its_lifetime_is_unknown() {
         const HOUR_S: u64 = 3_600;
-        let (begins_s, ends_s) = (2_400 * HOUR_S + 300, 2_424 * HOUR_S + 300);
+        let begins_s = 2_400 * HOUR_S + 300;
+        let ends_s = 2_424 * HOUR_S + 300;
         let older = GrantorReport { certificate_ends_s: ends_s, ..GrantorReport::default() };
         let urgent_certificate = Some(CertificateExpiry::from_validity(begins_s, ends_s));
         let newer = GrantorReport { urgent_certificate, ..older.clone() };

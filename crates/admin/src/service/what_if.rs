@@ -1,5 +1,11 @@
-//! What would be left if a site or a node stopped, in words for operators. All commands that stop
-//! one use this answer.
+//! Impact analysis for the `WhatIf` request: what would be left if a site or a node stopped. All
+//! commands that stop one use this answer.
+//!
+//! It covers the Raft quorum, the license units of each feature, the connections that engines would
+//! open to other nodes, and access to the vendor. `analysis::loss` in the core computes the
+//! numbers, and this module turns them into a response with warnings. A `Departure` says how the
+//! site or node goes: it fails (`Unspecified`), is removed from the cluster, or is fenced, which
+//! stops its granting but keeps its vote.
 
 use leasehold_core::analysis::loss::{
     self, DisplacedConnections, FailureDomain, LossImpact, VoterHealth,
@@ -19,18 +25,18 @@ pub(crate) fn what_if(
     ledger: &Ledger,
     lost: &FailureDomain,
     departure: v1::Departure,
-    votes: &VoterHealth,
+    voters: &VoterHealth,
     reports: &NodeReports,
 ) -> Result<v1::WhatIfResponse, Status> {
     let timings = ledger.timings().ok_or_else(not_bootstrapped)?;
     let live = LiveReports::new(ledger, reports);
-    let left = votes_left(ledger, lost, departure, votes);
-    let moving = loss::displaced_connections(ledger, lost, &live.reports);
+    let remaining = votes_left(ledger, lost, departure, voters);
+    let displaced = loss::displaced_connections(ledger, lost, &live.reports);
     let losses =
         loss::impact_by_feature(ledger, lost, &live.reports).into_iter().map(|(feature, loss)| {
-            // Without a majority, nobody can use what is free.
+            // Without a quorum no node grants anything, so free units don't help.
             let nothing_left = LossImpact { in_use: loss.in_use, ..LossImpact::default() };
-            wire_loss(feature.to_string(), if left.has_quorum() { loss } else { nothing_left })
+            wire_loss(feature.to_string(), if remaining.has_quorum() { loss } else { nothing_left })
         });
     let backups = ledger.sets().iter().filter(|(_, set)| match lost {
         FailureDomain::Site(site) => set.is_backup_for(site),
@@ -38,46 +44,48 @@ pub(crate) fn what_if(
             ledger.site_of(*node).is_some_and(|site| set.is_backup_for(site))
         }
     });
-    let after_ms = backups.map(|(name, _)| ledger.activation_delay_ms(name)).max();
+    let activation_delay_ms = backups.map(|(name, _)| ledger.activation_delay_ms(name)).max();
     // A site counts as down, and its units are frozen, when the leases of its nodes have ended.
-    let lease_ms = timings.end_lease_after_ms();
+    let lease_end_ms = timings.end_lease_after_ms();
     let mut warnings = Vec::new();
-    warnings.extend(quorum_warning(lost, departure, votes, &left));
-    warnings.extend(connections_warning(lost, &moving));
+    warnings.extend(quorum_warning(lost, departure, voters, &remaining));
+    warnings.extend(connections_warning(lost, &displaced));
     warnings.extend(vendor_contact_warning(ledger, lost, departure));
     Ok(v1::WhatIfResponse {
         losses: losses.collect(),
-        backup_in_ms: lease_ms + after_ms.unwrap_or(0),
-        frozen_for_ms: lease_ms + timings.unfreeze_after_ms(),
+        backup_in_ms: lease_end_ms + activation_delay_ms.unwrap_or(0),
+        frozen_for_ms: lease_end_ms + timings.unfreeze_after_ms(),
         complete: live.is_complete,
         warnings,
-        votes_left: to_u32(left.reachable_count()),
-        votes_needed: to_u32(left.quorum_size()),
-        connections_moving: moving.connections,
-        connections_free: moving.is_complete.then(|| moving.total_spare()),
+        votes_left: to_u32(remaining.reachable_count()),
+        votes_needed: to_u32(remaining.quorum_size()),
+        connections_moving: displaced.connections,
+        connections_free: displaced.is_complete.then(|| displaced.total_spare()),
     })
 }
 
 /// The warning that a new node gives its site half of the votes.
-pub(crate) fn half_of_votes_warning(ledger: &Ledger, newest: NodeId) -> Option<String> {
-    let (site, here, all) = loss::site_with_half_of_votes(ledger, newest)?;
+pub(crate) fn half_of_votes_warning(ledger: &Ledger, new_node: NodeId) -> Option<String> {
+    let (site, site_votes, total_votes) = loss::site_with_half_of_votes(ledger, new_node)?;
     Some(format!(
-        "with node {newest}, site {site} has {here} of {all} votes: if that site fails, no majority is left, and \
+        "with node {new_node}, site {site} has {site_votes} of {total_votes} votes: if that site fails, no majority is left, and \
          nodes grant no licenses. Add a node in another site, too"
     ))
 }
 
+/// The voters that would remain. A failed voter still counts toward the size of the quorum, and a
+/// removed one does not.
 fn votes_left(
     ledger: &Ledger,
     lost: &FailureDomain,
     departure: v1::Departure,
-    votes: &VoterHealth,
+    voters: &VoterHealth,
 ) -> VoterHealth {
     let is_lost = |node| lost.contains(ledger, node);
     match departure {
-        v1::Departure::Unspecified => votes.clone().after_failure(is_lost),
-        v1::Departure::Removed => votes.clone().after_removal(is_lost),
-        v1::Departure::Fenced => votes.clone(),
+        v1::Departure::Unspecified => voters.clone().after_failure(is_lost),
+        v1::Departure::Removed => voters.clone().after_removal(is_lost),
+        v1::Departure::Fenced => voters.clone(),
     }
 }
 
@@ -85,32 +93,33 @@ fn quorum_warning(
     lost: &FailureDomain,
     departure: v1::Departure,
     before: &VoterHealth,
-    left: &VoterHealth,
+    remaining: &VoterHealth,
 ) -> Option<String> {
-    if !left.has_quorum() {
+    if !remaining.has_quorum() {
         return Some(format!("Without {lost} no majority is left: nodes grant no licenses."));
     }
-    let could_fail = |votes: &VoterHealth| votes.reachable_count() > votes.quorum_size();
-    let is_last_spare = could_fail(before) && !could_fail(left);
-    (departure == v1::Departure::Removed && is_last_spare).then(|| {
+    let tolerates_failure = |voters: &VoterHealth| voters.reachable_count() > voters.quorum_size();
+    let loses_fault_tolerance = tolerates_failure(before) && !tolerates_failure(remaining);
+    (departure == v1::Departure::Removed && loses_fault_tolerance).then(|| {
         format!("Without {lost}, nodes grant no licenses as soon as one of the other voters fails.")
     })
 }
 
-fn connections_warning(lost: &FailureDomain, moving: &DisplacedConnections) -> Option<String> {
-    if !moving.exceeds_capacity() {
+fn connections_warning(lost: &FailureDomain, displaced: &DisplacedConnections) -> Option<String> {
+    if !displaced.exceeds_capacity() {
         return None;
     }
-    let room = moving.spare_by_site.iter().map(|(site, room)| format!("{room} at {site}"));
-    let room: Vec<String> = room.collect();
-    let room = if room.is_empty() { "none".to_owned() } else { room.join(", ") };
+    let spare = displaced.spare_by_site.iter().map(|(site, spare)| format!("{spare} at {site}"));
+    let spare: Vec<String> = spare.collect();
+    let spare = if spare.is_empty() { "none".to_owned() } else { spare.join(", ") };
     Some(format!(
-        "Without {lost}, engines open {} connections to other nodes, which have too few free ones: {room}. Raise \
+        "Without {lost}, engines open {} connections to other nodes, which have too few free ones: {spare}. Raise \
          `connections_max` in their [engines] section.",
-        moving.connections
+        displaced.connections
     ))
 }
 
+/// Warns if only the lost nodes have been able to reach the vendor.
 fn vendor_contact_warning(
     ledger: &Ledger,
     lost: &FailureDomain,
@@ -145,22 +154,22 @@ mod tests {
 
     use super::*;
 
-    /// The answer for a cluster with a node in each site. `answering` says which nodes answer, and
+    /// The answer for a cluster with a node in each site. `reachable` says which nodes answer, and
     /// each node has 40 connections, and room for 10 more.
     fn what_if_without(
         lost: FailureDomain,
         departure: v1::Departure,
-        answering: [bool; 3],
+        reachable: [bool; 3],
     ) -> v1::WhatIfResponse {
         let ledger = cluster_ledger(&["east", "west", "central"]);
-        let votes = VoterHealth((1..).map(NodeId).zip(answering).collect());
+        let votes = VoterHealth((1..).map(NodeId).zip(reachable).collect());
         let reports = ledger.leases().map(|(node, lease)| {
             let connections = Some(ConnectionUse { open: 40, available: 10 });
             let report = GrantorReport { connections, ..GrantorReport::default() };
             (node, AgedReport { epoch: lease.epoch, age_ms: 0, report })
         });
         let reports: NodeReports = reports.collect();
-        assert!(reports.values().all(|known| known.epoch > Epoch::default()));
+        assert!(reports.values().all(|aged| aged.epoch > Epoch::default()));
         what_if(&ledger, &lost, departure, &votes, &reports).unwrap()
     }
 
@@ -168,23 +177,23 @@ mod tests {
     fn the_answer_begins_with_the_majority() {
         let central = || FailureDomain::Site("central".parse().unwrap());
         let fails = v1::Departure::Unspecified;
-        let answer = what_if_without(central(), fails, [true, false, true]);
+        let response = what_if_without(central(), fails, [true, false, true]);
         assert_eq!(
-            answer.warnings[0],
+            response.warnings[0],
             "Without central no majority is left: nodes grant no licenses."
         );
-        assert_eq!((answer.votes_left, answer.votes_needed), (1, 2));
-        let answer = what_if_without(central(), fails, [true; 3]);
-        assert!(!answer.warnings[0].contains("majority"), "{:?}", answer.warnings);
-        assert_eq!((answer.votes_left, answer.votes_needed), (2, 2));
+        assert_eq!((response.votes_left, response.votes_needed), (1, 2));
+        let response = what_if_without(central(), fails, [true; 3]);
+        assert!(!response.warnings[0].contains("majority"), "{:?}", response.warnings);
+        assert_eq!((response.votes_left, response.votes_needed), (2, 2));
     }
 
     #[test]
     fn the_answer_names_the_sites_whose_nodes_have_too_few_free_connections() {
-        let answer =
+        let response =
             what_if_without(FailureDomain::Node(NodeId(1)), v1::Departure::Unspecified, [true; 3]);
-        assert_eq!((answer.connections_moving, answer.connections_free), (40, Some(20)));
-        let warning = &answer.warnings[0];
+        assert_eq!((response.connections_moving, response.connections_free), (40, Some(20)));
+        let warning = &response.warnings[0];
         assert!(
             warning.contains("open 40 connections") && warning.contains("10 at west"),
             "{warning}"
@@ -198,6 +207,9 @@ mod tests {
         assert!(removed[0].contains("as soon as one of the other voters fails"), "{removed:?}");
         let fenced = what_if_without(node(), v1::Departure::Fenced, [true, true, true]);
         assert_eq!((fenced.votes_left, fenced.votes_needed), (3, 2));
-        assert!(fenced.warnings.iter().all(|it| it.contains("connections")), "{fenced:?}");
+        assert!(
+            fenced.warnings.iter().all(|warning| warning.contains("connections")),
+            "{fenced:?}"
+        );
     }
 }

@@ -1,6 +1,8 @@
-//! Measures history and dashboard with 1,000 features, all of them in use at 100 nodes in five sites.
+//! A benchmark of the usage history and the dashboard at scale: 1,000 features, all in use at 100
+//! nodes in five sites. It prints CPU times and sizes (`make slow T=scale`).
 //!
-//! The nodes are simulated: their reports and answers are made up once. Everything that the asked node
+//! It first records a simulated day of history, and then requests each dashboard page nine times.
+//! The other nodes are simulated by canned reports and responses. Everything that the serving node
 //! does with them is real, from decoding their bytes to writing the page to a socket.
 
 #![allow(clippy::print_stdout)] // Figures for people.
@@ -46,8 +48,8 @@ use crate::access::required_role;
 use crate::doctor::store::DiagnosticRunStore;
 use crate::service::status::{self, StatusSources};
 
-/// 2026-12-20, midnight.
-const DAY_S: u64 = 1_797_724_800;
+/// The start of the simulated day as Unix time: 2026-12-20, midnight.
+const DAY_START_S: u64 = 1_797_724_800;
 const NODES: u64 = 100;
 const FEATURE: &str = "engine.voice-0";
 const PAGES: [&str; 14] = [
@@ -83,17 +85,18 @@ async fn a_day_of_a_large_cluster() {
     println!("the peaks of all features in that day take {:?}", thread_cpu_time() - began);
     let (address, cookie) = serve_dashboard(node).await;
     for page in PAGES {
-        let (mut times, mut bytes) = (Vec::new(), 0);
+        let mut times = Vec::new();
+        let mut bytes = 0;
         for _ in 0..9 {
             let began = thread_cpu_time();
-            let answer = http_request(address, &format!("GET {page}"), &cookie, "").await;
+            let response = http_request(address, &format!("GET {page}"), &cookie, "").await;
             times.push(thread_cpu_time() - began);
-            assert!(answer.starts_with("HTTP/1.1 200"), "{page}: {answer}");
-            bytes = answer.len();
+            assert!(response.starts_with("HTTP/1.1 200"), "{page}: {response}");
+            bytes = response.len();
         }
         times.sort();
-        let [median, most] = [times[4], times[8]].map(|time| time.as_millis());
-        println!("{page:<30} {:>4} KiB {median:>4} ms, at most {most} ms", bytes.div_ceil(1_024));
+        let [median, max] = [times[4], times[8]].map(|time| time.as_millis());
+        println!("{page:<30} {:>4} KiB {median:>4} ms, at most {max} ms", bytes.div_ceil(1_024));
     }
 }
 
@@ -114,13 +117,14 @@ fn thread_cpu_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap()
 }
 
-/// Each node holds units of each feature.
+/// A ledger with 50 license sets of 20 features each, in which every node holds 300 units of every
+/// feature.
 fn large_ledger() -> Ledger {
     let mut ledger = ledgers::cluster_ledger(&["a", "b", "c", "d", "e"].repeat(20));
     let sets = (0..50).map(|set| {
         let feature = |number| format!("engine.voice-{}", 20 * set + number).parse().unwrap();
         let features =
-            (0..20).map(|it| FeatureLine { feature: feature(it), units: 30_000 }).collect();
+            (0..20).map(|number| FeatureLine { feature: feature(number), units: 30_000 }).collect();
         LicenseSet {
             features,
             ..ledgers::production_set(&format!("set-{set}"), "2026-01-01", "2028-01-01", 1)
@@ -130,7 +134,9 @@ fn large_ledger() -> Ledger {
     let units = Units::new(300).unwrap();
     let draws: Vec<AllocationAction> =
         ledger.pools().keys().map(|pool| AllocationAction::Draw { pool: *pool, units }).collect();
-    for (node, epoch) in ledger.leases().map(|(node, it)| (node, it.epoch)).collect::<Vec<_>>() {
+    for (node, epoch) in
+        ledger.leases().map(|(node, lease)| (node, lease.epoch)).collect::<Vec<_>>()
+    {
         for (operation, actions) in (1..).zip(draws.chunks(500).map(<[_]>::to_vec)) {
             ledgers::apply(&mut ledger, &Command::Operate { node, epoch, operation, actions });
         }
@@ -140,56 +146,64 @@ fn large_ledger() -> Ledger {
 
 /// Records a day with few calls at night. Returns the last reports.
 fn record_a_day(archive: &mut HistoryArchive, ledger: &Ledger) -> NodeReports {
-    let (roster, mut recorder, mut rng) =
-        (ClusterRoster::from_ledger(ledger), HistoryRecorder::default(), SeededRng::new(7));
+    let roster = ClusterRoster::from_ledger(ledger);
+    let mut recorder = HistoryRecorder::default();
+    let mut rng = SeededRng::new(7);
     let report = |epoch| AgedReport { epoch, age_ms: 0, report: GrantorReport::default() };
     let mut reports: NodeReports =
-        ledger.leases().map(|(node, it)| (node, report(it.epoch))).collect();
-    let [mut sampling, mut keeping] = [Duration::ZERO; 2];
+        ledger.leases().map(|(node, lease)| (node, report(lease.epoch))).collect();
+    let mut sampling = Duration::ZERO;
+    let mut storing = Duration::ZERO;
     for half_minute in 0..=2 * 1_440 {
         let is_day = (8..20).contains(&(half_minute / 120));
-        for known in reports.values_mut() {
-            let next = (1..).zip(ledger.pools().keys()).map(|(rank, pool)| {
-                let calls = if is_day { 200_000 } else { 20_000 } / rank;
-                let in_use = after_half_a_minute(
+        for aged in reports.values_mut() {
+            let pool_uses = (1..).zip(ledger.pools().keys()).map(|(rank, pool)| {
+                // Popularity follows Zipf's law: the first feature has 200 calls per node by day,
+                // the second 100, and so on.
+                let mean_milli_calls = if is_day { 200_000 } else { 20_000 } / rank;
+                let in_use = in_use_after_half_a_minute(
                     &mut rng,
-                    known.report.pools.get_or_default(*pool).in_use,
-                    calls,
+                    aged.report.pools.get_or_default(*pool).in_use,
+                    mean_milli_calls,
                 );
                 (*pool, PoolUse { in_use, free: 0 })
             });
-            known.report.pools = next.collect();
+            aged.report.pools = pool_uses.collect();
         }
-        let used = reports.iter().map(|(id, it)| {
-            (*id, LatestNodeReport { report: &it.report, epoch: it.epoch, age_ms: 0 })
+        let used = reports.iter().map(|(id, aged)| {
+            (*id, LatestNodeReport { report: &aged.report, epoch: aged.epoch, age_ms: 0 })
         });
         let began = thread_cpu_time();
-        let over = recorder.sample(DAY_S + 30 * half_minute, &roster, &used.collect());
+        let finished_minute =
+            recorder.sample(DAY_START_S + 30 * half_minute, &roster, &used.collect());
         sampling += thread_cpu_time() - began;
-        if let Some(mut minute) = over {
-            // The leader takes 30 samples a minute, and not two, so the stored sums are 15 times as large.
-            minute.record.coverage_s.values_mut().for_each(|known_s| *known_s *= 15);
+        if let Some(mut minute) = finished_minute {
+            // The leader takes 30 samples a minute, and not two, so the stored sums are 15 times as
+            // large.
+            minute.record.coverage_s.values_mut().for_each(|covered_s| *covered_s *= 15);
             let used = minute.record.used.values_mut().flat_map(BTreeMap::values_mut);
             used.for_each(|used| used.unit_s *= 15);
             let began = thread_cpu_time();
             archive.store_minute(&minute).unwrap();
-            keeping += thread_cpu_time() - began;
+            storing += thread_cpu_time() - began;
         }
     }
     println!("the leader takes {:?} for each sample", sampling / (2 * 1_440));
-    println!("a node takes {:?} to keep a minute", keeping / 1_440);
+    println!("a node takes {:?} to keep a minute", storing / 1_440);
     reports
 }
 
-/// A call takes three minutes on average. `calls` is the average number at a time, in thousandths.
-fn after_half_a_minute(rng: &mut SeededRng, in_use: u64, calls: u64) -> u64 {
-    let ended = (0..in_use).filter(|_| rng.below(6) == 0).count() as u64;
+/// Simulates 30 s of calls, which last three minutes on average. `mean_milli_calls` is the average
+/// number of concurrent calls, in thousandths.
+fn in_use_after_half_a_minute(rng: &mut SeededRng, in_use: u64, mean_milli_calls: u64) -> u64 {
+    // Each running call ends with a probability of a sixth.
+    let ended: u64 = (0..in_use).map(|_| u64::from(rng.below(6) == 0)).sum();
     // A sixth of the calls begin in that time. Thousandths are rounded up or down by chance.
-    let begun = (rng.below(calls / 3 + 1) + rng.below(1_000)) / 1_000;
+    let begun = (rng.below(mean_milli_calls / 3 + 1) + rng.below(1_000)) / 1_000;
     in_use - ended + begun
 }
 
-/// A follower, and the bytes that other nodes answer it.
+/// The node that serves the dashboard, with the encoded responses that other nodes would send it.
 struct SimulatedFollower {
     replica: Replica,
     archive: HistoryArchive,
@@ -197,7 +211,7 @@ struct SimulatedFollower {
     node_reports: Bytes,
     holders: Vec<u8>,
     denials: Vec<u8>,
-    /// Whole answers, by the name of the request.
+    /// Complete gRPC responses, by method name.
     canned_responses: BTreeMap<&'static str, Bytes>,
 }
 
@@ -229,7 +243,7 @@ impl SimulatedFollower {
             runs.add(full_diagnostic_run());
         }
         let sets = status::wire_sets(&replica.ledger);
-        let made_up = [
+        let canned_responses = [
             ("Events", grpc_frame(&v1::EventsResponse { event: Some(event) }).repeat(1_000).into()),
             (
                 "ListAudit",
@@ -244,7 +258,8 @@ impl SimulatedFollower {
                 grpc_frame(&v1::ShowEntitlementResponse { sets, ..Default::default() }),
             ),
         ];
-        let (holders, denials) = (holders.encode_to_vec(), denials.encode_to_vec());
+        let holders = holders.encode_to_vec();
+        let denials = denials.encode_to_vec();
         Self {
             replica,
             archive: open_archive(home),
@@ -255,7 +270,7 @@ impl SimulatedFollower {
                 .into(),
             holders,
             denials,
-            canned_responses: made_up.into(),
+            canned_responses: canned_responses.into(),
         }
     }
 
@@ -265,13 +280,13 @@ impl SimulatedFollower {
                 let response = FiguresResponse::decode(self.node_reports.clone()).unwrap();
                 let sources =
                     StatusSources::for_follower(node_reports::unpack(response).unwrap().0);
-                let standing = MembershipState::Member {
+                let membership_state = MembershipState::Member {
                     cluster: ledgers::CLUSTER,
                     generation: Default::default(),
                 };
                 grpc_frame(&status::status_from_replica(
                     &self.replica,
-                    standing,
+                    membership_state,
                     &sources,
                     &Certificates::default(),
                 ))
@@ -293,7 +308,7 @@ impl SimulatedFollower {
     }
 
     fn history(&self, request: &v1::ShowHistoryRequest) -> v1::ShowHistoryResponse {
-        query::run_query(&self.archive, None, &Calendar::default(), DAY_S + 86_400, request)
+        query::run_query(&self.archive, None, &Calendar::default(), DAY_START_S + 86_400, request)
             .unwrap()
     }
 }
@@ -334,14 +349,15 @@ async fn serve_dashboard(node: Arc<SimulatedFollower>) -> (SocketAddr, String) {
         async move {
             let (head, body) = request.into_parts();
             let request = body.collect().await.unwrap().to_bytes();
-            let answer = node.answer(head.uri.path().rsplit('/').next().unwrap(), &request[5..]);
+            let response = node.answer(head.uri.path().rsplit('/').next().unwrap(), &request[5..]);
             let ok = HeaderMap::from_iter([("grpc-status".parse().unwrap(), 0.into())]);
-            let body = Full::new(answer).with_trailers(std::future::ready(Some(Ok(ok))));
+            let body = Full::new(response).with_trailers(std::future::ready(Some(Ok(ok))));
             Ok::<_, Infallible>(Response::new(Body::new(body)))
         }
     }));
-    let (kind, sessions, stop) =
-        (ListenerKind::Dashboard, SessionStore::default(), CancellationToken::new());
+    let kind = ListenerKind::Dashboard;
+    let sessions = SessionStore::default();
+    let stop = CancellationToken::new();
     let listener = Listener::bind(
         kind,
         ([127, 0, 0, 1], 0).into(),
@@ -349,12 +365,13 @@ async fn serve_dashboard(node: Arc<SimulatedFollower>) -> (SocketAddr, String) {
         ListenerLimits::for_kind(kind),
     )
     .unwrap();
-    let (address, link) = (listener.address(), sessions.create_link(None, None).unwrap());
-    let audit = Arc::new(drop);
+    let address = listener.address();
+    let link = sessions.create_link(None, None).unwrap();
+    let record_audit = Arc::new(drop);
     let backend = DashboardBackend {
         services,
         required_role,
-        record_audit: audit,
+        record_audit,
         sessions,
         node_id: 1,
         port: 0,
@@ -362,8 +379,8 @@ async fn serve_dashboard(node: Arc<SimulatedFollower>) -> (SocketAddr, String) {
         shutdown: stop.clone(),
     };
     tokio::spawn(serve_http(listener, leasehold_dashboard::router(backend), stop));
-    let answer = http_request(address, "POST /sign-in", "", &format!("token={link}")).await;
-    let (_, cookie) = answer.split_once("set-cookie: ").unwrap();
+    let response = http_request(address, "POST /sign-in", "", &format!("token={link}")).await;
+    let (_, cookie) = response.split_once("set-cookie: ").unwrap();
     (address, cookie.split(';').next().unwrap().to_owned())
 }
 
@@ -373,8 +390,9 @@ async fn http_request(address: SocketAddr, request: &str, cookie: &str, body: &s
         "{request} HTTP/1.1\r\nhost: node\r\norigin: http://node\r\ncookie: {cookie}\r\n\
          content-length: {length}\r\nconnection: close\r\n\r\n{body}"
     );
-    let (mut stream, mut answer) = (TcpStream::connect(address).await.unwrap(), String::new());
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    let mut response = String::new();
     stream.write_all(request.as_bytes()).await.unwrap();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }

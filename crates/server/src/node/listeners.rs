@@ -1,4 +1,9 @@
-//! A node's listeners: their addresses, certificates, limits and services.
+//! Binds a node's listeners, and starts the services on them.
+//!
+//! There are up to five: gRPC for engines (the programs that check out licenses), for operators and
+//! for other nodes, HTTP for metrics and health, and the web dashboard. `Node::start` calls
+//! [`Listeners::bind`] first and [`Listeners::serve`] last. [`check_files`] validates the
+//! certificates and other files without starting anything.
 
 use std::collections::BTreeSet;
 
@@ -48,9 +53,9 @@ impl Listeners {
         // The connector comes first, because it also checks whether other nodes would accept the
         // certificate. Listeners with the same files then get the certificate that was checked.
         let connector = certificates.peer_connector(config)?;
-        let configured =
+        let configured_limits =
             config.listeners().into_iter().map(|(kind, listener)| listener.limits(kind));
-        let open_files = OpenFileBudget::divide(configured, RESERVED_FILE_DESCRIPTORS);
+        let open_files = OpenFileBudget::divide(configured_limits, RESERVED_FILE_DESCRIPTORS);
         let mut bind = |kind, listener: &ListenerConfig| {
             let transport =
                 listener.transport(kind, |files| certificates.open_for_listener(kind, files))?;
@@ -61,10 +66,14 @@ impl Listeners {
         };
         let engines = bind(ListenerKind::Engines, &config.engines)?;
         let admin = bind(ListenerKind::Admin, &config.admin)?;
-        let peers = config.peers.as_ref().map(|it| bind(ListenerKind::Peers, it)).transpose()?;
+        let peers =
+            config.peers.as_ref().map(|peers| bind(ListenerKind::Peers, peers)).transpose()?;
         let http = bind(ListenerKind::Http, &config.http)?;
-        let dashboard =
-            config.dashboard.as_ref().map(|it| bind(ListenerKind::Dashboard, it)).transpose()?;
+        let dashboard = config
+            .dashboard
+            .as_ref()
+            .map(|dashboard| bind(ListenerKind::Dashboard, dashboard))
+            .transpose()?;
         let doctor = DoctorSettings::from_config(config, connector.clone());
         let settings = config.settings().iter().map(ToString::to_string).collect();
         let listeners = Self {
@@ -80,7 +89,7 @@ impl Listeners {
         Ok((listeners, certificates, connector))
     }
 
-    /// The places for engines' connections.
+    /// The semaphore that limits the engines' connections.
     pub(super) fn engine_connection_budget(&self) -> FairSemaphore {
         self.engines.connection_slots()
     }
@@ -92,8 +101,8 @@ impl Listeners {
     /// The recent rejections of the listeners for scrapers and for browsers.
     pub(super) fn http_rejections(&self) -> Vec<(Dependency, RecentRejections)> {
         let browsers = self.dashboard.iter().map(|listener| (Dependency::Browsers, listener));
-        let all = browsers.chain([(Dependency::Scrapers, &self.http)]);
-        all.map(|(clients, listener)| (clients, listener.recent_rejections())).collect()
+        let http_listeners = browsers.chain([(Dependency::Scrapers, &self.http)]);
+        http_listeners.map(|(clients, listener)| (clients, listener.recent_rejections())).collect()
     }
 
     /// Returns the engines' listener, and closes the others.
@@ -101,29 +110,30 @@ impl Listeners {
         self.engines
     }
 
+    /// Spawns a server for each listener, in the shutdown stage that it belongs to.
     pub(super) fn serve<H: Health>(
         self,
         stages: &ShutdownStages,
         member: &Member,
-        founder: Bootstrapper,
+        bootstrapper: Bootstrapper,
         clock: Clock,
-        pages: HttpState,
+        http_state: HttpState,
         health: HealthServer<H>,
     ) {
         stages.edge.spawn("http", |stop| {
             run_on_dedicated_pool("http", async move {
-                http::serve(self.http, pages, stop).await;
+                http::serve(self.http, http_state, stop).await;
                 Ok(())
             })
         });
         let licensing = LicensingService::new(member.context.clone(), clock.clone());
-        // Engines are served on threads of their own, so that consensus and the lease get their share of the
-        // processors beside any number of engines.
+        // Engines are served on dedicated threads, so that Raft and the node's lease get their
+        // share of the CPU however many engines there are.
         let watchdog = stages.watchdog.clone();
         stages.services.spawn("engines", |stop| {
             let listener = self.engines.with_own_threads(watchdog.clone());
-            let served = routes::serve_engines(listener, licensing, health, stop);
-            run_on_dedicated_thread("engines-accept", watchdog.watch("engines", served))
+            let server = routes::serve_engines(listener, licensing, health, stop);
+            run_on_dedicated_thread("engines-accept", watchdog.watch("engines", server))
         });
         let doctor = DoctorService { doctor: Doctor::new(member.context.clone(), self.doctor) };
         if let Some(listener) = self.peers {
@@ -133,59 +143,62 @@ impl Listeners {
                 watchdog.watch("peers", routes::serve_peers(listener, routes, stop))
             });
         }
-        let Member { context: reach, membership, .. } = member.clone();
+        let Member { context, membership, .. } = member.clone();
         let dashboard = DashboardService {
-            listener: self.dashboard.as_ref().map(|it| (it.address(), it.is_encrypted())),
+            listener: self
+                .dashboard
+                .as_ref()
+                .map(|listener| (listener.address(), listener.is_encrypted())),
             sessions: SessionStore::default(),
             settings: self.settings,
             certificates: self.certificates.clone(),
         };
         stages.services.spawn("admin", |stop| async move {
-            let (certificates, stopped) = (self.certificates, stop.clone());
             let admin = AdminService {
                 clock,
-                context: reach,
-                bootstrapper: founder,
+                context,
+                bootstrapper,
                 membership,
-                certificates,
-                stop: stopped,
+                certificates: self.certificates,
+                stop: stop.clone(),
             };
             let api = OperatorsApi::new(admin, dashboard, doctor)?;
-            let commands = api.clone().serve(self.admin, stop.clone());
+            let grpc_server = api.clone().serve(self.admin, stop.clone());
             match self.dashboard {
-                // Pages have one thread of their own, so browsers take one core at most.
+                // The dashboard has one dedicated thread, so browsers use one core at most.
                 Some(listener) => {
-                    let pages =
+                    let dashboard_server =
                         run_on_dedicated_thread("dashboard", api.serve_dashboard(listener, stop));
-                    tokio::try_join!(commands, pages).map(drop)
+                    tokio::try_join!(grpc_server, dashboard_server).map(drop)
                 }
-                None => commands.await,
+                None => grpc_server.await,
             }
         });
     }
 }
 
-/// Checks the files that the configuration names. Writes nothing. Returns what is wrong, but does not
-/// keep a running node from starting again.
+/// Checks the files that the configuration names, without writing anything. Returns the problems
+/// that would not keep a running node from restarting.
 ///
 /// # Errors
-/// A certificate can't be used, so no node would start.
+/// A certificate can't be used, so the node would not start.
 pub fn check_files(config: &NodeConfig) -> Result<Vec<String>, TlsError> {
-    let mut wrong = BTreeSet::new();
+    let mut problems = BTreeSet::new();
     // A node whose revocation lists can't be used keeps those that it used before.
-    let mut usable = |files: TlsFiles| match files.validate_revocation_file() {
+    let mut without_bad_revocations = |files: TlsFiles| match files.validate_revocation_file() {
         Ok(()) => files,
         Err(error) => {
-            wrong.insert(error.to_string());
+            problems.insert(error.to_string());
             TlsFiles { revoked: None, ..files }
         }
     };
     if let Some(tls) = config.peers.as_ref().and_then(ListenerConfig::tls) {
-        Credentials::open_for_node(usable(tls.files()), config.node.id())?;
+        Credentials::open_for_node(without_bad_revocations(tls.files()), config.node.id())?;
     }
     for (kind, listener) in config.listeners() {
-        listener.transport(kind, |files| Credentials::open(usable(files)))?;
+        listener.transport(kind, |files| Credentials::open(without_bad_revocations(files)))?;
     }
+    // Clients verify the certificate against the host that the node advertises.
     for (key, address) in config.advertised_addresses_by_key() {
         let listener = match key {
             "engine_address" => Some(&config.engines),
@@ -194,21 +207,21 @@ pub fn check_files(config: &NodeConfig) -> Result<Vec<String>, TlsError> {
         };
         let host = address.rsplit_once(':').map_or(&address[..], |(host, _)| host);
         let tls = listener.and_then(ListenerConfig::tls);
-        if let Some(files) =
-            tls.map(TlsConfig::files).filter(|it| it.is_valid_for_host(host).is_ok_and(|is| !is))
+        if let Some(files) = tls.map(TlsConfig::files)
+            && matches!(files.is_valid_for_host(host), Ok(false))
         {
             let certificate = files.certificate.display();
-            wrong.insert(format!(
+            problems.insert(format!(
                 "{certificate} is not valid for {host}, the host in node.{key}: clients will reject the node"
             ));
         }
     }
     if let Err(error) = CloudClient::new(&config.cloud, &RejectedProxyCredentials::default()) {
-        wrong.insert(error.to_string());
+        problems.insert(error.to_string());
     }
-    wrong.extend(unusable_outputs(&config.audit));
-    Ok(wrong.into_iter().collect())
+    problems.extend(unusable_outputs(&config.audit));
+    Ok(problems.into_iter().collect())
 }
 
-/// Open files that the listeners leave to the log, snapshots and connections to other nodes.
+/// File descriptors that the listeners leave for the log, snapshots and connections to other nodes.
 const RESERVED_FILE_DESCRIPTORS: usize = 1_024;

@@ -1,4 +1,5 @@
-//! A whole node, from data directory to listeners.
+//! The startup of a node: [`Node::start`] wires all its parts together, and [`Node::run`]
+//! supervises them until shutdown. `leasehold serve` calls both.
 //!
 //! ```text
 //!  listeners      state           member            tasks          listeners       stop
@@ -6,6 +7,9 @@
 //!  ports,         directory,      handles and       actors, and    gRPC, HTTP      ordered stop
 //!  certificates   consensus       actors            upkeep
 //! ```
+//!
+//! A [`Member`] is what a node needs to belong to a cluster: Raft, and the actors that grant
+//! licenses. This module adds the disk, the listeners and the monitoring around it.
 
 mod listeners;
 mod shutdown;
@@ -72,8 +76,8 @@ pub struct StartOptions {
     /// With `was_restored`: the longest lifetime that checkouts have had since the backup. `None`:
     /// the default.
     pub longest_checkout_ms: Option<u64>,
-    /// The restore is a rehearsal: the original still runs elsewhere. So this node never reports to the
-    /// vendor, also after later starts.
+    /// The restore is a rehearsal: the original still runs elsewhere. So this node never reports to
+    /// the vendor, also after later starts.
     pub is_rehearsal: bool,
     /// A log entry to skip, because it can't be applied.
     pub skip: Option<EntrySkip>,
@@ -85,7 +89,7 @@ pub struct Node {
     watchdog: Watchdog,
     member: Member,
     certificates: Certificates,
-    /// Kept until everything has stopped, because it holds the lock of the data directory.
+    /// Holds the lock on the data directory, so it is dropped only after everything has stopped.
     directory: Arc<Mutex<DataDirectory>>,
 }
 
@@ -97,26 +101,26 @@ impl Node {
     /// to do about it.
     pub fn start(
         config: NodeConfig,
-        start: StartOptions,
+        options: StartOptions,
         telemetry: Telemetry,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
         // Boxed, because otherwise each crate that starts a node would compile this
         // whole future again.
-        Box::pin(Self::start_inner(config, start, telemetry))
+        Box::pin(Self::start_inner(config, options, telemetry))
     }
 
     async fn start_inner(
         config: NodeConfig,
-        start: StartOptions,
+        options: StartOptions,
         telemetry: Telemetry,
     ) -> Result<Self, StartError> {
         // Binding comes before anything is written: if a port is in use, the disk stays as it is.
         let (listeners, certificates, connector) = Listeners::bind(&config)?;
         let dialer = Dialer::Network(connector.clone());
-        let opened = open_state(&config, start, dialer).await?;
-        let OpenedState { member_parts: materials, directory, announcement } = opened;
-        let clock = materials.clock.clone();
-        let (member, mut tasks) = Member::new(materials);
+        let opened = open_state(&config, options, dialer).await?;
+        let OpenedState { member_parts, directory, announcement } = opened;
+        let clock = member_parts.clock.clone();
+        let (member, mut tasks) = Member::new(member_parts);
         tasks.grantor.report_connections(listeners.engine_connection_budget());
 
         let mut system = ActorSystem::new();
@@ -135,8 +139,9 @@ impl Node {
         let readiness = Readiness::requiring(&READINESS_CHECKS);
         liveness::start(&stages.watchdog, member.consensus.clone(), readiness.clone(), log)
             .map_err(StartError::Threads)?;
-        let pages = HttpState { telemetry: telemetry.clone(), readiness: readiness.clone() };
+        let http_state = HttpState { telemetry: telemetry.clone(), readiness: readiness.clone() };
         let (health, health_service) = health_reporter();
+        // The gRPC health must say "not serving" before the listeners accept the first probe.
         publish_not_serving(&health).await;
         let monitor = Monitor {
             clock: clock.clone(),
@@ -154,13 +159,20 @@ impl Node {
         };
         let announcer = member.announcer(announcement);
         let cloud = config.cloud.clone();
-        let as_engine = certificates.engine_connector(&config.engines);
-        let own_addresses =
-            AddressChecker::new(&config, member.context.observations.clone(), as_engine);
+        let engine_connector = certificates.engine_connector(&config.engines);
+        let address_checker =
+            AddressChecker::new(&config, member.context.observations.clone(), engine_connector);
         let membership = member.membership.clone();
-        stages.spawn_background_tasks(monitor, health, announcer, membership, cloud, own_addresses);
-        let founder = member.bootstrapper(config.timings);
-        listeners.serve(&stages, &member, founder, clock, pages, health_service);
+        stages.spawn_background_tasks(
+            monitor,
+            health,
+            announcer,
+            membership,
+            cloud,
+            address_checker,
+        );
+        let bootstrapper = member.bootstrapper(config.timings);
+        listeners.serve(&stages, &member, bootstrapper, clock, http_state, health_service);
         Ok(Self { system, watchdog: stages.watchdog, member, certificates, directory })
     }
 

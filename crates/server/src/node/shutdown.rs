@@ -1,4 +1,8 @@
-//! The ordered stop of a node, and what is left of a removed one.
+//! Graceful shutdown of a node: [`Node::run`] waits for a signal or a fatal error, and then stops
+//! the actors in order.
+//!
+//! [`serve_as_removed`] is the stub server that remains of a node which was removed from its
+//! cluster.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -20,8 +24,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for the commit that ends the lease. A node that can't reach a majority must not
 /// delay its stop for longer.
 const LEASE_CLOSE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// How long to wait until the log is closed and a snapshot is written. All that the node has
-/// acknowledged is on the disk before that.
+/// How long to wait until the Raft log is closed and a snapshot is written. Giving up is safe,
+/// because everything that the node has acknowledged is already on disk.
 const LOG_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a node has ended.
@@ -37,50 +41,50 @@ pub enum RunError {
 
 impl Node {
     /// Runs until `signal` completes or a vital part fails. After a signal, the node first gives up
-    /// its lease. Then it stops in order: health, the services, the journal, the grantor, the log, the
-    /// disk.
+    /// its lease. Then it stops in order: health reporting, the services, the usage journal, the
+    /// grantor (which serves checkouts), the Raft log, the disk.
     ///
     /// # Errors
     /// A vital part has failed, or the node was removed from the cluster.
     pub async fn run(self, signal: impl Future<Output = ()>) -> Result<(), RunError> {
-        let mut failed = None;
-        let ended = {
-            let failed = &mut failed;
+        let mut failure = None;
+        let actors_result = {
+            let failure = &mut failure;
             let member = &self.member;
-            let end = async move {
+            let shutdown_trigger = async move {
                 tokio::select! {
                     biased;
-                    cause = member.consensus.wait_for_failure() => *failed = Some(cause.into()),
-                    reason = member.wait_until_removed() => *failed = Some(RunError::Removed { reason }),
+                    cause = member.consensus.wait_for_failure() => *failure = Some(cause.into()),
+                    reason = member.wait_until_removed() => *failure = Some(RunError::Removed { reason }),
                     () = signal => {
                         drain(member).await;
                     }
                 }
             };
             self.watchdog
-                .watch("supervisor", Box::pin(self.system.run(end, SHUTDOWN_TIMEOUT)))
+                .watch("supervisor", Box::pin(self.system.run(shutdown_trigger, SHUTDOWN_TIMEOUT)))
                 .await
         };
         // When the consensus fails, an actor that uses it may end first, with an error of its own.
         // The failure of the consensus is the cause, so this function returns that.
-        let failed = failed.or_else(|| self.member.consensus.failure().map(RunError::from));
+        let failure = failure.or_else(|| self.member.consensus.failure().map(RunError::from));
         if tokio::time::timeout(LOG_CLOSE_TIMEOUT, self.member.consensus.shutdown()).await.is_err()
         {
             tracing::error!("this node could not close its log in time, and ends without that");
         }
         drop(self.directory);
-        failed.map_or_else(|| ended.map_err(RunError::from), Err)
+        failure.map_or_else(|| actors_result.map_err(RunError::from), Err)
     }
 }
 
 /// Gives up the lease, so that running calls can move to other nodes at once. Then adds this node's
 /// usage to the totals. Then hands over leadership, so that no node has to wait for an election.
-async fn drain(Member { grantor, membership, context: reach, .. }: &Member) {
+async fn drain(Member { grantor, membership, context, .. }: &Member) {
     membership.mark_stopping();
-    let close = grantor.retire().await;
-    if let Ok(Some(close)) = close {
-        let closed = reach.propose(vec![close]);
-        match tokio::time::timeout(LEASE_CLOSE_TIMEOUT, closed).await {
+    let close_lease = grantor.retire().await;
+    if let Ok(Some(close_lease)) = close_lease {
+        let commit = context.propose(vec![close_lease]);
+        match tokio::time::timeout(LEASE_CLOSE_TIMEOUT, commit).await {
             Ok(Ok(_)) => tracing::info!("this node has given up its lease"),
             // Without a majority, the lease expires by itself.
             Ok(Err(error)) => {
@@ -93,7 +97,7 @@ async fn drain(Member { grantor, membership, context: reach, .. }: &Member) {
             }
         }
     }
-    reach.journal.flush().await;
+    context.journal.flush().await;
     membership.transfer_leadership().await;
 }
 
@@ -113,14 +117,14 @@ pub async fn serve_as_removed(
 ) -> Result<(), StartError> {
     let (listeners, ..) = Listeners::bind(config)?;
     let status = Status::unavailable(reason);
-    let answer = service_fn(move |_: http::Request<Body>| {
-        let answer = status.clone().into_http::<Body>();
-        async move { Ok::<_, Infallible>(answer) }
+    let service = service_fn(move |_: http::Request<Body>| {
+        let response = status.clone().into_http::<Body>();
+        async move { Ok::<_, Infallible>(response) }
     });
     let stop = CancellationToken::new();
-    let served = serve_grpc(listeners.into_engines(), answer, stop.clone());
+    let server = serve_grpc(listeners.into_engines(), service, stop.clone());
     tokio::select! {
-        () = served => {}
+        () = server => {}
         () = signal => stop.cancel(),
     }
     Ok(())

@@ -1,4 +1,10 @@
-//! The state that a node opens when it starts: its data directory, and the consensus that uses it.
+//! Opens a node's persistent state at startup: the data directory, and Raft on top of it.
+//!
+//! This is also where the operator's recovery flags take effect. `--moved` confirms that the
+//! directory was moved to this place. `--restored` confirms that it was restored from a backup: the
+//! node may have granted licenses since that backup, so it must be the cluster's only member, and
+//! it grants nothing until those checkouts have expired. With `--rehearsal`, a restored node never
+//! contacts the vendor.
 
 use std::sync::Arc;
 
@@ -29,15 +35,16 @@ pub(super) struct OpenedState {
 /// Opens the data directory, records in it that this process uses it, and starts the consensus.
 pub(super) async fn open_state(
     config: &NodeConfig,
-    start: StartOptions,
+    options: StartOptions,
     dialer: Dialer,
 ) -> Result<OpenedState, StartError> {
-    let (node, process) = (config.node.id(), ProcessId(random()?));
-    let mut directory = open_directory(config, start)?;
+    let node = config.node.id();
+    let process = ProcessId(random()?);
+    let mut directory = open_directory(config, options)?;
     let former_processes = directory.record_process(process)?;
     let clock = Clock::Steady;
     let consensus = Consensus::start(
-        ConsensusConfig { skip: start.skip, ..consensus_config(config) },
+        ConsensusConfig { skip: options.skip, ..consensus_config(config) },
         &directory,
         clock.clone(),
         dialer.clone().transport(),
@@ -50,7 +57,7 @@ pub(super) async fn open_state(
         require_only_member(node, &consensus).await?;
     }
     let lost_checkout_ttl_ms =
-        was_restored.then(|| confirm_restored(&mut directory, start)).transpose()?;
+        was_restored.then(|| confirm_restored(&mut directory, options)).transpose()?;
     let is_rehearsal = directory.is_rehearsal();
     if is_rehearsal {
         tracing::warn!(
@@ -59,12 +66,9 @@ pub(super) async fn open_state(
         );
     }
     let ignored_flag = directory.ignored_flag();
-    let was_moved = start.was_moved && ignored_flag != Some(RecoveryFlag::Moved);
-    let provenance = match (was_restored, was_moved) {
-        (true, _) => Provenance::Restored,
-        (false, true) => Provenance::Moved,
-        (false, false) => Provenance::InPlace,
-    };
+    // A flag that an earlier start has already applied is ignored.
+    let was_moved = options.was_moved && ignored_flag != Some(RecoveryFlag::Moved);
+    let provenance = provenance_of(was_restored, was_moved);
     let peer = local_peer(config, directory.incarnation());
     let directory = Arc::new(Mutex::new(directory));
     let identity = GrantorIdentity {
@@ -78,10 +82,9 @@ pub(super) async fn open_state(
         lost_checkout_ttl_ms,
         record_lease_opened: lease_opened_recorder(&directory),
     };
-    let stamp = directory.clone();
     // The configuration was checked, so the time zone exists.
     let calendar = config.node.calendar().unwrap_or_default();
-    let materials = MemberParts {
+    let member_parts = MemberParts {
         peer,
         identity,
         is_rehearsal,
@@ -89,27 +92,35 @@ pub(super) async fn open_state(
         calendar,
         consensus,
         dialer,
-        directory: stamp,
+        directory: directory.clone(),
     };
-    let has_old_flag = ignored_flag.is_some();
     let announcement = Announcement {
-        has_stale_start_flag: has_old_flag,
+        has_stale_start_flag: ignored_flag.is_some(),
         ..config.announcement(process, provenance)
     };
-    Ok(OpenedState { member_parts: materials, directory, announcement })
+    Ok(OpenedState { member_parts, directory, announcement })
 }
 
-fn open_directory(config: &NodeConfig, start: StartOptions) -> Result<DataDirectory, StartError> {
-    let StartOptions { was_moved, was_restored, is_rehearsal, .. } = start;
+/// Where the data directory comes from. A restore takes precedence over a move.
+fn provenance_of(was_restored: bool, was_moved: bool) -> Provenance {
+    match (was_restored, was_moved) {
+        (true, _) => Provenance::Restored,
+        (false, true) => Provenance::Moved,
+        (false, false) => Provenance::InPlace,
+    }
+}
+
+fn open_directory(config: &NodeConfig, options: StartOptions) -> Result<DataDirectory, StartError> {
+    let StartOptions { was_moved, was_restored, is_rehearsal, .. } = options;
     let incarnation = Incarnation(random()?);
-    let by = DirectoryOpenOptions {
+    let open_options = DirectoryOpenOptions {
         node: config.node.id(),
         incarnation,
         was_moved,
         was_restored,
         is_rehearsal,
     };
-    let directory = DataDirectory::open(&config.node.data_dir, by)?;
+    let directory = DataDirectory::open(&config.node.data_dir, open_options)?;
     if let Some(flag) = directory.ignored_flag() {
         tracing::warn!(
             "this start ignores `{0}`, because an earlier start has applied it: remove it from the start \
@@ -126,9 +137,12 @@ fn open_directory(config: &NodeConfig, start: StartOptions) -> Result<DataDirect
 }
 
 /// Records the restore. Returns how long a checkout that was granted after the backup may last.
-fn confirm_restored(directory: &mut DataDirectory, start: StartOptions) -> Result<u64, StartError> {
-    let given_ms = start.longest_checkout_ms.unwrap_or(LOST_CHECKOUT_TTL_MS);
-    let longest_ms = directory.confirm_restored(start.was_restored.then_some(given_ms))?;
+fn confirm_restored(
+    directory: &mut DataDirectory,
+    options: StartOptions,
+) -> Result<u64, StartError> {
+    let requested_ms = options.longest_checkout_ms.unwrap_or(LOST_CHECKOUT_TTL_MS);
+    let longest_ms = directory.confirm_restored(options.was_restored.then_some(requested_ms))?;
     let longest_ms = longest_ms.unwrap_or(LOST_CHECKOUT_TTL_MS);
     tracing::warn!(
         "the data directory was restored: the node grants nothing for {} s, or for as long as a \
@@ -139,8 +153,9 @@ fn confirm_restored(directory: &mut DataDirectory, start: StartOptions) -> Resul
     Ok(longest_ms)
 }
 
-/// Returns the function with which the grantor records on disk that this process has opened a lease.
-/// The grantor runs it in the background, because the function waits for the disk.
+/// Returns the callback with which the grantor (the actor that serves checkouts) records on disk
+/// that this process has opened a lease. The grantor runs it in the background, because it waits
+/// for the disk.
 fn lease_opened_recorder(directory: &Arc<Mutex<DataDirectory>>) -> RecordLeaseOpened {
     let directory = Arc::clone(directory);
     Arc::new(move |process| {
@@ -162,11 +177,11 @@ fn lease_opened_recorder(directory: &Arc<Mutex<DataDirectory>>) -> RecordLeaseOp
 async fn require_only_member(node: NodeId, consensus: &Consensus) -> Result<(), StartError> {
     // `is_initialized` waits for the answer of the Raft core. `status` has the members only after
     // that.
-    let is_known = consensus.is_initialized().await.is_ok();
+    let is_initialized = consensus.is_initialized().await.is_ok();
     let ConsensusStatus { voters, learners, .. } = consensus.status();
     let members: Vec<u64> = voters.keys().chain(learners.keys()).map(|member| member.0).collect();
     // The last condition rejects a node that is only a learner: its cluster has other members.
-    if is_known && members == [node.0] && learners.is_empty() {
+    if is_initialized && members == [node.0] && learners.is_empty() {
         return Ok(());
     }
     consensus.shutdown().await;

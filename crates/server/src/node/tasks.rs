@@ -1,5 +1,10 @@
-//! Starts the actors of a node. Each actor belongs to a stage, and a node stops one stage after the
-//! other. The actors that serve the listeners are started in [`listeners`](super::listeners).
+//! Spawns the actors of a node at startup, grouped into shutdown stages. A node stops one stage
+//! after the other, so each actor can rely on those of later stages until it has stopped itself.
+//!
+//! The *grantor* serves this node's checkouts, the *allocator* distributes license units among the
+//! nodes while this node leads, and the *vendor sync* sends usage reports. Their names in logs and
+//! metrics are `desk`, `steward` and `courier`. The servers are spawned in
+//! [`listeners`](super::listeners).
 
 use std::convert::Infallible;
 use std::io;
@@ -28,10 +33,14 @@ use crate::service_manager::ServiceManager;
 
 /// The stages, in the order in which they stop.
 pub(super) struct ShutdownStages {
+    /// Health reporting and background tasks.
     pub(super) edge: ShutdownStage,
+    /// The gRPC servers and the dashboard.
     pub(super) services: ShutdownStage,
+    /// The actors that record usage, history and the audit trail.
     journal: ShutdownStage,
     grantor: ShutdownStage,
+    /// The proposals to the Raft log, and the allocator.
     log: ShutdownStage,
     /// Watches the actors that granting needs.
     pub(super) watchdog: Watchdog,
@@ -49,53 +58,61 @@ impl ShutdownStages {
         }
     }
 
-    /// Runs the actors that hold the node's state. If one fails, the process ends. A failure of a
-    /// disk or of an output is no failure of the history or of the audit trail: they report it.
+    /// Spawns the actors that hold the node's state. If one fails, the process ends. The history
+    /// and the audit trail don't fail because of a broken disk or output: they report it instead.
     ///
     /// # Errors
-    /// The system gives no thread.
+    /// A thread can't be spawned.
     pub(super) fn spawn_actors(
         &self,
         tasks: MemberTasks,
-        reach: NodeContext,
+        context: NodeContext,
         usage: UsageStore,
         config: &NodeConfig,
         history: HistoryDirectory,
     ) -> io::Result<()> {
-        let dependencies = &reach.observations.dependencies;
-        // Services note what operators do until they have stopped.
+        let dependencies = &context.observations.dependencies;
+        // The audit trail stops after the services, because they write to it until they have
+        // stopped.
         let audit =
             AuditTask::new(tasks.audit, &config.audit, &config.node.data_dir, dependencies)?;
         self.journal.spawn("audit", |stop| run_on_dedicated_thread("audit", audit.run(stop)));
-        let history = HistoryTask::new(tasks.history, reach.clone(), history);
+        let history = HistoryTask::new(tasks.history, context.clone(), history);
         self.journal.spawn("history", |stop| run_on_dedicated_thread("history", history.run(stop)));
-        let journal = JournalTask::new(tasks.journal, reach.clone(), usage);
+        let journal = JournalTask::new(tasks.journal, context.clone(), usage);
         self.journal.spawn("journal", |stop| journal.run(stop));
 
-        let [for_raft, for_proposals, for_allocator, for_grantor] =
+        let [raft_watchdog, proposals_watchdog, allocator_watchdog, grantor_watchdog] =
             std::array::from_fn(|_| self.watchdog.clone());
-        let consensus = reach.consensus;
+        let consensus = context.consensus;
         self.edge.spawn("raft pulse", |stop| async move {
-            run_until_stopped(stop, for_raft.watch_with_probe("raft", || consensus.ping_core()))
-                .await
+            run_until_stopped(
+                stop,
+                raft_watchdog.watch_with_probe("raft", || consensus.ping_core()),
+            )
+            .await
         });
-        self.log
-            .spawn("proposals", |stop| for_proposals.watch("proposals", tasks.proposals.run(stop)));
-        self.log.spawn("steward", |stop| for_allocator.watch("steward", tasks.allocator.run(stop)));
-        // The grantor has its own thread, so the lease waits for one turn of an engine at most.
-        let peers = reach.peers;
+        self.log.spawn("proposals", |stop| {
+            proposals_watchdog.watch("proposals", tasks.proposals.run(stop))
+        });
+        self.log.spawn("steward", |stop| {
+            allocator_watchdog.watch("steward", tasks.allocator.run(stop))
+        });
+        // The grantor has its own thread, so renewing the lease waits for one batch of engine
+        // requests at most.
+        let peers = context.peers;
         self.grantor.spawn("desk", |stop| {
             run_on_dedicated_thread("desk", async {
                 // This task ends with the grantor's runtime.
                 tokio::spawn(peers.maintain_lease_connections());
-                for_grantor.watch("desk", tasks.grantor.run(stop)).await
+                grantor_watchdog.watch("desk", tasks.grantor.run(stop)).await
             })
         });
         Ok(())
     }
 
-    /// Runs the actors that look after the node and report about it. Most are
-    /// restarted if they fail.
+    /// Spawns the tasks that maintain the node and report on it. The vendor sync, the monitor, the
+    /// membership task and the standby connections are restarted with backoff if they fail.
     pub(super) fn spawn_background_tasks(
         &self,
         monitor: Monitor,
@@ -103,24 +120,27 @@ impl ShutdownStages {
         announcer: Announcer,
         membership: Membership,
         cloud: CloudSettings,
-        own_addresses: AddressChecker,
+        address_checker: AddressChecker,
     ) {
-        let retry = Backoff::default();
-        let (clock, reach) = (monitor.clock.clone(), monitor.context.clone());
-        let (readiness, peers) = (monitor.readiness.clone(), reach.peers.clone());
+        let backoff = Backoff::default();
+        let clock = monitor.clock.clone();
+        let context = monitor.context.clone();
+        let readiness = monitor.readiness.clone();
+        let peers = context.peers.clone();
         let service_manager = ServiceManager {
             readiness: readiness.clone(),
-            health: reach.observations.dependencies.track(Dependency::ServiceManager),
+            health: context.observations.dependencies.track(Dependency::ServiceManager),
         };
         self.edge.spawn("service manager", |stop| service_manager.run(stop));
-        self.edge.spawn_restartable("courier", retry, move |stop| {
-            VendorSyncTask::new(clock.clone(), reach.clone(), cloud.clone()).run(stop)
+        self.edge.spawn_restartable("courier", backoff, move |stop| {
+            VendorSyncTask::new(clock.clone(), context.clone(), cloud.clone()).run(stop)
         });
-        self.edge.spawn_restartable("monitor", retry, move |stop| monitor.clone().run(stop));
-        self.edge.spawn("own addresses", |stop| own_addresses.run(stop));
+        self.edge.spawn_restartable("monitor", backoff, move |stop| monitor.clone().run(stop));
+        self.edge.spawn("own addresses", |stop| address_checker.run(stop));
         self.edge.spawn("announcer", |stop| announcer.run(stop));
-        self.edge.spawn_restartable("membership", retry, move |stop| membership.clone().run(stop));
-        self.edge.spawn_restartable("standby connections", retry, move |stop| {
+        self.edge
+            .spawn_restartable("membership", backoff, move |stop| membership.clone().run(stop));
+        self.edge.spawn_restartable("standby connections", backoff, move |stop| {
             run_until_stopped(stop, peers.clone().maintain_other_connections())
         });
         // With a thread of its own, the health changes even if the node's runtime hangs.
@@ -130,7 +150,7 @@ impl ShutdownStages {
     }
 }
 
-/// Makes an actor of work that never ends by itself.
+/// Turns an endless future into an actor that ends at `stop`.
 async fn run_until_stopped(
     stop: CancellationToken,
     work: impl Future<Output = Infallible>,

@@ -1,4 +1,5 @@
-//! Whole nodes: from data directory to gRPC.
+//! Integration tests of whole nodes, from the data directory to gRPC. The nodes run inside the test
+//! process (see `support`), and the tests act as engines and operators.
 
 #![expect(clippy::unwrap_used, reason = "a failed unwrap is how a test helper fails its test")]
 

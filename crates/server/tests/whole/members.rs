@@ -1,4 +1,7 @@
-//! Operators add, fence and remove nodes, and also the leader.
+//! Membership changes: operators add, fence and remove nodes, including the leader.
+//!
+//! Each test runs real nodes in this process, and drives them through the admin API.
+//! `start_cluster` returns nodes 1 to N, of which node 1 has bootstrapped the cluster and leads.
 
 use std::time::{Duration, Instant};
 
@@ -10,12 +13,13 @@ use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_adds_a_new_node_to_its_cluster() {
-    let homes = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let (first, second) = (start(1, homes[0].path()).await, start(2, homes[1].path()).await);
+    let data_dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let first = start(1, data_dirs[0].path()).await;
+    let second = start(2, data_dirs[1].path()).await;
     let mut admin = first.admin().await;
     let add = |address: String| v1::AddNodeRequest { peer_address: address, reason: String::new() };
-    let unfounded = admin.add_node(add(second.peers.to_string())).await.unwrap_err();
-    assert!(unfounded.message().contains("cluster init"), "{unfounded:?}");
+    let without_cluster = admin.add_node(add(second.peers.to_string())).await.unwrap_err();
+    assert!(without_cluster.message().contains("cluster init"), "{without_cluster:?}");
 
     bootstrap(&first).await;
     let unreachable = admin.add_node(add("127.0.0.1:1".to_owned())).await.unwrap_err();
@@ -23,20 +27,21 @@ async fn a_member_adds_a_new_node_to_its_cluster() {
     let added = admin.add_node(add(second.peers.to_string())).await.unwrap().into_inner();
     assert_eq!(added.node_id, 2);
     wait_for_voters(&first, 2).await;
-    let again = admin.add_node(add(second.peers.to_string())).await.unwrap().into_inner();
-    assert_eq!(again.node_id, 2, "a repeat gets the same answer");
+    let repeated = admin.add_node(add(second.peers.to_string())).await.unwrap().into_inner();
+    assert_eq!(repeated.node_id, 2, "a repeat gets the same answer");
     second.stop().await;
     first.stop().await;
 }
 
-/// A node that was founded for a trial often has no address for others, or `127.0.0.1`.
+/// A node that was bootstrapped for a trial often has no address for other nodes, or `127.0.0.1`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_of_one_node_can_grow_after_its_address_has_changed() {
-    let homes = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let founder = start(1, homes[0].path()).await;
-    bootstrap(&founder).await;
-    founder.stop().await;
-    let (first, second) = (start(1, homes[0].path()).await, start(2, homes[1].path()).await);
+    let data_dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let original = start(1, data_dirs[0].path()).await;
+    bootstrap(&original).await;
+    original.stop().await;
+    let first = start(1, data_dirs[0].path()).await;
+    let second = start(2, data_dirs[1].path()).await;
     let mut admin = second.admin().await;
     let began = Instant::now();
     while let Err(refused) = admin.join_cluster(join_request(first.peers.to_string())).await {
@@ -50,7 +55,7 @@ async fn a_cluster_of_one_node_can_grow_after_its_address_has_changed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_node_ends_by_itself_and_its_id_is_never_used_again() {
-    let (_homes, [first, second, third]) = start_cluster().await;
+    let (_data_dirs, [first, second, third]) = start_cluster().await;
 
     let empty = tempfile::tempdir().unwrap();
     let impostor = start(3, empty.path()).await;
@@ -71,7 +76,7 @@ async fn a_removed_node_ends_by_itself_and_its_id_is_never_used_again() {
 /// The removed node knows the old key, and could still make receipts with it.
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_removal_running_checkouts_get_receipts_under_a_new_key() {
-    let (_homes, [first, second, third]) = start_cluster().await;
+    let (_data_dirs, [first, second, third]) = start_cluster().await;
     let mut engine = first.engine().await;
     let granted = checkout_once_ready(&mut engine, 1).await;
     let renewed = renew_once_ready(&mut engine, &granted.receipt).await;
@@ -89,8 +94,8 @@ async fn after_a_removal_running_checkouts_get_receipts_under_a_new_key() {
     };
     // Byte 1 is the number of the key. The next 32 are the checkout, its node and its epoch.
     assert_eq!(renewed.receipt[2..34], granted.receipt[2..34]);
-    let again = renew_once_ready(&mut engine, &renewed.receipt).await;
-    assert!(again.receipt.is_empty(), "the engine got another receipt after the new one");
+    let repeated = renew_once_ready(&mut engine, &renewed.receipt).await;
+    assert!(repeated.receipt.is_empty(), "the engine got another receipt after the new one");
     second.stop().await;
     first.stop().await;
 }
@@ -99,32 +104,32 @@ async fn after_a_removal_running_checkouts_get_receipts_under_a_new_key() {
 /// the removal is committed.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_leader_can_be_removed_until_one_node_is_left() {
-    let (_homes, [first, second, third]) = start_cluster().await;
+    let (_data_dirs, [first, second, third]) = start_cluster().await;
 
     first.admin().await.remove_node(remove_request(1)).await.unwrap();
     let message = first.wait_for_exit().await.unwrap_err();
     assert!(message.contains("removed"), "{message}");
     let leader = wait_for_leader(&second).await;
-    let (leads, follows) = if leader == 2 { (second, third) } else { (third, second) };
+    let (leader_node, follower_node) = if leader == 2 { (second, third) } else { (third, second) };
 
-    leads.admin().await.remove_node(remove_request(leader)).await.unwrap();
-    let message = leads.wait_for_exit().await.unwrap_err();
+    leader_node.admin().await.remove_node(remove_request(leader)).await.unwrap();
+    let message = leader_node.wait_for_exit().await.unwrap_err();
     assert!(message.contains("removed"), "{message}");
-    checkout_once_ready(&mut follows.engine().await, 1).await;
+    checkout_once_ready(&mut follower_node.engine().await, 1).await;
     // Nodes 2 and 3 were left, and one of them was the leader.
     let last = 5 - leader;
-    let refused = follows.admin().await.remove_node(remove_request(last)).await;
+    let refused = follower_node.admin().await.remove_node(remove_request(last)).await;
     assert!(refused.unwrap_err().message().contains("the last voter"));
-    follows.stop().await;
+    follower_node.stop().await;
 }
 
 /// No other node sends messages to a removed node, so the node itself must ask.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_was_removed_while_it_was_down_ends_after_its_next_start() {
-    let (homes, [first, second, third]) = start_cluster().await;
+    let (data_dirs, [first, second, third]) = start_cluster().await;
     third.stop().await;
     first.admin().await.remove_node(remove_request(3)).await.unwrap();
-    let message = start(3, homes[2].path()).await.wait_for_exit().await.unwrap_err();
+    let message = start(3, data_dirs[2].path()).await.wait_for_exit().await.unwrap_err();
     assert!(message.contains("removed"), "{message}");
     second.stop().await;
     first.stop().await;
@@ -132,7 +137,7 @@ async fn a_node_that_was_removed_while_it_was_down_ends_after_its_next_start() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fenced_node_grants_nothing_until_it_is_unfenced() {
-    let (_homes, [first, second]) = start_cluster().await;
+    let (_data_dirs, [first, second]) = start_cluster().await;
     let mut engine = second.engine().await;
     checkout_once_ready(&mut engine, 1).await;
 
@@ -173,11 +178,12 @@ async fn first_denial(engine: &mut LicensingClient<Channel>) -> v1::Denied {
     panic!("the fenced node still grants units");
 }
 
-async fn wait_for_lease(asked: &WholeTestNode, node: u64, lease: v1::LeaseState) {
+async fn wait_for_lease(observer: &WholeTestNode, node: u64, lease: v1::LeaseState) {
     let began = Instant::now();
     loop {
-        let status = asked.admin().await.status(v1::StatusRequest {}).await.unwrap().into_inner();
-        if status.nodes.iter().any(|it| it.node_id == node && it.lease() == lease) {
+        let status =
+            observer.admin().await.status(v1::StatusRequest {}).await.unwrap().into_inner();
+        if status.nodes.iter().any(|member| member.node_id == node && member.lease() == lease) {
             return;
         }
         assert!(began.elapsed() < Duration::from_secs(20), "no lease {lease:?}: {status:?}");

@@ -1,4 +1,7 @@
-//! Orders that are given twice, for example because the first answer was lost.
+//! Operators' orders are idempotent: a retry, for example after a lost response, succeeds again.
+//!
+//! The test sends each order twice to a real cluster of two nodes. `was_so` in a response means
+//! that the order was already in force.
 
 use std::fmt::Debug;
 
@@ -12,17 +15,19 @@ use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_order_that_is_in_force_already_succeeds_again() {
-    let (_homes, [first, second]) = start_cluster().await;
+    let (_data_dirs, [first, second]) = start_cluster().await;
     let mut admin = first.admin().await;
-    let shown = admin.show_entitlement(v1::ShowEntitlementRequest {}).await.unwrap().into_inner();
-    let cluster = ClusterId(shown.cluster_id[..].try_into().unwrap());
+    let installed =
+        admin.show_entitlement(v1::ShowEntitlementRequest {}).await.unwrap().into_inner();
+    let cluster = ClusterId(installed.cluster_id[..].try_into().unwrap());
     let spare = vendor::backup_set("spare", &["site-2"], [("asr.tier1", UNITS)]).unwrap();
     let entitlement = vendor::entitlement(cluster, 2, vec![spare]).unwrap();
     let entitlement = entitlement.sign(&SigningKey::from_bytes(&[7; 32])).into();
     let install = v1::InstallEntitlementRequest { entitlement, force: true, ..Default::default() };
     let mut failover = FailoverClient::connect(format!("http://{}", first.admin)).await.unwrap();
 
-    let (site, set) = ("site-2".to_owned(), "spare".to_owned());
+    let site = "site-2".to_owned();
+    let set = "spare".to_owned();
     let for_an_hour = v1::DrainSiteRequest { for_ms: 3_600_000, ..Default::default() };
     let drain = v1::DrainSiteRequest { site: site.clone(), ..for_an_hour };
     let resume = v1::ResumeSiteRequest { site, ..Default::default() };
@@ -35,27 +40,29 @@ async fn an_order_that_is_in_force_already_succeeds_again() {
     let promote = v1::PromoteNodeRequest { node_id: 2, ..Default::default() };
 
     send_twice(async || admin.install_entitlement(install.clone()).await).await;
-    let [new, again] = send_twice(async || failover.drain_site(drain.clone()).await).await;
-    assert_eq!((new.was_so, again.was_so), (false, true));
-    let [new, again] = send_twice(async || failover.resume_site(resume.clone()).await).await;
-    assert_eq!((new.was_so, again.was_so), (false, true));
+    let [initial, retry] = send_twice(async || failover.drain_site(drain.clone()).await).await;
+    assert_eq!((initial.was_so, retry.was_so), (false, true));
+    let [initial, retry] = send_twice(async || failover.resume_site(resume.clone()).await).await;
+    assert_eq!((initial.was_so, retry.was_so), (false, true));
     send_twice(async || failover.activate_set(activate.clone()).await).await;
-    let [new, again] = send_twice(async || failover.stand_down_set(stand_down.clone()).await).await;
-    assert_eq!((new.was_so, again.was_so), (false, true));
+    let [initial, retry] =
+        send_twice(async || failover.stand_down_set(stand_down.clone()).await).await;
+    assert_eq!((initial.was_so, retry.was_so), (false, true));
+    // A placement is a compare-and-swap, so the second request names the number of the first.
     failover.place_set(place.clone()).await.unwrap();
     let after = admin.list_sets(v1::ListSetsRequest {}).await.unwrap().into_inner().sets;
     let after = after[0].placed.as_ref().unwrap().number;
-    let again = v1::PlaceSetRequest { after, ..place };
-    failover.place_set(again).await.unwrap();
+    let retry = v1::PlaceSetRequest { after, ..place };
+    failover.place_set(retry).await.unwrap();
     send_twice(async || admin.fence_node(fence.clone()).await).await;
-    let [new, again] = send_twice(async || admin.unfence_node(unfence.clone()).await).await;
-    assert_eq!((new.was_so, again.was_so), (false, true));
+    let [initial, retry] = send_twice(async || admin.unfence_node(unfence.clone()).await).await;
+    assert_eq!((initial.was_so, retry.was_so), (false, true));
     send_twice(async || admin.promote_node(promote.clone()).await).await;
     second.stop().await;
     first.stop().await;
 }
 
-/// Gives an order twice. Both must succeed.
+/// Sends an order twice, and returns both responses. Both must succeed.
 async fn send_twice<T: Debug>(
     mut order: impl AsyncFnMut() -> Result<tonic::Response<T>, tonic::Status>,
 ) -> [T; 2] {

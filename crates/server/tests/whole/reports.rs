@@ -1,4 +1,8 @@
-//! Numbered reports of the work that the vendor bills.
+//! Engines report the work that the vendor bills in numbered reports, which count exactly once.
+//!
+//! The test sends the same report to two real nodes, and polls the cluster's usage totals. In the
+//! API, `aggregated` is the usage that is aggregated into the totals, and `waiting` is still in the
+//! nodes' journals.
 
 use std::time::{Duration, Instant};
 
@@ -9,24 +13,27 @@ use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_report_counts_once_although_two_nodes_have_it() {
-    let (_homes, [first, second]) = start_cluster().await;
+    let (_data_dirs, [first, second]) = start_cluster().await;
     let mut engine = first.engine().await;
     let granted = checkout_once_ready(&mut engine, 1).await;
     assert!(granted.takes_reports);
-    let done = |feature: &str, recognitions| v1::FeatureUsage {
+    let feature_usage = |feature: &str, recognitions| v1::FeatureUsage {
         feature: feature.to_owned(),
         recognitions,
         ..v1::FeatureUsage::default()
     };
-    let usage = vec![done("asr.tier1", 7), done("asr.teir1", 1), done("ASR", 1)];
+    // The checkout has only the first of these features.
+    let usage =
+        vec![feature_usage("asr.tier1", 7), feature_usage("asr.teir1", 1), feature_usage("ASR", 1)];
     let item = v1::ReportItem { receipt: granted.receipt.clone(), usage, overrun_ms: 0 };
     let engine_instance = vec![7; 16].into();
     let report = v1::ReportRequest { engine_instance, number: 1, items: vec![item], age_ms: 0 };
     for node in [&first, &second, &first] {
-        let answer = node.engine().await.report(report.clone()).await.unwrap().into_inner();
-        let mut uncounted: Vec<_> = answer.uncounted.iter().map(|it| &*it.feature).collect();
+        let response = node.engine().await.report(report.clone()).await.unwrap().into_inner();
+        let mut uncounted: Vec<_> =
+            response.uncounted.iter().map(|entry| &*entry.feature).collect();
         uncounted.sort_unstable();
-        assert_eq!(uncounted, ["ASR", "asr.teir1"], "{answer:?}");
+        assert_eq!(uncounted, ["ASR", "asr.teir1"], "{response:?}");
     }
     let next = v1::ReportRequest { number: 2, ..report.clone() };
     second.engine().await.report(next).await.unwrap();
@@ -39,22 +46,24 @@ async fn a_report_counts_once_although_two_nodes_have_it() {
         let count = |counts: &std::collections::HashMap<String, u64>| {
             counts.get("recognitions").copied().unwrap_or(0)
         };
-        let (folded, waiting) = (count(&row.folded), count(&row.waiting));
-        assert!(folded + waiting <= 14, "{row:?}");
-        if folded == 14 {
+        let aggregated = count(&row.folded);
+        let waiting = count(&row.waiting);
+        // Reports 1 and 2 have 7 recognitions each. A duplicate must never add to that.
+        assert!(aggregated + waiting <= 14, "{row:?}");
+        if aggregated == 14 {
             break;
         }
         assert!(began.elapsed() < Duration::from_secs(30), "{totals:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 
-    let nameless = v1::ReportRequest { engine_instance: vec![].into(), ..report.clone() };
-    let refused = engine.report(nameless).await.unwrap_err();
+    let without_instance = v1::ReportRequest { engine_instance: vec![].into(), ..report.clone() };
+    let refused = engine.report(without_instance).await.unwrap_err();
     assert!(refused.message().contains("engine_instance"), "{refused}");
     let foreign = v1::ReportItem { receipt: vec![1; 40].into(), ..report.items[0].clone() };
     let foreign = v1::ReportRequest { number: 3, items: vec![foreign], ..report };
-    let answer = engine.report(foreign).await.unwrap().into_inner();
-    assert!(answer.uncounted[0].reason.contains("did not make the receipt"), "{answer:?}");
+    let response = engine.report(foreign).await.unwrap().into_inner();
+    assert!(response.uncounted[0].reason.contains("did not make the receipt"), "{response:?}");
     second.stop().await;
     first.stop().await;
 }

@@ -1,5 +1,8 @@
-//! One node, as engines and operators see it. `tests/cluster` tests real processes, with TLS and
-//! kill -9.
+//! A cluster of one node, tested through its gRPC APIs as engines and operators use them.
+//!
+//! Each test starts a real node in this process, and bootstraps it with `UNITS` units of two
+//! features. A *receipt* is the proof of a checkout, with which an engine renews it or checks it
+//! in. `tests/cluster` tests real processes, with TLS and kill -9.
 
 use leasehold_proto::v1;
 use tonic::transport::Endpoint;
@@ -11,8 +14,8 @@ use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_call_survives_the_restart_of_its_node() {
-    let data = tempfile::tempdir().unwrap();
-    let first = start(1, data.path()).await;
+    let data_dir = tempfile::tempdir().unwrap();
+    let first = start(1, data_dir.path()).await;
     bootstrap(&first).await;
     let mut engine = first.engine().await;
     let granted = checkout_once_ready(&mut engine, 2).await;
@@ -28,7 +31,7 @@ async fn a_running_call_survives_the_restart_of_its_node() {
     assert_eq!(checkout(&mut engine, unknown).await.unwrap_err().reason(), v1::Reason::NotEntitled);
     first.stop().await;
 
-    let second = start(1, data.path()).await;
+    let second = start(1, data_dir.path()).await;
     let mut engine = second.engine().await;
     let renewed = renew_once_ready(&mut engine, &granted.receipt).await;
     assert!(!renewed.receipt.is_empty(), "the restarted node gave no receipt of its own");
@@ -43,8 +46,8 @@ async fn a_running_call_survives_the_restart_of_its_node() {
 /// otherwise.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_health_of_the_whole_server_is_that_of_the_licensing_service() {
-    let data = tempfile::tempdir().unwrap();
-    let node = start(1, data.path()).await;
+    let data_dir = tempfile::tempdir().unwrap();
+    let node = start(1, data_dir.path()).await;
     assert_eq!(health(&node).await, [NotServing; 2], "the node belongs to no cluster yet");
     bootstrap(&node).await;
     let began = std::time::Instant::now();
@@ -67,11 +70,11 @@ async fn health(node: &WholeTestNode) -> [ServingStatus; 2] {
     health.try_into().unwrap()
 }
 
-/// A request without any valid item once ended the node's process.
+/// A request without any valid item must not crash the node.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_with_only_malformed_items_is_denied_and_the_node_keeps_running() {
-    let data = tempfile::tempdir().unwrap();
-    let node = start(1, data.path()).await;
+    let data_dir = tempfile::tempdir().unwrap();
+    let node = start(1, data_dir.path()).await;
     bootstrap(&node).await;
     let mut engine = node.engine().await;
     let malformed =
@@ -86,14 +89,15 @@ async fn a_request_with_only_malformed_items_is_denied_and_the_node_keeps_runnin
 /// would close the connection, and the engine's other requests would fail.
 #[tokio::test]
 async fn canceled_requests_leave_the_connection_open_for_the_others() {
-    let data = tempfile::tempdir().unwrap();
-    let node = start(1, data.path()).await;
+    let data_dir = tempfile::tempdir().unwrap();
+    let node = start(1, data_dir.path()).await;
     bootstrap(&node).await;
     let engine = node.engine().await;
     checkout_once_ready(&mut engine.clone(), UNITS).await;
-    let mut waiting = engine.clone();
-    let patient = v1::CheckoutItem { wait_ms: 1_500, ..checkout_item(201, 1) };
-    let waits = tokio::spawn(async move { checkout(&mut waiting, patient).await });
+    let mut queued_engine = engine.clone();
+    let queued_item = v1::CheckoutItem { wait_ms: 1_500, ..checkout_item(201, 1) };
+    let queued_checkout =
+        tokio::spawn(async move { checkout(&mut queued_engine, queued_item).await });
     for _ in 0..5 {
         let calls = (0..100).map(|_| {
             let mut engine = engine.clone();
@@ -108,16 +112,16 @@ async fn canceled_requests_leave_the_connection_open_for_the_others() {
         calls.iter().for_each(tokio::task::JoinHandle::abort);
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
-    assert_eq!(waits.await.unwrap().unwrap_err().reason(), v1::Reason::Exhausted);
+    assert_eq!(queued_checkout.await.unwrap().unwrap_err().reason(), v1::Reason::Exhausted);
     node.stop().await;
 }
 
-/// The node ends the streams of such readers itself. Otherwise the stop would last until its
+/// The node closes the streams of such readers itself. Otherwise its shutdown would last until the
 /// deadline.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reader_that_follows_events_does_not_hold_up_a_stop() {
-    let data = tempfile::tempdir().unwrap();
-    let node = start(1, data.path()).await;
+    let data_dir = tempfile::tempdir().unwrap();
+    let node = start(1, data_dir.path()).await;
     bootstrap(&node).await;
     let mut admin = node.admin().await;
     let request = v1::EventsRequest { since: 0, follow: true };
@@ -131,8 +135,8 @@ async fn a_reader_that_follows_events_does_not_hold_up_a_stop() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_status_shows_the_overrun_of_each_pool() {
-    let data = tempfile::tempdir().unwrap();
-    let node = start(1, data.path()).await;
+    let data_dir = tempfile::tempdir().unwrap();
+    let node = start(1, data_dir.path()).await;
     bootstrap(&node).await;
     let mut engine = node.engine().await;
     let receipt = checkout_once_ready(&mut engine, 1).await.receipt;
@@ -153,8 +157,8 @@ async fn the_status_shows_the_overrun_of_each_pool() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn timings_can_change_while_calls_run_unless_another_change_came_first() {
-    let data = tempfile::tempdir().unwrap();
-    let node = start(1, data.path()).await;
+    let data_dir = tempfile::tempdir().unwrap();
+    let node = start(1, data_dir.path()).await;
     bootstrap(&node).await;
     let mut engine = node.engine().await;
     let before = checkout_once_ready(&mut engine, 2).await;
@@ -174,10 +178,14 @@ async fn timings_can_change_while_calls_run_unless_another_change_came_first() {
     assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
     assert!(refused.message().contains("changed meanwhile"), "{refused}");
 
-    let shown = admin.show_timings(v1::ShowTimingsRequest {}).await.unwrap().into_inner();
+    let response = admin.show_timings(v1::ShowTimingsRequest {}).await.unwrap().into_inner();
     let ttl_ms = |timings: Option<v1::Timings>| timings.map(|timings| timings.checkout_ttl_ms);
-    assert_eq!(ttl_ms(shown.timings), Some(20_000));
-    assert_eq!(ttl_ms(shown.promised), Some(30_000), "the first checkout still has the longer TTL");
+    assert_eq!(ttl_ms(response.timings), Some(20_000));
+    assert_eq!(
+        ttl_ms(response.promised),
+        Some(30_000),
+        "the first checkout still has the longer TTL"
+    );
     assert!(event_kinds(&node).await.contains(&"cluster.timings".to_owned()));
     node.stop().await;
 }

@@ -1,4 +1,8 @@
-//! Whole nodes in this process, over plain text on loopback.
+//! The test fixture: real nodes that run inside the test process, in plain text on loopback, and
+//! helpers that call them as an engine (a program that checks out licenses) or as an operator.
+//!
+//! [`start`] runs one node, [`bootstrap`] makes it a cluster with licenses, and [`start_cluster`]
+//! does both for N nodes. The `wait_for_` and `_once_ready` helpers poll, and panic at a deadline.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -32,14 +36,14 @@ pub(crate) struct WholeTestNode {
 }
 
 /// Starts node `id` in a site of its own, on free ports.
-pub(crate) async fn start(id: u64, data: &Path) -> WholeTestNode {
+pub(crate) async fn start(id: u64, data_dir: &Path) -> WholeTestNode {
     static TELEMETRY: OnceLock<Telemetry> = OnceLock::new();
     let telemetry = TELEMETRY.get_or_init(|| Telemetry::install().unwrap()).clone();
     let layout = NodeLayout {
         id,
         name: format!("node-{id}"),
         site: format!("site-{id}"),
-        directory: data.to_owned(),
+        directory: data_dir.to_owned(),
         certificates_dir: PathBuf::new(),
         ports: NodePorts::find_free().unwrap(),
         peer_address: None,
@@ -84,14 +88,14 @@ impl WholeTestNode {
     }
 }
 
-/// Founds a cluster, and installs an entitlement with two features.
-pub(crate) async fn bootstrap(running: &WholeTestNode) {
+/// Bootstraps a cluster, and installs an entitlement with `UNITS` units of two features.
+pub(crate) async fn bootstrap(node: &WholeTestNode) {
     let key = SigningKey::from_bytes(&[7; 32]);
-    let mut admin = running.admin().await;
+    let mut admin = node.admin().await;
     let trusted_keys = vec![key.verifying_key().to_bytes().to_vec().into()];
     let request = v1::InitClusterRequest { trusted_keys, ..Default::default() };
-    let founded = admin.init_cluster(request).await.unwrap().into_inner();
-    let cluster = ClusterId(founded.cluster_id[..].try_into().unwrap());
+    let bootstrapped = admin.init_cluster(request).await.unwrap().into_inner();
+    let cluster = ClusterId(bootstrapped.cluster_id[..].try_into().unwrap());
     let features = [("asr.tier1", UNITS), ("tts.chris", UNITS)];
     let set = vendor::production_set("production", None, features).unwrap();
     let entitlement = vendor::entitlement(cluster, 1, vec![set]).unwrap();
@@ -102,7 +106,7 @@ pub(crate) async fn bootstrap(running: &WholeTestNode) {
     assert_eq!(admin.install_entitlement(request).await.unwrap().into_inner().serial, 1);
 }
 
-/// A request for `units` of both features. `request` makes its id.
+/// A checkout of `units` of both features. Its request id is the byte `request`, repeated.
 pub(crate) fn checkout_item(request: u8, units: u64) -> v1::CheckoutItem {
     let line = |feature: &str| v1::CheckoutLine { feature: feature.to_owned(), units };
     v1::CheckoutItem {
@@ -125,7 +129,7 @@ pub(crate) async fn checkout(
     }
 }
 
-/// Repeats a checkout until the node grants it. After a restart, the node first needs a lease, and
+/// Retries a checkout until the node grants it. After a restart, the node first needs a lease, and
 /// the units of its former process are frozen.
 pub(crate) async fn checkout_once_ready(
     engine: &mut LicensingClient<Channel>,
@@ -145,7 +149,7 @@ pub(crate) async fn checkout_once_ready(
     unreachable!("a request id for each attempt")
 }
 
-/// Repeats a renewal until the node accepts it.
+/// Retries a renewal until the node accepts it.
 pub(crate) async fn renew_once_ready(
     engine: &mut LicensingClient<Channel>,
     receipt: &bytes::Bytes,
@@ -175,16 +179,17 @@ pub(crate) fn remove_request(node_id: u64) -> v1::RemoveNodeRequest {
     v1::RemoveNodeRequest { node_id, reason: String::new() }
 }
 
-/// A founded cluster of nodes 1 to N, and their data directories, which are deleted when dropped.
+/// A bootstrapped cluster of nodes 1 to N, and their data directories, which are deleted when
+/// dropped.
 pub(crate) async fn start_cluster<const N: usize>() -> ([TempDir; N], [WholeTestNode; N]) {
-    let homes = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let data_dirs = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let mut nodes = Vec::new();
-    for (id, home) in (1..).zip(&homes) {
-        nodes.push(start(id, home.path()).await);
+    for (id, data_dir) in (1..).zip(&data_dirs) {
+        nodes.push(start(id, data_dir.path()).await);
     }
     bootstrap(&nodes[0]).await;
     join_all(&nodes[0], &nodes[1..]).await;
-    (homes, nodes.try_into().ok().unwrap())
+    (data_dirs, nodes.try_into().ok().unwrap())
 }
 
 async fn join_all(first: &WholeTestNode, others: &[WholeTestNode]) {
@@ -227,8 +232,8 @@ pub(crate) async fn event_kinds(node: &WholeTestNode) -> Vec<String> {
     let request = v1::EventsRequest { since: 0, follow: false };
     let mut events = node.admin().await.events(request).await.unwrap().into_inner();
     let mut kinds = Vec::new();
-    while let Some(answer) = events.message().await.unwrap() {
-        kinds.extend(answer.event.map(|event| event.kind));
+    while let Some(response) = events.message().await.unwrap() {
+        kinds.extend(response.event.map(|event| event.kind));
     }
     kinds
 }

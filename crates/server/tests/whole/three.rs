@@ -1,4 +1,9 @@
-//! A cluster of three nodes in three sites, which share one pool and survive the stop of a node.
+//! A cluster of three nodes in three sites, which share the same license units and survive the stop
+//! of a node.
+//!
+//! Each test runs real nodes in this process, with `UNITS` units of each feature, and node 1 as the
+//! first leader. When a node's lease ends, its units are *frozen* until their checkouts must have
+//! expired. The event `units.thawed` marks their release.
 
 use std::time::{Duration, Instant};
 
@@ -10,14 +15,14 @@ use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nodes_share_one_pool_and_a_running_call_outlives_its_node() {
-    let (_homes, [first, second, third]) = start_cluster().await;
+    let (_data_dirs, [first, second, third]) = start_cluster().await;
 
     // The second node has drawn no units yet, and can get all units of the pool.
-    let mut at_second = second.engine().await;
-    let all_but_one = checkout_once_ready(&mut at_second, UNITS - 1).await;
-    let mut at_third = third.engine().await;
-    checkout_once_ready(&mut at_third, 1).await;
-    let denied = checkout(&mut at_third, checkout_item(250, 1)).await.unwrap_err();
+    let mut second_engine = second.engine().await;
+    let all_but_one = checkout_once_ready(&mut second_engine, UNITS - 1).await;
+    let mut third_engine = third.engine().await;
+    checkout_once_ready(&mut third_engine, 1).await;
+    let denied = checkout(&mut third_engine, checkout_item(250, 1)).await.unwrap_err();
     assert_eq!(denied.reason(), v1::Reason::Exhausted, "CUT_OFF would mean: not certain");
     assert_eq!((denied.units_in_use, denied.units_entitled), (UNITS, UNITS));
 
@@ -27,12 +32,12 @@ async fn three_nodes_share_one_pool_and_a_running_call_outlives_its_node() {
 
     // The call continues at another node, with the same units.
     second.stop().await;
-    let renewed = renew_once_ready(&mut at_third, &all_but_one.receipt).await;
+    let renewed = renew_once_ready(&mut third_engine, &all_but_one.receipt).await;
     let kinds = event_kinds(&third).await;
     assert!(kinds.contains(&"lease.closed".to_owned()), "the node kept its lease: {kinds:?}");
     assert!(!kinds.contains(&"lease.ended".to_owned()), "the leader ended the lease: {kinds:?}");
     assert!(!renewed.receipt.is_empty());
-    let denied = checkout(&mut at_third, checkout_item(251, 1)).await.unwrap_err();
+    let denied = checkout(&mut third_engine, checkout_item(251, 1)).await.unwrap_err();
     assert_eq!(denied.reason(), v1::Reason::Exhausted, "the call's unit was granted twice");
 
     first.stop().await;
@@ -43,13 +48,13 @@ async fn three_nodes_share_one_pool_and_a_running_call_outlives_its_node() {
 /// new calls would wait for them up to the TTL after each restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_units_of_a_stopped_node_can_be_granted_elsewhere_before_any_unfreeze() {
-    let (_homes, [first, second, third]) = start_cluster().await;
-    let mut at_second = second.engine().await;
-    checkout_once_ready(&mut at_second, 1).await;
+    let (_data_dirs, [first, second, third]) = start_cluster().await;
+    let mut second_engine = second.engine().await;
+    checkout_once_ready(&mut second_engine, 1).await;
     second.stop().await;
 
-    let mut at_third = third.engine().await;
-    checkout_once_ready(&mut at_third, UNITS - 1).await;
+    let mut third_engine = third.engine().await;
+    checkout_once_ready(&mut third_engine, UNITS - 1).await;
     let kinds = event_kinds(&third).await;
     assert!(!kinds.contains(&"units.thawed".to_owned()), "the units were frozen first: {kinds:?}");
     first.stop().await;
@@ -58,7 +63,7 @@ async fn idle_units_of_a_stopped_node_can_be_granted_elsewhere_before_any_unfree
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_leader_hands_over_without_an_election_timeout() {
-    let (_homes, [first, second, third]) = start_cluster().await;
+    let (_data_dirs, [first, second, third]) = start_cluster().await;
     first.stop().await;
     wait_for_leader(&second).await;
     second.stop().await;
@@ -69,7 +74,7 @@ async fn a_stopping_leader_hands_over_without_an_election_timeout() {
 /// leader could find the order there and commit it, although the operator got an error.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_a_majority_refuses_orders_because_there_is_no_leader() {
-    let (_homes, [first, second, third]) = start_cluster().await;
+    let (_data_dirs, [first, second, third]) = start_cluster().await;
     first.stop().await;
     second.stop().await;
     let mut admin = third.admin().await;
@@ -96,7 +101,7 @@ async fn wait_for_complete_status(node: &WholeTestNode) {
     loop {
         let status = status(&mut admin).await;
         let pool = &status.pools[0];
-        let checkouts: Vec<Option<u64>> = status.nodes.iter().map(|it| it.checkouts).collect();
+        let checkouts: Vec<Option<u64>> = status.nodes.iter().map(|node| node.checkouts).collect();
         if status.cluster_wide
             && (pool.in_use, pool.free_at_nodes) == (UNITS, 0)
             && pool.denied > 0
