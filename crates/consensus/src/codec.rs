@@ -1,8 +1,9 @@
-//! The encoding on disk and in messages: a version byte, then MessagePack with field names.
+//! Versioned serialization for log entries, votes, snapshots and Raft messages. The format is one
+//! version byte, then MessagePack with field names.
 //!
-//! The names take a few bytes, but they allow new fields. An older program skips fields that it
-//! doesn't know, and a newer program uses defaults for missing fields. Any other change needs a new
-//! version. A program refuses unknown versions, because it must never guess what an entry means.
+//! Field names cost a few bytes, but they let the schema grow: an older build skips fields that it
+//! doesn't know, and a newer build uses defaults for missing fields. Any other change needs a new
+//! version. A node rejects unknown versions, because it must never guess what an entry means.
 
 use std::io;
 
@@ -17,15 +18,16 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8], what: &'static str) -> io::Result<T> {
+/// Decodes the output of [`encode`]. `subject` names the value in errors, such as "a log entry".
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8], subject: &'static str) -> io::Result<T> {
     match bytes.split_first() {
         Some((&VERSION, content)) => rmp_serde::from_slice(content)
-            .map_err(|error| invalid_data(format!("{what} can't be decoded: {error}"))),
+            .map_err(|error| invalid_data(format!("{subject} can't be decoded: {error}"))),
         Some((version, _)) => Err(invalid_data(format!(
-            "{what} has version {version}, this program knows {VERSION}: install the version of \
+            "{subject} has version {version}, this program knows {VERSION}: install the version of \
              leasehold that wrote it, or a later one"
         ))),
-        None => Err(invalid_data(format!("{what} is empty"))),
+        None => Err(invalid_data(format!("{subject} is empty"))),
     }
 }
 
@@ -45,6 +47,7 @@ pub(crate) fn invalid_data(reason: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
+/// A writer that discards its input and only counts the bytes.
 struct ByteCounter(usize);
 
 impl io::Write for ByteCounter {
@@ -94,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_version_is_refused() {
+    fn an_unknown_version_is_rejected() {
         let message = decode::<Vote>(&[2, 0], "vote").unwrap_err().to_string();
         assert!(message.contains("vote has version 2, this program knows 1"), "{message}");
         decode::<Vote>(&[], "vote").unwrap_err();

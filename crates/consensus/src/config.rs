@@ -1,4 +1,7 @@
-//! Settings of consensus, and the settings that openraft gets from them.
+//! Raft settings of one node: heartbeat interval, election timeouts, snapshots and log retention.
+//!
+//! `Consensus::start` validates a [`ConsensusConfig`] and translates it into openraft's own config.
+//! The comments in `to_openraft` explain each openraft option that we set.
 
 use std::time::Duration;
 
@@ -12,26 +15,27 @@ use crate::skip::EntrySkip;
 #[derive(Clone, Debug)]
 pub struct ConsensusConfig {
     pub node: NodeId,
-    /// The time between two heartbeats of a leader. A peer must also answer a heartbeat within this
-    /// time, so it must be longer than a round trip. The answer to log entries waits for the peer's
-    /// disk, and may take as long as `election_max_ms`.
+    /// The leader's heartbeat interval. It is also the timeout of a heartbeat, so it must be longer
+    /// than a round trip. An AppendEntries with entries waits for the peer's disk, and may take as
+    /// long as `election_max_ms`.
     pub heartbeat_ms: u64,
-    /// Shortest randomized wait before a node asks for votes.
+    /// The lower bound of the randomized election timeout.
     pub election_min_ms: u64,
-    /// Longest randomized wait before a node asks for votes. Also, a node that has received a
-    /// message from the leader votes for no other node for this long.
+    /// The upper bound of the randomized election timeout. After a message from the leader, a
+    /// follower also rejects other candidates for this long.
     pub election_max_ms: u64,
     /// Log entries between two snapshots.
     pub snapshot_after_entries: u64,
-    /// Log entries that are kept although a snapshot contains them. A peer that was down for a
-    /// while then gets these entries, and needs no snapshot.
+    /// How many entries stay in the log although a snapshot contains them. A peer that was down for
+    /// a while catches up from these entries, and needs no snapshot.
     pub retained_entries: u64,
-    /// How long one disk sync may take. If a sync takes longer, the node ends. A leader that can't
-    /// write, but still sends heartbeats, keeps the others from electing one that can.
+    /// The longest that one fsync may take before the node exits. A leader that can't write, but
+    /// still sends heartbeats, would keep the others from electing one that can.
     pub disk_stall_timeout: Duration,
-    /// The one entry that this node skips, if operators have requested that.
+    /// The log entry that operators have named with `--skip-entry`, if any.
     pub skip: Option<EntrySkip>,
-    /// The format levels that this build can apply. Simulations change them to mix versions.
+    /// The versions of the ledger's format that this build can apply. Simulations change them to
+    /// run a cluster of mixed versions.
     pub levels: SupportedLevels,
 }
 
@@ -52,6 +56,7 @@ impl ConsensusConfig {
         }
     }
 
+    /// Validates the settings and builds openraft's config from them.
     pub(crate) fn to_openraft(&self) -> Result<openraft::Config, InvalidConsensusConfig> {
         if self.heartbeat_ms == 0 || 2 * self.heartbeat_ms > self.election_min_ms {
             return Err(InvalidConsensusConfig::Heartbeat {
@@ -73,23 +78,23 @@ impl ConsensusConfig {
             heartbeat_interval: self.heartbeat_ms,
             election_timeout_min: self.election_min_ms,
             election_timeout_max: self.election_max_ms,
-            // With pre-votes, a node that comes back can't depose a leader that still reaches the
-            // others.
+            // With pre-vote, a node that returns after a partition can't depose a leader that still
+            // has its quorum.
             enable_pre_vote: Some(true),
             // A leader that restarts doesn't continue to lead, but must be elected again. Otherwise
             // it could lead before it has applied every committed entry.
             enable_leader_restore: Some(false),
-            // A leader that gets no answers from a majority pauses its heartbeats for this long,
-            // sends them for as long, and so on. Without the pauses, its followers would keep
-            // trusting it in a partition that lets only its own messages through.
+            // A leader that has lost its quorum pauses its heartbeats for this long, sends them for
+            // as long, and so on. Without the pauses, its followers would never elect another
+            // leader in a one-way partition that lets only the leader's messages through.
             //
             // openraft requires at least this value. After one `election_max_ms` without a
             // heartbeat, followers may vote for another node. After a second one, they have asked
             // for votes.
             quorum_loss_probe_interval: Some(2 * self.election_max_ms),
-            // If the disk of a follower was set back to an earlier state, the leader sends it the
-            // lost entries again. Without this setting, openraft may end the leader instead, which
-            // leaves even fewer copies of these entries.
+            // If a follower's disk was rolled back, the leader resends the lost entries. Without
+            // this setting, openraft may stop the leader instead, which leaves even fewer copies of
+            // these entries.
             allow_log_reversion: Some(true),
             install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_after_entries),
@@ -106,12 +111,12 @@ impl ConsensusConfig {
     }
 }
 
-/// The entries of more than a day: heartbeats, which renew node leases, take one entry a second.
+/// Enough for more than a day, because the renewals of node leases take one entry a second.
 const RETAINED_ENTRIES: u64 = 100_000;
 /// The deadline for sending a snapshot. A snapshot has a few megabytes, which take up to a minute
 /// over the slowest connection in use.
 const SNAPSHOT_TIMEOUT_MS: u64 = 60_000;
-/// openraft purges only when at least this many entries can go.
+/// openraft purges the log only when it can delete at least this many entries.
 const PURGE_BATCH: u64 = 256;
 
 /// Settings that can't work together.
@@ -147,15 +152,15 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_can_not_work_are_refused() {
-        let good = ConsensusConfig::new(NodeId(1));
-        let bad = [
-            ConsensusConfig { heartbeat_ms: 0, ..good.clone() },
-            ConsensusConfig { heartbeat_ms: 400, ..good.clone() },
-            ConsensusConfig { election_min_ms: 1_000, ..good.clone() },
-            ConsensusConfig { snapshot_after_entries: 0, ..good },
+    fn invalid_settings_are_rejected() {
+        let valid = ConsensusConfig::new(NodeId(1));
+        let invalid = [
+            ConsensusConfig { heartbeat_ms: 0, ..valid.clone() },
+            ConsensusConfig { heartbeat_ms: 400, ..valid.clone() },
+            ConsensusConfig { election_min_ms: 1_000, ..valid.clone() },
+            ConsensusConfig { snapshot_after_entries: 0, ..valid },
         ];
-        for config in bad {
+        for config in invalid {
             assert!(config.to_openraft().is_err(), "{config:?}");
         }
     }

@@ -1,4 +1,7 @@
-//! Runs openraft's own tests for log stores and state machines on ours.
+//! Runs openraft's storage conformance suite against our log and state machine adapters.
+//!
+//! The suite runs twice: on the RocksDB stores of a real node, and on the in-memory disk of the
+//! simulations. It calls a `StoreBuilder` to get empty stores for each of its cases.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,22 +28,23 @@ impl StoreBuilder<TypeConfig, LogAdapter, StateMachineAdapter, TempDir> for Disk
     async fn build(
         &self,
     ) -> Result<(TempDir, LogAdapter, StateMachineAdapter), StorageError<TypeConfig>> {
-        let home = tempfile::tempdir().unwrap();
-        let by = DirectoryOpenOptions {
+        let data_dir = tempfile::tempdir().unwrap();
+        let options = DirectoryOpenOptions {
             node: NodeId(1),
             incarnation: Incarnation([1; 16]),
             was_moved: false,
             was_restored: false,
             is_rehearsal: false,
         };
-        let directory = DataDirectory::open(home.path(), by).unwrap();
+        let directory = DataDirectory::open(data_dir.path(), options).unwrap();
         let log: Arc<dyn LogStorage> = Arc::new(directory.open_log().unwrap());
         let snapshots = Arc::new(directory.open_snapshots().unwrap());
-        let open = TaskTracker::new();
+        let store_users = TaskTracker::new();
         let machine =
             Arc::new(LedgerStateMachine::new(Clock::Steady, None, SupportedLevels::THIS_BUILD));
-        let adapter = StateMachineAdapter::new(machine, snapshots, Arc::clone(&log), open.token());
-        Ok((home, LogAdapter::new(log, open.token()), adapter))
+        let adapter =
+            StateMachineAdapter::new(machine, snapshots, Arc::clone(&log), store_users.token());
+        Ok((data_dir, LogAdapter::new(log, store_users.token()), adapter))
     }
 }
 
@@ -52,12 +56,12 @@ impl StoreBuilder<TypeConfig, LogAdapter, StateMachineAdapter, ()> for MemorySto
         &self,
     ) -> Result<((), LogAdapter, StateMachineAdapter), StorageError<TypeConfig>> {
         let disk = MemoryDisk::new(1, Duration::from_millis(2), SyncBehavior::AckAfterSync).open();
-        let open = TaskTracker::new();
+        let store_users = TaskTracker::new();
         let machine =
             Arc::new(LedgerStateMachine::new(Clock::Steady, None, SupportedLevels::THIS_BUILD));
         let log = Arc::clone(&disk.log);
-        let adapter = StateMachineAdapter::new(machine, disk.snapshots, log, open.token());
-        Ok(((), LogAdapter::new(disk.log, open.token()), adapter))
+        let adapter = StateMachineAdapter::new(machine, disk.snapshots, log, store_users.token());
+        Ok(((), LogAdapter::new(disk.log, store_users.token()), adapter))
     }
 }
 

@@ -1,4 +1,12 @@
-//! The node's handle to consensus: start, read, observe, stop.
+//! [`Consensus`], the handle to one node's Raft instance. The rest of the node uses it to start and
+//! stop Raft, to read the replicated state, and to watch who leads.
+//!
+//! The replicated state is the *ledger*: the record of which node may grant how many license units.
+//! A node's *incarnation* is the random id of its data directory, so it changes if the disk is
+//! lost.
+//!
+//! Further methods are in `proposal.rs` (writes), `membership.rs` (membership changes and
+//! leadership transfer) and `watchdog.rs` (health checks).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -13,7 +21,7 @@ use leasehold_proto::internal::v1::raft_server::RaftServer;
 use leasehold_storage::{DataDirectory, MembershipState, MembershipStore};
 use openraft::Instant;
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{InitializeError as Refused, RaftError};
+use openraft::errors::{InitializeError as RaftInitializeError, RaftError};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
@@ -51,7 +59,7 @@ pub(crate) struct ConsensusInner {
     pub(crate) log: Weak<dyn LogStorage>,
     network: PeerNetwork,
     pub(crate) quorum: QuorumMonitor,
-    /// A peer counts as unreachable if it has answered nothing for this long. The leader counts as
+    /// A peer counts as unreachable if it has not responded for this long. The leader counts as
     /// unreachable if no message from it has arrived for this long.
     unreachable_timeout: Duration,
     /// Tracks the tasks and stores that have the data directory open. `shutdown` waits for them.
@@ -59,16 +67,16 @@ pub(crate) struct ConsensusInner {
     watchdog: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// A node's incarnation and membership state, as its data directory's stamp records them.
+/// A node's incarnation and membership state, as its directory metadata records them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DirectoryIdentity {
     pub incarnation: Incarnation,
     pub membership_state: MembershipState,
 }
 
-/// `unreachable_timeout` is this many times `election_max`. After a leader's last message, its followers
-/// trust the leader for one `election_max`. Then they wait for up to another `election_max` before
-/// they start an election.
+/// `unreachable_timeout` as a multiple of the longest election timeout, `election_max`. After the
+/// leader's last message, followers reject other candidates for one `election_max`. Then they wait
+/// for up to another `election_max` before they start an election.
 const UNREACHABLE_AFTER_ELECTION_TIMEOUTS: u32 = 2;
 
 impl Consensus {
@@ -85,16 +93,20 @@ impl Consensus {
         transport: PeerChannelFactory,
     ) -> Result<Self, ConsensusStartError> {
         if directory.node() != config.node {
-            let (configured, stamped) = (config.node, directory.node());
-            return Err(ConsensusStartError::OtherNode { configured, stored: stamped });
+            return Err(ConsensusStartError::OtherNode {
+                configured: config.node,
+                stored: directory.node(),
+            });
         }
-        let disk = RaftStores {
+        let stores = RaftStores {
             log: Arc::new(directory.open_log()?),
             snapshots: Arc::new(directory.open_snapshots()?),
         };
-        let (incarnation, standing) = (directory.incarnation(), directory.membership_state());
-        let identity = DirectoryIdentity { incarnation, membership_state: standing };
-        Self::start_with_stores(config, identity, disk, clock, transport).await
+        let identity = DirectoryIdentity {
+            incarnation: directory.incarnation(),
+            membership_state: directory.membership_state(),
+        };
+        Self::start_with_stores(config, identity, stores, clock, transport).await
     }
 
     /// Like [`Consensus::start`], but with the caller's stores and network. This is for tests that
@@ -105,59 +117,52 @@ impl Consensus {
     pub fn start_with_stores(
         config: ConsensusConfig,
         identity: DirectoryIdentity,
-        disk: RaftStores,
+        stores: RaftStores,
         clock: Clock,
         transport: PeerChannelFactory,
     ) -> BoxFuture<'static, Result<Self, ConsensusStartError>> {
         // Boxed, so that the crates that call this don't each compile all of Raft again.
-        Box::pin(Self::start_unboxed(config, identity, disk, clock, transport))
+        Box::pin(Self::start_unboxed(config, identity, stores, clock, transport))
     }
 
     async fn start_unboxed(
         config: ConsensusConfig,
         identity: DirectoryIdentity,
-        disk: RaftStores,
+        stores: RaftStores,
         clock: Clock,
         transport: PeerChannelFactory,
     ) -> Result<Self, ConsensusStartError> {
         let raft_config = Arc::new(config.to_openraft()?);
         let election_max = Duration::from_millis(config.election_max_ms);
-        let silence_max = UNREACHABLE_AFTER_ELECTION_TIMEOUTS * election_max;
-        check_stores_complete(&disk)?;
-        let RaftStores { log, snapshots } = disk;
-        let open = TaskTracker::new();
+        let unreachable_timeout = UNREACHABLE_AFTER_ELECTION_TIMEOUTS * election_max;
+        check_stores_complete(&stores)?;
+        let RaftStores { log, snapshots } = stores;
+        let store_users = TaskTracker::new();
         let machine = Arc::new(LedgerStateMachine::new(clock, config.skip, config.levels));
-        let standing = watch::Sender::new(identity.membership_state);
-        let own = LocalNodeIdentity { node: config.node, incarnation: identity.incarnation };
-        let route = PeerAuthenticator::new(own, standing.subscribe(), Arc::clone(&machine));
-        let watched_snapshots = Arc::clone(&snapshots);
-        let adapter = StateMachineAdapter::new(
+        let membership_state = watch::Sender::new(identity.membership_state);
+        let local = LocalNodeIdentity { node: config.node, incarnation: identity.incarnation };
+        let authenticator =
+            PeerAuthenticator::new(local, membership_state.subscribe(), Arc::clone(&machine));
+        let log_adapter = LogAdapter::new(Arc::clone(&log), store_users.token());
+        let machine_adapter = StateMachineAdapter::new(
             Arc::clone(&machine),
-            snapshots,
+            Arc::clone(&snapshots),
             Arc::clone(&log),
-            open.token(),
+            store_users.token(),
         );
-        let majority = QuorumMonitor::new(election_max);
-        let network = PeerNetwork::new(route.clone(), transport, majority.clone());
-        let raft = Raft::build(
-            config.node.0,
-            raft_config,
-            network.clone(),
-            LogAdapter::new(Arc::clone(&log), open.token()),
-            adapter,
-        )
-        .await
-        .map_err(|error| match machine.unsupported_level() {
-            Some(unsupported) => ConsensusStartError::UnsupportedLevel(unsupported),
-            None => ConsensusStartError::Recovery { reason: error.to_string() },
-        })?;
+        let quorum = QuorumMonitor::new(election_max);
+        let network = PeerNetwork::new(authenticator.clone(), transport, quorum.clone());
+        let raft =
+            Raft::build(config.node.0, raft_config, network.clone(), log_adapter, machine_adapter)
+                .await
+                .map_err(|error| recovery_error(&machine, &error))?;
 
-        let (leadership, leadership_seen) = watch::channel(Leadership::default());
-        let (fatal, fatal_seen) = watch::channel(None);
+        let (leadership, leadership_receiver) = watch::channel(Leadership::default());
+        let (fatal, fatal_receiver) = watch::channel(None);
         let watchdog = RaftWatchdog {
             node: config.node,
             log: Arc::clone(&log),
-            snapshots: watched_snapshots,
+            snapshots,
             raft: raft.clone(),
             stall_timeout: config.disk_stall_timeout,
             machine: Arc::clone(&machine),
@@ -172,15 +177,15 @@ impl Consensus {
             metrics: raft.metrics(),
             log: Arc::downgrade(&log),
             network,
-            quorum: majority,
-            unreachable_timeout: silence_max,
+            quorum,
+            unreachable_timeout,
             machine,
-            membership_state: standing,
-            authenticator: route,
-            leadership: leadership_seen,
-            fatal: fatal_seen,
-            watchdog: Mutex::new(Some(open.spawn(watchdog.run()))),
-            store_users: open,
+            membership_state,
+            authenticator,
+            leadership: leadership_receiver,
+            fatal: fatal_receiver,
+            watchdog: Mutex::new(Some(store_users.spawn(watchdog.run()))),
+            store_users,
             raft,
         };
         inner.quorum.attach_metrics(inner.raft.metrics());
@@ -194,14 +199,14 @@ impl Consensus {
         self.inner.node
     }
 
-    /// The time within which the disk completed 9 of 10 of the last syncs of the log.
+    /// The 90th percentile of the log's recent fsync latencies.
     #[must_use]
     pub fn sync_latency_p90(&self) -> Option<Duration> {
         self.inner.log.upgrade()?.sync_latency_p90()
     }
 
-    /// Founds a cluster of `members`, which include this node. Call it once in a cluster's life, on
-    /// one node.
+    /// Bootstraps a cluster of `members`, which include this node. Call it once in a cluster's
+    /// life, on one node.
     ///
     /// # Errors
     /// The node has a log already, or is not among the members.
@@ -209,15 +214,17 @@ impl Consensus {
         let members: BTreeMap<u64, Peer> =
             members.into_iter().map(|(node, peer)| (node.0, peer)).collect();
         self.inner.raft.initialize(members).await.map_err(|error| match error {
-            RaftError::APIError(Refused::NotAllowed(_)) => InitializeError::AlreadyInitialized,
-            RaftError::APIError(Refused::NotInMembers(_)) => {
+            RaftError::APIError(RaftInitializeError::NotAllowed(_)) => {
+                InitializeError::AlreadyInitialized
+            }
+            RaftError::APIError(RaftInitializeError::NotInMembers(_)) => {
                 InitializeError::NotAMember { node: self.inner.node }
             }
             RaftError::Fatal(_) => InitializeError::Stopped,
         })
     }
 
-    /// Whether this node is part of a founded cluster: it has entries or a vote on disk.
+    /// Whether this node is part of a bootstrapped cluster: it has entries or a vote on disk.
     ///
     /// # Errors
     /// Consensus has stopped on this node.
@@ -226,8 +233,8 @@ impl Consensus {
     }
 
     /// Sets the node's membership state. Call it after the data directory has recorded the state.
-    pub fn set_membership_state(&self, standing: MembershipState) {
-        self.inner.membership_state.send_replace(standing);
+    pub fn set_membership_state(&self, membership_state: MembershipState) {
+        self.inner.membership_state.send_replace(membership_state);
     }
 
     /// The node's membership state, which decides whose messages it accepts.
@@ -236,7 +243,8 @@ impl Consensus {
         *self.inner.membership_state.borrow()
     }
 
-    /// Set if this node belongs to no cluster, but one has called it as a member since the start.
+    /// Returns `Some` if this node has lost its data: it belongs to no cluster, but a cluster has
+    /// addressed it as a member since the process started.
     #[must_use]
     pub fn lost_membership(&self) -> Option<LostMembership> {
         self.inner.authenticator.lost_membership()
@@ -248,29 +256,31 @@ impl Consensus {
         self.inner.machine.read(reader)
     }
 
-    /// The number of applied log entries. The number changes only when the effect of the new entry
-    /// can already be read.
+    /// Watches the number of applied log entries. The number changes only after the effect of the
+    /// new entry is visible to [`Consensus::read`].
     #[must_use]
     pub fn subscribe_applied(&self) -> watch::Receiver<u64> {
         self.inner.machine.applied.subscribe()
     }
 
+    /// Watches who leads.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.inner.leadership.clone()
     }
 
+    /// The current term, leader, log indexes and members.
     #[must_use]
     pub fn status(&self) -> ConsensusStatus {
         ConsensusStatus::from_metrics(&self.inner.metrics.borrow_watched())
     }
 
-    /// Whether this node is a leader that a majority answers, or has recently received a message
-    /// from the leader.
+    /// Whether this node is a leader that a quorum acknowledges, or a follower that has recently
+    /// received a message from the leader.
     ///
     /// [`ConsensusStatus::leader`] doesn't show this, because it may name a leader that is dead or
-    /// unreachable. It changes only with the next election, and a node without a majority can't
-    /// start one: it gets no pre-votes.
+    /// unreachable. It changes only with the next election, and a node without a quorum can't start
+    /// one: it gets no pre-votes.
     pub async fn has_live_leader(&self) -> bool {
         let (leader, is_leader) = {
             let metrics = self.inner.metrics.borrow_watched();
@@ -283,34 +293,36 @@ impl Consensus {
                     && self.inner.quorum.time_since_quorum_ack() <= self.inner.unreachable_timeout
             }
             Some(_) => {
-                // Each message from the leader renews the time of the vote.
-                let asked = self.inner.raft.with_raft_state(|state| state.vote_last_modified());
-                // The Raft core doesn't answer this question while it waits for its disk. The
-                // timeout keeps the caller from waiting for the disk, too.
-                let last = tokio::time::timeout(self.inner.unreachable_timeout, asked).await;
-                let last = last.ok().and_then(Result::ok).flatten();
-                last.is_some_and(|at| at.elapsed() <= self.inner.unreachable_timeout)
+                // Each message from the leader refreshes the timestamp of the vote.
+                let query = self.inner.raft.with_raft_state(|state| state.vote_last_modified());
+                // The Raft core doesn't respond while it waits for its disk. The timeout keeps the
+                // caller from waiting for the disk, too.
+                let response = tokio::time::timeout(self.inner.unreachable_timeout, query).await;
+                let last_contact = response.ok().and_then(Result::ok).flatten();
+                last_contact.is_some_and(|at| at.elapsed() <= self.inner.unreachable_timeout)
             }
         }
     }
 
-    /// On the leader: this node, and the nodes that answered within twice the longest election
-    /// wait. On other nodes: only this node.
+    /// On the leader: this node, and the nodes that have responded within twice the longest
+    /// election timeout. On other nodes: only this node.
     #[must_use]
     pub fn reachable_nodes(&self) -> BTreeSet<NodeId> {
         let metrics = self.inner.metrics.borrow_watched();
-        let answered = metrics.heartbeat.iter().flatten().filter(|(_, at)| {
-            at.is_some_and(|at| at.into_inner().elapsed() <= self.inner.unreachable_timeout)
+        let responsive = metrics.heartbeat.iter().flatten().filter(|(_, acked_at)| {
+            acked_at.is_some_and(|acked_at| {
+                acked_at.into_inner().elapsed() <= self.inner.unreachable_timeout
+            })
         });
-        answered.map(|(node, _)| NodeId(*node)).chain([self.inner.node]).collect()
+        responsive.map(|(node, _)| NodeId(*node)).chain([self.inner.node]).collect()
     }
 
-    /// Resolves when consensus fails on this node, and never otherwise. The process must then end
+    /// Resolves when consensus fails on this node, and never otherwise. The process must then exit
     /// with a failure, so that its supervisor restarts it.
     pub async fn wait_for_failure(&self) -> FatalError {
         let mut fatal = self.inner.fatal.clone();
-        let failed = fatal.wait_for(Option::is_some).await.ok().and_then(|cause| cause.clone());
-        match failed {
+        let failure = fatal.wait_for(Option::is_some).await.ok().and_then(|cause| cause.clone());
+        match failure {
             Some(cause) => cause,
             // The watchdog ended on request, not because of a failure.
             None => std::future::pending().await,
@@ -323,19 +335,19 @@ impl Consensus {
         self.inner.fatal.borrow().clone()
     }
 
-    /// The gRPC service that receives the other nodes' messages. `certified` reads the certificate
-    /// of a connection. `admitted` records that this node has become a member.
+    /// The gRPC service that receives the other nodes' messages. `extract_certificate` reads the
+    /// certificate of a connection. `on_admitted` records that this node has become a member.
     #[must_use]
     pub fn peer_service(
         &self,
-        certified: PeerCertificateExtractor,
-        admitted: AdmissionCallback,
+        extract_certificate: PeerCertificateExtractor,
+        on_admitted: AdmissionCallback,
     ) -> RaftServer<RaftService> {
         new_raft_server(
             self.inner.authenticator.clone(),
             self.inner.raft.clone(),
-            certified,
-            admitted,
+            extract_certificate,
+            on_admitted,
         )
     }
 
@@ -354,7 +366,7 @@ impl Consensus {
         self.inner.network.peer_channel(node.0, &peer).ok()
     }
 
-    /// The header of a message to member `to`. `None` if this node or `to` is no member.
+    /// The header of a message to member `to`. `None` if this node or `to` is not a member.
     #[must_use]
     pub fn header_for(&self, to: NodeId) -> Option<Header> {
         let metrics = self.inner.metrics.borrow_watched();
@@ -375,23 +387,24 @@ impl Consensus {
         self.inner.authenticator.check_header(header, certificate)
     }
 
-    /// What a peer's certificate must match: `node` and this node's cluster. `None` matches any.
+    /// The identity that a peer's certificate must name: `node` and this node's cluster. If `node`
+    /// is `None`, any node matches.
     #[must_use]
     pub fn expected_peer(&self, node: Option<NodeId>) -> ExpectedPeer {
         self.inner.authenticator.expected_peer(node)
     }
 
-    /// Checks the sender of a request that has no header. `claimed` is the node id that the request
-    /// gives for its sender. Returns the sender's id, if it is known.
+    /// Checks the sender of a request that has no header. `declared_sender` is the node id that the
+    /// request gives for its sender. Returns the sender's id, if it is known.
     ///
     /// # Errors
     /// The certificate names no node, another node or another cluster.
     pub fn check_caller(
         &self,
         certificate: Option<&PeerCertificate>,
-        claimed: Option<NodeId>,
+        declared_sender: Option<NodeId>,
     ) -> Result<Option<NodeId>, tonic::Status> {
-        self.inner.authenticator.check_caller(certificate, claimed)
+        self.inner.authenticator.check_caller(certificate, declared_sender)
     }
 
     /// Stops consensus. On return everything is on disk and the data directory is closed.
@@ -401,7 +414,9 @@ impl Consensus {
         }
         // `None` if an earlier call has already stopped the watchdog.
         let watchdog = self.inner.watchdog.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(Err(error)) = async { Some(watchdog?.await) }.await {
+        if let Some(watchdog) = watchdog
+            && let Err(error) = watchdog.await
+        {
             tracing::error!(%error, "the watchdog of the Raft core failed while it was stopping");
         }
         self.inner.store_users.close();
@@ -409,17 +424,27 @@ impl Consensus {
     }
 }
 
-/// Checks that no part of the state on disk is missing. Log entries are purged only after a
-/// snapshot contains them. If that snapshot is gone, a part of the ledger is lost. The node must
-/// then not start, because its ledger would lack that part.
-fn check_stores_complete(disk: &RaftStores) -> Result<(), ConsensusStartError> {
+/// Explains why openraft could not load the state on disk. If the ledger's format is too new or too
+/// old for this build, that is the real cause, and openraft's error is only its effect.
+fn recovery_error(machine: &LedgerStateMachine, error: &impl ToString) -> ConsensusStartError {
+    match machine.unsupported_level() {
+        Some(unsupported) => ConsensusStartError::UnsupportedLevel(unsupported),
+        None => ConsensusStartError::Recovery { reason: error.to_string() },
+    }
+}
+
+/// Checks that neither the vote nor a needed snapshot is missing from the disk.
+///
+/// Log entries are purged only after a snapshot contains them. If that snapshot is gone, a part of
+/// the ledger is lost, and the node must not start.
+fn check_stores_complete(stores: &RaftStores) -> Result<(), ConsensusStartError> {
     // Every entry after entry 0 is written after a vote. So a log with such an entry, but without a
-    // vote, has lost the vote. Entry 0 names the founding members, and is written before any vote.
-    if disk.log.last()?.is_some_and(|(index, _)| index > 0) && disk.log.vote()?.is_none() {
+    // vote, has lost the vote. Entry 0 names the initial members, and is written before any vote.
+    if stores.log.last()?.is_some_and(|(index, _)| index > 0) && stores.log.vote()?.is_none() {
         return Err(ConsensusStartError::VoteMissing);
     }
-    let Some(purged) = disk.log.purged()?.map(|purged| purged.index) else { return Ok(()) };
-    let newest = disk.snapshots.newest(Some(purged))?.map(|snapshot| snapshot.index);
+    let Some(purged) = stores.log.purged()?.map(|purged| purged.index) else { return Ok(()) };
+    let newest = stores.snapshots.newest(Some(purged))?.map(|snapshot| snapshot.index);
     if newest >= Some(purged) {
         return Ok(());
     }

@@ -1,4 +1,5 @@
-//! What this crate needs from a disk: a log that reports when a write is durable, and snapshots.
+//! The storage traits that Raft runs on: a log that reports when a write is durable, and a snapshot
+//! store. `log.rs` and `state_machine.rs` adapt them to openraft.
 //!
 //! Production uses RocksDB and files (`leasehold-storage`). Tests use a disk in memory that loses
 //! unsynced writes in a crash (`testing`). The same adapters and the same openraft run on both.
@@ -36,7 +37,7 @@ pub struct RaftStores {
     pub snapshots: Arc<dyn SnapshotStorage>,
 }
 
-/// The pause before the next attempt to write a snapshot, while no file can be opened.
+/// The delay before a snapshot write is retried, while the process is out of file descriptors.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Writes run on a separate thread, because they wait for the disk.
@@ -44,15 +45,16 @@ impl SnapshotStorage for SnapshotStore {
     fn save(&self, index: u64, content: Vec<u8>, on_durable: OnDurable) {
         let store = self.clone();
         tokio::task::spawn_blocking(move || {
-            let mut saved = SnapshotStore::save(&store, index, &content);
-            // openraft would end the node for an error. The log keeps its entries meanwhile.
-            while saved.as_ref().is_err_and(StorageError::is_out_of_files) {
+            let mut result = SnapshotStore::save(&store, index, &content);
+            // Retry if the process is out of file descriptors, because openraft would stop the node
+            // on any error. The log keeps its entries meanwhile.
+            while result.as_ref().is_err_and(StorageError::is_out_of_files) {
                 std::thread::sleep(RETRY_INTERVAL);
-                saved = SnapshotStore::save(&store, index, &content);
+                result = SnapshotStore::save(&store, index, &content);
             }
-            // The store keeps the data directory locked, so it is dropped before the completion.
+            // The store keeps the data directory locked, so it is dropped before the callback.
             drop(store);
-            on_durable(saved);
+            on_durable(result);
         });
     }
 

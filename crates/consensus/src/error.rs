@@ -1,4 +1,5 @@
-//! The errors of this crate, worded for the caller and for the operator.
+//! The errors of this crate: at startup, on a proposal, at cluster bootstrap, and the fatal errors
+//! after which the process must exit. Messages that reach operators say how to recover.
 
 use std::time::Duration;
 
@@ -43,7 +44,7 @@ fn describe_newest_snapshot(newest: Option<u64>) -> String {
     )
 }
 
-/// Why a proposal has no outcome.
+/// Why a proposal returned no result. Each variant says whether its commands may still be applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Nothing was proposed. `leader` is the node that leads, if this node knows it.
@@ -79,7 +80,7 @@ fn describe_leader(leader: Option<&(NodeId, Peer)>) -> String {
     )
 }
 
-/// Why a cluster could not be founded here.
+/// Why a cluster could not be bootstrapped on this node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InitializeError {
     #[error("this node already belongs to a cluster")]
@@ -90,7 +91,7 @@ pub enum InitializeError {
     Stopped,
 }
 
-/// Why consensus has failed on this node. The process must end with a failure.
+/// Why consensus has failed on this node. The process must exit with a failure.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum FatalError {
     #[error("the log has failed")]
@@ -117,9 +118,9 @@ impl From<RaftError<TypeConfig, ClientWriteError<TypeConfig>>> for ProposeError 
                 Self::Unavailable { reason: UnknownOutcomeCause::LeaderChanged }
             }
             RaftError::APIError(
-                refused @ (ClientWriteError::ChangeMembershipError(_)
+                rejection @ (ClientWriteError::ChangeMembershipError(_)
                 | ClientWriteError::PreconditionFailed(_)),
-            ) => Self::Refused { reason: refused.to_string() },
+            ) => Self::Refused { reason: rejection.to_string() },
         }
     }
 }

@@ -1,23 +1,25 @@
-//! The replicated log of a cluster: openraft, with our own storage, ledger and gRPC transport.
+//! Raft consensus for a Leasehold cluster: openraft, with our own storage, state machine and gRPC
+//! transport. Start at [`Consensus`], the handle that a node holds.
 //!
 //! ```text
-//!  propose ─► Raft core ─► LogAdapter ─► storage::LogStore (one sync for many entries)
+//!  propose ─► Raft core ─► LogAdapter ─► storage::LogStore (group commit)
 //!                │  ▲
 //!                │  └────── peers: gRPC to and from the other nodes
 //!                ▼
-//!          MachineAdapter ─► core::ledger::Replica (in memory) + storage::SnapshotStore
+//!       StateMachineAdapter ─► core::ledger::Replica (in memory) + storage::SnapshotStore
 //! ```
 //!
-//! The ledger is kept in memory. After a start, it is rebuilt from the newest snapshot and the log.
-//! This crate decides nothing about licenses. It guarantees:
+//! The state machine is the *ledger*, the record of which node may grant how many license units. It
+//! lives in memory, and is rebuilt at startup from the newest snapshot and the log. This crate
+//! decides nothing about licenses. It guarantees:
 //!
-//! * A command's outcome is returned only after a majority has the command on disk and this node
-//!   has applied it.
-//! * If a node's log or Raft core fails, the node reports that through [`Consensus::wait_for_failure`]. The
-//!   process must then end. If a leader that can't write kept sending heartbeats, the other nodes
-//!   would not elect a leader that can.
+//! * A command's outcome is returned only after a quorum has the command on disk and this node has
+//!   applied it.
+//! * If a node's log or Raft core fails, the node reports that through
+//!   [`Consensus::wait_for_failure`]. The process must then exit. If a leader that can't write kept
+//!   sending heartbeats, the other nodes would not elect a leader that can.
 
-// `tonic::ConsensusStatus` is large, and the error of every function that answers a peer.
+// `tonic::Status` is large, and it is the error type of every function that responds to a peer.
 #![allow(clippy::result_large_err)]
 
 mod codec;

@@ -1,8 +1,8 @@
-//! openraft's log store on top of ours: encodes entries and forwards completions.
+//! Implements openraft's log storage traits on top of our [`LogStorage`], which only stores bytes.
+//! The adapter encodes and decodes entries, and tells openraft when a write is durable.
 //!
-//! An appended entry can be read when `append` returns. When the entry is on disk, the completion
-//! is called. Truncating and purging don't wait for the disk, because the log keeps the order of
-//! writes.
+//! An entry can be read as soon as `append` returns, and openraft's callback runs after the fsync.
+//! Truncating and purging don't wait for the disk, because the log keeps writes in order.
 
 use std::fmt::Debug;
 use std::io;
@@ -20,8 +20,8 @@ use crate::codec;
 use crate::disk::LogStorage;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
-/// The most bytes of entries in one message to a peer. Only a single entry may be larger. This is
-/// far below the limit of a message, so that a lost message can be sent again quickly.
+/// The maximum size of the entries in one AppendEntries. Only a single entry may be larger. This is
+/// far below the message size limit, so that a lost message can be resent quickly.
 const READ_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Clone, Debug)]
@@ -33,8 +33,8 @@ pub(crate) struct LogAdapter {
 }
 
 impl LogAdapter {
-    pub(crate) fn new(log: Arc<dyn LogStorage>, open: TaskTrackerToken) -> Self {
-        Self { log, _shutdown_token: open }
+    pub(crate) fn new(log: Arc<dyn LogStorage>, shutdown_token: TaskTrackerToken) -> Self {
+        Self { log, _shutdown_token: shutdown_token }
     }
 
     fn purged(&self) -> io::Result<Option<LogId>> {
@@ -42,8 +42,8 @@ impl LogAdapter {
         purged.map(|purged| codec::decode(&purged.content, "the last purged id")).transpose()
     }
 
-    fn read(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
-        let entries = self.log.read(range, bytes_max)?;
+    fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
+        let entries = self.log.read(range, max_bytes)?;
         entries.iter().map(|(_, bytes)| codec::decode(bytes, "a log entry")).collect()
     }
 }
@@ -124,7 +124,7 @@ impl RaftLogStorage<TypeConfig> for LogAdapter {
 fn to_half_open_range(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
-        Bound::Excluded(before) => before.saturating_add(1),
+        Bound::Excluded(excluded) => excluded.saturating_add(1),
         Bound::Unbounded => 0,
     };
     let end = match range.end_bound() {

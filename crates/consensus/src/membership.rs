@@ -1,5 +1,9 @@
-//! Changes the cluster's members, and hands leadership to another voter. `node/src/membership`
-//! decides when to change members.
+//! Raft membership changes and leadership transfer: add a learner, promote it to voter, remove a
+//! node, or make another voter the leader. A change of voters goes through joint consensus.
+//!
+//! This file only executes changes. `node/src/membership` decides when to make them. A joining node
+//! is first recorded in the ledger (the replicated state machine), and then added to Raft as a
+//! learner.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +27,7 @@ pub enum AdmissionProgress {
     /// The ledger knows the node, but the node isn't a Raft member yet: its admission was
     /// interrupted.
     Started,
-    /// The node is already a member, but the answer to its request was lost.
+    /// The node is already a member, but the response to its join request was lost.
     Done,
 }
 
@@ -53,8 +57,8 @@ pub enum JoinConflict {
 }
 
 impl Consensus {
-    /// Like [`Consensus::status`], but with the members of the last committed change that this node
-    /// has applied.
+    /// Like [`Consensus::status`], but with the last committed membership that this node has
+    /// applied.
     ///
     /// `status` has the newest members in the log, even if their entry isn't committed yet. Raft
     /// uses these members at once. But they must not be reported as final, because the next
@@ -81,22 +85,21 @@ impl Consensus {
         node: NodeId,
         peer: &Peer,
     ) -> Result<AdmissionProgress, JoinConflict> {
-        let settled = self.committed_status();
-        match settled.member(node) {
+        let committed = self.committed_status();
+        match committed.member(node) {
             Some(member) if member == peer => Ok(AdmissionProgress::Done),
             Some(member) if member.incarnation == peer.incarnation => {
                 Err(JoinConflict::OtherValues { node, member: member.clone() })
             }
             Some(_) => Err(JoinConflict::OtherDirectory { node }),
             None => {
-                // A node with a lease isn't excluded here. It may have got the lease while it was a
-                // Raft member. If the entry that made it a member was never committed, a change of
-                // leaders may have removed that entry.
-                let is_begun = self.read(|replica| {
-                    let known = replica.ledger.node(node);
-                    known.is_some_and(|it| !it.removed && it.site == peer.site)
+                // The node may even hold a lease, which it got while it was a Raft member. If its
+                // membership entry was never committed, a new leader may have truncated that entry.
+                let is_in_ledger = self.read(|replica| {
+                    let record = replica.ledger.node(node);
+                    record.is_some_and(|record| !record.removed && record.site == peer.site)
                 });
-                Ok(if is_begun { AdmissionProgress::Started } else { AdmissionProgress::New })
+                Ok(if is_in_ledger { AdmissionProgress::Started } else { AdmissionProgress::New })
             }
         }
     }
@@ -105,7 +108,7 @@ impl Consensus {
     /// committed.
     ///
     /// # Errors
-    /// As [`Consensus::propose`], or another change is under way.
+    /// As [`Consensus::propose`], or another change is in progress.
     pub async fn add_learner(&self, node: NodeId, peer: Peer) -> Result<(), ProposeError> {
         self.change_membership(
             ChangeMembers::AddNodes(BTreeMap::from([(node.0, peer)])),
@@ -114,11 +117,11 @@ impl Consensus {
         .await
     }
 
-    /// Gives a learner a vote. Call this only when the learner has almost the whole log: see
-    /// `matched` in [`Consensus::status`]. Otherwise the cluster may have to wait for the learner.
+    /// Promotes a learner to voter. Call this only when the learner has almost caught up: see
+    /// `matched` in [`Consensus::status`]. Otherwise commits may have to wait for the learner.
     ///
     /// # Errors
-    /// As [`Consensus::propose`], the node is no learner, or another change is under way.
+    /// As [`Consensus::propose`], the node is not a learner, or another change is in progress.
     pub async fn promote(&self, node: NodeId) -> Result<(), ProposeError> {
         self.change_membership(
             ChangeMembers::AddVoterIds(BTreeSet::from([node.0])),
@@ -129,10 +132,10 @@ impl Consensus {
         Ok(())
     }
 
-    /// Removes a node, with or without a vote. Its id must never be used again.
+    /// Removes a voter or a learner. Its id must never be used again.
     ///
     /// # Errors
-    /// As [`Consensus::propose`], it is the last voter, or another change is under way.
+    /// As [`Consensus::propose`], it is the last voter, or another change is in progress.
     pub async fn remove(&self, node: NodeId) -> Result<(), ProposeError> {
         if self.status().voters.contains_key(&node) {
             let change = ChangeMembers::RemoveVoters(BTreeSet::from([node.0]));
@@ -145,10 +148,11 @@ impl Consensus {
         .await
     }
 
-    /// Corrects the description of a member, such as its address. Its incarnation must stay.
+    /// Updates a member's details, such as its address. Its incarnation, the id of its data
+    /// directory, must not change.
     ///
     /// # Errors
-    /// As [`Consensus::propose`], or another change is under way.
+    /// As [`Consensus::propose`], or another change is in progress.
     pub async fn set_peer(&self, node: NodeId, peer: Peer) -> Result<(), ProposeError> {
         self.change_membership(
             ChangeMembers::SetNodes(BTreeMap::from([(node.0, peer)])),
@@ -157,22 +161,22 @@ impl Consensus {
         .await
     }
 
-    /// Completes a change of voters that an earlier leader left unfinished. Until then, each commit
-    /// needs a majority of the old voters and one of the new voters.
+    /// Leaves a joint consensus that an earlier leader entered and did not finish. Until then, each
+    /// commit needs a quorum of the old voters and a quorum of the new voters.
     ///
     /// # Errors
-    /// As [`Consensus::propose`], or another change is under way.
+    /// As [`Consensus::propose`], or another change is in progress.
     pub async fn finish_joint_consensus(&self) -> Result<(), ProposeError> {
         // An empty change ends the unfinished one, and keeps the newer of the two sets of voters.
         self.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), FormerVoters::Leave)
             .await
     }
 
-    /// Changes the members.
+    /// Proposes a membership change, and waits until it is committed.
     ///
     /// Only a leader that has committed an entry of its own term may change the members. openraft
     /// 0.10.0-alpha.37 doesn't check this rule, so this function does. Without the rule, a leader
-    /// may not know the newest change, and two majorities may have no node in common.
+    /// may not know the newest change, and two quorums may have no node in common.
     async fn change_membership(
         &self,
         change: ChangeMembers<u64, Peer>,
@@ -185,18 +189,20 @@ impl Consensus {
         }
         // openraft checks again that this node leads in this term, because that may have changed.
         let leader = LeaderId { term, node_id: self.inner.node.0 };
-        let leads = Precondition::CommittedLeaderId { committed_leader_id: leader.to_committed() };
+        let still_leader =
+            Precondition::CommittedLeaderId { committed_leader_id: leader.to_committed() };
         let retain = former_voters == FormerVoters::Stay;
-        self.inner.raft.change_membership_if(change, retain, [leads]).await?;
+        self.inner.raft.change_membership_if(change, retain, [still_leader]).await?;
         Ok(())
     }
 
-    /// Hands leadership to `to`, and waits for as long as an election may take. Returns `true` if a
-    /// node leads in a later term by then, even if the new leader is not `to`. After a timeout,
-    /// this node starts an election, and waits as long again for a leader. So a caller that stops
-    /// this node next doesn't end the election.
+    /// Transfers leadership to `to`, and waits for one election timeout. Returns `true` if a node
+    /// leads in a later term by then, even if it is not `to`.
     ///
-    /// In openraft 0.10.0-alpha.37, a leader that has begun to hand over commits nothing until
+    /// Otherwise this node starts an election, and waits as long again for a leader. So a caller
+    /// that stops this node next doesn't interrupt the election.
+    ///
+    /// In openraft 0.10.0-alpha.37, a leader that has started a transfer commits nothing until
     /// another node leads. If its successor dies meanwhile, perhaps no other node has all entries,
     /// and so no other node can be elected. That is why the old leader starts an election after a
     /// timeout. It can be elected again.
@@ -206,22 +212,25 @@ impl Consensus {
     pub async fn transfer_leader(&self, to: NodeId) -> Result<bool, ProposeError> {
         let mut leadership = self.leadership();
         let term = leadership.borrow().term;
-        // If `to` is this node itself, openraft would wait for ever, and commit nothing.
+        // If `to` is this node itself, openraft would wait forever, and commit nothing.
         if to == self.inner.node || !leadership.borrow().is_leader {
             return Ok(false);
         }
         self.inner.raft.trigger().transfer_leader(to.0).await.map_err(|_| ProposeError::Stopped)?;
-        let mut has_new_leader = async || {
-            let leads = leadership.wait_for(|known| known.term > term && known.leader.is_some());
-            let leads = tokio::time::timeout(self.inner.quorum.election_max(), leads).await;
-            leads.map(|it| it.is_ok())
+        let mut wait_for_new_leader = async || {
+            let new_leader =
+                leadership.wait_for(|current| current.term > term && current.leader.is_some());
+            let waited = tokio::time::timeout(self.inner.quorum.election_max(), new_leader).await;
+            waited.map(|result| result.is_ok())
         };
-        match has_new_leader().await {
+        match wait_for_new_leader().await {
             Ok(true) => Ok(true),
+            // The channel is closed, so the watchdog that publishes the leader has stopped.
             Ok(false) => Err(ProposeError::Stopped),
+            // The timeout has passed without a new leader.
             Err(_) => {
                 self.start_election(term, to).await?;
-                let _ = has_new_leader().await;
+                let _ = wait_for_new_leader().await;
                 Ok(false)
             }
         }
@@ -238,9 +247,8 @@ impl Consensus {
             last_log_id: last_log.await.map_err(stopped)?,
             leadership_transfer: true,
         };
-        let stepped_down =
-            self.inner.raft.vote(request).await.map_err(|_| ProposeError::Stopped)?;
-        if stepped_down.vote_granted {
+        let response = self.inner.raft.vote(request).await.map_err(|_| ProposeError::Stopped)?;
+        if response.vote_granted {
             tracing::warn!(%successor, "the chosen successor did not become the leader in time: this node starts an election");
             self.inner.raft.trigger().elect(false).await.map_err(stopped)?;
         }

@@ -1,4 +1,6 @@
-//! Proposes commands to the cluster.
+//! The write path: proposes a batch of commands as one Raft log entry, and waits until the entry is
+//! committed and applied. Only the leader can propose. The caller, `node/src/actors/proposals.rs`,
+//! groups commands into batches.
 
 use std::time::{Duration, Instant};
 
@@ -10,8 +12,8 @@ use crate::consensus::Consensus;
 use crate::error::{ProposeError, UnknownOutcomeCause};
 use crate::types::CommandBatch;
 
-/// The most bytes of an encoded entry. Each entry must fit into one message to a peer, and the
-/// largest entitlement must fit into one entry.
+/// The maximum size of an encoded entry. Each entry must fit into one message to a peer, and the
+/// largest entitlement (the vendor's signed list of licenses) must fit into one entry.
 const ENTRY_BYTES_MAX: usize = 3 << 20;
 
 /// The encoded size of `commands`, or `usize::MAX` if they can't be encoded.
@@ -32,11 +34,11 @@ impl Consensus {
         deadline: Duration,
     ) -> Result<Vec<CommandOutcome>, ProposeError> {
         let _pending = GaugeGuard::increment(metrics::gauge!("leasehold_server_proposals_pending"));
-        let began = Instant::now();
+        let started_at = Instant::now();
         let outcomes = self.propose_without_metrics(CommandBatch(commands), deadline).await;
         if outcomes.is_ok() {
             metrics::histogram!("leasehold_server_proposal_duration_seconds")
-                .record(began.elapsed());
+                .record(started_at.elapsed());
         } else {
             metrics::counter!("leasehold_server_proposals_failed_total").increment(1);
         }
@@ -52,17 +54,18 @@ impl Consensus {
         if bytes > ENTRY_BYTES_MAX {
             return Err(ProposeError::TooLarge { bytes, max: ENTRY_BYTES_MAX });
         }
-        let Ok(answer) = tokio::time::timeout(deadline, self.inner.raft.client_write(batch)).await
+        let Ok(response) =
+            tokio::time::timeout(deadline, self.inner.raft.client_write(batch)).await
         else {
             return Err(ProposeError::Unavailable {
                 reason: UnknownOutcomeCause::Deadline(deadline),
             });
         };
-        Ok(answer?.data)
+        Ok(response?.data)
     }
 }
 
-/// Adds one to a gauge until this is dropped.
+/// Increments a gauge, and decrements it again on drop.
 pub(crate) struct GaugeGuard(Gauge);
 
 impl GaugeGuard {

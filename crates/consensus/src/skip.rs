@@ -1,9 +1,10 @@
-//! Skips an entry that makes `apply` panic. Operators start every node with the same skip, and
-//! never remove it from the start command. Whenever a node applies its log, it skips the changes of
-//! that entry, and records an event instead.
+//! An escape hatch for a poison entry: a committed log entry that makes the state machine's `apply`
+//! panic. That should never happen, but if it did, every node would crash at this entry again after
+//! each restart, and the cluster would be lost.
 //!
-//! `apply` should never panic, so a skip is for unforeseen defects. Without a skip the cluster
-//! would be lost, because each node would end at that entry again after each restart.
+//! The crashing node logs `--skip-entry INDEX:HASH`. Operators start every node with this flag, and
+//! never remove it. Whenever a node applies its log, it then ignores the commands of that entry,
+//! and records an event instead.
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,29 +22,30 @@ pub struct EntrySkip {
     hash: [u8; 16],
 }
 
-/// Text that names no log entry.
+/// The value of `--skip-entry` is not of the form `INDEX:HASH`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{text}` names no log entry: expected INDEX:HASH, from the log of a node that has ended")]
 pub struct InvalidEntrySkip {
     text: String,
 }
 
-/// Exists while an entry is being applied. If `apply` panics, dropping this value logs how
-/// operators can continue.
+/// Held while an entry is being applied. If `apply` panics, the guard's `drop` logs the flag that
+/// skips the entry.
 pub(crate) struct ApplyPanicGuard<'a> {
     pub(crate) index: u64,
     pub(crate) commands: &'a [Command],
 }
 
 impl EntrySkip {
-    /// The skip for an entry. A node that ends at this entry logs the same skip.
+    /// The skip for an entry. A node that crashes at this entry logs the same skip.
     #[must_use]
     pub fn for_entry(index: u64, commands: &[Command]) -> Self {
         // Commands from a log can always be encoded.
         let bytes = codec::encode(&commands).unwrap_or_default();
+        // The first 16 bytes of the SHA-256 digest.
         let mut hash = [0; 16];
-        for (to, from) in hash.iter_mut().zip(Sha256::digest(&bytes)) {
-            *to = from;
+        for (hash_byte, digest_byte) in hash.iter_mut().zip(Sha256::digest(&bytes)) {
+            *hash_byte = digest_byte;
         }
         Self { index, hash }
     }
@@ -63,7 +65,10 @@ impl FromStr for EntrySkip {
         let invalid = || InvalidEntrySkip { text: text.chars().take(80).collect() };
         let (index, hash) = text.split_once(':').ok_or_else(invalid)?;
         let is_hash = hash.len() == 32 && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let hash = u128::from_str_radix(hash, 16).ok().filter(|_| is_hash).ok_or_else(invalid)?;
+        if !is_hash {
+            return Err(invalid());
+        }
+        let hash = u128::from_str_radix(hash, 16).map_err(|_| invalid())?;
         Ok(Self { index: index.parse().map_err(|_| invalid())?, hash: hash.to_be_bytes() })
     }
 }

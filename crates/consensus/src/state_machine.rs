@@ -1,10 +1,16 @@
-//! openraft's state machine: the ledger in memory, rebuilt from snapshots and the log.
+//! The Raft state machine: applies committed entries, and builds and installs snapshots.
 //!
-//! `apply` is deterministic. Only the replica's notes contain times of the local clock, and these
-//! notes are never stored or sent (`core/src/ledger/replica.rs`).
+//! The state is the *ledger*, the record of which node may grant how many license units. It lives
+//! in memory, and is rebuilt at startup from the newest snapshot and the log. Its *format level* is
+//! a version that every node must support. [`LedgerStateMachine`] holds the state for readers, and
+//! [`StateMachineAdapter`] implements openraft's traits on it.
 //!
-//! The content of a snapshot is `version u8 | length u32 | description | encoded ledger`. The
-//! length is that of the description, which names the last entry and the members.
+//! `apply` is deterministic. A `Replica` is the ledger plus the local times at which this process
+//! applied heartbeats and freezes. These applied times are never stored or sent
+//! (`core/src/ledger/replica.rs`).
+//!
+//! A stored snapshot is `version u8 | length u32 | metadata | encoded ledger`. The length is that
+//! of the metadata, which names the last entry and the members.
 
 use std::io;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
@@ -36,9 +42,9 @@ pub(crate) struct LedgerStateMachine {
     /// The index of the last applied entry, plus one; 0 before the first.
     pub(crate) applied: watch::Sender<u64>,
     clock: Clock,
-    /// The one entry that this node skips, if operators have requested that.
+    /// The log entry that operators have named with `--skip-entry`, if any.
     skip: Option<EntrySkip>,
-    /// Set if this process can't apply the ledger's format level. The process must then end.
+    /// Set if this process can't apply the ledger's format level. The process must then exit.
     unsupported_level: OnceLock<UnsupportedLevel>,
 }
 
@@ -53,8 +59,13 @@ impl LedgerStateMachine {
     pub(crate) fn new(clock: Clock, skip: Option<EntrySkip>, levels: SupportedLevels) -> Self {
         let replica = Replica { supported_levels: levels, ..Replica::default() };
         let state = RwLock::new(AppliedState { replica, ..AppliedState::default() });
-        let (applied, unsupported) = (watch::Sender::new(0), OnceLock::new());
-        Self { state, applied, clock, skip, unsupported_level: unsupported }
+        Self {
+            state,
+            applied: watch::Sender::new(0),
+            clock,
+            skip,
+            unsupported_level: OnceLock::new(),
+        }
     }
 
     pub(crate) fn unsupported_level(&self) -> Option<UnsupportedLevel> {
@@ -63,8 +74,8 @@ impl LedgerStateMachine {
 
     /// Checks that this process can apply a ledger of this format level. An error ends consensus.
     fn require_level(&self, level: Level) -> io::Result<()> {
-        let fit = self.read(|replica| replica.supported_levels.check_supported(level));
-        fit.map_err(|unsupported| {
+        let supported = self.read(|replica| replica.supported_levels.check_supported(level));
+        supported.map_err(|unsupported| {
             io::Error::other(*self.unsupported_level.get_or_init(|| unsupported))
         })
     }
@@ -74,14 +85,14 @@ impl LedgerStateMachine {
     /// ledger has.
     pub(crate) fn decode_snapshot(&self, data: &[u8]) -> io::Result<Ledger> {
         // The level is checked first, because this version may be unable to decode the ledger of a
-        // later version. `require_level` isn't used here. It records that this process must end,
-        // but refusing the snapshot is enough.
+        // later version. `require_level` isn't used here. It records that this process must exit,
+        // but rejecting the snapshot is enough.
         let FormatLevelProbe { level } = codec::decode(data, "the level of a snapshot")?;
         self.read(|replica| replica.supported_levels.check_supported(level))
             .map_err(io::Error::other)?;
         let ledger: Ledger = codec::decode(data, "the ledger of a snapshot")?;
-        ledger.check_untrusted().map_err(|broken| {
-            codec::invalid_data(format!("the ledger in a snapshot breaks a rule: {broken}"))
+        ledger.check_untrusted().map_err(|violation| {
+            codec::invalid_data(format!("the ledger in a snapshot breaks a rule: {violation}"))
         })?;
         Ok(ledger)
     }
@@ -109,19 +120,19 @@ impl LedgerStateMachine {
         Moment(self.clock.now())
     }
 
-    /// Applies an entry. The replica's notes about the entry get the time at which this function
-    /// begins.
+    /// Applies an entry, with the time at which this function begins as its applied time.
     ///
-    /// The end of node leases is computed from these notes. So the time must be later than the
-    /// sending of the heartbeats in the entry. It is, because the entry arrived here only after
-    /// they were sent.
+    /// Node leases expire relative to applied times. So the time must not be earlier than the
+    /// moment when the lease heartbeats in the entry were sent. That holds, because the entry
+    /// arrived here only after they were sent.
     fn apply(&self, entry: Entry) -> Vec<leasehold_core::ledger::command::CommandOutcome> {
         let now = self.now();
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         let outcomes = match entry.payload {
             EntryPayload::Blank => Vec::new(),
             EntryPayload::Normal(batch) => {
-                let (index, commands) = (entry.log_id.index(), &batch.0[..]);
+                let index = entry.log_id.index();
+                let commands = &batch.0[..];
                 if self.should_skip(index, commands) {
                     tracing::warn!(
                         index,
@@ -129,7 +140,7 @@ impl LedgerStateMachine {
                     );
                     state.replica.skip(index, commands)
                 } else {
-                    let _applying = ApplyPanicGuard { index, commands };
+                    let _panic_guard = ApplyPanicGuard { index, commands };
                     state.replica.apply(now, commands)
                 }
             }
@@ -177,7 +188,7 @@ const SLOW_APPLY_THRESHOLD: Duration = Duration::from_millis(100);
 pub(crate) struct StateMachineAdapter {
     machine: Arc<LedgerStateMachine>,
     snapshots: Arc<dyn SnapshotStorage>,
-    /// Shows which entries are purged. A snapshot that contains these entries is needed.
+    /// Tells how far the log is purged, and so how recent a usable snapshot must be.
     log: Arc<dyn LogStorage>,
     /// `Consensus::shutdown` waits until this token is dropped. Fields are dropped in their order,
     /// so the stores above are closed by then.
@@ -189,9 +200,9 @@ impl StateMachineAdapter {
         machine: Arc<LedgerStateMachine>,
         snapshots: Arc<dyn SnapshotStorage>,
         log: Arc<dyn LogStorage>,
-        open: TaskTrackerToken,
+        shutdown_token: TaskTrackerToken,
     ) -> Self {
-        Self { machine, snapshots, log, shutdown_token: open }
+        Self { machine, snapshots, log, shutdown_token }
     }
 }
 
@@ -209,14 +220,16 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
-            let began = Instant::now();
+            let started_at = Instant::now();
             let outcomes = self.machine.apply(entry);
+            // The entry may have raised the format level beyond what this build supports.
             self.machine.require_level(self.machine.read(|replica| replica.ledger.level()))?;
-            let took = began.elapsed();
-            metrics::histogram!("leasehold_server_apply_duration_seconds").record(took);
-            if took > SLOW_APPLY_THRESHOLD {
+            let elapsed = started_at.elapsed();
+            metrics::histogram!("leasehold_server_apply_duration_seconds").record(elapsed);
+            if elapsed > SLOW_APPLY_THRESHOLD {
                 metrics::counter!("leasehold_server_slow_apply_total").increment(1);
             }
+            // Only an entry that was proposed on this node has a caller that waits.
             if let Some(responder) = responder {
                 responder.send(outcomes);
             }
@@ -226,15 +239,16 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         let (meta, ledger) = self.machine.capture_snapshot();
-        let (snapshots, open) = (self.snapshots.clone(), self.shutdown_token.clone());
-        SnapshotBuilder { meta, ledger, snapshots, shutdown_token: open }
+        let snapshots = self.snapshots.clone();
+        let shutdown_token = self.shutdown_token.clone();
+        SnapshotBuilder { meta, ledger, snapshots, shutdown_token }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: Vec<u8>) -> io::Result<()> {
-        let under_way = metrics::gauge!("leasehold_server_snapshot_apply_in_progress_total");
-        let _under_way = GaugeGuard::increment(under_way);
+        let in_progress = metrics::gauge!("leasehold_server_snapshot_apply_in_progress_total");
+        let _in_progress = GaugeGuard::increment(in_progress);
         // The snapshot may be this node's own, which openraft installs at the start. If a later
-        // version has written the snapshot, `require_level` records why this process must end.
+        // version has written the snapshot, `require_level` records why this process must exit.
         let FormatLevelProbe { level } = codec::decode(&data, "the level of a snapshot")?;
         self.machine.require_level(level)?;
         let ledger = self.machine.decode_snapshot(&data)?;
@@ -246,8 +260,8 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let purged = self.log.purged()?.map(|purged| purged.index);
-        let Some(found) = self.snapshots.newest(purged)? else { return Ok(None) };
-        let (meta, snapshot) = unpack_snapshot(found.content)?;
+        let Some(stored) = self.snapshots.newest(purged)? else { return Ok(None) };
+        let (meta, snapshot) = unpack_snapshot(stored.content)?;
         Ok(Some(Snapshot { meta, snapshot }))
     }
 }
@@ -270,7 +284,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let (ledger, meta) = (std::mem::take(&mut self.ledger), self.meta.clone());
+        let ledger = std::mem::take(&mut self.ledger);
+        let meta = self.meta.clone();
         let data = codec::encode(&ledger)?;
         save_snapshot(&*self.snapshots, self.shutdown_token.clone(), &meta, &data).await?;
         Ok(Snapshot { meta, snapshot: data })
@@ -280,25 +295,28 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 /// Writes a snapshot.
 ///
 /// When openraft stops, it doesn't wait for a snapshot that is being written. So this function
-/// holds the token `open` until the file is written, and `Consensus::shutdown` waits for the token.
+/// holds `shutdown_token` until the file is written, and `Consensus::shutdown` waits for the token.
 async fn save_snapshot(
     snapshots: &dyn SnapshotStorage,
-    open: TaskTrackerToken,
+    shutdown_token: TaskTrackerToken,
     meta: &SnapshotMeta,
     data: &[u8],
 ) -> io::Result<()> {
     let index = meta.last_log_id.map_or(0, |id| id.index());
-    let began = Instant::now();
+    let started_at = Instant::now();
     let (sender, receiver) = oneshot::channel();
-    let on_durable = Box::new(move |saved| {
+    let on_durable = Box::new(move |result| {
         metrics::histogram!("leasehold_snap_db_save_total_duration_seconds")
-            .record(began.elapsed());
-        drop(open);
-        drop(sender.send(saved));
+            .record(started_at.elapsed());
+        drop(shutdown_token);
+        drop(sender.send(result));
     });
     snapshots.save(index, pack_snapshot(meta, data)?, on_durable);
     Ok(receiver.await.map_err(io::Error::other)??)
 }
+
+/// A stored snapshot begins with the version (1 byte) and the length of the metadata (4 bytes).
+const SNAPSHOT_HEADER_BYTES: usize = 5;
 
 fn pack_snapshot(meta: &SnapshotMeta, data: &[u8]) -> io::Result<Vec<u8>> {
     let meta = codec::encode(meta)?;
@@ -307,17 +325,18 @@ fn pack_snapshot(meta: &SnapshotMeta, data: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 fn unpack_snapshot(mut content: Vec<u8>) -> io::Result<(SnapshotMeta, SnapshotData)> {
-    // The header is the version (1 byte) and the length of the description (4 bytes).
-    let is_cut = || codec::invalid_data("a snapshot is cut short".to_owned());
-    let header = content.split_first_chunk::<5>().map(|(header, rest)| (*header, rest.len()));
-    let ([version, length @ ..], rest) = header.ok_or_else(is_cut)?;
+    let truncated = || codec::invalid_data("a snapshot is cut short".to_owned());
+    let (header, body) =
+        content.split_first_chunk::<SNAPSHOT_HEADER_BYTES>().ok_or_else(truncated)?;
+    let [version, meta_length @ ..] = *header;
     if version != codec::VERSION {
         return Err(codec::invalid_data(format!("a snapshot has the unknown version {version}")));
     }
-    let length = u32::from_le_bytes(length) as usize;
-    if length > rest {
-        return Err(is_cut());
+    let meta_length = u32::from_le_bytes(meta_length) as usize;
+    if meta_length > body.len() {
+        return Err(truncated());
     }
-    let data = content.split_off(5 + length);
-    Ok((codec::decode(&content[5..], "the description of a snapshot")?, data))
+    let data = content.split_off(SNAPSHOT_HEADER_BYTES + meta_length);
+    let meta = codec::decode(&content[SNAPSHOT_HEADER_BYTES..], "the description of a snapshot")?;
+    Ok((meta, data))
 }

@@ -1,4 +1,5 @@
-//! The types that openraft is configured with.
+//! openraft's type configuration: what a log entry holds ([`CommandBatch`]), how a member is
+//! described ([`Peer`]), and short aliases for openraft's generic types.
 
 use std::fmt;
 
@@ -20,8 +21,8 @@ openraft::declare_raft_types!(
         AsyncRuntime = DeterministicRuntime,
 );
 
-/// The commands of one log entry. While the permitted number of commits is in progress, new
-/// commands wait, and then share the next entry: see `node/src/actors/proposals.rs`.
+/// The commands of one log entry. While the maximum number of commits is in flight, new commands
+/// wait, and then share the next entry: see `node/src/actors/proposals.rs`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct CommandBatch(pub Vec<Command>);
@@ -49,7 +50,7 @@ pub(crate) type LogId = alias::LogIdOf<TypeConfig>;
 pub(crate) type Vote = alias::VoteOf<TypeConfig>;
 pub(crate) type Membership = alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
-/// The encoded ledger.
+/// The encoded ledger, which is the whole replicated state.
 pub(crate) type SnapshotData = Vec<u8>;
 pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, SnapshotData>;
 pub(crate) type Raft = openraft::Raft<TypeConfig, crate::state_machine::StateMachineAdapter>;
@@ -58,7 +59,8 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, crate::state_machine::StateMac
 #[cfg(test)]
 impl Default for Peer {
     fn default() -> Self {
-        let (site, name) = ("nowhere".parse().unwrap(), "nobody".parse().unwrap());
+        let site = "nowhere".parse().unwrap();
+        let name = "nobody".parse().unwrap();
         Self { address: String::new(), site, name, incarnation: Incarnation::default() }
     }
 }

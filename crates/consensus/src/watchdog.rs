@@ -1,8 +1,12 @@
-//! Watches the Raft core and the disk: who leads, who is a member, and whether this node must end.
+//! A watchdog task that supervises the Raft core and the disk. `Consensus::start` spawns one per
+//! node.
 //!
-//! openraft's core is a task. If this task dies, the process keeps running, but consensus answers
-//! nothing. The watchdog notices that and reports it through `Consensus::wait_for_failure`. The owner of the
-//! process must then end the process.
+//! openraft's core is an async task. If it dies, the process keeps running, but Raft no longer
+//! responds. The watchdog reports that, a failed log write or a stalled fsync through
+//! `Consensus::wait_for_failure`, and the caller must then exit the process.
+//!
+//! It also publishes who leads, drops the channels to removed members, and requests a new snapshot
+//! if someone has deleted the newest one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,7 +40,7 @@ pub struct Leadership {
 pub(crate) type Metrics = openraft::RaftMetrics<TypeConfig>;
 pub(crate) type MetricsReceiver = alias::WatchReceiverOf<TypeConfig, Metrics>;
 
-/// How often a running sync is checked: much shorter than the limit for a stall.
+/// How often the fsync in progress is checked. This is much shorter than `stall_timeout`.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often the newest snapshot is checked. Someone may empty or delete the file while the node
@@ -61,31 +65,31 @@ pub(crate) struct RaftWatchdog {
 impl RaftWatchdog {
     /// Runs until the core ends, by request or by failure.
     pub(crate) async fn run(mut self) {
-        let mut failed = self.log.watch_failure();
-        let mut interval = tokio::time::interval(STALL_CHECK_INTERVAL);
-        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut stalled = Duration::ZERO;
-        let mut snapshots = tokio::time::interval(SNAPSHOT_CHECK_INTERVAL);
+        let mut log_failure = self.log.watch_failure();
+        let mut stall_check = tokio::time::interval(STALL_CHECK_INTERVAL);
+        stall_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut stalled_for = Duration::ZERO;
+        let mut snapshot_check = tokio::time::interval(SNAPSHOT_CHECK_INTERVAL);
         let cause = loop {
-            if let Some(error) = failed.borrow_and_update().clone() {
+            if let Some(error) = log_failure.borrow_and_update().clone() {
                 break Some(FatalError::Storage(error));
             }
-            if let Err(end) = self.process_metrics() {
-                break to_fatal_error(&end);
+            if let Err(fatal) = self.process_metrics() {
+                break to_fatal_error(&fatal);
             }
             tokio::select! {
                 biased;
-                _ = failed.changed() => {}
+                _ = log_failure.changed() => {}
                 changed = self.metrics.changed() => if changed.is_err() {
                     break to_fatal_error(&Fatal::Panicked);
                 },
-                _ = snapshots.tick() => self.ensure_snapshot().await,
-                _ = interval.tick() => {
-                    let running = self.log.current_sync_duration();
-                    stalled = accumulate_stall_time(stalled, running);
-                    if stalled > self.stall_timeout {
+                _ = snapshot_check.tick() => self.ensure_snapshot().await,
+                _ = stall_check.tick() => {
+                    let sync_duration = self.log.current_sync_duration();
+                    stalled_for = accumulate_stall_time(stalled_for, sync_duration);
+                    if stalled_for > self.stall_timeout {
                         let limit_ms = self.stall_timeout.as_millis();
-                        break Some(FatalError::Stalled { for_ms: running.as_millis(), limit_ms });
+                        break Some(FatalError::Stalled { for_ms: sync_duration.as_millis(), limit_ms });
                     }
                 }
             }
@@ -94,17 +98,19 @@ impl RaftWatchdog {
         self.leadership.send_modify(|leadership| {
             *leadership = Leadership { term: leadership.term, ..Leadership::default() };
         });
-        // A ledger at a level that this node can't apply is the real cause: the core reports less.
+        // If this build doesn't support the format level of the replicated state, that is the real
+        // cause, and more useful than the core's error.
         let cause = cause.map(|cause| {
             self.machine.unsupported_level().map_or(cause, FatalError::UnsupportedLevel)
         });
         if let Some(cause) = cause {
-            // The report comes first, because the log may be what has failed.
+            // Publish the failure before logging it, because the log may be what has failed.
             self.fatal.send_replace(Some(cause.clone()));
             tracing::error!(error = %cause, "consensus has failed on this node, so its process ends");
         }
     }
 
+    /// Requests a new snapshot if the newest one was emptied or deleted.
     async fn ensure_snapshot(&self) {
         if self.snapshots.is_intact() {
             return;
@@ -127,12 +133,12 @@ impl RaftWatchdog {
         let membership = metrics.membership_config.membership();
         let members: BTreeSet<u64> = membership.nodes().map(|(id, _)| *id).collect();
         drop(metrics);
-        let former = std::mem::replace(&mut self.members, members);
-        former.difference(&self.members).for_each(|peer| self.channels.remove(*peer));
-        self.leadership.send_if_modified(|known| {
-            let is_new = *known != leadership;
-            *known = leadership;
-            is_new
+        let previous_members = std::mem::replace(&mut self.members, members);
+        previous_members.difference(&self.members).for_each(|peer| self.channels.remove(*peer));
+        self.leadership.send_if_modified(|published| {
+            let has_changed = *published != leadership;
+            *published = leadership;
+            has_changed
         });
         Ok(())
     }
@@ -148,7 +154,7 @@ impl Drop for RaftWatchdog {
 }
 
 impl Consensus {
-    /// Whether a sync of the log has been running for longer than any disk that works needs.
+    /// Whether an fsync of the log has been running for longer than a healthy disk needs.
     #[must_use]
     pub fn is_disk_stalled(&self) -> bool {
         self.inner
@@ -166,20 +172,25 @@ impl Consensus {
     }
 }
 
-/// How long the checks have found the same sync unfinished, after one more check. `stalled` is the
-/// result of the check before, and `running` is the time since the sync began.
+/// Updates the stall time after one more check. `stalled_for` is the result of the previous check,
+/// and `sync_duration` is how long the current fsync has been running.
 ///
-/// If the process is paused during a sync, `running` includes the pause, though the disk is fine.
-/// So each check adds a fixed time, and not the time that has passed since the last check.
-fn accumulate_stall_time(stalled: Duration, running: Duration) -> Duration {
-    if running > STALL_CHECK_INTERVAL { stalled + STALL_CHECK_INTERVAL } else { Duration::ZERO }
+/// If the process is paused during an fsync, `sync_duration` includes the pause, though the disk is
+/// fine. So each check adds a fixed time: a pause of 12 s counts as one check of 500 ms.
+fn accumulate_stall_time(stalled_for: Duration, sync_duration: Duration) -> Duration {
+    if sync_duration > STALL_CHECK_INTERVAL {
+        stalled_for + STALL_CHECK_INTERVAL
+    } else {
+        Duration::ZERO
+    }
 }
 
-fn to_fatal_error(end: &Fatal<TypeConfig>) -> Option<FatalError> {
-    match end {
+/// `None` if the core was stopped on request.
+fn to_fatal_error(fatal: &Fatal<TypeConfig>) -> Option<FatalError> {
+    match fatal {
         Fatal::Stopped => None,
         Fatal::StorageError(_) | Fatal::Panicked => {
-            Some(FatalError::Core { reason: end.to_string() })
+            Some(FatalError::Core { reason: fatal.to_string() })
         }
     }
 }
@@ -189,10 +200,15 @@ fn leadership_from_metrics(node: NodeId, metrics: &Metrics) -> Leadership {
     let leader =
         metrics.current_leader.and_then(|id| Some((NodeId(id), membership.get_node(&id)?.clone())));
     let is_leader = metrics.state.is_leader() && metrics.current_leader == Some(node.0);
-    let applied = metrics.last_applied.map(|id| *id.committed_leader_id());
-    let is_own = applied
+    let last_applied_leader = metrics.last_applied.map(|id| *id.committed_leader_id());
+    let has_applied_own_entry = last_applied_leader
         .is_some_and(|leader| leader.term == metrics.current_term && leader.node_id == node.0);
-    Leadership { term: metrics.current_term, leader, is_leader, is_ready: is_leader && is_own }
+    Leadership {
+        term: metrics.current_term,
+        leader,
+        is_leader,
+        is_ready: is_leader && has_applied_own_entry,
+    }
 }
 
 #[cfg(test)]
@@ -200,7 +216,7 @@ mod tests {
     use super::*;
 
     /// A pause of the process counts as one check. Regression: a node was paused for 12 s during a
-    /// sync. Then the node ended itself because of a stalled disk, though the disk was fast.
+    /// sync. Then the node exited because of a stalled disk, though the disk was fast.
     #[test]
     fn a_paused_process_does_not_count_as_a_stalled_disk() {
         let after_pause = accumulate_stall_time(Duration::ZERO, Duration::from_secs(12));
@@ -211,8 +227,8 @@ mod tests {
     #[test]
     fn a_sync_that_many_checks_find_unfinished_is_a_stall() {
         // 21 checks, one each half second.
-        let running = (2..=22).map(|check| check * STALL_CHECK_INTERVAL);
-        let stalled = running.fold(Duration::ZERO, accumulate_stall_time);
-        assert!(stalled > Duration::from_secs(10), "{stalled:?}");
+        let sync_durations = (2..=22).map(|check| check * STALL_CHECK_INTERVAL);
+        let stalled_for = sync_durations.fold(Duration::ZERO, accumulate_stall_time);
+        assert!(stalled_for > Duration::from_secs(10), "{stalled_for:?}");
     }
 }

@@ -1,4 +1,14 @@
-//! A node's data directory: creates, locks and stamps it, and opens its stores.
+//! A node's data directory. At startup, [`DataDirectory::open`] creates and locks it, and checks
+//! its metadata (the file `stamp`). The node then opens its log, snapshots and other stores from
+//! it.
+//!
+//! A Raft node must never run from a copy or an older state of its directory, because it would have
+//! forgotten votes and granted licenses. So a copy is rejected unless the operator passes a flag:
+//!
+//! * `--moved`: this is the newest state, and nothing runs at the old place.
+//! * `--restored`: this is a backup. The node waits until everything that was granted since the
+//!   backup has expired, and only then opens a *lease*, its right to grant licenses.
+//! * `--restored --rehearsal`: this is a disaster recovery drill, and the original still runs.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -20,22 +30,22 @@ use crate::snapshots::SnapshotStore;
 use crate::usage::UsageStore;
 use crate::{files, predecessors};
 
-/// Who opens a directory, and what the operator confirms about it.
+/// The node that opens a directory, and the recovery flags that the operator has passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DirectoryOpenOptions {
     pub node: NodeId,
     /// The random id that the directory gets if it is created now.
     pub incarnation: Incarnation,
     /// The operator confirms with `--moved` that the directory was moved here. Nothing runs at the
-    /// old place any more, and nothing was set back to an earlier state. Without the flag, a
-    /// directory whose files are copies is refused.
+    /// old place any more, and nothing was rolled back. Without the flag, a directory whose files
+    /// are copies is rejected.
     pub was_moved: bool,
-    /// The operator confirms with `--restored` that the directory was set back to an earlier state,
-    /// and that every process that used it since then has stopped for good. The directory then
-    /// counts as restored until [`MembershipStore::record_lease_opened`] is called.
+    /// The operator confirms with `--restored` that the directory was rolled back, and that every
+    /// process that used it since then has stopped permanently. The directory then counts as
+    /// restored until [`MembershipStore::record_lease_opened`] is called.
     pub was_restored: bool,
     /// The restore is a rehearsal: the original still runs elsewhere. Needs `was_restored`, and
-    /// applies to the directory for good.
+    /// applies to the directory permanently.
     pub is_rehearsal: bool,
 }
 
@@ -55,58 +65,63 @@ pub struct DataDirectory {
 }
 
 impl DataDirectory {
-    /// Opens the directory, or creates and stamps it.
+    /// Opens the directory, or creates it with new metadata.
     ///
     /// # Errors
     /// Another process uses the directory, it is another node's or a copy, or it can't be used.
-    pub fn open(path: &Path, by: DirectoryOpenOptions) -> Result<Self, OpenError> {
+    pub fn open(path: &Path, options: DirectoryOpenOptions) -> Result<Self, OpenError> {
         create(path)?;
         let lock = Arc::new(DirectoryLock::acquire(path)?);
         restrict_to_owner(path);
-        let found = DirectoryMetadata::read(path)?;
-        // A flag that an earlier start already had was only left in the start command, and is
-        // ignored. In a copy of the directory, that earlier start was one of the original, so the
-        // flag isn't ignored.
-        let is_original = found.as_ref().is_none_or(|found| found.is_original);
-        // A whole machine that was set back to an earlier state looks like the original, but has
-        // booted since. So `--restored` is ignored only within one boot.
+        let stored = DirectoryMetadata::read(path)?;
+        let is_original = stored.as_ref().is_none_or(|stored| stored.is_original);
         let is_same_boot = predecessors::is_from_current_boot(path, &lock)?;
-        let is_left = |flag: RecoveryFlag| {
+
+        // A flag is stale if an earlier start already had it: the operator has left it in the start
+        // command. In a copy of the directory, that earlier start was one of the original, so the
+        // flag isn't stale. A whole machine that was rolled back looks like the original, but has
+        // rebooted since. So `--restored` is stale only within one boot.
+        let is_stale = |flag: RecoveryFlag| {
             is_original && flag.is_recorded(path) && (flag == RecoveryFlag::Moved || is_same_boot)
         };
-        let ignored_flag =
-            [(by.was_moved, RecoveryFlag::Moved), (by.was_restored, RecoveryFlag::Restored)]
-                .into_iter()
-                .find_map(|(is_given, flag)| (is_given && is_left(flag)).then_some(flag));
+        let ignored_flag = if options.was_moved && is_stale(RecoveryFlag::Moved) {
+            Some(RecoveryFlag::Moved)
+        } else if options.was_restored && is_stale(RecoveryFlag::Restored) {
+            Some(RecoveryFlag::Restored)
+        } else {
+            None
+        };
         let restore_is_unrecorded =
-            by.was_restored && found.is_some() && !is_left(RecoveryFlag::Restored);
-        // A mistaken start must not turn the original into a rehearsal. A restored whole machine looks like
-        // the original, but has booted since.
+            options.was_restored && stored.is_some() && !is_stale(RecoveryFlag::Restored);
+
+        // A mistaken start must not turn the original into a rehearsal. So a rehearsal needs copied
+        // files, or a reboot, which is the only sign that a whole machine was restored.
         let is_copy = restore_is_unrecorded && !(is_original && is_same_boot);
-        let is_rehearsal = (is_copy && by.is_rehearsal) || path.join(REHEARSAL_FILE).exists();
-        if by.is_rehearsal && !is_rehearsal {
+        let is_rehearsal = (is_copy && options.is_rehearsal) || path.join(REHEARSAL_FILE).exists();
+        if options.is_rehearsal && !is_rehearsal {
             return Err(OpenError::RehearsalNotAllowed { path: path.to_owned() });
         }
-        let stamp = match found {
-            Some(found) => check_metadata(path, found, by)?,
-            None => new_metadata(path, by)?,
+
+        let metadata = match stored {
+            Some(stored) => check_metadata(path, stored, options)?,
+            None => new_metadata(path, options)?,
         };
         if !restore_is_unrecorded {
-            // Each start writes the stamp to a new file, and the stamp names this file. If the
-            // directory is later set back to an earlier state, its stamp names another file, and
-            // the node notices. After a restore, `confirm_restored` writes the stamp.
-            stamp.write(path)?;
-            if !by.was_restored {
+            // Each start writes the metadata to a new file, and stores that file's inode in it. If
+            // older metadata is later copied over the file, it names another inode, and the node
+            // notices. After a restore, `confirm_restored` writes the metadata.
+            metadata.write(path)?;
+            if !options.was_restored {
                 RecoveryFlag::Restored.clear(path)?;
             }
         }
-        if by.was_moved {
+        if options.was_moved {
             RecoveryFlag::Moved.record(path)?
         } else {
             RecoveryFlag::Moved.clear(path)?
         }
         let path = path.to_owned();
-        Ok(Self { path, metadata: stamp, lock, restore_is_unrecorded, is_rehearsal, ignored_flag })
+        Ok(Self { path, metadata, lock, restore_is_unrecorded, is_rehearsal, ignored_flag })
     }
 
     /// A flag that this start ignores, because an earlier start already had it.
@@ -118,8 +133,8 @@ impl DataDirectory {
     /// Records that the directory was restored, as the operator has confirmed. If this isn't
     /// called, the next start behaves as if the current one had not happened.
     ///
-    /// `longest_checkout_ms`: how long a checkout that was granted after the backup may last.
-    /// Returns the longest such time that any start has given since the restore.
+    /// `longest_checkout_ms` is how long a checkout (licenses granted to a client) from after the
+    /// backup may last. Returns the longest such time that any start has given since the restore.
     ///
     /// # Errors
     /// The directory can't be written.
@@ -134,8 +149,9 @@ impl DataDirectory {
             files::replace(&self.path.join(REHEARSAL_FILE), &[b"never reports to the vendor\n"])
                 .map_err(|source| OpenError::io(&self.path, "recording the rehearsal", source))?;
         }
-        // The file `restored` must be on disk before the new stamp. Once the stamp is new, the
-        // next start needs no flag, and only this file shows that the directory was restored.
+        // The file `restored` must be on disk before the new metadata. Once the metadata is
+        // rewritten, the next start needs no flag, and only this file shows that the directory was
+        // restored.
         let longest_ms = restored::record(&self.path, longest_checkout_ms)
             .map_err(|source| OpenError::io(&self.path, "recording the restore", source))?;
         if self.restore_is_unrecorded {
@@ -151,6 +167,7 @@ impl DataDirectory {
         &self.path
     }
 
+    /// The random id that the directory got when it was created.
     #[must_use]
     pub fn incarnation(&self) -> Incarnation {
         self.metadata.incarnation
@@ -168,7 +185,7 @@ impl DataDirectory {
         predecessors::record_process(&self.path, &self.lock, process)
     }
 
-    /// Whether the directory was set back to an earlier state, and no lease was opened since.
+    /// Whether the directory was rolled back, and no lease was opened since.
     #[must_use]
     pub fn is_restored(&self) -> bool {
         self.restore_is_unrecorded || self.path.join(RESTORED_FILE).exists()
@@ -196,7 +213,7 @@ impl DataDirectory {
         UsageStore::new(&self.path, Arc::clone(&self.lock))
     }
 
-    /// The folder of the history of use. This call doesn't access the disk yet.
+    /// The directory of the usage history. This call doesn't access the disk yet.
     #[must_use]
     pub fn history(&self) -> HistoryDirectory {
         HistoryDirectory::new(&self.path, Arc::clone(&self.lock))
@@ -220,14 +237,14 @@ impl MembershipStore for DataDirectory {
         self.metadata.membership_state
     }
 
-    fn set_membership_state(&mut self, standing: MembershipState) -> Result<(), OpenError> {
-        if standing == self.metadata.membership_state {
+    fn set_membership_state(&mut self, membership_state: MembershipState) -> Result<(), OpenError> {
+        if membership_state == self.metadata.membership_state {
             return Ok(());
         }
         self.confirm_restored(None)?;
-        let stamp = DirectoryMetadata { membership_state: standing, ..self.metadata.clone() };
-        stamp.write(&self.path)?;
-        self.metadata = stamp;
+        let metadata = DirectoryMetadata { membership_state, ..self.metadata.clone() };
+        metadata.write(&self.path)?;
+        self.metadata = metadata;
         Ok(())
     }
 
@@ -268,34 +285,39 @@ fn create(path: &Path) -> Result<(), OpenError> {
 /// Only the owner may read the directory, because it holds the key that authenticates receipts.
 const OWNER_ONLY_MODE: u32 = 0o700;
 
+/// Checks that the directory belongs to this node, and that a copy comes with a valid flag.
 fn check_metadata(
     path: &Path,
-    found: LoadedMetadata,
-    by: DirectoryOpenOptions,
+    stored: LoadedMetadata,
+    options: DirectoryOpenOptions,
 ) -> Result<DirectoryMetadata, OpenError> {
-    let LoadedMetadata { metadata: stamp, is_original } = found;
-    if stamp.node != by.node {
-        let (stamped, asked) = (stamp.node, by.node);
+    let LoadedMetadata { metadata, is_original } = stored;
+    if metadata.node != options.node {
         return Err(OpenError::OtherNode {
             path: path.to_owned(),
-            stored: stamped,
-            configured: asked,
+            stored: metadata.node,
+            configured: options.node,
         });
     }
-    if !is_original && !by.was_moved && !by.was_restored {
+    if !is_original && !options.was_moved && !options.was_restored {
         return Err(OpenError::Copied { path: path.to_owned() });
     }
-    if !is_original && by.was_moved && RecoveryFlag::Moved.is_recorded(path) {
+    // The flag is left over from an earlier move, so it says nothing about this copy.
+    if !is_original && options.was_moved && RecoveryFlag::Moved.is_recorded(path) {
         return Err(OpenError::StaleMovedFlag { path: path.to_owned() });
     }
-    Ok(stamp)
+    Ok(metadata)
 }
 
-fn new_metadata(path: &Path, by: DirectoryOpenOptions) -> Result<DirectoryMetadata, OpenError> {
+/// The metadata of a new directory. Fails if there is Raft state, because its owner is unknown.
+fn new_metadata(
+    path: &Path,
+    options: DirectoryOpenOptions,
+) -> Result<DirectoryMetadata, OpenError> {
     if path.join("log").exists() || path.join("snapshots").exists() {
         return Err(OpenError::MissingMetadata { path: path.to_owned() });
     }
-    let DirectoryOpenOptions { node, incarnation, .. } = by;
+    let DirectoryOpenOptions { node, incarnation, .. } = options;
     Ok(DirectoryMetadata { node, incarnation, membership_state: MembershipState::Fresh })
 }
 
@@ -309,24 +331,25 @@ mod tests {
     /// read the key, and with it end other engines' calls.
     #[test]
     fn other_users_can_not_read_a_new_or_an_existing_directory() {
-        let home = tempfile::tempdir().unwrap();
-        let [made, found] = ["made", "found"].map(|name| home.path().join(name));
-        fs::create_dir(&found).unwrap();
-        fs::set_permissions(&found, Permissions::from_mode(0o755)).unwrap();
-        for path in [made, found] {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let [new_dir, existing_dir] = ["made", "found"].map(|name| temp_dir.path().join(name));
+        fs::create_dir(&existing_dir).unwrap();
+        fs::set_permissions(&existing_dir, Permissions::from_mode(0o755)).unwrap();
+        for path in [new_dir, existing_dir] {
             drop(DataDirectory::open(&path, options_for_node(1)).unwrap());
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, OWNER_ONLY_MODE);
         }
     }
 
     #[test]
-    fn a_start_closes_what_the_node_has_left_open_and_nothing_of_the_operator() {
-        let home = tempfile::tempdir().unwrap();
-        let at = |name: &str| home.path().join(name);
-        drop(DataDirectory::open(home.path(), options_for_node(1)).unwrap());
-        fs::create_dir(at("log")).unwrap();
-        fs::create_dir(at("diagnostics")).unwrap();
-        std::os::unix::fs::symlink(at("audit.jsonl"), at("log/link")).unwrap();
+    fn a_start_restricts_the_permissions_of_the_nodes_files_only() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path_of = |name: &str| temp_dir.path().join(name);
+        drop(DataDirectory::open(temp_dir.path(), options_for_node(1)).unwrap());
+        fs::create_dir(path_of("log")).unwrap();
+        fs::create_dir(path_of("diagnostics")).unwrap();
+        std::os::unix::fs::symlink(path_of("audit.jsonl"), path_of("log/link")).unwrap();
+        // Each row has a file, its mode before the start, and its expected mode afterwards.
         let rows = [
             ("log", 0o2775, 0o2700),
             ("log/000004.log", 0o664, 0o600),
@@ -336,19 +359,23 @@ mod tests {
             ("audit.jsonl", 0o640, 0o640),
         ];
         for (name, before, _) in rows {
-            if !at(name).exists() {
-                fs::write(at(name), "").unwrap();
+            if !path_of(name).exists() {
+                fs::write(path_of(name), "").unwrap();
             }
-            fs::set_permissions(at(name), Permissions::from_mode(before)).unwrap();
+            fs::set_permissions(path_of(name), Permissions::from_mode(before)).unwrap();
         }
-        drop(DataDirectory::open(home.path(), options_for_node(1)).unwrap());
+        drop(DataDirectory::open(temp_dir.path(), options_for_node(1)).unwrap());
         for (name, _, after) in rows {
-            assert_eq!(at(name).metadata().unwrap().permissions().mode() & 0o7777, after, "{name}");
+            assert_eq!(
+                path_of(name).metadata().unwrap().permissions().mode() & 0o7777,
+                after,
+                "{name}"
+            );
         }
     }
 
-    const OURS: ClusterId = ClusterId([1; 16]);
-    const OTHER: ClusterId = ClusterId([2; 16]);
+    const OUR_CLUSTER: ClusterId = ClusterId([1; 16]);
+    const OTHER_CLUSTER: ClusterId = ClusterId([2; 16]);
     const GENERATION: Generation = Generation([3; 16]);
 
     fn options_for_node(id: u64) -> DirectoryOpenOptions {
@@ -363,8 +390,8 @@ mod tests {
 
     #[test]
     fn a_directory_is_used_by_one_process_at_a_time() {
-        let home = tempfile::tempdir().unwrap();
-        let path = home.path().join("data");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("data");
         let first = DataDirectory::open(&path, options_for_node(1)).unwrap();
         assert_eq!(first.record_process(ProcessId([1; 16])).unwrap(), []);
         let message = DataDirectory::open(&path, options_for_node(1)).unwrap_err().to_string();
@@ -383,8 +410,9 @@ mod tests {
     /// ended. Regression: after a second start, without `--restored`, the node did not wait.
     #[test]
     fn a_directory_counts_as_restored_until_a_lease_is_opened() {
-        let home = tempfile::tempdir().unwrap();
-        let (path, copy) = (home.path().join("data"), home.path().join("copy"));
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("data");
+        let copy = temp_dir.path().join("copy");
         drop(DataDirectory::open(&path, options_for_node(1)).unwrap());
         fs::create_dir(&copy).unwrap();
         fs::copy(path.join("stamp"), copy.join("stamp")).unwrap();
@@ -405,19 +433,20 @@ mod tests {
         let mut confirmed = DataDirectory::open(&copy, restored).unwrap();
         confirmed.confirm_restored(None).unwrap();
         drop(confirmed);
-        let again = DataDirectory::open(&copy, options_for_node(1)).unwrap();
-        assert!(again.is_restored());
-        again.record_lease_opened(ProcessId([1; 16])).unwrap();
-        assert!(!again.is_restored());
-        again.record_lease_opened(ProcessId([1; 16])).unwrap();
+        let reopened = DataDirectory::open(&copy, options_for_node(1)).unwrap();
+        assert!(reopened.is_restored());
+        reopened.record_lease_opened(ProcessId([1; 16])).unwrap();
+        assert!(!reopened.is_restored());
+        reopened.record_lease_opened(ProcessId([1; 16])).unwrap();
     }
 
     /// The original cluster still reports to the vendor. If the copy did, too, its work would be
     /// billed.
     #[test]
     fn a_rehearsal_stays_one_at_later_starts_and_the_original_never_becomes_one() {
-        let home = tempfile::tempdir().unwrap();
-        let (path, copy) = (home.path().join("data"), home.path().join("copy"));
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("data");
+        let copy = temp_dir.path().join("copy");
         let original = DataDirectory::open(&path, options_for_node(1)).unwrap();
         original.record_process(ProcessId([1; 16])).unwrap();
         drop(original);
@@ -430,9 +459,9 @@ mod tests {
         started.confirm_restored(None).unwrap();
         drop(started);
         assert!(DataDirectory::open(&copy, options_for_node(1)).unwrap().is_rehearsal());
-        for not_a_copy in [path, home.path().join("empty")] {
-            let refused = DataDirectory::open(&not_a_copy, rehearsal).unwrap_err();
-            assert!(matches!(refused, OpenError::RehearsalNotAllowed { .. }), "{refused}");
+        for not_a_copy in [path, temp_dir.path().join("empty")] {
+            let error = DataDirectory::open(&not_a_copy, rehearsal).unwrap_err();
+            assert!(matches!(error, OpenError::RehearsalNotAllowed { .. }), "{error}");
         }
     }
 
@@ -440,8 +469,9 @@ mod tests {
     /// every copy of the directory could grant licenses.
     #[test]
     fn a_flag_works_once_and_is_ignored_until_a_start_without_it() {
-        let home = tempfile::tempdir().unwrap();
-        let (path, copy) = (home.path().join("data"), home.path().join("copy"));
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("data");
+        let copy = temp_dir.path().join("copy");
         let moved = DirectoryOpenOptions { was_moved: true, ..options_for_node(1) };
         let copy_data = || {
             let _ = fs::remove_dir_all(&copy);
@@ -469,115 +499,122 @@ mod tests {
 
     #[test]
     fn the_restored_flag_counts_once_until_a_boot_or_a_start_without_the_flag() {
-        let home = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let restored = DirectoryOpenOptions { was_restored: true, ..options_for_node(1) };
-        drop(DataDirectory::open(home.path(), options_for_node(1)).unwrap());
+        drop(DataDirectory::open(temp_dir.path(), options_for_node(1)).unwrap());
         let restore = || {
-            let mut opened = DataDirectory::open(home.path(), restored).unwrap();
+            let mut opened = DataDirectory::open(temp_dir.path(), restored).unwrap();
             assert_eq!((opened.is_restored(), opened.ignored_flag()), (true, None));
             opened.confirm_restored(None).unwrap();
             opened.record_lease_opened(ProcessId([1; 16])).unwrap();
         };
         restore();
-        let again = DataDirectory::open(home.path(), restored).unwrap();
+        let reopened = DataDirectory::open(temp_dir.path(), restored).unwrap();
         assert_eq!(
-            (again.is_restored(), again.ignored_flag()),
+            (reopened.is_restored(), reopened.ignored_flag()),
             (false, Some(RecoveryFlag::Restored))
         );
-        drop(again);
+        drop(reopened);
 
         // After a boot, the whole disk may be in an earlier state.
-        let process = home.path().join("process");
+        let process = temp_dir.path().join("process");
         let recorded = fs::read_to_string(&process).unwrap();
         let (lock, _) = recorded.split_once(" boot ").unwrap();
         fs::write(&process, format!("{lock} boot another\n")).unwrap();
         restore();
-        drop(DataDirectory::open(home.path(), options_for_node(1)).unwrap());
-        assert!(DataDirectory::open(home.path(), restored).unwrap().is_restored());
+        drop(DataDirectory::open(temp_dir.path(), options_for_node(1)).unwrap());
+        assert!(DataDirectory::open(temp_dir.path(), restored).unwrap().is_restored());
     }
 
-    /// Each start writes the stamp to a new file, and the stamp names this file. Regression:
-    /// overwritten files kept their inodes, so the node didn't notice the older state.
+    /// Each start writes the metadata to a new file, and stores that file's inode in it.
+    /// Regression: overwritten files kept their inodes, so the node didn't notice the older state.
     #[test]
-    fn a_directory_that_was_overwritten_with_an_earlier_state_is_refused() {
-        let home = tempfile::tempdir().unwrap();
-        let stamp = home.path().join("stamp");
-        drop(DataDirectory::open(home.path(), options_for_node(1)).unwrap());
-        let backup = fs::read(&stamp).unwrap();
-        drop(DataDirectory::open(home.path(), options_for_node(1)).unwrap());
-        fs::write(&stamp, backup).unwrap();
+    fn a_directory_that_was_overwritten_with_an_earlier_state_is_rejected() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let metadata_file = temp_dir.path().join("stamp");
+        drop(DataDirectory::open(temp_dir.path(), options_for_node(1)).unwrap());
+        let backup = fs::read(&metadata_file).unwrap();
+        drop(DataDirectory::open(temp_dir.path(), options_for_node(1)).unwrap());
+        fs::write(&metadata_file, backup).unwrap();
         for _ in 0..2 {
-            let error = DataDirectory::open(home.path(), options_for_node(1)).unwrap_err();
+            let error = DataDirectory::open(temp_dir.path(), options_for_node(1)).unwrap_err();
             assert!(matches!(error, OpenError::Copied { .. }), "{error}");
         }
     }
 
     #[test]
     fn a_directory_belongs_to_one_node_and_keeps_its_incarnation() {
-        let home = tempfile::tempdir().unwrap();
-        drop(DataDirectory::open(home.path(), options_for_node(1)).unwrap());
+        let temp_dir = tempfile::tempdir().unwrap();
+        drop(DataDirectory::open(temp_dir.path(), options_for_node(1)).unwrap());
         let message =
-            DataDirectory::open(home.path(), options_for_node(2)).unwrap_err().to_string();
+            DataDirectory::open(temp_dir.path(), options_for_node(2)).unwrap_err().to_string();
         assert!(message.contains("belongs to node 1, but this is node 2"), "{message}");
-        let again =
+        let reopened =
             DirectoryOpenOptions { incarnation: Incarnation([8; 16]), ..options_for_node(1) };
-        let directory = DataDirectory::open(home.path(), again).unwrap();
+        let directory = DataDirectory::open(temp_dir.path(), reopened).unwrap();
         assert_eq!(directory.incarnation(), Incarnation([9; 16]));
     }
 
-    /// Two clusters must never have the same id. Regression: the stamp named the cluster that a
-    /// node had asked to join. Then `init` founded a second cluster with this id, and one
+    /// Two clusters must never have the same id. Regression: the metadata named the cluster that a
+    /// node had asked to join. Then `init` bootstrapped a second cluster with this id, and one
     /// entitlement was valid in both.
     #[test]
-    fn a_directory_that_joins_or_has_joined_founds_no_cluster() {
-        let home = tempfile::tempdir().unwrap();
-        let mut directory = DataDirectory::open(home.path(), options_for_node(1)).unwrap();
-        directory.begin_joining(OURS).unwrap();
-        let message = directory.begin_bootstrap(OTHER, GENERATION).unwrap_err().to_string();
-        assert!(message.contains(&format!("node 1 is joining cluster {OURS}")), "{message}");
-        directory.begin_joining(OTHER).unwrap_err();
+    fn a_directory_that_joins_or_has_joined_can_not_bootstrap_a_cluster() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let mut directory = DataDirectory::open(temp_dir.path(), options_for_node(1)).unwrap();
+        directory.begin_joining(OUR_CLUSTER).unwrap();
+        let message = directory.begin_bootstrap(OTHER_CLUSTER, GENERATION).unwrap_err().to_string();
+        assert!(message.contains(&format!("node 1 is joining cluster {OUR_CLUSTER}")), "{message}");
+        directory.begin_joining(OTHER_CLUSTER).unwrap_err();
         drop(directory);
 
         // The state is on disk, too.
-        let mut directory = DataDirectory::open(home.path(), options_for_node(1)).unwrap();
-        directory.begin_joining(OURS).unwrap();
-        directory.become_member(OURS, GENERATION).unwrap();
-        directory.become_member(OURS, GENERATION).unwrap();
-        directory.become_member(OTHER, GENERATION).unwrap_err();
+        let mut directory = DataDirectory::open(temp_dir.path(), options_for_node(1)).unwrap();
+        directory.begin_joining(OUR_CLUSTER).unwrap();
+        directory.become_member(OUR_CLUSTER, GENERATION).unwrap();
+        directory.become_member(OUR_CLUSTER, GENERATION).unwrap();
+        directory.become_member(OTHER_CLUSTER, GENERATION).unwrap_err();
         directory.abort_joining().unwrap();
-        let message = directory.begin_bootstrap(OTHER, GENERATION).unwrap_err().to_string();
-        assert!(message.contains(&format!("belongs to cluster {OURS}")), "{message}");
-        directory.begin_joining(OTHER).unwrap_err();
-        directory.begin_joining(OURS).unwrap();
-        let member = MembershipState::Member { cluster: OURS, generation: GENERATION };
+        let message = directory.begin_bootstrap(OTHER_CLUSTER, GENERATION).unwrap_err().to_string();
+        assert!(message.contains(&format!("belongs to cluster {OUR_CLUSTER}")), "{message}");
+        directory.begin_joining(OTHER_CLUSTER).unwrap_err();
+        directory.begin_joining(OUR_CLUSTER).unwrap();
+        let member = MembershipState::Member { cluster: OUR_CLUSTER, generation: GENERATION };
         assert_eq!(directory.membership_state(), member, "a member may ask to join again");
     }
 
     #[test]
-    fn a_refused_node_may_found_a_cluster_and_keeps_its_id_after_a_restart() {
-        let home = tempfile::tempdir().unwrap();
-        let mut directory = DataDirectory::open(home.path(), options_for_node(1)).unwrap();
-        directory.begin_joining(OURS).unwrap();
+    fn a_rejected_node_may_bootstrap_a_cluster_and_keeps_its_id_after_a_restart() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let mut directory = DataDirectory::open(temp_dir.path(), options_for_node(1)).unwrap();
+        directory.begin_joining(OUR_CLUSTER).unwrap();
         directory.abort_joining().unwrap();
         assert_eq!(directory.membership_state(), MembershipState::Fresh);
 
         let other = Generation([4; 16]);
-        assert_eq!(directory.begin_bootstrap(OURS, GENERATION).unwrap(), (OURS, GENERATION));
+        assert_eq!(
+            directory.begin_bootstrap(OUR_CLUSTER, GENERATION).unwrap(),
+            (OUR_CLUSTER, GENERATION)
+        );
         drop(directory);
-        let mut directory = DataDirectory::open(home.path(), options_for_node(1)).unwrap();
-        assert_eq!(directory.begin_bootstrap(OTHER, other).unwrap(), (OURS, GENERATION));
-        directory.begin_joining(OTHER).unwrap_err();
-        directory.become_member(OURS, other).unwrap_err();
-        directory.become_member(OURS, GENERATION).unwrap();
+        let mut directory = DataDirectory::open(temp_dir.path(), options_for_node(1)).unwrap();
+        assert_eq!(
+            directory.begin_bootstrap(OTHER_CLUSTER, other).unwrap(),
+            (OUR_CLUSTER, GENERATION)
+        );
+        directory.begin_joining(OTHER_CLUSTER).unwrap_err();
+        directory.become_member(OUR_CLUSTER, other).unwrap_err();
+        directory.become_member(OUR_CLUSTER, GENERATION).unwrap();
     }
 
     /// A copy of a directory lacks the votes that the original has given since. Regression: a node
     /// and its copy had the same id in Raft, and could both vote in one election.
     #[test]
-    fn a_copied_directory_is_refused_unless_it_was_moved_for_good() {
-        let (original, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    fn a_copied_directory_is_rejected_unless_it_was_moved_for_good() {
+        let original = tempfile::tempdir().unwrap();
+        let copy = tempfile::tempdir().unwrap();
         let mut directory = DataDirectory::open(original.path(), options_for_node(1)).unwrap();
-        directory.begin_joining(OURS).unwrap();
+        directory.begin_joining(OUR_CLUSTER).unwrap();
         for name in ["lock", "stamp"] {
             fs::copy(original.path().join(name), copy.path().join(name)).unwrap();
         }
@@ -591,7 +628,7 @@ mod tests {
             DirectoryOpenOptions { was_moved: true, ..options_for_node(1) },
         )
         .unwrap();
-        assert_eq!(moved.membership_state(), MembershipState::Joining { cluster: OURS });
+        assert_eq!(moved.membership_state(), MembershipState::Joining { cluster: OUR_CLUSTER });
         drop(moved);
         DataDirectory::open(copy.path(), options_for_node(1))
             .expect("a confirmed move needs no flag again");
@@ -607,9 +644,9 @@ mod tests {
     }
 
     #[test]
-    fn an_unusable_path_or_stamp_is_refused() {
-        let home = tempfile::tempdir().unwrap();
-        let file = home.path().join("file");
+    fn an_unusable_path_or_metadata_file_is_rejected() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let file = temp_dir.path().join("file");
         fs::write(&file, "").unwrap();
         for path in [file.clone(), file.join("below")] {
             let error = DataDirectory::open(&path, options_for_node(1)).unwrap_err();
@@ -620,17 +657,17 @@ mod tests {
             DataDirectory::open(Path::new("/proc/leasehold"), options_for_node(1)).unwrap_err();
         assert!(error.to_string().contains("/proc/leasehold"), "{error}");
 
-        fs::write(home.path().join("stamp"), "leasehold data directory\nformat 10\n").unwrap();
-        let error = DataDirectory::open(home.path(), options_for_node(1)).unwrap_err();
+        fs::write(temp_dir.path().join("stamp"), "leasehold data directory\nformat 10\n").unwrap();
+        let error = DataDirectory::open(temp_dir.path(), options_for_node(1)).unwrap_err();
         assert!(matches!(error, OpenError::NewerFormat { found: 10, .. }), "{error}");
 
-        fs::write(home.path().join("stamp"), "").unwrap();
-        let error = DataDirectory::open(home.path(), options_for_node(1)).unwrap_err();
+        fs::write(temp_dir.path().join("stamp"), "").unwrap();
+        let error = DataDirectory::open(temp_dir.path(), options_for_node(1)).unwrap_err();
         assert!(matches!(error, OpenError::DamagedMetadata { .. }), "{error}");
 
-        fs::remove_file(home.path().join("stamp")).unwrap();
-        fs::create_dir(home.path().join("log")).unwrap();
-        let error = DataDirectory::open(home.path(), options_for_node(1)).unwrap_err();
+        fs::remove_file(temp_dir.path().join("stamp")).unwrap();
+        fs::create_dir(temp_dir.path().join("log")).unwrap();
+        let error = DataDirectory::open(temp_dir.path(), options_for_node(1)).unwrap_err();
         assert!(matches!(error, OpenError::MissingMetadata { .. }), "{error}");
     }
 }

@@ -1,4 +1,6 @@
-//! Errors of the disk, with texts that say what to do.
+//! The errors of this crate. [`OpenError`] says why a data directory can't be used at startup, and
+//! [`StorageError`] why a read or write of a store has failed. The messages are for operators, and
+//! say how to recover. They call the directory's metadata file by its name, `stamp`.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -90,7 +92,7 @@ fn describe_lock_holder(holder: Option<u32>) -> String {
 }
 
 impl OpenError {
-    pub(crate) fn io(path: &Path, doing: &'static str, source: io::Error) -> Self {
+    pub(crate) fn io(path: &Path, operation: &'static str, source: io::Error) -> Self {
         let path = path.to_owned();
         let kind = source.kind();
         if is_disk_full(kind) {
@@ -103,7 +105,7 @@ impl OpenError {
         ) {
             Self::NotWritable { path, source }
         } else {
-            Self::Io { path, operation: doing, source }
+            Self::Io { path, operation, source }
         }
     }
 }
@@ -116,7 +118,7 @@ fn is_disk_full(kind: io::ErrorKind) -> bool {
     matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Why the log, a snapshot or the usage journal can't be read or written. The process must end if
+/// Why the log, a snapshot or the usage journal can't be read or written. The process must exit if
 /// the log can't be written: see `lib.rs`.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StorageError {
@@ -145,29 +147,25 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    pub(crate) fn io(path: &Path, doing: &'static str, source: io::Error) -> Self {
+    pub(crate) fn io(path: &Path, operation: &'static str, source: io::Error) -> Self {
         let path = path.to_owned();
-        let full = is_disk_full(source.kind());
+        let is_full = is_disk_full(source.kind());
         let source = Arc::new(source);
-        if full {
-            Self::DiskFull { path, source }
-        } else {
-            Self::Io { path, operation: doing, source }
-        }
+        if is_full { Self::DiskFull { path, source } } else { Self::Io { path, operation, source } }
     }
 
-    pub(crate) fn rocksdb(path: &Path, doing: &'static str, error: rocksdb::Error) -> Self {
+    pub(crate) fn rocksdb(path: &Path, operation: &'static str, error: rocksdb::Error) -> Self {
         if error.kind() == rocksdb::ErrorKind::Corruption {
             return Self::Damaged { path: path.to_owned(), what: error.into_string() };
         }
         // RocksDB passes the system's error on only as text.
-        let full = is_disk_full_message(error.as_ref());
-        let kind = if full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
-        Self::io(path, doing, io::Error::new(kind, error))
+        let is_full = is_disk_full_message(error.as_ref());
+        let kind = if is_full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
+        Self::io(path, operation, io::Error::new(kind, error))
     }
 
-    /// Whether the process or the machine has too many open files. Then nothing is wrong with the
-    /// disk, and the operation can be retried.
+    /// Whether the process or the machine is out of file descriptors. Then nothing is wrong with
+    /// the disk, and the operation can be retried.
     #[must_use]
     pub fn is_out_of_files(&self) -> bool {
         let Self::Io { source, .. } = self else { return false };
@@ -179,7 +177,7 @@ impl StorageError {
     }
 }
 
-/// For callers whose traits need `io::Error`. The kind tells a full disk from other errors.
+/// For callers whose traits need `io::Error`. The kind distinguishes a full disk from other errors.
 impl From<StorageError> for io::Error {
     fn from(error: StorageError) -> Self {
         let kind = match &error {

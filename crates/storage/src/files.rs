@@ -1,4 +1,9 @@
-//! Replaces files so that a crash leaves either the old content or the new one, and never a part.
+//! Atomic file replacement: write a temporary file, fsync it, rename it, and fsync the directory. A
+//! crash leaves either the old content or the new one. The stores of this crate use it for their
+//! small files and for snapshots.
+//!
+//! A file's *identity* is its inode and creation time. The directory metadata stores the identity
+//! of its own file, so that a node can tell its data directory from a copy.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -6,7 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-/// The end of the names of unfinished files, which a crash may leave behind.
+/// The suffix of unfinished files, which a crash may leave behind.
 pub(crate) const TEMPORARY_SUFFIX: &str = ".tmp";
 
 /// Replaces the content of the file at `path` with `parts`, one after the other. On return, the new
@@ -21,14 +26,15 @@ pub(crate) fn replace_without_directory_sync(path: &Path, parts: &[&[u8]]) -> io
     write_and_rename(path, |file| parts.iter().try_for_each(|part| file.write_all(part)))
 }
 
-/// Like [`replace`], but `content` is a function. It gets the identity of the file that is written.
+/// Like [`replace`], for content that includes the identity of its own file. `content` gets the
+/// identity of the new file, and returns the bytes to write.
 pub(crate) fn replace_with_identity(
     path: &Path,
     content: impl FnOnce(&str) -> Vec<u8>,
 ) -> io::Result<()> {
     write_and_rename(path, |file| {
-        let own = identity(file)?;
-        file.write_all(&content(&own))
+        let file_identity = identity(file)?;
+        file.write_all(&content(&file_identity))
     })?;
     sync_directory(parent(path))
 }
@@ -39,23 +45,24 @@ pub(crate) fn replace_with_identity(
 /// change at each boot.
 pub(crate) fn identity(file: &File) -> io::Result<String> {
     let metadata = file.metadata()?;
-    let born = metadata.created().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
-    let born = born.map_or_else(
+    let created = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    let created = created.map_or_else(
         || "unknown".to_owned(),
-        |at| format!("{}.{:09}", at.as_secs(), at.subsec_nanos()),
+        |time| format!("{}.{:09}", time.as_secs(), time.subsec_nanos()),
     );
-    Ok(format!("{} {born}", metadata.ino()))
+    Ok(format!("{} {created}", metadata.ino()))
 }
 
 /// Whether two identities may belong to one file. An unknown creation time is not compared, because
 /// a system upgrade may make it known.
-pub(crate) fn is_same_file(one: &str, other: &str) -> bool {
-    let (Some((inode, born)), Some((other_inode, other_born))) =
-        (one.split_once(' '), other.split_once(' '))
+pub(crate) fn is_same_file(identity: &str, other: &str) -> bool {
+    let (Some((inode, created)), Some((other_inode, other_created))) =
+        (identity.split_once(' '), other.split_once(' '))
     else {
         return false;
     };
-    inode == other_inode && (born == other_born || [born, other_born].contains(&"unknown"))
+    inode == other_inode
+        && (created == other_created || [created, other_created].contains(&"unknown"))
 }
 
 fn write_and_rename(

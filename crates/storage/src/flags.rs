@@ -1,8 +1,13 @@
-//! The flags `--moved` and `--restored`, with which an operator confirms where a data directory
-//! comes from. A flag is meant for one start, but often stays in a service file for years. So the
-//! directory records that a start had a flag, and later starts ignore it. After a start without the
-//! flag, the operator can use it again. `--restored` also counts again after a boot of the machine,
-//! because the whole disk may have been set back meanwhile.
+//! Marker files that make the flags `--moved` and `--restored` work only once.
+//!
+//! A node rejects a data directory that is a copy, unless the operator confirms with one of these
+//! flags that it was moved or restored from a backup. A flag is meant for one start, but often
+//! stays in a service file for years. So `DataDirectory::open` records it in a marker file, and
+//! later starts ignore it.
+//!
+//! A start without the flag deletes the marker, so the operator can use the flag again.
+//! `--restored` also counts again after a reboot, because the whole disk may have been rolled back
+//! meanwhile.
 
 use std::path::Path;
 
@@ -33,7 +38,7 @@ impl RecoveryFlag {
         }
     }
 
-    /// Whether an earlier start had this flag, and every start since then.
+    /// Whether the marker file exists, which means that the previous start had this flag.
     pub(crate) fn is_recorded(self, directory: &Path) -> bool {
         directory.join(self.marker_file()).exists()
     }

@@ -1,6 +1,8 @@
-//! The history of use, in a database of its own. A damaged or full history does not disturb the log.
+//! An ordered key-value store on RocksDB for the usage history: how many license units were in use,
+//! minute by minute. The node's history actor defines the keys and values.
 //!
-//! Writes are not synced: after a power failure the last minutes may be missing.
+//! It is a database of its own, so that a damaged or full history does not disturb the Raft log.
+//! Writes are not synced: after a power failure, the last minutes may be missing.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
@@ -14,12 +16,12 @@ use rocksdb::{
 use crate::error::StorageError;
 use crate::lock::DirectoryLock;
 
-/// At this size, RocksDB writes a table from memory to disk. Most values replace older ones, so only
-/// a part of it reaches the disk.
+/// At this size, RocksDB flushes a memtable to disk. Most values overwrite older ones, so only a
+/// part of it reaches the disk.
 const MEMTABLE_BYTES: usize = 2 << 20;
-/// With these, one lookup in a hundred searches a file in vain.
+/// Gives the Bloom filter a false positive rate of 1 %.
 const FILTER_BITS_PER_KEY: f64 = 10.0;
-/// RocksDB's own text log.
+/// Limits for RocksDB's own text log.
 const TEXT_LOG_FILES: usize = 2;
 const TEXT_LOG_BYTES: usize = 1 << 20;
 /// Threads in each of RocksDB's two pools, for flushes and for compactions. All databases of a
@@ -27,14 +29,15 @@ const TEXT_LOG_BYTES: usize = 1 << 20;
 /// a thread to the log.
 const BACKGROUND_THREADS: i32 = 2;
 
-/// The folder of the history in a data directory.
+/// The location of the history in a data directory. It can open the store, and quarantine a damaged
+/// one.
 #[derive(Clone, Debug)]
 pub struct HistoryDirectory {
     path: PathBuf,
     lock: Arc<DirectoryLock>,
 }
 
-/// Values by their keys, in the order of the keys.
+/// An open history database.
 pub struct HistoryStore {
     db: DB,
     path: PathBuf,
@@ -44,10 +47,12 @@ pub struct HistoryStore {
 }
 
 impl HistoryDirectory {
-    pub(crate) fn new(data: &Path, lock: Arc<DirectoryLock>) -> Self {
-        Self { path: data.join("history"), lock }
+    pub(crate) fn new(data_dir: &Path, lock: Arc<DirectoryLock>) -> Self {
+        Self { path: data_dir.join("history"), lock }
     }
 
+    /// Opens the database, or creates it.
+    ///
     /// # Errors
     /// [`StorageError::Damaged`] if files are damaged or missing. After other errors, such as a
     /// full disk, a later attempt may succeed.
@@ -62,34 +67,38 @@ impl HistoryDirectory {
                 StorageError::rocksdb(&self.path, "opening the history", error)
             }
         })?;
-        let (path, lock) = (self.path.clone(), Arc::clone(&self.lock));
-        Ok(HistoryStore { db, path, failure: OnceLock::new(), _lock: lock })
+        Ok(HistoryStore {
+            db,
+            path: self.path.clone(),
+            failure: OnceLock::new(),
+            _lock: Arc::clone(&self.lock),
+        })
     }
 
-    /// Moves the files of a closed history away, so that a new one can begin. Returns where they are.
-    /// They replace those of an earlier damage.
+    /// Moves the files of a closed history into the subdirectory `damaged`, so that a new history
+    /// can begin. They replace any files that were quarantined earlier. Returns the subdirectory.
     ///
     /// # Errors
     /// The files can't be moved.
     pub fn quarantine(&self) -> Result<PathBuf, StorageError> {
-        // The place is inside the history's folder, because that may be a disk of its own.
-        let aside = self.path.join("damaged");
+        // The target is inside the history's directory, because that may be a mount point.
+        let quarantine_dir = self.path.join("damaged");
         let move_files = || {
-            if aside.exists() {
-                fs::remove_dir_all(&aside)?;
+            if quarantine_dir.exists() {
+                fs::remove_dir_all(&quarantine_dir)?;
             }
-            DirBuilder::new().mode(0o700).create(&aside)?;
+            DirBuilder::new().mode(0o700).create(&quarantine_dir)?;
             for entry in fs::read_dir(&self.path)? {
                 let entry = entry?;
                 if !entry.file_type()?.is_dir() {
-                    fs::rename(entry.path(), aside.join(entry.file_name()))?;
+                    fs::rename(entry.path(), quarantine_dir.join(entry.file_name()))?;
                 }
             }
             Ok(())
         };
         move_files()
             .map_err(|source| StorageError::io(&self.path, "setting the history aside", source))?;
-        Ok(aside)
+        Ok(quarantine_dir)
     }
 }
 
@@ -113,16 +122,16 @@ impl HistoryStore {
     /// The disk can't be read.
     #[allow(clippy::type_complexity, reason = "a list of keys and values")]
     pub fn scan_prefix(&self, prefix: &[u8]) -> Result<Vec<(Vec<u8>, Vec<u8>)>, StorageError> {
-        let mut found = Vec::new();
+        let mut pairs = Vec::new();
         for item in self.db.iterator(IteratorMode::From(prefix, Direction::Forward)) {
             let (key, value) =
                 item.map_err(|error| self.record_failure("reading the history", error))?;
             if !key.starts_with(prefix) {
                 break;
             }
-            found.push((key.into(), value.into()));
+            pairs.push((key.into(), value.into()));
         }
-        Ok(found)
+        Ok(pairs)
     }
 
     /// The first key that is not below `from`.
@@ -136,7 +145,7 @@ impl HistoryStore {
         Ok(next.map(|(key, _)| key.into()))
     }
 
-    /// Stores all values, or none.
+    /// Writes all values atomically.
     ///
     /// # Errors
     /// The disk is full or can't be written.
@@ -146,7 +155,7 @@ impl HistoryStore {
         self.db.write(batch).map_err(|error| self.record_failure("writing the history", error))
     }
 
-    /// Deletes all keys from `from` up to `until`, without `until` itself.
+    /// Deletes all keys in the half-open range `from..until`.
     ///
     /// # Errors
     /// The disk is full or can't be written.
@@ -156,26 +165,26 @@ impl HistoryStore {
         self.db.write(batch).map_err(|error| self.record_failure("writing the history", error))
     }
 
-    fn record_failure(&self, action: &'static str, error: rocksdb::Error) -> StorageError {
-        let error = StorageError::rocksdb(&self.path, action, error);
+    fn record_failure(&self, operation: &'static str, error: rocksdb::Error) -> StorageError {
+        let error = StorageError::rocksdb(&self.path, operation, error);
         self.failure.get_or_init(|| error.clone());
         error
     }
 }
 
 fn open(path: &Path) -> Result<DB, rocksdb::Error> {
-    let mut shared = Env::new()?;
-    shared.set_background_threads(BACKGROUND_THREADS);
-    shared.set_high_priority_background_threads(BACKGROUND_THREADS);
+    let mut shared_env = Env::new()?;
+    shared_env.set_background_threads(BACKGROUND_THREADS);
+    shared_env.set_high_priority_background_threads(BACKGROUND_THREADS);
     let mut options = Options::default();
     options.create_if_missing(true);
     // RocksDB would start 16 threads to open the files, and abort the process if it got none.
     options.set_max_file_opening_threads(1);
     options.set_write_buffer_size(MEMTABLE_BYTES);
     // Without a filter, each lookup searches all files that are not compacted yet.
-    let mut tables = BlockBasedOptions::default();
-    tables.set_bloom_filter(FILTER_BITS_PER_KEY, false);
-    options.set_block_based_table_factory(&tables);
+    let mut table_options = BlockBasedOptions::default();
+    table_options.set_bloom_filter(FILTER_BITS_PER_KEY, false);
+    options.set_block_based_table_factory(&table_options);
     options.set_keep_log_file_num(TEXT_LOG_FILES);
     options.set_max_log_file_size(TEXT_LOG_BYTES);
     options.set_log_level(LogLevel::Warn);

@@ -1,20 +1,22 @@
-//! What a node keeps on disk: the stamp of its data directory, the Raft log, and snapshots.
+//! A node's durable storage: the Raft log, snapshots, usage data, and the metadata of the data
+//! directory that holds them. Start at [`DataDirectory`], which opens all the stores.
 //!
 //! ```text
 //! <data directory>/lock           held by the running process
-//!                  stamp          format, the node that the directory belongs to, and its cluster
+//!                  stamp          directory metadata: format, node id and cluster
 //!                  process        the last processes that used the directory
 //!                  log/           RocksDB: log entries, vote, committed (one write-ahead log)
-//!                  durable-tail   how far the log is known to be on disk
+//!                  durable-tail   high-water mark: how far the log is known to be on disk
 //!                  durable-mark   a newer copy of it: written with each sync, never synced itself
 //!                  snapshots/     whole files, the newest two
-//!                  usage/         counted usage that the ledger's totals lack
+//!                  usage/         license usage that is not yet in the cluster's totals
 //!                  history/       RocksDB: how many units were in use, minute by minute
 //!                  restored       exists from a restore until the node has opened a lease
 //!                  said-*         exists if the last start had the flag `--moved` or `--restored`
 //! ```
 //!
-//! This crate stores bytes. It doesn't know what they mean to Raft or to the ledger. It guarantees:
+//! This crate stores bytes. It doesn't know what they mean to Raft or to its state machine. It
+//! guarantees:
 //!
 //! * after a crash, everything acknowledged as durable is there, or the node doesn't start;
 //! * writes reach the disk in the order in which they were made, votes and entries alike;

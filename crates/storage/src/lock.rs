@@ -1,4 +1,5 @@
-//! The lock on a data directory: held as long as any store of the directory is open.
+//! An exclusive `flock` on the file `lock`, so that only one process uses a data directory. All
+//! stores of the directory share the lock, and it is released when the last of them is closed.
 //!
 //! The kernel releases the lock when the process ends, for whatever reason. So a process that gets
 //! the lock knows that the process before it has ended. This is true only on local file systems,

@@ -1,5 +1,5 @@
-//! The stamp of a data directory: which node it belongs to, and whether that node is in a cluster.
-//! It is text, so that a person can read it:
+//! The metadata file of a data directory, and the state machine of a node's cluster membership that
+//! it stores. The file is named `stamp`. It is text, so that an operator can read it:
 //!
 //! ```text
 //! leasehold data directory
@@ -13,9 +13,11 @@
 //! checksum 6d4581f2
 //! ```
 //!
-//! `file` is the inode and the creation time of the file that holds the stamp. Each start writes a
-//! new file. So a node notices if its directory is a copy, or if an earlier state was copied over
-//! it.
+//! * `incarnation` is the random id of this directory.
+//! * `file` is the inode and the creation time of the metadata file itself. Each start writes a new
+//!   file. So a node notices if its directory is a copy, or if an earlier state was copied over it.
+//! * `standing` is the [`MembershipState`].
+//! * `generation` is a secret id that tells apart two clusters with the same cluster id.
 //!
 //! The format comes first, so that a later version may change everything after it. `cluster` and
 //! `generation` are `none` if the node doesn't have them yet.
@@ -30,35 +32,36 @@ use leasehold_core::id::{ClusterId, Generation, Incarnation, NodeId, ProcessId};
 use crate::error::OpenError;
 use crate::files;
 
-/// The format of the stamp and of the other files in the data directory. Only this node reads them.
-/// What nodes share depends on the ledger's format level instead. `CONTRIBUTING.md` lists the
-/// formats that later versions must be able to read.
+/// The format of the metadata and of the other files in the data directory. Only this node reads
+/// them. What nodes share has its own version, the ledger's format level. `CONTRIBUTING.md` lists
+/// the formats that later versions must be able to read.
 pub(crate) const FORMAT: u32 = 9;
+const FILE_NAME: &str = "stamp";
 const TITLE: &str = "leasehold data directory";
 
 /// A node's membership state: its cluster, if any, and whether its membership is settled.
 ///
 /// ```text
-///           init                         the founding is in the log
-///  Fresh ──────────▶ Founding ───────────────────────────────────────▶ Member
+///           init                         the bootstrap is in the log
+///  Fresh ──────────▶ Bootstrapping ──────────────────────────────────▶ Member
 ///    │ ▲                                                                 ▲
-///    │ └─ refused ─┐                                                     │
+///    │ └─ rejected ┐                                                     │
 ///    └────────────▶ Joining ─────────────────────────────────────────────┘
-///          join                the leader's answer, or its first entries
+///          join                the leader's response, or its first entries
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MembershipState {
     /// The node belongs to no cluster.
     Fresh,
-    /// The node is founding this cluster. If the founding is interrupted, the node continues it,
-    /// and never founds another cluster.
+    /// The node is bootstrapping this cluster. If that is interrupted, the node resumes it, and
+    /// never bootstraps another cluster.
     Bootstrapping {
         cluster: ClusterId,
         generation: Generation,
     },
     /// The node has asked to join, or is about to, and doesn't know whether it was admitted. It
     /// answers when the cluster connects to it, and accepts the cluster's entries. It neither votes
-    /// nor founds a cluster.
+    /// nor bootstraps a cluster.
     Joining {
         cluster: ClusterId,
     },
@@ -68,7 +71,7 @@ pub enum MembershipState {
     },
 }
 
-/// Why a node can't change to the wanted state.
+/// Why a node can't change to the requested state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{membership_state} already: {attempted} needs an empty data directory")]
 pub struct InvalidMembershipTransition {
@@ -76,8 +79,8 @@ pub struct InvalidMembershipTransition {
     pub attempted: &'static str,
 }
 
-/// The text continues a sentence that begins with the node.
-/// Records a node's state while it runs: in a data directory, or in a simulation's memory.
+/// Persists a node's membership state: in a data directory, or in a simulation's memory. The
+/// provided methods compute a transition, and then store its result.
 pub trait MembershipStore: Send + Sync + 'static {
     fn node(&self) -> NodeId;
 
@@ -87,7 +90,7 @@ pub trait MembershipStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// The state can't be written.
-    fn set_membership_state(&mut self, standing: MembershipState) -> Result<(), OpenError>;
+    fn set_membership_state(&mut self, membership_state: MembershipState) -> Result<(), OpenError>;
 
     /// Writes the record again if someone has emptied or deleted it. The next start needs it.
     ///
@@ -97,15 +100,15 @@ pub trait MembershipStore: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Records that `process` has opened a lease. A failure does no harm: the next process only
-    /// gets a longer list of earlier processes than it needs.
+    /// Records that `process` has opened a node lease, its right to grant licenses. A failure does
+    /// no harm: the next process only gets a longer list of predecessors than it needs.
     ///
     /// # Errors
     /// The record can't be written.
     fn record_lease_opened(&self, process: ProcessId) -> Result<(), OpenError>;
 
-    /// Starts to found `cluster`. If the node is already founding another cluster, it continues
-    /// with that one. Returns the cluster that the node founds.
+    /// Starts to bootstrap `cluster`. If the node is already bootstrapping another cluster, it
+    /// resumes that one. Returns the cluster that the node bootstraps.
     ///
     /// # Errors
     /// The node is joining a cluster or belongs to one, or its state can't be written.
@@ -114,28 +117,26 @@ pub trait MembershipStore: Send + Sync + 'static {
         cluster: ClusterId,
         generation: Generation,
     ) -> Result<(ClusterId, Generation), OpenError> {
-        let founding = self.membership_state().on_bootstrap(cluster, generation);
-        let founding = founding
-            .map_err(|refused| OpenError::WrongState { node: self.node(), transition: refused })?;
-        self.set_membership_state(founding)?;
-        Ok(founding.generation().unwrap_or((cluster, generation)))
+        let next = self.membership_state().on_bootstrap(cluster, generation);
+        let next =
+            next.map_err(|transition| OpenError::WrongState { node: self.node(), transition })?;
+        self.set_membership_state(next)?;
+        Ok(next.generation().unwrap_or((cluster, generation)))
     }
 
     /// Records that the node joins `cluster`. This must be on disk before the node asks to join.
     ///
     /// # Errors
-    /// The node founds a cluster, belongs to or joins another one, or its state can't be written.
+    /// The node is bootstrapping a cluster, belongs to or joins another one, or its state can't be
+    /// written.
     fn begin_joining(&mut self, cluster: ClusterId) -> Result<(), OpenError> {
-        let joining = self.membership_state().on_join(cluster);
-        self.set_membership_state(
-            joining.map_err(|refused| OpenError::WrongState {
-                node: self.node(),
-                transition: refused,
-            })?,
-        )
+        let next = self.membership_state().on_join(cluster);
+        let next =
+            next.map_err(|transition| OpenError::WrongState { node: self.node(), transition })?;
+        self.set_membership_state(next)
     }
 
-    /// Records that the cluster has refused the node for good. The node belongs to no cluster
+    /// Records that the cluster has rejected the node permanently. The node belongs to no cluster
     /// again, as if it had never asked.
     ///
     /// # Errors
@@ -144,25 +145,23 @@ pub trait MembershipStore: Send + Sync + 'static {
         self.set_membership_state(self.membership_state().on_join_refused())
     }
 
-    /// Records for good that the node is a member of the cluster that it founded or joined.
+    /// Records permanently that the node is a member of the cluster that it bootstrapped or joined.
     ///
     /// # Errors
-    /// The node neither founded nor joined that cluster, or its state can't be written.
+    /// The node neither bootstrapped nor joined that cluster, or its state can't be written.
     fn become_member(
         &mut self,
         cluster: ClusterId,
         generation: Generation,
     ) -> Result<(), OpenError> {
-        let member = self.membership_state().on_admitted(cluster, generation);
-        self.set_membership_state(
-            member.map_err(|refused| OpenError::WrongState {
-                node: self.node(),
-                transition: refused,
-            })?,
-        )
+        let next = self.membership_state().on_admitted(cluster, generation);
+        let next =
+            next.map_err(|transition| OpenError::WrongState { node: self.node(), transition })?;
+        self.set_membership_state(next)
     }
 }
 
+/// The text continues a sentence that begins with the node, such as "node 3".
 impl fmt::Display for MembershipState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -197,8 +196,8 @@ impl MembershipState {
         }
     }
 
-    /// The state of a node that is told to found `cluster`. If it is already founding another one,
-    /// it keeps that one.
+    /// The state of a node that is told to bootstrap `cluster`. If it is already bootstrapping
+    /// another one, it keeps that one.
     ///
     /// # Errors
     /// The node is joining a cluster or belongs to one.
@@ -217,15 +216,17 @@ impl MembershipState {
     }
 
     /// The state of a node that is told to join `cluster`, before it asks any other node. A member
-    /// of `cluster` stays one, and may ask again, because the cluster may have lost its admission.
+    /// of `cluster` stays one, and may repeat its request, because the cluster may have lost its
+    /// admission.
     ///
     /// # Errors
-    /// The node is founding a cluster, or is joining or a member of another one.
+    /// The node is bootstrapping a cluster, or is joining or a member of another one.
     pub fn on_join(self, cluster: ClusterId) -> Result<Self, InvalidMembershipTransition> {
         match self {
             Self::Fresh => Ok(Self::Joining { cluster }),
-            Self::Joining { cluster: already } | Self::Member { cluster: already, .. }
-                if already == cluster =>
+            Self::Joining { cluster: current_cluster }
+            | Self::Member { cluster: current_cluster, .. }
+                if current_cluster == cluster =>
             {
                 Ok(self)
             }
@@ -235,7 +236,8 @@ impl MembershipState {
         }
     }
 
-    /// The state of a node that was refused for good. It is as if the node had never asked to join.
+    /// The state of a node that was rejected permanently. It is as if the node had never asked to
+    /// join.
     #[must_use]
     pub fn on_join_refused(self) -> Self {
         match self {
@@ -244,10 +246,10 @@ impl MembershipState {
         }
     }
 
-    /// The state of a node that has become a member of the cluster that it founded or joined.
+    /// The state of a node that has become a member of the cluster that it bootstrapped or joined.
     ///
     /// # Errors
-    /// The node neither founded nor joined that cluster.
+    /// The node neither bootstrapped nor joined that cluster.
     pub fn on_admitted(
         self,
         cluster: ClusterId,
@@ -255,10 +257,10 @@ impl MembershipState {
     ) -> Result<Self, InvalidMembershipTransition> {
         let member = Self::Member { cluster, generation };
         match self {
-            Self::Joining { cluster: joined } if joined == cluster => Ok(member),
-            Self::Bootstrapping { cluster: founded, generation: own }
-            | Self::Member { cluster: founded, generation: own }
-                if (founded, own) == (cluster, generation) =>
+            Self::Joining { cluster: current_cluster } if current_cluster == cluster => Ok(member),
+            Self::Bootstrapping { cluster: current_cluster, generation: current_generation }
+            | Self::Member { cluster: current_cluster, generation: current_generation }
+                if (current_cluster, current_generation) == (cluster, generation) =>
             {
                 Ok(member)
             }
@@ -269,10 +271,11 @@ impl MembershipState {
         }
     }
 
-    fn invalid_transition(self, wanted: &'static str) -> InvalidMembershipTransition {
-        InvalidMembershipTransition { membership_state: self, attempted: wanted }
+    fn invalid_transition(self, attempted: &'static str) -> InvalidMembershipTransition {
+        InvalidMembershipTransition { membership_state: self, attempted }
     }
 
+    /// The state's name in the metadata file.
     fn name(&self) -> &'static str {
         match self {
             Self::Fresh => "fresh",
@@ -301,6 +304,7 @@ impl MembershipState {
     }
 }
 
+/// The content of the metadata file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DirectoryMetadata {
     pub(crate) node: NodeId,
@@ -308,10 +312,10 @@ pub(crate) struct DirectoryMetadata {
     pub(crate) membership_state: MembershipState,
 }
 
-/// A stamp that was read from disk.
+/// Metadata that was read from disk.
 pub(crate) struct LoadedMetadata {
     pub(crate) metadata: DirectoryMetadata,
-    /// Whether the stamp is still in the file that it was written to. If not, the directory is a
+    /// Whether the metadata is still in the file that it was written to. If not, the directory is a
     /// copy.
     pub(crate) is_original: bool,
 }
@@ -319,19 +323,19 @@ pub(crate) struct LoadedMetadata {
 impl DirectoryMetadata {
     pub(crate) fn read(directory: &Path) -> Result<Option<LoadedMetadata>, OpenError> {
         let io_error = |source| OpenError::io(directory, "reading the stamp", source);
-        let mut file = match File::open(directory.join("stamp")) {
+        let mut file = match File::open(directory.join(FILE_NAME)) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(io_error(error)),
         };
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).map_err(io_error)?;
-        let own = files::identity(&file).map_err(io_error)?;
-        let found = parse(&bytes).map(|(stamp, file)| LoadedMetadata {
-            metadata: stamp,
-            is_original: files::is_same_file(&file, &own),
+        let actual_identity = files::identity(&file).map_err(io_error)?;
+        let loaded = parse(&bytes).map(|(metadata, recorded_identity)| LoadedMetadata {
+            metadata,
+            is_original: files::is_same_file(&recorded_identity, &actual_identity),
         });
-        found.map(Some).map_err(|flaw| match flaw {
+        loaded.map(Some).map_err(|error| match error {
             MetadataParseError::NewerFormat(found) => {
                 OpenError::NewerFormat { path: directory.to_owned(), found, supported: FORMAT }
             }
@@ -344,26 +348,27 @@ impl DirectoryMetadata {
         })
     }
 
+    /// Whether the metadata file exists and is not empty.
     pub(crate) fn exists(directory: &Path) -> bool {
-        directory.join("stamp").metadata().is_ok_and(|stamp| stamp.len() > 0)
+        directory.join(FILE_NAME).metadata().is_ok_and(|file| file.len() > 0)
     }
 
     pub(crate) fn write(&self, directory: &Path) -> Result<(), OpenError> {
-        files::replace_with_identity(&directory.join("stamp"), |file| {
-            self.to_text(file).into_bytes()
+        files::replace_with_identity(&directory.join(FILE_NAME), |file_identity| {
+            self.to_text(file_identity).into_bytes()
         })
         .map_err(|source| OpenError::io(directory, "writing the stamp", source))
     }
 
-    fn to_text(&self, file: &str) -> String {
-        let Self { node, incarnation, membership_state: standing } = self;
-        let cluster = format_optional_id(standing.cluster());
+    fn to_text(&self, file_identity: &str) -> String {
+        let Self { node, incarnation, membership_state } = self;
+        let cluster = format_optional_id(membership_state.cluster());
         let generation =
-            format_optional_id(standing.generation().map(|(_, generation)| generation));
-        let standing = standing.name();
+            format_optional_id(membership_state.generation().map(|(_, generation)| generation));
+        let state_name = membership_state.name();
         let body = format!(
-            "{TITLE}\nformat {FORMAT}\nnode {node}\nincarnation {incarnation}\nfile {file}\n\
-             standing {standing}\ncluster {cluster}\ngeneration {generation}\n"
+            "{TITLE}\nformat {FORMAT}\nnode {node}\nincarnation {incarnation}\nfile {file_identity}\n\
+             standing {state_name}\ncluster {cluster}\ngeneration {generation}\n"
         );
         let checksum = crc32c::crc32c(body.as_bytes());
         format!("{body}checksum {checksum:08x}\n")
@@ -381,7 +386,7 @@ enum MetadataParseError {
     Damaged(&'static str),
 }
 
-/// The stamp, and the identity of the file that it was written to.
+/// Returns the metadata, and the identity of the file that it was written to.
 fn parse(bytes: &[u8]) -> Result<(DirectoryMetadata, String), MetadataParseError> {
     let text =
         std::str::from_utf8(bytes).map_err(|_| MetadataParseError::Damaged("it is not text"))?;
@@ -401,23 +406,23 @@ fn parse(bytes: &[u8]) -> Result<(DirectoryMetadata, String), MetadataParseError
     let incarnation = field(lines.next(), "incarnation ").and_then(|id| id.parse().ok());
     let incarnation =
         incarnation.ok_or(MetadataParseError::Damaged("its incarnation can't be read"))?;
-    let file = field(lines.next(), "file ")
+    let file_identity = field(lines.next(), "file ")
         .ok_or(MetadataParseError::Damaged("its file is missing"))?
         .to_owned();
-    let name = field(lines.next(), "standing ")
+    let state_name = field(lines.next(), "standing ")
         .ok_or(MetadataParseError::Damaged("its standing is missing"))?;
     let cluster = parse_optional_id(field(lines.next(), "cluster "))
         .ok_or(MetadataParseError::Damaged("its cluster id can't be read"))?;
     let generation = parse_optional_id(field(lines.next(), "generation "))
         .ok_or(MetadataParseError::Damaged("its generation can't be read"))?;
-    let standing = MembershipState::from_parts(name, cluster, generation)
+    let membership_state = MembershipState::from_parts(state_name, cluster, generation)
         .ok_or(MetadataParseError::Damaged("its standing does not go with its cluster"))?;
-    let stamp = DirectoryMetadata { node, incarnation, membership_state: standing };
-    // Writing the stamp again must give the same text, and with it the same checksum.
-    if stamp.to_text(&file) != text {
+    let metadata = DirectoryMetadata { node, incarnation, membership_state };
+    // Formatting the metadata again must give the same text, and with it the same checksum.
+    if metadata.to_text(&file_identity) != text {
         return Err(MetadataParseError::Damaged("its checksum does not match"));
     }
-    Ok((stamp, file))
+    Ok((metadata, file_identity))
 }
 
 fn field<'a>(line: Option<&'a str>, name: &str) -> Option<&'a str> {
@@ -438,19 +443,19 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId([0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15]);
     const GENERATION: Generation = Generation([0xAA; 16]);
-    const FILE: &str = "81 17.5";
+    const FILE_IDENTITY: &str = "81 17.5";
 
-    fn sample_metadata(standing: MembershipState) -> DirectoryMetadata {
+    fn sample_metadata(membership_state: MembershipState) -> DirectoryMetadata {
         let incarnation = Incarnation([0xF0; 16]);
-        DirectoryMetadata { node: NodeId(3), incarnation, membership_state: standing }
+        DirectoryMetadata { node: NodeId(3), incarnation, membership_state }
     }
 
-    fn text(standing: MembershipState) -> String {
-        sample_metadata(standing).to_text(FILE)
+    fn text(membership_state: MembershipState) -> String {
+        sample_metadata(membership_state).to_text(FILE_IDENTITY)
     }
 
     #[test]
-    fn the_text_of_a_stamp_never_changes() {
+    fn the_text_of_the_metadata_file_never_changes() {
         let member = text(MembershipState::Member { cluster: CLUSTER, generation: GENERATION });
         let text = "leasehold data directory\nformat 9\nnode 3\n\
                     incarnation f0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f0\nfile 81 17.5\nstanding member\n\
@@ -475,27 +480,27 @@ mod tests {
 
     #[test]
     fn every_membership_state_is_read_back() {
-        for standing in [
+        for membership_state in [
             MembershipState::Fresh,
             MembershipState::Bootstrapping { cluster: CLUSTER, generation: GENERATION },
             MembershipState::Joining { cluster: CLUSTER },
             MembershipState::Member { cluster: CLUSTER, generation: GENERATION },
         ] {
-            let read = parse(text(standing).as_bytes());
-            assert_eq!(read, Ok((sample_metadata(standing), FILE.to_owned())));
+            let read = parse(text(membership_state).as_bytes());
+            assert_eq!(read, Ok((sample_metadata(membership_state), FILE_IDENTITY.to_owned())));
         }
     }
 
     #[test]
     fn any_changed_byte_is_noticed() {
-        let good = text(MembershipState::Joining { cluster: CLUSTER }).into_bytes();
-        for position in 0..good.len() {
-            let mut bad = good.clone();
-            bad[position] ^= 0x01;
-            assert!(parse(&bad).is_err(), "byte {position} of {}", good.escape_ascii());
+        let valid = text(MembershipState::Joining { cluster: CLUSTER }).into_bytes();
+        for position in 0..valid.len() {
+            let mut corrupted = valid.clone();
+            corrupted[position] ^= 0x01;
+            assert!(parse(&corrupted).is_err(), "byte {position} of {}", valid.escape_ascii());
         }
-        for length in 0..good.len() {
-            assert!(parse(&good[..length]).is_err(), "cut to {length}");
+        for length in 0..valid.len() {
+            assert!(parse(&valid[..length]).is_err(), "cut to {length}");
         }
     }
 

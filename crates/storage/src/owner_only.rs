@@ -1,7 +1,8 @@
-//! Keeps other users away from the data directory, because it holds the cluster's keys.
+//! Restricts the permissions of a data directory to its owner, like `chmod -R go-rwx`, because it
+//! holds the cluster's keys. `DataDirectory::open` does this at each start.
 //!
 //! The directory itself may belong to another user, as a Kubernetes volume belongs to root. So each
-//! file and folder in it is for its owner only, too.
+//! file and folder that the node creates in it is restricted, too.
 
 use std::fs::{self, Metadata, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -17,18 +18,18 @@ use crate::files::TEMPORARY_SUFFIX;
 /// The permissions of the group, and of all other users.
 const GROUP_AND_OTHERS_MASK: u32 = 0o077;
 
-/// From now on, this process creates files and folders for their owner only. RocksDB has no other way
-/// to set the permissions of its files.
+/// Sets the umask, so that this process creates files and folders for their owner only. RocksDB has
+/// no other way to set the permissions of its files.
 pub fn create_files_for_owner_only() {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }
 
-/// Takes other users' access away from the directory, and from what a node keeps in it. An earlier
-/// release may have left it open, and Kubernetes opens it to the pod's group at each mount. Only the
-/// owner of a file can do this, so a failure only causes a warning.
+/// Removes all group and other permissions from the directory, and from the node's files in it. An
+/// earlier release may have left them open, and Kubernetes opens them to the pod's group at each
+/// mount. Only the owner of a file can change its mode, so a failure only causes a warning.
 pub(crate) fn restrict_to_owner(directory: &Path) {
     if let Err(error) =
-        fs::metadata(directory).and_then(|about| restrict_permissions(directory, &about))
+        fs::metadata(directory).and_then(|metadata| restrict_permissions(directory, &metadata))
     {
         tracing::warn!(
             path = %directory.display(), %error,
@@ -38,22 +39,24 @@ pub(crate) fn restrict_to_owner(directory: &Path) {
         );
     }
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let own = entries.filter(|entry| entry.file_name().to_str().is_some_and(is_created_by_node));
-    let (optional, needed): (Vec<PathBuf>, Vec<PathBuf>) = own
+    let node_entries =
+        entries.filter(|entry| entry.file_name().to_str().is_some_and(is_created_by_node));
+    let (optional, required): (Vec<PathBuf>, Vec<PathBuf>) = node_entries
         .map(|entry| entry.path())
         .partition(|path| OPTIONAL_FOLDERS.iter().any(|name| path.ends_with(name)));
-    restrict_or_warn(&needed);
-    let (done, is_done) = mpsc::channel::<()>();
-    // Without a thread, these folders stay as they are until the next start. They hold no keys.
+    restrict_or_warn(&required);
+    let (done_sender, done_receiver) = mpsc::channel::<()>();
+    // Restrict the optional folders on another thread, so that a hung disk can't block the start.
+    // If no thread can be spawned, they stay as they are until the next start. They hold no keys.
     let _ = thread::Builder::new().spawn(move || {
         restrict_or_warn(&optional);
-        drop(done);
+        drop(done_sender);
     });
-    let _ = is_done.recv_timeout(OPTIONAL_FOLDERS_DEADLINE);
+    let _ = done_receiver.recv_timeout(OPTIONAL_FOLDERS_DEADLINE);
 }
 
-/// Folders that granting does not need. They may be on other disks, and a start waits for them only
-/// for a moment, in case such a disk hangs.
+/// Folders that the node doesn't need in order to grant licenses. They may be on other disks, so a
+/// start waits for them only briefly, in case such a disk hangs.
 const OPTIONAL_FOLDERS: [&str; 2] = ["history", "diagnostics"];
 const OPTIONAL_FOLDERS_DEADLINE: Duration = Duration::from_secs(1);
 
@@ -69,7 +72,7 @@ fn restrict_or_warn(paths: &[PathBuf]) {
     }
 }
 
-/// Whether a node makes the file or folder with this name. The operator may keep others in the
+/// Whether a node creates the file or folder with this name. The operator may keep others in the
 /// directory, such as an audit file that a group reads.
 fn is_created_by_node(name: &str) -> bool {
     const NAMES: [&str; 12] = [
@@ -86,31 +89,32 @@ fn is_created_by_node(name: &str) -> bool {
         "restored",
         "rehearsal",
     ];
-    const BEGINNINGS: [&str; 4] = ["durable-", "history-", "revoked", "said-"];
+    const PREFIXES: [&str; 4] = ["durable-", "history-", "revoked", "said-"];
     NAMES.contains(&name.trim_end_matches(TEMPORARY_SUFFIX))
-        || BEGINNINGS.iter().any(|beginning| name.starts_with(beginning))
+        || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// Closes a file, or a folder with all that is in it. Continues after an error, and returns the first.
+/// Restricts a file, or a folder and its content. Continues after an error, and returns the first
+/// one.
 fn restrict_recursively(path: &Path) -> io::Result<()> {
-    let about = fs::symlink_metadata(path)?;
+    let metadata = fs::symlink_metadata(path)?;
     // Another user may have made the link, and it may lead anywhere.
-    if about.is_symlink() {
+    if metadata.is_symlink() {
         return Ok(());
     }
-    let mut closed = restrict_permissions(path, &about);
-    if about.is_dir() {
-        // The journal may have a disk of its own, whose `lost+found` only root can list.
+    let mut result = restrict_permissions(path, &metadata);
+    if metadata.is_dir() {
+        // The usage journal may have a disk of its own, whose `lost+found` only root can list.
         for entry in fs::read_dir(path).into_iter().flatten().flatten() {
-            closed = closed.and(restrict_recursively(&entry.path()));
+            result = result.and(restrict_recursively(&entry.path()));
         }
     }
-    closed
+    result
 }
 
 /// Doesn't open the file, because closing it again would drop RocksDB's POSIX lock.
-fn restrict_permissions(path: &Path, about: &Metadata) -> io::Result<()> {
-    let mode = about.permissions().mode();
+fn restrict_permissions(path: &Path, metadata: &Metadata) -> io::Result<()> {
+    let mode = metadata.permissions().mode();
     if mode & GROUP_AND_OTHERS_MASK == 0 {
         return Ok(());
     }

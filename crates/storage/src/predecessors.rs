@@ -1,11 +1,14 @@
-//! Records which processes used a data directory. A new process may learn that those before it have
-//! ended, and then needn't wait for the end of their leases.
+//! Records which processes have used a data directory, so that a restarted node can resume quickly.
 //!
-//! The directory's lock shows that they have ended, because only one process at a time can hold it.
-//! But the lock exists only in the kernel of one machine. In a copy of the directory, or on a
-//! machine that was started from a copy of the disk, the lock is free while the recorded process
-//! may still run elsewhere. So the file `process` also names the lock and the boot id of the
-//! machine. If either has changed, the lock proves nothing.
+//! A node grants licenses only while it holds a lease from the cluster. A new process must wait
+//! until the lease of its predecessor has expired, unless it can prove that the predecessor has
+//! exited.
+//!
+//! The directory's lock is that proof, because only one process at a time can hold it. But the lock
+//! exists only in the kernel of one machine. In a copy of the directory, or on a machine that was
+//! started from a copy of the disk, the lock is free while the recorded process may still run
+//! elsewhere. So the first line of the file `process` names the lock file and the machine's boot
+//! id. If either has changed, the lock proves nothing. Each further line is a process id.
 
 use std::iter;
 use std::path::Path;
@@ -33,21 +36,20 @@ pub(crate) fn record_process(
     let proof = lock_and_boot_id(directory, lock)?;
     let recorded = files::read_if_exists(&directory.join(FILE)).map_err(io_error)?;
     let recorded = recorded.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
-    let gone = parse_ended_processes(&recorded, proof.as_deref());
-    let mut processes = gone.clone();
+    let predecessors = parse_ended_processes(&recorded, proof.as_deref());
+    let mut processes = predecessors.clone();
     if processes.len() >= MAX_RECORDED_PROCESSES {
-        // `record_lease_opened` removes all processes before the one that opened a lease. So only the
-        // first one may have opened a lease. It is kept, and the second one is removed.
+        // The list is full. Only its first process can have opened a lease, because
+        // `record_lease_opened` removes all earlier ones. So keep the first, and drop the second.
         processes.remove(1);
     }
     processes.push(process);
     write_record(directory, proof.as_deref(), &processes)?;
-    Ok(gone)
+    Ok(predecessors)
 }
 
 /// Whether the record was written with this lock, and since the machine last booted. If so, the
-/// whole disk can't have been set back to an earlier state since the last process used the
-/// directory.
+/// whole disk can't have been rolled back since the last process used the directory.
 pub(crate) fn is_from_current_boot(
     directory: &Path,
     lock: &DirectoryLock,
@@ -72,9 +74,9 @@ pub(crate) fn record_lease_opened(
 /// the same text in the record.
 fn lock_and_boot_id(directory: &Path, lock: &DirectoryLock) -> Result<Option<String>, OpenError> {
     let io_error = |source| OpenError::io(directory, "looking at the lock", source);
-    let held = lock.identity().map_err(io_error)?;
-    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    Ok((!boot.is_empty()).then(|| format!("lock {held} boot {}", boot.trim())))
+    let lock_identity = lock.identity().map_err(io_error)?;
+    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    Ok((!boot_id.is_empty()).then(|| format!("lock {lock_identity} boot {}", boot_id.trim())))
 }
 
 /// The recorded processes, if the record was made with the same lock and in the same boot.
@@ -92,10 +94,11 @@ fn write_record(
     processes: &[ProcessId],
 ) -> Result<(), OpenError> {
     let io_error = |source| OpenError::io(directory, "recording this process", source);
-    let lines = processes.iter().map(ToString::to_string);
-    let lines: Vec<String> =
-        iter::once(proof.unwrap_or_default().to_owned()).chain(lines).map(|it| it + "\n").collect();
-    files::replace(&directory.join(FILE), &[lines.concat().as_bytes()]).map_err(io_error)
+    let proof_line = proof.unwrap_or_default().to_owned();
+    let process_lines = processes.iter().map(ToString::to_string);
+    let text: String =
+        iter::once(proof_line).chain(process_lines).map(|line| line + "\n").collect();
+    files::replace(&directory.join(FILE), &[text.as_bytes()]).map_err(io_error)
 }
 
 #[cfg(test)]
@@ -133,9 +136,9 @@ mod tests {
     #[test]
     fn the_record_keeps_all_processes_since_the_last_one_with_a_lease() {
         let directory = tempfile::tempdir().unwrap();
-        for (number, known) in [(1, vec![]), (2, vec![1]), (3, vec![1, 2])] {
-            let known: Vec<ProcessId> = known.into_iter().map(process_id).collect();
-            assert_eq!(start_process_in(directory.path(), process_id(number)), known);
+        for (number, expected) in [(1, vec![]), (2, vec![1]), (3, vec![1, 2])] {
+            let expected: Vec<ProcessId> = expected.into_iter().map(process_id).collect();
+            assert_eq!(start_process_in(directory.path(), process_id(number)), expected);
         }
         let lock = DirectoryLock::acquire(directory.path()).unwrap();
         record_lease_opened(directory.path(), &lock, process_id(3)).unwrap();
@@ -147,19 +150,20 @@ mod tests {
     fn a_full_record_still_names_the_process_that_opened_a_lease() {
         let directory = tempfile::tempdir().unwrap();
         for number in 1..=2 * MAX_RECORDED_PROCESSES {
-            let gone = start_process_in(directory.path(), process_id(number));
-            assert!(gone.len() <= MAX_RECORDED_PROCESSES, "{}", gone.len());
+            let predecessors = start_process_in(directory.path(), process_id(number));
+            assert!(predecessors.len() <= MAX_RECORDED_PROCESSES, "{}", predecessors.len());
         }
-        let gone = start_process_in(directory.path(), FIRST);
-        assert_eq!(gone.first(), Some(&process_id(1)));
-        assert_eq!(gone.last(), Some(&process_id(2 * MAX_RECORDED_PROCESSES)));
+        let predecessors = start_process_in(directory.path(), FIRST);
+        assert_eq!(predecessors.first(), Some(&process_id(1)));
+        assert_eq!(predecessors.last(), Some(&process_id(2 * MAX_RECORDED_PROCESSES)));
     }
 
     /// The lock of a copied directory is free, although the recorded process may still run. Units
     /// that this process has granted must not count as free.
     #[test]
     fn the_lock_of_a_copied_directory_proves_nothing() {
-        let (original, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let original = tempfile::tempdir().unwrap();
+        let copy = tempfile::tempdir().unwrap();
         let lock = DirectoryLock::acquire(original.path()).unwrap();
         record_process(original.path(), &lock, FIRST).unwrap();
         for name in ["lock", FILE] {
@@ -174,9 +178,9 @@ mod tests {
         start_process_in(directory.path(), FIRST);
         let path = directory.path().join(FILE);
         let text = fs::read_to_string(&path).unwrap();
-        let (held, _) = text.split_once("boot").unwrap();
+        let (lock_identity, _) = text.split_once("boot").unwrap();
         let other = "boot 0b9a2f7e-0000-4000-8000-000000000000";
-        fs::write(&path, format!("{held}{other}\n{FIRST}\n")).unwrap();
+        fs::write(&path, format!("{lock_identity}{other}\n{FIRST}\n")).unwrap();
         assert_eq!(start_process_in(directory.path(), SECOND), []);
     }
 }

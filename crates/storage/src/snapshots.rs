@@ -1,4 +1,5 @@
-//! Snapshots: whole files, written under a temporary name and renamed once they are on disk.
+//! Stores Raft snapshots, one checksummed file each. A file is written under a temporary name, and
+//! renamed after its fsync. The content is opaque here: the `consensus` crate encodes it.
 //!
 //! ```text
 //! "LHSNAPSH" | version u32 | index u64 | length u64 | crc32c u32 | content      (little-endian)
@@ -24,7 +25,7 @@ const CHECKSUMMED_HEADER_BYTES: usize = 28;
 const RETAINED_SNAPSHOTS: usize = 2;
 const SUFFIX: &str = ".snapshot";
 
-/// A state, and the index of the last log entry that it contains.
+/// The encoded state machine, and the index of the last log entry that it contains.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
     pub index: u64,
@@ -44,7 +45,8 @@ pub struct SnapshotStore {
 struct NewestFile {
     index: u64,
     bytes: u64,
-    /// Stays open, so that a node that can open no file can still send the snapshot to another one.
+    /// Stays open, so that a node that is out of file descriptors can still send the snapshot to a
+    /// peer.
     file: File,
 }
 
@@ -88,35 +90,38 @@ impl SnapshotStore {
     pub fn newest(&self, purged: Option<u64>) -> Result<Option<Snapshot>, StorageError> {
         self.find_newest(purged).or_else(|error| {
             match &*self.newest.lock().unwrap_or_else(PoisonError::into_inner) {
-                Some(open) if error.is_out_of_files() => {
-                    load(&open.file, &self.path(open.index)).map(Some)
+                // No file can be opened, so read through the handle that is still open.
+                Some(newest) if error.is_out_of_files() => {
+                    load(&newest.file, &self.path(newest.index)).map(Some)
                 }
                 Some(_) | None => Err(error),
             }
         })
     }
 
+    /// Tries the files from the newest to the oldest.
     fn find_newest(&self, purged: Option<u64>) -> Result<Option<Snapshot>, StorageError> {
-        let mut damage = None;
+        let mut first_damage = None;
         for path in self.list(SUFFIX)?.iter().rev() {
             let file = File::open(path)
                 .map_err(|source| StorageError::io(path, "reading a snapshot", source))?;
             match load(&file, path) {
-                Ok(snapshot) if damage.is_none() || Some(snapshot.index) >= purged => {
+                Ok(snapshot) if first_damage.is_none() || Some(snapshot.index) >= purged => {
                     let bytes = (HEADER_BYTES + snapshot.content.len()) as u64;
                     let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
                     newest.get_or_insert(NewestFile { index: snapshot.index, bytes, file });
                     return Ok(Some(snapshot));
                 }
+                // This older snapshot is useless, because entries after it are purged.
                 Ok(_) => break,
                 Err(error @ StorageError::Damaged { .. }) => {
                     tracing::warn!(%error, "this node skips a damaged snapshot: check the disk");
-                    damage.get_or_insert(error);
+                    first_damage.get_or_insert(error);
                 }
                 Err(error) => return Err(error),
             }
         }
-        match damage {
+        match first_damage {
             // The log still holds every entry, so no snapshot is needed.
             Some(_) if purged.is_none() => Ok(None),
             Some(error) => Err(error),
@@ -177,18 +182,20 @@ fn load(mut file: &File, path: &Path) -> Result<Snapshot, StorageError> {
     let mut bytes = Vec::new();
     let read = file.rewind().and_then(|()| file.read_to_end(&mut bytes));
     read.map_err(|source| StorageError::io(path, "reading a snapshot", source))?;
-    let Some((found, content)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
+    let Some((stored_header, content)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
         return Err(StorageError::damaged(path, "the snapshot is shorter than its header"));
     };
-    let (version, index) = (&found[8..12], &found[12..20]);
-    if &found[..8] == MAGIC && version != VERSION.to_le_bytes() {
+    let version = &stored_header[8..12];
+    let index = &stored_header[12..20];
+    if &stored_header[..8] == MAGIC && version != VERSION.to_le_bytes() {
         let version = u32::from_le_bytes(version.try_into().unwrap_or_default());
         let reason = format!("snapshot version {version} is unknown, this program reads {VERSION}");
         let source = io::Error::new(io::ErrorKind::Unsupported, reason);
         return Err(StorageError::io(path, "reading a snapshot", source));
     }
     let index = u64::from_le_bytes(index.try_into().unwrap_or_default());
-    if *found != header(index, content) {
+    // Rebuilding the header checks the magic, the length and the checksum at once.
+    if *stored_header != header(index, content) {
         return Err(StorageError::damaged(path, "the checksum of the snapshot does not match"));
     }
     let content = bytes.split_off(HEADER_BYTES);
@@ -203,20 +210,20 @@ mod tests {
     use crate::{DataDirectory, DirectoryOpenOptions};
 
     fn store() -> (tempfile::TempDir, SnapshotStore) {
-        let home = tempfile::tempdir().unwrap();
-        let store = open(home.path());
-        (home, store)
+        let data_dir = tempfile::tempdir().unwrap();
+        let store = open(data_dir.path());
+        (data_dir, store)
     }
 
-    fn open(home: &Path) -> SnapshotStore {
-        let by = DirectoryOpenOptions {
+    fn open(data_dir: &Path) -> SnapshotStore {
+        let options = DirectoryOpenOptions {
             node: NodeId(1),
             incarnation: Incarnation([1; 16]),
             was_moved: false,
             was_restored: false,
             is_rehearsal: false,
         };
-        DataDirectory::open(home, by).unwrap().open_snapshots().unwrap()
+        DataDirectory::open(data_dir, options).unwrap().open_snapshots().unwrap()
     }
 
     fn flip_bit(path: &Path, position: usize) {
@@ -226,8 +233,8 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_two_are_kept_and_the_newest_is_read() {
-        let (_home, store) = store();
+    fn the_newest_two_are_retained_and_the_newest_is_read() {
+        let (_data_dir, store) = store();
         assert_eq!(store.newest(None).unwrap(), None);
         for index in [5, 9, 1_000, 20_000] {
             store.save(index, format!("state {index}").as_bytes()).unwrap();
@@ -240,7 +247,7 @@ mod tests {
 
     #[test]
     fn a_flipped_bit_anywhere_is_noticed() {
-        let (_home, store) = store();
+        let (_data_dir, store) = store();
         store.save(7, b"content").unwrap();
         let path = store.list(SUFFIX).unwrap().remove(0);
         for position in 0..HEADER_BYTES + b"content".len() {
@@ -255,7 +262,7 @@ mod tests {
 
     #[test]
     fn a_damaged_snapshot_is_skipped_only_if_the_log_has_the_entries_after_the_older_one() {
-        let (_home, store) = store();
+        let (_data_dir, store) = store();
         store.save(10, b"older").unwrap();
         store.save(20, b"newer").unwrap();
         flip_bit(&store.list(SUFFIX).unwrap()[1], HEADER_BYTES);
@@ -267,11 +274,11 @@ mod tests {
 
     #[test]
     fn an_unfinished_snapshot_file_is_deleted_at_the_next_start() {
-        let (home, store) = store();
-        let left_over = home.path().join("snapshots/00000000000000000003.snapshot.tmp");
+        let (data_dir, store) = store();
+        let left_over = data_dir.path().join("snapshots/00000000000000000003.snapshot.tmp");
         fs::write(&left_over, b"half").unwrap();
         drop(store);
-        assert_eq!(open(home.path()).newest(None).unwrap(), None);
+        assert_eq!(open(data_dir.path()).newest(None).unwrap(), None);
         assert!(!left_over.exists());
     }
 }

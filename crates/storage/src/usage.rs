@@ -1,15 +1,17 @@
-//! The usage journal: one small value that is replaced several times a second.
+//! A double-buffered file store for the usage journal: the license usage that a node has counted,
+//! and that is not yet in the cluster's totals. The journal is one small opaque value, which the
+//! node replaces several times a second.
 //!
 //! ```text
-//! "LHUSAGE1" | generation u64 | length u64 | crc32c u32 | content      (little-endian)
+//! "LHUSAGE1" | sequence u64 | length u64 | crc32c u32 | content      (little-endian)
 //! ```
 //!
-//! Each value has a number, its `generation`, which is one more than that of the value before it.
-//! (It has nothing to do with a cluster's generation.) The values are written to two files in turn,
-//! so that an interrupted write leaves the value before it.
+//! Each value has a sequence number. Writes alternate between two slot files, `even` and `odd`, so
+//! a torn write leaves the previous value intact. A reader takes the valid slot with the higher
+//! number.
 //!
-//! The journal is separate from the log. If the journal is damaged or gone, or its disk is full,
-//! consensus still works. To give the journal a disk of its own, mount one at its directory.
+//! The journal is separate from the Raft log. If the journal is damaged or gone, or its disk is
+//! full, consensus still works. To give the journal a disk of its own, mount one at its directory.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -29,19 +31,19 @@ const HEADER_BYTES: usize = 28;
 const CHECKSUMMED_HEADER_BYTES: usize = 24;
 const SLOT_FILES: [&str; 2] = ["even", "odd"];
 
-/// The file with the ids of checkouts that engines have given back, 16 bytes each. When it is full, it
-/// is overwritten from the beginning. Its order does not matter, and neither does a damaged id, because
-/// no checkout has it. It is not synced: it is needed only after the end of a process.
+/// A ring buffer with the ids of checkouts that clients have checked in (given back), 16 bytes
+/// each. Their order does not matter, and neither does a damaged id, because no checkout has it.
+/// The file is not synced, because it only has to survive the end of a process.
 const CHECKED_IN_FILE: &str = "checked-in";
 
-/// Keeps the journal's newest value.
+/// Stores the journal's newest value.
 #[derive(Debug)]
 pub struct UsageStore {
     directory: PathBuf,
     /// Where the next id of a checkout goes in the file [`CHECKED_IN_FILE`].
     next_checked_in: usize,
-    /// The generation of the stored value. The next value goes into the other file.
-    generation: u64,
+    /// The sequence number of the stored value. The next value goes into the other file.
+    sequence: u64,
     _lock: Arc<DirectoryLock>,
 }
 
@@ -55,25 +57,25 @@ pub enum StoredJournal {
 }
 
 impl UsageStore {
-    pub(crate) fn new(data: &Path, lock: Arc<DirectoryLock>) -> Self {
-        Self { directory: data.join("usage"), next_checked_in: 0, generation: 0, _lock: lock }
+    pub(crate) fn new(data_dir: &Path, lock: Arc<DirectoryLock>) -> Self {
+        Self { directory: data_dir.join("usage"), next_checked_in: 0, sequence: 0, _lock: lock }
     }
 
     /// Reads the stored value. Call this first, because [`UsageStore::save`] continues from it.
     pub fn load(&mut self) -> StoredJournal {
-        let (generation, kept) = read_newest(&self.directory);
-        self.generation = generation;
-        kept
+        let (sequence, journal) = read_newest(&self.directory);
+        self.sequence = sequence;
+        journal
     }
 
     /// Replaces the value. On return it is on disk. After an error, the old value is still there.
     ///
     /// # Errors
-    /// The value can't be written. You may try again.
+    /// The value can't be written. The call can be retried.
     pub fn save(&mut self, content: &[u8]) -> Result<(), StorageError> {
-        let generation = self.generation + 1;
-        let path = slot_path(&self.directory, generation);
-        let header = header(generation, content);
+        let sequence = self.sequence + 1;
+        let path = slot_path(&self.directory, sequence);
+        let header = header(sequence, content);
         let written = match OpenOptions::new().write(true).open(&path) {
             // Overwriting in place needs neither new space nor a synced directory.
             Ok(mut file) => overwrite(&mut file, &header, content),
@@ -84,11 +86,11 @@ impl UsageStore {
             Err(error) => Err(error),
         };
         written.map_err(|source| StorageError::io(&path, "writing the usage journal", source))?;
-        self.generation = generation;
+        self.sequence = sequence;
         Ok(())
     }
 
-    /// Notes the ids of checkouts that engines have given back.
+    /// Appends the ids of checked-in checkouts to the ring buffer.
     ///
     /// # Errors
     /// The file can't be written.
@@ -98,17 +100,18 @@ impl UsageStore {
         options.write(true).create(true).truncate(false);
         let file = options.open(self.directory.join(CHECKED_IN_FILE))?;
         while !ids.is_empty() {
-            let (fitting, rest) =
-                ids.split_at(ids.len().min(CHECKED_IN_MAX - self.next_checked_in));
+            // Write up to the end of the ring, then wrap around.
+            let room = CHECKED_IN_MAX - self.next_checked_in;
+            let (chunk, rest) = ids.split_at(ids.len().min(room));
             let offset = self.next_checked_in * size_of::<[u8; 16]>();
-            file.write_all_at(fitting.as_flattened(), offset as u64)?;
-            (self.next_checked_in, ids) =
-                ((self.next_checked_in + fitting.len()) % CHECKED_IN_MAX, rest);
+            file.write_all_at(chunk.as_flattened(), offset as u64)?;
+            self.next_checked_in = (self.next_checked_in + chunk.len()) % CHECKED_IN_MAX;
+            ids = rest;
         }
         Ok(())
     }
 
-    /// The noted ids. If the file can't be read, there are none.
+    /// The ids in the ring buffer. If the file can't be read, there are none.
     #[must_use]
     pub fn checked_in(&self) -> Vec<[u8; 16]> {
         let bytes = fs::read(self.directory.join(CHECKED_IN_FILE)).unwrap_or_default();
@@ -120,20 +123,23 @@ impl UsageStore {
     /// own.
     ///
     /// # Errors
-    /// The files can't be renamed. You may try again.
+    /// The files can't be renamed. The call can be retried.
     pub fn quarantine(&mut self) -> Result<PathBuf, StorageError> {
-        let places = (1..).map(|number| self.directory.join(format!("damaged-{number}")));
+        let candidates = (1..).map(|number| self.directory.join(format!("damaged-{number}")));
         let is_free = |path: &PathBuf| SLOT_FILES.iter().all(|slot| !path.join(slot).exists());
-        let aside = places.into_iter().find(is_free).unwrap_or_default();
-        let moved = fs::create_dir_all(&aside).and_then(|()| {
-            let mut found = SLOT_FILES.iter().filter(|slot| self.directory.join(slot).exists());
-            found.try_for_each(|slot| fs::rename(self.directory.join(slot), aside.join(slot)))
+        let quarantine_dir = candidates.into_iter().find(is_free).unwrap_or_default();
+        let moved = fs::create_dir_all(&quarantine_dir).and_then(|()| {
+            let mut existing_slots =
+                SLOT_FILES.iter().filter(|slot| self.directory.join(slot).exists());
+            existing_slots.try_for_each(|slot| {
+                fs::rename(self.directory.join(slot), quarantine_dir.join(slot))
+            })
         });
         moved.map_err(|source| {
             StorageError::io(&self.directory, "setting a damaged journal aside", source)
         })?;
-        self.generation = 0;
-        Ok(aside)
+        self.sequence = 0;
+        Ok(quarantine_dir)
     }
 }
 
@@ -141,60 +147,63 @@ impl UsageStore {
 ///
 /// # Errors
 /// A process uses the directory, or its disk can't be accessed.
-pub fn read_usage(data: &Path) -> Result<StoredJournal, OpenError> {
-    if !data.join("usage").is_dir() {
+pub fn read_usage(data_dir: &Path) -> Result<StoredJournal, OpenError> {
+    if !data_dir.join("usage").is_dir() {
         return Ok(StoredJournal::Empty);
     }
-    let mounted = statvfs(data).map_err(|errno| OpenError::io(data, "looking at", errno.into()))?;
+    let file_system =
+        statvfs(data_dir).map_err(|errno| OpenError::io(data_dir, "looking at", errno.into()))?;
     // On a read-only disk, no process can use the directory, so no lock is needed.
-    let may_be_in_use = !mounted.f_flag.contains(StatVfsMountFlags::RDONLY);
-    let _lock = may_be_in_use.then(|| DirectoryLock::acquire(data)).transpose()?;
-    Ok(read_newest(&data.join("usage")).1)
+    let may_be_in_use = !file_system.f_flag.contains(StatVfsMountFlags::RDONLY);
+    let _lock = may_be_in_use.then(|| DirectoryLock::acquire(data_dir)).transpose()?;
+    Ok(read_newest(&data_dir.join("usage")).1)
 }
 
-fn slot_path(directory: &Path, generation: u64) -> PathBuf {
-    directory.join(SLOT_FILES[usize::from(!generation.is_multiple_of(2))])
+fn slot_path(directory: &Path, sequence: u64) -> PathBuf {
+    directory.join(SLOT_FILES[usize::from(!sequence.is_multiple_of(2))])
 }
 
-/// Returns the generation and the newest value that can be read. Without a value, the generation is
-/// 0.
+/// Returns the sequence number and the newest value that can be read. Without a value, the number
+/// is 0.
 fn read_newest(directory: &Path) -> (u64, StoredJournal) {
     let is_absent = |read: &io::Result<Vec<u8>>| {
         read.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     };
-    let found = SLOT_FILES.into_iter().map(|name| fs::read(directory.join(name)));
-    let found: Vec<io::Result<Vec<u8>>> = found.filter(|read| !is_absent(read)).collect();
-    let whole = found.iter().flatten().filter_map(|bytes| decode_slot(bytes));
-    let newest = whole.max_by_key(|(generation, _)| *generation);
+    let slots = SLOT_FILES.into_iter().map(|name| fs::read(directory.join(name)));
+    let slots: Vec<io::Result<Vec<u8>>> = slots.filter(|read| !is_absent(read)).collect();
+    let valid = slots.iter().flatten().filter_map(|bytes| decode_slot(bytes));
+    let newest = valid.max_by_key(|(sequence, _)| *sequence);
     match newest {
-        Some((generation, content)) => (generation, StoredJournal::Value(content.to_vec())),
-        None if found.is_empty() => (0, StoredJournal::Empty),
+        Some((sequence, content)) => (sequence, StoredJournal::Value(content.to_vec())),
+        None if slots.is_empty() => (0, StoredJournal::Empty),
         None => (0, StoredJournal::Damaged),
     }
 }
 
-fn header(generation: u64, content: &[u8]) -> Vec<u8> {
+fn header(sequence: u64, content: &[u8]) -> Vec<u8> {
     let mut header = Vec::with_capacity(HEADER_BYTES);
     header.extend_from_slice(MAGIC);
-    header.extend_from_slice(&generation.to_le_bytes());
+    header.extend_from_slice(&sequence.to_le_bytes());
     header.extend_from_slice(&(content.len() as u64).to_le_bytes());
     let checksum = crc32c::crc32c_append(crc32c::crc32c(&header), content);
     header.extend_from_slice(&checksum.to_le_bytes());
     header
 }
 
-/// Decodes the generation and the content of a value. `None` if the value is damaged. After the
-/// content there may be a rest of an older, longer value.
+/// Decodes the sequence number and the content of a value. `None` if the value is damaged. After
+/// the content there may be the remains of an older, longer value.
 fn decode_slot(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
-    let number = |at: usize| Some(u64::from_le_bytes(header.get(at..at + 8)?.try_into().ok()?));
-    let (generation, length) = (number(8)?, number(16)?);
+    let read_u64 =
+        |offset: usize| Some(u64::from_le_bytes(header.get(offset..offset + 8)?.try_into().ok()?));
+    let sequence = read_u64(8)?;
+    let length = read_u64(16)?;
     let content = rest.get(..usize::try_from(length).ok()?)?;
     let checksum =
         crc32c::crc32c_append(crc32c::crc32c(&header[..CHECKSUMMED_HEADER_BYTES]), content);
-    let is_whole =
+    let is_valid =
         header.starts_with(MAGIC) && header[CHECKSUMMED_HEADER_BYTES..] == checksum.to_le_bytes();
-    is_whole.then_some((generation, content))
+    is_valid.then_some((sequence, content))
 }
 
 fn overwrite(file: &mut File, header: &[u8], content: &[u8]) -> io::Result<()> {
@@ -210,47 +219,48 @@ mod tests {
         StoredJournal::Value(content.as_bytes().to_vec())
     }
 
-    fn store(data: &Path) -> (UsageStore, StoredJournal) {
-        let mut store = UsageStore::new(data, Arc::new(DirectoryLock::acquire(data).unwrap()));
-        let kept = store.load();
-        (store, kept)
+    fn store(data_dir: &Path) -> (UsageStore, StoredJournal) {
+        let mut store =
+            UsageStore::new(data_dir, Arc::new(DirectoryLock::acquire(data_dir).unwrap()));
+        let journal = store.load();
+        (store, journal)
     }
 
     #[test]
     fn the_newest_value_is_read_even_if_it_is_shorter() {
-        let home = tempfile::tempdir().unwrap();
-        let (mut usage, kept) = store(home.path());
-        assert_eq!(kept, StoredJournal::Empty);
+        let data_dir = tempfile::tempdir().unwrap();
+        let (mut usage, journal) = store(data_dir.path());
+        assert_eq!(journal, StoredJournal::Empty);
         for content in ["one", "a long second", "three", "4"] {
             usage.save(content.as_bytes()).unwrap();
-            assert_eq!(read_newest(&home.path().join("usage")).1, value(content));
+            assert_eq!(read_newest(&data_dir.path().join("usage")).1, value(content));
         }
-        let refused = read_usage(home.path()).unwrap_err();
-        assert!(matches!(refused, OpenError::Locked { .. }), "{refused}");
+        let error = read_usage(data_dir.path()).unwrap_err();
+        assert!(matches!(error, OpenError::Locked { .. }), "{error}");
         drop(usage);
-        assert_eq!(read_usage(home.path()).unwrap(), value("4"));
-        assert_eq!(store(home.path()).1, value("4"));
+        assert_eq!(read_usage(data_dir.path()).unwrap(), value("4"));
+        assert_eq!(store(data_dir.path()).1, value("4"));
     }
 
     #[test]
-    fn ids_of_ended_checkouts_are_kept_until_newer_ones_need_their_place() {
-        let home = tempfile::tempdir().unwrap();
-        let (mut usage, _) = store(home.path());
+    fn checked_in_ids_are_stored_until_the_ring_wraps_around() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let (mut usage, _) = store(data_dir.path());
         assert!(usage.checked_in().is_empty());
         let id = |number: usize| (number as u128).to_be_bytes();
         usage.record_checked_in(&[id(1), id(2)]).unwrap();
         assert_eq!(usage.checked_in(), [id(1), id(2)]);
         usage.next_checked_in = CHECKED_IN_MAX - 1;
         usage.record_checked_in(&[id(3), id(4)]).unwrap();
-        let kept = usage.checked_in();
-        assert_eq!((kept.len(), kept[0], kept[1]), (CHECKED_IN_MAX, id(4), id(2)));
+        let ids = usage.checked_in();
+        assert_eq!((ids.len(), ids[0], ids[1]), (CHECKED_IN_MAX, id(4), id(2)));
     }
 
     #[test]
     fn a_write_that_was_cut_short_leaves_the_value_before_it() {
-        let home = tempfile::tempdir().unwrap();
-        let directory = home.path().join("usage");
-        let (mut usage, _) = store(home.path());
+        let data_dir = tempfile::tempdir().unwrap();
+        let directory = data_dir.path().join("usage");
+        let (mut usage, _) = store(data_dir.path());
         for content in ["before", "newest"] {
             usage.save(content.as_bytes()).unwrap();
         }
@@ -260,23 +270,23 @@ mod tests {
             assert_eq!(read_newest(&directory), (1, value("before")), "{length} bytes");
         }
         drop(usage);
-        let (mut usage, _) = store(home.path());
+        let (mut usage, _) = store(data_dir.path());
         usage.save(b"next").unwrap();
         assert_eq!(read_newest(&directory), (2, value("next")));
     }
 
     #[test]
-    fn a_damaged_journal_is_set_aside_and_kept() {
-        let home = tempfile::tempdir().unwrap();
-        let directory = home.path().join("usage");
+    fn a_damaged_journal_is_quarantined_and_not_deleted() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let directory = data_dir.path().join("usage");
         fs::create_dir(&directory).unwrap();
         for number in 1..=2 {
             fs::write(directory.join("odd"), "garbage").unwrap();
-            let (mut usage, kept) = store(home.path());
-            assert_eq!(kept, StoredJournal::Damaged);
-            let aside = usage.quarantine().unwrap();
-            assert_eq!(aside, directory.join(format!("damaged-{number}")));
-            assert_eq!(fs::read(aside.join("odd")).unwrap(), b"garbage");
+            let (mut usage, journal) = store(data_dir.path());
+            assert_eq!(journal, StoredJournal::Damaged);
+            let quarantine_dir = usage.quarantine().unwrap();
+            assert_eq!(quarantine_dir, directory.join(format!("damaged-{number}")));
+            assert_eq!(fs::read(quarantine_dir.join("odd")).unwrap(), b"garbage");
             usage.save(b"new").unwrap();
             assert_eq!(read_newest(&directory).1, value("new"));
         }
@@ -285,23 +295,23 @@ mod tests {
     /// An unreadable journal may hold a day's usage, which a new one must not overwrite.
     #[test]
     fn an_unreadable_journal_does_not_count_as_empty() {
-        let home = tempfile::tempdir().unwrap();
-        fs::create_dir_all(home.path().join("usage/odd")).unwrap();
-        assert_eq!(store(home.path()).1, StoredJournal::Damaged);
+        let data_dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(data_dir.path().join("usage/odd")).unwrap();
+        assert_eq!(store(data_dir.path()).1, StoredJournal::Damaged);
     }
 
     /// A value that can't be saved stays in the caller's memory, and is saved once there is room.
     #[test]
-    fn a_failed_write_is_tried_again_in_the_same_place() {
-        let home = tempfile::tempdir().unwrap();
-        let (mut usage, _) = store(home.path());
+    fn a_failed_write_is_retried_in_the_same_slot() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let (mut usage, _) = store(data_dir.path());
         usage.save(b"one").unwrap();
-        let path = slot_path(&home.path().join("usage"), 2);
+        let path = slot_path(&data_dir.path().join("usage"), 2);
         fs::create_dir(&path).unwrap();
         usage.save(b"two").unwrap_err();
-        assert_eq!(read_newest(&home.path().join("usage")).1, value("one"));
+        assert_eq!(read_newest(&data_dir.path().join("usage")).1, value("one"));
         fs::remove_dir(&path).unwrap();
         usage.save(b"two").unwrap();
-        assert_eq!(read_newest(&home.path().join("usage")).1, value("two"));
+        assert_eq!(read_newest(&data_dir.path().join("usage")).1, value("two"));
     }
 }

@@ -1,5 +1,6 @@
-//! Kills a writing process at random moments. After each restart, the log must hold everything that
-//! the process has acknowledged.
+//! A crash test of the Raft log. The test starts its own binary as a child process, which appends
+//! entries and prints each index once the entry is acknowledged as durable. The test kills the
+//! child at a random moment, reopens the log, and checks that no acknowledged entry is missing.
 //!
 //! SIGKILL leaves the kernel's page cache alone. So this tests the recovery, and that a write is
 //! acknowledged only after it was made. It doesn't test whether the disk keeps synced writes.
@@ -23,8 +24,9 @@ use rand::{RngExt, SeedableRng};
 const KILLS: usize = 100;
 /// The environment variable that names the data directory for the killed process.
 const DIRECTORY_VARIABLE: &str = "LEASEHOLD_CRASH_TEST_DIRECTORY";
-/// Mostly longer than a start takes, so that most kills hit a process that writes.
-const LIFE_MS: Range<u64> = 20..220;
+/// How long a child runs. This is mostly longer than its startup, so that most kills hit a process
+/// that writes.
+const CHILD_LIFETIME_MS: Range<u64> = 20..220;
 
 #[test]
 fn every_acknowledged_entry_survives_a_hundred_kills() {
@@ -33,15 +35,15 @@ fn every_acknowledged_entry_survives_a_hundred_kills() {
         Err(_) => u64::from(std::process::id()),
     };
     println!("to wait as long before each kill again: LEASEHOLD_SEED={seed}");
-    let mut random = SmallRng::seed_from_u64(seed);
-    let home = tempfile::tempdir().unwrap();
+    let mut rng = SmallRng::seed_from_u64(seed);
+    let data_dir = tempfile::tempdir().unwrap();
     let mut acknowledged = None;
     for kill in 0..KILLS {
-        let child = start_child(home.path());
-        std::thread::sleep(Duration::from_millis(random.random_range(LIFE_MS)));
+        let child = start_child(data_dir.path());
+        std::thread::sleep(Duration::from_millis(rng.random_range(CHILD_LIFETIME_MS)));
         let newest = kill_and_collect(child);
         acknowledged = acknowledged.max(newest);
-        verify(home.path(), acknowledged, kill);
+        verify(data_dir.path(), acknowledged, kill);
     }
     assert!(acknowledged > Some(1_000), "hardly anything was written: {acknowledged:?}");
 }
@@ -61,11 +63,11 @@ fn writes_until_it_is_killed() {
     });
     for index in log.indexes().end.. {
         let sender = sender.clone();
-        let done = move |result: Result<(), _>| {
+        let on_durable = move |result: Result<(), _>| {
             result.expect("a durable write");
             sender.send(index).expect("the printer");
         };
-        log.append(&[entry(index)], Box::new(done)).unwrap();
+        log.append(&[entry(index)], Box::new(on_durable)).unwrap();
         if index % 100 == 99 {
             log.save_committed(&index.to_be_bytes()).unwrap();
         }
@@ -77,10 +79,10 @@ fn writes_until_it_is_killed() {
     }
 }
 
-fn start_child(home: &Path) -> Child {
+fn start_child(data_dir: &Path) -> Child {
     Command::new(std::env::current_exe().unwrap())
         .args(["writes_until_it_is_killed", "--exact", "--ignored", "--nocapture"])
-        .env(DIRECTORY_VARIABLE, home)
+        .env(DIRECTORY_VARIABLE, data_dir)
         .stdout(Stdio::piped())
         .spawn()
         .unwrap()
@@ -99,33 +101,33 @@ fn kill_and_collect(mut child: Child) -> Option<u64> {
     reader.join().unwrap()
 }
 
-fn verify(home: &Path, acknowledged: Option<u64>, kill: usize) {
-    let log = open(home);
-    let there = log.indexes();
+fn verify(data_dir: &Path, acknowledged: Option<u64>, kill: usize) {
+    let log = open(data_dir);
+    let stored = log.indexes();
     if let Some(newest) = acknowledged {
-        assert!(there.end > newest, "kill {kill}: {newest} was acknowledged, found {there:?}");
+        assert!(stored.end > newest, "kill {kill}: {newest} was acknowledged, found {stored:?}");
     }
-    let first_kept = log.purged().unwrap().map_or(0, |purged| purged.index + 1);
-    assert_eq!(there.start, first_kept, "kill {kill}");
-    let found = log.read(there.clone(), usize::MAX).unwrap();
-    assert!(found.into_iter().eq(there.map(entry)), "kill {kill}: the entries differ");
+    let first_retained = log.purged().unwrap().map_or(0, |purged| purged.index + 1);
+    assert_eq!(stored.start, first_retained, "kill {kill}");
+    let entries = log.read(stored.clone(), usize::MAX).unwrap();
+    assert!(entries.into_iter().eq(stored.map(entry)), "kill {kill}: the entries differ");
 }
 
 fn open(path: &Path) -> LogStore {
-    let by = DirectoryOpenOptions {
+    let options = DirectoryOpenOptions {
         node: NodeId(1),
         incarnation: Incarnation([1; 16]),
         was_moved: false,
         was_restored: false,
         is_rehearsal: false,
     };
-    DataDirectory::open(path, by).unwrap().open_log().unwrap()
+    DataDirectory::open(path, options).unwrap().open_log().unwrap()
 }
 
 /// An entry of 8 to 519 bytes, made from its index.
 fn entry(index: u64) -> RawLogEntry {
-    let mut random = SmallRng::seed_from_u64(index);
-    let length = random.random_range(0..512);
-    let filler = (0..length).map(|_| random.random::<u8>());
+    let mut rng = SmallRng::seed_from_u64(index);
+    let length = rng.random_range(0..512);
+    let filler = (0..length).map(|_| rng.random::<u8>());
     (index, index.to_be_bytes().into_iter().chain(filler).collect())
 }

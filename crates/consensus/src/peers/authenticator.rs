@@ -1,12 +1,15 @@
-//! Creates the header of each message between nodes, and checks the headers of received messages.
+//! Authenticates messages between nodes. Every message carries a header, which this file creates
+//! for the sender and checks for the receiver, before Raft or any other handler sees the payload.
 //!
-//! * The header names the sender. The sender's certificate must name it, too, so that no node can
-//!   pose as another one. Messages from removed nodes are rejected.
-//! * The header names the receiver, because its address may belong to another node by now.
-//! * The header names the incarnation of both data directories, because a node that lost its disk
-//!   has also lost its votes.
-//! * The header names the cluster and its generation, which only members know. So messages from
-//!   another cluster are rejected, even if it was founded with the same id.
+//! The header names:
+//!
+//! * The sender. Its TLS certificate must name it, too, so that no node can impersonate another.
+//!   Messages from removed nodes are rejected.
+//! * The receiver, because its address may have been reassigned to another node.
+//! * The *incarnation* of both nodes, which is the random id of a data directory. A node that lost
+//!   its disk has lost its votes, too, and must not pass for the same member.
+//! * The cluster and its *generation*, a secret id that only members know. So messages from another
+//!   cluster are rejected, even if it was bootstrapped with the same cluster id.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -22,19 +25,19 @@ use super::{ExpectedPeer, PeerCertificate, sender_id};
 use crate::state_machine::LedgerStateMachine;
 
 /// Creates the headers of this node's messages, and checks the headers of received ones. All clones
-/// share the list of refusals that were logged.
+/// share the list of rejections that were logged.
 #[derive(Clone)]
 pub(crate) struct PeerAuthenticator {
     pub(super) local: LocalNodeIdentity,
     membership_state: watch::Receiver<MembershipState>,
     pub(super) machine: Arc<LedgerStateMachine>,
     logged_rejections: Arc<Mutex<BTreeSet<RejectionKey>>>,
-    /// The first cluster that has called this node as a member while the node belonged to none.
+    /// The first cluster that addressed this node as a member while the node belonged to none.
     contacted_by: Arc<OnceLock<ClusterId>>,
 }
 
-/// A cluster counts a node as a member, but the node's data directory knows no cluster. It displays
-/// as advice for operators.
+/// A node has lost its data: a cluster counts it as a member, but its data directory names no
+/// cluster. The error message tells operators how to recover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "cluster {cluster} counts node {node} as a member, but this node's data directory is empty. If \
@@ -75,13 +78,13 @@ pub(crate) enum ReceiverRole {
     },
 }
 
-/// The node id that a sender claims, and the reason why its messages are refused.
+/// The node id that the sender declares, and the reason why its messages are rejected.
 type RejectionKey = (u64, &'static str);
 /// The reason, as a label for the metrics, and the status to return to the sender.
 type HeaderRejection = (&'static str, Status);
 
-/// The version of the header and of the payload's encoding. What the payload may contain depends on
-/// the ledger's format level instead.
+/// The version of the header and of the payload's encoding. Which commands the payload may contain
+/// depends on another version, the format level of the ledger (the replicated state machine).
 ///
 /// From the first release on, a build with a new version also reads the old version. The build
 /// sends the old version until the ledger's level shows that all nodes can read the new one.
@@ -89,19 +92,19 @@ pub const MESSAGE_FORMAT: u32 = 2;
 /// How far the term in a message may be above this node's own term. No node misses so many
 /// elections: at one election a millisecond, that would take 49 days.
 const TERM_AHEAD_MAX: u64 = 1 << 32;
-/// How many different refusals are logged. If there are more, the node is under attack, which the
-/// metrics show.
+/// The maximum number of distinct rejections that are logged. If there are more, the node is under
+/// attack, which the metrics show.
 const LOGGED_REJECTIONS_MAX: usize = 64;
 
 impl PeerAuthenticator {
     pub(crate) fn new(
-        own: LocalNodeIdentity,
-        standing: watch::Receiver<MembershipState>,
+        local: LocalNodeIdentity,
+        membership_state: watch::Receiver<MembershipState>,
         machine: Arc<LedgerStateMachine>,
     ) -> Self {
         Self {
-            local: own,
-            membership_state: standing,
+            local,
+            membership_state,
             machine,
             logged_rejections: Arc::default(),
             contacted_by: Arc::default(),
@@ -112,14 +115,18 @@ impl PeerAuthenticator {
         *self.membership_state.borrow()
     }
 
-    /// Set if this node belongs to no cluster, but one has called it as a member since the start.
+    /// Returns `Some` if this node belongs to no cluster, but a cluster has addressed it as a
+    /// member since the process started.
     pub(crate) fn lost_membership(&self) -> Option<LostMembership> {
-        let cluster =
-            *self.contacted_by.get().filter(|_| self.membership_state().cluster().is_none())?;
+        let cluster = *self.contacted_by.get()?;
+        if self.membership_state().cluster().is_some() {
+            return None;
+        }
         Some(LostMembership { node: self.local.node, cluster })
     }
 
-    /// What a peer's certificate must match: `node` and this node's cluster. `None` matches any.
+    /// The identity that a peer's certificate must name: `node` and this node's cluster. If `node`
+    /// is `None`, any node matches.
     pub(crate) fn expected_peer(&self, node: Option<NodeId>) -> ExpectedPeer {
         ExpectedPeer { node, cluster: self.membership_state().cluster() }
     }
@@ -148,67 +155,76 @@ impl PeerAuthenticator {
         match self.validate_header(header, certificate) {
             Ok(ReceiverRole::Member) => Ok(()),
             Ok(ReceiverRole::Joiner { cluster, .. }) => {
-                let why = format!(
+                let message = format!(
                     "node {} is joining cluster {cluster}, and does not know yet whether it was admitted",
                     self.local.node
                 );
-                Err(self.record_rejection(sender_id(header), ("joining", Status::unavailable(why))))
+                Err(self
+                    .record_rejection(sender_id(header), ("joining", Status::unavailable(message))))
             }
-            Err(fault) => Err(self.record_rejection(sender_id(header), fault)),
+            Err(rejection) => Err(self.record_rejection(sender_id(header), rejection)),
         }
     }
 
-    /// Checks a leader's entries, which a joining node accepts, too.
+    /// Checks the header of an AppendEntries, the only message that a joining node accepts, too.
     pub(crate) fn check_append_header(
         &self,
         header: Option<&Header>,
         certificate: Option<&PeerCertificate>,
     ) -> Result<ReceiverRole, Status> {
         self.validate_header(header, certificate)
-            .map_err(|fault| self.record_rejection(sender_id(header), fault))
+            .map_err(|rejection| self.record_rejection(sender_id(header), rejection))
     }
 
     /// Checks the sender of a request that has no header, because one of the two nodes may not
-    /// belong to a cluster yet. `claimed` is the node id that the request gives for its sender.
-    /// Returns the node id in the certificate or, without TLS, `claimed`.
+    /// belong to a cluster yet. `declared_sender` is the node id that the request gives for its
+    /// sender. Returns the node id in the certificate or, without TLS, `declared_sender`.
     pub(crate) fn check_caller(
         &self,
         certificate: Option<&PeerCertificate>,
-        claimed: Option<NodeId>,
+        declared_sender: Option<NodeId>,
     ) -> Result<Option<NodeId>, Status> {
-        let from = claimed.or(certificate.and_then(|it| it.node)).map_or(0, |node| node.0);
-        let certified = validate_certificate(certificate, self.expected_peer(claimed));
-        let certified = certified.map_err(|fault| self.record_rejection(from, fault))?;
-        Ok(certified.or(claimed))
+        // For the log line of a rejection. 0 stands for an unknown sender.
+        let from = declared_sender
+            .or(certificate.and_then(|certificate| certificate.node))
+            .map_or(0, |node| node.0);
+        let certified_node = validate_certificate(certificate, self.expected_peer(declared_sender));
+        let certified_node =
+            certified_node.map_err(|rejection| self.record_rejection(from, rejection))?;
+        Ok(certified_node.or(declared_sender))
     }
 
-    /// Checks the term `named` in a message from node `from`, before this node stores it. `own` is
-    /// the term that this node knows.
+    /// Checks the highest term in a message from node `from`, before this node stores it.
     ///
     /// If a node stored the highest possible term, no election would be possible any more. So a
-    /// term that is too far ahead is refused. Each election begins one term, so a healthy cluster
+    /// term that is too far ahead is rejected. Each election begins one term, so a healthy cluster
     /// never gets there.
-    pub(crate) fn check_term(&self, from: u64, own: u64, named: u64) -> Result<(), Status> {
-        if named.saturating_sub(own) <= TERM_AHEAD_MAX {
+    pub(crate) fn check_term(
+        &self,
+        from: u64,
+        local_term: u64,
+        message_term: u64,
+    ) -> Result<(), Status> {
+        if message_term.saturating_sub(local_term) <= TERM_AHEAD_MAX {
             return Ok(());
         }
-        let why = format!(
-            "term {named} is more than {TERM_AHEAD_MAX} above term {own} of node {}: no election \
+        let message = format!(
+            "term {message_term} is more than {TERM_AHEAD_MAX} above term {local_term} of node {}: no election \
              leads there",
             self.local.node
         );
-        Err(self.record_rejection(from, ("term", Status::invalid_argument(why))))
+        Err(self.record_rejection(from, ("term", Status::invalid_argument(message))))
     }
 
-    /// Counts a refusal in the metrics. The log gets one line for each sender and reason.
+    /// Counts a rejection in the metrics. The log gets one line for each sender and reason.
     fn record_rejection(&self, from: u64, (reason, status): HeaderRejection) -> Status {
         metrics::counter!("leasehold_network_peer_refused_total", "reason" => reason).increment(1);
         if self.should_log((from, reason)) {
-            let why = status.message();
+            let message = status.message();
             tracing::warn!(
                 from_node = from,
                 reason,
-                "this node rejects the messages of another node: {why}"
+                "this node rejects the messages of another node: {message}"
             );
         }
         status
@@ -222,15 +238,15 @@ impl PeerAuthenticator {
         let header = header
             .ok_or_else(|| ("no_header", Status::invalid_argument("the header is missing")))?;
         if header.format != MESSAGE_FORMAT {
-            let why =
+            let message =
                 format!("format {} is unknown, this node knows {MESSAGE_FORMAT}", header.format);
-            return Err(("format", Status::invalid_argument(why)));
+            return Err(("format", Status::invalid_argument(message)));
         }
-        let reached = self.validate_cluster(header, certificate)?;
+        let role = self.validate_cluster(header, certificate)?;
         self.validate_receiver(header)?;
         validate_certificate(certificate, self.expected_peer(Some(NodeId(header.from_node))))?;
         self.validate_sender(header)?;
-        Ok(reached)
+        Ok(role)
     }
 
     fn validate_cluster(
@@ -239,37 +255,40 @@ impl PeerAuthenticator {
         certificate: Option<&PeerCertificate>,
     ) -> Result<ReceiverRole, HeaderRejection> {
         let node = self.local.node;
-        let standing = self.membership_state();
-        let Some(cluster) = standing.cluster() else {
-            let why = self.detect_lost_membership(header, certificate).map_or_else(
+        let membership_state = self.membership_state();
+        let Some(cluster) = membership_state.cluster() else {
+            let message = self.detect_lost_membership(header, certificate).map_or_else(
                 || format!("node {node} belongs to no cluster yet: let it join first"),
                 |lost| lost.to_string(),
             );
-            return Err(("no_cluster", Status::unavailable(why)));
+            return Err(("no_cluster", Status::unavailable(message)));
         };
         if header.cluster_id != cluster.0[..] {
-            let why = format!(
+            let message = format!(
                 "node {node} belongs to cluster {cluster}, but the message is for another cluster"
             );
-            return Err(("other_cluster", Status::failed_precondition(why)));
+            return Err(("other_cluster", Status::failed_precondition(message)));
         }
         let generation = <[u8; 16]>::try_from(&header.generation[..]).map(Generation);
-        match (standing.generation(), generation) {
-            (Some((_, own)), Ok(generation)) if own == generation => Ok(ReceiverRole::Member),
+        match (membership_state.generation(), generation) {
+            (Some((_, local_generation)), Ok(generation)) if local_generation == generation => {
+                Ok(ReceiverRole::Member)
+            }
+            // A joining node doesn't know the generation yet, and learns it from this message.
             (None, Ok(generation)) => Ok(ReceiverRole::Joiner { cluster, generation }),
             (Some(_) | None, Ok(_) | Err(_)) => {
-                let why = format!(
+                let message = format!(
                     "the message comes from another generation of cluster {cluster}: another cluster \
                      was founded, or recovered, under the same id"
                 );
-                Err(("other_generation", Status::failed_precondition(why)))
+                Err(("other_generation", Status::failed_precondition(message)))
             }
         }
     }
 
-    /// Notes a message to this node while it belongs to no cluster. Only members get messages with a
-    /// header, so the node has lost its data. A message counts only if it is for this node's id, and
-    /// its sender has the right certificate.
+    /// Handles a message that arrives while this node belongs to no cluster. Only members get
+    /// messages with a header, so the node must have lost its data. The message counts as evidence
+    /// only if it is for this node's id and its sender has a matching certificate.
     fn detect_lost_membership(
         &self,
         header: &Header,
@@ -290,19 +309,19 @@ impl PeerAuthenticator {
     fn validate_receiver(&self, header: &Header) -> Result<(), HeaderRejection> {
         let LocalNodeIdentity { node, incarnation } = self.local;
         if header.to_node != node.0 {
-            let why = format!(
+            let message = format!(
                 "this is node {node}, but the message is for node {}: correct the address of that \
                  node",
                 header.to_node
             );
-            return Err(("other_node", Status::unavailable(why)));
+            return Err(("other_node", Status::unavailable(message)));
         }
         if header.to_incarnation != incarnation.0[..] {
-            let why = format!(
+            let message = format!(
                 "node {node} runs from another data directory than the one that was admitted: \
                  remove node {node}, and have this one join under a new id"
             );
-            return Err(("other_incarnation", Status::unavailable(why)));
+            return Err(("other_incarnation", Status::unavailable(message)));
         }
         Ok(())
     }
@@ -311,21 +330,21 @@ impl PeerAuthenticator {
         let from = NodeId(header.from_node);
         match self.machine.member_record(from) {
             MemberRecord::Member(incarnation) if header.from_incarnation != incarnation.0[..] => {
-                let why = format!(
+                let message = format!(
                     "node {from} was admitted with another data directory: it has forgotten what it \
                      promised, and joins under a new id after `leasehold node remove {from}`"
                 );
-                Err(("sender_incarnation", Status::failed_precondition(why)))
+                Err(("sender_incarnation", Status::failed_precondition(message)))
             }
             MemberRecord::Removed => Err(("removed", node_removed_status(from))),
             MemberRecord::Unknown | MemberRecord::Member(_) => Ok(()),
         }
     }
 
-    /// Whether to log this refusal. Returns `true` once for each sender and reason.
-    fn should_log(&self, refused: RejectionKey) -> bool {
-        let mut known = self.logged_rejections.lock().unwrap_or_else(PoisonError::into_inner);
-        known.len() < LOGGED_REJECTIONS_MAX && known.insert(refused)
+    /// Whether to log this rejection. Returns `true` once for each sender and reason.
+    fn should_log(&self, key: RejectionKey) -> bool {
+        let mut logged = self.logged_rejections.lock().unwrap_or_else(PoisonError::into_inner);
+        logged.len() < LOGGED_REJECTIONS_MAX && logged.insert(key)
     }
 }
 
@@ -334,29 +353,29 @@ fn validate_certificate(
     certificate: Option<&PeerCertificate>,
     expected: ExpectedPeer,
 ) -> Result<Option<NodeId>, HeaderRejection> {
-    let certified =
+    let certified_node =
         certificate.map(|certificate| certificate.verify_identity(expected)).transpose();
-    certified.map_err(|wrong| ("certificate", Status::permission_denied(wrong.to_string())))
+    certified_node.map_err(|error| ("certificate", Status::permission_denied(error.to_string())))
 }
 
-/// The metadata key that marks the answer to a removed node. Only a member of the node's own
-/// cluster sends this answer.
+/// The metadata key that marks the response to a removed node. Only a member of the node's own
+/// cluster sends this response.
 const REMOVED_METADATA_KEY: &str = "leasehold-removed";
 
-/// The answer to a node that was removed.
+/// The gRPC status that tells a node that it was removed from the cluster.
 #[must_use]
 pub fn node_removed_status(node: NodeId) -> Status {
-    let mut marked = MetadataMap::new();
-    marked.insert(REMOVED_METADATA_KEY, MetadataValue::from_static("1"));
+    let mut metadata = MetadataMap::new();
+    metadata.insert(REMOVED_METADATA_KEY, MetadataValue::from_static("1"));
     let message = format!(
         "node {node} was removed from the cluster, and stops. To use the machine again, start it with a new id and an \
          empty data directory"
     );
-    Status::with_metadata(Code::FailedPrecondition, message, marked)
+    Status::with_metadata(Code::FailedPrecondition, message, metadata)
 }
 
 /// Whether a member of this node's own cluster reports that this node was removed. Any other
-/// refusal proves nothing: the node that answers may have lost its disk and changed clusters.
+/// rejection proves nothing: the responding node may have lost its disk and changed clusters.
 #[must_use]
 pub fn is_node_removed_status(status: &Status) -> bool {
     status.metadata().contains_key(REMOVED_METADATA_KEY)
@@ -374,12 +393,15 @@ pub(crate) mod tests {
     const MEMBER: MembershipState =
         MembershipState::Member { cluster: CLUSTER, generation: GENERATION };
 
-    /// The route of node `node`. Each byte of its incarnation is the node's number.
-    pub(crate) fn test_authenticator(node: u64, standing: MembershipState) -> PeerAuthenticator {
-        let own = LocalNodeIdentity { node: NodeId(node), incarnation: incarnation(node) };
+    /// The authenticator of `node`. Each byte of its incarnation is the node's number.
+    pub(crate) fn test_authenticator(
+        node: u64,
+        membership_state: MembershipState,
+    ) -> PeerAuthenticator {
+        let local = LocalNodeIdentity { node: NodeId(node), incarnation: incarnation(node) };
         let machine =
             Arc::new(LedgerStateMachine::new(Clock::Steady, None, SupportedLevels::THIS_BUILD));
-        PeerAuthenticator::new(own, watch::Sender::new(standing).subscribe(), machine)
+        PeerAuthenticator::new(local, watch::Sender::new(membership_state).subscribe(), machine)
     }
 
     pub(crate) fn member_authenticator(node: u64) -> PeerAuthenticator {
@@ -395,18 +417,18 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_message_for_another_cluster_generation_or_node_is_refused() {
+    fn a_message_for_another_cluster_generation_or_node_is_rejected() {
         let header = header_from_1_to_2();
         member_authenticator(2).check_header(Some(&header), None).unwrap();
         let (cluster, generation) = (ClusterId([9; 16]), Generation([9; 16]));
-        let other = MembershipState::Member { cluster, generation: GENERATION };
-        let twice_founded = MembershipState::Member { cluster: CLUSTER, generation };
+        let other_cluster = MembershipState::Member { cluster, generation: GENERATION };
+        let other_generation = MembershipState::Member { cluster: CLUSTER, generation };
         let lost_disk = || {
-            let own = LocalNodeIdentity {
+            let local = LocalNodeIdentity {
                 incarnation: Incarnation([99; 16]),
                 ..member_authenticator(2).local
             };
-            PeerAuthenticator { local: own, ..member_authenticator(2) }
+            PeerAuthenticator { local, ..member_authenticator(2) }
         };
         for (receiver, code, expected) in [
             (
@@ -415,12 +437,12 @@ pub(crate) mod tests {
                 "counts node 2 as a member",
             ),
             (
-                test_authenticator(2, other),
+                test_authenticator(2, other_cluster),
                 Code::FailedPrecondition,
                 "the message is for another cluster",
             ),
             (
-                test_authenticator(2, twice_founded),
+                test_authenticator(2, other_generation),
                 Code::FailedPrecondition,
                 "generation of cluster",
             ),
@@ -439,59 +461,77 @@ pub(crate) mod tests {
             assert_eq!(status.code(), code, "{}", status.message());
             assert!(status.message().contains(expected), "{}", status.message());
         }
-        for standing in [MembershipState::Fresh, MembershipState::Joining { cluster: CLUSTER }] {
-            assert_eq!(test_authenticator(1, standing).header_for(NodeId(2), incarnation(2)), None);
+        for membership_state in
+            [MembershipState::Fresh, MembershipState::Joining { cluster: CLUSTER }]
+        {
+            assert_eq!(
+                test_authenticator(1, membership_state).header_for(NodeId(2), incarnation(2)),
+                None
+            );
         }
     }
 
     #[test]
-    fn an_empty_node_notes_that_a_cluster_calls_it_as_a_member() {
-        let standing = watch::Sender::new(MembershipState::Fresh);
-        let empty =
-            PeerAuthenticator { membership_state: standing.subscribe(), ..member_authenticator(2) };
-        let named = |node| PeerCertificate { node, cluster: None };
-        let for_another = Header { to_node: 3, ..header_from_1_to_2() };
-        empty.check_append_header(Some(&for_another), None).unwrap_err();
-        empty.check_append_header(Some(&header_from_1_to_2()), Some(&named(None))).unwrap_err();
-        assert_eq!(empty.lost_membership(), None);
+    fn an_empty_node_detects_that_a_cluster_addresses_it_as_a_member() {
+        let membership_state = watch::Sender::new(MembershipState::Fresh);
+        let empty_node = PeerAuthenticator {
+            membership_state: membership_state.subscribe(),
+            ..member_authenticator(2)
+        };
+        let certificate_for = |node| PeerCertificate { node, cluster: None };
+        let other_receiver = Header { to_node: 3, ..header_from_1_to_2() };
+        empty_node.check_append_header(Some(&other_receiver), None).unwrap_err();
+        empty_node
+            .check_append_header(Some(&header_from_1_to_2()), Some(&certificate_for(None)))
+            .unwrap_err();
+        assert_eq!(empty_node.lost_membership(), None);
 
-        empty
-            .check_append_header(Some(&header_from_1_to_2()), Some(&named(Some(NodeId(1)))))
+        empty_node
+            .check_append_header(
+                Some(&header_from_1_to_2()),
+                Some(&certificate_for(Some(NodeId(1)))),
+            )
             .unwrap_err();
         let lost = LostMembership { node: NodeId(2), cluster: CLUSTER };
-        assert_eq!(empty.lost_membership(), Some(lost));
-        standing.send_replace(MEMBER);
-        assert_eq!(empty.lost_membership(), None, "an operator has forced a new cluster");
+        assert_eq!(empty_node.lost_membership(), Some(lost));
+        membership_state.send_replace(MEMBER);
+        assert_eq!(empty_node.lost_membership(), None, "an operator has forced a new cluster");
     }
 
-    /// A node is no member before it is admitted. Regression: a node was stamped as a member before
-    /// it had asked the leader to join. So it voted even if the leader refused it.
+    /// A node is no member before it is admitted. Regression: a node was recorded as a member
+    /// before it had asked the leader to join. So it voted even if the leader rejected it.
     #[test]
     fn a_joining_node_accepts_only_the_entries_of_its_cluster() {
         let joiner = test_authenticator(2, MembershipState::Joining { cluster: CLUSTER });
         let header = header_from_1_to_2();
-        let reached = joiner.check_append_header(Some(&header), None).unwrap();
-        assert_eq!(reached, ReceiverRole::Joiner { cluster: CLUSTER, generation: GENERATION });
+        let role = joiner.check_append_header(Some(&header), None).unwrap();
+        assert_eq!(role, ReceiverRole::Joiner { cluster: CLUSTER, generation: GENERATION });
         let status = joiner.check_header(Some(&header), None).unwrap_err();
         assert!(status.message().contains("does not know yet whether it was admitted"), "{status}");
 
-        let for_another = Header { to_incarnation: vec![1; 16].into(), ..header.clone() };
-        joiner.check_append_header(Some(&for_another), None).unwrap_err();
-        let of_another = Header { cluster_id: vec![1; 16].into(), ..header };
-        joiner.check_append_header(Some(&of_another), None).unwrap_err();
+        let other_receiver = Header { to_incarnation: vec![1; 16].into(), ..header.clone() };
+        joiner.check_append_header(Some(&other_receiver), None).unwrap_err();
+        let other_cluster = Header { cluster_id: vec![1; 16].into(), ..header };
+        joiner.check_append_header(Some(&other_cluster), None).unwrap_err();
     }
 
     #[test]
     fn a_certificate_must_name_the_sender() {
         let header = header_from_1_to_2();
-        let named = |node, cluster| PeerCertificate { node, cluster };
-        for certificate in [named(Some(NodeId(1)), None), named(Some(NodeId(1)), Some(CLUSTER))] {
+        let certificate_for = |node, cluster| PeerCertificate { node, cluster };
+        for certificate in [
+            certificate_for(Some(NodeId(1)), None),
+            certificate_for(Some(NodeId(1)), Some(CLUSTER)),
+        ] {
             member_authenticator(2).check_header(Some(&header), Some(&certificate)).unwrap();
         }
         for (certificate, expected) in [
-            (named(None, None), "the certificate names no node"),
-            (named(Some(NodeId(3)), None), "the certificate is that of node 3"),
-            (named(Some(NodeId(1)), Some(ClusterId([1; 16]))), "the certificate is for cluster 01"),
+            (certificate_for(None, None), "the certificate names no node"),
+            (certificate_for(Some(NodeId(3)), None), "the certificate is that of node 3"),
+            (
+                certificate_for(Some(NodeId(1)), Some(ClusterId([1; 16]))),
+                "the certificate is for cluster 01",
+            ),
         ] {
             let status = member_authenticator(2)
                 .check_header(Some(&header), Some(&certificate))
@@ -506,18 +546,18 @@ pub(crate) mod tests {
     /// caller could learn which node leads, or make a node join.
     #[test]
     fn the_certificate_names_the_sender_of_a_request_without_a_header() {
-        let named = |node, cluster| PeerCertificate { node, cluster };
+        let certificate_for = |node, cluster| PeerCertificate { node, cluster };
         let joiner = test_authenticator(2, MembershipState::Joining { cluster: CLUSTER });
-        for asked in [member_authenticator(2), joiner] {
-            let ours = named(Some(NodeId(1)), Some(CLUSTER));
-            for claimed in [None, Some(NodeId(1))] {
-                let caller = asked.check_caller(Some(&ours), claimed).unwrap();
+        for receiver in [member_authenticator(2), joiner] {
+            let valid = certificate_for(Some(NodeId(1)), Some(CLUSTER));
+            for declared_sender in [None, Some(NodeId(1))] {
+                let caller = receiver.check_caller(Some(&valid), declared_sender).unwrap();
                 assert_eq!(caller, Some(NodeId(1)));
             }
-            asked.check_caller(Some(&ours), Some(NodeId(3))).unwrap_err();
-            asked.check_caller(Some(&named(None, None)), None).unwrap_err();
-            let other = named(Some(NodeId(1)), Some(ClusterId([1; 16])));
-            let status = asked.check_caller(Some(&other), None).unwrap_err();
+            receiver.check_caller(Some(&valid), Some(NodeId(3))).unwrap_err();
+            receiver.check_caller(Some(&certificate_for(None, None)), None).unwrap_err();
+            let other = certificate_for(Some(NodeId(1)), Some(ClusterId([1; 16])));
+            let status = receiver.check_caller(Some(&other), None).unwrap_err();
             assert_eq!(status.code(), Code::PermissionDenied);
             assert!(status.message().contains("certificate is for cluster 01"), "{status}");
         }
@@ -528,7 +568,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_message_without_a_header_or_in_another_format_is_refused() {
+    fn a_message_without_a_header_or_in_another_format_is_rejected() {
         let header = header_from_1_to_2();
         for format in [MESSAGE_FORMAT - 1, MESSAGE_FORMAT + 1] {
             let other = Header { format, ..header.clone() };
@@ -539,33 +579,33 @@ pub(crate) mod tests {
             member_authenticator(2).check_header(None, None).unwrap_err().code(),
             Code::InvalidArgument
         );
-        let cut = Header { generation: vec![8; 15].into(), ..header };
-        member_authenticator(2).check_header(Some(&cut), None).unwrap_err();
+        let truncated = Header { generation: vec![8; 15].into(), ..header };
+        member_authenticator(2).check_header(Some(&truncated), None).unwrap_err();
     }
 
     #[test]
-    fn a_term_that_is_too_far_ahead_is_refused() {
-        let route = member_authenticator(2);
-        route.check_term(1, 5, 5 + TERM_AHEAD_MAX).unwrap();
-        route.check_term(1, 5, 0).unwrap();
-        for named in [5 + TERM_AHEAD_MAX + 1, u64::MAX] {
-            let status = route.check_term(1, 5, named).unwrap_err();
+    fn a_term_that_is_too_far_ahead_is_rejected() {
+        let authenticator = member_authenticator(2);
+        authenticator.check_term(1, 5, 5 + TERM_AHEAD_MAX).unwrap();
+        authenticator.check_term(1, 5, 0).unwrap();
+        for term in [5 + TERM_AHEAD_MAX + 1, u64::MAX] {
+            let status = authenticator.check_term(1, 5, term).unwrap_err();
             assert_eq!(status.code(), Code::InvalidArgument);
             let message = status.message();
-            assert!(message.contains(&format!("term {named} ")), "{message}");
+            assert!(message.contains(&format!("term {term} ")), "{message}");
             assert!(message.contains("term 5 of node 2"), "{message}");
         }
-        assert!(!route.should_log((1, "term")), "the refusal was logged already");
+        assert!(!authenticator.should_log((1, "term")), "the refusal was logged already");
     }
 
     #[test]
     fn each_sender_and_reason_is_logged_once_up_to_a_limit() {
-        let route = member_authenticator(1);
-        assert!(route.should_log((2, "other_cluster")));
-        assert!(!route.should_log((2, "other_cluster")));
-        assert!(route.should_log((2, "other_node")));
-        let logged = (0..1_000).filter(|from| route.should_log((*from, "format"))).count();
-        // Two refusals were logged before.
+        let authenticator = member_authenticator(1);
+        assert!(authenticator.should_log((2, "other_cluster")));
+        assert!(!authenticator.should_log((2, "other_cluster")));
+        assert!(authenticator.should_log((2, "other_node")));
+        let logged = (0..1_000).filter(|from| authenticator.should_log((*from, "format"))).count();
+        // Two rejections were logged before.
         assert_eq!(logged, LOGGED_REJECTIONS_MAX - 2);
     }
 }

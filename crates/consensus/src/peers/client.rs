@@ -1,4 +1,8 @@
-//! Sends openraft's messages to the peers, over one channel for each peer.
+//! The client side of the Raft transport: implements openraft's network traits over gRPC.
+//!
+//! openraft asks [`PeerNetwork`] for a [`PeerClient`] for each task that talks to a peer. All
+//! clients of one peer share a cached gRPC channel. A client prepares each RPC (address, header,
+//! timeout), and `rpc.rs` sends it. Snapshots are streamed in chunks from here.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -33,7 +37,7 @@ use super::{
 use crate::codec;
 use crate::types::{Peer, Snapshot, SnapshotData, TypeConfig, Vote};
 
-/// Gives openraft its clients. All clients for one peer share the peer's channel.
+/// openraft's factory of clients. All clients for one peer share the peer's channel.
 #[derive(Clone)]
 pub(crate) struct PeerNetwork {
     authenticator: PeerAuthenticator,
@@ -42,7 +46,7 @@ pub(crate) struct PeerNetwork {
     channels: PeerChannelCache,
 }
 
-/// The channel to each peer, by node id, and whether the peer answers. Clones share the channels.
+/// The channel to each peer, by node id, and whether the peer responds. Clones share the channels.
 #[derive(Clone, Default)]
 pub(crate) struct PeerChannelCache {
     peers: Arc<Mutex<BTreeMap<u64, CachedChannel>>>,
@@ -51,22 +55,17 @@ pub(crate) struct PeerChannelCache {
 struct CachedChannel {
     peer: Peer,
     channel: PeerGrpcChannel,
-    /// `None` until Raft sends to the peer. Before that, the metrics say nothing about it.
+    /// `None` until Raft first sends to the peer, so that the peer has no metrics before that.
     health: Option<PeerHealthTracker>,
 }
 
 impl PeerNetwork {
     pub(crate) fn new(
-        route: PeerAuthenticator,
+        authenticator: PeerAuthenticator,
         transport: PeerChannelFactory,
-        majority: QuorumMonitor,
+        quorum: QuorumMonitor,
     ) -> Self {
-        Self {
-            authenticator: route,
-            transport,
-            quorum: majority,
-            channels: PeerChannelCache::default(),
-        }
+        Self { authenticator, transport, quorum, channels: PeerChannelCache::default() }
     }
 
     pub(crate) fn channels(&self) -> PeerChannelCache {
@@ -78,11 +77,11 @@ impl PeerNetwork {
         target: u64,
         peer: &Peer,
     ) -> Result<(PeerHealthTracker, RaftClient<PeerGrpcChannel>), PeerChannelError> {
-        let (contact, channel) = self.channel_with_health(target, peer)?;
+        let (health, channel) = self.channel_with_health(target, peer)?;
         let client = RaftClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        Ok((contact, client))
+        Ok((health, client))
     }
 
     /// The channel to a peer, for requests that are not Raft's.
@@ -91,7 +90,7 @@ impl PeerNetwork {
         target: u64,
         peer: &Peer,
     ) -> Result<PeerGrpcChannel, PeerChannelError> {
-        self.with_channel(target, peer, |channel| channel.channel.clone())
+        self.with_channel(target, peer, |cached| cached.channel.clone())
     }
 
     fn channel_with_health(
@@ -99,14 +98,15 @@ impl PeerNetwork {
         target: u64,
         peer: &Peer,
     ) -> Result<(PeerHealthTracker, PeerGrpcChannel), PeerChannelError> {
-        let contact =
+        let new_tracker =
             || PeerHealthTracker::new(NodeId(target), peer.clone(), self.quorum.election_max());
-        self.with_channel(target, peer, |channel| {
-            (channel.health.get_or_insert_with(contact).clone(), channel.channel.clone())
+        self.with_channel(target, peer, |cached| {
+            (cached.health.get_or_insert_with(new_tracker).clone(), cached.channel.clone())
         })
     }
 
-    /// Uses the channel to a peer. If the peer's address has changed, this makes a new one.
+    /// Calls `read` with the cached channel to a peer. Creates the channel first if there is none,
+    /// or if the peer's details, such as its address, have changed.
     fn with_channel<T>(
         &self,
         target: u64,
@@ -114,20 +114,21 @@ impl PeerNetwork {
         read: impl FnOnce(&mut CachedChannel) -> T,
     ) -> Result<T, PeerChannelError> {
         let mut peers = self.channels.lock();
-        if let Some(channel) = peers.get_mut(&target).filter(|channel| channel.peer == *peer) {
-            return Ok(read(channel));
+        if let Some(cached) = peers.get_mut(&target).filter(|cached| cached.peer == *peer) {
+            return Ok(read(cached));
         }
-        let wire = (self.transport)(self.authenticator.expected_peer(Some(NodeId(target))), peer)?;
-        let channel = CachedChannel { peer: peer.clone(), channel: wire, health: None };
-        Ok(read(peers.entry(target).insert_entry(channel).get_mut()))
+        let expected_peer = self.authenticator.expected_peer(Some(NodeId(target)));
+        let channel = (self.transport)(expected_peer, peer)?;
+        let cached = CachedChannel { peer: peer.clone(), channel, health: None };
+        Ok(read(peers.entry(target).insert_entry(cached).get_mut()))
     }
 }
 
 impl PeerChannelCache {
-    /// Drops the channel to a node that is no longer a member, so that it isn't reported as silent.
+    /// Drops the channel to a node that is no longer a member, so that it isn't reported as down.
     pub(crate) fn remove(&self, peer: u64) {
-        if let Some(CachedChannel { health: Some(contact), .. }) = self.lock().remove(&peer) {
-            contact.reset();
+        if let Some(CachedChannel { health: Some(health), .. }) = self.lock().remove(&peer) {
+            health.reset();
         }
     }
 
@@ -140,7 +141,8 @@ impl RaftNetworkFactory<TypeConfig> for PeerNetwork {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: u64, node: &Peer) -> PeerClient {
-        let (network, peer) = (self.clone(), node.clone());
+        let network = self.clone();
+        let peer = node.clone();
         let client = network.client(target, node);
         PeerClient { client, network, target, peer, is_for_heartbeats: false }
     }
@@ -170,46 +172,50 @@ impl PeerClient {
     /// committed yet, because its commit may need the acknowledgment of this very member.
     fn prepare_call(
         &mut self,
-        kind: (RPCTypes, RaftRpcKind),
-        within: Duration,
+        action: RPCTypes,
+        kind: RaftRpcKind,
+        timeout: Duration,
     ) -> Result<RaftRpcCall, RpcError> {
-        if let Some(peer) = self.network.quorum.peer(self.target).filter(|it| *it != self.peer) {
+        if let Some(peer) = self.network.quorum.peer(self.target).filter(|peer| *peer != self.peer)
+        {
             self.client = self.network.client(self.target, &peer);
             self.peer = peer;
         }
-        let (contact, client) = self.client.as_ref().map_err(Unreachable::new)?;
-        let route = &self.network.authenticator;
-        let header = route.header_for(NodeId(self.target), contact.peer().incarnation);
+        let (health, client) = self.client.as_ref().map_err(Unreachable::new)?;
+        let authenticator = &self.network.authenticator;
+        let header = authenticator.header_for(NodeId(self.target), health.peer().incarnation);
         let header = header
             .ok_or_else(|| Unreachable::from_string("this node belongs to no cluster yet"))?;
-        let (contact, client) = (contact.clone(), client.clone());
         Ok(RaftRpcCall {
-            authenticator: route.clone(),
+            authenticator: authenticator.clone(),
             target: self.target,
-            health: contact,
-            client,
+            health: health.clone(),
+            client: client.clone(),
             header,
+            action,
             kind,
-            timeout: within,
+            timeout,
         })
     }
 
-    /// Prepares an append, and chooses its deadline.
+    /// Prepares an AppendEntries, and chooses its timeout.
     ///
-    /// openraft's deadline is meant for heartbeats, which write nothing to the peer's disk. With
-    /// this deadline, a peer with a slow disk would get the same entries again and again. So
-    /// entries may take as long as an election. A peer that takes even longer is useless anyway.
+    /// openraft's timeout is meant for heartbeats, which write nothing to the peer's disk. With
+    /// that timeout, a peer with a slow disk would get the same entries again and again. So entries
+    /// may take as long as the election timeout. A peer that takes even longer is useless anyway.
     fn prepare_append(&mut self, option: &RPCOption) -> Result<RaftRpcCall, RpcError> {
         let election_max = self.network.quorum.election_max();
-        let (kind, within) = match self.is_for_heartbeats {
+        let (kind, timeout) = match self.is_for_heartbeats {
             true => (RaftRpcKind::Heartbeat, option.hard_ttl()),
             false => (RaftRpcKind::Other, option.hard_ttl().max(election_max)),
         };
+        // A leader without a quorum goes quiet at times, so that its followers can elect another
+        // one: see `quorum.rs`.
         if self.network.quorum.must_pause() {
-            let why = "not sent: no majority answers, so this leader pauses for an election";
-            return Err(Unreachable::from_string(why).into());
+            let reason = "not sent: no majority answers, so this leader pauses for an election";
+            return Err(Unreachable::from_string(reason).into());
         }
-        self.prepare_call((RPCTypes::AppendEntries, kind), within)
+        self.prepare_call(RPCTypes::AppendEntries, kind, timeout)
     }
 }
 
@@ -222,9 +228,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
         let call = self.prepare_append(&option)?;
-        let appended: message::WireAppendResponse =
+        let response: message::WireAppendResponse =
             call.send(&message::WireAppendRequest::from(request), rpc::send_append).await?;
-        Ok(appended.into())
+        Ok(response.into())
     }
 
     fn stream_append<'s, S>(
@@ -235,8 +241,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        let appends = requests.enumerate().map(move |(earlier, request)| {
-            PendingAppend::new(self.prepare_append(&option)?, request, earlier > 0)
+        let appends = requests.enumerate().map(move |(position, request)| {
+            let may_overtake = position > 0;
+            PendingAppend::new(self.prepare_append(&option)?, request, may_overtake)
         });
         Box::pin(std::future::ready(Ok(rpc::pipeline_appends(appends))))
     }
@@ -248,10 +255,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let send =
             async |mut client: RaftClient<PeerGrpcChannel>, request| client.vote(request).await;
-        let call = self.prepare_call((RPCTypes::Vote, RaftRpcKind::Other), option.hard_ttl())?;
-        let voted: message::WireVoteResponse =
+        let call = self.prepare_call(RPCTypes::Vote, RaftRpcKind::Other, option.hard_ttl())?;
+        let response: message::WireVoteResponse =
             call.send(&message::WireVoteRequest::from(request), send).await?;
-        Ok(voted.into())
+        Ok(response.into())
     }
 
     async fn pre_vote(
@@ -261,10 +268,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let send =
             async |mut client: RaftClient<PeerGrpcChannel>, request| client.pre_vote(request).await;
-        let call = self.prepare_call((RPCTypes::Vote, RaftRpcKind::Other), option.hard_ttl())?;
-        let voted: message::WireVoteResponse =
+        let call = self.prepare_call(RPCTypes::Vote, RaftRpcKind::Other, option.hard_ttl())?;
+        let response: message::WireVoteResponse =
             call.send(&message::WireVoteRequest::from(request), send).await?;
-        Ok(voted.into())
+        Ok(response.into())
     }
 
     async fn full_snapshot(
@@ -275,23 +282,23 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let mut call =
-            self.prepare_call((RPCTypes::InstallSnapshot, RaftRpcKind::Other), option.hard_ttl())?;
+            self.prepare_call(RPCTypes::InstallSnapshot, RaftRpcKind::Other, option.hard_ttl())?;
         let description = message::WireSnapshotHeader::new(vote, snapshot.meta);
         let own_term = description.highest_term();
         let description = codec::encode(&description).map_err(|error| NetworkError::new(&error))?;
-        let attempt = call.health.start_rpc(RaftRpcKind::Other, snapshot.snapshot.len());
+        let in_flight = call.health.start_rpc(RaftRpcKind::Other, snapshot.snapshot.len());
         let chunks = split_snapshot(call.header.clone(), description, snapshot.snapshot);
-        let sent = call.client.snapshot(stream::iter(chunks));
-        let sent = tokio::time::timeout(call.timeout, sent);
+        let rpc = call.client.snapshot(stream::iter(chunks));
+        let rpc = tokio::time::timeout(call.timeout, rpc);
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),
-            answer = sent => {
-                if has_peer_responded(&answer) {
-                    attempt.record_response();
+            result = rpc => {
+                if has_peer_responded(&result) {
+                    in_flight.record_response();
                 }
-                let installed: message::WireSnapshotResponse = call.decode_response(own_term, answer)?;
-                Ok(installed.into())
+                let response: message::WireSnapshotResponse = call.decode_response(own_term, result)?;
+                Ok(response.into())
             }
         }
     }
@@ -305,9 +312,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             client.transfer_leader(request).await
         };
         let call =
-            self.prepare_call((RPCTypes::TransferLeader, RaftRpcKind::Other), option.hard_ttl())?;
-        let answer = call.send(&message::WireTransferLeaderRequest::from(request), send).await?;
-        Ok(transfer_response_from_wire(answer))
+            self.prepare_call(RPCTypes::TransferLeader, RaftRpcKind::Other, option.hard_ttl())?;
+        let response = call.send(&message::WireTransferLeaderRequest::from(request), send).await?;
+        Ok(transfer_response_from_wire(response))
     }
 }
 
@@ -324,12 +331,12 @@ fn split_snapshot(
         content_bytes: content.len() as u64,
         ..SnapshotChunk::default()
     };
-    let starts = (0..content.len()).step_by(SNAPSHOT_CHUNK_BYTES);
-    let rest = starts.map(move |start| SnapshotChunk {
+    let offsets = (0..content.len()).step_by(SNAPSHOT_CHUNK_BYTES);
+    let content_chunks = offsets.map(move |start| SnapshotChunk {
         content: content.slice(start..content.len().min(start + SNAPSHOT_CHUNK_BYTES)),
         ..SnapshotChunk::default()
     });
-    std::iter::once(first).chain(rest)
+    std::iter::once(first).chain(content_chunks)
 }
 
 #[cfg(test)]
@@ -354,36 +361,37 @@ mod tests {
 
     /// Entries have a deadline of their own, because the peer must write them to its disk.
     /// Regression: openraft's deadline for heartbeats also applied to entries. With a slow disk,
-    /// each attempt was abandoned shortly before its answer.
+    /// each attempt was abandoned shortly before its response.
     #[tokio::test]
-    async fn entries_may_be_answered_later_than_heartbeats() {
+    async fn entries_have_a_longer_timeout_than_heartbeats() {
         let mut client = client_with_mock_peer(|_| async {
             tokio::time::sleep(4 * HEARTBEAT).await;
             AppendEntriesResponse::Success
         })
         .await;
-        let answer = client.append_entries(entry(0), RPCOption::new(HEARTBEAT)).await;
-        assert!(answer.unwrap().is_success());
+        let response = client.append_entries(entry(0), RPCOption::new(HEARTBEAT)).await;
+        assert!(response.unwrap().is_success());
         let heartbeat = AppendEntriesRequest { entries: vec![], ..entry(0) };
         client.is_for_heartbeats = true;
         let late = client.append_entries(heartbeat, RPCOption::new(HEARTBEAT)).await;
         assert!(matches!(late, Err(RPCError::Timeout(_))), "{late:?}");
     }
 
-    /// Here, a later entry overtakes the first one. The peer refuses it, and gets it again.
+    /// Here, a later entry overtakes the first one. The peer rejects it, and gets it again.
     /// Regression: between distant sites, an entry took two round trips if the entry before it was
     /// still unanswered.
     #[tokio::test]
-    async fn an_entry_is_sent_before_earlier_entries_are_answered() {
+    async fn appends_are_pipelined_and_a_reordered_one_is_resent() {
         let (accepted, _) = watch::channel(None);
-        let (refused, _) = watch::channel(false);
+        let (rejected, _) = watch::channel(false);
         let mut client = client_with_mock_peer(move |request: AppendEntriesRequest<TypeConfig>| {
-            let (accepted, refused) = (accepted.clone(), refused.clone());
+            let accepted = accepted.clone();
+            let rejected = rejected.clone();
             async move {
                 if request.prev_log_id.is_none() {
-                    refused.subscribe().wait_for(|refused| *refused).await.unwrap();
+                    rejected.subscribe().wait_for(|rejected| *rejected).await.unwrap();
                 } else if *accepted.borrow() != request.prev_log_id {
-                    refused.send_replace(true);
+                    rejected.send_replace(true);
                     return AppendEntriesResponse::Conflict;
                 }
                 accepted.send_replace(request.entries.last().map(|entry| entry.log_id));
@@ -392,9 +400,9 @@ mod tests {
         })
         .await;
         let entries = stream::iter([entry(0), entry(1), entry(2)]);
-        let answers = client.stream_append(entries, RPCOption::new(HEARTBEAT)).await.unwrap();
-        let appended: Vec<_> = answers.map(|answer| answer.unwrap().unwrap()).collect().await;
-        assert_eq!(appended, [Some(log_id(0)), Some(log_id(1)), Some(log_id(2))]);
+        let outcomes = client.stream_append(entries, RPCOption::new(HEARTBEAT)).await.unwrap();
+        let matched: Vec<_> = outcomes.map(|outcome| outcome.unwrap().unwrap()).collect().await;
+        assert_eq!(matched, [Some(log_id(0)), Some(log_id(1)), Some(log_id(2))]);
     }
 
     /// An append of entry `index`, which follows entry `index - 1`.
@@ -411,8 +419,8 @@ mod tests {
         LogId::new(LeaderId { term: 1, node_id: 1 }.to_committed(), index)
     }
 
-    /// A client for a peer that answers appends with `answer` until the test ends.
-    async fn client_with_mock_peer<F, R>(answer: F) -> PeerClient
+    /// A client for a peer that handles each AppendEntries with `handler` until the test ends.
+    async fn client_with_mock_peer<F, R>(handler: F) -> PeerClient
     where
         F: Fn(AppendEntriesRequest<TypeConfig>) -> R + Send + Sync + 'static,
         R: Future<Output = AppendEntriesResponse<TypeConfig>> + Send + 'static,
@@ -420,11 +428,11 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let peer = Peer { address: listener.local_addr().unwrap().to_string(), ..Peer::default() };
         let server = tonic::transport::Server::builder()
-            .add_service(RaftServer::new(MockAppendPeer(answer)))
+            .add_service(RaftServer::new(MockAppendPeer(handler)))
             .serve_with_incoming(TcpListenerStream::new(listener));
         tokio::spawn(server);
-        let majority = QuorumMonitor::new(Duration::from_secs(1));
-        PeerNetwork::new(member_authenticator(1), connect_plaintext(), majority)
+        let quorum = QuorumMonitor::new(Duration::from_secs(1));
+        PeerNetwork::new(member_authenticator(1), connect_plaintext(), quorum)
             .new_client(2, &peer)
             .await
     }
@@ -444,9 +452,9 @@ mod tests {
         ) -> Result<Response<RaftResponse>, Status> {
             let append: message::WireAppendRequest =
                 codec::decode(&request.get_ref().payload, "an append").unwrap();
-            let answer =
+            let response =
                 message::WireAppendResponse::from((self.0)(append.try_into().unwrap()).await);
-            Ok(Response::new(RaftResponse { payload: codec::encode(&answer).unwrap().into() }))
+            Ok(Response::new(RaftResponse { payload: codec::encode(&response).unwrap().into() }))
         }
 
         async fn vote(

@@ -1,4 +1,8 @@
-//! Converts between our messages and openraft's types.
+//! Field-by-field conversions between openraft's RPC types and our wire types in `message.rs`.
+//!
+//! The Raft client and server convert every message here, so that an openraft upgrade can't change
+//! the bytes on the wire. Only conversions of a membership can fail, because openraft validates it.
+//! The tests compare each message with the bytes that the first release sends.
 
 use std::io;
 
@@ -121,8 +125,8 @@ impl From<AppendEntriesResponse<TypeConfig>> for WireAppendResponse {
 }
 
 impl From<WireAppendResponse> for AppendEntriesResponse<TypeConfig> {
-    fn from(appended: WireAppendResponse) -> Self {
-        match appended {
+    fn from(wire_response: WireAppendResponse) -> Self {
+        match wire_response {
             WireAppendResponse::Success => Self::Success,
             WireAppendResponse::PartialSuccess(matched) => {
                 Self::PartialSuccess(matched.map(Into::into))
@@ -188,8 +192,8 @@ impl From<SnapshotResponse<TypeConfig>> for WireSnapshotResponse {
 }
 
 impl From<WireSnapshotResponse> for SnapshotResponse<TypeConfig> {
-    fn from(installed: WireSnapshotResponse) -> Self {
-        Self::new(installed.vote.into())
+    fn from(wire_response: WireSnapshotResponse) -> Self {
+        Self::new(wire_response.vote.into())
     }
 }
 
@@ -231,9 +235,9 @@ pub(super) fn transfer_response_to_wire(
 }
 
 pub(super) fn transfer_response_from_wire(
-    transferred: WireTransferLeaderResponse,
+    wire_response: WireTransferLeaderResponse,
 ) -> TransferLeaderResponse<TypeConfig> {
-    transferred.map_err(|error| match error {
+    wire_response.map_err(|error| match error {
         WireTransferLeaderError::VoteChanged { expected, actual } => {
             TransferLeaderError::VoteChanged { expected: expected.into(), actual: actual.into() }
         }
@@ -260,6 +264,7 @@ mod tests {
     use super::*;
     use crate::types::CommandBatch;
 
+    // Fragments of the expected MessagePack, written as `escape_ascii` prints them.
     const LOG_ID: &str = r"\x82\xa9leader_id\x82\xa4term\x04\xa7node_id\x01\xa5index\t";
     const VOTE: &str = r"\x82\xa9leader_id\x82\xa4term\x05\xa7node_id\x01\xa9committed\xc3";
     const OTHER_VOTE: &str = r"\x82\xa9leader_id\x82\xa4term\x06\xa7node_id\x02\xa9committed\xc2";
@@ -271,7 +276,7 @@ mod tests {
         r"\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00"
     );
 
-    fn id(term: u64) -> types::LogId {
+    fn log_id(term: u64) -> types::LogId {
         WireLogId { leader_id: WireLeaderId { term, node_id: 1 }, index: 9 }.into()
     }
 
@@ -301,11 +306,11 @@ mod tests {
         let commands = CommandBatch(vec![Command::Unfence { node: NodeId(2) }]);
         let request = AppendEntriesRequest {
             vote: types::Vote::new_committed(5, 1),
-            prev_log_id: Some(id(4)),
+            prev_log_id: Some(log_id(4)),
             entries: vec![
-                types::Entry::new_blank(id(5)),
-                types::Entry::new_normal(id(5), commands),
-                types::Entry::new_membership(id(5), members()),
+                types::Entry::new_blank(log_id(5)),
+                types::Entry::new_normal(log_id(5), commands),
+                types::Entry::new_membership(log_id(5), members()),
             ],
             leader_commit: None,
         };
@@ -322,78 +327,86 @@ mod tests {
                 entries.concat()
             ),
         );
-        let back = AppendEntriesRequest::try_from(append.clone()).unwrap();
-        assert_eq!(WireAppendRequest::from(back), append);
+        let round_tripped = AppendEntriesRequest::try_from(append.clone()).unwrap();
+        assert_eq!(WireAppendRequest::from(round_tripped), append);
     }
 
     #[test]
-    fn answers_to_an_append_are_sent_as_the_first_release_sends_them() {
+    fn responses_to_an_append_are_sent_as_the_first_release_sends_them() {
         let matched = format!(r"\x81\xaePartialSuccess{LOG_ID}");
         let higher = format!(r"\x81\xaaHigherVote{OTHER_VOTE}");
         for (response, bytes) in [
             (AppendEntriesResponse::Success, r"\xa7Success"),
-            (AppendEntriesResponse::PartialSuccess(Some(id(4))), &matched),
+            (AppendEntriesResponse::PartialSuccess(Some(log_id(4))), &matched),
             (AppendEntriesResponse::Conflict, r"\xa8Conflict"),
             (AppendEntriesResponse::HigherVote(types::Vote::new(6, 2)), &higher),
         ] {
-            let appended = WireAppendResponse::from(response.clone());
-            assert_wire_bytes(&appended, bytes);
-            assert_eq!(AppendEntriesResponse::from(appended), response);
+            let wire_response = WireAppendResponse::from(response.clone());
+            assert_wire_bytes(&wire_response, bytes);
+            assert_eq!(AppendEntriesResponse::from(wire_response), response);
         }
     }
 
     #[test]
     fn votes_and_snapshots_are_sent_as_the_first_release_sends_them() {
-        let mut request = VoteRequest::new(types::Vote::new(6, 2), Some(id(4)));
+        let mut request = VoteRequest::new(types::Vote::new(6, 2), Some(log_id(4)));
         request.leadership_transfer = true;
-        let ask = WireVoteRequest::from(request.clone());
-        let asked = format!(r"\xa4vote{OTHER_VOTE}\xablast_log_id{LOG_ID}");
-        assert_wire_bytes(&ask, &format!(r"\x83{asked}\xb3leadership_transfer\xc3"));
-        assert_eq!(VoteRequest::from(ask), request);
+        let wire_request = WireVoteRequest::from(request.clone());
+        let request_fields = format!(r"\xa4vote{OTHER_VOTE}\xablast_log_id{LOG_ID}");
+        assert_wire_bytes(
+            &wire_request,
+            &format!(r"\x83{request_fields}\xb3leadership_transfer\xc3"),
+        );
+        assert_eq!(VoteRequest::from(wire_request), request);
 
         let response = VoteResponse::new(types::Vote::new(6, 2), None, true);
-        let voted = WireVoteResponse::from(response.clone());
-        let answered = format!(r"\x83\xa4vote{OTHER_VOTE}\xacvote_granted\xc3\xablast_log_id\xc0");
-        assert_wire_bytes(&voted, &answered);
-        assert_eq!(VoteResponse::from(voted), response);
+        let wire_response = WireVoteResponse::from(response.clone());
+        let response_bytes =
+            format!(r"\x83\xa4vote{OTHER_VOTE}\xacvote_granted\xc3\xablast_log_id\xc0");
+        assert_wire_bytes(&wire_response, &response_bytes);
+        assert_eq!(VoteResponse::from(wire_response), response);
 
-        let installed = WireSnapshotResponse::from(SnapshotResponse::new(types::Vote::new(6, 2)));
-        assert_wire_bytes(&installed, &format!(r"\x81\xa4vote{OTHER_VOTE}"));
+        let wire_response =
+            WireSnapshotResponse::from(SnapshotResponse::new(types::Vote::new(6, 2)));
+        assert_wire_bytes(&wire_response, &format!(r"\x81\xa4vote{OTHER_VOTE}"));
 
-        let last_membership = types::Membership::new(Some(id(4)), members());
-        let meta = SnapshotMeta { last_log_id: Some(id(4)), last_membership };
+        let last_membership = types::Membership::new(Some(log_id(4)), members());
+        let meta = SnapshotMeta { last_log_id: Some(log_id(4)), last_membership };
         let vote = types::Vote::new_committed(5, 1);
         let description = WireSnapshotHeader::new(vote, meta.clone());
-        let described = format!(r"\x83\xa4vote{VOTE}\xablast_log_id{LOG_ID}\xaflast_membership");
+        let header_fields =
+            format!(r"\x83\xa4vote{VOTE}\xablast_log_id{LOG_ID}\xaflast_membership");
         let stored = format!(r"\x82\xa6log_id{LOG_ID}\xaamembership{}", members_bytes());
-        assert_wire_bytes(&description, &format!("{described}{stored}"));
+        assert_wire_bytes(&description, &format!("{header_fields}{stored}"));
         assert_eq!(description.into_parts().unwrap(), (vote, meta));
     }
 
     #[test]
     fn a_transfer_is_sent_as_the_first_release_sends_it() {
-        let request = TransferLeaderRequest::new(types::Vote::new_committed(5, 1), 3, Some(id(4)));
+        let request =
+            TransferLeaderRequest::new(types::Vote::new_committed(5, 1), 3, Some(log_id(4)));
         let transfer = WireTransferLeaderRequest::from(request.clone());
         let bytes = format!(r"\x83\xabfrom_leader{VOTE}\xaato_node_id\x03\xablast_log_id{LOG_ID}");
         assert_wire_bytes(&transfer, &bytes);
         assert_eq!(TransferLeaderRequest::from(transfer), request);
 
-        let (expected, actual) = (types::Vote::new_committed(5, 1), types::Vote::new(6, 2));
-        let changed =
+        let expected = types::Vote::new_committed(5, 1);
+        let actual = types::Vote::new(6, 2);
+        let vote_changed =
             format!(r"\x81\xa3Err\x81\xabVoteChanged\x82\xa8expected{VOTE}\xa6actual{OTHER_VOTE}");
-        let behind =
+        let log_not_flushed =
             format!(r"\x81\xa3Err\x81\xadLogNotFlushed\x82\xa8expected{LOG_ID}\xa6actual\xc0");
         for (response, bytes) in [
             (Ok(()), r"\x81\xa2Ok\xc0"),
-            (Err(TransferLeaderError::VoteChanged { expected, actual }), &changed),
+            (Err(TransferLeaderError::VoteChanged { expected, actual }), &vote_changed),
             (
-                Err(TransferLeaderError::LogNotFlushed { expected: Some(id(4)), actual: None }),
-                &behind,
+                Err(TransferLeaderError::LogNotFlushed { expected: Some(log_id(4)), actual: None }),
+                &log_not_flushed,
             ),
         ] {
-            let answer = transfer_response_to_wire(response.clone());
-            assert_wire_bytes(&answer, bytes);
-            assert_eq!(transfer_response_from_wire(answer), response);
+            let wire_response = transfer_response_to_wire(response.clone());
+            assert_wire_bytes(&wire_response, bytes);
+            assert_eq!(transfer_response_from_wire(wire_response), response);
         }
     }
 }

@@ -1,8 +1,13 @@
-//! Tracks whether a peer answers this node's messages. The operator gets metrics, a log line when
-//! the peer stops answering, and another one when it answers again.
+//! A failure detector for one Raft peer, for operators' metrics and logs. The Raft client reports
+//! the outcome of every RPC here.
 //!
-//! A leader sends to every peer several times a second. Other nodes only send vote requests, so
-//! what they know about a peer may be old.
+//! A peer goes from `Reachable` to `Suspect` at the first RPC without a response, and to
+//! `Unreachable` if RPCs still fail two election timeouts later (2 s by default). Any response
+//! makes it `Reachable` again. The node logs one line when a peer becomes unreachable, and one when
+//! it is back. A leader sends to every peer several times a second. Other nodes only send vote
+//! requests, so their view may be stale.
+//!
+//! [`LogReversionDetector`], at the end of the file, notices a peer whose disk was rolled back.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,7 +18,8 @@ use metrics::{Counter, Gauge, Histogram};
 
 use crate::types::Peer;
 
-/// Records whether one peer answers, for all tasks that send to this peer. Clones share the record.
+/// The health of one peer. Clones share it, so all tasks that send to the peer report to one
+/// tracker.
 #[derive(Clone)]
 pub(crate) struct PeerHealthTracker {
     inner: Arc<PeerHealthInner>,
@@ -28,15 +34,15 @@ struct PeerHealthInner {
     metrics: PeerMetrics,
 }
 
-/// Whether the peer answers, and if not, since when.
+/// Whether the peer responds, and if not, since when.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PeerReachability {
-    /// The peer has answered the last message, or no message was sent yet.
+    /// The peer has responded to the last message, or no message was sent yet.
     Reachable,
-    /// The peer has answered no message that was sent at `since` or later. The newest of these
-    /// messages was sent at `last`. Perhaps only one message was lost, so nothing is reported yet.
+    /// No RPC that was sent at `since` or later got a response. The newest of them was sent at
+    /// `last_sent`. Perhaps only one message was lost, so nothing is reported yet.
     Suspect { since: Instant, last_sent: Instant },
-    /// The peer has not answered since `since`, and the operator has a log line about that.
+    /// The peer has not responded since `since`, and the operator has a log line about that.
     Unreachable { since: Instant },
 }
 
@@ -50,13 +56,13 @@ struct PeerMetrics {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RaftRpcKind {
-    /// An append without entries. It shows the round trip time of the network, because the peer's
-    /// Raft core adds little.
+    /// An AppendEntries without entries. It measures the network's round trip time, because the
+    /// peer's Raft core adds little.
     Heartbeat,
     Other,
 }
 
-/// A message that waits for an answer. If it is dropped before the answer, it counts as unanswered.
+/// An RPC in flight. If the guard is dropped without a response, the RPC counts as failed.
 pub(crate) struct InFlightRpcGuard {
     health: PeerHealthTracker,
     kind: RaftRpcKind,
@@ -64,12 +70,12 @@ pub(crate) struct InFlightRpcGuard {
     has_response: bool,
 }
 
-/// A silent peer is reported after this many times `election_max`, which is as long as an election
-/// takes. A lost message or a second of high load is not worth a report.
+/// A silent peer is reported after this many election timeouts (`election_max`), which is as long
+/// as an election takes. A lost message or a second of high load is not worth a report.
 const REPORT_AFTER_ELECTION_TIMEOUTS: u32 = 2;
 /// If nothing was sent to the peer for this many times `election_max`, its earlier silence doesn't
-/// count any more. The time is longer than the pauses of a leader without a majority
-/// (`majority.rs`), so these pauses don't end a silence.
+/// count any more. The time is longer than the pauses of a leader without a quorum (`quorum.rs`),
+/// so these pauses don't end a silence.
 const RESET_AFTER_ELECTION_TIMEOUTS: u32 = 6;
 
 impl PeerHealthTracker {
@@ -110,15 +116,15 @@ impl PeerHealthTracker {
         self.inner.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn on_response(&self, kind: RaftRpcKind, began: Instant) {
+    fn on_response(&self, kind: RaftRpcKind, sent_at: Instant) {
         let PeerHealthInner { node, peer: Peer { name, site, .. }, metrics, .. } = &*self.inner;
         if kind == RaftRpcKind::Heartbeat {
-            metrics.round_trip.record(began.elapsed());
+            metrics.round_trip.record(sent_at.elapsed());
         }
         // The gauge is set while the state is locked, so that the two always match.
         let mut state = self.state();
-        let before = std::mem::replace(&mut *state, PeerReachability::Reachable);
-        if let PeerReachability::Unreachable { since } = before {
+        let previous = std::mem::replace(&mut *state, PeerReachability::Reachable);
+        if let PeerReachability::Unreachable { since } = previous {
             metrics.active.set(1.0);
             drop(state);
             let away_ms = since.elapsed().as_millis();
@@ -126,7 +132,7 @@ impl PeerHealthTracker {
         }
     }
 
-    fn on_no_response(&self, kind: RaftRpcKind, began: Instant) {
+    fn on_no_response(&self, kind: RaftRpcKind, sent_at: Instant) {
         let PeerHealthInner { node, peer, election_max, metrics, .. } = &*self.inner;
         metrics.failures.increment(1);
         if kind == RaftRpcKind::Heartbeat {
@@ -135,10 +141,11 @@ impl PeerHealthTracker {
         let mut state = self.state();
         match *state {
             // Nothing was sent for a long time, so the earlier silence doesn't count any more.
-            PeerReachability::Suspect { last_sent: last, .. }
-                if began.duration_since(last) > RESET_AFTER_ELECTION_TIMEOUTS * *election_max =>
+            PeerReachability::Suspect { last_sent, .. }
+                if sent_at.duration_since(last_sent)
+                    > RESET_AFTER_ELECTION_TIMEOUTS * *election_max =>
             {
-                *state = PeerReachability::Suspect { since: began, last_sent: began };
+                *state = PeerReachability::Suspect { since: sent_at, last_sent: sent_at };
             }
             PeerReachability::Suspect { since, .. }
                 if since.elapsed() >= REPORT_AFTER_ELECTION_TIMEOUTS * *election_max =>
@@ -152,10 +159,10 @@ impl PeerHealthTracker {
                 );
             }
             PeerReachability::Reachable => {
-                *state = PeerReachability::Suspect { since: began, last_sent: began }
+                *state = PeerReachability::Suspect { since: sent_at, last_sent: sent_at }
             }
             PeerReachability::Suspect { since, .. } => {
-                *state = PeerReachability::Suspect { since, last_sent: began }
+                *state = PeerReachability::Suspect { since, last_sent: sent_at }
             }
             PeerReachability::Unreachable { .. } => {}
         }
@@ -163,7 +170,7 @@ impl PeerHealthTracker {
 }
 
 impl InFlightRpcGuard {
-    /// Records that the peer has answered. A refusal counts as an answer.
+    /// Records that the peer has responded. A rejection counts as a response.
     pub(crate) fn record_response(mut self) {
         self.has_response = true;
         self.health.on_response(self.kind, self.started_at);
@@ -201,39 +208,39 @@ impl PeerMetrics {
     }
 }
 
-/// Detects that a peer's log became shorter, because its disk was set back to an earlier state.
-/// Such a peer refuses heartbeats, because its log lacks the entry that they name.
+/// Detects that a peer's log became shorter, because its disk was rolled back. Such a peer rejects
+/// heartbeats with a conflict, because their `prev_log_id` is missing from its log.
 ///
-/// When openraft 0.10.0-alpha.37 gets such a refusal, it resets its record of the peer's log. But
-/// an answer that the peer sent before its log became shorter may still arrive. openraft would take
-/// this answer for the peer's current state, and could count a majority that doesn't exist. So
-/// there are two steps:
+/// On such a rejection, openraft 0.10.0-alpha.37 resets its match index for the peer. But a
+/// response that the peer sent before the rollback may still arrive. openraft would take it for the
+/// peer's current state, and could count a quorum that doesn't exist. So there are two steps:
 ///
-/// * openraft doesn't get the first refusal. From then on, answers to entries that were sent before
-///   it are discarded.
-/// * openraft gets the second refusal, and resets its record.
+/// 1. The first rejection is hidden from openraft. From then on, responses to entries that were
+///    sent before it are discarded.
+/// 2. openraft gets the second rejection, and resets its match index.
 #[derive(Debug, Default)]
 pub(super) struct LogReversionDetector {
-    /// The number of refused heartbeats.
+    /// The number of rejected heartbeats.
     rejected_heartbeats: AtomicU64,
-    /// Whether the peer refused the newest heartbeat.
+    /// Whether the peer rejected the newest heartbeat.
     is_last_rejected: AtomicBool,
 }
 
 impl LogReversionDetector {
-    /// The number of refused heartbeats. If it has changed since an append was created, the answer
-    /// to this append is discarded.
+    /// The number of rejected heartbeats. If it has changed since an append was created, the
+    /// response to this append is discarded.
     pub(super) fn rejection_count(&self) -> u64 {
         self.rejected_heartbeats.load(Ordering::SeqCst)
     }
 
-    /// Records the answer to a heartbeat. Returns `true` for the first refusal after a success,
+    /// Records the response to a heartbeat. Returns `true` for the first rejection after a success,
     /// which the caller must hide from openraft.
-    pub(super) fn record_heartbeat(&self, is_refused: bool) -> bool {
-        if is_refused {
+    pub(super) fn record_heartbeat(&self, is_rejected: bool) -> bool {
+        if is_rejected {
             self.rejected_heartbeats.fetch_add(1, Ordering::SeqCst);
         }
-        !self.is_last_rejected.swap(is_refused, Ordering::SeqCst) && is_refused
+        let was_rejected = self.is_last_rejected.swap(is_rejected, Ordering::SeqCst);
+        is_rejected && !was_rejected
     }
 }
 
@@ -244,85 +251,86 @@ mod tests {
     const ELECTION_MAX: Duration = Duration::from_secs(1);
     const REPORT_DELAY: Duration = Duration::from_secs(2);
 
-    fn contact() -> PeerHealthTracker {
+    fn tracker() -> PeerHealthTracker {
         let peer = Peer { name: "west-1".parse().unwrap(), ..Peer::default() };
         PeerHealthTracker::new(NodeId(2), peer, ELECTION_MAX)
     }
 
-    fn state(contact: &PeerHealthTracker) -> PeerReachability {
-        *contact.state()
+    fn state(tracker: &PeerHealthTracker) -> PeerReachability {
+        *tracker.state()
     }
 
     #[test]
-    fn a_peer_is_reported_after_a_long_silence_and_cleared_by_an_answer() {
-        let contact = contact();
+    fn a_peer_is_reported_after_a_long_silence_and_cleared_by_a_response() {
+        let tracker = tracker();
         let since = Instant::now().checked_sub(REPORT_DELAY).unwrap();
-        contact.on_no_response(RaftRpcKind::Heartbeat, since);
+        tracker.on_no_response(RaftRpcKind::Heartbeat, since);
         assert_eq!(
-            state(&contact),
+            state(&tracker),
             PeerReachability::Suspect { since, last_sent: since },
             "not reported yet"
         );
-        contact.on_no_response(RaftRpcKind::Heartbeat, since + REPORT_DELAY);
-        assert_eq!(state(&contact), PeerReachability::Unreachable { since });
-        contact.on_no_response(RaftRpcKind::Heartbeat, Instant::now());
-        assert_eq!(state(&contact), PeerReachability::Unreachable { since }, "reported only once");
-        contact.start_rpc(RaftRpcKind::Other, 1).record_response();
-        assert_eq!(state(&contact), PeerReachability::Reachable);
+        tracker.on_no_response(RaftRpcKind::Heartbeat, since + REPORT_DELAY);
+        assert_eq!(state(&tracker), PeerReachability::Unreachable { since });
+        tracker.on_no_response(RaftRpcKind::Heartbeat, Instant::now());
+        assert_eq!(state(&tracker), PeerReachability::Unreachable { since }, "reported only once");
+        tracker.start_rpc(RaftRpcKind::Other, 1).record_response();
+        assert_eq!(state(&tracker), PeerReachability::Reachable);
     }
 
     #[test]
     fn an_old_unanswered_message_does_not_count_as_silence() {
-        let contact = contact();
+        let tracker = tracker();
         let long_ago = Instant::now()
             .checked_sub(RESET_AFTER_ELECTION_TIMEOUTS * ELECTION_MAX + REPORT_DELAY)
             .unwrap();
-        contact.on_no_response(RaftRpcKind::Heartbeat, long_ago);
+        tracker.on_no_response(RaftRpcKind::Heartbeat, long_ago);
         let now = Instant::now();
-        contact.on_no_response(RaftRpcKind::Heartbeat, now);
-        assert_eq!(state(&contact), PeerReachability::Suspect { since: now, last_sent: now });
+        tracker.on_no_response(RaftRpcKind::Heartbeat, now);
+        assert_eq!(state(&tracker), PeerReachability::Suspect { since: now, last_sent: now });
     }
 
-    /// A leader without a majority pauses between its messages. Regression: after each pause, the
+    /// A leader without a quorum pauses between its messages. Regression: after each pause, the
     /// earlier silence was forgotten, so the log never named the nodes that the leader could not
     /// reach.
     #[test]
-    fn a_leader_without_a_majority_reports_silent_peers() {
-        let contact = contact();
-        // Longer than the pauses of such a leader, and shorter than `RESET_AFTER_ELECTION_TIMEOUTS`.
+    fn a_leader_without_a_quorum_reports_silent_peers() {
+        let tracker = tracker();
+        // Longer than the pauses of such a leader, and shorter than
+        // `RESET_AFTER_ELECTION_TIMEOUTS`.
         let since = Instant::now().checked_sub(Duration::from_millis(4_100)).unwrap();
-        contact.on_no_response(RaftRpcKind::Heartbeat, since);
-        contact.on_no_response(RaftRpcKind::Heartbeat, Instant::now());
-        assert_eq!(state(&contact), PeerReachability::Unreachable { since });
+        tracker.on_no_response(RaftRpcKind::Heartbeat, since);
+        tracker.on_no_response(RaftRpcKind::Heartbeat, Instant::now());
+        assert_eq!(state(&tracker), PeerReachability::Unreachable { since });
     }
 
     #[test]
     fn a_silent_peer_is_cleared_when_it_is_removed() {
-        let contact = contact();
+        let tracker = tracker();
         let since = Instant::now().checked_sub(REPORT_DELAY).unwrap();
-        contact.on_no_response(RaftRpcKind::Heartbeat, since);
-        contact.on_no_response(RaftRpcKind::Heartbeat, since + REPORT_DELAY);
-        assert!(matches!(state(&contact), PeerReachability::Unreachable { .. }));
-        contact.reset();
-        assert_eq!(state(&contact), PeerReachability::Reachable);
+        tracker.on_no_response(RaftRpcKind::Heartbeat, since);
+        tracker.on_no_response(RaftRpcKind::Heartbeat, since + REPORT_DELAY);
+        assert!(matches!(state(&tracker), PeerReachability::Unreachable { .. }));
+        tracker.reset();
+        assert_eq!(state(&tracker), PeerReachability::Reachable);
     }
 
     #[test]
-    fn a_message_that_is_dropped_before_its_answer_counts_as_unanswered() {
-        let contact = contact();
-        drop(contact.start_rpc(RaftRpcKind::Heartbeat, 1));
-        assert!(matches!(state(&contact), PeerReachability::Suspect { .. }));
+    fn an_rpc_that_is_dropped_before_its_response_counts_as_failed() {
+        let tracker = tracker();
+        drop(tracker.start_rpc(RaftRpcKind::Heartbeat, 1));
+        assert!(matches!(state(&tracker), PeerReachability::Suspect { .. }));
     }
 
     #[test]
-    fn the_first_refused_heartbeat_is_hidden_and_makes_earlier_answers_invalid() {
+    fn the_first_rejected_heartbeat_is_hidden_and_invalidates_earlier_responses() {
         let reversions = LogReversionDetector::default();
         for _ in 0..2 {
-            let sent = reversions.rejection_count();
+            let count_at_send = reversions.rejection_count();
             assert!(!reversions.record_heartbeat(false));
-            assert_eq!(sent, reversions.rejection_count());
+            assert_eq!(count_at_send, reversions.rejection_count());
             assert!(reversions.record_heartbeat(true));
-            assert_ne!(sent, reversions.rejection_count());
+            assert_ne!(count_at_send, reversions.rejection_count());
             assert!(!reversions.record_heartbeat(true));
         }
     }

@@ -1,5 +1,8 @@
-//! The Raft messages as they are sent. These types are our own, so that another version of openraft
-//! can't change the bytes. You may add fields with a default, but never change one.
+//! The wire format of Raft's RPCs: AppendEntries, RequestVote, InstallSnapshot and leadership
+//! transfer. `codec.rs` serializes these types into the payload of a gRPC message.
+//!
+//! They mirror openraft's types (`convert.rs` translates), but are our own, so that another version
+//! of openraft can't change the bytes. You may add fields with a default, but never change one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,13 +16,15 @@ pub(super) struct WireLeaderId {
     pub(super) node_id: u64,
 }
 
+/// A term, and the candidate or leader of this term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WireVote {
     pub(super) leader_id: WireLeaderId,
-    /// A majority has granted this vote, so the node that it names is the leader.
+    /// A quorum has granted this vote, so the node that it names is the leader.
     pub(super) committed: bool,
 }
 
+/// Identifies a log entry by its index and by the leader that created it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WireLogId {
     pub(super) leader_id: WireLeaderId,
@@ -34,12 +39,14 @@ pub(super) struct WireEntry {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum WireEntryPayload {
+    /// The no-op entry that a new leader commits first.
     Blank,
     Normal(CommandBatch),
     Membership(WireMembership),
 }
 
-/// The voters, and a description of each member. There are two sets of voters while they change.
+/// The voters, and the details of each member. During joint consensus, `configs` has two sets of
+/// voters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WireMembership {
     pub(super) configs: Vec<BTreeSet<u64>>,
@@ -53,6 +60,7 @@ pub(super) struct WireStoredMembership {
     pub(super) membership: WireMembership,
 }
 
+/// AppendEntries. Without entries, it is a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WireAppendRequest {
     pub(super) vote: WireVote,
@@ -78,7 +86,7 @@ pub(super) enum WireAppendResponse {
 pub(super) struct WireVoteRequest {
     pub(super) vote: WireVote,
     pub(super) last_log_id: Option<WireLogId>,
-    /// The leader has asked this candidate to take over, so the election is wanted.
+    /// The leader has asked this candidate to take over, so voters should allow the election.
     #[serde(default)]
     pub(super) leadership_transfer: bool,
 }
@@ -120,9 +128,11 @@ pub(super) enum WireTransferLeaderError {
     LogNotFlushed { expected: Option<WireLogId>, actual: Option<WireLogId> },
 }
 
-/// A message or an answer with Raft terms that this node would store. Terms number the elections.
+/// A request or response with Raft terms that this node would store.
+///
 /// If a node stored the highest possible term, no later election would be possible. So before a
-/// node stores anything from a message, `PeerAuthenticator::check_term` refuses terms that are too far ahead.
+/// node stores anything from a message, `PeerAuthenticator::check_term` rejects terms that are too
+/// far ahead.
 pub(super) trait HasRaftTerms {
     /// The highest of all terms in the message. 0 if the message has none.
     fn highest_term(&self) -> u64;
@@ -214,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_term_of_a_message_is_found_in_every_field() {
+    fn the_highest_term_of_a_request_is_found_in_every_field() {
         let entry = |term| WireEntry { log_id: id(term), payload: WireEntryPayload::Blank };
         let append = |vote, prev_log_id, entries, leader_commit| {
             WireAppendRequest { vote, prev_log_id, entries, leader_commit }.highest_term()
@@ -225,12 +235,12 @@ mod tests {
         assert_eq!(append(vote(5), None, vec![entry(MAX_TERM)], None), MAX_TERM);
         assert_eq!(append(vote(5), None, vec![], Some(id(MAX_TERM))), MAX_TERM);
 
-        let ask = |vote, last_log_id| {
+        let vote_request = |vote, last_log_id| {
             WireVoteRequest { vote, last_log_id, leadership_transfer: false }.highest_term()
         };
-        assert_eq!(ask(vote(5), None), 5);
-        assert_eq!(ask(vote(MAX_TERM), None), MAX_TERM);
-        assert_eq!(ask(vote(5), Some(id(MAX_TERM))), MAX_TERM);
+        assert_eq!(vote_request(vote(5), None), 5);
+        assert_eq!(vote_request(vote(MAX_TERM), None), MAX_TERM);
+        assert_eq!(vote_request(vote(5), Some(id(MAX_TERM))), MAX_TERM);
 
         let transfer = |from_leader, last_log_id| {
             WireTransferLeaderRequest { from_leader, to_node_id: 2, last_log_id }.highest_term()
@@ -238,28 +248,28 @@ mod tests {
         assert_eq!(transfer(vote(MAX_TERM), None), MAX_TERM);
         assert_eq!(transfer(vote(5), Some(id(MAX_TERM))), MAX_TERM);
 
-        let describe = |vote, last_log_id, log_id| {
+        let snapshot_header = |vote, last_log_id, log_id| {
             let membership = WireMembership { configs: Vec::new(), nodes: [].into() };
             let last_membership = WireStoredMembership { log_id, membership };
             WireSnapshotHeader { vote, last_log_id, last_membership }.highest_term()
         };
-        assert_eq!(describe(vote(5), Some(id(6)), None), 6);
-        assert_eq!(describe(vote(MAX_TERM), None, None), MAX_TERM);
-        assert_eq!(describe(vote(5), None, Some(id(MAX_TERM))), MAX_TERM);
+        assert_eq!(snapshot_header(vote(5), Some(id(6)), None), 6);
+        assert_eq!(snapshot_header(vote(MAX_TERM), None, None), MAX_TERM);
+        assert_eq!(snapshot_header(vote(5), None, Some(id(MAX_TERM))), MAX_TERM);
     }
 
     #[test]
-    fn the_highest_term_of_an_answer_is_found_in_every_field() {
+    fn the_highest_term_of_a_response_is_found_in_every_field() {
         assert_eq!(WireAppendResponse::HigherVote(vote(MAX_TERM)).highest_term(), MAX_TERM);
         assert_eq!(WireAppendResponse::PartialSuccess(Some(id(MAX_TERM))).highest_term(), MAX_TERM);
-        let voted = |vote, last_log_id| {
+        let vote_response = |vote, last_log_id| {
             WireVoteResponse { vote, vote_granted: false, last_log_id }.highest_term()
         };
-        assert_eq!(voted(vote(MAX_TERM), None), MAX_TERM);
-        assert_eq!(voted(vote(5), Some(id(MAX_TERM))), MAX_TERM);
+        assert_eq!(vote_response(vote(MAX_TERM), None), MAX_TERM);
+        assert_eq!(vote_response(vote(5), Some(id(MAX_TERM))), MAX_TERM);
         assert_eq!(WireSnapshotResponse { vote: vote(MAX_TERM) }.highest_term(), MAX_TERM);
-        let refused: WireTransferLeaderResponse =
+        let rejection: WireTransferLeaderResponse =
             Err(WireTransferLeaderError::VoteChanged { expected: vote(5), actual: vote(MAX_TERM) });
-        assert_eq!(refused.highest_term(), MAX_TERM);
+        assert_eq!(rejection.highest_term(), MAX_TERM);
     }
 }

@@ -1,7 +1,11 @@
-//! Raft's messages between nodes, over gRPC.
+//! The Raft transport: carries openraft's RPCs between nodes over gRPC. This file defines the
+//! channel type and the size limits that both ends share.
 //!
-//! Every message names its cluster, its sender and its receiver, because an address may meanwhile
-//! belong to another node or another cluster.
+//! * `client` and `rpc` send RPCs, and `server` receives them.
+//! * `message` is the wire format, and `convert` translates it to and from openraft's types.
+//! * `authenticator` checks each message's cluster, sender and receiver, because an address may
+//!   have been reassigned to another node or another cluster.
+//! * `health` tracks which peers respond, and `quorum` pauses a leader that has lost its quorum.
 
 mod authenticator;
 mod client;
@@ -40,7 +44,7 @@ use crate::types::Peer;
 pub type PeerGrpcChannel =
     BoxCloneSyncService<http::Request<Body>, http::Response<Body>, PeerChannelError>;
 
-/// Why a message could not be carried.
+/// A transport error of a [`PeerGrpcChannel`].
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct PeerChannelError(#[from] StdError);
@@ -50,7 +54,7 @@ pub struct PeerChannelError(#[from] StdError);
 pub type PeerChannelFactory =
     Arc<dyn Fn(ExpectedPeer, &Peer) -> Result<PeerGrpcChannel, PeerChannelError> + Send + Sync>;
 
-/// A wire that sends over `channel`.
+/// Wraps a tonic channel as a [`PeerGrpcChannel`].
 #[must_use]
 pub fn box_channel(channel: Channel) -> PeerGrpcChannel {
     BoxCloneSyncService::new(channel.map_err(to_channel_error))
@@ -83,10 +87,11 @@ pub fn connect_plaintext() -> PeerChannelFactory {
 
 /// Longer than any round trip.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The interval of pings, and the wait for each reply. So a node notices within about 10 s that a
-/// partition has cut a connection, and opens another one.
+/// The interval of HTTP/2 pings, and the timeout of each. So a node notices within about 10 s that
+/// a partition has cut a connection, and reconnects.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Room for an append: one entry of the largest size, or a few small ones, and some overhead.
+/// The size limit of a gRPC message. It fits an AppendEntries with one entry of the largest size,
+/// or a few small ones, and some overhead.
 const MESSAGE_BYTES_MAX: usize = 8 << 20;
 /// The size of a snapshot chunk: below gRPC's default limit, and small enough to cancel quickly.
 const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;

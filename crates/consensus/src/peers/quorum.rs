@@ -1,9 +1,11 @@
-//! Makes a leader that has lost its majority pause, so that its followers can elect another leader.
+//! A variant of Raft's CheckQuorum: a leader that has lost its quorum goes quiet at intervals, so
+//! that its followers can elect another leader. The Raft client asks [`QuorumMonitor::must_pause`]
+//! before each AppendEntries.
 //!
-//! openraft 0.10 already pauses the heartbeats of such a leader again and again. But it keeps
-//! sending entries that no node acknowledges. In a one-way partition, the leader can send but not
-//! receive. Each of its entries then keeps its followers from electing another leader, until the
-//! connections time out. So the leader must pause its entries, too.
+//! This matters in a one-way partition, where the leader can send but not receive. openraft 0.10
+//! already pauses the heartbeats of such a leader, but it keeps resending entries that no node
+//! acknowledges. Each of them keeps the followers from starting an election, until the connections
+//! time out. So the leader must pause its entries, too.
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -16,16 +18,16 @@ use crate::watchdog::{Metrics, MetricsReceiver};
 
 type Instant = alias::InstantOf<TypeConfig>;
 
-/// Whether a majority answers this leader, and the addresses of the peers, both from openraft's
-/// metrics. All clones see the same.
+/// Reads two things from openraft's metrics: when a quorum last acknowledged this leader, and the
+/// addresses of the peers. Clones share the state.
 #[derive(Clone)]
 pub(crate) struct QuorumMonitor {
     inner: Arc<QuorumMonitorInner>,
 }
 
 struct QuorumMonitorInner {
-    /// Empty until `observe` is called. openraft supplies the metrics, but it can only be built
-    /// once the network exists, and the network needs this value.
+    /// Empty until `attach_metrics` is called. The metrics come from the Raft instance, which can
+    /// only be built once the network exists, and the network needs this monitor.
     metrics: OnceLock<MetricsReceiver>,
     election_max: Duration,
     /// The last term that this node led, and when this node first noticed that it led.
@@ -34,8 +36,12 @@ struct QuorumMonitorInner {
 
 impl QuorumMonitor {
     pub(crate) fn new(election_max: Duration) -> Self {
-        let (metrics, led) = (OnceLock::new(), Mutex::new(None));
-        Self { inner: Arc::new(QuorumMonitorInner { metrics, election_max, leader_since: led }) }
+        let inner = QuorumMonitorInner {
+            metrics: OnceLock::new(),
+            election_max,
+            leader_since: Mutex::new(None),
+        };
+        Self { inner: Arc::new(inner) }
     }
 
     /// Supplies openraft's metrics.
@@ -44,12 +50,12 @@ impl QuorumMonitor {
         let _ = self.inner.metrics.set(metrics);
     }
 
-    /// The longest randomized wait before a node asks for votes.
+    /// The upper bound of the randomized election timeout.
     pub(crate) fn election_max(&self) -> Duration {
         self.inner.election_max
     }
 
-    /// The description of member `node`, by the newest membership in this node's log.
+    /// The address and other details of `node`, from the newest membership in this node's log.
     pub(crate) fn peer(&self, node: u64) -> Option<Peer> {
         let metrics = self.inner.metrics.get()?.borrow_watched();
         metrics.membership_config.membership().get_node(&node).cloned()
@@ -60,49 +66,55 @@ impl QuorumMonitor {
         is_in_pause_window(self.time_since_quorum_ack(), self.inner.election_max)
     }
 
-    /// How long no majority has answered this leader. Zero on other nodes, and with one voter.
+    /// The time since a quorum last acknowledged this leader. Zero on other nodes, and in a cluster
+    /// with one voter.
     pub(crate) fn time_since_quorum_ack(&self) -> Duration {
         let Some(metrics) = self.inner.metrics.get() else { return Duration::ZERO };
         let metrics = metrics.borrow_watched();
-        let is_isolated = metrics.membership_config.membership().voter_ids().count() == 1;
-        let is_leader = metrics.state.is_leader() && !is_isolated;
-        if is_leader { self.last_quorum_ack(&metrics).elapsed() } else { Duration::ZERO }
+        let is_single_voter = metrics.membership_config.membership().voter_ids().count() == 1;
+        if !metrics.state.is_leader() || is_single_voter {
+            return Duration::ZERO;
+        }
+        self.last_quorum_ack(&metrics).elapsed()
     }
 
-    /// When this leader sent the newest message that a majority answered. If there is none yet,
+    /// When this leader sent the newest message that a quorum acknowledged. If there is none yet,
     /// when it began to lead.
     fn last_quorum_ack(&self, metrics: &Metrics) -> Instant {
         if let Some(acked) = metrics.last_quorum_acked {
             return acked.into_inner();
         }
-        let mut led = self.inner.leader_since.lock().unwrap_or_else(PoisonError::into_inner);
-        match *led {
-            Some((term, at)) if term == metrics.current_term => at,
-            _ => led.insert((metrics.current_term, Instant::now())).1,
+        let mut leader_since =
+            self.inner.leader_since.lock().unwrap_or_else(PoisonError::into_inner);
+        match *leader_since {
+            Some((term, since)) if term == metrics.current_term => since,
+            _ => leader_since.insert((metrics.current_term, Instant::now())).1,
         }
     }
 }
 
-/// Whether a leader must pause if no majority has answered it for `unanswered`.
+/// Whether a leader must pause if its last acknowledgment from a quorum is `since_quorum_ack` old.
 ///
 /// The leader first keeps sending for `election_max`. Then it pauses for twice as long: its
-/// followers trust it for one `election_max` after its last message, and need another one for an
-/// election. Then it sends for twice `election_max`, pauses again for as long, and so on.
-fn is_in_pause_window(unanswered: Duration, election_max: Duration) -> bool {
-    let Some(beyond) = unanswered.checked_sub(election_max) else { return false };
-    let period = 2 * election_max;
-    (beyond.as_nanos() / period.as_nanos()).is_multiple_of(2)
+/// followers reject other candidates for one `election_max` after its last message, and need
+/// another one for an election. From then on it alternates. With an `election_max` of 1 s, it sends
+/// until 1 s, pauses until 3 s, sends until 5 s, pauses until 7 s, and so on.
+fn is_in_pause_window(since_quorum_ack: Duration, election_max: Duration) -> bool {
+    let Some(since_first_pause) = since_quorum_ack.checked_sub(election_max) else { return false };
+    let window = 2 * election_max;
+    let window_index = since_first_pause.as_nanos() / window.as_nanos();
+    window_index.is_multiple_of(2)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A leader without a majority must let its followers elect another leader. Regression: in a
+    /// A leader without a quorum must let its followers elect another leader. Regression: in a
     /// one-way partition, such a leader kept its followers for 12 s. Meanwhile all leases ended,
     /// and with them running calls.
     #[test]
-    fn a_leader_without_a_majority_pauses_for_an_election_and_then_sends_again() {
+    fn a_leader_without_a_quorum_pauses_for_an_election_and_then_sends_again() {
         let election_max = Duration::from_millis(600);
         let pauses = |ms| is_in_pause_window(Duration::from_millis(ms), election_max);
         assert!(!pauses(0) && !pauses(599), "the leader may still get answers");

@@ -1,12 +1,14 @@
-//! One message to a peer and its answer. If the message can't be delivered, the result is an error,
-//! and never an answer. Above all, a peer that can't be reached has granted no vote.
+//! Sends one Raft RPC to a peer, and pipelines AppendEntries. `client.rs` prepares the calls.
 //!
-//! An append is the Raft message that carries log entries. Several appends are sent to one peer at
-//! the same time, and their answers are returned in order. An append is sent before the previous
-//! one is answered, because waiting would cost a round trip between distant sites. Each append is a
-//! separate request, so a later append may arrive first. The peer then refuses it, because its log
-//! lacks the entries before it. In this case, the append is sent again after the earlier appends
-//! have succeeded.
+//! If an RPC can't be delivered, the result is an error and never a made-up response. Above all, a
+//! peer that can't be reached has granted no vote.
+//!
+//! The leader sends an AppendEntries (*append* for short) without waiting for the response to the
+//! previous one, because that would cost a round trip between distant sites. Each append is a
+//! separate gRPC request, so they can arrive out of order. Say entry 8 overtakes entry 7. The peer
+//! rejects 8 with a conflict, because 7 is missing from its log, and then accepts 7. The leader
+//! handles responses in the order of sending: it sees that 7 has succeeded, resends 8, and only
+//! then reports the result of 8 to openraft.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -31,82 +33,95 @@ use crate::codec;
 use crate::types::{LogId, TypeConfig};
 
 pub(super) type RpcError = RPCError<TypeConfig>;
-/// The outer error means that the deadline has passed. The inner error is a refusal or a broken
+/// The outer error means that the deadline has passed. The inner error is a rejection or a broken
 /// connection.
 pub(super) type TimedRpcResult =
     Result<Result<Response<RaftResponse>, Status>, tokio::time::error::Elapsed>;
 
-/// Everything that one message needs, independent of other messages.
+/// One prepared RPC. It owns everything that it needs, so several can be in flight at once.
 pub(super) struct RaftRpcCall {
     pub(super) authenticator: PeerAuthenticator,
     pub(super) target: u64,
     pub(super) health: PeerHealthTracker,
     pub(super) client: RaftClient<PeerGrpcChannel>,
     pub(super) header: Header,
-    /// openraft's name for the message, which its timeout error contains, and our kind, for the
-    /// metrics.
-    pub(super) kind: (RPCTypes, RaftRpcKind),
-    /// How long the answer may take.
+    /// openraft's name for the RPC, which goes into its timeout error.
+    pub(super) action: RPCTypes,
+    /// Whether the RPC is a heartbeat.
+    pub(super) kind: RaftRpcKind,
+    /// How long the response may take.
     pub(super) timeout: Duration,
 }
 
 impl RaftRpcCall {
-    pub(super) async fn send<Q, A, F, R>(&self, request: &Q, send: F) -> Result<A, RpcError>
+    /// Encodes `request`, sends it with the gRPC method `send`, and decodes the response.
+    pub(super) async fn send<Req, Resp, SendFn, SendFuture>(
+        &self,
+        request: &Req,
+        send: SendFn,
+    ) -> Result<Resp, RpcError>
     where
-        Q: Serialize + HasRaftTerms,
-        A: DeserializeOwned + HasRaftTerms,
-        F: FnOnce(RaftClient<PeerGrpcChannel>, RaftRequest) -> R,
-        R: Future<Output = Result<Response<RaftResponse>, Status>>,
+        Req: Serialize + HasRaftTerms,
+        Resp: DeserializeOwned + HasRaftTerms,
+        SendFn: FnOnce(RaftClient<PeerGrpcChannel>, RaftRequest) -> SendFuture,
+        SendFuture: Future<Output = Result<Response<RaftResponse>, Status>>,
     {
         let payload = codec::encode(request).map_err(|error| NetworkError::new(&error))?;
         self.send_encoded(payload.into(), request.highest_term(), send).await
     }
 
     /// Sends an encoded message. `own_term` is the highest term in it.
-    async fn send_encoded<A, F, R>(
+    async fn send_encoded<Resp, SendFn, SendFuture>(
         &self,
         payload: Bytes,
         own_term: u64,
-        send: F,
-    ) -> Result<A, RpcError>
+        send: SendFn,
+    ) -> Result<Resp, RpcError>
     where
-        A: DeserializeOwned + HasRaftTerms,
-        F: FnOnce(RaftClient<PeerGrpcChannel>, RaftRequest) -> R,
-        R: Future<Output = Result<Response<RaftResponse>, Status>>,
+        Resp: DeserializeOwned + HasRaftTerms,
+        SendFn: FnOnce(RaftClient<PeerGrpcChannel>, RaftRequest) -> SendFuture,
+        SendFuture: Future<Output = Result<Response<RaftResponse>, Status>>,
     {
-        // The message counts as unanswered if `attempt` is dropped before the answer. That also
+        // The message counts as unanswered if `in_flight` is dropped before the response. That also
         // happens if openraft drops this future at its own deadline.
-        let attempt = self.health.start_rpc(self.kind.1, payload.len());
+        let in_flight = self.health.start_rpc(self.kind, payload.len());
         let request = RaftRequest { header: Some(self.header.clone()), payload };
-        let answer = tokio::time::timeout(self.timeout, send(self.client.clone(), request)).await;
-        if has_peer_responded(&answer) {
-            attempt.record_response();
+        let result = tokio::time::timeout(self.timeout, send(self.client.clone(), request)).await;
+        if has_peer_responded(&result) {
+            in_flight.record_response();
         }
-        self.decode_response(own_term, answer)
+        self.decode_response(own_term, result)
     }
 
-    pub(super) fn decode_response<A: DeserializeOwned + HasRaftTerms>(
+    /// Maps failures to openraft's errors, and decodes a response. Rejects a response whose term is
+    /// implausibly far above `own_term`, the highest term in the request.
+    pub(super) fn decode_response<Resp: DeserializeOwned + HasRaftTerms>(
         &self,
         own_term: u64,
-        answer: TimedRpcResult,
-    ) -> Result<A, RpcError> {
-        let Ok(answer) = answer else {
-            let (id, target) = (self.authenticator.local.node.0, self.target);
-            return Err(Timeout { action: self.kind.0, id, target, timeout: self.timeout }.into());
+        result: TimedRpcResult,
+    ) -> Result<Resp, RpcError> {
+        let Ok(result) = result else {
+            let timeout = Timeout {
+                action: self.action,
+                id: self.authenticator.local.node.0,
+                target: self.target,
+                timeout: self.timeout,
+            };
+            return Err(timeout.into());
         };
-        let response = answer.map_err(|status| rpc_error(&status))?.into_inner();
-        let answer: A = codec::decode(&response.payload, "an answer of a peer")
+        let encoded = result.map_err(|status| rpc_error(&status))?.into_inner();
+        let response: Resp = codec::decode(&encoded.payload, "an answer of a peer")
             .map_err(|error| NetworkError::new(&error))?;
-        let checked = self.authenticator.check_term(self.target, own_term, answer.highest_term());
+        let checked = self.authenticator.check_term(self.target, own_term, response.highest_term());
         checked.map_err(|status| NetworkError::new(&status))?;
-        Ok(answer)
+        Ok(response)
     }
 }
 
-/// Whether the peer itself has answered, which includes a refusal. If the connection failed, tonic
-/// creates the status on this side, and that status has a source.
-pub(super) fn has_peer_responded(answer: &TimedRpcResult) -> bool {
-    match answer {
+/// Whether the peer itself has responded, which includes a rejection. If the connection failed,
+/// tonic creates the status on this side, and that status has a source.
+pub(super) fn has_peer_responded(result: &TimedRpcResult) -> bool {
+    match result {
         Ok(Ok(_)) => true,
         Ok(Err(status)) => std::error::Error::source(status).is_none(),
         Err(_) => false,
@@ -123,60 +138,64 @@ fn rpc_error(status: &Status) -> RpcError {
     }
 }
 
-/// The most unanswered appends to one peer. 4 of them are for the commits that may be in progress
-/// at the same time (`node/src/actors/proposals.rs`), and 4 only report what is committed.
+/// The maximum number of appends in flight to one peer. 4 are for the commits that may be in flight
+/// at once (`node/src/actors/proposals.rs`), and 4 for appends that only advance the commit index.
 const MAX_APPENDS_IN_FLIGHT: usize = 8;
 
-/// How far the peer's log matches this leader's log, or why that is unknown. This is computed from
-/// the peer's answer, a `message::AppendOutcome`.
+/// How far the peer's log matches the leader's, or why that is unknown. It is computed from the
+/// peer's response, a `message::WireAppendResponse`.
 pub(super) type AppendOutcome = Result<StreamAppendResult<TypeConfig>, RpcError>;
 
-/// One append request to a peer, with what is needed to send it again and to check its answer.
+/// One append request to a peer, with what is needed to send it again and to check its response.
 pub(super) struct PendingAppend {
     call: RaftRpcCall,
     payload: Bytes,
-    /// The highest term in the message. `PeerAuthenticator::check_term` compares the answer's term with it.
+    /// The highest term in the message. `PeerAuthenticator::check_term` compares the response's
+    /// term with it.
     own_term: u64,
     /// The entry that comes directly before the sent ones.
     prev_log_id: Option<LogId>,
-    /// The last sent entry, or `before` if none is sent.
+    /// The last sent entry, or `prev_log_id` if none is sent.
     last_log_id: Option<LogId>,
     /// Whether this append is not the first one in its stream, so that it may overtake an earlier
     /// one.
     may_overtake: bool,
-    /// How many heartbeats the peer had refused when this append was created: see `reverted.rs`.
+    /// How many heartbeats the peer had rejected when this append was created: see
+    /// `LogReversionDetector` in `health.rs`.
     reversion_count: u64,
 }
 
+/// An append and the peer's response, before `resolve` has checked it.
 struct CompletedAppend {
     append: PendingAppend,
     response: AppendEntriesResponse<TypeConfig>,
 }
 
-/// Sends each append as soon as `appends` supplies it. The stream of answers ends with the first
+/// Sends each append as soon as `appends` supplies it. The stream of responses ends with the first
 /// append that fails.
 pub(super) fn pipeline_appends<'s>(
     appends: impl Stream<Item = Result<PendingAppend, RpcError>> + Send + 's,
 ) -> BoxStream<'s, AppendOutcome> {
-    let answers = appends.map(async |append| append?.send().await).buffered(MAX_APPENDS_IN_FLIGHT);
-    stream::unfold(Some(Box::pin(answers)), next_append_outcome).boxed()
+    let responses =
+        appends.map(async |append| append?.send().await).buffered(MAX_APPENDS_IN_FLIGHT);
+    stream::unfold(Some(Box::pin(responses)), next_append_outcome).boxed()
 }
 
-/// Returns the next answer, and the stream of the remaining ones. After a failure, no stream is
-/// returned, so the answers end.
+/// Returns the next response, and the stream of the remaining ones. After a failure, no stream is
+/// returned, so the responses end.
 async fn next_append_outcome<S>(
-    answers: Option<Pin<Box<S>>>,
+    responses: Option<Pin<Box<S>>>,
 ) -> Option<(AppendOutcome, Option<Pin<Box<S>>>)>
 where
     S: Stream<Item = Result<CompletedAppend, RpcError>>,
 {
-    let mut answers = answers?;
-    let appended = match answers.next().await? {
-        Ok(answered) => answered.resolve().await,
+    let mut responses = responses?;
+    let outcome = match responses.next().await? {
+        Ok(completed) => completed.resolve().await,
         Err(error) => Err(error),
     };
-    let has_succeeded = matches!(appended, Ok(Ok(_)));
-    Some((appended, has_succeeded.then_some(answers)))
+    let has_succeeded = matches!(outcome, Ok(Ok(_)));
+    Some((outcome, has_succeeded.then_some(responses)))
 }
 
 impl PendingAppend {
@@ -185,40 +204,41 @@ impl PendingAppend {
         request: AppendEntriesRequest<TypeConfig>,
         may_overtake: bool,
     ) -> Result<Self, RpcError> {
-        let before = request.prev_log_id;
-        let last = request.entries.last().map_or(before, |entry| Some(entry.log_id));
+        let prev_log_id = request.prev_log_id;
+        let last_log_id = request.entries.last().map_or(prev_log_id, |entry| Some(entry.log_id));
         let message = message::WireAppendRequest::from(request);
         let own_term = message.highest_term();
         let payload = codec::encode(&message).map_err(|error| NetworkError::new(&error))?.into();
-        let reversion = call.health.reversions().rejection_count();
+        let reversion_count = call.health.reversions().rejection_count();
         Ok(Self {
             call,
             payload,
             own_term,
-            prev_log_id: before,
-            last_log_id: last,
+            prev_log_id,
+            last_log_id,
             may_overtake,
-            reversion_count: reversion,
+            reversion_count,
         })
     }
 
     async fn send(self) -> Result<CompletedAppend, RpcError> {
         let payload = self.payload.clone();
-        let answer: message::WireAppendResponse =
+        let response: message::WireAppendResponse =
             self.call.send_encoded(payload, self.own_term, send_append).await?;
-        Ok(CompletedAppend { append: self, response: answer.into() })
+        Ok(CompletedAppend { append: self, response: response.into() })
     }
 
-    /// Returns an error in place of an answer that would mislead openraft after the peer's log
-    /// became shorter. There are two kinds of such answers: the first refused heartbeat, and
-    /// answers to entries that were sent before it. `reverted.rs` says why.
+    /// Returns an error in place of a response that would mislead openraft after the peer's log
+    /// became shorter. There are two kinds of such responses: the first rejected heartbeat, and
+    /// responses to entries that were sent before it. `LogReversionDetector` in `health.rs`
+    /// explains why.
     fn check_reversions(
         &self,
-        answer: &AppendEntriesResponse<TypeConfig>,
+        response: &AppendEntriesResponse<TypeConfig>,
     ) -> Result<(), NetworkError<TypeConfig>> {
         let reversions = self.call.health.reversions();
-        let is_misleading = match self.call.kind.1 {
-            RaftRpcKind::Heartbeat => reversions.record_heartbeat(answer.is_conflict()),
+        let is_misleading = match self.call.kind {
+            RaftRpcKind::Heartbeat => reversions.record_heartbeat(response.is_conflict()),
             RaftRpcKind::Other => reversions.rejection_count() != self.reversion_count,
         };
         if is_misleading {
@@ -229,21 +249,22 @@ impl PendingAppend {
 }
 
 impl CompletedAppend {
-    /// Returns the result of an append. If the append overtook an earlier one, the peer has refused
-    /// it. By now, all earlier appends have succeeded, so the refused one is sent again.
+    /// Returns the result of an append. If the append overtook an earlier one, the peer has
+    /// rejected it. By now, all earlier appends have succeeded, so the rejected one is sent again.
     async fn resolve(self) -> AppendOutcome {
         let has_overtaken = self.response.is_conflict() && self.append.may_overtake;
-        let Self { append, response: answer } =
+        let Self { append, response } =
             if has_overtaken { self.append.send().await? } else { self };
-        append.check_reversions(&answer)?;
-        let (before, last) = (append.prev_log_id, append.last_log_id);
-        if answer.is_conflict() && before.is_none() {
-            // A correct peer never refuses the very first entries of the log. Such an answer would
-            // end this leader, so openraft gets an error instead.
-            let why = "a peer refused the first entries of the log";
-            return Err(NetworkError::from_string(why).into());
+        append.check_reversions(&response)?;
+        let prev_log_id = append.prev_log_id;
+        let last_log_id = append.last_log_id;
+        if response.is_conflict() && prev_log_id.is_none() {
+            // A correct peer never rejects the very first entries of the log. Such a response would
+            // stop this leader, so openraft gets an error instead.
+            let reason = "a peer refused the first entries of the log";
+            return Err(NetworkError::from_string(reason).into());
         }
-        Ok(answer.into_stream_result(before, last))
+        Ok(response.into_stream_result(prev_log_id, last_log_id))
     }
 }
 

@@ -1,4 +1,11 @@
-//! Receives the other nodes' messages.
+//! The server side of the Raft transport: the gRPC service that receives other nodes' RPCs.
+//!
+//! Each handler authenticates the sender, decodes the payload, checks that its terms are plausible,
+//! and passes the request to openraft. Three cases need more:
+//!
+//! * The first AppendEntries tells a joining node that it was admitted, which it records on disk.
+//! * A heartbeat may be acknowledged without openraft, if openraft is waiting for a slow disk.
+//! * A snapshot is reassembled from chunks and validated before openraft gets it.
 
 use std::io;
 use std::pin::pin;
@@ -30,8 +37,8 @@ use crate::types::{LogId, Raft, Snapshot, TypeConfig, Vote};
 /// all of its memory. The state of a million nodes and pools would fit.
 const SNAPSHOT_BYTES_MAX: u64 = 1 << 30;
 
-/// How long a heartbeat waits for openraft's answer. After that, `RaftService::handle_heartbeat` tries to
-/// answer without openraft. The wait is far shorter than the time between two heartbeats.
+/// How long a heartbeat waits for openraft's response, before `RaftService::handle_heartbeat` tries
+/// to respond without openraft. This is far shorter than the heartbeat interval.
 const HEARTBEAT_FALLBACK_DELAY: Duration = Duration::from_millis(20);
 
 /// Reads the peer's certificate from a message's connection. `None` without TLS.
@@ -50,36 +57,33 @@ pub struct RaftService {
 }
 
 pub(crate) fn new_raft_server(
-    route: PeerAuthenticator,
+    authenticator: PeerAuthenticator,
     raft: Raft,
-    certified: PeerCertificateExtractor,
-    admitted: AdmissionCallback,
+    extract_certificate: PeerCertificateExtractor,
+    on_admitted: AdmissionCallback,
 ) -> RaftServer<RaftService> {
-    RaftServer::new(RaftService {
-        authenticator: route,
-        raft,
-        extract_certificate: certified,
-        on_admitted: admitted,
-    })
-    .max_decoding_message_size(MESSAGE_BYTES_MAX)
-    .max_encoding_message_size(MESSAGE_BYTES_MAX)
+    RaftServer::new(RaftService { authenticator, raft, extract_certificate, on_admitted })
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 impl RaftService {
-    fn accept_request<Q>(&self, request: Request<RaftRequest>) -> Result<Q, Status>
+    /// Authenticates and decodes a request that only members accept.
+    fn accept_request<Req>(&self, request: Request<RaftRequest>) -> Result<Req, Status>
     where
-        Q: DeserializeOwned + HasRaftTerms,
+        Req: DeserializeOwned + HasRaftTerms,
     {
         let certificate = (self.extract_certificate)(request.extensions());
         self.authenticator.check_header(request.get_ref().header.as_ref(), certificate.as_ref())?;
         self.decode_request(request)
     }
 
-    /// Reads an append. A joining node accepts appends, too, and the first one shows the node that
-    /// it was admitted. The node records its admission on disk before it accepts entries.
-    async fn accept_append<Q>(&self, request: Request<RaftRequest>) -> Result<Q, Status>
+    /// Authenticates and decodes an AppendEntries. A joining node accepts these, too, and the first
+    /// one proves that it was admitted. The node records its admission on disk before it accepts
+    /// entries.
+    async fn accept_append<Req>(&self, request: Request<RaftRequest>) -> Result<Req, Status>
     where
-        Q: DeserializeOwned + HasRaftTerms,
+        Req: DeserializeOwned + HasRaftTerms,
     {
         let certificate = (self.extract_certificate)(request.extensions());
         let header = request.get_ref().header.as_ref();
@@ -92,13 +96,13 @@ impl RaftService {
         self.decode_request(request)
     }
 
-    fn decode_request<Q>(&self, request: Request<RaftRequest>) -> Result<Q, Status>
+    fn decode_request<Req>(&self, request: Request<RaftRequest>) -> Result<Req, Status>
     where
-        Q: DeserializeOwned + HasRaftTerms,
+        Req: DeserializeOwned + HasRaftTerms,
     {
         let RaftRequest { header, payload } = request.into_inner();
         record_received_bytes(header.as_ref(), payload.len());
-        let message: Q = decode(&payload)?;
+        let message: Req = decode(&payload)?;
         self.check_terms(header.as_ref(), &message)?;
         Ok(message)
     }
@@ -108,40 +112,43 @@ impl RaftService {
         header: Option<&Header>,
         message: &impl HasRaftTerms,
     ) -> Result<(), Status> {
-        let own = self.raft.metrics().borrow_watched().current_term;
-        self.authenticator.check_term(sender_id(header), own, message.highest_term())
+        let local_term = self.raft.metrics().borrow_watched().current_term;
+        self.authenticator.check_term(sender_id(header), local_term, message.highest_term())
     }
 
-    /// Answers a heartbeat. The answer confirms that the sender leads, and that this node's log
-    /// holds the entry that the heartbeat names.
+    /// Handles a heartbeat. A successful response confirms two facts: this node accepts the sender
+    /// as the leader, and its log holds the heartbeat's `prev_log_id`.
     ///
-    /// In openraft 0.10.0-alpha.37, the answer waits until all entries that arrived before the
-    /// heartbeat are on disk. With slow disks, a leader that reaches every node would lose its
-    /// majority. So if openraft takes long, this function checks the two facts itself. It then
-    /// answers as soon as the named entry is on disk.
+    /// openraft 0.10.0-alpha.37 responds only when all entries that arrived before the heartbeat
+    /// are on disk. With slow disks, a leader that reaches every node would lose its quorum. So if
+    /// openraft takes long, this function checks the two facts itself, and responds as soon as
+    /// `prev_log_id` is on disk.
     async fn handle_heartbeat(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RaftError<TypeConfig>> {
-        let (vote, named) = (request.vote, request.prev_log_id);
-        let mut answered = pin!(self.raft.append_entries(request));
-        if let Ok(answer) = tokio::time::timeout(HEARTBEAT_FALLBACK_DELAY, &mut answered).await {
-            return answer;
+        let vote = request.vote;
+        let prev_log_id = request.prev_log_id;
+        let mut raft_response = pin!(self.raft.append_entries(request));
+        if let Ok(response) =
+            tokio::time::timeout(HEARTBEAT_FALLBACK_DELAY, &mut raft_response).await
+        {
+            return response;
         }
         // The Raft core handles requests in order, so it runs this check after the heartbeat.
         let is_accepted = self.raft.with_raft_state(move |state| {
-            let holds = |id: LogId| state.log_ids.get(id.index()) == Some(id);
-            *state.vote_ref() == vote && named.is_none_or(holds)
+            let is_in_log = |id: LogId| state.log_ids.get(id.index()) == Some(id);
+            *state.vote_ref() == vote && prev_log_id.is_none_or(is_in_log)
         });
         if !matches!(is_accepted.await, Ok(true)) {
-            return answered.await;
+            return raft_response.await;
         }
-        let mut written = self.raft.watch_log_progress();
-        let named = Some(FlushPoint::new(vote, named));
+        let mut flush_progress = self.raft.watch_log_progress();
+        let flush_point = Some(FlushPoint::new(vote, prev_log_id));
         tokio::select! {
             biased;
-            answer = &mut answered => answer,
-            Ok(_) = written.wait_until_ge(&named) => Ok(AppendEntriesResponse::Success),
+            response = &mut raft_response => response,
+            Ok(_) = flush_progress.wait_until_ge(&flush_point) => Ok(AppendEntriesResponse::Success),
         }
     }
 
@@ -156,22 +163,22 @@ impl RaftService {
         self.authenticator.check_header(first.header.as_ref(), certificate.as_ref())?;
         let description = decode(&first.description)?;
         self.check_terms(first.header.as_ref(), &description)?;
-        let bytes = first.content_bytes;
-        if bytes > SNAPSHOT_BYTES_MAX {
+        let declared_bytes = first.content_bytes;
+        if declared_bytes > SNAPSHOT_BYTES_MAX {
             return Err(Status::resource_exhausted(format!(
-                "a snapshot of {bytes} bytes is too large: expected at most {SNAPSHOT_BYTES_MAX}"
+                "a snapshot of {declared_bytes} bytes is too large: expected at most {SNAPSHOT_BYTES_MAX}"
             )));
         }
         let mut content = first.content.to_vec();
         while let Some(chunk) = chunks.message().await? {
             content.extend_from_slice(&chunk.content);
-            if content.len() as u64 > bytes {
+            if content.len() as u64 > declared_bytes {
                 break;
             }
         }
-        if content.len() as u64 != bytes {
+        if content.len() as u64 != declared_bytes {
             return Err(Status::data_loss(format!(
-                "{} bytes of a snapshot of {bytes} have arrived",
+                "{} bytes of a snapshot of {declared_bytes} have arrived",
                 content.len()
             )));
         }
@@ -194,8 +201,8 @@ struct ReceivedSnapshot {
 }
 
 impl ReceivedSnapshot {
-    /// Checks the snapshot. openraft must never get one that this node can't use, because openraft
-    /// would then end the node, and end it again after each restart.
+    /// Validates the snapshot. openraft must never get one that this node can't use, because it
+    /// would stop the node, and again after each restart.
     fn into_snapshot(self, machine: &LedgerStateMachine) -> Result<(Vote, Snapshot), Status> {
         let (vote, meta) = self.header.into_parts().map_err(malformed_status)?;
         machine.decode_snapshot(&self.content).map_err(|error| {
@@ -214,25 +221,25 @@ impl RaftRpc for RaftService {
     ) -> Result<Response<RaftResponse>, Status> {
         let append: WireAppendRequest = self.accept_append(request).await?;
         let request = AppendEntriesRequest::try_from(append).map_err(malformed_status)?;
-        let appended = if request.entries.is_empty() {
+        let result = if request.entries.is_empty() {
             self.handle_heartbeat(request).await
         } else {
             self.raft.append_entries(request).await
         };
-        encode_response::<WireAppendResponse, _, _>(appended)
+        encode_response::<WireAppendResponse, _, _>(result)
     }
 
     async fn vote(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
-        let ask: WireVoteRequest = self.accept_request(request)?;
-        encode_response::<WireVoteResponse, _, _>(self.raft.vote(ask.into()).await)
+        let vote_request: WireVoteRequest = self.accept_request(request)?;
+        encode_response::<WireVoteResponse, _, _>(self.raft.vote(vote_request.into()).await)
     }
 
     async fn pre_vote(
         &self,
         request: Request<RaftRequest>,
     ) -> Result<Response<RaftResponse>, Status> {
-        let ask: WireVoteRequest = self.accept_request(request)?;
-        encode_response::<WireVoteResponse, _, _>(self.raft.pre_vote(ask.into()).await)
+        let vote_request: WireVoteRequest = self.accept_request(request)?;
+        encode_response::<WireVoteResponse, _, _>(self.raft.pre_vote(vote_request.into()).await)
     }
 
     async fn snapshot(
@@ -240,8 +247,8 @@ impl RaftRpc for RaftService {
         request: Request<Streaming<SnapshotChunk>>,
     ) -> Result<Response<RaftResponse>, Status> {
         let certificate = (self.extract_certificate)(request.extensions());
-        let parts = self.receive_snapshot(request.into_inner(), certificate).await?;
-        let (vote, snapshot) = parts.into_snapshot(&self.authenticator.machine)?;
+        let received = self.receive_snapshot(request.into_inner(), certificate).await?;
+        let (vote, snapshot) = received.into_snapshot(&self.authenticator.machine)?;
         encode_response::<WireSnapshotResponse, _, _>(
             self.raft.install_full_snapshot(vote, snapshot).await,
         )
@@ -252,8 +259,8 @@ impl RaftRpc for RaftService {
         request: Request<RaftRequest>,
     ) -> Result<Response<RaftResponse>, Status> {
         let transfer: WireTransferLeaderRequest = self.accept_request(request)?;
-        let handled = self.raft.handle_transfer_leader(transfer.into()).await;
-        encode_response::<WireTransferLeaderResponse, _, _>(handled.map(transfer_response_to_wire))
+        let result = self.raft.handle_transfer_leader(transfer.into()).await;
+        encode_response::<WireTransferLeaderResponse, _, _>(result.map(transfer_response_to_wire))
     }
 }
 
@@ -262,18 +269,19 @@ fn malformed_status(error: io::Error) -> Status {
     Status::failed_precondition(error.to_string())
 }
 
-fn decode<Q: DeserializeOwned>(payload: &[u8]) -> Result<Q, Status> {
+fn decode<Req: DeserializeOwned>(payload: &[u8]) -> Result<Req, Status> {
     codec::decode(payload, "the payload")
         .map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
-/// Encodes an answer. A refusal is an answer, too. An error means that the Raft core has stopped.
-fn encode_response<A: Serialize, R: Into<A>, E: std::fmt::Display>(
+/// Encodes a response. A rejection is a response, too. An error means that the Raft core has
+/// stopped.
+fn encode_response<Wire: Serialize, R: Into<Wire>, E: std::fmt::Display>(
     result: Result<R, E>,
 ) -> Result<Response<RaftResponse>, Status> {
-    let answer = result.map_err(|error| Status::unavailable(error.to_string()))?;
+    let response = result.map_err(|error| Status::unavailable(error.to_string()))?;
     let payload =
-        codec::encode(&answer.into()).map_err(|error| Status::internal(error.to_string()))?;
+        codec::encode(&response.into()).map_err(|error| Status::internal(error.to_string()))?;
     Ok(Response::new(RaftResponse { payload: payload.into() }))
 }
 
@@ -286,12 +294,12 @@ mod tests {
     use super::*;
     use crate::types::SnapshotMeta;
 
-    /// openraft ends a node that gets an unusable snapshot. Regression: such a snapshot ended a
-    /// node, and ended it again after each restart.
+    /// openraft stops a node that gets an unusable snapshot. Regression: such a snapshot stopped a
+    /// node, and stopped it again after each restart.
     #[test]
-    fn an_unusable_snapshot_is_refused_before_openraft_gets_it() {
+    fn an_unusable_snapshot_is_rejected_before_openraft_gets_it() {
         let mut ledger = Ledger::default();
-        let founding = BootstrapConfig {
+        let bootstrap = BootstrapConfig {
             cluster: ClusterId([1; 16]),
             timings: leasehold_core::time::Timings::default(),
             receipt_key: [1; 32],
@@ -299,21 +307,21 @@ mod tests {
             level: Level(3),
             contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
         };
-        ledger.apply(&Command::Bootstrap(founding));
+        ledger.apply(&Command::Bootstrap(bootstrap));
         let data = codec::encode(&ledger).unwrap();
-        let sent = |content: &[u8], highest| {
+        let rejection_message = |content: &[u8], highest| {
             let levels = SupportedLevels { lowest: Level(1), highest: Level(highest) };
             let machine = LedgerStateMachine::new(Clock::Steady, None, levels);
             let description = WireSnapshotHeader::new(Vote::new(1, 1), SnapshotMeta::default());
-            let parts = ReceivedSnapshot { header: description, content: content.to_vec() };
-            let refused = parts.into_snapshot(&machine).err();
+            let received = ReceivedSnapshot { header: description, content: content.to_vec() };
+            let rejection = received.into_snapshot(&machine).err();
             assert_eq!(machine.unsupported_level(), None, "the node keeps running");
-            refused.map(|status| status.message().to_owned()).unwrap_or_default()
+            rejection.map(|status| status.message().to_owned()).unwrap_or_default()
         };
-        assert_eq!(sent(&data, 3), "");
-        let too_high = sent(&data, 2);
+        assert_eq!(rejection_message(&data, 3), "");
+        let too_high = rejection_message(&data, 2);
         assert!(too_high.contains("is at format level 3"), "{too_high}");
-        let torn = sent(&data[..data.len() / 2], 3);
-        assert!(torn.contains("can't be decoded"), "{torn}");
+        let truncated = rejection_message(&data[..data.len() / 2], 3);
+        assert!(truncated.contains("can't be decoded"), "{truncated}");
     }
 }

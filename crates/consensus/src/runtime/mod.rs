@@ -1,4 +1,5 @@
-//! The async runtime for openraft: tokio, changed so that a simulation can repeat a run exactly.
+//! The async runtime that openraft runs on: tokio, adapted for deterministic simulation testing.
+//! Production uses it, too. Everything except the two points below is delegated to tokio.
 //!
 //! A simulation runs everything on one thread, on paused time. Two things would still differ
 //! between runs:
@@ -29,6 +30,7 @@ pub(crate) fn seed_thread(seed: u64) {
     SEEDED_RNG.set(Some(SmallRng::seed_from_u64(seed)));
 }
 
+/// A new generator, derived from this thread's seeded one or else from the system's.
 fn next_rng() -> SmallRng {
     SEEDED_RNG.with_borrow_mut(|seeded| match seeded {
         Some(seeded) => SmallRng::from_rng(seeded),
@@ -118,11 +120,11 @@ mod tests {
             seed_thread(seed);
             [next_rng().next_u64(), next_rng().next_u64()]
         };
-        let numbers = std::thread::spawn(move || (generate(7), generate(7), generate(8)));
-        let numbers = numbers.join().unwrap();
-        assert_eq!(numbers.0, numbers.1);
-        assert_ne!(numbers.0[0], numbers.0[1]);
-        assert_ne!(numbers.0, numbers.2);
+        let thread = std::thread::spawn(move || (generate(7), generate(7), generate(8)));
+        let (first, same_seed, other_seed) = thread.join().unwrap();
+        assert_eq!(first, same_seed);
+        assert_ne!(first[0], first[1]);
+        assert_ne!(first, other_seed);
         let unseeded = || next_rng().next_u64();
         assert_ne!(unseeded(), unseeded(), "this thread has no seed");
     }

@@ -1,4 +1,5 @@
-//! A watch channel that wakes its waiters in the order in which they began to wait.
+//! A watch channel that wakes its waiters in FIFO order. openraft uses it in place of tokio's, so
+//! that a simulation with the same seed always runs its tasks in the same order.
 //!
 //! Tokio's watch channel wakes its waiters in a random order, because it spreads them over eight
 //! queues. That reduces contention, but openraft has only a handful of waiters. So here, tokio's
@@ -13,8 +14,8 @@ use tokio::sync::{Notify, watch};
 pub struct OrderedWatch;
 
 /// The order of the fields matters. When the last sender is dropped, `values` is dropped first,
-/// which closes the channel. Then `bell` is dropped, which wakes the waiters. So the waiters find
-/// the channel closed.
+/// which closes the channel. Then `notifier` is dropped, which wakes the waiters. So the waiters
+/// find the channel closed.
 pub struct OrderedWatchSender<T> {
     values: watch::Sender<T>,
     notifier: NotifyOnDrop,
@@ -57,9 +58,9 @@ impl Watch for OrderedWatch {
     ) -> (OrderedWatchSender<T>, OrderedWatchReceiver<T>) {
         let (sender, receiver) = watch::channel(init);
         let changed = Arc::new(Notify::new());
-        let bell = NotifyOnDrop(Arc::clone(&changed));
+        let notifier = NotifyOnDrop(Arc::clone(&changed));
         (
-            OrderedWatchSender { values: sender, notifier: bell },
+            OrderedWatchSender { values: sender, notifier },
             OrderedWatchReceiver { values: receiver, changed },
         )
     }
@@ -111,6 +112,7 @@ impl<T: OptionalSend + OptionalSync> WatchReceiver<OrderedWatch, T> for OrderedW
             if is_closed && !self.values.borrow().has_changed() {
                 return Err(RecvError(()));
             }
+            // If the channel is closed, a last value is waiting, and the next pass returns it.
             if !is_closed {
                 notified.await;
             }
@@ -133,11 +135,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn waiters_are_woken_in_the_order_in_which_they_began_to_wait() {
+    async fn waiters_are_woken_in_fifo_order() {
         let (sender, receiver) = OrderedWatch::channel(0);
         let woken = Arc::new(Mutex::new(Vec::new()));
         let waiters = (0..20).map(|waiter| {
-            let (mut receiver, woken) = (receiver.clone(), Arc::clone(&woken));
+            let mut receiver = receiver.clone();
+            let woken = Arc::clone(&woken);
             tokio::spawn(async move {
                 receiver.changed().await.unwrap();
                 woken.lock().unwrap().push(waiter);

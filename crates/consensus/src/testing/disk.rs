@@ -1,4 +1,5 @@
-//! A disk in memory that loses unsynced writes in a crash.
+//! A fake disk for simulations: an in-memory Raft log and snapshot store that loses unsynced writes
+//! in a simulated crash.
 //!
 //! ```text
 //!  write ──▶ current ──(unsynced, in order)──▶ durable
@@ -49,12 +50,14 @@ struct MemoryDiskShared {
 }
 
 struct MemoryDiskState {
+    /// What reads see: all writes, synced or not.
     current: MemoryLogContent,
+    /// What is certain to survive a crash.
     durable: MemoryLogContent,
     /// The writes that `current` has and `durable` lacks, in order.
     unsynced: VecDeque<MemoryLogWrite>,
     snapshots: BTreeMap<u64, Vec<u8>>,
-    /// Completions that wait, each with the number of writes that must be durable first.
+    /// Callbacks that wait, each with the number of writes that must be durable first.
     pending_callbacks: VecDeque<(u64, OnDurable)>,
     /// The number of all writes.
     write_count: u64,
@@ -83,20 +86,28 @@ enum MemoryLogWrite {
     Purge(PurgeRecord),
 }
 
-/// Snapshots that are kept, as on a real disk.
+/// How many snapshots are retained, as on a real disk.
 const RETAINED_SNAPSHOTS: usize = 2;
 
 impl MemoryDisk {
-    /// An empty disk. Each sync takes a random time up to `max_sync_latency`, which follows from `seed`.
+    /// An empty disk. Each sync takes a random time up to `max_sync_latency`, drawn from `seed`.
     #[must_use]
-    pub fn new(seed: u64, sync_max: Duration, honesty: SyncBehavior) -> Self {
-        Self::with_content(MemoryLogContent::default(), BTreeMap::new(), (seed, sync_max, honesty))
+    pub fn new(seed: u64, max_sync_latency: Duration, sync_behavior: SyncBehavior) -> Self {
+        Self::with_content(
+            MemoryLogContent::default(),
+            BTreeMap::new(),
+            seed,
+            max_sync_latency,
+            sync_behavior,
+        )
     }
 
     fn with_content(
         content: MemoryLogContent,
         snapshots: BTreeMap<u64, Vec<u8>>,
-        (seed, sync_max, honesty): (u64, Duration, SyncBehavior),
+        seed: u64,
+        max_sync_latency: Duration,
+        sync_behavior: SyncBehavior,
     ) -> Self {
         let state = MemoryDiskState {
             current: content.clone(),
@@ -107,23 +118,20 @@ impl MemoryDisk {
             write_count: 0,
             synced_count: 0,
             sync_started_at: None,
-            max_sync_latency: sync_max,
-            sync_behavior: honesty,
+            max_sync_latency,
+            sync_behavior,
             rng: SmallRng::seed_from_u64(seed),
         };
-        let (sync_wanted, failed) = (Notify::new(), watch::Sender::new(None));
+        let sync_requested = Notify::new();
+        let failed = watch::Sender::new(None);
         Self {
-            shared: Arc::new(MemoryDiskShared {
-                state: Mutex::new(state),
-                sync_requested: sync_wanted,
-                failed,
-            }),
+            shared: Arc::new(MemoryDiskShared { state: Mutex::new(state), sync_requested, failed }),
         }
     }
 
     /// From now on a sync takes up to `max_sync_latency`.
-    pub fn set_max_sync_latency(&self, sync_max: Duration) {
-        self.shared.lock().max_sync_latency = sync_max;
+    pub fn set_max_sync_latency(&self, max_sync_latency: Duration) {
+        self.shared.lock().max_sync_latency = max_sync_latency;
     }
 
     /// Opens the stores. Call this once for each start of a simulated node, inside the runtime,
@@ -140,39 +148,41 @@ impl MemoryDisk {
     pub fn crash(&self) -> Self {
         let mut state = self.shared.lock();
         let unsynced = state.unsynced.len() as u64;
-        let kept = state.random_below(unsynced + 1);
+        let surviving_writes = state.random_below(unsynced + 1);
         let mut content = state.durable.clone();
-        for write in state.unsynced.iter().take(usize::try_from(kept).unwrap_or(0)) {
+        for write in state.unsynced.iter().take(usize::try_from(surviving_writes).unwrap_or(0)) {
             content.apply(write);
         }
         let seed = state.random_below(u64::MAX);
         Self::with_content(
             content,
             state.snapshots.clone(),
-            (seed, state.max_sync_latency, state.sync_behavior),
+            seed,
+            state.max_sync_latency,
+            state.sync_behavior,
         )
     }
 
-    /// The bytes of each entry that is there, with its index, from `start` on.
+    /// The entries from index `start` on, synced or not.
     #[must_use]
     pub fn entries_from(&self, start: u64) -> Vec<RawLogEntry> {
         let state = self.shared.lock();
-        state.current.entries.range(start..).map(|(at, entry)| (*at, entry.clone())).collect()
+        state.current.entries.range(start..).map(|(index, entry)| (*index, entry.clone())).collect()
     }
 }
 
-/// Syncs while completions wait. Ends when all handles to the disk are dropped.
+/// Syncs while callbacks wait. Ends when all handles to the disk are dropped.
 async fn run_sync_loop(shared: Weak<MemoryDiskShared>) {
     while let Some(disk) = shared.upgrade() {
-        let Some((goal, takes)) = disk.begin_sync() else {
+        let Some((target_count, latency)) = disk.begin_sync() else {
             // The timeout lets this task notice that all other handles are gone.
             drop(
                 tokio::time::timeout(Duration::from_secs(1), disk.sync_requested.notified()).await,
             );
             continue;
         };
-        tokio::time::sleep(takes).await;
-        for on_durable in disk.end_sync(goal) {
+        tokio::time::sleep(latency).await;
+        for on_durable in disk.end_sync(target_count) {
             on_durable(Ok(()));
         }
     }
@@ -183,28 +193,34 @@ impl MemoryDiskShared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a sync if any completion waits. Returns the number of writes that will be durable
-    /// after the sync, and how long it takes.
+    /// Begins a sync if any callback waits. Returns the number of writes that will be durable after
+    /// the sync, and how long it takes.
     fn begin_sync(&self) -> Option<(u64, Duration)> {
         let mut state = self.lock();
-        state.pending_callbacks.front()?;
+        if state.pending_callbacks.is_empty() {
+            return None;
+        }
         state.sync_started_at = Some(Instant::now());
         let micros = u64::try_from(state.max_sync_latency.as_micros()).unwrap_or(u64::MAX);
-        let takes = state.random_below(micros.max(1));
-        Some((state.write_count, Duration::from_micros(takes)))
+        let latency = state.random_below(micros.max(1));
+        Some((state.write_count, Duration::from_micros(latency)))
     }
 
-    /// Makes the first `goal` writes durable. Returns the completions that waited for them.
-    fn end_sync(&self, goal: u64) -> Vec<OnDurable> {
+    /// Makes the first `target_count` writes durable. Returns the callbacks that waited for them.
+    fn end_sync(&self, target_count: u64) -> Vec<OnDurable> {
         let mut state = self.lock();
         state.sync_started_at = None;
-        while state.synced_count < goal {
+        while state.synced_count < target_count {
             let Some(write) = state.unsynced.pop_front() else { break };
             state.durable.apply(&write);
             state.synced_count += 1;
         }
-        let done = state.pending_callbacks.iter().take_while(|(needs, _)| *needs <= goal).count();
-        state.pending_callbacks.drain(..done).map(|(_, on_durable)| on_durable).collect()
+        let ready_count = state
+            .pending_callbacks
+            .iter()
+            .take_while(|(required_count, _)| *required_count <= target_count)
+            .count();
+        state.pending_callbacks.drain(..ready_count).map(|(_, on_durable)| on_durable).collect()
     }
 
     fn write(&self, write: MemoryLogWrite, on_durable: Option<OnDurable>) {
@@ -215,14 +231,14 @@ impl MemoryDiskShared {
         let Some(on_durable) = on_durable else { return };
         match state.sync_behavior {
             SyncBehavior::AckAfterSync => {
-                let needs = state.write_count;
-                state.pending_callbacks.push_back((needs, on_durable));
+                let required_count = state.write_count;
+                state.pending_callbacks.push_back((required_count, on_durable));
             }
             SyncBehavior::AckBeforeSync => {
-                let needs = state.write_count;
-                // An empty completion waits in place of the real one, so that the write is still
+                let required_count = state.write_count;
+                // An empty callback waits in place of the real one, so that the write is still
                 // synced.
-                state.pending_callbacks.push_back((needs, Box::new(|_| {})));
+                state.pending_callbacks.push_back((required_count, Box::new(|_| {})));
                 drop(state);
                 on_durable(Ok(()));
             }
@@ -304,21 +320,21 @@ impl LogStorage for MemoryDisk {
         Ok(self.shared.lock().current.purged.clone())
     }
 
-    fn read(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<RawLogEntry>, StorageError> {
+    fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<RawLogEntry>, StorageError> {
         let state = self.shared.lock();
         let mut bytes = 0;
-        let mut read = Vec::new();
+        let mut entries = Vec::new();
         if range.is_empty() {
-            return Ok(read);
+            return Ok(entries);
         }
         for (index, content) in state.current.entries.range(range) {
             bytes += content.len();
-            if !read.is_empty() && bytes > bytes_max {
+            if !entries.is_empty() && bytes > max_bytes {
                 break;
             }
-            read.push((*index, content.clone()));
+            entries.push((*index, content.clone()));
         }
-        Ok(read)
+        Ok(entries)
     }
 
     fn last(&self) -> Result<Option<RawLogEntry>, StorageError> {
@@ -332,7 +348,7 @@ impl LogStorage for MemoryDisk {
     }
 
     fn current_sync_duration(&self) -> Duration {
-        self.shared.lock().sync_started_at.map_or(Duration::ZERO, |began| began.elapsed())
+        self.shared.lock().sync_started_at.map_or(Duration::ZERO, |started_at| started_at.elapsed())
     }
 }
 
@@ -372,7 +388,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_crash_keeps_acknowledged_writes_and_a_prefix_of_the_others() {
-        let mut kept = std::collections::BTreeSet::new();
+        let mut surviving_lengths = std::collections::BTreeSet::new();
         for seed in 0..50 {
             let disk = MemoryDisk::new(seed, SYNC_MAX, SyncBehavior::AckAfterSync);
             let log = disk.open().log;
@@ -383,15 +399,19 @@ mod tests {
             for index in 2..5 {
                 log.append(&[entry(index)], Box::new(|_| {})).unwrap();
             }
-            let left: Vec<u64> = disk.crash().entries_from(0).iter().map(|(at, _)| *at).collect();
-            assert!(left.len() >= 2 && left == (0..left.len() as u64).collect::<Vec<_>>());
-            kept.insert(left.len());
+            let surviving: Vec<u64> =
+                disk.crash().entries_from(0).iter().map(|(index, _)| *index).collect();
+            assert!(
+                surviving.len() >= 2
+                    && surviving == (0..surviving.len() as u64).collect::<Vec<_>>()
+            );
+            surviving_lengths.insert(surviving.len());
         }
-        assert_eq!(kept, (2..=5).collect(), "every prefix may be left");
+        assert_eq!(surviving_lengths, (2..=5).collect(), "every prefix may be left");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn completions_come_in_order_and_only_after_a_sync() {
+    async fn callbacks_run_in_order_and_only_after_a_sync() {
         let disk = MemoryDisk::new(1, SYNC_MAX, SyncBehavior::AckAfterSync);
         let log = disk.open().log;
         let (sender, mut done) = tokio::sync::mpsc::unbounded_channel();

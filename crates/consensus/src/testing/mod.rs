@@ -1,6 +1,9 @@
-//! For simulations of several nodes in one process: a disk in memory, and random numbers that
-//! follow from a seed. Tests can also read the log of a stopped node. No production code uses this
-//! module.
+//! Test support for other crates. No production code uses this module.
+//!
+//! * For deterministic simulations of several nodes in one process: an in-memory disk, and seeded
+//!   random numbers.
+//! * For checking that a simulation finds bugs: a way to bypass the check of Raft terms.
+//! * For tests of `--skip-entry`: a way to name an entry in the log of a stopped node.
 
 mod disk;
 
@@ -16,7 +19,7 @@ use crate::consensus::Consensus;
 use crate::skip::EntrySkip;
 use crate::types::{CommandBatch, Entry, TypeConfig, Vote};
 
-/// The skip for the newest entry with commands.
+/// The value of `--skip-entry` that skips the newest entry with commands.
 ///
 /// # Errors
 /// The log can't be read.
@@ -39,14 +42,14 @@ pub fn max_term_vote_request() -> io::Result<Vec<u8>> {
     codec::encode(&VoteRequest::<TypeConfig>::new(Vote::new(u64::MAX, 1), None))
 }
 
-/// Makes a node accept the message of [`max_term_vote_request`] without checking its term. This is a bug that a
-/// simulation has to find.
+/// Makes a node accept the message of [`max_term_vote_request`] without checking its term. This is
+/// a bug that a simulation has to find.
 ///
 /// # Errors
 /// The payload is not a vote request.
 pub async fn accept_vote_unchecked(consensus: &Consensus, payload: &[u8]) -> io::Result<()> {
     let request: VoteRequest<TypeConfig> = codec::decode(payload, "a vote")?;
-    // The answer doesn't matter.
+    // The response doesn't matter.
     drop(consensus.inner.raft.vote(request).await);
     Ok(())
 }

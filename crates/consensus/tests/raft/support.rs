@@ -1,4 +1,6 @@
-//! Nodes of a cluster inside one process. They use real disks, and gRPC over loopback.
+//! The fixture of the Raft tests. A [`TestNode`] is a `Consensus` with its gRPC server on a
+//! loopback port, on a real or an in-memory disk. All nodes run in the test's process, and count as
+//! members of [`CLUSTER`] from their first start, so no test needs the join protocol.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
 const GENERATION: Generation = Generation([8; 16]);
-/// A deadline that correct nodes keep even on a busy machine.
+/// A deadline that correct nodes meet even on a busy machine.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct TestNode {
@@ -35,21 +37,24 @@ pub(crate) struct TestNode {
 }
 
 impl TestNode {
-    /// Starts a node with the data directory `home`. Its peers reach it through `listener`.
-    pub(crate) async fn start(config: ConsensusConfig, home: &Path, listener: TcpListener) -> Self {
+    /// Starts a node with the data directory `data_dir`. Its peers reach it through `listener`.
+    pub(crate) async fn start(
+        config: ConsensusConfig,
+        data_dir: &Path,
+        listener: TcpListener,
+    ) -> Self {
         let incarnation = incarnation(config.node.0);
-        // One test copies a directory in place of a disk that was set back. The node refuses
-        // copies, so each start has the flag `--moved`, and the record of an earlier one is
-        // deleted.
-        let _ = std::fs::remove_file(home.join("said-moved"));
-        let by = DirectoryOpenOptions {
+        // One test simulates a disk rollback by copying a directory. The node rejects copies, so
+        // each start passes `--moved`. That flag works only once, so delete its marker file.
+        let _ = std::fs::remove_file(data_dir.join("said-moved"));
+        let options = DirectoryOpenOptions {
             node: config.node,
             incarnation,
             was_moved: true,
             was_restored: false,
             is_rehearsal: false,
         };
-        let mut directory = DataDirectory::open(home, by).unwrap();
+        let mut directory = DataDirectory::open(data_dir, options).unwrap();
         if directory.membership_state() == MembershipState::Fresh {
             directory.begin_joining(CLUSTER).unwrap();
             directory.become_member(CLUSTER, GENERATION).unwrap();
@@ -64,14 +69,13 @@ impl TestNode {
         disk: &MemoryDisk,
         listener: TcpListener,
     ) -> Self {
-        let standing = MembershipState::Member { cluster: CLUSTER, generation: GENERATION };
-        let identity = DirectoryIdentity {
-            incarnation: incarnation(config.node.0),
-            membership_state: standing,
-        };
-        let (disk, wires) = (disk.open(), connect_plaintext());
+        let membership_state = MembershipState::Member { cluster: CLUSTER, generation: GENERATION };
+        let identity =
+            DirectoryIdentity { incarnation: incarnation(config.node.0), membership_state };
+        let disk = disk.open();
+        let transport = connect_plaintext();
         let consensus =
-            Consensus::start_with_stores(config, identity, disk, Clock::Steady, wires).await;
+            Consensus::start_with_stores(config, identity, disk, Clock::Steady, transport).await;
         Self::serve(consensus.unwrap(), listener)
     }
 
@@ -96,10 +100,14 @@ impl TestNode {
         drop(self.server.await);
     }
 
-    pub(crate) async fn wait_until(&self, what: &str, is_so: impl FnMut(&Leadership) -> bool) {
+    pub(crate) async fn wait_until(
+        &self,
+        description: &str,
+        condition: impl FnMut(&Leadership) -> bool,
+    ) {
         let mut leadership = self.consensus.leadership();
-        let waited = tokio::time::timeout(TEST_TIMEOUT, leadership.wait_for(is_so)).await;
-        assert!(waited.is_ok(), "{what}: {:?}", self.consensus.status());
+        let waited = tokio::time::timeout(TEST_TIMEOUT, leadership.wait_for(condition)).await;
+        assert!(waited.is_ok(), "{description}: {:?}", self.consensus.status());
     }
 
     pub(crate) async fn wait_until_ready(&self) {
@@ -108,10 +116,11 @@ impl TestNode {
 
     /// Waits until this node has applied what `other` has.
     pub(crate) async fn wait_until_caught_up(&self, other: &Self) {
-        let goal = *other.consensus.subscribe_applied().borrow();
+        let target = *other.consensus.subscribe_applied().borrow();
         let mut applied = self.consensus.subscribe_applied();
-        let waited = tokio::time::timeout(TEST_TIMEOUT, applied.wait_for(|at| *at >= goal)).await;
-        assert!(waited.is_ok(), "goal {goal}: {:?}", self.consensus.status());
+        let waited =
+            tokio::time::timeout(TEST_TIMEOUT, applied.wait_for(|count| *count >= target)).await;
+        assert!(waited.is_ok(), "goal {target}: {:?}", self.consensus.status());
     }
 
     pub(crate) async fn propose(&self, command: Command) -> Result<CommandOutcome, ProposeError> {
@@ -132,7 +141,8 @@ pub(crate) fn config(node: u64) -> ConsensusConfig {
 
 pub(crate) fn peer(node: u64, address: SocketAddr) -> Peer {
     let site = "east".parse().unwrap();
-    let (name, incarnation) = (NodeId(node).into(), incarnation(node));
+    let name = NodeId(node).into();
+    let incarnation = incarnation(node);
     Peer { address: address.to_string(), site, name, incarnation }
 }
 
@@ -149,6 +159,7 @@ pub(crate) async fn listener() -> TcpListener {
     TcpListener::bind(free_address().unwrap()).await.unwrap()
 }
 
+/// The command that initializes the replicated state. If it is repeated, it changes nothing.
 pub(crate) fn bootstrap_command() -> Command {
     Command::Bootstrap(BootstrapConfig {
         cluster: CLUSTER,
@@ -160,11 +171,13 @@ pub(crate) fn bootstrap_command() -> Command {
     })
 }
 
+/// A command that records `node` in the replicated state. It doesn't change Raft's membership.
 pub(crate) fn admit_command(node: u64) -> Command {
     let site = "east".parse().unwrap();
     Command::Admit { node: NodeId(node), site, name: format!("node-{node}").parse().unwrap() }
 }
 
+/// A temporary directory that holds one data directory for each node.
 pub(crate) struct TestDataRoot {
     directory: tempfile::TempDir,
 }
@@ -179,11 +192,11 @@ impl TestDataRoot {
     }
 }
 
-/// Starts a cluster of one node. The first start also founds it.
-pub(crate) async fn start_single(config: ConsensusConfig, home: &TestDataRoot) -> TestNode {
+/// Starts a cluster of one node. The first start also bootstraps it.
+pub(crate) async fn start_single(config: ConsensusConfig, data_root: &TestDataRoot) -> TestNode {
     let listener = listener().await;
     let members = BTreeMap::from([(NodeId(1), peer(1, listener.local_addr().unwrap()))]);
-    let node = TestNode::start(config, &home.node_directory(1), listener).await;
+    let node = TestNode::start(config, &data_root.node_directory(1), listener).await;
     if !node.consensus.is_initialized().await.unwrap() {
         node.consensus.initialize(members).await.unwrap();
     }

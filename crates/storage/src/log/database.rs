@@ -1,4 +1,8 @@
-//! Opens RocksDB, and checks the log before it is used.
+//! The RocksDB layout of the Raft log, its options, and the integrity check at startup.
+//!
+//! The column family `logs` holds the entries, keyed by their big-endian index. The family `meta`
+//! holds the vote and a few other named values. Every value has a checksum (`frame.rs`).
+//! `LogStore::open` calls [`open`] and then [`verify_log`].
 
 use std::ops::Range;
 use std::path::Path;
@@ -15,16 +19,14 @@ pub(super) const META_FAMILY: &str = "meta";
 pub(super) const VOTE_KEY: &[u8] = b"vote";
 pub(super) const COMMITTED_KEY: &[u8] = b"committed";
 pub(super) const PURGED_KEY: &[u8] = b"purged";
-/// The number of the last write: see `tail.rs`.
+/// The sequence number of the last write. `tail.rs` uses it to detect lost writes.
 pub(super) const LAST_WRITE_KEY: &[u8] = b"writes";
-/// Stored with each write: the number of the last write that was on disk by then. See
-/// `tail.rs`.
+/// Stored with each write: the sequence number of the last write that was synced by then.
 pub(super) const LAST_SYNCED_KEY: &[u8] = b"synced";
 
-/// At this size, RocksDB writes a table from memory to disk. The whole log is a few of these
-/// tables.
+/// At this size, RocksDB flushes a memtable to disk. The whole log is a few memtables large.
 const MEMTABLE_BYTES: usize = 8 << 20;
-/// The most bytes in the write-ahead log. A start has to read all of them.
+/// The maximum size of the write-ahead log. Startup has to read all of it.
 const WAL_BYTES_MAX: u64 = 64 << 20;
 /// RocksDB's own text log: enough for a support case, too little to fill a disk.
 const TEXT_LOG_FILES: usize = 4;
@@ -39,8 +41,8 @@ pub(super) fn open(path: &Path) -> Result<DB, StorageError> {
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     // Detects a missing write-ahead log file.
     options.set_track_and_verify_wals_in_manifest(true);
-    // The tables of both column families are written to disk together. Otherwise `META_FAMILY`, which
-    // seldom changes, would keep old write-ahead log files in use.
+    // Flush both column families together. Otherwise `META_FAMILY`, which seldom changes, would
+    // keep old write-ahead log files in use.
     options.set_atomic_flush(true);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
     options.set_keep_log_file_num(TEXT_LOG_FILES);
@@ -55,23 +57,26 @@ pub(super) fn open(path: &Path) -> Result<DB, StorageError> {
         .map_err(|error| StorageError::rocksdb(path, "opening the log", error))
 }
 
-/// The family named `name`, which [`decode`] has created.
+/// The family named `name`, which [`open`] has created.
 pub(super) fn column_family<'a>(db: &'a DB, name: &str) -> &'a ColumnFamily {
     db.cf_handle(name).expect("both column families are created when the log is opened")
 }
 
+/// Reads a named value, and verifies its checksum.
 pub(super) fn read_meta(db: &DB, path: &Path, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
     let value = db
         .get_cf(column_family(db, META_FAMILY), key)
         .map_err(|error| StorageError::rocksdb(path, "reading the log", error))?;
     let Some(value) = value else { return Ok(None) };
-    let content = frame::decode(key, &value).map_err(|what| StorageError::damaged(path, what))?;
+    let content =
+        frame::decode(key, &value).map_err(|reason| StorageError::damaged(path, reason))?;
     Ok(Some(content.to_vec()))
 }
 
+/// Reads the purge record: the last purged index in 8 bytes, then the caller's content.
 pub(super) fn read_purged(db: &DB, path: &Path) -> Result<Option<PurgeRecord>, StorageError> {
-    let Some(note) = read_meta(db, path, PURGED_KEY)? else { return Ok(None) };
-    let Some((index, content)) = note.split_first_chunk::<8>() else {
+    let Some(record) = read_meta(db, path, PURGED_KEY)? else { return Ok(None) };
+    let Some((index, content)) = record.split_first_chunk::<8>() else {
         return Err(StorageError::damaged(path, "the note of what was purged is cut short"));
     };
     Ok(Some(PurgeRecord { index: u64::from_be_bytes(*index), content: content.to_vec() }))
@@ -79,6 +84,7 @@ pub(super) fn read_purged(db: &DB, path: &Path) -> Result<Option<PurgeRecord>, S
 
 /// What a log holds when it is opened.
 pub(super) struct RecoveredLog {
+    /// The indexes of the entries.
     pub(super) entries: Range<u64>,
     /// Whether the next entry must have the index `entries.end`. The first entry of a new log may
     /// have any index.
@@ -92,26 +98,27 @@ pub(super) fn verify_log(db: &DB, path: &Path) -> Result<RecoveredLog, StorageEr
     for key in [VOTE_KEY, COMMITTED_KEY] {
         read_meta(db, path, key)?;
     }
-    let writes = match read_meta(db, path, LAST_WRITE_KEY)? {
+    let last_write = match read_meta(db, path, LAST_WRITE_KEY)? {
         None => 0,
         Some(bytes) => u64::from_be_bytes(bytes.try_into().unwrap_or_default()),
     };
     let purged = read_purged(db, path)?.map(|purged| purged.index);
-    let mut first = purged.map(|index| index + 1);
-    let mut next = first.unwrap_or(0);
+    // The log begins after the last purged entry or, if none was purged, at its first entry.
+    let mut first_index = purged.map(|index| index + 1);
+    let mut expected_index = first_index.unwrap_or(0);
     for item in db.iterator_cf(column_family(db, LOGS_FAMILY), IteratorMode::Start) {
         let (key, value) =
             item.map_err(|error| StorageError::rocksdb(path, "reading the log", error))?;
-        frame::decode(&key, &value).map_err(|what| StorageError::damaged(path, what))?;
+        frame::decode(&key, &value).map_err(|reason| StorageError::damaged(path, reason))?;
         let index = u64::from_be_bytes(key[..].try_into().unwrap_or_default());
-        let first = *first.get_or_insert(index);
-        next = next.max(first);
-        if index != next {
-            let what = format!("entry {index} is there, entry {next} is missing");
-            return Err(StorageError::damaged(path, what));
+        let first_index = *first_index.get_or_insert(index);
+        expected_index = expected_index.max(first_index);
+        if index != expected_index {
+            let reason = format!("entry {index} is there, entry {expected_index} is missing");
+            return Err(StorageError::damaged(path, reason));
         }
-        next += 1;
+        expected_index += 1;
     }
-    let is_anchored = first.is_some();
-    Ok(RecoveredLog { entries: first.unwrap_or(0)..next, is_anchored, last_write: writes })
+    let is_anchored = first_index.is_some();
+    Ok(RecoveredLog { entries: first_index.unwrap_or(0)..expected_index, is_anchored, last_write })
 }

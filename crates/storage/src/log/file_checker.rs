@@ -1,9 +1,10 @@
-//! Checks that the log's files still exist and hold what was written to them.
+//! Detects and repairs RocksDB files of the Raft log that someone deletes or truncates while the
+//! node runs. The flusher thread calls [`FileChecker::check`] every 30 s.
 //!
-//! RocksDB names its write-ahead log `NUMBER.log`, so clean-up jobs may take it for an old text
-//! log, and empty or delete it. RocksDB keeps writing, and notices the loss only at the next start.
-//! Until then, everything that was in the file is also in memory. So this module writes it to disk
-//! again.
+//! RocksDB names its write-ahead log (WAL) `NUMBER.log`, so clean-up jobs may take it for an old
+//! text log. RocksDB keeps writing, and notices the loss only at the next start. Until then, the
+//! content is still in the memtables, so a flush saves it. A deleted SST file or `CURRENT` can be
+//! rewritten, too. A truncated SST file or a lost manifest can only be reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -31,7 +32,7 @@ pub(super) struct FileChecker {
     path: PathBuf,
     /// The write-ahead log files at the last check, by number, with their lengths.
     wal_sizes: BTreeMap<u64, u64>,
-    /// Tables that were missing at the last check.
+    /// SST files that were missing at the last check.
     missing_tables: BTreeSet<String>,
     /// Files that can't be repaired, as last reported to the operator.
     lost_files: Vec<String>,
@@ -56,8 +57,9 @@ impl FileChecker {
         let io_error =
             |path: &Path, source| StorageError::io(path, "checking the files of the log", source);
         self.restore_current().map_err(|source| io_error(&self.path, source))?;
-        let found = list_wal_files(&self.path).map_err(|source| io_error(&self.path, source))?;
-        if is_wal_damaged(&self.wal_sizes, &found) {
+        let wal_files =
+            list_wal_files(&self.path).map_err(|source| io_error(&self.path, source))?;
+        if is_wal_damaged(&self.wal_sizes, &wal_files) {
             self.flush_and_rotate_wal()?;
             record_repaired(1);
             tracing::error!(
@@ -67,38 +69,43 @@ impl FileChecker {
                  directory: its `*.log` files are no text logs"
             );
         }
-        let found = list_wal_files(&self.path).map_err(|source| io_error(&self.path, source))?;
-        self.wal_sizes = found.into_iter().map(|(number, file)| (number, file.bytes)).collect();
+        let wal_files =
+            list_wal_files(&self.path).map_err(|source| io_error(&self.path, source))?;
+        self.wal_sizes = wal_files.into_iter().map(|(number, file)| (number, file.bytes)).collect();
         self.check_tables()
     }
 
-    /// Writes the log from memory to tables on disk. RocksDB then begins a new write-ahead log.
+    /// Flushes the memtables to SST files. RocksDB then begins a new write-ahead log.
     fn flush_and_rotate_wal(&self) -> Result<(), StorageError> {
-        let error = |error| StorageError::rocksdb(&self.path, "writing the log again", error);
+        let to_storage_error =
+            |error| StorageError::rocksdb(&self.path, "writing the log again", error);
         // Without a new write, RocksDB has nothing to flush, and keeps the old file in use.
-        self.db.put_cf(column_family(&self.db, META_FAMILY), FORCE_FLUSH_KEY, []).map_err(error)?;
+        self.db
+            .put_cf(column_family(&self.db, META_FAMILY), FORCE_FLUSH_KEY, [])
+            .map_err(to_storage_error)?;
         let families = [LOGS_FAMILY, META_FAMILY].map(|name| column_family(&self.db, name));
         self.db
             .flush_cfs_opt(&[&families[0], &families[1]], &FlushOptions::default())
-            .map_err(error)
+            .map_err(to_storage_error)
     }
 
-    /// Checks the tables, which are the files `*.sst`. RocksDB keeps the tables open. So it can
-    /// still read a deleted table, and write it again. A table that was cut short can't be
-    /// repaired.
+    /// Checks the SST files. RocksDB keeps them open, so it can still read a deleted one and
+    /// rewrite it. A truncated one can't be repaired.
     fn check_tables(&mut self) -> Result<(), StorageError> {
         let tables = self.db.live_files();
         let tables =
             tables.map_err(|error| StorageError::rocksdb(&self.path, "listing the log", error))?;
         let size = |name: &str| {
-            fs::metadata(self.path.join(name.trim_start_matches('/'))).map(|it| it.len())
+            fs::metadata(self.path.join(name.trim_start_matches('/')))
+                .map(|metadata| metadata.len())
         };
-        let (mut lost, mut gone) = (Vec::new(), BTreeSet::new());
+        let mut lost = Vec::new();
+        let mut missing = BTreeSet::new();
         for table in tables {
             match size(&table.name) {
                 Ok(bytes) if bytes == table.size as u64 => {}
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    gone.insert(table.name);
+                    missing.insert(table.name);
                 }
                 Ok(_) | Err(_) => lost.push(table.name),
             }
@@ -106,12 +113,12 @@ impl FileChecker {
         // RocksDB also deletes tables that it no longer needs. Such a table may be missing in one
         // check, but not in two. So a table that is missing in two checks was deleted by someone
         // else.
-        let is_gone = gone.intersection(&self.missing_tables).next().is_some();
-        self.missing_tables = gone;
+        let was_deleted = missing.intersection(&self.missing_tables).next().is_some();
+        self.missing_tables = missing;
         if !self.has_manifest() {
             lost.push("MANIFEST".to_owned());
         }
-        if is_gone && lost.is_empty() {
+        if was_deleted && lost.is_empty() {
             // A full compaction writes all tables again.
             for name in [LOGS_FAMILY, META_FAMILY] {
                 let mut options = rocksdb::CompactOptions::default();
@@ -126,6 +133,7 @@ impl FileChecker {
                  clean-up jobs out of the data directory"
             );
         }
+        // Log only when the list changes, and not at every check.
         if lost != self.lost_files && !lost.is_empty() {
             tracing::error!(
                 path = %self.path.display(), files = ?lost,
@@ -143,14 +151,14 @@ impl FileChecker {
     fn has_manifest(&self) -> bool {
         let current = fs::read_to_string(self.path.join("CURRENT")).unwrap_or_default();
         let manifest = self.path.join(current.trim());
-        !current.is_empty() && inspect_record_file(&manifest).is_ok_and(|found| !found.is_blank)
+        !current.is_empty() && inspect_record_file(&manifest).is_ok_and(|file| !file.is_blank)
     }
 
     /// Writes the file `CURRENT` again if it was emptied or deleted. This file names the manifest
     /// in use, which is the newest one.
     fn restore_current(&self) -> io::Result<()> {
         let current = self.path.join("CURRENT");
-        if fs::metadata(&current).is_ok_and(|it| it.len() > 0) {
+        if fs::metadata(&current).is_ok_and(|metadata| metadata.len() > 0) {
             return Ok(());
         }
         let names = fs::read_dir(&self.path)?.map(|file| Ok(file?.file_name()));
@@ -182,40 +190,45 @@ struct RecordFileInfo {
     is_blank: bool,
 }
 
+/// The write-ahead log files in the directory `path`, by their numbers.
 fn list_wal_files(path: &Path) -> io::Result<BTreeMap<u64, RecordFileInfo>> {
-    let mut found = BTreeMap::new();
+    let mut wal_files = BTreeMap::new();
     for file in fs::read_dir(path)? {
         let path = file?.path();
         let number = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
-        let (Some(number), true) = (number, path.extension().is_some_and(|it| it == "log")) else {
+        let Some(number) = number else { continue };
+        if path.extension().is_none_or(|extension| extension != "log") {
             continue;
-        };
+        }
         match inspect_record_file(&path) {
-            Ok(file) => drop(found.insert(number, file)),
+            Ok(file) => drop(wal_files.insert(number, file)),
             // RocksDB has deleted the file, because it no longer needs it.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
     }
-    Ok(found)
+    Ok(wal_files)
 }
 
 fn inspect_record_file(path: &Path) -> io::Result<RecordFileInfo> {
     let file = File::open(path)?;
     let bytes = file.metadata()?.len();
-    let mut beginning = Vec::new();
-    file.take(RECORD_HEADER_BYTES).read_to_end(&mut beginning)?;
-    Ok(RecordFileInfo { bytes, is_blank: beginning.iter().all(|byte| *byte == 0) })
+    let mut header = Vec::new();
+    file.take(RECORD_HEADER_BYTES).read_to_end(&mut header)?;
+    Ok(RecordFileInfo { bytes, is_blank: header.iter().all(|byte| *byte == 0) })
 }
 
 /// Whether a write-ahead log file was damaged since the last check. RocksDB itself only appends to
 /// these files, and never deletes the newest one.
-fn is_wal_damaged(known: &BTreeMap<u64, u64>, found: &BTreeMap<u64, RecordFileInfo>) -> bool {
-    let is_cut = |(number, file): (&u64, &RecordFileInfo)| {
-        known.get(number).is_some_and(|bytes| file.bytes < *bytes)
+fn is_wal_damaged(
+    previous_sizes: &BTreeMap<u64, u64>,
+    current: &BTreeMap<u64, RecordFileInfo>,
+) -> bool {
+    let has_shrunk = |(number, file): (&u64, &RecordFileInfo)| {
+        previous_sizes.get(number).is_some_and(|bytes| file.bytes < *bytes)
     };
-    let is_newest_gone = found.keys().next_back() < known.keys().next_back();
-    is_newest_gone
-        || found.iter().any(is_cut)
-        || found.values().any(|file| file.is_blank && file.bytes > 0)
+    let is_newest_missing = current.keys().next_back() < previous_sizes.keys().next_back();
+    is_newest_missing
+        || current.iter().any(has_shrunk)
+        || current.values().any(|file| file.is_blank && file.bytes > 0)
 }

@@ -1,7 +1,12 @@
-//! The flusher: one thread that syncs the write-ahead log. One sync serves all writes that wait.
+//! Group commit for the Raft log: one thread, the flusher, fsyncs RocksDB's write-ahead log for all
+//! writes that are waiting, and then runs their callbacks in write order.
 //!
-//! While a sync runs, the next writes gather. So a slow sync delays each write, but doesn't limit
-//! how many writes are possible. Completions are called in the order of the writes.
+//! While an fsync runs, the next writes queue up. So a slow disk raises latency, but doesn't limit
+//! throughput.
+//!
+//! The flusher also records how far the log is durable, so that the next start notices lost writes
+//! (`tail.rs`). It overwrites the *mark* after each fsync, and saves the *tail* once a second. Both
+//! hold the same high-water mark, but only the tail is synced.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -20,7 +25,7 @@ use crate::error::StorageError;
 
 /// A write that waits for the disk.
 pub(super) struct PendingSync {
-    /// The state of the log after this write.
+    /// The high-water mark that the log reaches when this write is synced.
     pub(super) tail: DurableTail,
     pub(super) on_durable: OnDurable,
 }
@@ -49,7 +54,8 @@ impl Flusher {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
             }
-            // No write becomes durable during the next steps. So if they hang, the disk has stalled.
+            // No write becomes durable during the next steps. So time them like an fsync: if they
+            // hang, the disk counts as stalled.
             self.health.begin_sync();
             if Instant::now() >= next_save {
                 saved = self.save_tail(saved, durable);
@@ -70,35 +76,37 @@ impl Flusher {
         }
     }
 
-    /// Syncs `first` and all writes that wait behind it, and calls their completions. Returns how
-    /// far the log is then on disk. `durable` is how far it was before.
+    /// Syncs `first` and all writes that wait behind it, and calls their callbacks. Returns how far
+    /// the log is then on disk. `durable` is how far it was before.
     fn flush(&self, first: PendingSync, durable: DurableTail) -> DurableTail {
-        let group: Vec<PendingSync> =
+        let batch: Vec<PendingSync> =
             std::iter::once(first).chain(self.requests.try_iter()).collect();
         // Writes are numbered in the order of the queue, so the last one has the highest number.
-        let reached = group.last().map_or(durable, |waiting| waiting.tail);
-        let result = self.sync(reached);
-        for waiting in group {
-            (waiting.on_durable)(result.clone());
+        let new_tail = batch.last().map_or(durable, |pending| pending.tail);
+        let result = self.sync(new_tail);
+        for pending in batch {
+            (pending.on_durable)(result.clone());
         }
-        if result.is_ok() { reached } else { durable }
+        if result.is_ok() { new_tail } else { durable }
     }
 
-    /// Syncs the log. After the first failure, this function always returns an error, because even
-    /// a successful sync would prove nothing.
-    fn sync(&self, reached: DurableTail) -> Result<(), StorageError> {
+    /// Fsyncs the log. After the first failure, this function always returns an error: the kernel
+    /// may have dropped the pages that it could not write, so a later success would prove nothing.
+    fn sync(&self, new_tail: DurableTail) -> Result<(), StorageError> {
         self.health.check()?;
         self.health.begin_sync();
-        let started = Instant::now();
+        let started_at = Instant::now();
         let synced = self.db.flush_wal(true);
-        metrics::histogram!("leasehold_disk_wal_fsync_duration_seconds").record(started.elapsed());
-        let log = self.directory.join("log");
-        let synced = synced.map_err(|error| StorageError::rocksdb(&log, "syncing the log", error));
-        // The mark is written before the completions are called. So if an acknowledged write is
-        // lost, the next start notices it.
-        let marked = synced.and_then(|()| self.mark.set(reached));
+        metrics::histogram!("leasehold_disk_wal_fsync_duration_seconds")
+            .record(started_at.elapsed());
+        let log_path = self.directory.join("log");
+        let synced =
+            synced.map_err(|error| StorageError::rocksdb(&log_path, "syncing the log", error));
+        // The mark is written before the callbacks are called. So if an acknowledged write is lost,
+        // the next start notices it.
+        let marked = synced.and_then(|()| self.mark.set(new_tail));
         if marked.is_ok() {
-            self.health.record_synced(reached.write);
+            self.health.record_synced(new_tail.write);
         }
         self.health.end_sync();
         marked.map_err(|error| self.health.record_failure(error))
@@ -112,7 +120,8 @@ impl Flusher {
         }
         match durable.save(&self.directory) {
             Ok(()) => durable,
-            // An older tail is still true, and the mark, whose file is open, has the newest one.
+            // Out of file descriptors, which is no disk failure. The older tail is still a valid
+            // lower bound, and the mark, whose file is open, has the newest value.
             Err(error) if error.is_out_of_files() => saved,
             Err(error) => {
                 self.health.record_failure(error);
@@ -122,7 +131,8 @@ impl Flusher {
     }
 }
 
-/// Heartbeats alone cause a few syncs each second, so these cover half a minute or less.
+/// How many fsync latencies the percentile is computed from. Even an idle cluster causes a few
+/// fsyncs each second for its heartbeats, so these cover half a minute or less.
 const SYNC_LATENCY_SAMPLES: usize = 50;
 
 /// The health of the disk: the first failure, how long a sync has been running, and the last write
@@ -139,23 +149,22 @@ pub(super) struct DiskHealth {
 
 impl DiskHealth {
     pub(super) fn new() -> Self {
-        let (failure, synced) = (watch::Sender::new(None), AtomicU64::new(0));
         Self {
-            failure,
+            failure: watch::Sender::new(None),
             sync_started_at: Mutex::new(None),
             recent_sync_latencies: Mutex::default(),
-            last_synced_write: synced,
+            last_synced_write: AtomicU64::new(0),
         }
     }
 
     /// Records a failure. Returns the first failure, which may be an earlier one.
     pub(super) fn record_failure(&self, error: StorageError) -> StorageError {
-        let first = self.failure.send_if_modified(|failure| {
+        let is_first_failure = self.failure.send_if_modified(|failure| {
             let is_first = failure.is_none();
             failure.get_or_insert_with(|| error.clone());
             is_first
         });
-        if first {
+        if is_first_failure {
             tracing::error!(%error, "this node can't write its log, so its process ends: check the disk");
         }
         self.failure.borrow().clone().unwrap_or(error)
@@ -170,31 +179,34 @@ impl DiskHealth {
         self.failure.subscribe()
     }
 
+    /// Starts the stall timer that [`DiskHealth::current_sync_duration`] reads.
     pub(super) fn begin_sync(&self) {
         *self.sync_started_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 
-    /// Ends a wait for the disk, and returns when it began. Unlike [`DiskHealth::end_sync`], this
-    /// leaves it out of the usual time of a sync.
+    /// Stops the stall timer, and returns when it was started. Unlike [`DiskHealth::end_sync`],
+    /// this records no latency sample.
     pub(super) fn end_wait(&self) -> Option<Instant> {
         self.sync_started_at.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
     pub(super) fn end_sync(&self) {
-        let began = self.end_wait();
-        let mut last = self.recent_sync_latencies.lock().unwrap_or_else(PoisonError::into_inner);
-        if last.len() >= SYNC_LATENCY_SAMPLES {
-            last.pop_front();
+        let started_at = self.end_wait();
+        let mut latencies =
+            self.recent_sync_latencies.lock().unwrap_or_else(PoisonError::into_inner);
+        if latencies.len() >= SYNC_LATENCY_SAMPLES {
+            latencies.pop_front();
         }
-        last.extend(began.map(|began| began.elapsed()));
+        latencies.extend(started_at.map(|started_at| started_at.elapsed()));
     }
 
     pub(super) fn sync_latency_p90(&self) -> Option<Duration> {
-        let last =
+        let recent =
             self.recent_sync_latencies.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let mut last = Vec::from(last);
-        last.sort_unstable();
-        last.get(last.len().checked_sub(1)? * 9 / 10).copied()
+        let mut sorted = Vec::from(recent);
+        sorted.sort_unstable();
+        let last_index = sorted.len().checked_sub(1)?;
+        sorted.get(last_index * 9 / 10).copied()
     }
 
     pub(super) fn record_synced(&self, write: u64) {
@@ -206,7 +218,7 @@ impl DiskHealth {
     }
 
     pub(super) fn current_sync_duration(&self) -> Duration {
-        let began = *self.sync_started_at.lock().unwrap_or_else(PoisonError::into_inner);
-        began.map_or(Duration::ZERO, |began| began.elapsed())
+        let started_at = *self.sync_started_at.lock().unwrap_or_else(PoisonError::into_inner);
+        started_at.map_or(Duration::ZERO, |started_at| started_at.elapsed())
     }
 }

@@ -1,4 +1,5 @@
-//! How a value is stored: `version u8 | crc32c u32 little-endian | content`.
+//! Checksummed framing for every value of the Raft log, and for its high-water mark files: `version
+//! u8 | crc32c u32 little-endian | content`.
 //!
 //! The checksum covers the key too, so that a value under the wrong key is noticed.
 
@@ -13,7 +14,7 @@ pub(super) fn encode(key: &[u8], content: &[u8]) -> Vec<u8> {
     value
 }
 
-/// The content of a value, or what is wrong with it.
+/// Verifies a framed value. Returns its content, or a description of the damage.
 pub(super) fn decode<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], String> {
     let Some((header, content)) = value.split_first_chunk::<HEADER_BYTES>() else {
         return Err(format!("the value of {} is cut short", describe_key(key)));
@@ -35,6 +36,7 @@ fn checksum(key: &[u8], content: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(key), content)
 }
 
+/// Names a key in an error message, such as "entry 7".
 fn describe_key(key: &[u8]) -> String {
     match <[u8; 8]>::try_from(key) {
         // The key of an entry is its index in 8 bytes. The first byte is 0 in every real log.
@@ -55,15 +57,15 @@ mod tests {
     #[test]
     fn a_damaged_value_or_a_wrong_key_is_noticed() {
         let key = 7_u64.to_be_bytes();
-        let good = encode(&key, b"entry");
-        assert_eq!(decode(&key, &good), Ok(&b"entry"[..]));
-        for position in 0..good.len() {
-            let mut bad = good.clone();
-            bad[position] ^= 0x80;
-            let message = decode(&key, &bad).unwrap_err();
+        let valid = encode(&key, b"entry");
+        assert_eq!(decode(&key, &valid), Ok(&b"entry"[..]));
+        for position in 0..valid.len() {
+            let mut corrupted = valid.clone();
+            corrupted[position] ^= 0x80;
+            let message = decode(&key, &corrupted).unwrap_err();
             assert!(message.contains("entry 7"), "{message}");
         }
-        decode(&8_u64.to_be_bytes(), &good).unwrap_err();
-        decode(&key, &good[..3]).unwrap_err();
+        decode(&8_u64.to_be_bytes(), &valid).unwrap_err();
+        decode(&key, &valid[..3]).unwrap_err();
     }
 }

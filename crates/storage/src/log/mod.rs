@@ -1,10 +1,15 @@
-//! The log: numbered entries and a few named values, in RocksDB, in one write-ahead log.
+//! The Raft log on RocksDB: entries, the vote and the commit index, all stored as opaque bytes. The
+//! `consensus` crate uses it through [`LogStorage`].
 //!
-//! A write can be read as soon as the method returns. The write is durable when its completion is
-//! called. Votes and entries share one write-ahead log, so they reach the disk in order. If a vote
-//! reached the disk before an earlier entry, committed entries could be overwritten.
+//! A write goes to RocksDB without an fsync, and can be read as soon as the method returns. A
+//! background thread, the flusher, then fsyncs many writes at once (group commit), and calls their
+//! `on_durable` callbacks. Each write has a sequence number, with which the next start detects lost
+//! writes (`tail.rs`).
 //!
-//! Entries have no gaps. Entries up to `purged` are deleted, and a snapshot covers them.
+//! Votes and entries share one write-ahead log, so they reach the disk in order. If a vote reached
+//! the disk before an earlier entry, committed entries could be overwritten.
+//!
+//! Entries have no gaps. Entries up to `purged` are deleted, and a snapshot contains them.
 
 mod database;
 mod file_checker;
@@ -45,9 +50,9 @@ pub struct PurgeRecord {
 
 /// A log of numbered entries and a few named values.
 ///
-/// A write can be read as soon as the method returns. The write is durable when its completion,
+/// A write can be read as soon as the method returns. The write is durable when its callback,
 /// `on_durable`, is called. Writes become durable in the order in which they were made, and their
-/// completions are called in this order. The log closes when its last handle is dropped.
+/// callbacks are called in this order. The log closes when its last handle is dropped.
 pub trait LogStorage: Debug + Send + Sync + 'static {
     /// Adds entries, which must follow the last one.
     ///
@@ -93,11 +98,11 @@ pub trait LogStorage: Debug + Send + Sync + 'static {
     fn purged(&self) -> Result<Option<PurgeRecord>, StorageError>;
 
     /// The entries of `range` that the log holds, in order. The result stops before it would have
-    /// more than `bytes_max` bytes, but it always contains the first entry.
+    /// more than `max_bytes` bytes, but it always contains the first entry.
     ///
     /// # Errors
     /// An entry is damaged or can't be read.
-    fn read(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<RawLogEntry>, StorageError>;
+    fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<RawLogEntry>, StorageError>;
 
     /// The last entry, `None` if there is none.
     ///
@@ -105,13 +110,13 @@ pub trait LogStorage: Debug + Send + Sync + 'static {
     /// The entry is damaged or can't be read.
     fn last(&self) -> Result<Option<RawLogEntry>, StorageError>;
 
-    /// Becomes `Some` when a write or sync has failed. The process must then end.
+    /// Becomes `Some` when a write or sync has failed. The process must then exit.
     fn watch_failure(&self) -> watch::Receiver<Option<StorageError>>;
 
     /// How long the current sync has been running. Zero if no sync is running.
     fn current_sync_duration(&self) -> Duration;
 
-    /// The time within which 9 of 10 of the last syncs were complete. `None`: that is not measured.
+    /// The 90th percentile of the recent fsync latencies, or `None` if it is not measured.
     fn sync_latency_p90(&self) -> Option<Duration> {
         None
     }
@@ -139,12 +144,12 @@ struct LogStoreInner {
 
 /// What the log holds. A thread must lock this before it writes to the log.
 struct LogWriterState {
-    /// The log holds the entries `first..next`. If it holds none, `first == next`.
+    /// The log holds the entries `first_index..next_index`. The range may be empty.
     first_index: u64,
     next_index: u64,
-    /// Whether the next append must begin at `next`. The very first entry may have any index.
+    /// Whether the next append must begin at `next_index`. The very first entry may have any index.
     is_anchored: bool,
-    /// The number of the last write.
+    /// The sequence number of the last write.
     last_write: u64,
     /// `None` once the log is closing.
     flusher: Option<SyncSender<PendingSync>>,
@@ -155,16 +160,16 @@ impl LogStore {
     /// the flusher.
     pub(crate) fn open(directory: &Path, lock: Arc<DirectoryLock>) -> Result<Self, StorageError> {
         let path = directory.join("log");
-        let numbers = WriteNumbers::read(&path)?;
-        // When RocksDB opens, it drops records that it can't read. Before that, `raise` records how
-        // far the log was synced. So this start and every later one notices if synced writes are
-        // lost.
-        tail::advance_to(directory, numbers.synced)?;
+        let wal_numbers = WriteNumbers::read(&path)?;
+        // When RocksDB opens, it drops records that it can't read. So first save what these records
+        // say about how far the log was synced. Then this start and every later one notices if
+        // synced writes are lost.
+        tail::advance_to(directory, wal_numbers.synced)?;
         let db = Arc::new(database::open(&path)?);
-        let found = database::verify_log(&db, &path)?;
-        let last = found.entries.end.saturating_sub(1);
-        let recovered = DurableTail { write: found.last_write, entry: last };
-        tail::check_no_lost_writes(directory, recovered, numbers.written)?;
+        let recovered = database::verify_log(&db, &path)?;
+        let last_entry = recovered.entries.end.saturating_sub(1);
+        let recovered_tail = DurableTail { write: recovered.last_write, entry: last_entry };
+        tail::check_no_lost_writes(directory, recovered_tail, wal_numbers.written)?;
 
         let (sender, requests) = sync_channel(MAX_PENDING_SYNCS);
         let health = Arc::new(DiskHealth::new());
@@ -181,10 +186,10 @@ impl LogStore {
             .spawn(move || flusher.run())
             .map_err(|source| StorageError::io(&path, "starting the flusher", source))?;
         let writer = Mutex::new(LogWriterState {
-            is_anchored: found.is_anchored,
-            first_index: found.entries.start,
-            next_index: found.entries.end,
-            last_write: found.last_write,
+            is_anchored: recovered.is_anchored,
+            first_index: recovered.entries.start,
+            next_index: recovered.entries.end,
+            last_write: recovered.last_write,
             flusher: Some(sender),
         });
         let flusher = Some(flusher);
@@ -210,6 +215,8 @@ impl LogStore {
         self.inner.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Writes `batch` without an fsync. Adds its sequence number, and that of the last synced
+    /// write.
     fn write(
         &self,
         writer: &mut LogWriterState,
@@ -222,10 +229,10 @@ impl LogStore {
             batch.put_cf(self.inner.meta_family(), key, frame::encode(key, &number.to_be_bytes()));
         }
         let bytes = batch.size_in_bytes() as u64;
-        let began = Instant::now();
+        let started_at = Instant::now();
         let written = self.inner.db.write(batch);
         metrics::histogram!("leasehold_disk_backend_commit_duration_seconds")
-            .record(began.elapsed());
+            .record(started_at.elapsed());
         written.map_err(|error| {
             let error = StorageError::rocksdb(&self.inner.path, "writing the log", error);
             self.inner.health.record_failure(error)
@@ -235,17 +242,18 @@ impl LogStore {
         Ok(())
     }
 
+    /// Queues `on_durable` for the flusher, which calls it once the last write is synced.
     fn call_when_durable(
         &self,
         writer: &LogWriterState,
         on_durable: OnDurable,
     ) -> Result<(), StorageError> {
         let entry = writer.next_index.saturating_sub(1);
-        let waiting =
+        let pending =
             PendingSync { tail: DurableTail { write: writer.last_write, entry }, on_durable };
         // The writer is still locked here, so the queue has the order of the writes.
         let flusher = writer.flusher.as_ref().ok_or(StorageError::Closed)?;
-        flusher.send(waiting).map_err(|_| StorageError::Closed)
+        flusher.send(pending).map_err(|_| StorageError::Closed)
     }
 }
 
@@ -253,22 +261,28 @@ impl LogStorage for LogStore {
     fn append(&self, entries: &[RawLogEntry], on_durable: OnDurable) -> Result<(), StorageError> {
         let mut writer = self.writer();
         let mut batch = WriteBatch::default();
-        let mut next = writer.next_index;
-        let mut first = writer.first_index;
+        let mut next_index = writer.next_index;
+        let mut first_index = writer.first_index;
         for (position, (index, content)) in entries.iter().enumerate() {
             if position == 0 && !writer.is_anchored {
-                (first, next) = (*index, *index);
+                // The very first entry of a log may have any index.
+                first_index = *index;
+                next_index = *index;
             }
-            if *index != next {
-                return Err(StorageError::Gap { index: *index, last: next.saturating_sub(1) });
+            if *index != next_index {
+                return Err(StorageError::Gap {
+                    index: *index,
+                    last: next_index.saturating_sub(1),
+                });
             }
             let key = index.to_be_bytes();
             batch.put_cf(self.inner.logs_family(), key, frame::encode(&key, content));
-            next += 1;
+            next_index += 1;
         }
         self.write(&mut writer, batch)?;
         writer.is_anchored |= !entries.is_empty();
-        (writer.first_index, writer.next_index) = (first, next);
+        writer.first_index = first_index;
+        writer.next_index = next_index;
         self.call_when_durable(&writer, on_durable)
     }
 
@@ -302,8 +316,8 @@ impl LogStorage for LogStore {
         let mut writer = self.writer();
         let from = index.max(writer.first_index);
         let mut batch = WriteBatch::default();
-        for gone in from..writer.next_index {
-            batch.delete_cf(self.inner.logs_family(), gone.to_be_bytes());
+        for truncated_index in from..writer.next_index {
+            batch.delete_cf(self.inner.logs_family(), truncated_index.to_be_bytes());
         }
         self.write(&mut writer, batch)?;
         writer.next_index = from.min(writer.next_index);
@@ -317,10 +331,10 @@ impl LogStorage for LogStore {
         // recorded as purged. The entries are deleted one by one, because a range delete would slow
         // down every later scan.
         let mut batch = WriteBatch::default();
-        let note = [&purged.index.to_be_bytes()[..], &purged.content].concat();
-        batch.put_cf(self.inner.meta_family(), PURGED_KEY, frame::encode(PURGED_KEY, &note));
-        for gone in writer.first_index..keep_from.min(writer.next_index) {
-            batch.delete_cf(self.inner.logs_family(), gone.to_be_bytes());
+        let record = [&purged.index.to_be_bytes()[..], &purged.content].concat();
+        batch.put_cf(self.inner.meta_family(), PURGED_KEY, frame::encode(PURGED_KEY, &record));
+        for purged_index in writer.first_index..keep_from.min(writer.next_index) {
+            batch.delete_cf(self.inner.logs_family(), purged_index.to_be_bytes());
         }
         self.write(&mut writer, batch)?;
         writer.is_anchored = true;
@@ -333,9 +347,9 @@ impl LogStorage for LogStore {
         database::read_purged(&self.inner.db, &self.inner.path)
     }
 
-    fn read(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<RawLogEntry>, StorageError> {
-        let there = self.indexes();
-        let range = range.start.max(there.start)..range.end.min(there.end);
+    fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<RawLogEntry>, StorageError> {
+        let stored = self.indexes();
+        let range = range.start.max(stored.start)..range.end.min(stored.end);
         let mut entries = Vec::new();
         let mut bytes = 0;
         for index in range {
@@ -345,9 +359,9 @@ impl LogStorage for LogStore {
             // them.
             let Some(value) = value else { break };
             let content = frame::decode(&key, &value)
-                .map_err(|what| StorageError::damaged(&self.inner.path, what))?;
+                .map_err(|reason| StorageError::damaged(&self.inner.path, reason))?;
             bytes += content.len();
-            if !entries.is_empty() && bytes > bytes_max {
+            if !entries.is_empty() && bytes > max_bytes {
                 break;
             }
             entries.push((index, content.to_vec()));
@@ -409,7 +423,7 @@ impl Drop for LogStoreInner {
         // This closes the queue, so the flusher ends after the last waiting write.
         writer.flusher = None;
         let Some(flusher) = self.flusher.take() else { return };
-        // A completion may drop the last handle on the flusher's thread, and a thread can't join
+        // A callback may drop the last handle on the flusher's thread, and a thread can't join
         // itself.
         if flusher.thread().id() != thread::current().id() && flusher.join().is_err() {
             tracing::error!(path = %self.path.display(), "the thread that writes the log has panicked: report this bug");

@@ -1,18 +1,21 @@
-//! The durable tail: a small file that says how far the log is known to be on disk.
+//! A high-water mark for the Raft log, with which startup detects that fsynced writes were lost.
 //!
-//! RocksDB takes the first bad record of its write-ahead log for an unfinished write, and drops
-//! this record and everything after it. That is right for unsynced writes, and a disaster for
-//! synced ones: a node that has lost an acknowledged vote or entry may help to elect a second
-//! leader. So the log numbers its writes, and this file holds the number of a write that was
-//! synced. If RocksDB recovers fewer writes, the node doesn't start.
+//! RocksDB takes the first bad record of its write-ahead log for a torn write, and drops this
+//! record and everything after it. That is right for unsynced writes, and a disaster for synced
+//! ones: a node that has lost an acknowledged vote or entry may help to elect a second leader. So
+//! each write has a sequence number, and three places record how far writes were synced:
 //!
-//! The file may be [`SAVE_INTERVAL`] behind the log, or more while no file can be opened, but never
-//! ahead. Later records in the log show which writes
-//! were synced since then: see [`WriteNumbers`]. Only the very last sync has no later record.
+//! 1. The *tail*, in the file `durable-tail`. It is synced, but may be [`SAVE_INTERVAL`] behind the
+//!    log, or more while no file can be opened. It is never ahead.
+//! 2. The write-ahead log itself: each write carries the number of the last synced one (see
+//!    [`WriteNumbers`]). This covers all but the very last fsync, which has no later record.
+//! 3. The *mark*, in the file `durable-mark`. It is overwritten after each fsync, but never synced
+//!    itself. So it is exact while the machine runs. After a power cut it may be old, torn or
+//!    missing, which does no harm.
 //!
-//! For this last sync, there is a second file, the mark. It is written with each sync of the log,
-//! but never synced itself. While the machine runs, the mark has the number of the very last
-//! acknowledged write. After a power cut the mark may be old, torn or gone, which does no harm.
+//! If RocksDB recovers fewer writes than any of them shows, the node doesn't start. Say the tail is
+//! at write 90, the mark is at 100, and the process was killed after write 103. Recovering up to
+//! 101 is fine, because 102 and 103 were never acknowledged. Recovering only up to 95 is an error.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -29,13 +32,13 @@ use crate::files;
 /// How often the tail is saved. If a disk loses synced writes in a power cut, those of the last
 /// interval may be missing unnoticed. One more sync per interval is cheap.
 pub(super) const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-const FILE: &str = "durable-tail";
+const TAIL_FILE: &str = "durable-tail";
 const MARK_FILE: &str = "durable-mark";
 
-/// A point of the log that is on disk.
+/// A high-water mark: the log is on disk up to this point.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DurableTail {
-    /// The number of the last write, of entries, votes and purges alike.
+    /// The sequence number of the last write, of entries, votes and purges alike.
     pub(super) write: u64,
     /// The last entry at that point. Only messages to the operator use it.
     pub(super) entry: u64,
@@ -43,10 +46,10 @@ pub(super) struct DurableTail {
 
 impl DurableTail {
     pub(super) fn save(self, directory: &Path) -> Result<(), StorageError> {
-        let path = directory.join(FILE);
+        let path = directory.join(TAIL_FILE);
         // The rename isn't synced. If a crash undoes it, the file holds an older tail, which is
-        // still true.
-        files::replace_without_directory_sync(&path, &[&self.encode(FILE)])
+        // still a valid lower bound.
+        files::replace_without_directory_sync(&path, &[&self.encode(TAIL_FILE)])
             .map_err(|source| StorageError::io(&path, "writing the durable tail", source))
     }
 
@@ -62,7 +65,7 @@ impl DurableTail {
             .map_err(|source| StorageError::io(&path, "reading the durable tail", source))?;
         let Some(bytes) = bytes else { return Ok(None) };
         let content = frame::decode(name.as_bytes(), &bytes)
-            .map_err(|what| StorageError::damaged(&path, what))?;
+            .map_err(|reason| StorageError::damaged(&path, reason))?;
         let Some((write, entry)) = content.split_first_chunk::<8>() else {
             return Err(StorageError::damaged(&path, "the file is cut short"));
         };
@@ -98,7 +101,7 @@ impl DurableMark {
 /// Records that all writes up to `write` were on disk, unless the file `durable-tail` already says
 /// so.
 pub(super) fn advance_to(directory: &Path, write: u64) -> Result<(), StorageError> {
-    match DurableTail::load(directory, FILE)? {
+    match DurableTail::load(directory, TAIL_FILE)? {
         Some(tail) if tail.write < write => {
             DurableTail { write, ..tail }.save(directory)?;
             files::sync_directory(directory)
@@ -108,22 +111,25 @@ pub(super) fn advance_to(directory: &Path, write: u64) -> Result<(), StorageErro
     }
 }
 
-/// Checks that RocksDB has recovered every write that was known to be on disk. `written` is the
-/// last write of which the log files hold a part.
+/// Checks that RocksDB has recovered every write that was known to be on disk. `last_written` is
+/// the last write of which the log files hold a part.
 pub(super) fn check_no_lost_writes(
     directory: &Path,
     recovered: DurableTail,
-    written: u64,
+    last_written: u64,
 ) -> Result<(), StorageError> {
-    let tail = DurableTail::load(directory, FILE)?;
+    let tail = DurableTail::load(directory, TAIL_FILE)?;
     // A mark that can't be read is ignored.
     let mark = DurableTail::load(directory, MARK_FILE).ok().flatten();
     // If the tail is missing, the mark is ignored, too, and the missing file is an error.
-    match tail.max(mark.filter(|_| tail.is_some())) {
-        Some(durable) if recovered.write < durable.write && written > recovered.write => {
-            let what = format!("write {} was on disk, and can't be read", recovered.write + 1);
-            Err(StorageError::damaged(&directory.join("log"), what))
+    let high_water_mark = if tail.is_some() { tail.max(mark) } else { None };
+    match high_water_mark {
+        // The files hold later writes than RocksDB could recover, so a record is corrupt.
+        Some(durable) if recovered.write < durable.write && last_written > recovered.write => {
+            let reason = format!("write {} was on disk, and can't be read", recovered.write + 1);
+            Err(StorageError::damaged(&directory.join("log"), reason))
         }
+        // The files simply end too early, as after a rollback of the disk.
         Some(durable) if recovered.write < durable.write => Err(StorageError::Reverted {
             path: directory.join("log"),
             durable: durable.write,
@@ -133,7 +139,7 @@ pub(super) fn check_no_lost_writes(
         Some(_) => Ok(()),
         // The log is new: this file is created before the log's first write.
         None if recovered.write == 0 => DurableTail::default().save(directory),
-        None => Err(StorageError::damaged(&directory.join(FILE), "the file is missing")),
+        None => Err(StorageError::damaged(&directory.join(TAIL_FILE), "the file is missing")),
     }
 }
 
@@ -173,16 +179,19 @@ impl WriteNumbers {
     }
 }
 
-/// The highest number that is stored under `key` anywhere in `bytes`. A value that is split over
-/// two blocks of the file is not found. That does no harm, because the next write has a newer
-/// value.
+/// The highest number that is stored under `key` in the raw bytes of a write-ahead log file. This
+/// searches for the key instead of parsing records, so it also works behind a damaged record. The
+/// value's checksum rules out false matches.
+///
+/// A value that is split over two blocks of the file is not found. That does no harm, because the
+/// next write has a newer value.
 fn highest_write_number(bytes: &[u8], key: &[u8]) -> u64 {
     let value_bytes = frame::encode(key, &0_u64.to_be_bytes()).len();
-    let found = memmem::find_iter(bytes, key).filter_map(|at| {
+    let numbers = memmem::find_iter(bytes, key).filter_map(|key_offset| {
         // In a batch, the byte before the value holds its length.
-        let value = bytes.get(at + key.len() + 1..)?.get(..value_bytes)?;
+        let value = bytes.get(key_offset + key.len() + 1..)?.get(..value_bytes)?;
         let content = frame::decode(key, value).ok()?;
         Some(u64::from_be_bytes(content.try_into().ok()?))
     });
-    found.max().unwrap_or(0)
+    numbers.max().unwrap_or(0)
 }

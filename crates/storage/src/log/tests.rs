@@ -1,4 +1,9 @@
-//! Tests of the log, through its public methods and with damaged files.
+//! Tests the Raft log on a real RocksDB: reads and writes, and recovery from damaged files.
+//!
+//! The recovery tests write entries, close the log, edit the bytes of its write-ahead log, and
+//! reopen it. A torn write that was never acknowledged must be dropped. The loss of an acknowledged
+//! write must fail the start. The files `durable-tail` and `durable-mark` hold the high-water marks
+//! that tell the two apart. The other test modules of the log share the helpers here.
 
 use std::sync::mpsc;
 use std::time::SystemTime;
@@ -11,11 +16,11 @@ use crate::{DataDirectory, DirectoryOpenOptions};
 
 #[test]
 fn written_values_can_be_read_at_once_and_after_a_restart() {
-    let home = tempfile::tempdir().unwrap();
-    let log = open(home.path()).unwrap();
+    let data_dir = tempfile::tempdir().unwrap();
+    let log = open(data_dir.path()).unwrap();
     append(&log, 1..6);
     log.save_committed(b"committed 4").unwrap();
-    wait_until_durable(|done| log.save_vote(b"vote 2", done)).unwrap();
+    wait_until_durable(|on_durable| log.save_vote(b"vote 2", on_durable)).unwrap();
     let check = |log: &LogStore| {
         assert_eq!(log.indexes(), 1..6);
         assert_eq!(log.read(2..4, usize::MAX).unwrap(), [entry(2), entry(3)]);
@@ -26,28 +31,28 @@ fn written_values_can_be_read_at_once_and_after_a_restart() {
         assert_eq!(log.purged().unwrap(), None);
     };
     check(&log);
-    check(&reopen(log, home.path()));
+    check(&reopen(log, data_dir.path()));
 }
 
 #[test]
 fn a_read_stops_at_the_byte_limit_but_gives_at_least_one_entry() {
-    let home = tempfile::tempdir().unwrap();
-    let log = open(home.path()).unwrap();
+    let data_dir = tempfile::tempdir().unwrap();
+    let log = open(data_dir.path()).unwrap();
     append(&log, 0..10);
-    let one = entry(0).1.len();
-    assert_eq!(log.read(0..10, 3 * one).unwrap().len(), 3);
+    let entry_bytes = entry(0).1.len();
+    assert_eq!(log.read(0..10, 3 * entry_bytes).unwrap().len(), 3);
     assert_eq!(log.read(0..10, 0).unwrap().len(), 1);
 }
 
 #[test]
 fn truncated_and_purged_entries_are_gone_and_leave_no_gap() {
-    let home = tempfile::tempdir().unwrap();
-    let log = open(home.path()).unwrap();
+    let data_dir = tempfile::tempdir().unwrap();
+    let log = open(data_dir.path()).unwrap();
     append(&log, 0..10);
     log.truncate_from(8).unwrap();
     let purged = PurgeRecord { index: 3, content: b"term 1".to_vec() };
     log.purge(&purged).unwrap();
-    let log = reopen(log, home.path());
+    let log = reopen(log, data_dir.path());
     assert_eq!(log.indexes(), 4..8);
     assert_eq!(log.purged().unwrap(), Some(purged));
     assert_eq!(log.read(0..99, usize::MAX).unwrap().len(), 4);
@@ -58,16 +63,16 @@ fn truncated_and_purged_entries_are_gone_and_leave_no_gap() {
 
     // A snapshot from the leader may contain more entries than the whole log.
     log.purge(&PurgeRecord { index: 50, content: Vec::new() }).unwrap();
-    let log = reopen(log, home.path());
+    let log = reopen(log, data_dir.path());
     assert_eq!(log.indexes(), 51..51);
     assert_eq!(log.last().unwrap(), None);
     append(&log, 51..52);
 }
 
 #[test]
-fn completions_come_in_the_order_of_the_writes() {
-    let home = tempfile::tempdir().unwrap();
-    let log = open(home.path()).unwrap();
+fn callbacks_run_in_the_order_of_the_writes() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let log = open(data_dir.path()).unwrap();
     let (sender, receiver) = mpsc::channel();
     for index in 0..500_u64 {
         let sender = sender.clone();
@@ -83,13 +88,13 @@ fn completions_come_in_the_order_of_the_writes() {
 
 #[test]
 fn after_a_failure_nothing_is_acknowledged() {
-    let home = tempfile::tempdir().unwrap();
-    let log = open(home.path()).unwrap();
+    let data_dir = tempfile::tempdir().unwrap();
+    let log = open(data_dir.path()).unwrap();
     append(&log, 0..1);
-    let failed = log.watch_failure();
+    let failure = log.watch_failure();
     let cause = io::Error::from(io::ErrorKind::StorageFull);
-    log.inner.health.record_failure(StorageError::io(home.path(), "writing", cause));
-    assert!(matches!(*failed.borrow(), Some(StorageError::DiskFull { .. })));
+    log.inner.health.record_failure(StorageError::io(data_dir.path(), "writing", cause));
+    assert!(matches!(*failure.borrow(), Some(StorageError::DiskFull { .. })));
     log.append(&[entry(1)], Box::new(|_| {})).unwrap_err();
     log.save_committed(b"x").unwrap_err();
     log.truncate_from(0).unwrap_err();
@@ -97,38 +102,38 @@ fn after_a_failure_nothing_is_acknowledged() {
 }
 
 #[test]
-fn a_flipped_byte_in_an_entry_is_refused() {
-    let home = tempfile::tempdir().unwrap();
-    let log = open(home.path()).unwrap();
+fn a_flipped_byte_in_an_entry_is_rejected() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let log = open(data_dir.path()).unwrap();
     append(&log, 0..100);
     log.close();
-    let wal = newest_wal(home.path());
+    let wal = newest_wal(data_dir.path());
     let mut bytes = fs::read(&wal).unwrap();
-    let at = find(&bytes, &entry(50).1);
-    bytes[at] ^= 0x40;
+    let offset = find(&bytes, &entry(50).1);
+    bytes[offset] ^= 0x40;
     fs::write(&wal, bytes).unwrap();
-    let error = open(home.path()).unwrap_err();
+    let error = open(data_dir.path()).unwrap_err();
     assert!(matches!(error, StorageError::Damaged { .. }), "{error}");
     assert!(error.to_string().contains("join again with a new id"), "{error}");
 }
 
 #[test]
-fn a_log_that_lost_acknowledged_writes_is_refused() {
+fn a_log_that_lost_acknowledged_writes_is_rejected() {
     for lost in [LostWrites::Tail, LostWrites::Everything] {
-        let home = tempfile::tempdir().unwrap();
-        let log = open(home.path()).unwrap();
+        let data_dir = tempfile::tempdir().unwrap();
+        let log = open(data_dir.path()).unwrap();
         append(&log, 0..100);
         log.close();
         match lost {
             LostWrites::Tail => {
-                let wal = newest_wal(home.path());
+                let wal = newest_wal(data_dir.path());
                 let bytes = fs::read(&wal).unwrap();
-                let cut = find(&bytes, &entry(90).1);
-                fs::write(&wal, &bytes[..cut]).unwrap();
+                let cut_offset = find(&bytes, &entry(90).1);
+                fs::write(&wal, &bytes[..cut_offset]).unwrap();
             }
-            LostWrites::Everything => fs::remove_dir_all(home.path().join("log")).unwrap(),
+            LostWrites::Everything => fs::remove_dir_all(data_dir.path().join("log")).unwrap(),
         }
-        let error = open(home.path()).unwrap_err();
+        let error = open(data_dir.path()).unwrap_err();
         assert!(matches!(error, StorageError::Reverted { durable_entry: 99, .. }), "{error}");
     }
 }
@@ -137,18 +142,18 @@ fn a_log_that_lost_acknowledged_writes_is_refused() {
 /// log of a killed node was cut, and the node started without the writes that it had acknowledged
 /// in its last second. The leader had counted these writes as stored.
 #[test]
-fn a_log_that_lost_its_very_last_acknowledged_write_is_refused() {
-    let home = tempfile::tempdir().unwrap();
-    let log = open(home.path()).unwrap();
+fn a_log_that_lost_its_very_last_acknowledged_write_is_rejected() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let log = open(data_dir.path()).unwrap();
     append(&log, 0..100);
     // These are the files if the process is killed now. `durable-tail` is older than the writes.
     let killed = tempfile::tempdir().unwrap();
-    copy_directory(home.path(), killed.path());
+    copy_directory(data_dir.path(), killed.path());
     log.close();
     let wal = newest_wal(killed.path());
     let bytes = fs::read(&wal).unwrap();
-    let cut = find(&bytes, &entry(99).1);
-    fs::write(&wal, &bytes[..cut]).unwrap();
+    let cut_offset = find(&bytes, &entry(99).1);
+    fs::write(&wal, &bytes[..cut_offset]).unwrap();
     let error = open(killed.path()).unwrap_err();
     assert!(matches!(error, StorageError::Reverted { durable_entry: 99, .. }), "{error}");
 
@@ -162,9 +167,12 @@ fn a_log_that_lost_its_very_last_acknowledged_write_is_refused() {
 /// Copies the data directory `from`. An open log deletes and renames files in the background, so a
 /// copy counts only if nothing changed while it was made.
 pub(super) fn copy_directory(from: &Path, to: &Path) {
-    let began = Instant::now();
+    let started_at = Instant::now();
     while !copy_unchanged(from, to).is_ok_and(|is_unchanged| is_unchanged) {
-        assert!(began.elapsed() < Duration::from_secs(30), "the files of the log kept changing");
+        assert!(
+            started_at.elapsed() < Duration::from_secs(30),
+            "the files of the log kept changing"
+        );
         fs::remove_dir_all(to).unwrap();
     }
 }
@@ -185,19 +193,20 @@ fn copy_unchanged(from: &Path, to: &Path) -> io::Result<bool> {
 
 /// Everything below `directory`, with lengths and the times of the last changes.
 fn list(directory: &Path) -> io::Result<Vec<(PathBuf, u64, SystemTime)>> {
-    let mut found = Vec::new();
+    let mut files = Vec::new();
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         let metadata = fs::metadata(&path)?;
-        found.push((path.clone(), metadata.len(), metadata.modified()?));
+        files.push((path.clone(), metadata.len(), metadata.modified()?));
         if metadata.is_dir() {
-            found.extend(list(&path)?);
+            files.extend(list(&path)?);
         }
     }
-    found.sort();
-    Ok(found)
+    files.sort();
+    Ok(files)
 }
 
+/// Which part of the log a test removes.
 #[derive(Clone, Copy)]
 enum LostWrites {
     Tail,
@@ -206,43 +215,43 @@ enum LostWrites {
 
 #[test]
 fn an_unacknowledged_torn_write_is_dropped() {
-    let home = tempfile::tempdir().unwrap();
-    let log = open(home.path()).unwrap();
+    let data_dir = tempfile::tempdir().unwrap();
+    let log = open(data_dir.path()).unwrap();
     append(&log, 0..100);
     log.close();
-    let wal = newest_wal(home.path());
+    let wal = newest_wal(data_dir.path());
     let mut bytes = fs::read(&wal).unwrap();
-    // The beginning of a record that the crash cut short.
+    // The beginning of a record that the crash truncated.
     let record = bytes[..20].to_vec();
     bytes.extend(record);
     fs::write(&wal, bytes).unwrap();
-    let log = open(home.path()).unwrap();
+    let log = open(data_dir.path()).unwrap();
     assert_eq!(log.indexes(), 0..100);
 }
 
 #[test]
-fn a_log_without_its_durable_tail_is_refused() {
-    let home = tempfile::tempdir().unwrap();
-    let log = open(home.path()).unwrap();
+fn a_log_without_its_durable_tail_is_rejected() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let log = open(data_dir.path()).unwrap();
     append(&log, 0..1);
     log.close();
-    fs::remove_file(home.path().join("durable-tail")).unwrap();
-    let error = open(home.path()).unwrap_err();
+    fs::remove_file(data_dir.path().join("durable-tail")).unwrap();
+    let error = open(data_dir.path()).unwrap_err();
     assert!(error.to_string().contains("durable-tail is damaged: the file is missing"), "{error}");
 }
 
 pub(super) fn open(path: &Path) -> Result<LogStore, StorageError> {
-    // Some tests open a copy in place of a disk that was set back. The node refuses copies, so each
-    // start has the flag `--moved`, and the record of an earlier start with this flag is deleted.
+    // Some tests simulate a disk rollback by opening a copy. The node rejects copies, so each start
+    // passes `--moved`. That flag works only once, so delete its marker file.
     let _ = fs::remove_file(path.join("said-moved"));
-    let by = DirectoryOpenOptions {
+    let options = DirectoryOpenOptions {
         node: NodeId(1),
         incarnation: Incarnation([1; 16]),
         was_moved: true,
         was_restored: false,
         is_rehearsal: false,
     };
-    DataDirectory::open(path, by).unwrap().open_log()
+    DataDirectory::open(path, options).unwrap().open_log()
 }
 
 fn reopen(log: LogStore, path: &Path) -> LogStore {
@@ -257,7 +266,7 @@ pub(super) fn entry(index: u64) -> RawLogEntry {
 /// Appends the entries one by one. Each is durable before the next one is written.
 pub(super) fn append(log: &LogStore, indexes: Range<u64>) {
     for index in indexes {
-        wait_until_durable(|done| log.append(&[entry(index)], done)).unwrap();
+        wait_until_durable(|on_durable| log.append(&[entry(index)], on_durable)).unwrap();
     }
 }
 
@@ -270,8 +279,8 @@ pub(super) fn wait_until_durable(
     receiver.recv().unwrap()
 }
 
-pub(super) fn newest_wal(home: &Path) -> PathBuf {
-    let files = fs::read_dir(home.join("log")).unwrap().map(|file| file.unwrap().path());
+pub(super) fn newest_wal(data_dir: &Path) -> PathBuf {
+    let files = fs::read_dir(data_dir.join("log")).unwrap().map(|file| file.unwrap().path());
     let mut wals: Vec<_> = files
         .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
         .filter(|path| fs::metadata(path).unwrap().len() > 0)
