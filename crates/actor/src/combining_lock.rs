@@ -1,19 +1,23 @@
-//! An actor's state, at which callers may work themselves while nobody else does.
+//! A combining lock: a mutex around an actor's state that lets a caller process the actor's mailbox
+//! on its own thread, if no other thread is doing so. That saves a request two thread switches.
 //!
-//! That spares a request two changes of thread. The actor keeps its own thread for its timers, and for
-//! whatever callers leave undone. A caller never waits for the seat, and the actor waits for one caller
-//! at most.
+//! The actor keeps its own thread for its timers, and for the requests that callers leave in the
+//! mailbox. A caller never waits for the lock, and the actor waits for one caller at most. The
+//! grantor, the actor that grants license units to engines, keeps its state in this lock.
 
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::{Mutex, PoisonError};
 
 use tokio::sync::Notify;
 
+/// The side of the lock that callers use. The actor uses a [`CombiningLockOwner`].
 pub struct CombiningLock<State> {
     /// `None` before the actor runs, and after it has stopped.
     state: Mutex<Option<State>>,
-    /// The actor's own thread waits for the lock, so callers leave it alone.
+    /// Set while the actor's own thread waits for the lock. Callers then don't take the lock, so
+    /// they can't starve the actor.
     is_owner_waiting: AtomicBool,
+    /// Wakes the actor's own thread.
     wakeup: Notify,
 }
 
@@ -21,14 +25,14 @@ pub struct CombiningLock<State> {
 #[derive(Debug)]
 pub struct CombiningLockOwner<'a, State>(&'a CombiningLock<State>);
 
-/// A caller has panicked while it worked at the seat, so the state may be wrong.
+/// A caller panicked while it held the lock, so the state may be inconsistent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a panic has interrupted this actor's work on another thread")]
 pub struct CallerPanicked;
 
 impl<State> std::fmt::Debug for CombiningLock<State> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Seat")
+        f.write_str("CombiningLock")
     }
 }
 
@@ -43,25 +47,28 @@ impl<State> Default for CombiningLock<State> {
 }
 
 impl<State> CombiningLock<State> {
-    /// The actor begins to run. It must then look into its mailbox, for requests that came before.
+    /// Stores the state when the actor starts. The actor must then check its mailbox for requests
+    /// that arrived earlier.
     pub fn install(&self, state: State) -> CombiningLockOwner<'_, State> {
         *self.state.lock().unwrap_or_else(PoisonError::into_inner) = Some(state);
         CombiningLockOwner(self)
     }
 
-    /// Does `work` on this thread. `None`: the seat is taken, or the actor does not run.
+    /// Runs `work` on this thread. Returns `None` if another thread holds the lock, if the actor is
+    /// waiting for it, or if the actor is not running.
     ///
-    /// A caller puts its request into the mailbox before this. Whoever has worked at the seat looks
-    /// into the mailbox again afterwards. So one of them finds the request.
+    /// A caller puts its request into the mailbox before it calls this, and each thread checks the
+    /// mailbox again after it has released the lock. The two fences order these steps, so at least
+    /// one of the threads sees the request.
     pub fn try_with_state<T>(&self, work: impl FnOnce(&mut State) -> T) -> Option<T> {
         fence(Ordering::SeqCst);
         if self.is_owner_waiting.load(Ordering::SeqCst) {
             return None;
         }
-        let _ring = WakeOnPanicGuard(&self.wakeup);
-        let done = self.state.try_lock().ok()?.as_mut().map(work);
+        let _wake_on_panic = WakeOnPanicGuard(&self.wakeup);
+        let result = self.state.try_lock().ok()?.as_mut().map(work);
         fence(Ordering::SeqCst);
-        done
+        result
     }
 
     /// Wakes the actor's own thread.
@@ -71,21 +78,23 @@ impl<State> CombiningLock<State> {
 }
 
 impl<State> CombiningLockOwner<'_, State> {
-    /// Does `work` as soon as the caller that works now is done.
+    /// Runs `work` as soon as the caller that holds the lock, if any, has released it.
     ///
     /// # Errors
     /// A caller has panicked. The actor must end.
     pub fn with_state<T>(&self, work: impl FnOnce(&mut State) -> T) -> Result<T, CallerPanicked> {
         self.0.is_owner_waiting.store(true, Ordering::SeqCst);
+        // A caller's panic poisons the mutex.
         let mut state = self.0.state.lock().map_err(|_| CallerPanicked)?;
         self.0.is_owner_waiting.store(false, Ordering::SeqCst);
-        let done = state.as_mut().map(work);
+        let result = state.as_mut().map(work);
         drop(state);
         fence(Ordering::SeqCst);
-        done.ok_or(CallerPanicked)
+        result.ok_or(CallerPanicked)
     }
 
-    /// Completes when a caller has rung since this last completed, or has panicked.
+    /// Completes if a caller has called [`CombiningLock::wake`] since this last completed, or has
+    /// panicked.
     pub async fn wait_for_wakeup(&self) {
         self.0.wakeup.notified().await;
     }
@@ -98,6 +107,7 @@ impl<State> Drop for CombiningLockOwner<'_, State> {
     }
 }
 
+/// Wakes the actor when a caller panics, so that the actor notices the poisoned lock and ends.
 struct WakeOnPanicGuard<'a>(&'a Notify);
 
 impl Drop for WakeOnPanicGuard<'_> {
@@ -115,46 +125,46 @@ mod tests {
     use super::*;
 
     #[test]
-    fn callers_work_only_while_the_actor_runs_and_the_seat_is_free() {
-        let seat = CombiningLock::default();
-        assert_eq!(seat.try_with_state(|_| ()), None);
-        let seated = seat.install(7);
-        assert_eq!(seated.with_state(|_| seat.try_with_state(|_| ())), Ok(None));
+    fn callers_get_the_state_only_while_the_actor_runs_and_the_lock_is_free() {
+        let lock = CombiningLock::default();
+        assert_eq!(lock.try_with_state(|_| ()), None);
+        let owner = lock.install(7);
+        assert_eq!(owner.with_state(|_| lock.try_with_state(|_| ())), Ok(None));
         assert_eq!(
-            seat.try_with_state(|state| (*state, seat.try_with_state(|_| ()))),
+            lock.try_with_state(|state| (*state, lock.try_with_state(|_| ()))),
             Some((7, None))
         );
-        drop(seated);
-        assert_eq!(seat.try_with_state(|_| ()), None);
+        drop(owner);
+        assert_eq!(lock.try_with_state(|_| ()), None);
     }
 
     #[test]
-    fn the_actor_comes_before_callers_that_work_without_a_pause() {
-        let seat = CombiningLock::default();
-        let seated = seat.install(0);
+    fn a_waiting_actor_gets_the_lock_before_the_next_caller() {
+        let lock = CombiningLock::default();
+        let owner = lock.install(0);
         thread::scope(|scope| {
-            let actor = seat.try_with_state(|_| {
-                let actor = scope.spawn(|| seated.with_state(|state| *state));
-                while !seat.is_owner_waiting.load(Ordering::SeqCst) {
+            let actor = lock.try_with_state(|_| {
+                let actor = scope.spawn(|| owner.with_state(|state| *state));
+                while !lock.is_owner_waiting.load(Ordering::SeqCst) {
                     thread::yield_now();
                 }
                 actor
             });
-            seat.try_with_state(|state| *state += 1);
+            lock.try_with_state(|state| *state += 1);
             assert_eq!(actor.unwrap().join().unwrap(), Ok(0));
         });
     }
 
     #[tokio::test]
     async fn a_panic_of_a_caller_wakes_and_ends_the_actor() {
-        let seat = CombiningLock::default();
-        let seated = seat.install(());
+        let lock = CombiningLock::default();
+        let owner = lock.install(());
         thread::scope(|scope| {
-            scope.spawn(|| seat.try_with_state(|()| panic!("a bug"))).join().unwrap_err()
+            scope.spawn(|| lock.try_with_state(|()| panic!("a bug"))).join().unwrap_err()
         });
-        seated.wait_for_wakeup().await;
+        owner.wait_for_wakeup().await;
         assert_eq!(
-            (seat.try_with_state(|()| ()), seated.with_state(|()| ())),
+            (lock.try_with_state(|()| ()), owner.with_state(|()| ())),
             (None, Err(CallerPanicked))
         );
     }

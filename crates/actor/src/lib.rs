@@ -8,17 +8,19 @@
 //!
 //! ```text
 //!  XHandle ── ask / try_send ──▶ Mailbox ══▶ Inbox ──▶ XTask::run(stop)
-//!                                                        ▲ supervised, by name, in a Stage
-//!                                 System::run ───────────┘ first failure or signal: stop stages
+//!                                                        ▲ supervised, by name, in a ShutdownStage
+//!                            ActorSystem::run ───────────┘ first failure or signal: stop stages
 //! ```
 //!
 //! * No queue grows without limit: a full mailbox rejects requests at once.
-//! * Every ask ends: with the answer, or with `Overloaded`, `Stopped` or `TimedOut`.
+//! * An *ask* is a request that waits for a response. Every ask ends: with the response, or with
+//!   `Overloaded`, `Stopped` or `TimedOut`.
 //! * If an actor of [`ShutdownStage::spawn`] fails, the process stops, one stage after another.
-//! * An actor of [`ShutdownStage::spawn_restartable`] is called an edge actor. An edge actor that fails is
-//!   started again after a wait. For example, a failing vendor sync must never stop licensing.
-//! * An actor may keep its state in a [`CombiningLock`]. Then a caller that finds the seat free does the work
-//!   itself.
+//! * An actor of [`ShutdownStage::spawn_restartable`] is called an edge actor. If it fails, it is
+//!   restarted with exponential backoff. For example, a failure of the actor that syncs with the
+//!   vendor must never stop licensing.
+//! * An actor may keep its state in a [`CombiningLock`]. Then a caller that finds the lock free
+//!   does the work on its own thread.
 //! * There is no registry and no global state, so several systems can run in one process.
 //!
 //! A mailbox sends its metrics to the recorder that is installed when the mailbox is made. So

@@ -1,4 +1,8 @@
-//! Bounded mailboxes. An *ask* is a request whose sender waits for the answer.
+//! An actor's bounded request queue: a tokio `mpsc` channel with load shedding and metrics.
+//!
+//! Other tasks send through a [`Mailbox`], and the actor receives from its [`Inbox`]. If the queue
+//! is full, a request is rejected at once. An *ask* is a request that carries a [`ReplyTo`], and
+//! whose sender waits for the response until a deadline.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -8,7 +12,7 @@ use metrics::{Gauge, Histogram};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-/// Makes the mailbox of the actor `name` with `capacity` places; the name labels its metrics.
+/// Creates a queue for up to `capacity` requests. `name`, the actor's name, labels the metrics.
 ///
 /// # Panics
 /// If `capacity` is 0.
@@ -28,14 +32,14 @@ pub fn mailbox<R>(name: &'static str, capacity: usize) -> (Mailbox<R>, Inbox<R>)
     (Mailbox { sender, shared }, inbox)
 }
 
-/// Where an actor's requests are put; cheap to clone.
+/// The sending end of an actor's queue; cheap to clone.
 #[derive(Debug)]
 pub struct Mailbox<R> {
     sender: mpsc::Sender<Envelope<R>>,
     shared: Arc<MailboxShared>,
 }
 
-/// Where an actor takes its requests from.
+/// The receiving end of an actor's queue.
 #[derive(Debug)]
 pub struct Inbox<R> {
     receiver: mpsc::Receiver<Envelope<R>>,
@@ -46,12 +50,12 @@ pub struct Inbox<R> {
     handling_since: Option<Instant>,
 }
 
-/// Takes an actor's answer to one ask. If the actor drops its `ReplyTo` without an answer, the
-/// asker gets `Stopped`.
+/// The channel for an actor's response to one ask. If the actor drops it without a response, the
+/// sender of the ask gets `Stopped`.
 #[derive(Debug)]
 pub struct ReplyTo<A>(oneshot::Sender<A>);
 
-/// Why a request was not accepted, or why an ask has no answer.
+/// Why a request was not accepted, or why an ask got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AskError {
     /// The actor never saw the request.
@@ -72,6 +76,7 @@ const TIMING_SAMPLE_INTERVAL: u32 = 64;
 #[derive(Debug)]
 struct MailboxShared {
     name: &'static str,
+    /// Counts accepted requests, to choose those that are timed.
     sent_count: AtomicU32,
     depth: Gauge,
 }
@@ -84,65 +89,67 @@ struct Envelope<R> {
 }
 
 impl<R> Mailbox<R> {
-    /// Puts a request into the mailbox, or refuses it at once.
+    /// Puts a request into the mailbox, or rejects it at once.
     ///
     /// # Errors
-    /// `Overloaded` when no place is free, `Stopped` when the actor is gone.
+    /// `Overloaded` if the mailbox is full, `Stopped` if the actor is gone.
     pub fn try_send(&self, request: R) -> Result<(), AskError> {
         let actor = self.shared.name;
-        let place = self.sender.try_reserve().map_err(|error| match error {
+        let permit = self.sender.try_reserve().map_err(|error| match error {
             mpsc::error::TrySendError::Full(()) => {
                 AskError::Overloaded { actor, capacity: self.sender.max_capacity() }
             }
             mpsc::error::TrySendError::Closed(()) => AskError::Stopped { actor },
         })?;
-        let number = self.shared.sent_count.fetch_add(1, Ordering::Relaxed);
-        let sent_at = number.is_multiple_of(TIMING_SAMPLE_INTERVAL).then(Instant::now);
+        let request_number = self.shared.sent_count.fetch_add(1, Ordering::Relaxed);
+        let sent_at = request_number.is_multiple_of(TIMING_SAMPLE_INTERVAL).then(Instant::now);
         // Increment before the send, so that the receiver's decrement never comes first.
         self.shared.depth.increment(1.0);
-        place.send(Envelope { request, sent_at });
+        permit.send(Envelope { request, sent_at });
         Ok(())
     }
 
-    /// Calls `request` with a new [`ReplyTo`], sends the result, and waits for the answer.
+    /// Builds a request around a new [`ReplyTo`], sends it, and waits for the response.
     ///
     /// # Errors
-    /// Each of [`AskError`]; none takes longer than `deadline`.
+    /// Any [`AskError`], within `deadline`.
     pub async fn ask<A>(
         &self,
         deadline: Duration,
-        request: impl FnOnce(ReplyTo<A>) -> R,
+        make_request: impl FnOnce(ReplyTo<A>) -> R,
     ) -> Result<A, AskError> {
-        self.ask_with_hook(deadline, request, || ()).await
+        self.ask_with_hook(deadline, make_request, || ()).await
     }
 
-    /// Like [`Mailbox::ask`], and calls `sent` as soon as the request is in the mailbox.
+    /// Like [`Mailbox::ask`], and calls `on_sent` as soon as the request is in the mailbox. With a
+    /// [`CombiningLock`](crate::CombiningLock), the hook can handle the request on this thread.
     ///
     /// # Errors
     /// Like [`Mailbox::ask`].
     pub async fn ask_with_hook<A>(
         &self,
         deadline: Duration,
-        request: impl FnOnce(ReplyTo<A>) -> R,
-        sent: impl FnOnce(),
+        make_request: impl FnOnce(ReplyTo<A>) -> R,
+        on_sent: impl FnOnce(),
     ) -> Result<A, AskError> {
         let actor = self.shared.name;
-        let (reply, mut answer) = oneshot::channel();
-        self.try_send(request(ReplyTo(reply)))?;
-        sent();
-        match answer.try_recv() {
-            Ok(answer) => return Ok(answer),
+        let (reply, mut receiver) = oneshot::channel();
+        self.try_send(make_request(ReplyTo(reply)))?;
+        on_sent();
+        // If the hook has handled the request, the response is here already and no timer is needed.
+        match receiver.try_recv() {
+            Ok(response) => return Ok(response),
             Err(oneshot::error::TryRecvError::Closed) => return Err(AskError::Stopped { actor }),
             Err(oneshot::error::TryRecvError::Empty) => {}
         }
-        match tokio::time::timeout(deadline, answer).await {
-            Ok(Ok(answer)) => Ok(answer),
+        match tokio::time::timeout(deadline, receiver).await {
+            Ok(Ok(response)) => Ok(response),
             Ok(Err(_dropped)) => Err(AskError::Stopped { actor }),
             Err(_elapsed) => Err(AskError::TimedOut { actor, deadline_ms: deadline.as_millis() }),
         }
     }
 
-    /// Whether no request waits.
+    /// Whether no request is queued.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.sender.capacity() == self.sender.max_capacity()
@@ -179,12 +186,12 @@ impl<R> Inbox<R> {
         Some(self.take_request(envelope))
     }
 
-    /// Refuses further requests. The requests that already wait can still be taken.
+    /// Rejects further requests. The requests that are already queued can still be taken.
     pub fn close(&mut self) {
         self.receiver.close();
     }
 
-    /// Ends the time that counts as handling the last request.
+    /// Records how long the last request took to handle, if that request is timed.
     pub fn finish_handling(&mut self) {
         if let Some(since) = self.handling_since.take() {
             self.handle_duration.record(since.elapsed());
@@ -205,26 +212,26 @@ impl<R> Inbox<R> {
 impl<R> Drop for Inbox<R> {
     fn drop(&mut self) {
         self.receiver.close();
-        // Take out the requests that still wait, so that the metric of the depth falls to 0.
+        // Drain the queue, so that the depth gauge falls to 0.
         while self.try_next().is_some() {}
     }
 }
 
 impl<A> ReplyTo<A> {
-    /// Sends the answer. If the asker no longer waits, nothing happens.
-    pub fn send(self, answer: A) {
-        let _ = self.try_send(answer);
+    /// Sends the response. If the requester has stopped waiting, nothing happens.
+    pub fn send(self, response: A) {
+        let _ = self.try_send(response);
     }
 
-    /// Sends the answer, for actors that must know whether it arrives.
+    /// Sends the response, for actors that must know whether it is delivered.
     ///
     /// # Errors
-    /// The asker no longer waits. The error contains the answer.
-    pub fn try_send(self, answer: A) -> Result<(), A> {
-        self.0.send(answer)
+    /// The requester has stopped waiting. The error contains the response.
+    pub fn try_send(self, response: A) -> Result<(), A> {
+        self.0.send(response)
     }
 
-    /// Whether the asker has given up, so that the actor can skip the work.
+    /// Whether the requester has given up, so that the actor can skip the work.
     #[must_use]
     pub fn is_abandoned(&self) -> bool {
         self.0.is_closed()
@@ -242,7 +249,7 @@ mod tests {
     const DEADLINE: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
-    async fn an_ask_gets_its_answer() {
+    async fn an_ask_gets_its_response() {
         let (mailbox, mut inbox) = mailbox("doubler", 4);
         tokio::spawn(async move {
             while let Some(Request::Double(number, reply)) = inbox.next().await {
@@ -253,12 +260,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn overload_is_refused_at_once() {
+    async fn a_full_mailbox_rejects_at_once() {
         let (mailbox, mut inbox) = mailbox("slow", 2);
         assert_eq!(mailbox.try_send(1), Ok(()));
         assert_eq!(mailbox.try_send(2), Ok(()));
-        let refused = AskError::Overloaded { actor: "slow", capacity: 2 };
-        assert_eq!(mailbox.try_send(3), Err(refused));
+        let overloaded = AskError::Overloaded { actor: "slow", capacity: 2 };
+        assert_eq!(mailbox.try_send(3), Err(overloaded));
         assert_eq!(inbox.next().await, Some(1));
         assert_eq!(mailbox.try_send(4), Ok(()));
         assert_eq!(
@@ -268,29 +275,29 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_ask_after_stop_says_stopped() {
+    async fn an_ask_to_a_stopped_actor_returns_stopped() {
         let (mailbox, inbox) = mailbox("gone", 1);
         drop(inbox);
-        let answer = mailbox.ask(DEADLINE, |reply| Request::Double(1, reply)).await;
-        assert_eq!(answer, Err(AskError::Stopped { actor: "gone" }));
+        let response = mailbox.ask(DEADLINE, |reply| Request::Double(1, reply)).await;
+        assert_eq!(response, Err(AskError::Stopped { actor: "gone" }));
         mailbox.stopped().await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_ask_that_waits_while_the_actor_stops_says_stopped() {
+    async fn an_ask_in_flight_returns_stopped_when_the_actor_stops() {
         let (mailbox, inbox) = mailbox("stopping", 1);
         let ask = mailbox.ask(DEADLINE, |reply| Request::Double(1, reply));
-        let (answer, ()) = tokio::join!(ask, async { drop(inbox) });
-        assert_eq!(answer, Err(AskError::Stopped { actor: "stopping" }));
+        let (response, ()) = tokio::join!(ask, async { drop(inbox) });
+        assert_eq!(response, Err(AskError::Stopped { actor: "stopping" }));
     }
 
     #[tokio::test(start_paused = true)]
     async fn after_its_deadline_an_ask_counts_as_abandoned() {
         let (mailbox, mut inbox) = mailbox("deaf", 1);
-        let began = Instant::now();
-        let answer = mailbox.ask(DEADLINE, |reply| Request::Double(1, reply)).await;
-        assert_eq!(answer, Err(AskError::TimedOut { actor: "deaf", deadline_ms: 1_000 }));
-        assert_eq!(began.elapsed(), DEADLINE);
+        let started_at = Instant::now();
+        let response = mailbox.ask(DEADLINE, |reply| Request::Double(1, reply)).await;
+        assert_eq!(response, Err(AskError::TimedOut { actor: "deaf", deadline_ms: 1_000 }));
+        assert_eq!(started_at.elapsed(), DEADLINE);
         let Some(Request::Double(_, reply)) = inbox.next().await else { panic!("no request") };
         assert!(reply.is_abandoned());
     }

@@ -1,6 +1,11 @@
-//! All actors of a process: stages of actors, the task that watches each actor, and the ways in
-//! which an actor can fail. The actors run until a signal comes, or until an actor of
-//! [`ShutdownStage::spawn`] fails. Then they stop, one stage after another.
+//! Supervision and graceful shutdown for all actors of a process.
+//!
+//! Each actor has a supervisor task. If an actor of [`ShutdownStage::spawn`] fails, the whole
+//! system stops. If an actor of [`ShutdownStage::spawn_restartable`] fails, its supervisor restarts
+//! it with exponential backoff.
+//!
+//! Actors are grouped into stages. After a signal or a fatal failure, [`ActorSystem::run`] stops
+//! one stage after another, and aborts the actors that don't stop in time.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -43,9 +48,9 @@ pub struct SupervisedActor {
     supervisor: JoinHandle<()>,
 }
 
-/// An actor's state. [`ActorSystem::subscribe_states`] lists the states by name. `run` counts the runs of the
-/// actor, from 1. An actor in the state `Waiting` has failed because of `cause`, and is started
-/// again after a wait.
+/// An actor's state. [`ActorSystem::subscribe_states`] lists the states by name. `run` counts the
+/// runs of the actor, from 1. An actor that is `BackingOff` has failed because of `cause`, and
+/// waits for its restart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ActorState {
     Running { run: u32 },
@@ -53,16 +58,16 @@ pub enum ActorState {
     Ended,
 }
 
-/// Where the tasks that watch actors report failures and states.
+/// Where supervisors report failures and states.
 #[derive(Clone, Debug)]
 struct ActorStatusReporter {
     failures: mpsc::Sender<ActorFailure>,
     states: Arc<watch::Sender<BTreeMap<&'static str, ActorState>>>,
 }
 
-/// The wait before an actor is started again by [`ShutdownStage::spawn_restartable`]. It doubles with each
-/// failure, from `least` up to `most`. After a run that lasted for `most` or longer, the wait is
-/// `least` again.
+/// The wait before [`ShutdownStage::spawn_restartable`] restarts an actor. It doubles with each
+/// failure, from `min` up to `max`. After a run that lasted for `max` or longer, the wait is `min`
+/// again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
     pub min: Duration,
@@ -72,8 +77,8 @@ pub struct Backoff {
 /// What an actor's `run` may fail with.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// How an actor failed. If it was started with [`ShutdownStage::spawn`], the process has to end, because
-/// only a restart gives a known state.
+/// How an actor failed. If it was started with [`ShutdownStage::spawn`], the process has to end,
+/// because only a restart gives a known state.
 #[derive(Debug, thiserror::Error)]
 pub enum ActorFailure {
     #[error("{actor} panicked: {message}")]
@@ -96,7 +101,7 @@ impl Default for ActorSystem {
 impl ActorSystem {
     #[must_use]
     pub fn new() -> Self {
-        // The channel has one place, because only the first failure is reported.
+        // The capacity is 1, because only the first failure is reported.
         let (sender, failures) = mpsc::channel(1);
         let states = Arc::new(watch::Sender::new(BTreeMap::new()));
         Self {
@@ -125,8 +130,8 @@ impl ActorSystem {
         self.reporter.states.subscribe()
     }
 
-    /// Runs until `signal` completes, or until an actor of [`ShutdownStage::spawn`] fails. Then it stops
-    /// one stage after another, all within `deadline`.
+    /// Runs until `signal` completes, or until an actor of [`ShutdownStage::spawn`] fails. Then it
+    /// stops one stage after another, all within `deadline`.
     ///
     /// # Errors
     /// The first failure of an actor that must not fail, before or during the stop.
@@ -135,27 +140,28 @@ impl ActorSystem {
         signal: impl Future<Output = ()>,
         deadline: Duration,
     ) -> Result<(), ActorFailure> {
-        let failed = tokio::select! {
+        let first_failure = tokio::select! {
             biased;
-            failed = self.failures.recv() => failed,
+            failure = self.failures.recv() => failure,
             () = signal => None,
         };
-        tracing::info!(?deadline, failed = failed.is_some(), "this process is stopping");
+        tracing::info!(?deadline, failed = first_failure.is_some(), "this process is stopping");
         self.stop_stages(deadline).await;
-        match failed.or_else(|| self.failures.try_recv().ok()) {
-            Some(failed) => Err(failed),
+        // An actor can also fail while it stops, for example in its last flush.
+        match first_failure.or_else(|| self.failures.try_recv().ok()) {
+            Some(failure) => Err(failure),
             None => Ok(()),
         }
     }
 
     async fn stop_stages(&self, deadline: Duration) {
-        let end = Instant::now() + deadline;
+        let stop_by = Instant::now() + deadline;
         for (index, stage) in self.stages.iter().enumerate() {
             let is_last = index + 1 == self.stages.len();
-            let left = end.saturating_duration_since(Instant::now());
+            let remaining = stop_by.saturating_duration_since(Instant::now());
             // Each stage but the last may take half of the remaining time. So a stage that hangs
             // leaves time to the stages after it.
-            stage.stop_within(if is_last { left } else { left / 2 }).await;
+            stage.stop_within(if is_last { remaining } else { remaining / 2 }).await;
         }
     }
 }
@@ -165,7 +171,7 @@ impl SupervisedActor {
     /// stage does, such as those of a leader.
     pub async fn stop(self) {
         self.stop.cancel();
-        // The watcher can fail only if the runtime ends.
+        // The supervisor's task can fail only if the runtime ends.
         let _ = self.supervisor.await;
     }
 }
@@ -183,17 +189,17 @@ impl ShutdownStage {
     {
         let stage = self.clone();
         self.supervise(name, |stop| async move {
-            if let Err(failed) = stage.run_once(name, 1, &stop, actor).await {
-                let line = failed.format_error_chain();
-                // The report comes first, because the log may be what has failed.
-                stage.reporter.report_failure(failed);
+            if let Err(failure) = stage.run_once(name, 1, &stop, actor).await {
+                let line = failure.format_error_chain();
+                // Report before logging, because the log may be what has failed.
+                stage.reporter.report_failure(failure);
                 tracing::error!(actor = name, "{line}");
             }
         })
     }
 
     /// Runs an edge actor, which is an actor that may fail. Whenever it ends before it is told to
-    /// stop, it is started again after a wait.
+    /// stop, it is restarted after the `backoff`.
     pub fn spawn_restartable<F>(
         &self,
         name: &'static str,
@@ -207,19 +213,19 @@ impl ShutdownStage {
         self.supervise(name, |stop| async move {
             let mut wait = Duration::ZERO;
             for run in 1.. {
-                let began = Instant::now();
-                let ended = stage.run_once(name, run, &stop, &mut actor).await;
-                let Err(failed) = ended else { return };
+                let started_at = Instant::now();
+                let result = stage.run_once(name, run, &stop, &mut actor).await;
+                let Err(failure) = result else { return };
                 if stop.is_cancelled() {
                     tracing::warn!(
                         actor = name,
                         "an actor failed while it was stopping: {}",
-                        failed.format_error_chain()
+                        failure.format_error_chain()
                     );
                     return;
                 }
-                wait = backoff.next_wait(wait, began.elapsed());
-                stage.wait_to_restart(name, run, &failed, wait, &stop).await;
+                wait = backoff.next_wait(wait, started_at.elapsed());
+                stage.wait_to_restart(name, run, &failure, wait, &stop).await;
                 if stop.is_cancelled() {
                     return;
                 }
@@ -227,29 +233,30 @@ impl ShutdownStage {
         })
     }
 
-    /// Spawns `watcher`, the future that runs the actor and handles its failures.
+    /// Spawns the supervisor: the future that runs the actor and handles its failures.
     fn supervise<W>(
         &self,
         name: &'static str,
-        watcher: impl FnOnce(CancellationToken) -> W,
+        make_supervisor: impl FnOnce(CancellationToken) -> W,
     ) -> SupervisedActor
     where
         W: Future<Output = ()> + Send + 'static,
     {
         let stop = self.stop.child_token();
-        let (watcher, report) = (watcher(stop.clone()), self.reporter.clone());
+        let supervisor = make_supervisor(stop.clone());
+        let reporter = self.reporter.clone();
         // An actor that is spawned before the stop has to run, so that it can clean up. So the
         // decision is made here, and not in the task, which may begin after the stop.
-        let starts = !stop.is_cancelled();
-        let watcher = self.tasks.spawn(async move {
-            // The watcher has a task of its own, so that its panic is noticed. The actor would
+        let should_start = !stop.is_cancelled();
+        let task = self.tasks.spawn(async move {
+            // The supervisor has a task of its own, so that its panic is noticed. The actor would
             // otherwise run, or stay dead, without supervision.
-            if starts && let Err(error) = tokio::spawn(watcher).await {
-                report.report_failure(ActorFailure::from_task_result(name, Err(error)));
+            if should_start && let Err(error) = tokio::spawn(supervisor).await {
+                reporter.report_failure(ActorFailure::from_task_result(name, Err(error)));
             }
-            report.set_state(name, ActorState::Ended);
+            reporter.set_state(name, ActorState::Ended);
         });
-        SupervisedActor { stop, supervisor: watcher }
+        SupervisedActor { stop, supervisor: task }
     }
 
     /// Runs an actor once, in a task of its own, so that a panic ends nothing else.
@@ -266,9 +273,9 @@ impl ShutdownStage {
         self.reporter.set_state(name, ActorState::Running { run });
         let span = tracing::info_span!("actor", task = name, incarnation = run);
         let mut task = tokio::spawn(actor(stop.clone()).instrument(span));
-        let ended = tokio::select! {
+        let result = tokio::select! {
             biased;
-            ended = &mut task => ended,
+            result = &mut task => result,
             () = self.abort.cancelled() => {
                 // Don't wait for the end of the task. A task that blocks its thread does not notice
                 // that it was aborted.
@@ -277,21 +284,22 @@ impl ShutdownStage {
                 return Ok(());
             }
         };
-        match ended {
+        match result {
             Ok(Ok(())) if stop.is_cancelled() => Ok(()),
-            ended => Err(ActorFailure::from_task_result(name, ended)),
+            result => Err(ActorFailure::from_task_result(name, result)),
         }
     }
 
+    /// Reports the failure, and sleeps for `wait` or until the actor is told to stop.
     async fn wait_to_restart(
         &self,
         name: &'static str,
         run: u32,
-        failed: &ActorFailure,
+        failure: &ActorFailure,
         wait: Duration,
         stop: &CancellationToken,
     ) {
-        let cause = failed.format_error_chain();
+        let cause = failure.format_error_chain();
         tracing::warn!(actor = name, incarnation = run, rest = ?wait, "{cause}. It starts again after a pause");
         metrics::counter!("leasehold_actor_restarts_total", "actor" => name).increment(1);
         self.reporter.set_state(name, ActorState::BackingOff { run, cause });
@@ -302,6 +310,7 @@ impl ShutdownStage {
         }
     }
 
+    /// Tells this stage's actors to stop, and aborts those that still run after `allowed`.
     async fn stop_within(&self, allowed: Duration) {
         tracing::debug!(stage = self.name, ?allowed, "stopping");
         self.stop.cancel();
@@ -314,9 +323,9 @@ impl ShutdownStage {
 }
 
 impl ActorStatusReporter {
-    fn report_failure(&self, failed: ActorFailure) {
+    fn report_failure(&self, failure: ActorFailure) {
         // If the channel is full, another actor failed first, and its failure is the one to report.
-        let _ = self.failures.try_send(failed);
+        let _ = self.failures.try_send(failure);
     }
 
     fn set_state(&self, name: &'static str, state: ActorState) {
@@ -345,12 +354,12 @@ impl Backoff {
 }
 
 impl ActorFailure {
-    /// The failure of an actor whose task has `ended` although nothing had told the actor to stop.
+    /// Classifies the `result` of an actor's task: an error, a panic, or an unexpected end.
     fn from_task_result(
         actor: &'static str,
-        ended: Result<Result<(), BoxError>, JoinError>,
+        result: Result<Result<(), BoxError>, JoinError>,
     ) -> Self {
-        match ended.map_err(JoinError::try_into_panic) {
+        match result.map_err(JoinError::try_into_panic) {
             Ok(Ok(())) => Self::Ended { actor },
             Ok(Err(source)) => Self::Failed { actor, source },
             Err(Ok(panic)) => Self::Panicked { actor, message: panic_message(&*panic) },

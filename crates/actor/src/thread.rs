@@ -1,4 +1,5 @@
-//! Runs an actor on operating-system threads of its own.
+//! Runs an actor on dedicated OS threads with a tokio runtime of its own, so that other tasks of
+//! the process can't delay it. The caller awaits the actor like any other future.
 
 use std::future::Future;
 use std::panic::resume_unwind;
@@ -24,9 +25,9 @@ where
     run_on_new_runtime(name, Builder::new_current_thread(), actor).await
 }
 
-/// Like [`run_on_dedicated_thread`], for an actor that spawns many tasks, such as a listener. The tasks run
-/// on further threads. Of these there is one more than there are processors, so that a listener never
-/// takes all of them.
+/// Like [`run_on_dedicated_thread`], for an actor that spawns many tasks, such as a listener. The
+/// tasks run on a pool of worker threads. The pool has one thread more than there are processors,
+/// so that a listener never takes all of its threads.
 ///
 /// # Errors
 /// If the actor fails, or if the threads can't be started.
@@ -42,7 +43,7 @@ where
 
 async fn run_on_new_runtime<F>(
     name: &'static str,
-    mut runtime: Builder,
+    mut builder: Builder,
     actor: F,
 ) -> Result<(), BoxError>
 where
@@ -50,22 +51,23 @@ where
 {
     let token = CancellationToken::new();
     // If the caller drops this future, `_guard` cancels the token, which ends the actor.
-    let (caller_gone, _guard) = (token.clone(), token.drop_guard());
-    let (ended, end) = oneshot::channel();
+    let caller_gone = token.clone();
+    let _guard = token.drop_guard();
+    let (done_sender, done_receiver) = oneshot::channel();
     let actor = actor.instrument(tracing::Span::current());
     let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-        let runtime = runtime.enable_all().build()?;
+        let runtime = builder.enable_all().build()?;
         let result = runtime.block_on(caller_gone.run_until_cancelled_owned(actor));
         // Dropping the runtime ends the tasks that the actor has spawned. Only then has the actor
         // ended.
         drop(runtime);
         // If the caller's future was dropped, there is no receiver.
-        let _ = ended.send(());
+        let _ = done_sender.send(());
         result.unwrap_or(Ok(()))
     })?;
     // The thread sends no message if the actor has panicked, or if the runtime could not be built.
     // The join below returns the reason.
-    let _ = end.await;
+    let _ = done_receiver.await;
     // The thread has nothing left to do but to return, so this does not block.
     thread.join().unwrap_or_else(|panic| resume_unwind(panic))
 }
@@ -85,8 +87,8 @@ mod tests {
             let spawned = tokio::spawn(async { current().name().map(str::to_owned) }).await?;
             Err(format!("{:?} and {spawned:?}", current().name()).into())
         };
-        let ended = run_on_dedicated_thread("desk", actor).await.unwrap_err();
-        assert_eq!(ended.to_string(), r#"Some("desk") and Some("desk")"#);
+        let error = run_on_dedicated_thread("grantor", actor).await.unwrap_err();
+        assert_eq!(error.to_string(), r#"Some("grantor") and Some("grantor")"#);
     }
 
     #[tokio::test]
@@ -103,22 +105,22 @@ mod tests {
 
     #[tokio::test]
     async fn a_panic_of_the_actor_reaches_the_waiting_task() {
-        let task = tokio::spawn(run_on_dedicated_thread("desk", async { panic!("no desk") }));
+        let task = tokio::spawn(run_on_dedicated_thread("grantor", async { panic!("a bug") }));
         let panic = task.await.unwrap_err().into_panic();
-        assert_eq!(panic.downcast_ref::<&str>(), Some(&"no desk"));
+        assert_eq!(panic.downcast_ref::<&str>(), Some(&"a bug"));
     }
 
     #[tokio::test]
     async fn an_actor_ends_when_its_future_is_dropped() {
-        let (held, mut ended) = mpsc::channel::<()>(1);
-        let task = tokio::spawn(run_on_dedicated_thread("desk", async move {
-            held.send(()).await?;
+        let (sender, mut receiver) = mpsc::channel::<()>(1);
+        let task = tokio::spawn(run_on_dedicated_thread("grantor", async move {
+            sender.send(()).await?;
             pending::<()>().await;
-            drop(held);
+            drop(sender);
             Ok(())
         }));
-        assert_eq!(ended.recv().await, Some(()));
+        assert_eq!(receiver.recv().await, Some(()));
         task.abort();
-        assert_eq!(ended.recv().await, None);
+        assert_eq!(receiver.recv().await, None);
     }
 }

@@ -1,4 +1,7 @@
-//! Tests supervision and shutdown, on tokio's paused clock.
+//! Tests supervision, restarts and the order of shutdown in an `ActorSystem`.
+//!
+//! Actors are short closures that fail, hang or take a fixed time to stop. Most tests run on
+//! tokio's paused clock, so they can assert exact durations.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -15,24 +18,24 @@ async fn a_failing_actor_ends_the_system_with_its_name_and_cause() {
     let mut system = ActorSystem::new();
     let core = system.add_stage("core");
     core.spawn("storage", |_stop| async { Err("disk full".into()) });
-    let ended = system.run(std::future::pending(), DEADLINE).await;
-    let Err(ActorFailure::Failed { actor: "storage", source }) = ended else {
-        panic!("ended with {ended:?}");
+    let result = system.run(std::future::pending(), DEADLINE).await;
+    let Err(ActorFailure::Failed { actor: "storage", source }) = result else {
+        panic!("ended with {result:?}");
     };
     assert_eq!(source.to_string(), "disk full");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_panic_and_an_unasked_end_are_failures() {
+async fn a_panic_and_an_unexpected_end_are_failures() {
     let mut system = ActorSystem::new();
     system.add_stage("core").spawn("raft", |_stop| async { panic!("index {} is missing", 7) });
-    let ended = system.run(std::future::pending(), DEADLINE).await;
-    assert_eq!(ended.unwrap_err().to_string(), "raft panicked: index 7 is missing");
+    let result = system.run(std::future::pending(), DEADLINE).await;
+    assert_eq!(result.unwrap_err().to_string(), "raft panicked: index 7 is missing");
 
     let mut system = ActorSystem::new();
     system.add_stage("core").spawn("raft", |_stop| async { Ok(()) });
-    let ended = system.run(std::future::pending(), DEADLINE).await;
-    assert_eq!(ended.unwrap_err().to_string(), "raft ended although nothing had told it to");
+    let result = system.run(std::future::pending(), DEADLINE).await;
+    assert_eq!(result.unwrap_err().to_string(), "raft ended although nothing had told it to");
 }
 
 #[tokio::test(start_paused = true)]
@@ -42,8 +45,8 @@ async fn a_flush_that_fails_during_the_stop_is_a_failure() {
         stop.cancelled().await;
         Err("disk full".into())
     });
-    let ended = system.run(std::future::ready(()), DEADLINE).await;
-    assert_eq!(ended.unwrap_err().to_string(), "storage failed");
+    let result = system.run(std::future::ready(()), DEADLINE).await;
+    assert_eq!(result.unwrap_err().to_string(), "storage failed");
 }
 
 #[tokio::test(start_paused = true)]
@@ -51,14 +54,15 @@ async fn an_edge_actor_is_restarted_with_backoff() {
     let mut system = ActorSystem::new();
     let edge = system.add_stage("edge");
     let starts = Arc::new(Mutex::new(Vec::new()));
-    let (began, seen) = (Instant::now(), Arc::clone(&starts));
+    let started_at = Instant::now();
+    let actor_starts = Arc::clone(&starts);
     let backoff = Backoff { min: Duration::from_secs(1), max: Duration::from_secs(60) };
-    edge.spawn_restartable("courier", backoff, move |stop| {
-        let mut starts = seen.lock().unwrap();
-        starts.push(began.elapsed().as_secs());
-        let number = starts.len();
+    edge.spawn_restartable("vendor_sync", backoff, move |stop| {
+        let mut starts = actor_starts.lock().unwrap();
+        starts.push(started_at.elapsed().as_secs());
+        let run = starts.len();
         async move {
-            match number {
+            match run {
                 1 => panic!("no route"),
                 2 => Err("still no route".into()),
                 3 => Ok(()),
@@ -71,12 +75,12 @@ async fn an_edge_actor_is_restarted_with_backoff() {
     });
     let mut states = system.subscribe_states();
     let signal = async move {
-        let cause = wait_for(&mut states, "courier", |state| match state {
+        let cause = wait_for(&mut states, "vendor_sync", |state| match state {
             ActorState::BackingOff { run: 1, cause } => Some(cause.clone()),
             ActorState::BackingOff { .. } | ActorState::Running { .. } | ActorState::Ended => None,
         });
-        assert_eq!(cause.await, "courier panicked: no route");
-        wait_for(&mut states, "courier", |state| {
+        assert_eq!(cause.await, "vendor_sync panicked: no route");
+        wait_for(&mut states, "vendor_sync", |state| {
             (*state == ActorState::Running { run: 4 }).then_some(())
         })
         .await;
@@ -90,7 +94,9 @@ async fn an_edge_actor_is_restarted_with_backoff() {
 async fn stages_stop_in_order_and_each_waits_for_the_one_before() {
     let mut system = ActorSystem::new();
     let log = Arc::new(Mutex::new(Vec::new()));
-    for (stage, actor, stop_s) in [("edge", "grpc", 1), ("desk", "desk", 0), ("core", "raft", 2)] {
+    for (stage, actor, stop_s) in
+        [("edge", "grpc", 1), ("grantor", "grantor", 0), ("core", "raft", 2)]
+    {
         let log = Arc::clone(&log);
         system.add_stage(stage).spawn(actor, move |stop| async move {
             stop.cancelled().await;
@@ -100,11 +106,11 @@ async fn stages_stop_in_order_and_each_waits_for_the_one_before() {
             Ok(())
         });
     }
-    let began = Instant::now();
+    let started_at = Instant::now();
     system.run(std::future::ready(()), DEADLINE).await.unwrap();
-    assert_eq!(began.elapsed(), Duration::from_secs(3));
+    assert_eq!(started_at.elapsed(), Duration::from_secs(3));
     let expected =
-        ["grpc stops", "grpc ended", "desk stops", "desk ended", "raft stops", "raft ended"];
+        ["grpc stops", "grpc ended", "grantor stops", "grantor ended", "raft stops", "raft ended"];
     assert_eq!(*log.lock().unwrap(), expected);
 }
 
@@ -123,21 +129,21 @@ async fn a_stage_that_hangs_is_aborted_and_leaves_time_to_the_rest() {
         sender.send(()).unwrap();
         Ok(())
     });
-    let began = Instant::now();
+    let started_at = Instant::now();
     system.run(std::future::ready(()), DEADLINE).await.unwrap();
     // The stage `edge` may take half of the deadline. Then `core` needs 3 s.
-    assert_eq!(began.elapsed(), DEADLINE / 2 + Duration::from_secs(3));
+    assert_eq!(started_at.elapsed(), DEADLINE / 2 + Duration::from_secs(3));
     flushed.await.unwrap();
     // An error means that the sender was dropped with the actor, because the stage was aborted.
     actor_ended.await.unwrap_err();
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_actor_can_be_stopped_isolated() {
+async fn one_actor_can_be_stopped_before_its_stage() {
     let mut system = ActorSystem::new();
     let core = system.add_stage("core");
     let (sender, stopped) = oneshot::channel();
-    let allocator = core.spawn("steward", |stop| async move {
+    let allocator = core.spawn("allocator", |stop| async move {
         stop.cancelled().await;
         sender.send(()).unwrap();
         Ok(())
@@ -146,7 +152,7 @@ async fn an_actor_can_be_stopped_isolated() {
     let signal = async move {
         allocator.stop().await;
         stopped.await.unwrap();
-        assert_eq!(states.borrow().get("steward"), Some(&ActorState::Ended));
+        assert_eq!(states.borrow().get("allocator"), Some(&ActorState::Ended));
     };
     system.run(signal, DEADLINE).await.unwrap();
     // An actor that is spawned after the stop never runs. For example, the node may be elected
@@ -154,23 +160,24 @@ async fn an_actor_can_be_stopped_isolated() {
     core.spawn("late", |_stop| async { panic!("started after the stop") }).stop().await;
 }
 
+/// Waits until `extract` returns a value for the state of `actor`, and returns that value.
 #[allow(clippy::unwrap_used, reason = "the lint's exception for tests does not see helpers")]
 async fn wait_for<T>(
     states: &mut watch::Receiver<BTreeMap<&'static str, ActorState>>,
     actor: &str,
-    found: impl Fn(&ActorState) -> Option<T>,
+    extract: impl Fn(&ActorState) -> Option<T>,
 ) -> T {
-    let reached = states.wait_for(|states| states.get(actor).and_then(&found).is_some()).await;
-    found(&reached.unwrap()[actor]).unwrap()
+    let matching = states.wait_for(|states| states.get(actor).and_then(&extract).is_some()).await;
+    extract(&matching.unwrap()[actor]).unwrap()
 }
 
 #[tokio::test]
 async fn a_supervisor_that_dies_ends_the_system() {
     let mut system = ActorSystem::new();
     // The supervisor itself calls this function, outside of the actor's task.
-    let make =
+    let make_actor =
         |_| -> std::future::Pending<Result<(), leasehold_actor::BoxError>> { panic!("no log") };
-    system.add_stage("edge").spawn_restartable("courier", Backoff::default(), make);
-    let failed = system.run(std::future::pending(), Duration::from_secs(1)).await.unwrap_err();
-    assert_eq!(failed.to_string(), "courier panicked: no log");
+    system.add_stage("edge").spawn_restartable("vendor_sync", Backoff::default(), make_actor);
+    let failure = system.run(std::future::pending(), Duration::from_secs(1)).await.unwrap_err();
+    assert_eq!(failure.to_string(), "vendor_sync panicked: no log");
 }

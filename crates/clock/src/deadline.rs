@@ -1,4 +1,5 @@
-//! A deadline that one thread moves, and that any thread can check very quickly.
+//! A lock-free deadline that one thread moves, and that any thread can check very quickly. The SDK
+//! keeps the expiry of a checkout in it, so that an engine can check its license often.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -6,8 +7,8 @@ use crate::{Clock, steady};
 
 /// A time on the steady clock. No function takes a lock or allocates.
 ///
-/// A reading of the steady clock takes five readings of the kernel's clocks. While the deadline is far
-/// away, one reading of `BOOTTIME` is enough to see that it has not passed.
+/// A reading of the steady clock takes five readings of the kernel's clocks. While the deadline is
+/// far away, a fast path needs only one reading of `BOOTTIME` to see that it has not passed.
 #[derive(Debug)]
 pub struct SharedDeadline {
     clock: Clock,
@@ -25,14 +26,15 @@ impl SharedDeadline {
 
     /// Moves the deadline. Only one thread may call this.
     pub fn set(&self, at_ms: u64) {
-        let far_until_ms = match self.clock {
+        let fast_path_until_ms = match self.clock {
             Clock::Steady => {
                 let boot_ms = steady::boot_ms();
                 fast_path_until(boot_ms, at_ms.saturating_sub(self.clock.now()))
             }
+            // These clocks are unrelated to `BOOTTIME`, so they have no fast path.
             Clock::Manual(_) | Clock::Simulated(_) => 0,
         };
-        self.fast_path_until_ms.store(far_until_ms, Ordering::SeqCst);
+        self.fast_path_until_ms.store(fast_path_until_ms, Ordering::SeqCst);
         self.at_ms.store(at_ms, Ordering::SeqCst);
     }
 
@@ -52,10 +54,13 @@ impl SharedDeadline {
     }
 }
 
+/// Returns the `BOOTTIME` before which `remaining_ms` has certainly not elapsed.
+///
 /// Linux lets NTP slow `BOOTTIME` down by little more than a tenth. So when it has counted three
-/// quarters of a time, that time is not over. Both clocks are rounded to milliseconds.
-fn fast_path_until(boot_ms: u64, left_ms: u64) -> u64 {
-    boot_ms.saturating_add(left_ms / 4 * 3).saturating_sub(2)
+/// quarters of a duration, that duration is not over. 2 ms are subtracted, because both clocks are
+/// rounded to milliseconds. With 30 s remaining, the fast path ends after 22,498 ms.
+fn fast_path_until(boot_ms: u64, remaining_ms: u64) -> u64 {
+    boot_ms.saturating_add(remaining_ms / 4 * 3).saturating_sub(2)
 }
 
 #[cfg(test)]
@@ -76,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn the_quick_check_never_lets_a_deadline_last_longer() {
+    fn the_fast_path_never_extends_a_deadline() {
         let deadline = SharedDeadline::new(Clock::Steady);
         deadline.set(Clock::Steady.now() + 60_000);
         assert!(!deadline.has_passed());

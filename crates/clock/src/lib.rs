@@ -16,8 +16,8 @@
 //!
 //! Invariants of [`Clock::Steady`]: within a process, its time never goes back. The kernel's clocks
 //! can only be read one after another, so a reading may be late. It is late by at most
-//! [`SAMPLE_DURATION_NS_MAX`] and the rounding to a millisecond, unless the thread is preempted again and
-//! again while it reads the clocks. Linux only.
+//! [`SAMPLE_DURATION_NS_MAX`] and the rounding to a millisecond, unless the thread is preempted
+//! repeatedly while it reads the clocks. Linux only.
 
 mod deadline;
 mod steady;
@@ -81,14 +81,14 @@ struct ManualClockState {
 }
 
 impl ManualClock {
-    /// A clock that stands at these times.
+    /// A clock that is stopped at these times.
     #[must_use]
     pub fn at(steady_ms: u64, wall_ms: i64) -> Self {
         let time = ManualClockState { steady_ms: steady_ms.into(), wall_ms: wall_ms.into() };
         Self { time: Arc::new(time) }
     }
 
-    /// Both clocks move on by `ms`.
+    /// Advances both clocks by `ms`.
     pub fn advance(&self, ms: u64) {
         self.time.steady_ms.fetch_add(ms, Ordering::SeqCst);
         self.step_wall(i64::try_from(ms).unwrap_or(i64::MAX));
@@ -105,8 +105,8 @@ impl ManualClock {
     }
 }
 
-/// A clock that gets `(steady_ms, wall_ms)` from a function, which computes them, for example, from
-/// the time of a simulation and an error that this clock is to have.
+/// A clock that gets `(steady_ms, wall_ms)` from a function. A simulation can compute them from its
+/// own time, and add the error that it wants this clock to have.
 #[derive(Clone)]
 pub struct SimulatedClock {
     reading: Arc<dyn Fn() -> (u64, i64) + Send + Sync>,

@@ -1,4 +1,9 @@
-//! Reads four clocks of the kernel as if at one instant.
+//! The implementation of the steady clock: a monotonic clock that counts suspends, and whose rate
+//! NTP never changes. Its time is `MONOTONIC_RAW + (BOOTTIME − MONOTONIC)`, where the difference is
+//! the time spent suspended.
+//!
+//! These three clocks and the wall clock can only be read one after another. To approximate one
+//! instant, a sample measures how long its reads took, and is retried if that was too long.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -33,7 +38,7 @@ pub(crate) fn reading() -> (u64, i64) {
     (clamp_to_latest(sample.steady_ms()), sample.wall_ms())
 }
 
-/// `BOOTTIME` alone, in milliseconds. It counts suspends, but NTP may slew it.
+/// Reads only `BOOTTIME`, in milliseconds. It counts suspends, but NTP may slew it.
 pub(crate) fn boot_ms() -> u64 {
     let time = clock_gettime(ClockId::Boottime);
     time.tv_sec.unsigned_abs() * 1_000 + time.tv_nsec.unsigned_abs() / 1_000_000
@@ -55,8 +60,8 @@ impl ClockSample {
         let monotonic = read_clock_ns(ClockId::Monotonic);
         let raw = read_clock_ns(ClockId::MonotonicRaw);
         let wall_ns = wall_ns();
-        let bracket_ns = read_clock_ns(ClockId::Boottime) - boot;
-        Self { steady_ns: raw + (boot - monotonic), wall_ns, duration_ns: bracket_ns }
+        let duration_ns = read_clock_ns(ClockId::Boottime) - boot;
+        Self { steady_ns: raw + (boot - monotonic), wall_ns, duration_ns }
     }
 
     fn steady_ms(&self) -> u64 {
@@ -68,6 +73,7 @@ impl ClockSample {
     }
 }
 
+/// Returns `ms` or the latest earlier reading, whichever is larger, so that time never goes back.
 fn clamp_to_latest(ms: u64) -> u64 {
     // Only the first reading in each millisecond writes. The others only load the value, so that
     // processors can share its cache line.
@@ -79,9 +85,11 @@ const NS_PER_MS: i128 = 1_000_000;
 
 /// The wall clock is read through the C library, so that tests can make it wrong with `faketime`.
 fn wall_ns() -> i128 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    let ns = |time: Duration| i128::try_from(time.as_nanos()).unwrap_or(i128::MAX);
-    since.map_or_else(|before| -ns(before.duration()), ns)
+    let to_ns = |time: Duration| i128::try_from(time.as_nanos()).unwrap_or(i128::MAX);
+    match SystemTime::now().duration_since(UNIX_EPOCH) {
+        Ok(since_epoch) => to_ns(since_epoch),
+        Err(before_epoch) => -to_ns(before_epoch.duration()),
+    }
 }
 
 fn read_clock_ns(clock: ClockId) -> i128 {
@@ -115,12 +123,13 @@ mod tests {
 
     #[test]
     fn the_steady_clock_runs_at_the_normal_rate() {
-        let (start, began) = (reading().0, Instant::now());
+        let start_ms = reading().0;
+        let started_at = Instant::now();
         let mut elapsed = Duration::ZERO;
         while elapsed < Duration::from_millis(100) {
-            elapsed = began.elapsed();
+            elapsed = started_at.elapsed();
         }
-        let counted = reading().0 - start;
+        let counted = reading().0 - start_ms;
         // 100 ms have passed on the clock of `Instant`, which NTP may slew by up to a tenth.
         // Preemption can only add to `counted`.
         assert!((89..5_000).contains(&counted), "100 ms were counted as {counted} ms");
@@ -138,7 +147,7 @@ mod tests {
     fn suspended_time_counts() {
         let raw_ms = read_clock_ns(ClockId::MonotonicRaw) / NS_PER_MS;
         let suspended_ns = read_clock_ns(ClockId::Boottime) - read_clock_ns(ClockId::Monotonic);
-        let least = raw_ms + suspended_ns / NS_PER_MS - 1;
-        assert!(i128::from(reading().0) >= least);
+        let min_ms = raw_ms + suspended_ns / NS_PER_MS - 1;
+        assert!(i128::from(reading().0) >= min_ms);
     }
 }

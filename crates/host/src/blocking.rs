@@ -1,4 +1,5 @@
-//! Threads for work that may block.
+//! Threads for work that may block: a tokio runtime that starts some of its blocking threads in
+//! advance, and single threads for system calls that may hang forever.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -9,26 +10,27 @@ use std::time::Duration;
 use tokio::runtime::{self, Runtime};
 use tokio::sync::oneshot;
 
-/// With a given size, the standard library does not read the environment, which a program that has
-/// loaded an SDK may be changing. This is the library's default.
+/// The standard library's default stack size. It is set explicitly so that the library does not
+/// read the environment, which a program that has loaded an SDK may be changing at the same time.
 const STACK_BYTES: usize = 2 << 20;
 /// Threads in reserve for `spawn_blocking`: one each for a snapshot, the usage journal, the record
 /// of a new lease, and freeing memory.
 const RESERVED_THREADS: usize = 4;
-/// Longer than any process runs. tokio has no setting that keeps idle threads for good.
+/// Longer than any process runs, because tokio has no setting that keeps idle threads forever.
 const IDLE_THREAD_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// Builds a runtime whose `spawn_blocking` still works when the system gives no more threads.
+/// Builds a runtime whose `spawn_blocking` still works when the OS can't start more threads.
 ///
 /// # Errors
-/// The system gives no threads.
+/// The OS can't start the threads.
 pub fn runtime_with_reserved_threads(worker_threads: usize) -> io::Result<Runtime> {
     let runtime = runtime::Builder::new_multi_thread()
         .worker_threads(worker_threads)
         .thread_keep_alive(IDLE_THREAD_TIMEOUT)
         .enable_all()
         .build()?;
-    // Each job waits until all are spawned, so tokio starts a thread for each.
+    // Each job blocks on the gate until this function returns, so tokio must start a thread for
+    // each job. The threads then stay in its pool.
     let gate = Arc::new(RwLock::new(()));
     let _closed = gate.write();
     for _ in 0..RESERVED_THREADS {
@@ -38,26 +40,27 @@ pub fn runtime_with_reserved_threads(worker_threads: usize) -> io::Result<Runtim
     Ok(runtime)
 }
 
-/// Does `work` on a new thread. If `work` panics, so does the caller. The caller limits how many
-/// such threads there are, because one that hangs stays when this future is dropped.
+/// Runs `work` on a new thread. If `work` panics, so does the caller. The caller must limit the
+/// number of such threads, because a thread that hangs outlives this future.
 ///
 /// # Errors
-/// The system gives no thread.
+/// The OS can't start a thread.
 pub async fn run_on_new_thread<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
-    let (sender, result) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     // An error of `send` means that the caller has stopped waiting.
     spawn_detached(name, move || drop(sender.send(catch_unwind(AssertUnwindSafe(work)))))?;
-    Ok(result.await.map_err(io::Error::other)?.unwrap_or_else(|panic| resume_unwind(panic)))
+    let result = receiver.await.map_err(io::Error::other)?;
+    Ok(result.unwrap_or_else(|panic| resume_unwind(panic)))
 }
 
 /// Starts a thread that nothing joins.
 pub(crate) fn spawn_detached(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    let started = Builder::new().name(name.to_owned()).stack_size(STACK_BYTES).spawn(work);
-    let explain = |error: io::Error| {
+    let spawned = Builder::new().name(name.to_owned()).stack_size(STACK_BYTES).spawn(work);
+    let add_context = |error: io::Error| {
         io::Error::new(error.kind(), format!("no thread can be started: {error}"))
     };
-    started.map(drop).map_err(explain)
+    spawned.map(drop).map_err(add_context)
 }

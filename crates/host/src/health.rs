@@ -1,4 +1,7 @@
-//! Whether something outside the process works.
+//! A passive health check for a dependency outside the process, such as a disk or a log output.
+//!
+//! The code that uses the dependency records each result, and monitoring reads it. An operation
+//! that hangs has no result, so one that takes too long counts as a failure, too.
 
 use std::fmt::Display;
 use std::sync::{Arc, Mutex};
@@ -8,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::lock_ignoring_poison;
 
-/// An operation that takes longer hangs. A busy disk may need a few seconds for a sync.
+/// An operation that takes longer counts as hanging. A busy disk may need a few seconds for a sync.
 const HANG_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// The result of the last use of a dependency, such as a file or a socket. Its user writes this,
@@ -44,7 +47,7 @@ impl DependencyHealth {
         self.set_failure(result.as_ref().err().map(ToString::to_string));
     }
 
-    /// `None`: the dependency works.
+    /// Sets why the dependency does not work, or `None` if it works.
     pub fn set_failure(&self, failure: Option<String>) {
         lock_ignoring_poison(&self.0).failure = failure;
     }

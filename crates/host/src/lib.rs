@@ -11,8 +11,8 @@
 //! | [`Watchdog`] | a loop of this process that hangs |
 //! | [`DependencyHealth`] | a failure that stays unnoticed |
 //!
-//! tokio's `spawn_blocking` is only for what granting needs, such as the data disk. Any other call
-//! that hangs there would use up the threads in reserve.
+//! Use tokio's `spawn_blocking` only for what the granting of licenses needs, such as the data
+//! disk. Any other call that hangs there would use up the reserved threads.
 
 mod blocking;
 mod health;

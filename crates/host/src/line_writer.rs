@@ -1,4 +1,6 @@
-//! A bounded queue of lines, and a thread that writes them to one output.
+//! A non-blocking writer: a bounded queue of lines, and a thread that writes them to one output and
+//! retries after errors. The server's log and the audit outputs use it, so that a full disk or a
+//! stalled reader never blocks the code that logs.
 
 use std::collections::VecDeque;
 use std::io;
@@ -8,15 +10,15 @@ use std::time::Duration;
 use crate::blocking::spawn_detached;
 use crate::{DependencyHealth, lock_ignoring_poison};
 
-/// The most bytes that wait for an output: some thousand lines. They bridge a restart of a log
-/// service, and most times that a full disk takes to be cleaned up.
+/// The size of the queue: a few thousand lines. That is enough to outlast a restart of a log
+/// service, and usually the cleanup of a full disk.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 /// The pause after a failed write. A new line ends the pause.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An output for lines. Its methods may block.
 pub trait LineSink: Send + 'static {
-    /// Tries the output before the first line.
+    /// Checks the output before the first line is written.
     ///
     /// # Errors
     /// The output can't be used. The writer calls this again.
@@ -24,6 +26,8 @@ pub trait LineSink: Send + 'static {
         Ok(())
     }
 
+    /// Writes one line.
+    ///
     /// # Errors
     /// The line was not written, or only in part. The writer calls this again with the same line.
     fn write(&mut self, line: &[u8]) -> io::Result<()>;
@@ -34,6 +38,7 @@ pub trait LineSink: Send + 'static {
 #[derive(Debug)]
 pub struct LineWriter(Arc<WriterState>);
 
+/// What the callers and the writing thread share.
 #[derive(Debug, Default)]
 struct WriterState {
     queue: Mutex<PendingLines>,
@@ -46,21 +51,27 @@ struct WriterState {
 struct PendingLines {
     /// A line stays here until it is written.
     lines: VecDeque<Arc<[u8]>>,
+    /// The total length of `lines`.
     bytes: usize,
+    /// How many lines were ever dropped because the queue was full.
     dropped: u64,
+    /// Set when the [`LineWriter`] is dropped.
     is_closed: bool,
 }
 
 impl LineWriter {
+    /// Starts the thread that writes to `sink`.
+    ///
     /// # Errors
-    /// The system gives no thread.
+    /// The OS can't start a thread.
     pub fn start(name: &'static str, sink: impl LineSink) -> io::Result<Self> {
         let shared = Arc::new(WriterState::default());
-        let of_thread = Arc::clone(&shared);
-        spawn_detached(name, move || of_thread.write_until_closed(name, sink))?;
+        let thread_state = Arc::clone(&shared);
+        spawn_detached(name, move || thread_state.write_until_closed(name, sink))?;
         Ok(Self(shared))
     }
 
+    /// Queues a line, or drops it if the queue is full.
     pub fn write(&self, line: &[u8]) {
         let mut queue = lock_ignoring_poison(&self.0.queue);
         if queue.bytes >= QUEUE_BYTES_MAX {
@@ -72,14 +83,16 @@ impl LineWriter {
         self.0.changed.notify_all();
     }
 
-    /// Blocks until all lines are written, but for `limit` at most. Returns whether they are.
-    pub fn flush(&self, limit: Duration) -> bool {
+    /// Blocks until all lines are written, or until `timeout`. Returns whether all are written.
+    pub fn flush(&self, timeout: Duration) -> bool {
         let queue = lock_ignoring_poison(&self.0.queue);
-        let waited = self.0.changed.wait_timeout_while(queue, limit, |it| !it.lines.is_empty());
-        waited.unwrap_or_else(PoisonError::into_inner).0.lines.is_empty()
+        let has_lines = |queue: &mut PendingLines| !queue.lines.is_empty();
+        let waited = self.0.changed.wait_timeout_while(queue, timeout, has_lines);
+        let (queue, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        queue.lines.is_empty()
     }
 
-    /// How many lines found no room in the queue.
+    /// How many lines were dropped because the queue was full.
     #[must_use]
     pub fn dropped(&self) -> u64 {
         lock_ignoring_poison(&self.0.queue).dropped
@@ -103,7 +116,7 @@ impl WriterState {
         if !self.retry(|| sink.check()) {
             return;
         }
-        let mut reported = 0;
+        let mut reported_drops = 0;
         while let Some(line) = self.next_line() {
             if !self.retry(|| sink.write(&line)) {
                 return;
@@ -112,9 +125,11 @@ impl WriterState {
             queue.lines.pop_front();
             queue.bytes -= line.len();
             self.changed.notify_all();
-            if queue.lines.is_empty() && queue.dropped > reported {
-                let lines = queue.dropped - std::mem::replace(&mut reported, queue.dropped);
-                // The message may go to this very queue.
+            // Report dropped lines once the output has caught up.
+            if queue.lines.is_empty() && queue.dropped > reported_drops {
+                let lines = queue.dropped - reported_drops;
+                reported_drops = queue.dropped;
+                // Unlock first, because the warning may be written to this same queue.
                 drop(queue);
                 tracing::warn!(
                     output = name,
@@ -159,7 +174,8 @@ mod tests {
 
     const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-    /// Shows each line that it is given, and then waits to be told the result.
+    /// Sends each line to the test, and then blocks until the test sends the result of the write.
+    /// After the test has dropped its sender, all writes succeed.
     struct ScriptedSink(Sender<Vec<u8>>, Receiver<io::Result<()>>);
 
     impl LineSink for ScriptedSink {
@@ -170,8 +186,10 @@ mod tests {
     }
 
     fn start() -> (LineWriter, Receiver<Vec<u8>>, Sender<io::Result<()>>) {
-        let ((show, attempts), (results, told)) = (channel(), channel());
-        (LineWriter::start("test", ScriptedSink(show, told)).unwrap(), attempts, results)
+        let (attempt_sender, attempts) = channel();
+        let (results, result_receiver) = channel();
+        let sink = ScriptedSink(attempt_sender, result_receiver);
+        (LineWriter::start("test", sink).unwrap(), attempts, results)
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! A server's log on standard error. Logging never blocks and never fails.
+//! Non-blocking logging to standard error, for servers. `tracing` writes into the queue of a
+//! [`LineWriter`], and a background thread empties it. So logging never blocks and never fails.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
@@ -7,7 +8,7 @@ use std::time::Duration;
 
 use crate::{DependencyHealth, LineSink, LineWriter};
 
-/// How long a process that ends waits for its last lines. A reader that works needs milliseconds.
+/// How long an exiting process waits for its last lines. A healthy reader needs milliseconds.
 const FLUSH_DEADLINE: Duration = Duration::from_secs(1);
 
 /// The writer for `tracing_subscriber`, which writes each line in one call; cheap to clone.
@@ -30,13 +31,13 @@ impl LogQueue {
     /// writes to standard error, so a stalled reader would keep a task from ever failing.
     ///
     /// # Errors
-    /// The system gives no thread.
+    /// The OS can't start a thread.
     pub fn start() -> io::Result<Self> {
         let writer = LineWriter::start("log", StreamSink { stream: io::stderr(), written: 0 })?;
         std::panic::set_hook(Box::new(|panic| {
-            let backtrace = Some(Backtrace::capture())
-                .filter(|backtrace| backtrace.status() == BacktraceStatus::Captured)
-                .map(tracing::field::display);
+            let backtrace = Backtrace::capture();
+            let is_captured = backtrace.status() == BacktraceStatus::Captured;
+            let backtrace = is_captured.then(|| tracing::field::display(backtrace));
             tracing::error!(thread = std::thread::current().name(), backtrace, "{panic}");
         }));
         Ok(Self(Arc::new(writer)))
@@ -78,6 +79,7 @@ impl Write for LogQueue {
     }
 }
 
+/// Writes lines to a byte stream, which may accept only a part of a line.
 struct StreamSink<W> {
     stream: W,
     /// How much of the current line the stream has taken. A retry continues there.

@@ -1,4 +1,8 @@
-//! A software watchdog: loops send pulses, and a thread of its own counts the checks without one.
+//! A software watchdog that detects event loops that hang.
+//!
+//! Each watched loop has a stall timer, which it resets with a heartbeat every 200 ms. A dedicated
+//! thread advances all timers every 250 ms, and passes the longest stall to a callback. The server
+//! decides there whether the process is still alive.
 
 use std::convert::Infallible;
 use std::io;
@@ -10,14 +14,14 @@ use crate::lock_ignoring_poison;
 
 /// The time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The time between two pulses of a loop.
+/// The time between two heartbeats of a loop.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Knows the loops that must keep running; cheap to clone.
+/// The list of the loops that must keep running; cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Watchdog(Arc<Mutex<Vec<Arc<WatchedLoop>>>>);
 
-/// The loop that has sent no pulse for the longest time.
+/// The loop that has sent no heartbeat for the longest time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoopStall {
     pub name: &'static str,
@@ -32,15 +36,16 @@ struct WatchedLoop {
     stalled_for: Mutex<Duration>,
 }
 
-/// Takes a loop off the watchdog's list when the loop ends, unless it ends by a panic.
+/// Takes a loop off the watchdog's list when the loop ends. After a panic the loop stays on the
+/// list, so it is reported as stalled.
 struct WatchedLoopGuard {
     watchdog: Watchdog,
     watched_loop: Arc<WatchedLoop>,
 }
 
 impl Watchdog {
-    /// Runs `work`, and sends pulses from the same task. The pulses stop if `work` blocks its
-    /// thread or panics, or if its runtime stands still.
+    /// Runs `work`, and sends heartbeats from the same task. The heartbeats stop if `work` blocks
+    /// its thread or panics, or if its runtime hangs.
     pub async fn watch<T>(self, name: &'static str, work: impl Future<Output = T>) -> T {
         tokio::select! {
             biased;
@@ -49,18 +54,18 @@ impl Watchdog {
         }
     }
 
-    /// Watches a loop in another task: sends a pulse after each answer to `ask`.
-    pub async fn watch_with_probe<Answer: Future<Output = ()>>(
+    /// Watches a loop in another task: sends a heartbeat each time that `probe` completes.
+    pub async fn watch_with_probe<Probe: Future<Output = ()>>(
         self,
         name: &'static str,
-        ask: impl Fn() -> Answer,
+        probe: impl Fn() -> Probe,
     ) -> Infallible {
-        let pulse = Arc::new(WatchedLoop { name, stalled_for: Mutex::default() });
-        lock_ignoring_poison(&self.0).push(Arc::clone(&pulse));
-        let registration = WatchedLoopGuard { watchdog: self, watched_loop: pulse };
+        let watched_loop = Arc::new(WatchedLoop { name, stalled_for: Mutex::default() });
+        lock_ignoring_poison(&self.0).push(Arc::clone(&watched_loop));
+        let guard = WatchedLoopGuard { watchdog: self, watched_loop };
         loop {
-            ask().await;
-            *lock_ignoring_poison(&registration.watched_loop.stalled_for) = Duration::ZERO;
+            probe().await;
+            *lock_ignoring_poison(&guard.watched_loop.stalled_for) = Duration::ZERO;
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         }
     }
@@ -69,28 +74,31 @@ impl Watchdog {
     /// `on_check`. The thread ends when all clones of this watchdog are dropped.
     ///
     /// # Errors
-    /// The system gives no thread.
+    /// The OS can't start a thread.
     pub fn start(&self, mut on_check: impl FnMut(LoopStall) + Send + 'static) -> io::Result<()> {
         let loops = Arc::downgrade(&self.0);
         spawn_detached("watchdog", move || {
             while let Some(watchdog) = Weak::upgrade(&loops).map(Self) {
-                watchdog.check().into_iter().for_each(&mut on_check);
+                if let Some(stall) = watchdog.check() {
+                    on_check(stall);
+                }
+                // Hold no strong reference during the sleep.
                 drop(watchdog);
                 std::thread::sleep(CHECK_INTERVAL);
             }
         })
     }
 
-    /// `None`: no loop is watched.
+    /// Advances all stall timers. Returns the longest stall, or `None` if no loop is watched.
     fn check(&self) -> Option<LoopStall> {
-        let pulses = lock_ignoring_poison(&self.0);
-        let silences = pulses.iter().map(|pulse| {
-            let mut silent_for = lock_ignoring_poison(&pulse.stalled_for);
-            let lasted = *silent_for;
-            *silent_for += CHECK_INTERVAL;
-            LoopStall { name: pulse.name, duration: lasted }
+        let loops = lock_ignoring_poison(&self.0);
+        let stalls = loops.iter().map(|watched_loop| {
+            let mut stalled_for = lock_ignoring_poison(&watched_loop.stalled_for);
+            let duration = *stalled_for;
+            *stalled_for += CHECK_INTERVAL;
+            LoopStall { name: watched_loop.name, duration }
         });
-        silences.max_by_key(|silence| silence.duration)
+        stalls.max_by_key(|stall| stall.duration)
     }
 }
 
@@ -98,7 +106,7 @@ impl Drop for WatchedLoopGuard {
     fn drop(&mut self) {
         if !std::thread::panicking() {
             lock_ignoring_poison(&self.watchdog.0)
-                .retain(|pulse| !Arc::ptr_eq(pulse, &self.watched_loop));
+                .retain(|watched_loop| !Arc::ptr_eq(watched_loop, &self.watched_loop));
         }
     }
 }
@@ -120,26 +128,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_loop_that_waits_is_alive_and_one_that_blocks_its_thread_is_silent() {
+    async fn a_loop_that_waits_is_alive_and_one_that_blocks_its_thread_is_stalled() {
         let watchdog = Watchdog::default();
-        let own = watchdog.clone();
-        let task = tokio::spawn(own.watch("desk", pending::<()>()));
+        let handle = watchdog.clone();
+        let task = tokio::spawn(handle.watch("grantor", pending::<()>()));
         assert_eq!(after_checks(&watchdog, 40).await.unwrap().duration, Duration::ZERO);
         // This thread is the loop's, and does not yield.
-        let silence = std::iter::repeat_with(|| watchdog.check()).nth(19).flatten();
-        assert_eq!(silence, Some(LoopStall { name: "desk", duration: Duration::from_secs(5) }));
+        let stall = std::iter::repeat_with(|| watchdog.check()).nth(19).flatten();
+        assert_eq!(stall, Some(LoopStall { name: "grantor", duration: Duration::from_secs(5) }));
         task.abort();
         assert_eq!(after_checks(&watchdog, 1).await, None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_loop_that_panicked_or_does_not_answer_is_silent() {
-        let (panicked, deaf) = (Watchdog::default(), Watchdog::default());
-        let (one, other) = (panicked.clone(), deaf.clone());
-        tokio::spawn(one.watch("engines", async { panic!("a bug") }));
-        tokio::spawn(other.watch_with_probe("log", pending));
+    async fn a_loop_that_panicked_or_does_not_respond_is_stalled() {
+        let panicked = Watchdog::default();
+        let unresponsive = Watchdog::default();
+        tokio::spawn(panicked.clone().watch("engines", async { panic!("a bug") }));
+        tokio::spawn(unresponsive.clone().watch_with_probe("log", pending));
         tokio::task::yield_now().await;
-        for watchdog in [panicked, deaf] {
+        for watchdog in [panicked, unresponsive] {
             assert_eq!(after_checks(&watchdog, 8).await.unwrap().duration, Duration::from_secs(2));
         }
     }

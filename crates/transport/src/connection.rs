@@ -1,4 +1,9 @@
-//! A connection, incoming or outgoing, encrypted or not, and who is at its other end.
+//! Byte streams over TCP, with or without TLS.
+//!
+//! A [`Socket`] is the bare stream, incoming or outgoing. A [`Connection`] is a socket that a
+//! listener has accepted, together with the identity of its client. The HTTP server reads and
+//! writes it like any stream. During that I/O, the connection periodically checks the client's
+//! certificate and its timeouts, and returns an I/O error if it must be closed.
 
 use std::io;
 use std::net::SocketAddr;
@@ -36,11 +41,11 @@ pub struct Connection {
     pub(crate) verification: Option<ClientVerification>,
     /// When to check next whether the connection may stay open.
     pub(crate) next_check: Pin<Box<Sleep>>,
-    /// Frees the connection's place at the listener when the connection ends.
-    pub(crate) _admission: ConnectionPermit,
+    /// Frees the connection's slot at the listener when the connection ends.
+    pub(crate) _permit: ConnectionPermit,
 }
 
-/// What is needed to verify the client's certificate again after the files have changed.
+/// What is needed to verify the client's certificate again after the TLS files were reloaded.
 #[derive(Debug)]
 pub(crate) struct ClientVerification {
     tls: Arc<ServerTls>,
@@ -54,16 +59,16 @@ impl ClientVerification {
         Self { tls: Arc::clone(tls), verified_with: tls.current() }
     }
 
-    pub(crate) fn may_be_admin(&self, shown: &[CertificateDer<'_>]) -> bool {
-        self.verified_with.may_be_admin(shown)
+    pub(crate) fn may_be_admin(&self, chain: &[CertificateDer<'_>]) -> bool {
+        self.verified_with.may_be_admin(chain)
     }
 
-    /// Keeps the certificates that a client has shown.
+    /// Stores a client's certificate chain, so that it can be verified again later.
     pub(crate) fn client_certificate(
         &self,
-        shown: &[CertificateDer<'static>],
+        chain: &[CertificateDer<'static>],
     ) -> ClientCertificate {
-        ClientCertificate { tls: Arc::clone(&self.tls), chain: shown.into() }
+        ClientCertificate { tls: Arc::clone(&self.tls), chain: chain.into() }
     }
 
     pub(crate) fn config(&self) -> Arc<ServerConfig> {
@@ -75,10 +80,10 @@ impl ClientVerification {
 #[derive(Clone, Debug)]
 pub struct PeerInfo {
     pub address: SocketAddr,
-    /// From the client's certificate. `None` for plain text, or if the client showed no
+    /// From the client's certificate. `None` for plain text, or if the client presented no
     /// certificate.
     pub identity: Option<Arc<Identity>>,
-    /// Only at the operators' port, if it uses TLS.
+    /// Only set by the admin listener, if it uses TLS.
     pub certificate: Option<ClientCertificate>,
     pub(crate) client: ClientId,
     pub(crate) connection_state: Arc<ConnectionState>,
@@ -92,7 +97,8 @@ pub struct ClientCertificate {
 }
 
 impl ClientCertificate {
-    /// Whether the listener would still accept the certificate. It may have expired or been revoked.
+    /// Whether the listener would still accept the certificate, which may have expired or been
+    /// revoked in the meantime.
     #[must_use]
     pub fn is_accepted(&self) -> bool {
         self.tls.current().trusts(&self.chain)
@@ -117,27 +123,27 @@ impl Connection {
     /// Whether the client's certificate is still accepted. It is verified again only if the files
     /// have changed since the last time.
     fn is_trusted(&mut self) -> bool {
-        let Some(trust) = &mut self.verification else { return true };
-        let current = trust.tls.current();
-        if Arc::ptr_eq(&current, &trust.verified_with) {
+        let Some(verification) = &mut self.verification else { return true };
+        let current = verification.tls.current();
+        if Arc::ptr_eq(&current, &verification.verified_with) {
             return true;
         }
         let is_trusted = current.trusts(self.stream.peer_certificates());
-        trust.verified_with = current;
+        verification.verified_with = current;
         is_trusted
     }
 
-    /// Returns `done`, the result of a read or a write. If that operation has to wait, this first
+    /// Passes on the `result` of a read or a write. If that operation has to wait, this first
     /// checks whether the connection may stay open.
     fn check_if_pending<T>(
         &mut self,
         cx: &mut Context<'_>,
-        done: Poll<io::Result<T>>,
+        result: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        if done.is_pending() {
+        if result.is_pending() {
             self.check_if_due(cx)?;
         }
-        done
+        result
     }
 
     /// If a check is due, checks whether the connection may stay open. An error closes the
@@ -152,9 +158,10 @@ impl Connection {
                     "the client's certificate was revoked, or its authority is no longer trusted";
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
             }
-            let next = self.peer.connection_state.check_timeouts(Instant::now());
-            let next = next.map_err(|reason| io::Error::new(io::ErrorKind::TimedOut, reason))?;
-            self.next_check.as_mut().reset(next);
+            let checked = self.peer.connection_state.check_timeouts(Instant::now());
+            let next_check_at =
+                checked.map_err(|reason| io::Error::new(io::ErrorKind::TimedOut, reason))?;
+            self.next_check.as_mut().reset(next_check_at);
         }
         Ok(())
     }
@@ -166,7 +173,7 @@ impl Socket {
         self.peer_certificates().first().map(AsRef::as_ref)
     }
 
-    /// The certificate of the other end, then those between it and its authority.
+    /// The certificate of the other end, then its intermediate certificates.
     pub(crate) fn peer_certificates(&self) -> &[CertificateDer<'static>] {
         match self {
             Self::Plain(_) => &[],
@@ -175,6 +182,7 @@ impl Socket {
     }
 }
 
+/// Evaluates `$call` with `$stream` bound to the pinned stream of either variant of [`Socket`].
 macro_rules! on_inner {
     ($self:ident, $stream:ident => $call:expr) => {
         match $self.get_mut() {
@@ -304,7 +312,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn whatever_a_client_sends_shows_that_it_is_alive() {
         const SECOND: Duration = Duration::from_secs(1);
-        let (kind, loopback) = (ListenerKind::Http, "127.0.0.1:0".parse().unwrap());
+        let kind = ListenerKind::Http;
+        let loopback = "127.0.0.1:0".parse().unwrap();
         let listener =
             Listener::bind(kind, loopback, Transport::PlainText, ListenerLimits::for_kind(kind));
         let listener = listener.unwrap();
@@ -313,11 +322,9 @@ mod tests {
         client.write_all(b"x").unwrap();
         tokio::time::advance(20 * SECOND).await;
         connection.read_u8().await.unwrap();
-        assert!(
-            connection.peer.connection_state.check_timeouts(Instant::now() + 29 * SECOND).is_ok()
-        );
-        assert!(
-            connection.peer.connection_state.check_timeouts(Instant::now() + 31 * SECOND).is_err()
-        );
+        // The timeout of 30 s for the first request counts from that read.
+        let state = &connection.peer.connection_state;
+        assert!(state.check_timeouts(Instant::now() + 29 * SECOND).is_ok());
+        assert!(state.check_timeouts(Instant::now() + 31 * SECOND).is_err());
     }
 }

@@ -1,5 +1,6 @@
-//! Every listener, and every connector to a node. A node's network traffic passes here, except its
-//! requests to the vendor, which the crate `leasehold-vendor-client` sends.
+//! The network layer: TCP listeners and connectors with mutual TLS, certificate reloading, and
+//! per-client limits. All network traffic of a node (one license server of the cluster) passes
+//! here, except its requests to the vendor, which the crate `leasehold-vendor-client` sends.
 //!
 //! ```text
 //!  files ──▶ Credentials ──▶ ServerTls ──▶ Listener ──▶ Connection ──▶ tonic, HTTP
@@ -7,13 +8,14 @@
 //! ```
 //!
 //! Invariants:
-//! * If a client shows a certificate, the TLS handshake checks the certificate and its role. A
+//! * If a client presents a certificate, the TLS handshake checks the certificate and its role. A
 //!   service gets the connection only after that, so no service can forget the check.
 //! * Plain text is allowed on loopback addresses only, whatever the configuration says. The
-//!   exception is a License Node, because clusters encrypt their messages to it.
+//!   exception is a License Node, the vendor's server, because clusters encrypt their messages to
+//!   it.
 //! * Each listener has limits for handshakes, open connections, and the bytes of requests in
-//!   progress. Within each limit, a client gets at most half of what the other clients leave.
-//!   Clients take turns at work that needs a processor.
+//!   flight. Within each limit, a client gets at most half of what the other clients leave. A fair
+//!   scheduler divides CPU time between clients.
 //! * New certificate files take effect together or not at all. The old files stay in use until the
 //!   new ones were read, parsed, matched and verified for every listener and connector that uses
 //!   them.
@@ -53,8 +55,8 @@ pub use listener::{
     RejectionCallback,
 };
 
-/// The log target of the code that also runs inside engines, through the SDK. Engines may have it in their
-/// log filters, so it must not change.
+/// The log target of the code that also runs inside engines, through the SDK. Engines may have it
+/// in their log filters, so it must not change.
 const SDK_LOG_TARGET: &str = "leasehold_tls";
 
 /// How a listener's connections are protected.

@@ -24,31 +24,34 @@ pub(super) struct ResolvedAddresses {
 }
 
 impl ResolvedAddresses {
-    pub(super) fn record_answer(&mut self, found: Vec<SocketAddr>) {
+    /// Stores the addresses that a successful lookup has returned.
+    pub(super) fn record_answer(&mut self, answer: Vec<SocketAddr>) {
         if self.last_good.is_empty() {
-            self.last_good.clone_from(&found);
+            self.last_good.clone_from(&answer);
         }
-        self.failed.retain(|address| found.contains(address) || self.last_good.contains(address));
-        self.newest = found;
+        self.failed.retain(|address| answer.contains(address) || self.last_good.contains(address));
+        self.newest = answer;
     }
 
     pub(super) fn newest(&self) -> &[SocketAddr] {
         &self.newest
     }
 
+    /// The newest answer, then the last good one. Addresses that have failed move to the end.
     pub(super) fn in_attempt_order(&self) -> Vec<SocketAddr> {
         let earlier = self.last_good.iter().filter(|address| !self.newest.contains(address));
-        let mut all: Vec<SocketAddr> = self.newest.iter().chain(earlier).copied().collect();
-        // The sort is stable, and `None` comes first.
-        all.sort_by_key(|address| self.failed.iter().position(|failed| failed == address));
-        all
+        let mut addresses: Vec<SocketAddr> = self.newest.iter().chain(earlier).copied().collect();
+        // The sort is stable, and `None` comes first. So addresses that have not failed keep their
+        // order, and the latest failure comes last.
+        addresses.sort_by_key(|address| self.failed.iter().position(|failed| failed == address));
+        addresses
     }
 
     /// An address of the newest answer, if all of them have failed while an earlier one works.
     pub(super) fn wrong_answer(&self) -> Option<SocketAddr> {
         let earlier_works = self.connected.is_some_and(|address| !self.failed.contains(&address));
         let all_failed = self.newest.iter().all(|address| self.failed.contains(address));
-        self.newest.first().copied().filter(|_| earlier_works && all_failed)
+        if earlier_works && all_failed { self.newest.first().copied() } else { None }
     }
 
     /// Whether the last connection used an address that the newest answer lacks.

@@ -1,5 +1,5 @@
 //! Connects to all addresses of a name, as in Happy Eyeballs (RFC 8305): if one address does not
-//! answer soon, the next one is tried beside it, and the first connection wins.
+//! respond soon, the next one is tried in parallel, and the first connection wins.
 //!
 //! Handshakes don't race, because that would double the work of a node that is already slow. If one
 //! hangs until the caller's deadline, the next connection tries the other addresses first.
@@ -22,14 +22,15 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 pub enum ConnectFailure<E> {
     /// No address is known.
     Lookup(LookupError),
-    /// No address took the connection. This is the error of the first one.
+    /// No address accepted the connection. This is the error of the first one that failed.
     Tcp(io::Error),
-    /// An address took the connection, but the handshake failed.
+    /// An address accepted the connection, but the handshake failed.
     Handshake(E),
 }
 
-/// The attempt at one address. Unless it succeeds, the address is tried last the next time. That
-/// includes an attempt that is dropped, because it lost the race or its caller's deadline passed.
+/// Records the outcome of a connection attempt in the cache when it is dropped. Unless the attempt
+/// has succeeded, its address is tried last the next time. That includes an attempt that is
+/// canceled, because it lost the race or its caller's deadline passed.
 struct ConnectAttemptGuard {
     cache_entry: ResolverCacheEntry,
     address: SocketAddr,
@@ -37,8 +38,8 @@ struct ConnectAttemptGuard {
 }
 
 impl Resolver {
-    /// Connects to `HOST:PORT`, and does the `handshake` that proves who is there. The caller limits
-    /// the time. This waits for the resolver only if no address is known.
+    /// Connects to `HOST:PORT`, and runs the `handshake` that authenticates the other side. The
+    /// caller must set a timeout. This waits for a lookup only if no address is cached.
     ///
     /// # Errors
     /// The name has no address, or all of its addresses have failed.
@@ -47,23 +48,17 @@ impl Resolver {
         address: &str,
         handshake: impl Fn(TcpStream) -> Handshake,
     ) -> Result<T, ConnectFailure<E>> {
-        // Without an address, an earlier failure is no reason to wait with the next lookup.
-        self.refresh(
-            address,
-            if self.cached_addresses(address).is_empty() {
-                Duration::ZERO
-            } else {
-                MIN_REFRESH_INTERVAL
-            },
-        );
-        let name = self.cache_entry(address);
-        let mut answers = name.subscribe();
-        let mut connecting = JoinSet::new();
+        // If no address is cached, retry the lookup at once, even if one has just failed.
+        let has_addresses = !self.cached_addresses(address).is_empty();
+        self.refresh(address, if has_addresses { MIN_REFRESH_INTERVAL } else { Duration::ZERO });
+        let cache_entry = self.cache_entry(address);
+        let mut answers = cache_entry.subscribe();
+        let mut attempts = JoinSet::new();
         let mut tried = Vec::new();
-        let mut next_attempt = Instant::now();
+        let mut next_attempt_at = Instant::now();
         let mut failure = None;
         loop {
-            let (untried, is_in_flight, error) = {
+            let (untried, is_lookup_in_flight, lookup_error) = {
                 let state = answers.borrow_and_update();
                 let may_try = |address: &SocketAddr| {
                     !tried.contains(address)
@@ -73,42 +68,40 @@ impl Resolver {
                 (untried, state.is_in_flight, state.error.clone())
             };
             match untried {
-                Some(address) if next_attempt <= Instant::now() => {
+                Some(address) if next_attempt_at <= Instant::now() => {
                     tried.push(address);
-                    next_attempt = Instant::now() + ATTEMPT_DELAY;
-                    let attempt = ConnectAttemptGuard {
-                        cache_entry: name.clone(),
-                        address,
-                        has_succeeded: false,
-                    };
-                    connecting.spawn(async move { (attempt, TcpStream::connect(address).await) });
+                    next_attempt_at = Instant::now() + ATTEMPT_DELAY;
+                    let attempt = ConnectAttemptGuard::new(cache_entry.clone(), address);
+                    attempts.spawn(async move { (attempt, TcpStream::connect(address).await) });
                     continue;
                 }
                 // A refused connection is reported at once, even if a lookup is in flight. So the
                 // caller can turn to another node.
-                None if connecting.is_empty() => match (failure.take(), error) {
+                None if attempts.is_empty() => match (failure.take(), lookup_error) {
                     (Some(failure), _) => return Err(failure),
-                    (None, Some(error)) if !is_in_flight => {
+                    (None, Some(error)) if !is_lookup_in_flight => {
                         return Err(ConnectFailure::Lookup(error));
                     }
+                    // No address is known yet, so wait for the lookup.
                     (None, _) => {}
                 },
                 Some(_) | None => {}
             }
             let (mut attempt, connected) = tokio::select! {
                 biased;
-                Some(Ok(ended)) = connecting.join_next() => ended,
-                () = sleep_until(next_attempt), if untried.is_some() => continue,
+                Some(Ok(finished)) = attempts.join_next() => finished,
+                () = sleep_until(next_attempt_at), if untried.is_some() => continue,
                 _ = answers.changed() => continue,
             };
-            next_attempt = Instant::now();
+            // If this attempt has failed, the next address need not wait.
+            next_attempt_at = Instant::now();
             match connected {
                 Ok(tcp) => match handshake(tcp).await {
                     Ok(connection) => {
                         attempt.has_succeeded = true;
                         return Ok(connection);
                     }
-                    // This says more than an address that did not answer.
+                    // A handshake error is more useful than a TCP error, so it replaces one.
                     Err(error) => failure = Some(ConnectFailure::Handshake(error)),
                 },
                 Err(error) => failure = failure.or(Some(ConnectFailure::Tcp(error))),
@@ -117,9 +110,15 @@ impl Resolver {
     }
 }
 
+impl ConnectAttemptGuard {
+    fn new(cache_entry: ResolverCacheEntry, address: SocketAddr) -> Self {
+        Self { cache_entry, address, has_succeeded: false }
+    }
+}
+
 impl Drop for ConnectAttemptGuard {
     fn drop(&mut self) {
-        // Only an answer of the resolver wakes other connections.
+        // The closure returns `false`, because only a lookup should wake other connections.
         self.cache_entry.send_if_modified(|state| {
             if self.has_succeeded {
                 state.addresses.on_connected(self.address);

@@ -1,11 +1,12 @@
-//! A cache in front of the system's resolver, with stale-while-revalidate: a connection uses the
-//! known addresses at once, while a lookup runs in the background.
+//! A DNS cache in front of the system's resolver, with stale-while-revalidate: a connection uses
+//! the cached addresses at once, while a lookup runs in the background.
 //!
 //! `getaddrinfo` can't be canceled, and by default it waits 5 s for each name server that is down
-//! (resolv.conf(5)). That is longer than any caller waits for a connection. So a lookup outlives its
-//! caller, and the next caller gets its answer. Each name has one lookup at a time.
+//! (resolv.conf(5)). That is longer than any caller waits for a connection. So a lookup outlives
+//! its caller, and the next caller gets its answer. Each name has one lookup at a time.
 //!
-//! Addresses never expire, and a failed lookup removes none. TLS proves who is at an address.
+//! Addresses never expire, and a failed lookup removes none. A stale address is safe, because TLS
+//! authenticates the other side.
 
 mod addresses;
 mod connect;
@@ -28,7 +29,7 @@ use crate::lock_ignoring_poison;
 
 /// A name server that works answers within milliseconds, and a lost packet costs 5 s.
 const SLOW_LOOKUP_THRESHOLD: Duration = Duration::from_secs(2);
-/// Retries of a connection come many times a second. They share a lookup for this time.
+/// A connection is retried many times a second. Retries within this interval share one lookup.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Resolves addresses of the form `HOST:PORT`, and connects to them. Clones share the cache.
@@ -42,6 +43,7 @@ pub struct Resolver {
 
 /// Asks the system's resolver. This blocks.
 type LookupFn = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
+/// The state of one `HOST:PORT`. It is a watch channel, so that connections can wait for a lookup.
 type ResolverCacheEntry = watch::Sender<LookupState>;
 
 #[derive(Debug, Default)]
@@ -50,7 +52,7 @@ struct LookupState {
     /// When the newest lookup began.
     started_at: Option<Instant>,
     is_in_flight: bool,
-    /// What was wrong with the last lookup that has ended.
+    /// What was wrong with the last finished lookup. A slow lookup sets this even if it succeeds.
     error: Option<LookupError>,
 }
 
@@ -83,19 +85,24 @@ impl Resolver {
 
     /// Begins a lookup in the background, unless one is in flight or began within `max_age`.
     pub fn refresh(&self, address: &str, max_age: Duration) {
-        let name = self.cache_entry(address);
-        if address.parse::<SocketAddr>().is_ok()
-            || !name.send_if_modified(|it| it.start_if_due(max_age))
-        {
+        let entry = self.cache_entry(address);
+        // An IP address needs no lookup.
+        if address.parse::<SocketAddr>().is_ok() {
             return;
         }
-        let (look_up, own, asked) = (Arc::clone(&self.look_up), name.clone(), address.to_owned());
-        let started = spawn_detached("resolver", move || {
-            let found = look_up(&asked);
-            own.send_modify(|state| state.finish(&asked, found));
+        let is_due = entry.send_if_modified(|state| state.start_if_due(max_age));
+        if !is_due {
+            return;
+        }
+        let look_up = Arc::clone(&self.look_up);
+        let thread_entry = entry.clone();
+        let thread_address = address.to_owned();
+        let spawned = spawn_detached("resolver", move || {
+            let result = look_up(&thread_address);
+            thread_entry.send_modify(|state| state.finish(&thread_address, result));
         });
-        if let Err(error) = started {
-            name.send_modify(|state| state.finish(address, Err(error)));
+        if let Err(error) = spawned {
+            entry.send_modify(|state| state.finish(address, Err(error)));
         }
     }
 
@@ -105,10 +112,10 @@ impl Resolver {
     /// The lookup has found no address.
     pub async fn look_up(&self, address: &str) -> Result<Vec<SocketAddr>, LookupError> {
         self.refresh(address, Duration::ZERO);
-        let name = self.cache_entry(address);
-        // `name` keeps the channel open.
-        let _ = name.subscribe().wait_for(|state| !state.is_in_flight).await;
-        let state = name.borrow();
+        let entry = self.cache_entry(address);
+        // The wait can't fail, because `entry` keeps the channel open.
+        let _ = entry.subscribe().wait_for(|state| !state.is_in_flight).await;
+        let state = entry.borrow();
         match &state.error {
             None | Some(LookupError::Slow { .. }) => Ok(state.addresses.newest().to_vec()),
             Some(error) => Err(error.clone()),
@@ -121,11 +128,12 @@ impl Resolver {
         self.cache_entry(address).borrow().addresses.in_attempt_order()
     }
 
-    /// What is wrong with the lookups of this address, even if known addresses make up for it.
+    /// What is wrong with the lookups of this address, even if cached addresses still work.
     #[must_use]
     pub fn failure(&self, address: &str) -> Option<LookupError> {
-        let (name, host) = (self.cache_entry(address), host_of(address));
-        let state = name.borrow();
+        let entry = self.cache_entry(address);
+        let host = host_of(address);
+        let state = entry.borrow();
         if state.error.is_some() {
             return state.error.clone();
         }
@@ -141,32 +149,34 @@ impl Resolver {
         self.cache_entry(address).borrow().addresses.is_answer_unproven()
     }
 
-    /// A resolver with the same cache that connects only to the addresses of the newest answer. Such
-    /// a connection shows whether that answer is right.
+    /// A resolver with the same cache that connects only to the addresses of the newest answer.
+    /// Such a connection shows whether that answer is right.
     #[must_use]
     pub fn without_fallback(self) -> Self {
         Self { falls_back: false, ..self }
     }
 
-    /// The resolver's part in a connection that has timed out: `Some` if it has given no address.
+    /// After a connection has timed out, returns the lookup's error if the lookup is the cause:
+    /// there was no address to connect to.
     #[must_use]
     pub fn timeout_cause(&self, address: &str) -> Option<LookupError> {
-        let slow = || LookupError::Slow { host: host_of(address) };
-        self.cached_addresses(address)
-            .is_empty()
-            .then(|| self.failure(address).unwrap_or_else(slow))
+        if !self.cached_addresses(address).is_empty() {
+            return None;
+        }
+        Some(self.failure(address).unwrap_or_else(|| LookupError::Slow { host: host_of(address) }))
     }
 
+    /// Returns the entry for `address`, and creates it on first use.
     fn cache_entry(&self, address: &str) -> ResolverCacheEntry {
-        let mut names = lock_ignoring_poison(&self.cache);
-        let name = names.entry(address.to_owned()).or_insert_with(|| {
+        let mut cache = lock_ignoring_poison(&self.cache);
+        let entry = cache.entry(address.to_owned()).or_insert_with(|| {
             let mut state = LookupState::default();
             if let Ok(literal) = address.parse() {
                 state.addresses.record_answer(vec![literal]);
             }
             ResolverCacheEntry::new(state)
         });
-        name.clone()
+        entry.clone()
     }
 }
 
@@ -181,15 +191,16 @@ impl LookupState {
         is_due
     }
 
-    fn finish(&mut self, address: &str, found: io::Result<Vec<SocketAddr>>) {
+    /// Records the result of a lookup. A failed lookup leaves the cached addresses as they are.
+    fn finish(&mut self, address: &str, result: io::Result<Vec<SocketAddr>>) {
         let host = host_of(address);
         self.is_in_flight = false;
-        self.error = match found {
-            Ok(found) if found.is_empty() => {
+        self.error = match result {
+            Ok(answer) if answer.is_empty() => {
                 Some(LookupError::NotFound { host, cause: "the answer is empty".to_owned() })
             }
-            Ok(found) => {
-                self.addresses.record_answer(found);
+            Ok(answer) => {
+                self.addresses.record_answer(answer);
                 self.has_elapsed(SLOW_LOOKUP_THRESHOLD).then_some(LookupError::Slow { host })
             }
             Err(error) if is_temporary(&error) => Some(LookupError::NoAnswer { host }),
@@ -197,8 +208,9 @@ impl LookupState {
         };
     }
 
-    fn has_elapsed(&self, time: Duration) -> bool {
-        self.started_at.is_some_and(|began| began.elapsed() >= time)
+    /// Whether the newest lookup started at least `duration` ago.
+    fn has_elapsed(&self, duration: Duration) -> bool {
+        self.started_at.is_some_and(|started_at| started_at.elapsed() >= duration)
     }
 }
 

@@ -1,4 +1,8 @@
-//! The resolver with a scripted name server, and listeners on loopback.
+//! Tests the DNS cache and the fallback between addresses.
+//!
+//! Each test sends the answers of a fake name server through a channel, and connects to real
+//! listeners on loopback. An `impostor` is an address whose handshake fails, as TLS would at the
+//! wrong machine.
 
 use std::sync::mpsc::{Sender, channel};
 
@@ -14,12 +18,10 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 fn scripted_resolver() -> (Resolver, Sender<io::Result<Vec<SocketAddr>>>) {
     let (answer, answers) = channel();
     let answers = Mutex::new(answers);
-    (
-        Resolver::with_lookup(move |_| {
-            lock_ignoring_poison(&answers).recv().unwrap_or(Ok(Vec::new()))
-        }),
-        answer,
-    )
+    let resolver = Resolver::with_lookup(move |_| {
+        lock_ignoring_poison(&answers).recv().unwrap_or(Ok(Vec::new()))
+    });
+    (resolver, answer)
 }
 
 async fn listen() -> (TcpListener, SocketAddr) {
@@ -34,7 +36,8 @@ async fn connect(
     impostor: Option<SocketAddr>,
 ) -> Result<SocketAddr, ConnectFailure<()>> {
     let handshake = async |tcp: TcpStream| {
-        Some(tcp.peer_addr().unwrap()).filter(|address| Some(*address) != impostor).ok_or(())
+        let address = tcp.peer_addr().unwrap();
+        if Some(address) == impostor { Err(()) } else { Ok(address) }
     };
     timeout(TEST_TIMEOUT, resolver.connect(NAME, handshake))
         .await
@@ -43,7 +46,8 @@ async fn connect(
 
 #[tokio::test]
 async fn a_late_answer_serves_the_next_attempt_and_the_timeout_names_the_resolver() {
-    let ((resolver, answer), (_node, address)) = (scripted_resolver(), listen().await);
+    let (resolver, answer) = scripted_resolver();
+    let (_node, address) = listen().await;
     assert!(timeout(Duration::ZERO, connect(&resolver, None)).await.is_err());
     assert_eq!(
         resolver.timeout_cause(NAME),
@@ -55,8 +59,9 @@ async fn a_late_answer_serves_the_next_attempt_and_the_timeout_names_the_resolve
 }
 
 #[tokio::test]
-async fn known_addresses_serve_while_the_resolver_fails_or_hangs() {
-    let ((resolver, answer), (node, address)) = (scripted_resolver(), listen().await);
+async fn cached_addresses_are_used_while_the_resolver_fails_or_hangs() {
+    let (resolver, answer) = scripted_resolver();
+    let (node, address) = listen().await;
     answer.send(Ok(vec![address])).unwrap();
     assert_eq!(resolver.look_up(NAME).await, Ok(vec![address]));
     answer.send(Err(io::Error::other("Temporary failure in name resolution"))).unwrap();
@@ -74,15 +79,16 @@ async fn a_wrong_answer_does_not_replace_the_last_good_one_and_a_right_one_does(
     let (resolver, answer) = scripted_resolver();
     let [(_old, old), (_wrong, wrong), (_new, new)] =
         [listen().await, listen().await, listen().await];
-    for (given, reached) in [(old, old), (wrong, old), (new, new)] {
-        answer.send(Ok(vec![given])).unwrap();
+    // Each row has the resolver's answer, and the address at which a connection then arrives.
+    for (resolved, reached) in [(old, old), (wrong, old), (new, new)] {
+        answer.send(Ok(vec![resolved])).unwrap();
         resolver.look_up(NAME).await.unwrap();
         assert_eq!(connect(&resolver, Some(wrong)).await.unwrap(), reached);
         let is_reported = matches!(resolver.failure(NAME), Some(LookupError::WrongAnswer { .. }));
-        assert_eq!(is_reported, given == wrong);
-        assert_eq!(resolver.is_answer_unproven(NAME), given == wrong);
+        assert_eq!(is_reported, resolved == wrong);
+        assert_eq!(resolver.is_answer_unproven(NAME), resolved == wrong);
         let probed = connect(&resolver.clone().without_fallback(), Some(wrong)).await;
-        assert_eq!(probed.is_err(), given == wrong);
+        assert_eq!(probed.is_err(), resolved == wrong);
     }
     assert_eq!(resolver.cached_addresses(NAME), [new]);
 }
@@ -95,7 +101,8 @@ async fn an_address_that_drops_packets_does_not_hide_the_next_one() {
     let full = socket.listen(0).unwrap();
     let silent = full.local_addr().unwrap();
     let _waiting = TcpStream::connect(silent).await.unwrap();
-    let ((resolver, answer), (_node, address)) = (scripted_resolver(), listen().await);
+    let (resolver, answer) = scripted_resolver();
+    let (_node, address) = listen().await;
     answer.send(Ok(vec![silent, address])).unwrap();
     assert_eq!(connect(&resolver, None).await.unwrap(), address);
 }

@@ -1,4 +1,8 @@
-//! What the trusted authorities may do, and whether all clients can tell them apart.
+//! Two checks on the trusted CAs, which run whenever certificate files are loaded:
+//!
+//! * Which CAs may grant the admin role. Roles are URIs in a certificate, and name constraints
+//!   limit only host names. So a CA that is meant for a few hosts must not create admins.
+//! * Whether two CAs have the same name, so that clients with OpenSSL may choose the wrong one.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,50 +15,50 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::certificates::identity::has_name_constraints;
 use crate::certificates::revocation::may_be_valid_signature;
 
-/// Returns the authorities that may make administrators, or `None` if all of them may.
+/// Returns the CAs that may grant the admin role, or `None` if all of them may.
 ///
-/// An authority with name constraints may not, because its limit covers hosts, and not roles. There
-/// are two exceptions: the authority that issued the holder's own certificate, because the cluster
-/// depends on it, and a file in which all authorities have such a limit. `own` is the holder's
-/// certificate with those between it and its authority.
+/// A CA with name constraints may not, with two exceptions: the CA that issued this process's own
+/// certificate, because the cluster depends on it, and a file in which all CAs have constraints.
+/// `own_chain` is this process's certificate with its intermediates.
 pub(crate) fn admin_roots(
-    authorities: &[CertificateDer<'static>],
-    own: &[CertificateDer<'_>],
+    trusted_cas: &[CertificateDer<'static>],
+    own_chain: &[CertificateDer<'_>],
 ) -> Option<RootCertStore> {
-    let limited = non_admin_cas(authorities, own);
-    if limited.is_empty() {
+    let excluded = non_admin_cas(trusted_cas, own_chain);
+    if excluded.is_empty() {
         return None;
     }
     let mut roots = RootCertStore::empty();
-    let others = authorities.iter().filter(|authority| !limited.contains(authority));
-    roots.add_parsable_certificates(others.cloned());
+    let allowed = trusted_cas.iter().filter(|ca| !excluded.contains(ca));
+    roots.add_parsable_certificates(allowed.cloned());
     Some(roots)
 }
 
-/// Returns the trusted authorities that may not make administrators.
+/// Returns the trusted CAs that may not grant the admin role.
 fn non_admin_cas<'a>(
-    authorities: &'a [CertificateDer<'static>],
-    own: &[CertificateDer<'_>],
+    trusted_cas: &'a [CertificateDer<'static>],
+    own_chain: &[CertificateDer<'_>],
 ) -> Vec<&'a CertificateDer<'static>> {
-    let (constrained, free): (Vec<_>, Vec<_>) =
-        authorities.iter().partition(|authority| has_name_constraints(authority));
-    if free.is_empty() {
+    let (constrained, unconstrained): (Vec<_>, Vec<_>) =
+        trusted_cas.iter().partition(|ca| has_name_constraints(ca));
+    if unconstrained.is_empty() {
         return Vec::new();
     }
-    let is_own = |authority: &&CertificateDer<'_>| own.iter().any(|it| has_issued(authority, it));
-    constrained.into_iter().filter(|authority| !is_own(authority)).collect()
+    let is_own_issuer =
+        |ca: &&CertificateDer<'_>| own_chain.iter().any(|certificate| has_issued(ca, certificate));
+    constrained.into_iter().filter(|ca| !is_own_issuer(ca)).collect()
 }
 
-/// Logs a warning for each authority that may not make administrators, because their holders may
+/// Logs a warning for each CA that may not grant the admin role, because its admin certificates may
 /// have been accepted before.
 pub(crate) fn warn_about_non_admin_cas(
     file: &Path,
-    authorities: &[CertificateDer<'static>],
-    own: &[CertificateDer<'_>],
+    trusted_cas: &[CertificateDer<'static>],
+    own_chain: &[CertificateDer<'_>],
 ) {
-    for der in non_admin_cas(authorities, own) {
+    for der in non_admin_cas(trusted_cas, own_chain) {
         let parsed = X509Certificate::from_der(der);
-        let name = parsed.map(|(_, it)| it.subject().to_string()).unwrap_or_default();
+        let name = parsed.map(|(_, ca)| ca.subject().to_string()).unwrap_or_default();
         tracing::warn!(
             target: crate::SDK_LOG_TARGET,
             file = %file.display(), name,
@@ -64,23 +68,21 @@ pub(crate) fn warn_about_non_admin_cas(
     }
 }
 
-/// Whether an authority has signed a certificate.
-fn has_issued(authority: &[u8], certificate: &[u8]) -> bool {
-    let parsed =
-        X509Certificate::from_der(authority).ok().zip(X509Certificate::from_der(certificate).ok());
-    parsed.is_some_and(|((_, authority), (_, certificate))| {
-        authority.subject() == certificate.issuer()
-            && may_be_valid_signature(&certificate.verify_signature(Some(authority.public_key())))
-    })
+/// Whether `ca` has signed `certificate`. Both are in DER.
+fn has_issued(ca: &[u8], certificate: &[u8]) -> bool {
+    let Ok((_, ca)) = X509Certificate::from_der(ca) else { return false };
+    let Ok((_, certificate)) = X509Certificate::from_der(certificate) else { return false };
+    ca.subject() == certificate.issuer()
+        && may_be_valid_signature(&certificate.verify_signature(Some(ca.public_key())))
 }
 
-/// Logs a warning if some clients may look for the holder's authority in vain.
+/// Logs a warning if some clients may fail to find the CA of this process's certificate.
 pub(crate) fn warn_if_issuer_ambiguous(
     file: &Path,
-    authorities: &[CertificateDer<'_>],
-    shown: &[CertificateDer<'_>],
+    trusted_cas: &[CertificateDer<'_>],
+    own_chain: &[CertificateDer<'_>],
 ) {
-    if let Some(name) = ambiguous_issuer(authorities, shown) {
+    if let Some(name) = ambiguous_issuer(trusted_cas, own_chain) {
         tracing::warn!(
             target: crate::SDK_LOG_TARGET,
             file = %file.display(), name,
@@ -91,25 +93,27 @@ pub(crate) fn warn_if_issuer_ambiguous(
     }
 }
 
-/// Returns the name of the holder's authority if a second one has the same name, and the certificate
-/// doesn't say which of them has issued it. Clients with OpenSSL then try only one of the two.
+/// Returns the name of the CA that issued `own_chain`, if a second CA has the same name and the
+/// chain doesn't identify the CA's key. Clients with OpenSSL then try only one of the two.
 fn ambiguous_issuer(
-    authorities: &[CertificateDer<'_>],
-    shown: &[CertificateDer<'_>],
+    trusted_cas: &[CertificateDer<'_>],
+    own_chain: &[CertificateDer<'_>],
 ) -> Option<String> {
-    // Some files also have the trusted authority's own certificate, which needs no key identifier.
-    let mut shown = shown.iter().filter_map(|der| X509Certificate::from_der(der).ok());
-    let (_, last) = shown.rfind(|(_, it)| it.subject() != it.issuer())?;
-    let authorities = authorities.iter().filter_map(|der| X509Certificate::from_der(der).ok());
-    let namesakes = authorities.filter(|(_, it)| it.subject() == last.issuer());
-    let keys: BTreeSet<_> = namesakes.map(|(_, it)| it.public_key().raw.to_vec()).collect();
-    (keys.len() > 1 && !has_authority_key_id(&last)).then(|| last.issuer().to_string())
+    // Find the certificate that the CA has signed. Some chains end with the CA's own self-signed
+    // certificate, which needs no key identifier.
+    let mut chain = own_chain.iter().filter_map(|der| X509Certificate::from_der(der).ok());
+    let (_, topmost) =
+        chain.rfind(|(_, certificate)| certificate.subject() != certificate.issuer())?;
+    let trusted_cas = trusted_cas.iter().filter_map(|der| X509Certificate::from_der(der).ok());
+    let candidates = trusted_cas.filter(|(_, ca)| ca.subject() == topmost.issuer());
+    let keys: BTreeSet<_> = candidates.map(|(_, ca)| ca.public_key().raw.to_vec()).collect();
+    (keys.len() > 1 && !has_authority_key_id(&topmost)).then(|| topmost.issuer().to_string())
 }
 
 fn has_authority_key_id(certificate: &X509Certificate<'_>) -> bool {
     certificate.extensions().iter().any(|extension| {
         matches!(extension.parsed_extension(),
-            ParsedExtension::AuthorityKeyIdentifier(it) if it.key_identifier.is_some())
+            ParsedExtension::AuthorityKeyIdentifier(identifier) if identifier.key_identifier.is_some())
     })
 }
 
@@ -120,22 +124,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_authority_is_ambiguous_only_if_neither_name_nor_key_tells_it_from_others() {
-        let authority = |name: &str| {
+    fn a_ca_is_ambiguous_only_if_neither_its_name_nor_a_key_id_identifies_it() {
+        let new_ca = |name: &str| {
             let mut params = CertificateParams::default();
             params.distinguished_name.push(DnType::CommonName, name);
             CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
         };
-        let [old, new, other] = ["one", "one", "other"].map(authority);
-        let issued = |names_key: bool| {
+        let [old, new, other] = ["one", "one", "other"].map(new_ca);
+        let issue = |has_key_id: bool| {
             let mut params = CertificateParams::default();
-            params.use_authority_key_identifier_extension = names_key;
+            params.use_authority_key_identifier_extension = has_key_id;
             params.signed_by(&KeyPair::generate().unwrap(), &new).unwrap().der().clone()
         };
-        let [old, new, other] = [&old, &new, &other].map(|it| it.der().clone());
-        let ambiguous = |authorities: &[&CertificateDer<'static>], names_key| {
-            let authorities: Vec<_> = authorities.iter().map(|it| (*it).clone()).collect();
-            ambiguous_issuer(&authorities, &[issued(names_key)]).is_some()
+        let [old, new, other] = [&old, &new, &other].map(|ca| ca.der().clone());
+        let ambiguous = |trusted_cas: &[&CertificateDer<'static>], has_key_id| {
+            let trusted_cas: Vec<_> = trusted_cas.iter().map(|ca| (*ca).clone()).collect();
+            ambiguous_issuer(&trusted_cas, &[issue(has_key_id)]).is_some()
         };
         assert!(ambiguous(&[&old, &new], false));
         assert!(!ambiguous(&[&old, &new], true));

@@ -1,4 +1,8 @@
-//! Certificates that are reloaded when their files change, without a restart.
+//! Hot reloading of TLS certificates: changed files take effect without a restart.
+//!
+//! Each listener and connector registers a function that builds its rustls configuration from the
+//! files. A reload has two phases: it builds all configurations first, and swaps them in only if
+//! all were built. Servers poll the files every 5 s, and connectors check them for each connection.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -16,8 +20,8 @@ use x509_parser::time::ASN1Time;
 use crate::certificates::files::{CredentialBytes, CredentialPaths, TlsError};
 use crate::certificates::material::{TlsMaterial, format_utc};
 
-/// The certificate of a holder and the authorities that the holder trusts, as last read from valid
-/// files. The settings of the holder's listeners and connectors are made from them.
+/// This process's certificate and the CAs that it trusts, as last read from valid files. The
+/// settings of its listeners and connectors are built from them.
 ///
 /// After the files have changed, all of these listeners and connectors use the new files, or none
 /// does. Otherwise, those that kept the old certificate would stop working when it expires.
@@ -26,11 +30,12 @@ use crate::certificates::material::{TlsMaterial, format_utc};
 /// clients' certificates again with the new files.
 pub struct Credentials {
     files: CredentialPaths,
-    /// If this is set, the certificate must identify the holder as this node.
+    /// If this is set, the certificate must be that of this node.
     node: Option<NodeId>,
-    /// Unix time at which the holder's own certificate expires.
+    /// Unix time at which this process's own certificate expires.
     not_after_unix_s: AtomicI64,
     expiries: ArcSwap<Vec<CertificateExpiry>>,
+    /// The configurations to rebuild at a reload.
     consumers: Mutex<Vec<ConfigConsumer>>,
     last_attempt: Mutex<ReloadAttempt>,
     /// Whether a thread is reading the files.
@@ -38,21 +43,21 @@ pub struct Credentials {
     health: DependencyHealth,
 }
 
-/// A configuration that is made from [`Credentials`], and made again when the files change.
+/// A configuration that is built from [`Credentials`], and rebuilt when the files change.
 pub struct ReloadableConfig<C> {
     config: Arc<ArcSwap<C>>,
     credentials: Arc<Credentials>,
 }
 
-/// How to make one configuration again from changed files.
+/// How to rebuild one configuration from changed files.
 struct ConfigConsumer {
     /// Names the purpose in logs and metrics.
     label: &'static str,
     rebuild: Box<RebuildConfigFn>,
 }
 
-/// Makes the configuration from new files, and returns a function that puts it to use. So an error
-/// in one configuration is found before any other is in use.
+/// Builds the configuration from new files, and returns a function that swaps it in. So an error in
+/// one configuration is found before any other is in use.
 type RebuildConfigFn = dyn Fn(&TlsMaterial) -> Result<Box<dyn FnOnce()>, TlsError> + Send + Sync;
 
 /// How often the files are checked. Kubernetes replaces a mounted secret by swapping a symbolic
@@ -62,7 +67,7 @@ const RELOAD_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Time to read three small files.
 const FILE_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The last attempt to use the files.
+/// The last attempt to load the files.
 struct ReloadAttempt {
     /// `None` if the files could not be read.
     contents: Option<CredentialBytes>,
@@ -90,8 +95,8 @@ impl Credentials {
     }
 
     fn load(files: CredentialPaths, node: Option<NodeId>) -> Result<Arc<Self>, TlsError> {
-        let (contents, unusable) = files.read_at_start()?;
-        if let Some(error) = unusable {
+        let (contents, revocation_error) = files.read_at_start()?;
+        if let Some(error) = revocation_error {
             tracing::error!(target: crate::SDK_LOG_TARGET, "the old revocation lists stay in use: {error}");
         }
         let material = TlsMaterial::parse(&files, &contents, node)?;
@@ -123,14 +128,13 @@ impl Credentials {
         &self.health
     }
 
-    /// Returns when the certificates in the holder's chain of trust expire. The chain includes the
-    /// holder's own certificate.
+    /// Returns when the certificates in this process's chain of trust expire, including its own.
     #[must_use]
     pub fn expiries(&self) -> Vec<CertificateExpiry> {
         self.expiries.load().to_vec()
     }
 
-    /// Makes a configuration from the files, now and whenever they change.
+    /// Builds a configuration from the files, now and whenever they change.
     pub(crate) fn register_config<C: Send + Sync + 'static>(
         self: &Arc<Self>,
         label: &'static str,
@@ -138,59 +142,67 @@ impl Credentials {
     ) -> Result<ReloadableConfig<C>, TlsError> {
         let (contents, _) = self.files.read_at_start()?;
         let material = TlsMaterial::parse(&self.files, &contents, self.node)?;
-        let made = Arc::new(ArcSwap::from_pointee(build(&material)?));
+        let config = Arc::new(ArcSwap::from_pointee(build(&material)?));
         set_expiry_metrics(label, &material);
-        let slot = Arc::clone(&made);
-        let renew = move |material: &TlsMaterial| {
-            let (slot, renewed) = (Arc::clone(&slot), Arc::new(build(material)?));
-            Ok(Box::new(move || slot.store(renewed)) as Box<dyn FnOnce()>)
+        let slot = Arc::clone(&config);
+        let rebuild = move |material: &TlsMaterial| {
+            let slot = Arc::clone(&slot);
+            let new_config = Arc::new(build(material)?);
+            Ok(Box::new(move || slot.store(new_config)) as Box<dyn FnOnce()>)
         };
-        let mut uses = self.consumers.lock().unwrap_or_else(PoisonError::into_inner);
-        uses.push(ConfigConsumer { label, rebuild: Box::new(renew) });
-        Ok(ReloadableConfig { config: made, credentials: Arc::clone(self) })
+        let mut consumers = self.consumers.lock().unwrap_or_else(PoisonError::into_inner);
+        consumers.push(ConfigConsumer { label, rebuild: Box::new(rebuild) });
+        Ok(ReloadableConfig { config, credentials: Arc::clone(self) })
     }
 
-    /// Puts changed files to use. Returns `false` if nothing has changed.
+    /// Reads the files, and applies them if they have changed. Returns whether it has applied them.
     ///
     /// # Errors
     /// If the changed files can't be used everywhere. The old ones then stay in use. Later calls
     /// try the same files again, but don't return the same error twice.
     pub fn reload(&self) -> Result<bool, TlsError> {
-        let mut tried = self.last_attempt.lock().unwrap_or_else(PoisonError::into_inner);
-        let (contents, renewed) = match self.files.read() {
-            Ok(contents) if tried.is_in_use(&contents) => return Ok(false),
+        let mut last_attempt = self.last_attempt.lock().unwrap_or_else(PoisonError::into_inner);
+        let (contents, result) = match self.files.read() {
+            Ok(contents) if last_attempt.is_in_use(&contents) => return Ok(false),
             Ok(contents) => {
-                let renewed = self.rebuild_configs(&contents);
-                (Some(contents), renewed)
+                let result = self.rebuild_configs(&contents);
+                (Some(contents), result)
             }
             Err(error) => (None, Err(error)),
         };
-        self.health.record(&renewed);
+        self.health.record(&result);
         // If these contents were tried before, an error has been returned for them already.
-        let is_known = tried.contents == contents;
-        *tried = ReloadAttempt { contents, is_rejected: renewed.is_err() };
-        if renewed.is_err() && is_known {
+        let is_retry = last_attempt.contents == contents;
+        *last_attempt = ReloadAttempt { contents, is_rejected: result.is_err() };
+        if result.is_err() && is_retry {
             return Ok(false);
         }
-        let outcome = if renewed.is_ok() { "used" } else { "refused" };
+        let outcome = if result.is_ok() { "used" } else { "refused" };
         for ConfigConsumer { label, .. } in
             &*self.consumers.lock().unwrap_or_else(PoisonError::into_inner)
         {
             let labels = [("use", *label), ("outcome", outcome)];
             metrics::counter!("leasehold_tls_reloads_total", &labels).increment(1);
         }
-        renewed.map(|()| true)
+        result.map(|()| true)
     }
 
+    /// Rebuilds all configurations from `contents`, and swaps in either all of them or none.
     fn rebuild_configs(&self, contents: &CredentialBytes) -> Result<(), TlsError> {
         let material = TlsMaterial::parse(&self.files, contents, self.node)?;
-        let uses = self.consumers.lock().unwrap_or_else(PoisonError::into_inner);
-        let renewed = uses.iter().map(|it| (it.rebuild)(&material));
-        // Nothing is put to use before all configurations were made.
-        let renewed = renewed.collect::<Result<Vec<_>, TlsError>>()?;
-        renewed.into_iter().for_each(|take_into_use| take_into_use());
+        let consumers = self.consumers.lock().unwrap_or_else(PoisonError::into_inner);
+        // Build all configurations before any of them is swapped in.
+        let swaps = consumers
+            .iter()
+            .map(|consumer| (consumer.rebuild)(&material))
+            .collect::<Result<Vec<_>, TlsError>>()?;
+        for swap_in in swaps {
+            swap_in();
+        }
         material.warn_about_cas();
-        uses.iter().for_each(|it| set_expiry_metrics(it.label, &material));
+        for consumer in consumers.iter() {
+            set_expiry_metrics(consumer.label, &material);
+        }
         self.not_after_unix_s.store(own_not_after_unix_s(&material), Ordering::Relaxed);
         self.expiries.store(Arc::new(material.expiries));
         self.files.save_revocation_copy(contents);
@@ -199,6 +211,7 @@ impl Credentials {
 
     /// Reloads the files whenever they change, until `stop`. A failure is logged once per change.
     pub async fn watch_files(self: &Arc<Self>, stop: CancellationToken) {
+        // A new node may have had no folder for the copy when it loaded the files, so try again.
         if let Some(contents) =
             &self.last_attempt.lock().unwrap_or_else(PoisonError::into_inner).contents
         {
@@ -213,28 +226,29 @@ impl Credentials {
         }
     }
 
-    /// Puts the current files to use and logs the result. A separate thread reads the files, so a
+    /// Reloads the files and logs the result. A separate thread reads the files, so a
     /// mount that hangs delays the caller by a second at most. If a thread is reading them already,
     /// this returns at once.
     pub async fn refresh(self: &Arc<Self>) {
         self.refresh_with_timeout(FILE_READ_TIMEOUT).await;
     }
 
-    /// Like [`Credentials::refresh`], and waits for `deadline` at most.
-    pub(crate) async fn refresh_with_timeout(self: &Arc<Self>, deadline: Duration) {
+    /// Like [`Credentials::refresh`], and waits for `timeout` at most.
+    pub(crate) async fn refresh_with_timeout(self: &Arc<Self>, timeout: Duration) {
         if self.is_reading.swap(true, Ordering::Relaxed) {
             return;
         }
-        let reader = Arc::clone(self);
+        let credentials = Arc::clone(self);
         let read = run_on_new_thread("certificates", move || {
-            let reading = reader.health.start_operation();
-            reader.reload_and_log();
-            drop(reading);
-            reader.is_reading.store(false, Ordering::Relaxed);
+            let operation = credentials.health.start_operation();
+            credentials.reload_and_log();
+            drop(operation);
+            credentials.is_reading.store(false, Ordering::Relaxed);
         });
-        match tokio::time::timeout(deadline, read).await {
+        match tokio::time::timeout(timeout, read).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
+                // No thread was started, so nothing else clears the flag.
                 self.is_reading.store(false, Ordering::Relaxed);
                 tracing::error!(target: crate::SDK_LOG_TARGET, %error, "the old certificates stay in use, because the files can't be read");
             }
@@ -246,7 +260,7 @@ impl Credentials {
         }
     }
 
-    /// Reads the files. This may wait for the disk.
+    /// Reloads the files and logs the result. This may block on the disk.
     fn reload_and_log(&self) {
         match self.reload() {
             Ok(true) => {
@@ -260,17 +274,18 @@ impl Credentials {
         }
     }
 
-    /// If the holder's own certificate has expired, returns its file and when it expired.
+    /// If this process's own certificate has expired, returns its file and when it expired.
     #[must_use]
     pub fn expired_certificate(&self) -> Option<(PathBuf, String)> {
-        let until = ASN1Time::from_timestamp(self.not_after_unix_s.load(Ordering::Relaxed)).ok()?;
+        let not_after =
+            ASN1Time::from_timestamp(self.not_after_unix_s.load(Ordering::Relaxed)).ok()?;
         let (certificate, _) = self.files.certificate_and_key.as_ref()?;
-        (until < ASN1Time::now()).then(|| (certificate.clone(), format_utc(until)))
+        (not_after < ASN1Time::now()).then(|| (certificate.clone(), format_utc(not_after)))
     }
 }
 
 impl<C> ReloadableConfig<C> {
-    /// Returns what was made from the last good contents.
+    /// Returns the configuration that was built from the last valid files.
     #[must_use]
     pub fn get(&self) -> Arc<C> {
         self.config.load_full()
@@ -296,7 +311,9 @@ impl fmt::Debug for Credentials {
 
 impl<C> fmt::Debug for ReloadableConfig<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Current").field("credentials", &self.credentials).finish_non_exhaustive()
+        f.debug_struct("ReloadableConfig")
+            .field("credentials", &self.credentials)
+            .finish_non_exhaustive()
     }
 }
 
@@ -310,7 +327,7 @@ fn set_expiry_metrics(label: &'static str, material: &TlsMaterial) {
         material.expiries.iter().map(time_s).min().unwrap_or(u64::MAX) as f64
     };
     metrics::gauge!("leasehold_tls_certificate_not_after_seconds", "use" => label)
-        .set(earliest(|it| it.ends_s));
+        .set(earliest(|expiry| expiry.ends_s));
     metrics::gauge!("leasehold_tls_certificate_warn_from_seconds", "use" => label)
-        .set(earliest(|it| it.warn_from_s));
+        .set(earliest(|expiry| expiry.warn_from_s));
 }

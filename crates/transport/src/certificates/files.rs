@@ -1,4 +1,6 @@
-//! The files with certificates, keys and authorities, and what can be wrong with them.
+//! The paths of the TLS files (CAs, certificate, key, revocation lists), the code that reads them,
+//! and [`TlsError`], which tells an operator what is wrong with them. The *holder* is the process
+//! that owns the certificate and its key.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,34 +19,34 @@ use crate::certificates::revocation::RevocationSet;
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TlsFiles {
-    /// The trusted authorities. The holder's certificate and the other side's certificate must both
-    /// come from one of them.
+    /// The trusted CAs. The holder's certificate and the other side's certificate must both come
+    /// from one of them.
     pub ca: PathBuf,
-    /// The holder's certificate, then the certificates between it and its authority.
+    /// The holder's certificate, then its intermediate certificates.
     pub certificate: PathBuf,
     /// The certificate's key.
     pub key: PathBuf,
-    /// Revoked certificates. The file has any number of revocation lists in PEM or DER, and of lines
-    /// with the SHA-256 fingerprint of a certificate.
+    /// Revoked certificates. The file has any number of revocation lists in PEM or DER, and of
+    /// lines with the SHA-256 fingerprint of a certificate.
     #[serde(default)]
     pub revoked: Option<PathBuf>,
 }
 
 impl TlsFiles {
-    /// Whether clients accept the certificate of a server at this host.
+    /// Whether the certificate is valid for a server at `host`.
     ///
     /// # Errors
     /// The certificate can't be read.
     pub fn is_valid_for_host(&self, host: &str) -> Result<bool, TlsError> {
         let chain = parse_certificates(&self.certificate, &read_file(&self.certificate)?)?;
-        let parsed = ParsedCertificate::try_from(&chain[0]);
+        let Ok(certificate) = ParsedCertificate::try_from(&chain[0]) else { return Ok(false) };
+        // An IPv6 address may be in brackets.
         let name = ServerName::try_from(host.trim_start_matches('[').trim_end_matches(']'));
-        Ok(parsed
-            .ok()
-            .zip(name.ok())
-            .is_some_and(|(it, name)| verify_server_name(&it, &name).is_ok()))
+        Ok(name.is_ok_and(|name| verify_server_name(&certificate, &name).is_ok()))
     }
 
+    /// Checks that the revocation file, if there is one, can be read and parsed.
+    ///
     /// # Errors
     /// The revocation lists can't be used.
     pub fn validate_revocation_file(&self) -> Result<(), TlsError> {
@@ -61,8 +63,8 @@ pub struct CredentialPaths {
     /// The files with the certificate and with its key, in this order.
     pub certificate_and_key: Option<(PathBuf, PathBuf)>,
     pub revoked: Option<PathBuf>,
-    /// Where a node keeps a copy of `revoked` as it was last in use. If the file can't be used at a
-    /// start, the copy is.
+    /// Where a node saves the last valid contents of `revoked`. If that file is unusable at a
+    /// start, the node falls back to this copy.
     pub revoked_copy: Option<PathBuf>,
 }
 
@@ -162,19 +164,19 @@ impl CredentialPaths {
         Ok(CredentialBytes { revoked, ..self.read_without_revocations()? })
     }
 
-    /// Reads the files for a start. If the revocation lists can't be used, this returns those that were
-    /// last in use, and the error: a mistake in a list must not stop a node.
+    /// Reads the files at startup. If the revocation file is unusable, this returns the saved copy
+    /// together with the error, because a mistake in a revocation list must not stop a node.
     pub(crate) fn read_at_start(&self) -> Result<(CredentialBytes, Option<TlsError>), TlsError> {
         let Some(file) = &self.revoked else { return Ok((self.read()?, None)) };
-        let found =
+        let current =
             read_file(file).and_then(|lists| RevocationSet::parse(file, &lists).map(|_| lists));
-        let copy = || {
+        let read_saved_copy = || {
             let lists = read_file(self.revoked_copy.as_deref()?).ok()?;
             RevocationSet::parse(file, &lists).is_ok().then_some(lists)
         };
-        let (revoked, error) = match found {
+        let (revoked, error) = match current {
             Ok(lists) => (lists, None),
-            Err(error) => match copy() {
+            Err(error) => match read_saved_copy() {
                 Some(lists) => (lists, Some(error)),
                 None => return Err(error),
             },
@@ -183,23 +185,25 @@ impl CredentialPaths {
     }
 
     fn read_without_revocations(&self) -> Result<CredentialBytes, TlsError> {
-        let own = self.certificate_and_key.as_ref();
-        let own = own
-            .map(|(certificate, key)| Ok((read_file(certificate)?, read_file(key)?)))
-            .transpose()?;
-        Ok(CredentialBytes { ca: read_file(&self.ca)?, certificate_and_key: own, revoked: None })
+        let certificate_and_key = match &self.certificate_and_key {
+            Some((certificate, key)) => Some((read_file(certificate)?, read_file(key)?)),
+            None => None,
+        };
+        Ok(CredentialBytes { ca: read_file(&self.ca)?, certificate_and_key, revoked: None })
     }
 
-    /// Keeps a copy of the revocation lists, because they are in use now.
+    /// Saves the revocation lists that are in use, for [`Self::read_at_start`] to fall back to.
     pub(crate) fn save_revocation_copy(&self, contents: &CredentialBytes) {
         let (Some(copy), Some(lists)) = (&self.revoked_copy, &contents.revoked) else { return };
         // A new node has no folder for the copy yet.
         let has_folder = copy.parent().is_some_and(Path::is_dir);
-        if !has_folder || std::fs::read(copy).is_ok_and(|kept| kept == *lists) {
+        if !has_folder || std::fs::read(copy).is_ok_and(|saved| saved == *lists) {
             return;
         }
-        let new = copy.with_extension("new");
-        let written = std::fs::write(&new, lists).and_then(|()| std::fs::rename(&new, copy));
+        // Write and rename, so that the copy is replaced atomically.
+        let temporary = copy.with_extension("new");
+        let written =
+            std::fs::write(&temporary, lists).and_then(|()| std::fs::rename(&temporary, copy));
         if let Err(error) = written {
             tracing::warn!(
                 target: crate::SDK_LOG_TARGET,

@@ -25,7 +25,7 @@ pub enum Role {
     Engine,
     /// May read everything that operators can see.
     Viewer,
-    /// May also do what operation needs from day to day, such as fencing a node.
+    /// May also do day-to-day operations, such as fencing a node.
     Operator,
     /// May also change members, entitlements and settings.
     Admin,
@@ -40,7 +40,7 @@ pub struct Identity {
     /// For logs, and to count all connections with this name as one client. It gives no rights.
     pub name: Option<String>,
     pub node: Option<NodeId>,
-    /// Often unknown, because not every authority knows the cluster when it issues a certificate.
+    /// Often unknown, because not every CA knows the cluster when it issues a certificate.
     pub cluster: Option<ClusterId>,
 }
 
@@ -63,14 +63,14 @@ impl Role {
         }
     }
 
-    /// The highest role of a client at the operators' port. A client without a certificate has all rights,
-    /// because that port accepts such clients only in plain text from this machine.
+    /// The highest role of a client at the admin port. A client without a certificate has all
+    /// rights, because that port accepts such clients only in plain text from this machine.
     #[must_use]
     pub fn highest_operator_role(identity: Option<&Identity>) -> Option<Self> {
         let Some(identity) = identity else { return Some(Self::Admin) };
         [Self::Admin, Self::Operator, Self::Viewer]
             .into_iter()
-            .find(|it| identity.roles.contains(it))
+            .find(|role| identity.roles.contains(role))
     }
 
     /// The role with this name.
@@ -143,9 +143,13 @@ impl Identity {
                 self.name.get_or_insert_with(|| (*name).to_owned());
             }
             ["cluster", cluster, "node", node] => {
-                let (cluster, node) = (cluster.parse().ok(), node.parse().ok().map(NodeId));
-                if let (None, Some((cluster, node))) = (self.node, cluster.zip(node)) {
-                    (self.cluster, self.node) = (Some(cluster), Some(node));
+                // The URI counts only if both ids are valid.
+                if self.node.is_none()
+                    && let Ok(cluster) = cluster.parse()
+                    && let Ok(node) = node.parse()
+                {
+                    self.cluster = Some(cluster);
+                    self.node = Some(NodeId(node));
                 }
             }
             ["node", node] => self.node = self.node.or(node.parse().ok().map(NodeId)),
@@ -159,26 +163,27 @@ impl fmt::Display for Identity {
         let roles: Vec<&str> = self.roles.iter().map(|role| role.as_str()).collect();
         let roles = if roles.is_empty() { "no role".to_owned() } else { roles.join(" and ") };
         match &self.name {
-            // Escaped, because an authority may write any characters here.
+            // Escaped, because a CA may write any characters here.
             Some(name) => write!(f, "`{}` ({roles})", name.escape_debug()),
             None => write!(f, "the certificate ({roles})"),
         }
     }
 }
 
-/// Whether an authority may issue certificates only for certain hosts. Such an authority must not
-/// grant roles, because its limit covers host names, and not the URIs that grant roles. Otherwise,
-/// a company's branch that may issue certificates for its own hosts could create administrators.
-pub(crate) fn has_name_constraints(authority: &[u8]) -> bool {
-    let parsed = X509Certificate::from_der(authority);
-    parsed.is_ok_and(|(_, it)| !matches!(it.name_constraints(), Ok(None)))
+/// Whether a CA may issue certificates only for certain hosts. Such a CA must not grant roles,
+/// because its constraints cover host names, and not the URIs that grant roles. Otherwise, a
+/// company's branch that may issue certificates for its own hosts could create administrators.
+pub(crate) fn has_name_constraints(ca: &[u8]) -> bool {
+    let parsed = X509Certificate::from_der(ca);
+    // An extension that can't be parsed counts as a constraint.
+    parsed.is_ok_and(|(_, certificate)| !matches!(certificate.name_constraints(), Ok(None)))
 }
 
 /// Returns when a certificate expires.
 pub(crate) fn certificate_expiry(certificate: &[u8]) -> Option<SystemTime> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
-    let end_s = u64::try_from(certificate.validity().not_after.timestamp()).ok()?;
-    SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(end_s))
+    let not_after_s = u64::try_from(certificate.validity().not_after.timestamp()).ok()?;
+    SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(not_after_s))
 }
 
 const URI_SCHEME: &str = "leasehold://";
@@ -196,7 +201,8 @@ mod tests {
     #[test]
     fn an_identity_is_read_back_from_its_uris() {
         let mut node = Identity::new(Role::Peer, "east-1");
-        (node.cluster, node.node) = (Some(ClusterId([7; 16])), Some(NodeId(3)));
+        node.cluster = Some(ClusterId([7; 16]));
+        node.node = Some(NodeId(3));
         node.roles.insert(Role::Admin);
         let uris = node.uris();
         assert_eq!(identity_from_uris(&uris.iter().map(String::as_str).collect::<Vec<_>>()), node);

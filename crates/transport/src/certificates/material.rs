@@ -1,4 +1,8 @@
-//! The contents of the certificate files, after they were parsed and the dates were checked.
+//! Parses and validates the contents of the TLS files: trusted CAs, this process's own certificate
+//! and key, and revocation lists. (The process is the certificate's *holder*.)
+//!
+//! Each load and reload produces one [`TlsMaterial`], from which listeners and connectors build
+//! their rustls configurations. This file also turns rustls's errors into ones that name the file.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -18,6 +22,7 @@ use crate::certificates::pem::{parse_certificates, parse_private_key, warn_if_co
 use crate::certificates::revocation::RevocationSet;
 use crate::{Identity, Role};
 
+/// One version of the TLS files, parsed, and with a certificate whose dates are valid.
 pub(crate) struct TlsMaterial {
     files: CredentialPaths,
     pub(crate) roots: RootCertStore,
@@ -30,7 +35,7 @@ pub(crate) struct TlsMaterial {
 
 /// The certificate and key with which the holder identifies itself.
 pub(crate) struct OwnCertificate {
-    /// The holder's certificate, then those between it and its authority. Not empty.
+    /// The holder's certificate, then its intermediates. Not empty.
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
     /// Unix time at which the holder's own certificate expires.
@@ -44,14 +49,15 @@ impl TlsMaterial {
         contents: &CredentialBytes,
         node: Option<NodeId>,
     ) -> Result<Self, TlsError> {
-        let authorities = parse_certificates(&files.ca, &contents.ca)?;
+        let ca_certificates = parse_certificates(&files.ca, &contents.ca)?;
+        // Revocation lists in the CA file have no effect, unless it is also the revocation file.
         if contents.revoked.as_ref() != Some(&contents.ca) {
             warn_if_contains_crls(&files.ca, &contents.ca);
         }
         let mut roots = RootCertStore::empty();
-        for authority in &authorities {
-            let refused = |source| TlsError::Refused { file: files.ca.clone(), source };
-            roots.add(authority.clone()).map_err(refused)?;
+        for ca in &ca_certificates {
+            let to_error = |source| TlsError::Refused { file: files.ca.clone(), source };
+            roots.add(ca.clone()).map_err(to_error)?;
         }
         let own = match (&files.certificate_and_key, &contents.certificate_and_key) {
             (Some((file, key_file)), Some((certificate, key))) => {
@@ -68,31 +74,32 @@ impl TlsMaterial {
         };
         let revoked = match (&files.revoked, &contents.revoked) {
             (Some(file), Some(lists)) => {
-                RevocationSet::parse(file, lists)?.with_trusted_cas(file, &authorities)
+                RevocationSet::parse(file, lists)?.with_trusted_cas(file, &ca_certificates)
             }
             _ => RevocationSet::default(),
         };
-        // Without a certificate of its own, the holder depends only on the authorities.
-        let shown = own.as_ref().map_or(&authorities[..], |own| &own.chain);
-        let expiries = chain_expiries(shown, &authorities);
-        let (files, revoked) = (files.clone(), Arc::new(revoked));
-        Ok(Self { files, roots, ca_certificates: authorities, own, revoked, expiries })
+        // Without a certificate of its own, the holder depends only on the CAs.
+        let chain = own.as_ref().map_or(&ca_certificates[..], |own| &own.chain);
+        let expiries = chain_expiries(chain, &ca_certificates);
+        let files = files.clone();
+        let revoked = Arc::new(revoked);
+        Ok(Self { files, roots, ca_certificates, own, revoked, expiries })
     }
 
-    /// Returns the authorities that may make administrators, or `None` if all of them may.
+    /// Returns the CAs that may grant the admin role, or `None` if all of them may.
     pub(crate) fn admin_roots(&self) -> Option<RootCertStore> {
         ca::admin_roots(&self.ca_certificates, self.own_chain())
     }
 
-    /// Logs a warning if some clients may take another authority for that of the holder, or if the
-    /// holder does not accept the administrators of an authority.
+    /// Logs a warning if some clients may confuse the holder's CA with another, or if a trusted CA
+    /// may not grant the admin role.
     pub(crate) fn warn_about_cas(&self) {
         let Some((file, _)) = &self.files.certificate_and_key else { return };
         ca::warn_if_issuer_ambiguous(file, &self.ca_certificates, self.own_chain());
         ca::warn_about_non_admin_cas(&self.files.ca, &self.ca_certificates, self.own_chain());
     }
 
-    /// The holder's certificate, then those between it and its authority.
+    /// The holder's certificate, then its intermediates. Empty if it has no certificate.
     fn own_chain(&self) -> &[CertificateDer<'static>] {
         self.own.as_ref().map(|own| &own.chain[..]).unwrap_or_default()
     }
@@ -110,14 +117,14 @@ impl TlsMaterial {
             return TlsError::Refused { file: self.files.ca.clone(), source: error };
         };
         match &error {
-            // `BadSignature` means that the issuer is another authority of the same name.
+            // `BadSignature` means that the issuer is another CA of the same name.
             Error::InvalidCertificate(
                 CertificateError::UnknownIssuer | CertificateError::BadSignature,
             ) => TlsError::WrongAuthority { certificate, ca: self.files.ca.clone() },
             Error::InvalidCertificate(
                 CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
             ) => TlsError::WrongPurpose { file: certificate, purpose },
-            // An authority has expired. The holder's own dates were checked before.
+            // An issuer has expired. The dates of the holder's own certificate were checked before.
             Error::InvalidCertificate(
                 CertificateError::Expired | CertificateError::ExpiredContext { .. },
             ) => TlsError::ExpiredIssuer { file: certificate },
@@ -139,20 +146,22 @@ impl TlsMaterial {
     }
 }
 
-/// The critical extensions that webpki knows.
+/// The critical extensions that webpki knows: key usage, subject alternative name, basic
+/// constraints, name constraints, and extended key usage.
 const KNOWN_CRITICAL_OIDS: [&str; 5] =
     ["2.5.29.15", "2.5.29.17", "2.5.29.19", "2.5.29.30", "2.5.29.37"];
-/// Authorities of companies often mark this extension as critical.
+/// Corporate CAs often mark this extension as critical.
 const CERTIFICATE_POLICIES_OID: &str = "2.5.29.32";
 
-/// The first critical extension in these certificates that webpki doesn't know, for people.
-fn describe_unknown_critical_extension(shown: &[CertificateDer<'_>]) -> String {
-    let parsed = shown.iter().filter_map(|it| X509Certificate::from_der(it).ok());
-    let critical = parsed.flat_map(|(_, certificate)| {
-        let extensions = certificate.extensions().iter().filter(|it| it.critical);
-        extensions.map(|it| it.oid.to_id_string()).collect::<Vec<_>>()
+/// Describes the first critical extension in `chain` that webpki doesn't know, for an error
+/// message.
+fn describe_unknown_critical_extension(chain: &[CertificateDer<'_>]) -> String {
+    let parsed = chain.iter().filter_map(|der| X509Certificate::from_der(der).ok());
+    let mut critical_oids = parsed.flat_map(|(_, certificate)| {
+        let critical = certificate.extensions().iter().filter(|extension| extension.critical);
+        critical.map(|extension| extension.oid.to_id_string()).collect::<Vec<_>>()
     });
-    let unknown = critical.into_iter().find(|oid| !KNOWN_CRITICAL_OIDS.contains(&oid.as_str()));
+    let unknown = critical_oids.find(|oid| !KNOWN_CRITICAL_OIDS.contains(&oid.as_str()));
     match unknown.as_deref() {
         Some(CERTIFICATE_POLICIES_OID) => "the certificate policies".to_owned(),
         Some(oid) => format!("the one with the number {oid}"),
@@ -161,7 +170,7 @@ fn describe_unknown_critical_extension(shown: &[CertificateDer<'_>]) -> String {
 }
 
 impl OwnCertificate {
-    /// Returns the holder's certificate, and those between it and its authority.
+    /// Returns the holder's certificate, and its intermediates.
     pub(crate) fn leaf_and_intermediates(
         &self,
     ) -> (&CertificateDer<'static>, &[CertificateDer<'static>]) {
@@ -173,8 +182,10 @@ impl OwnCertificate {
 /// holder. This is no error, because some systems provide keys with such permissions, but let no
 /// other user access them.
 fn warn_if_world_readable(key_file: &Path) {
-    const OTHERS: u32 = 0o007;
-    if std::fs::metadata(key_file).is_ok_and(|it| it.permissions().mode() & OTHERS != 0) {
+    const MODE_BITS_OF_OTHERS: u32 = 0o007;
+    if std::fs::metadata(key_file)
+        .is_ok_and(|metadata| metadata.permissions().mode() & MODE_BITS_OF_OTHERS != 0)
+    {
         tracing::warn!(
             target: crate::SDK_LOG_TARGET,
             file = %key_file.display(),
@@ -209,10 +220,10 @@ pub(crate) fn format_utc(time: ASN1Time) -> String {
 /// Checks that the certificate identifies `node`, as another node would check it.
 fn check_node_identity(
     file: &Path,
-    own: &CertificateDer<'_>,
+    certificate: &CertificateDer<'_>,
     node: NodeId,
 ) -> Result<(), TlsError> {
-    let identity = Identity::from_certificate(own)
+    let identity = Identity::from_certificate(certificate)
         .map_err(|_| TlsError::NotACertificate { file: file.to_owned() })?;
     if identity.has_any_role(&[Role::Peer]) && identity.node == Some(node) {
         return Ok(());
@@ -224,29 +235,36 @@ fn check_node_identity(
     Err(TlsError::NotThisNode { file: file.to_owned(), holder, node })
 }
 
-/// Returns when the shown certificates and their authorities expire. If several authorities have the
-/// same name, the one that expires last counts. Certificates that have expired already are ignored,
+/// Returns when the certificates of `chain` and their CAs expire. If several CAs have the same
+/// name, the one that expires last counts. Certificates that have expired already are ignored,
 /// because the holder does not depend on them.
 fn chain_expiries(
-    shown: &[CertificateDer<'_>],
-    authorities: &[CertificateDer<'_>],
+    chain: &[CertificateDer<'_>],
+    trusted_cas: &[CertificateDer<'_>],
 ) -> Vec<CertificateExpiry> {
+    struct UnexpiredCertificate {
+        expiry: CertificateExpiry,
+        subject: Vec<u8>,
+        issuer: Vec<u8>,
+    }
     let now = ASN1Time::now();
     let unix_s = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
-    // Returns the expiry, the subject and the issuer of a certificate, or `None` if it has expired.
-    let parsed = |der: &CertificateDer<'_>| {
-        let (_, it) = X509Certificate::from_der(der).ok()?;
-        let (not_before, not_after) = (it.validity().not_before, it.validity().not_after);
-        let expiry = CertificateExpiry::from_validity(unix_s(not_before), unix_s(not_after));
-        let [subject, issuer] = [it.subject(), it.issuer()].map(|name| name.as_raw().to_vec());
-        (not_after >= now).then_some((expiry, subject, issuer))
+    let parse_unexpired = |der: &CertificateDer<'_>| {
+        let (_, certificate) = X509Certificate::from_der(der).ok()?;
+        let not_before = certificate.validity().not_before;
+        let not_after = certificate.validity().not_after;
+        (not_after >= now).then_some(UnexpiredCertificate {
+            expiry: CertificateExpiry::from_validity(unix_s(not_before), unix_s(not_after)),
+            subject: certificate.subject().as_raw().to_vec(),
+            issuer: certificate.issuer().as_raw().to_vec(),
+        })
     };
-    let authorities: Vec<_> = authorities.iter().filter_map(parsed).collect();
+    let trusted_cas: Vec<_> = trusted_cas.iter().filter_map(parse_unexpired).collect();
     let mut expiries = Vec::new();
-    for (expiry, _, issuer) in shown.iter().filter_map(parsed) {
-        let issuers = authorities.iter().filter(|(_, subject, _)| *subject == issuer);
-        expiries.push(expiry);
-        expiries.extend(issuers.map(|(expiry, ..)| *expiry).max_by_key(|it| it.ends_s));
+    for certificate in chain.iter().filter_map(parse_unexpired) {
+        expiries.push(certificate.expiry);
+        let issuers = trusted_cas.iter().filter(|ca| ca.subject == certificate.issuer);
+        expiries.extend(issuers.map(|ca| ca.expiry).max_by_key(|expiry| expiry.ends_s));
     }
     expiries
 }

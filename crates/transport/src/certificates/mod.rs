@@ -1,5 +1,6 @@
-//! Certificate files: reading, checking and reloading them, who a certificate's holder is, and
-//! which certificates were revoked.
+//! X.509 certificates for mutual TLS. [`files`] reads them, [`material`] parses and validates them,
+//! and [`credentials`] reloads them when they change. [`identity`] reads the holder's name and
+//! roles from a certificate, and [`revocation`] decides whether it was revoked.
 
 pub(crate) mod ca;
 pub(crate) mod credentials;

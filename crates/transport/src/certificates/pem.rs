@@ -1,4 +1,6 @@
-//! Finds the certificates or the key among the [parts](super::parts) of a file.
+//! Extracts the certificates or the private key from a PEM or DER file that
+//! [`file_parser`](super::file_parser) has split into items. If the file holds something else, the
+//! error says what, because it is easy to mix up two files.
 
 use std::path::Path;
 
@@ -16,16 +18,16 @@ pub fn parse_certificates(
     contents: &[u8],
 ) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     const EXPECTED: &str = "certificate";
-    let parts = parse_items(file, contents, EXPECTED)?;
-    let found = parts.iter().filter_map(|part| {
-        let CredentialFileItem::Certificate(certificate) = part else { return None };
+    let items = parse_items(file, contents, EXPECTED)?;
+    let certificates = items.iter().filter_map(|item| {
+        let CredentialFileItem::Certificate(certificate) = item else { return None };
         Some(certificate.clone())
     });
-    let found: Vec<_> = found.collect();
-    if found.is_empty() {
-        return Err(missing_item_error(file, &parts, EXPECTED));
+    let certificates: Vec<_> = certificates.collect();
+    if certificates.is_empty() {
+        return Err(missing_item_error(file, &items, EXPECTED));
     }
-    Ok(found)
+    Ok(certificates)
 }
 
 /// Returns the first key in a file.
@@ -34,21 +36,22 @@ pub(super) fn parse_private_key(
     contents: &[u8],
 ) -> Result<PrivateKeyDer<'static>, TlsError> {
     const EXPECTED: &str = "private key";
-    let parts = parse_items(file, contents, EXPECTED)?;
-    if parts.iter().any(|part| matches!(part, CredentialFileItem::EncryptedKey)) {
+    let items = parse_items(file, contents, EXPECTED)?;
+    if items.iter().any(|item| matches!(item, CredentialFileItem::EncryptedKey)) {
         return Err(TlsError::EncryptedKey { file: file.to_owned() });
     }
-    let found = parts.iter().find_map(|part| {
-        let CredentialFileItem::Key(key) = part else { return None };
+    let first_key = items.iter().find_map(|item| {
+        let CredentialFileItem::Key(key) = item else { return None };
         Some(key.clone_key())
     });
-    found.ok_or_else(|| missing_item_error(file, &parts, EXPECTED))
+    first_key.ok_or_else(|| missing_item_error(file, &items, EXPECTED))
 }
 
-/// Logs a warning if a file of authorities has revocation lists. Programs with OpenSSL use them there.
+/// Logs a warning if the CA file contains revocation lists (CRLs). Programs with OpenSSL use them
+/// there, but Leasehold does not.
 pub(super) fn warn_if_contains_crls(file: &Path, contents: &[u8]) {
-    let parts = parse_items(file, contents, "certificate").unwrap_or_default();
-    if parts.iter().any(|part| matches!(part, CredentialFileItem::RevocationList(_))) {
+    let items = parse_items(file, contents, "certificate").unwrap_or_default();
+    if items.iter().any(|item| matches!(item, CredentialFileItem::RevocationList(_))) {
         tracing::warn!(
             target: crate::SDK_LOG_TARGET,
             file = %file.display(),
@@ -62,10 +65,10 @@ pub(super) fn warn_if_contains_crls(file: &Path, contents: &[u8]) {
 /// known.
 pub(super) fn missing_item_error(
     file: &Path,
-    parts: &[CredentialFileItem],
+    items: &[CredentialFileItem],
     expected: &'static str,
 ) -> TlsError {
-    let found = parts.iter().find_map(|part| match part {
+    let found = items.iter().find_map(|item| match item {
         CredentialFileItem::SigningRequest => {
             Some("a request: your authority answers it with the certificate")
         }

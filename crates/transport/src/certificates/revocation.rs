@@ -1,9 +1,10 @@
-//! Certificates that were revoked before they expired.
+//! Certificate revocation, by certificate revocation lists (CRLs) and by fingerprints. Listeners
+//! and connectors check the other side's chain against a [`RevocationSet`] at each handshake.
 //!
-//! Authorities publish them in revocation lists. The operator can also list the fingerprints of
-//! certificates, because not every authority has a list. All lists in the file are in force, however
-//! many an authority has. A list belongs to the key that has signed it, and not only to a name: an
-//! authority with a new key often keeps its old name.
+//! One file holds the CRLs that CAs publish. The operator can also list the SHA-256 fingerprints of
+//! certificates there, because not every CA has a CRL. All CRLs in the file are in force, however
+//! many a CA has. A CRL belongs to the key that has signed it, and not only to a name, because a CA
+//! with a new key often keeps its old name.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -20,47 +21,48 @@ use crate::certificates::files::TlsError;
 use crate::certificates::material::format_utc;
 use crate::certificates::pem::missing_item_error;
 
+/// The parsed contents of the revocation file.
 #[derive(Debug, Default)]
 pub(crate) struct RevocationSet {
     lists: Vec<RevocationList>,
     /// The SHA-256 of each certificate that the operator has listed.
     fingerprints: HashSet<[u8; 32]>,
-    /// The authorities that the holder trusts.
+    /// The CAs that this process trusts, to verify the signatures of lists.
     trusted_cas: Vec<CertificateDer<'static>>,
 }
 
 #[derive(Debug)]
 struct RevocationList {
     der: CertificateRevocationListDer<'static>,
-    /// The name of the authority, as DER.
+    /// The name of the CA, as DER.
     issuer: Vec<u8>,
     /// The serial numbers of the revoked certificates.
     serials: HashSet<Vec<u8>>,
 }
 
-/// The extension that names another authority for an entry of a list.
+/// The extension that names another CA for an entry of a list. Such indirect CRLs are rejected.
 const CERTIFICATE_ISSUER_OID: &str = "2.5.29.29";
 
 impl RevocationSet {
     /// Parses revocation lists in PEM or DER and lines with fingerprints, in any order.
     pub(crate) fn parse(file: &Path, contents: &[u8]) -> Result<Self, TlsError> {
         const EXPECTED: &str = "revocation list";
-        let parts = parse_items(file, contents, EXPECTED)?;
+        let items = parse_items(file, contents, EXPECTED)?;
         let mut revoked = Self::default();
-        for part in &parts {
-            match part {
+        for item in &items {
+            match item {
                 CredentialFileItem::RevocationList(der) => {
                     let number = revoked.lists.len() + 1;
                     revoked.lists.push(RevocationList::parse(file, number, der.clone())?);
                 }
                 CredentialFileItem::Text(line, text) => {
-                    let found = parse_fingerprint_line(text);
-                    if (found.is_none() && looks_like_fingerprint(text))
-                        || has_fingerprint_in_comment(text)
-                    {
+                    let fingerprint = parse_fingerprint_line(text);
+                    // Reject a mistyped fingerprint, because skipping it would revoke nothing.
+                    let is_malformed = fingerprint.is_none() && looks_like_fingerprint(text);
+                    if is_malformed || has_fingerprint_in_comment(text) {
                         return Err(TlsError::NoFingerprint { file: file.to_owned(), line: *line });
                     }
-                    revoked.fingerprints.extend(found);
+                    revoked.fingerprints.extend(fingerprint);
                 }
                 CredentialFileItem::Certificate(_)
                 | CredentialFileItem::Key(_)
@@ -69,22 +71,21 @@ impl RevocationSet {
                 | CredentialFileItem::Ignored => {}
             }
         }
-        if revoked.lists.is_empty() && revoked.fingerprints.is_empty() && !has_only_comments(&parts)
+        if revoked.lists.is_empty() && revoked.fingerprints.is_empty() && !has_only_comments(&items)
         {
-            return Err(missing_item_error(file, &parts, EXPECTED));
+            return Err(missing_item_error(file, &items, EXPECTED));
         }
-        warn_if_contains_certificates(file, &parts);
+        warn_if_contains_certificates(file, &items);
         Ok(revoked)
     }
 
-    /// Sets the authorities that the holder trusts. Logs a warning for each list that none of them has
-    /// signed.
+    /// Sets the trusted CAs. Logs a warning for each list that none of them has signed.
     pub(crate) fn with_trusted_cas(
         self,
         file: &Path,
-        authorities: &[CertificateDer<'static>],
+        trusted_cas: &[CertificateDer<'static>],
     ) -> Self {
-        for list in self.lists.iter().filter(|list| !list.is_signed_by_any(authorities)) {
+        for list in self.lists.iter().filter(|list| !list.is_signed_by_any(trusted_cas)) {
             tracing::warn!(
                 target: crate::SDK_LOG_TARGET,
                 file = %file.display(), authority = list.issuer_name(),
@@ -92,12 +93,14 @@ impl RevocationSet {
                  authority between, that is right. If the authority has a new key, get its new list"
             );
         }
-        Self { trusted_cas: authorities.to_vec(), ..self }
+        Self { trusted_cas: trusted_cas.to_vec(), ..self }
     }
 
-    /// Whether one of the certificates that the other side has shown was revoked.
-    pub(crate) fn is_any_revoked(&self, shown: &[&CertificateDer<'_>]) -> bool {
-        shown.iter().any(|it| self.has_fingerprint_of(it) || self.is_in_crl(it, shown))
+    /// Whether any certificate in the other side's chain was revoked.
+    pub(crate) fn is_any_revoked(&self, chain: &[&CertificateDer<'_>]) -> bool {
+        chain.iter().any(|certificate| {
+            self.has_fingerprint_of(certificate) || self.is_in_crl(certificate, chain)
+        })
     }
 
     fn has_fingerprint_of(&self, certificate: &CertificateDer<'_>) -> bool {
@@ -105,31 +108,31 @@ impl RevocationSet {
             && self.fingerprints.contains(&<[u8; 32]>::from(Sha256::digest(certificate)))
     }
 
-    /// Whether the authority that has issued a certificate has listed it. The authority is a trusted
-    /// one, or among the certificates that were shown.
-    fn is_in_crl(&self, certificate: &CertificateDer<'_>, shown: &[&CertificateDer<'_>]) -> bool {
+    /// Whether the CA that issued `certificate` has put it on a list. That CA is a trusted one, or
+    /// an intermediate in `chain`.
+    fn is_in_crl(&self, certificate: &CertificateDer<'_>, chain: &[&CertificateDer<'_>]) -> bool {
         let Ok((_, certificate)) = X509Certificate::from_der(certificate) else { return false };
         let issuer = certificate.issuer().as_raw();
-        let naming = self.lists.iter().filter(|list| {
+        let mut matching_lists = self.lists.iter().filter(|list| {
             list.issuer == issuer && list.serials.contains(certificate.raw_serial())
         });
-        // Signatures are checked only now, because almost no certificate is on a list.
-        naming.into_iter().any(|list| {
-            let authorities = self.trusted_cas.iter().chain(shown.iter().copied());
-            authorities.filter_map(|it| X509Certificate::from_der(it).ok()).any(|(_, authority)| {
-                authority.subject().as_raw() == issuer
-                    && may_be_valid_signature(
-                        &certificate.verify_signature(Some(authority.public_key())),
-                    )
-                    && list.may_be_signed_by(&authority)
+        // A name and a serial number are not enough: the same key must have signed both the
+        // certificate and the list. This is checked last, because almost no certificate is listed.
+        matching_lists.any(|list| {
+            let candidates = self.trusted_cas.iter().chain(chain.iter().copied());
+            candidates.filter_map(|der| X509Certificate::from_der(der).ok()).any(|(_, ca)| {
+                ca.subject().as_raw() == issuer
+                    && may_be_valid_signature(&certificate.verify_signature(Some(ca.public_key())))
+                    && list.may_be_signed_by(&ca)
             })
         })
     }
 }
 
 impl RevocationList {
-    /// Parses the list `number` in a file. For an outdated list, this only logs a warning. The list stays
-    /// in use, because its certificates are still revoked.
+    /// Parses a list. `number` is its position among the file's lists, for error messages. An
+    /// outdated list only causes a warning. It stays in use, because its certificates are still
+    /// revoked.
     fn parse(
         file: &Path,
         number: usize,
@@ -152,7 +155,7 @@ impl RevocationList {
             if extensions.any(|extension| extension.oid.to_id_string() == CERTIFICATE_ISSUER_OID) {
                 return Err(TlsError::IndirectList { file: file.to_owned(), number });
             }
-            // A list of changes names certificates that are valid again.
+            // A delta CRL uses `RemoveFromCRL` for certificates that are valid again.
             let reason = revoked.reason_code().map(|(_, reason)| reason);
             if reason != Some(ReasonCode::RemoveFromCRL) {
                 serials.insert(revoked.raw_serial().to_vec());
@@ -162,45 +165,49 @@ impl RevocationList {
         Ok(Self { der, issuer, serials })
     }
 
-    /// Whether this authority has signed the list. If its kind of signature is not known here, it may
-    /// have.
-    fn may_be_signed_by(&self, authority: &X509Certificate<'_>) -> bool {
+    /// Whether `ca` has signed the list. An unknown signature algorithm counts as a match.
+    fn may_be_signed_by(&self, ca: &X509Certificate<'_>) -> bool {
         let list = CertificateRevocationList::from_der(&self.der);
-        list.is_ok_and(|(_, list)| {
-            may_be_valid_signature(&list.verify_signature(authority.public_key()))
-        })
+        list.is_ok_and(|(_, list)| may_be_valid_signature(&list.verify_signature(ca.public_key())))
     }
 
-    fn is_signed_by_any(&self, authorities: &[CertificateDer<'_>]) -> bool {
-        let mut parsed = authorities.iter().filter_map(|it| X509Certificate::from_der(it).ok());
-        parsed.any(|(_, it)| it.subject().as_raw() == self.issuer && self.may_be_signed_by(&it))
+    fn is_signed_by_any(&self, trusted_cas: &[CertificateDer<'_>]) -> bool {
+        let mut parsed = trusted_cas.iter().filter_map(|der| X509Certificate::from_der(der).ok());
+        parsed.any(|(_, ca)| ca.subject().as_raw() == self.issuer && self.may_be_signed_by(&ca))
     }
 
-    /// The name of the authority, for people.
+    /// The name of the CA, for logs.
     fn issuer_name(&self) -> String {
         let list = CertificateRevocationList::from_der(&self.der);
         list.map(|(_, list)| list.issuer().to_string()).unwrap_or_default()
     }
 }
 
-/// Whether a signature may be valid: it is, or its kind is not known here. A revoked certificate must not
-/// be accepted because its authority signs in a rare way.
+/// Whether a signature is valid, or could not be checked because its algorithm is unknown. A
+/// revoked certificate must not be accepted only because its CA uses a rare algorithm.
 pub(crate) fn may_be_valid_signature(verified: &Result<(), X509Error>) -> bool {
     !matches!(verified, Err(X509Error::SignatureVerificationError))
 }
 
-/// Whether a file says that nothing is revoked. An empty one doesn't, because an export may have failed.
-fn has_only_comments(parts: &[CredentialFileItem]) -> bool {
-    let is_blank = |part: &&CredentialFileItem| matches!(part, CredentialFileItem::Text(_, text) if text.trim().is_empty());
-    let mut others = parts.iter().filter(|part| !is_blank(part)).peekable();
-    others.peek().is_some()
-        && others.all(|it| matches!(it, CredentialFileItem::Text(_, text) if is_comment(text)))
+/// Whether a file has comments and nothing else, which says that nothing is revoked. An empty file
+/// doesn't say that, because it may be the result of a failed export.
+fn has_only_comments(items: &[CredentialFileItem]) -> bool {
+    let mut has_comment = false;
+    for item in items {
+        let CredentialFileItem::Text(_, text) = item else { return false };
+        if is_comment(text) {
+            has_comment = true;
+        } else if !text.trim().is_empty() {
+            return false;
+        }
+    }
+    has_comment
 }
 
-/// Logs a warning if the file has certificates. This is no error, because some people keep an
-/// authority and its lists in one file.
-fn warn_if_contains_certificates(file: &Path, parts: &[CredentialFileItem]) {
-    if parts.iter().any(|part| matches!(part, CredentialFileItem::Certificate(_))) {
+/// Logs a warning if the file has certificates. This is no error, because some people keep a CA and
+/// its lists in one file.
+fn warn_if_contains_certificates(file: &Path, items: &[CredentialFileItem]) {
+    if items.iter().any(|item| matches!(item, CredentialFileItem::Certificate(_))) {
         tracing::warn!(
             target: crate::SDK_LOG_TARGET,
             file = %file.display(),
@@ -210,15 +217,18 @@ fn warn_if_contains_certificates(file: &Path, parts: &[CredentialFileItem]) {
     }
 }
 
-/// How openssl begins a line with a fingerprint. Its versions differ in capital letters.
+/// How openssl begins a line with a fingerprint, in lowercase, because its versions differ in case.
 const FINGERPRINT_PREFIX: &str = "sha256 fingerprint=";
 
-/// Returns the fingerprint in a line. It may have a name before it, and a comment after it.
+/// Returns the fingerprint in a line. It may have a label such as `sha256 Fingerprint=` before it,
+/// and a comment after it.
 fn parse_fingerprint_line(line: &str) -> Option<[u8; 32]> {
     let line = strip_comment(line).to_lowercase();
-    let is_name = |name: &str| name.trim().starts_with("sha256") && name.contains("fingerprint");
+    let is_sha256_label =
+        |label: &str| label.trim().starts_with("sha256") && label.contains("fingerprint");
     match line.split_once('=') {
-        Some((name, digits)) => parse_fingerprint(digits).filter(|_| is_name(name)),
+        Some((label, digits)) if is_sha256_label(label) => parse_fingerprint(digits),
+        Some(_) => None,
         None => parse_fingerprint(&line),
     }
 }
@@ -228,26 +238,31 @@ fn parse_fingerprint_line(line: &str) -> Option<[u8; 32]> {
 fn looks_like_fingerprint(line: &str) -> bool {
     /// As many digits as the shortest fingerprint has, which is MD5's.
     const DIGITS_MIN: usize = 32;
-    /// How openssl begins lines with names and numbers of a list or an authority, unless it indents them.
-    const OF_OPENSSL: [&str; 3] = ["issuer", "subject", "crlnumber"];
+    /// The unindented lines that openssl prints about a list or a CA begin with one of these.
+    const OPENSSL_FIELDS: [&str; 3] = ["issuer", "subject", "crlnumber"];
     let line = strip_comment(line).to_lowercase();
-    if line.starts_with([' ', '\t']) || OF_OPENSSL.iter().any(|name| line.starts_with(name)) {
+    // openssl's text output has long hex numbers, too. In such lines only the label counts.
+    let is_openssl_output =
+        line.starts_with([' ', '\t']) || OPENSSL_FIELDS.iter().any(|name| line.starts_with(name));
+    if is_openssl_output {
         return line.contains("fingerprint=");
     }
-    let numbers = line.split(|it: char| !it.is_ascii_hexdigit() && !": -".contains(it));
-    let mut digits = numbers.map(|number| number.bytes().filter(u8::is_ascii_hexdigit).count());
-    let is_hex =
-        line.contains(':') && line.trim().chars().all(|it| it.is_ascii_hexdigit() || it == ':');
-    line.contains("fingerprint") || is_hex || digits.any(|digits| digits >= DIGITS_MIN)
+    // A hex number may have colons, spaces or dashes between its digits.
+    let mut hex_numbers = line.split(|c: char| !c.is_ascii_hexdigit() && !": -".contains(c));
+    let has_long_number = hex_numbers
+        .any(|number| number.bytes().filter(u8::is_ascii_hexdigit).count() >= DIGITS_MIN);
+    let is_hex_with_colons =
+        line.contains(':') && line.trim().chars().all(|c| c.is_ascii_hexdigit() || c == ':');
+    line.contains("fingerprint") || is_hex_with_colons || has_long_number
 }
 
-/// Whether a fingerprint was appended to a comment that had no line end. A fingerprint directly after
-/// `#` was taken out on purpose.
+/// Whether a fingerprint was appended by accident to a comment without a final newline. A
+/// fingerprint directly after `#` was commented out on purpose.
 fn has_fingerprint_in_comment(line: &str) -> bool {
     let comment = line[strip_comment(line).len()..].to_lowercase();
     let comment = comment.trim_start_matches(['#', ' ', '\t']);
-    let mut names = comment.match_indices(FINGERPRINT_PREFIX);
-    names.any(|(at, _)| at > 0 && parse_fingerprint_line(&comment[at..]).is_some())
+    let mut labels = comment.match_indices(FINGERPRINT_PREFIX);
+    labels.any(|(offset, _)| offset > 0 && parse_fingerprint_line(&comment[offset..]).is_some())
 }
 
 fn strip_comment(line: &str) -> &str {
@@ -258,9 +273,12 @@ fn strip_comment(line: &str) -> &str {
 /// colons between them.
 fn parse_fingerprint(digits: &str) -> Option<[u8; 32]> {
     let digits: String = digits.trim().split(':').collect();
-    let byte = |at: usize| u8::from_str_radix(digits.get(2 * at..2 * at + 2)?, 16).ok();
-    let bytes: Vec<u8> = (0..32).map(byte).collect::<Option<_>>()?;
-    bytes.try_into().ok().filter(|_| digits.len() == 64)
+    if digits.len() != 64 {
+        return None;
+    }
+    let byte_at = |index: usize| u8::from_str_radix(digits.get(2 * index..2 * index + 2)?, 16).ok();
+    let bytes: Vec<u8> = (0..32).map(byte_at).collect::<Option<_>>()?;
+    bytes.try_into().ok()
 }
 
 #[cfg(test)]
@@ -275,7 +293,7 @@ mod tests {
         let after_others =
             [&b"# gestohlen: f\xfcr immer\n\xEF\xBB\xBF"[..], good.as_bytes()].concat();
         assert_eq!(parse(&after_others).unwrap().fingerprints, HashSet::from([[10; 32]]));
-        // Without the name before it.
+        // Without the label before it.
         let bare = format!("{}\n", ["0B"; 32].join(":"));
         assert_eq!(parse(bare.as_bytes()).unwrap().fingerprints, HashSet::from([[11; 32]]));
         assert!(parse(b"# none\n\n").unwrap().fingerprints.is_empty());
@@ -291,13 +309,13 @@ mod tests {
             &format!("{}  admin.pem", digits.replace(':', "")),
             &format!("# no line end{good}"),
         ] {
-            let refused = parse(format!("{good}{wrong}").as_bytes());
-            assert!(matches!(refused, Err(TlsError::NoFingerprint { line: 2, .. })), "{wrong}");
+            let result = parse(format!("{good}{wrong}").as_bytes());
+            assert!(matches!(result, Err(TlsError::NoFingerprint { line: 2, .. })), "{wrong}");
         }
     }
 
     #[test]
-    fn a_comment_may_mention_follow_or_take_out_a_fingerprint() {
+    fn a_comment_may_mention_follow_or_disable_a_fingerprint() {
         let [first, second, third] = ["0A", "0B", "0C"].map(|byte| [byte; 32].join(":"));
         let text = format!(
             "# Fingerprints of stolen certificates\n{first} # Ada's laptop\n\

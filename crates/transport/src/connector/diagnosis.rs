@@ -1,5 +1,6 @@
-//! What diagnostics need to know about a TLS handshake: the handshake as a step of its own, why it
-//! has failed, and which certificate the other side shows.
+//! Building blocks for `leasehold doctor`, the command that diagnoses connection problems step by
+//! step. They run a TLS handshake separately from the TCP connect, classify its failure, and fetch
+//! a server's certificate without verifying it, as `openssl s_client` does.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -20,7 +21,7 @@ use crate::{
     Connector, LastCertificateRejection, PeerConnectError, WatchedSocket, crypto_provider,
 };
 
-/// Why this side has ended a handshake.
+/// Why this side has aborted a TLS handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TlsFault {
     UnknownCa,
@@ -34,7 +35,7 @@ pub enum TlsFault {
     Other,
 }
 
-/// A server's certificate. Nothing in it is verified, so it is only good for showing to people.
+/// A server's certificate. Nothing in it is verified, so use it only for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnverifiedCertificate {
     pub subject: String,
@@ -46,8 +47,9 @@ pub struct UnverifiedCertificate {
 }
 
 impl Connector {
-    /// Does what a [`PeerConnector`](crate::PeerConnector) does after its connection to `uri` has
-    /// opened. Also returns the record of why the other node rejects this node's certificate.
+    /// Does the TLS handshake on an open connection to `uri`, and verifies the other node as a
+    /// [`PeerConnector`](crate::PeerConnector) does. Also returns the record that will hold the
+    /// reason if the other node rejects this node's certificate.
     ///
     /// # Errors
     /// The handshake has failed, or the other side is not the `expected` node.
@@ -59,8 +61,11 @@ impl Connector {
     ) -> Result<(TokioIo<WatchedSocket>, LastCertificateRejection), PeerConnectError> {
         let socket = self.handshake(tcp, uri).await?;
         verify_peer(&socket, expected).map_err(PeerConnectError::WrongPeer)?;
-        let last = LastCertificateRejection::default();
-        Ok((TokioIo::new(WatchedSocket { socket, last_rejection: last.clone() }), last))
+        let last_rejection = LastCertificateRejection::default();
+        Ok((
+            TokioIo::new(WatchedSocket { socket, last_rejection: last_rejection.clone() }),
+            last_rejection,
+        ))
     }
 }
 
@@ -75,18 +80,19 @@ impl TlsFault {
             return Self::NotTls;
         }
         let Error::InvalidCertificate(reason) = error else { return Self::Other };
-        let rows = [
-            // `BadSignature` means that the issuer is another authority of the same name.
-            (matches!(reason, UnknownIssuer | BadSignature), Self::UnknownCa),
-            (matches!(reason, Expired | ExpiredContext { .. }), Self::Expired),
-            (matches!(reason, NotValidYet | NotValidYetContext { .. }), Self::NotValidYet),
-            (matches!(reason, NotValidForName | NotValidForNameContext { .. }), Self::WrongHost),
-            (matches!(reason, Revoked), Self::Revoked),
-        ];
-        rows.into_iter().find(|(is_it, _)| *is_it).map_or(Self::Other, |(_, fault)| fault)
+        #[allow(clippy::wildcard_enum_match_arm, reason = "rustls's enums are open")]
+        match reason {
+            // `BadSignature` means that the issuer is another CA of the same name.
+            UnknownIssuer | BadSignature => Self::UnknownCa,
+            Expired | ExpiredContext { .. } => Self::Expired,
+            NotValidYet | NotValidYetContext { .. } => Self::NotValidYet,
+            NotValidForName | NotValidForNameContext { .. } => Self::WrongHost,
+            Revoked => Self::Revoked,
+            _ => Self::Other,
+        }
     }
 
-    /// `None`: the connection broke, and TLS has found nothing wrong.
+    /// Returns `None` if the connection broke without a TLS error.
     #[must_use]
     pub fn from_handshake_error(error: &io::Error) -> Option<Self> {
         error.get_ref()?.downcast_ref().map(Self::from_tls_error)
@@ -94,24 +100,24 @@ impl TlsFault {
 }
 
 impl UnverifiedCertificate {
-    /// Begins a handshake with `host` on an open connection, and ends it when the server has shown
+    /// Begins a handshake with `host` on an open connection, and aborts it when the server has sent
     /// its certificate. So the server gets no data, and no certificate of this side.
     pub async fn fetch(tcp: TcpStream, host: &str) -> Option<Self> {
-        let reader = Arc::new(CapturingVerifier::default());
+        let verifier = Arc::new(CapturingVerifier::default());
         let config = ClientConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()
             .ok()?
             .dangerous()
-            .with_custom_certificate_verifier(reader.clone())
+            .with_custom_certificate_verifier(verifier.clone())
             .with_no_client_auth();
         let name = ServerName::try_from(host.to_owned()).ok()?;
-        // The handshake always fails, because the reader accepts no certificate.
+        // The handshake always fails, because the verifier accepts no certificate.
         let _ = Box::pin(TlsConnector::from(Arc::new(config)).connect(name, tcp)).await;
-        reader.0.get().cloned()
+        verifier.0.get().cloned()
     }
 }
 
-/// Notes the server's certificate, and rejects it.
+/// Records the server's certificate, and rejects it.
 #[derive(Debug, Default)]
 struct CapturingVerifier(OnceLock<UnverifiedCertificate>);
 
@@ -120,13 +126,13 @@ const REJECTED: Error = Error::InvalidCertificate(CertificateError::ApplicationV
 impl ServerCertVerifier for CapturingVerifier {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         _intermediates: &[CertificateDer<'_>],
         _name: &ServerName<'_>,
         _ocsp_response: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if let Ok((_, certificate)) = X509Certificate::from_der(shown) {
+        if let Ok((_, certificate)) = X509Certificate::from_der(end_entity) {
             self.0.get_or_init(|| UnverifiedCertificate {
                 subject: certificate.subject().to_string(),
                 issuer: certificate.issuer().to_string(),
@@ -141,7 +147,7 @@ impl ServerCertVerifier for CapturingVerifier {
     fn verify_tls12_signature(
         &self,
         _message: &[u8],
-        _shown: &CertificateDer<'_>,
+        _certificate: &CertificateDer<'_>,
         _signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         Err(REJECTED)
@@ -150,7 +156,7 @@ impl ServerCertVerifier for CapturingVerifier {
     fn verify_tls13_signature(
         &self,
         _message: &[u8],
-        _shown: &CertificateDer<'_>,
+        _certificate: &CertificateDer<'_>,
         _signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         Err(REJECTED)

@@ -1,4 +1,9 @@
-//! Makes connections to nodes, for engines, admin tools and other nodes.
+//! The client side of the transport: a connector for tonic channels, with which engines (the
+//! programs that need licenses), admin tools and nodes connect to a node.
+//!
+//! It resolves the host through a DNS cache, connects by TCP, and does the TLS handshake with the
+//! current contents of the certificate files. [`peer`] adds a check of the other node's id, and
+//! [`watched`] records why the other side rejected this side's certificate.
 
 pub(crate) mod diagnosis;
 pub(crate) mod peer;
@@ -34,8 +39,8 @@ use crate::certificates::revocation::RevocationSet;
 use crate::connection::Socket;
 use crate::crypto_provider;
 
-/// How long a connection waits for the certificate files, before it uses their last contents. This
-/// leaves most of an SDK's second for the connection, even if the files are on a mount that hangs.
+/// How long a connection waits for the certificate files, before it uses their last contents. An
+/// SDK allows a second for a connection. This leaves most of it, even if the files' mount hangs.
 const FILE_READ_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Makes connections, for [`tonic::transport::Endpoint::connect_with_connector`]. Cheap to clone.
@@ -47,12 +52,12 @@ pub struct Connector {
     /// `None`: not encrypted. The connector then connects only to loopback addresses.
     tls: Option<ClientTls>,
     resolver: Resolver,
-    /// The time for a connection with its handshake. `None`: the caller limits it.
+    /// The timeout for a connection with its handshake. `None`: the caller sets a timeout.
     connect_timeout: Option<Duration>,
 }
 
-/// The certificate that a client shows, and the authorities that it trusts. Each connection uses
-/// the files' current contents.
+/// The certificate that a client presents, and the CAs that it trusts. Each connection uses the
+/// files' current contents.
 #[derive(Clone, Debug)]
 struct ClientTls {
     settings: Arc<ReloadableConfig<TlsClientSettings>>,
@@ -137,7 +142,7 @@ impl Connector {
         Self::new_tls(true, label, credentials)
     }
 
-    /// Like [`Connector::from_credentials`], for a client that shows no certificate.
+    /// Like [`Connector::from_credentials`], for a client that presents no certificate.
     ///
     /// # Errors
     /// If the files can't be used now.
@@ -149,16 +154,16 @@ impl Connector {
     }
 
     fn new_tls(
-        own: bool,
+        presents_certificate: bool,
         label: &'static str,
         credentials: &Arc<Credentials>,
     ) -> Result<Self, TlsError> {
-        let current = credentials.register_config(label, move |material| {
-            let own = material.own.as_ref().filter(|_| own);
+        let settings = credentials.register_config(label, move |material| {
+            let own = if presents_certificate { material.own.as_ref() } else { None };
             let config = Arc::new(client_config(material, own)?);
             Ok(TlsClientSettings { config, revoked: Arc::clone(&material.revoked) })
         });
-        let tls = Some(ClientTls { settings: Arc::new(current?), server_name: None });
+        let tls = Some(ClientTls { settings: Arc::new(settings?), server_name: None });
         Ok(Self { tls, ..Self::plain_text() })
     }
 
@@ -167,19 +172,19 @@ impl Connector {
     /// # Errors
     /// If the name is not a valid host name.
     pub fn with_server_name(self, name: &str) -> Result<Self, InvalidDnsNameError> {
-        let name = Some(ServerName::try_from(name.to_owned())?);
-        Ok(Self { tls: self.tls.map(|tls| ClientTls { server_name: name, ..tls }), ..self })
+        let server_name = Some(ServerName::try_from(name.to_owned())?);
+        Ok(Self { tls: self.tls.map(|tls| ClientTls { server_name, ..tls }), ..self })
     }
 
-    /// Gives up on a connection that takes longer than `limit`. The error proves that the other side
-    /// has not received the request.
+    /// Gives up on a connection that takes longer than `timeout`. The error proves that the other
+    /// side has not received the request.
     ///
     /// tonic wraps each error of a channel's connector in `tonic::ConnectError`, and
-    /// [`was_never_connected`] looks for that. A timeout by `Endpoint::connect_timeout` lies outside
-    /// the wrapper. It is a plain I/O error, and proves nothing.
+    /// [`was_never_connected`] looks for that. A timeout by `Endpoint::connect_timeout` lies
+    /// outside the wrapper. It is a plain I/O error, and proves nothing.
     #[must_use]
-    pub fn with_timeout(self, limit: Duration) -> Self {
-        Self { connect_timeout: Some(limit), ..self }
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { connect_timeout: Some(timeout), ..self }
     }
 
     #[must_use]
@@ -193,7 +198,7 @@ impl Connector {
         &self.resolver
     }
 
-    /// Connects only to the addresses of the resolver's newest answer, to find out whether it is right.
+    /// Connects only to the addresses of the newest DNS answer, to find out whether it is right.
     #[must_use]
     pub fn without_fallback(self) -> Self {
         Self { resolver: self.resolver.without_fallback(), ..self }
@@ -210,9 +215,10 @@ impl Connector {
         let address = format!("{}:{port}", uri.host().unwrap_or_default());
         let limit = self.connect_timeout.unwrap_or(Duration::MAX);
         let handshake = |tcp| {
-            let (secured, check) = (self.handshake(tcp, uri.clone()), &check);
+            let handshaking = self.handshake(tcp, uri.clone());
+            let check = &check;
             async move {
-                let socket = secured.await?;
+                let socket = handshaking.await?;
                 check(&socket).map(|()| socket)
             }
         };
@@ -224,6 +230,7 @@ impl Connector {
                 Ok(Err(ConnectFailure::Tcp(source))) => {
                     ConnectorError::Unreachable { host, port, source }
                 }
+                // If no address was known, the lookup is to blame, and not the other machine.
                 Err(_) => match self.resolver.timeout_cause(&address) {
                     Some(error) => ConnectorError::Lookup(error),
                     None => ConnectorError::TimedOut { uri: uri.clone(), limit },
@@ -243,22 +250,24 @@ impl Connector {
                 }
                 Socket::Plain(tcp)
             }
-            Some(ClientTls { settings: current, server_name: name }) => {
+            Some(ClientTls { settings, server_name }) => {
                 let Ok(host_name) = ServerName::try_from(host.clone()) else {
                     return Err(ConnectorError::BadAddress { uri });
                 };
-                let credentials = current.credentials();
+                // Reload the files for each connection, so that a client without a polling task
+                // picks up a renewed certificate.
+                let credentials = settings.credentials();
                 credentials.refresh_with_timeout(FILE_READ_TIMEOUT).await;
                 if let Some((certificate, until)) = credentials.expired_certificate() {
                     return Err(ConnectorError::Expired { certificate, until });
                 }
-                let calling = current.get();
-                let connector = TlsConnector::from(Arc::clone(&calling.config));
-                let handshake = connector.connect(name.clone().unwrap_or(host_name), tcp);
-                let failed = |source| ConnectorError::Handshake { host, port, source };
+                let current = settings.get();
+                let connector = TlsConnector::from(Arc::clone(&current.config));
+                let handshake = connector.connect(server_name.clone().unwrap_or(host_name), tcp);
+                let to_error = |source| ConnectorError::Handshake { host, port, source };
                 let checked =
-                    Box::pin(handshake).await.and_then(|stream| calling.reject_revoked(stream));
-                Socket::Tls(Box::new(checked.map_err(failed)?.into()))
+                    Box::pin(handshake).await.and_then(|stream| current.reject_revoked(stream));
+                Socket::Tls(Box::new(checked.map_err(to_error)?.into()))
             }
         };
         Ok(stream)
@@ -276,8 +285,8 @@ fn host_and_port(uri: &Uri) -> Result<(String, u16), ConnectorError> {
 impl TlsClientSettings {
     /// Rejects the other side if its certificate was revoked.
     fn reject_revoked(&self, stream: TlsStream<TcpStream>) -> io::Result<TlsStream<TcpStream>> {
-        let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        if self.revoked.is_any_revoked(&shown.iter().collect::<Vec<_>>()) {
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        if self.revoked.is_any_revoked(&chain.iter().collect::<Vec<_>>()) {
             let revoked = rustls::Error::from(CertificateError::Revoked);
             return Err(io::Error::new(io::ErrorKind::InvalidData, revoked));
         }
@@ -315,8 +324,8 @@ fn client_config(
         None => builder.with_no_client_auth(),
         Some(own) => {
             verify_own_certificate(material, own)?;
-            let made = builder.with_client_auth_cert(own.chain.clone(), own.key.clone_key());
-            made.map_err(|error| material.to_tls_error("client", error))?
+            let config = builder.with_client_auth_cert(own.chain.clone(), own.key.clone_key());
+            config.map_err(|error| material.to_tls_error("client", error))?
         }
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
@@ -329,8 +338,8 @@ fn verify_own_certificate(material: &TlsMaterial, own: &OwnCertificate) -> Resul
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, crypto_provider())
         .build()
         .map_err(|error| material.invalid_ca_error(&error))?;
-    let (own, intermediates) = own.leaf_and_intermediates();
-    let verified = verifier.verify_client_cert(own, intermediates, UnixTime::now());
+    let (leaf, intermediates) = own.leaf_and_intermediates();
+    let verified = verifier.verify_client_cert(leaf, intermediates, UnixTime::now());
     verified.map(drop).map_err(|error| material.to_tls_error("client", error))
 }
 
@@ -358,8 +367,8 @@ mod tests {
         let address = full.local_addr().unwrap();
         let _waiting = TcpStream::connect(address).await.unwrap();
         let mut connector = Connector::plain_text().with_timeout(Duration::from_millis(10));
-        let late = connector.call(format!("http://{address}").parse().unwrap()).await.unwrap_err();
-        assert!(late.to_string().contains(&format!("no connection to {address} within 10ms")));
+        let error = connector.call(format!("http://{address}").parse().unwrap()).await.unwrap_err();
+        assert!(error.to_string().contains(&format!("no connection to {address} within 10ms")));
     }
 
     #[tokio::test]
@@ -373,9 +382,9 @@ mod tests {
         let connector = connector.with_timeout(Duration::from_millis(10));
         let endpoint = Endpoint::from_static("http://node-1:7400");
         let mut client = HealthClient::new(endpoint.connect_with_connector_lazy(connector));
-        let failed = client.check(HealthCheckRequest::default()).await.unwrap_err();
-        assert!(was_never_connected(&failed), "{failed:?}");
-        let causes = std::iter::successors(failed.source(), |cause| (*cause).source());
+        let status = client.check(HealthCheckRequest::default()).await.unwrap_err();
+        assert!(was_never_connected(&status), "{status:?}");
+        let causes = std::iter::successors(status.source(), |cause| (*cause).source());
         let cause = causes.last().unwrap().to_string();
         assert!(cause.contains("the resolver is slow to look up node-1"), "{cause}");
     }

@@ -1,5 +1,6 @@
-//! Connections to other nodes. The other side's certificate must contain the id of the expected
-//! node. A host name is not enough, because another node may run on that machine by now.
+//! A connector for traffic between the nodes of a cluster. After the TLS handshake, it checks that
+//! the other side's certificate has the `peer` role and the id of the expected node. A host name is
+//! not enough, because another node may run on that machine by now.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -21,7 +22,7 @@ pub struct PeerConnector {
     connector: Connector,
     expected: ExpectedPeer,
     /// Whether the log already says that another node answers. This is logged only once, because a
-    /// channel connects again and again.
+    /// channel keeps reconnecting.
     is_mismatch_logged: Arc<AtomicBool>,
 }
 
@@ -64,23 +65,25 @@ impl PeerConnector {
             verify_peer(socket, self.expected).map_err(PeerConnectError::WrongPeer)
         };
         let connected = self.connector.connect(uri.clone(), check).await;
-        let Err(PeerConnectError::WrongPeer(wrong)) = connected else { return connected };
+        let Err(PeerConnectError::WrongPeer(mismatch)) = connected else { return connected };
         metrics::counter!("leasehold_network_peer_refused_total", "reason" => "callee")
             .increment(1);
         if !self.is_mismatch_logged.swap(true, Ordering::Relaxed) {
-            tracing::warn!(target: crate::SDK_LOG_TARGET, %uri, "a node other than the expected one answers at this address: {wrong}");
+            tracing::warn!(target: crate::SDK_LOG_TARGET, %uri, "a node other than the expected one answers at this address: {mismatch}");
         }
-        Err(PeerConnectError::WrongPeer(wrong))
+        Err(PeerConnectError::WrongPeer(mismatch))
     }
 }
 
+/// Checks that the other side of `socket` is the `expected` node.
 pub(super) fn verify_peer(socket: &Socket, expected: ExpectedPeer) -> Result<(), PeerMismatch> {
     // Without TLS, there is no certificate to check. Only nodes on the same machine use plain text.
     let Some(der) = socket.peer_certificate() else { return Ok(()) };
     let identity = Identity::from_certificate(der)?;
-    // The first certificate is the node's own. The others are those of its authorities.
-    let may_grant_roles =
-        !socket.peer_certificates().iter().skip(1).any(|it| has_name_constraints(it));
+    // The first certificate is the node's own, and the others are its intermediates. A CA with name
+    // constraints is meant for certain hosts only, so it may not grant roles.
+    let mut intermediates = socket.peer_certificates().iter().skip(1);
+    let may_grant_roles = !intermediates.any(|ca| has_name_constraints(ca));
     if !may_grant_roles || !identity.has_any_role(&[Role::Peer]) {
         return Err(PeerMismatch::MissingPeerRole { holder: identity.to_string() });
     }

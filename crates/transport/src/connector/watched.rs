@@ -1,5 +1,8 @@
-//! Connections that remember why the other side rejected this side's certificate. HTTP/2 itself may
-//! report only that the connection is closed.
+//! A connector wrapper that records the TLS alert with which a server rejects this side's
+//! certificate, so that the SDK and the CLI can tell the user why a request failed.
+//!
+//! With TLS 1.3, that alert arrives after the client has finished its handshake. It surfaces as a
+//! read error, and HTTP/2 may then report only that the connection is closed.
 
 use std::error::Error;
 use std::future::Future;
@@ -18,7 +21,7 @@ use crate::connection::Socket;
 use crate::{Connector, ConnectorError};
 
 /// Makes connections like its [`Connector`]. If the other side of the newest connection rejects
-/// this side's certificate, the reason is kept.
+/// this side's certificate, the reason is recorded.
 #[derive(Clone, Debug)]
 pub struct WatchedConnector {
     connector: Connector,
@@ -42,16 +45,19 @@ impl Connector {
     /// connection.
     #[must_use]
     pub fn watched(self) -> (WatchedConnector, LastCertificateRejection) {
-        let last = LastCertificateRejection::default();
-        (WatchedConnector { connector: self, last_rejection: last.clone() }, last)
+        let last_rejection = LastCertificateRejection::default();
+        (
+            WatchedConnector { connector: self, last_rejection: last_rejection.clone() },
+            last_rejection,
+        )
     }
 }
 
 impl WatchedConnector {
     /// Like [`Connector::with_timeout`].
     #[must_use]
-    pub fn with_timeout(self, limit: Duration) -> Self {
-        Self { connector: self.connector.with_timeout(limit), ..self }
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { connector: self.connector.with_timeout(timeout), ..self }
     }
 }
 
@@ -70,8 +76,8 @@ impl LastCertificateRejection {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn set(&self, refusal: Option<CertificateRejection>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = refusal;
+    fn set(&self, rejection: Option<CertificateRejection>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = rejection;
     }
 }
 
@@ -85,11 +91,13 @@ impl Service<Uri> for WatchedConnector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let (connecting, last) = (self.connector.call(uri), self.last_rejection.clone());
+        let connecting = self.connector.call(uri);
+        let last_rejection = self.last_rejection.clone();
         Box::pin(async move {
-            last.set(None);
+            // The record is only about the newest connection.
+            last_rejection.set(None);
             let socket = connecting.await?.into_inner();
-            Ok(TokioIo::new(WatchedSocket { socket, last_rejection: last }))
+            Ok(TokioIo::new(WatchedSocket { socket, last_rejection }))
         })
     }
 }
@@ -146,11 +154,11 @@ impl AsyncWrite for WatchedSocket {
 pub enum CertificateRejection {
     /// The certificate lacks the role that the port requires.
     WrongRole,
-    /// The certificate comes from an authority that the other side does not trust.
+    /// The certificate comes from a CA that the other side does not trust.
     UnknownCa,
     Expired,
     Revoked,
-    /// This side showed no certificate.
+    /// This side presented no certificate.
     Missing,
     Other,
 }
@@ -161,8 +169,11 @@ impl CertificateRejection {
     pub fn from_error(error: &(dyn Error + 'static)) -> Option<Self> {
         let mut causes = std::iter::successors(Some(error), |cause| (*cause).source());
         // This searches the text, because HTTP/2 keeps the text of an error, but not its type.
-        causes
-            .find_map(|cause| Self::from_alert_name(cause.to_string().split_once(ALERT_PREFIX)?.1))
+        causes.find_map(|cause| {
+            let message = cause.to_string();
+            let (_, alert) = message.split_once(ALERT_PREFIX)?;
+            Self::from_alert_name(alert)
+        })
     }
 
     /// The meaning of an alert, by its name in rustls.
@@ -180,6 +191,7 @@ impl CertificateRejection {
     }
 }
 
+/// What precedes the name of an alert in rustls's error message.
 const ALERT_PREFIX: &str = "received fatal alert: ";
 
 impl fmt::Display for CertificateRejection {
@@ -200,15 +212,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_tls_alert_about_the_certificate_counts_as_its_refusal() {
+    fn only_a_tls_alert_about_the_certificate_counts_as_its_rejection() {
         let error = |text: &str| io::Error::other(text.to_owned());
-        let of = |text| CertificateRejection::from_error(&error(text));
-        assert_eq!(of("received fatal alert: AccessDenied"), Some(CertificateRejection::WrongRole));
+        let rejection_in = |text| CertificateRejection::from_error(&error(text));
         assert_eq!(
-            of("connection: received fatal alert: UnknownCA (48)"),
+            rejection_in("received fatal alert: AccessDenied"),
+            Some(CertificateRejection::WrongRole)
+        );
+        assert_eq!(
+            rejection_in("connection: received fatal alert: UnknownCA (48)"),
             Some(CertificateRejection::UnknownCa)
         );
-        assert_eq!(of("received fatal alert: HandshakeFailure"), None);
-        assert_eq!(of("connection reset by peer"), None);
+        assert_eq!(rejection_in("received fatal alert: HandshakeFailure"), None);
+        assert_eq!(rejection_in("connection reset by peer"), None);
     }
 }

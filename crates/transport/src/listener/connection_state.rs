@@ -1,4 +1,12 @@
-//! What a connection has under way, and when it has to end though its client keeps it open.
+//! Per-connection accounting and timeouts, on the server side.
+//!
+//! A listener creates one [`ConnectionState`] for each connection. It tracks the requests in flight
+//! and the response data that is not sent yet, for two purposes:
+//!
+//! * Memory limits. Each request charges its bytes to the listener's [`FairSemaphore`], and is
+//!   rejected if its client would exceed its share.
+//! * Timeouts. The connection calls [`ConnectionState::check_timeouts`] periodically, and is closed
+//!   if the client is silent, is idle, reads too slowly, or has an expired certificate.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,20 +20,21 @@ use tokio::time::Instant;
 use crate::listener::fair_scheduler::{ScheduledTaskKind, SchedulerHandle};
 use crate::listener::fair_semaphore::{FairPermit, FairSemaphore, limit_reached_counter};
 
-/// A connection, for as long as it is open.
+/// The state of one open connection, shared by its socket and its requests.
 #[derive(Debug)]
 pub(crate) struct ConnectionState {
     client: ClientId,
     listener_state: ListenerState,
-    /// The worker of the connection and its requests. `None`: they wait for no turn.
+    /// The fair scheduler that runs the connection and its requests. `None`: tokio runs them
+    /// directly.
     scheduler: Option<SchedulerHandle>,
     timeouts: ConnectionTimeouts,
-    /// After this time, the client is asked to connect again.
+    /// [`ConnectionTimeouts::max_age`] with this connection's jitter.
     max_age: Duration,
-    /// Until when the client's certificate is good.
+    /// When the client's certificate expires.
     certificate_expiry: Option<SystemTime>,
     opened_at: Instant,
-    /// When the client last sent anything, in milliseconds after `opened`.
+    /// When the client last sent anything, in milliseconds after `opened_at`.
     last_read_ms: AtomicU64,
     activity: Mutex<ConnectionActivity>,
 }
@@ -33,11 +42,13 @@ pub(crate) struct ConnectionState {
 /// What all connections of a listener share.
 #[derive(Clone, Debug)]
 pub(crate) struct ListenerState {
+    /// Limits the memory for requests and responses.
     pub(crate) bytes: FairSemaphore,
+    /// The listener's name, for metrics.
     pub(crate) listener: &'static str,
 }
 
-/// Why a connection has to end.
+/// Why the server closes a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CloseReason {
     #[error("the client's certificate has expired")]
@@ -50,50 +61,54 @@ pub(crate) enum CloseReason {
     Idle,
 }
 
-/// How long a connection may be of no use.
+/// When a listener closes a connection that its client keeps open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionTimeouts {
-    /// How long a client that has not asked for anything yet may send nothing. gRPC clients may connect
-    /// long before their first request: they send pings, or answer those of the node.
+    /// How long a client may be silent before its first request. gRPC clients may connect long
+    /// before that request, but they send pings, or answer those of the node.
     pub first_request: Duration,
-    /// Without a call under way. Engines renew every ten seconds; one without calls connects again with the next.
+    /// How long a connection may have no request in flight. Engines renew their checkouts every ten
+    /// seconds, and an engine without checkouts reconnects for its next request.
     pub idle: Duration,
-    /// For a client to take answers that are there: what waits for it is kept in memory.
+    /// How long a client may leave a response unread, because the response takes memory until then.
     pub unread_response: Duration,
-    /// After this the client is asked to connect again, and is looked at anew: its certificate may be good no more.
-    /// Calls under way go on. Each connection gets up to a tenth more or less, so that clients
-    /// which connected together don't connect again together.
+    /// After this time the client is asked to reconnect, so that its certificate is verified again.
+    /// Requests in flight continue. Each connection gets a jitter of ±10 %, so that clients that
+    /// connected together don't reconnect together.
     pub max_age: Duration,
 }
 
-/// A client that reads slower than this is none. Large answers have more time for it, and up to a minute.
+/// The slowest transfer rate that is tolerated. Timeouts grow by a second for each this many bytes.
 pub(crate) const MIN_BYTES_PER_SECOND: usize = 64 << 10;
+/// The limit for what a large response adds to [`ConnectionTimeouts::unread_response`].
 const MAX_EXTRA_RESPONSE_TIME: Duration = Duration::from_secs(60);
 
-/// What takes no answers is found out this late at most.
+/// The longest time between two checks, and so the longest delay in detecting a slow reader.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 struct ConnectionActivity {
     has_sent_request: bool,
+    /// The number of requests in flight.
     in_flight: usize,
-    /// Parts of answers that are there, and not yet sent; and their bytes.
+    /// Chunks of responses that are ready but not sent yet, and their total size.
     unsent_chunks: usize,
     unsent_bytes: usize,
-    /// When there was the last progress: a call began or ended, something became ready, or was sent.
+    /// Timeouts count from here: when a request last began or ended, or a chunk became ready or was
+    /// sent. While a chunk is unsent, new requests and new chunks don't count as progress.
     last_progress: Instant,
 }
 
-/// A call, until nothing is left of its answer.
+/// A request, from its start until its whole response is sent. Dropping it releases its bytes.
 #[derive(Debug)]
 pub(crate) struct InFlightRequest {
     connection: Arc<ConnectionState>,
     permit: FairPermit,
-    /// Bytes of the share that are kept for the answer.
+    /// The bytes of `permit` that are reserved for the response, and not used yet.
     reserved_response_bytes: AtomicUsize,
 }
 
-/// Part of an answer, until it is sent.
+/// A chunk of a response. The HTTP server drops it when it is sent, which counts as progress.
 #[derive(Debug)]
 pub(crate) struct ResponseChunk {
     data: Bytes,
@@ -102,92 +117,106 @@ pub(crate) struct ResponseChunk {
 
 impl Default for ConnectionTimeouts {
     fn default() -> Self {
-        let [first_request, idle, answer, age] =
-            [30, 15 * 60, 10, 60 * 60].map(Duration::from_secs);
-        Self { first_request, idle, unread_response: answer, max_age: age }
+        Self {
+            first_request: Duration::from_secs(30),
+            idle: Duration::from_secs(15 * 60),
+            unread_response: Duration::from_secs(10),
+            max_age: Duration::from_secs(60 * 60),
+        }
     }
 }
 
 impl ConnectionState {
     pub(crate) fn new(
         client: ClientId,
-        room: ListenerState,
-        turns: Option<SchedulerHandle>,
-        limits: ConnectionTimeouts,
-        expires: Option<SystemTime>,
+        listener_state: ListenerState,
+        scheduler: Option<SchedulerHandle>,
+        timeouts: ConnectionTimeouts,
+        certificate_expiry: Option<SystemTime>,
     ) -> Arc<Self> {
-        let state = ConnectionActivity {
+        let opened_at = Instant::now();
+        let activity = ConnectionActivity {
             has_sent_request: false,
             in_flight: 0,
             unsent_chunks: 0,
             unsent_bytes: 0,
-            last_progress: Instant::now(),
+            last_progress: opened_at,
         };
-        let age = add_jitter(limits.max_age);
-        let (opened, heard_ms, state) = (state.last_progress, AtomicU64::new(0), Mutex::new(state));
         Arc::new(Self {
             client,
-            listener_state: room,
-            scheduler: turns,
-            timeouts: limits,
-            max_age: age,
-            certificate_expiry: expires,
-            opened_at: opened,
-            last_read_ms: heard_ms,
-            activity: state,
+            listener_state,
+            scheduler,
+            timeouts,
+            max_age: add_jitter(timeouts.max_age),
+            certificate_expiry,
+            opened_at,
+            last_read_ms: AtomicU64::new(0),
+            activity: Mutex::new(activity),
         })
     }
 
-    /// The client has sent something.
+    /// Records that the client has sent something.
     pub(crate) fn record_read(&self, now: Instant) {
-        let after = now.saturating_duration_since(self.opened_at).as_millis();
-        self.last_read_ms.store(u64::try_from(after).unwrap_or(u64::MAX), Ordering::Relaxed);
+        let age_ms = now.saturating_duration_since(self.opened_at).as_millis();
+        self.last_read_ms.store(u64::try_from(age_ms).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// A request of so many bytes begins, unless this client has too much under way.
+    /// Begins a request and charges `bytes` for it. Returns `None` if the client would exceed its
+    /// share.
     pub(crate) fn try_begin_request(self: &Arc<Self>, bytes: usize) -> Option<InFlightRequest> {
-        let share = self.listener_state.bytes.try_acquire(self.client, bytes)?;
-        let mut state = self.activity();
-        state.has_sent_request = true;
-        state.in_flight += 1;
-        if state.unsent_chunks == 0 {
-            state.last_progress = Instant::now();
+        let permit = self.listener_state.bytes.try_acquire(self.client, bytes)?;
+        let mut activity = self.activity();
+        activity.has_sent_request = true;
+        activity.in_flight += 1;
+        if activity.unsent_chunks == 0 {
+            activity.last_progress = Instant::now();
         }
-        drop(state);
+        drop(activity);
         Some(InFlightRequest {
             connection: Arc::clone(self),
-            permit: share,
+            permit,
             reserved_response_bytes: AtomicUsize::new(0),
         })
     }
 
-    /// When to ask again, unless the connection has to end now.
+    /// Returns when to check again.
+    ///
+    /// # Errors
+    /// The connection must be closed now.
     pub(crate) fn check_timeouts(&self, now: Instant) -> Result<Instant, CloseReason> {
-        let left = self.certificate_expiry.map(|expires| expires.duration_since(SystemTime::now()));
-        let latest = match left.transpose() {
-            Ok(left) => now + left.unwrap_or(CHECK_INTERVAL).min(CHECK_INTERVAL),
-            Err(_) => return Err(CloseReason::CertificateExpired),
+        let check_within = match self.certificate_expiry {
+            Some(expiry) => match expiry.duration_since(SystemTime::now()) {
+                Ok(until_expiry) => until_expiry.min(CHECK_INTERVAL),
+                Err(_) => return Err(CloseReason::CertificateExpired),
+            },
+            None => CHECK_INTERVAL,
         };
-        let (state, limits) = (self.activity(), self.timeouts);
-        let heard = Duration::from_millis(self.last_read_ms.load(Ordering::Relaxed));
-        let (within, reason) = match *state {
+        let next_check = now + check_within;
+
+        let activity = self.activity();
+        let timeouts = self.timeouts;
+        // Before the first request, `last_progress` is when the connection opened. Each read, such
+        // as of a ping, extends the time for that request, but not beyond the idle timeout.
+        let last_read = Duration::from_millis(self.last_read_ms.load(Ordering::Relaxed));
+        let (timeout, reason) = match *activity {
             ConnectionActivity { has_sent_request: false, .. }
-                if heard + limits.first_request < limits.idle =>
+                if last_read + timeouts.first_request < timeouts.idle =>
             {
-                (heard + limits.first_request, CloseReason::NoFirstRequest)
+                (last_read + timeouts.first_request, CloseReason::NoFirstRequest)
             }
-            ConnectionActivity { unsent_chunks: 1.., unsent_bytes: ready_bytes, .. } => {
-                let for_bytes = ready_bytes / MIN_BYTES_PER_SECOND;
-                let within = limits.unread_response
-                    + Duration::from_secs(for_bytes as u64).min(MAX_EXTRA_RESPONSE_TIME);
-                (within, CloseReason::SlowReader)
+            ConnectionActivity { unsent_chunks: 1.., unsent_bytes, .. } => {
+                let transfer_time =
+                    Duration::from_secs((unsent_bytes / MIN_BYTES_PER_SECOND) as u64);
+                let timeout = timeouts.unread_response + transfer_time.min(MAX_EXTRA_RESPONSE_TIME);
+                (timeout, CloseReason::SlowReader)
             }
-            ConnectionActivity { in_flight: 1.., .. } => return Ok(latest),
-            ConnectionActivity { .. } => (limits.idle, CloseReason::Idle),
+            // A request may take any time here, for example while it waits for a free license.
+            ConnectionActivity { in_flight: 1.., .. } => return Ok(next_check),
+            ConnectionActivity { .. } => (timeouts.idle, CloseReason::Idle),
         };
-        let until = state.last_progress + within;
-        if until > now {
-            return Ok(until.min(latest));
+        let deadline = activity.last_progress + timeout;
+        if deadline > now {
+            return Ok(deadline.min(next_check));
         }
         match reason {
             CloseReason::NoFirstRequest => {
@@ -196,37 +225,37 @@ impl ConnectionState {
             CloseReason::SlowReader => {
                 limit_reached_counter(self.listener_state.listener, "answers").increment(1)
             }
-            // Nobody's fault.
+            // These are normal ends, so they don't count as a limit that was reached.
             CloseReason::CertificateExpired | CloseReason::Idle => {}
         }
         Err(reason)
     }
 
     /// Starts the task of a request.
-    pub(crate) fn spawn_request(&self, work: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn_request(&self, future: impl Future<Output = ()> + Send + 'static) {
         match &self.scheduler {
-            Some(turns) => turns.spawn(self.client, ScheduledTaskKind::Request, work),
-            None => drop(tokio::spawn(work)),
+            Some(scheduler) => scheduler.spawn(self.client, ScheduledTaskKind::Request, future),
+            None => drop(tokio::spawn(future)),
         }
     }
 
-    /// Starts the task of the connection. It ends when `open` drops it.
+    /// Starts the task of the connection. Dropping `connection_tasks` aborts it.
     pub(crate) fn spawn_connection(
         &self,
-        open: &mut JoinSet<()>,
-        work: impl Future<Output = ()> + Send + 'static,
+        connection_tasks: &mut JoinSet<()>,
+        future: impl Future<Output = ()> + Send + 'static,
     ) {
         match &self.scheduler {
-            Some(turns) => open.spawn(turns.spawn_abort_on_drop(
+            Some(scheduler) => connection_tasks.spawn(scheduler.spawn_abort_on_drop(
                 self.client,
                 ScheduledTaskKind::Connection,
-                work,
+                future,
             )),
-            None => open.spawn(work),
+            None => connection_tasks.spawn(future),
         };
     }
 
-    /// Ends when the connection is too old.
+    /// Completes when the connection has reached its maximum age.
     pub(crate) async fn wait_for_max_age(&self) {
         tokio::time::sleep(self.max_age).await;
     }
@@ -236,51 +265,57 @@ impl ConnectionState {
     }
 }
 
-/// For each byte of a request, this many bytes are kept for its answer: a renewed receipt may be twice
-/// as long as the old one. Then no answer finds the client's share full when the work is done.
+/// For each byte of a request, this many bytes are reserved for its response, because a renewed
+/// receipt (the client's proof of a checkout) may be twice as long as the old one. So a response is
+/// not rejected for lack of memory after the work is done.
 const RESPONSE_RESERVE_FACTOR: usize = 2;
-/// This much is enough for the answer to the largest request of an engine.
+/// This is enough for the response to the largest request of an engine.
 const MAX_RESPONSE_RESERVE_BYTES: usize = 2 << 20;
 
 impl InFlightRequest {
-    /// More of the request has come, or was announced. Returns false if that is too much.
+    /// Charges `bytes` more of the request, received or announced, and a reserve for the response.
+    /// Returns `false` if the client would exceed its share.
     #[must_use]
     pub(crate) fn try_charge_request(&self, bytes: usize) -> bool {
-        let kept = self.reserved_response_bytes.load(Ordering::Relaxed);
-        let for_answer =
-            (bytes * RESPONSE_RESERVE_FACTOR).min(MAX_RESPONSE_RESERVE_BYTES.saturating_sub(kept));
-        let has_room = self.permit.try_grow(bytes + for_answer);
-        if has_room {
-            self.reserved_response_bytes.fetch_add(for_answer, Ordering::Relaxed);
+        let reserved = self.reserved_response_bytes.load(Ordering::Relaxed);
+        let extra_reserve = (bytes * RESPONSE_RESERVE_FACTOR)
+            .min(MAX_RESPONSE_RESERVE_BYTES.saturating_sub(reserved));
+        let is_charged = self.permit.try_grow(bytes + extra_reserve);
+        if is_charged {
+            self.reserved_response_bytes.fetch_add(extra_reserve, Ordering::Relaxed);
         }
-        has_room
+        is_charged
     }
 
-    /// Part of the answer is ready, and the client has to take it. `None` if that is too much.
+    /// Charges a chunk of the response, and wraps it so that this connection notices when it is
+    /// sent. Returns `None` if the client would exceed its share.
     pub(crate) fn try_charge_response(self: &Arc<Self>, data: Bytes) -> Option<Bytes> {
-        let rest = |kept: usize| Some(kept.saturating_sub(data.len()));
-        let kept =
-            self.reserved_response_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, rest);
-        let more = data.len().saturating_sub(kept.unwrap_or_default());
-        if more > 0 && !self.permit.try_grow(more) {
+        // Use the reserve first, and charge only what exceeds it.
+        let reserved_before = self.reserved_response_bytes.fetch_update(
+            Ordering::Relaxed,
+            Ordering::Relaxed,
+            |reserved| Some(reserved.saturating_sub(data.len())),
+        );
+        let excess = data.len().saturating_sub(reserved_before.unwrap_or_default());
+        if excess > 0 && !self.permit.try_grow(excess) {
             return None;
         }
-        let mut state = self.connection.activity();
-        state.unsent_chunks += 1;
-        state.unsent_bytes += data.len();
-        if state.unsent_chunks == 1 {
-            state.last_progress = Instant::now();
+        let mut activity = self.connection.activity();
+        activity.unsent_chunks += 1;
+        activity.unsent_bytes += data.len();
+        if activity.unsent_chunks == 1 {
+            activity.last_progress = Instant::now();
         }
-        drop(state);
+        drop(activity);
         Some(Bytes::from_owner(ResponseChunk { data, request: Arc::clone(self) }))
     }
 }
 
 impl Drop for InFlightRequest {
     fn drop(&mut self) {
-        let mut state = self.connection.activity();
-        state.in_flight -= 1;
-        state.last_progress = Instant::now();
+        let mut activity = self.connection.activity();
+        activity.in_flight -= 1;
+        activity.last_progress = Instant::now();
     }
 }
 
@@ -292,10 +327,10 @@ impl AsRef<[u8]> for ResponseChunk {
 
 impl Drop for ResponseChunk {
     fn drop(&mut self) {
-        let mut state = self.request.connection.activity();
-        state.unsent_chunks -= 1;
-        state.unsent_bytes -= self.data.len();
-        state.last_progress = Instant::now();
+        let mut activity = self.request.connection.activity();
+        activity.unsent_chunks -= 1;
+        activity.unsent_bytes -= self.data.len();
+        activity.last_progress = Instant::now();
     }
 }
 
@@ -311,72 +346,78 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_that_began_together_end_spread_over_a_fifth_of_their_age() {
+    fn the_maximum_age_has_a_jitter_of_ten_percent() {
         let hour = Duration::from_secs(3_600);
         let ages: Vec<Duration> = (0..1_000).map(|_| add_jitter(hour)).collect();
-        let (shortest, longest) = (ages.iter().min().unwrap(), ages.iter().max().unwrap());
+        let shortest = ages.iter().min().unwrap();
+        let longest = ages.iter().max().unwrap();
         assert!((54 * 60..55 * 60).contains(&shortest.as_secs()), "{shortest:?}");
         assert!((65 * 60..=66 * 60).contains(&longest.as_secs()), "{longest:?}");
     }
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Otherwise an engine would report the same work again, because the node says that it did nothing.
+    /// A connection to a listener that has `bytes_max` for all of its clients.
+    fn connection(bytes_max: usize) -> Arc<ConnectionState> {
+        let listener = "engines";
+        let bytes = FairSemaphore::new(bytes_max, listener, "bytes");
+        let listener_state = ListenerState { bytes, listener };
+        let timeouts = ConnectionTimeouts::default();
+        ConnectionState::new(ClientId::default(), listener_state, None, timeouts, None)
+    }
+
+    /// Otherwise the node would do the work but return an error, and the engine would report the
+    /// same usage again.
     #[tokio::test]
-    async fn an_answer_has_room_although_the_client_has_used_up_its_share() {
-        let room = ListenerState {
-            bytes: FairSemaphore::new(60, "engines", "bytes"),
-            listener: "engines",
-        };
-        let visit = ConnectionState::new(
-            ClientId::default(),
-            room,
-            None,
-            ConnectionTimeouts::default(),
-            None,
-        );
-        let call = Arc::new(visit.try_begin_request(0).unwrap());
-        assert!(call.try_charge_request(5));
+    async fn a_response_fits_although_the_client_has_used_up_its_share() {
+        // The client's share is 30 bytes. Each byte of the request costs 3, with its reserve.
+        let connection = connection(60);
+        let request = Arc::new(connection.try_begin_request(0).unwrap());
+        assert!(request.try_charge_request(5));
         assert!(
-            !call.try_charge_request(6) && call.try_charge_request(5),
+            !request.try_charge_request(6) && request.try_charge_request(5),
             "half of the budget is for other clients"
         );
-        assert!(visit.try_begin_request(1).is_none(), "nothing is left");
-        let answer = call.try_charge_response(Bytes::from_static(&[0; 20])).unwrap();
-        assert!(call.try_charge_response(answer.slice(..1)).is_none());
+        assert!(connection.try_begin_request(1).is_none(), "nothing is left");
+        let response = request.try_charge_response(Bytes::from_static(&[0; 20])).unwrap();
+        assert!(request.try_charge_response(response.slice(..1)).is_none());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_ends_that_is_of_no_use_and_none_that_is() {
-        let listener = "engines";
-        let room = ListenerState { bytes: FairSemaphore::new(10, listener, "bytes"), listener };
-        let visit = ConnectionState::new(
-            ClientId::default(),
-            room,
-            None,
-            ConnectionTimeouts::default(),
-            None,
-        );
-        let ended = |after_s: u32| {
+    async fn only_silent_slow_or_idle_connections_time_out() {
+        let connection = connection(10);
+        let close_reason_after = |after_s: u32| {
             let now = Instant::now() + after_s * SECOND;
-            visit.check_timeouts(now).err()
+            connection.check_timeouts(now).err()
         };
-        assert_eq!((ended(29), ended(30)), (None, Some(CloseReason::NoFirstRequest)));
+        assert_eq!(
+            (close_reason_after(29), close_reason_after(30)),
+            (None, Some(CloseReason::NoFirstRequest))
+        );
         // A client that sends pings is alive.
         for after_s in [20, 40, 880] {
-            visit.record_read(Instant::now() + after_s * SECOND);
-            let until = (after_s + 30).min(900);
-            assert!(ended(until - 1).is_none() && ended(until).is_some());
+            connection.record_read(Instant::now() + after_s * SECOND);
+            let deadline_s = (after_s + 30).min(900);
+            assert!(
+                close_reason_after(deadline_s - 1).is_none()
+                    && close_reason_after(deadline_s).is_some()
+            );
         }
-        let call = Arc::new(visit.try_begin_request(2).unwrap());
-        assert!(ended(100_000).is_none(), "a call may wait for units");
-        let answer = call.try_charge_response(Bytes::from_static(b"abc")).unwrap();
-        assert!(call.try_charge_response(answer.clone()).is_none(), "too much");
-        assert_eq!((ended(9), ended(10)), (None, Some(CloseReason::SlowReader)));
+        let request = Arc::new(connection.try_begin_request(2).unwrap());
+        assert!(close_reason_after(100_000).is_none(), "a request may wait for units");
+        let response = request.try_charge_response(Bytes::from_static(b"abc")).unwrap();
+        assert!(request.try_charge_response(response.clone()).is_none(), "too much");
+        assert_eq!(
+            (close_reason_after(9), close_reason_after(10)),
+            (None, Some(CloseReason::SlowReader))
+        );
         tokio::time::advance(9 * SECOND).await;
-        drop(answer);
-        assert!(ended(100_000).is_none(), "more may follow");
-        drop(call);
-        assert_eq!((ended(899), ended(900)), (None, Some(CloseReason::Idle)));
+        drop(response);
+        assert!(close_reason_after(100_000).is_none(), "more may follow");
+        drop(request);
+        assert_eq!(
+            (close_reason_after(899), close_reason_after(900)),
+            (None, Some(CloseReason::Idle))
+        );
     }
 }

@@ -1,4 +1,6 @@
-//! A queue in which clients take turns, however many items one of them has in it.
+//! A round-robin queue with one FIFO for each client, so that a client with many items can't starve
+//! the others. If client A has queued `a1 a2 a3`, client B adds `b1`, and A is next, they are
+//! popped as `a1 b1 a2 a3`. A node queues the license requests of its engines in it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -9,7 +11,7 @@ use leasehold_types::names::ClientId;
 pub struct FairQueue<T> {
     /// A client without items has no entry.
     clients: BTreeMap<ClientId, VecDeque<T>>,
-    /// The client that had the last turn.
+    /// The client of the item that was popped last.
     last_served: ClientId,
 }
 
@@ -28,12 +30,13 @@ impl<T> FairQueue<T> {
         self.clients.entry(client).or_default().push_back(item);
     }
 
-    /// Returns the first item of the client whose turn is next.
+    /// Removes and returns the oldest item of the next client.
     pub fn pop(&mut self) -> Option<T> {
-        // Turns follow the order of client ids. After the last client, the first is next.
-        let after = (Bound::Excluded(self.last_served), Bound::Unbounded);
-        let next = self.clients.range(after).next().or_else(|| self.clients.first_key_value());
-        self.last_served = *next?.0;
+        // Clients are served in the order of their ids. After the last client, the first is next.
+        let higher_ids = (Bound::Excluded(self.last_served), Bound::Unbounded);
+        let (&client, _) =
+            self.clients.range(higher_ids).next().or_else(|| self.clients.first_key_value())?;
+        self.last_served = client;
         let items = self.clients.get_mut(&self.last_served)?;
         let item = items.pop_front();
         if items.is_empty() {

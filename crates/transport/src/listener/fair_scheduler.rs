@@ -1,9 +1,24 @@
-//! Runs the tasks of one thread so that clients take turns. The next step is one of the client for which
-//! least was done, however many requests and connections another client has. Nothing is refused for that,
-//! and a client is not slowed while no other one waits.
+//! A single-threaded async executor that divides CPU time fairly between clients. Each worker of a
+//! listener runs one, with the tasks of its handshakes, connections and requests. To tokio, all of
+//! these tasks are one task.
 //!
-//! This is start-time fair queueing (P. Goyal, H. M. Vin and H. Cheng, "Start-Time Fair Queuing", SIGCOMM
-//! 1996), where an item's length is the time that it took. To tokio, all of these tasks are one task.
+//! The algorithm is start-time fair queueing (P. Goyal, H. M. Vin and H. Cheng, "Start-Time Fair
+//! Queuing", SIGCOMM 1996), much like Linux's CFS. Each client has a *virtual runtime*, which grows
+//! by the time that each poll of its tasks takes. The scheduler always polls a task of the client
+//! with the lowest virtual runtime, however many requests and connections another client has. It
+//! rejects nothing, and it doesn't slow a client down while no other client is waiting.
+//!
+//! For example, client A has 3 tasks of 9 ms each, and client B has 7 tasks of 3 ms each. On a tie
+//! the lower client id wins, here A:
+//!
+//! ```text
+//! task polled             A  B  B  B   A   B   B   B   A   B
+//! A's runtime afterwards  9  9  9  9  18  18  18  18  27  27
+//! B's runtime afterwards  0  3  6  9   9  12  15  18  18  21
+//! ```
+//!
+//! If client C arrives now, it starts at the scheduler's *virtual time* of 18 ms: the runtime that
+//! B had when it was last chosen. If C started at 0, it could keep the thread to itself for 21 ms.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::future::poll_fn;
@@ -24,29 +39,40 @@ use tokio::time::Instant;
 use crate::listener::fair_semaphore::limit_reached_counter;
 use crate::listener::handshakes::StallTimer;
 
-/// Starts tasks on one thread. Cheap to clone.
+/// Spawns tasks on one [`FairScheduler`]. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct SchedulerHandle {
     queue: Weak<Mutex<RunQueue>>,
-    /// Counts the clones.
+    /// Its reference count is the number of clones of this handle.
     handle_count: Arc<()>,
 }
 
-/// Has the tasks, and runs them. Dropping it ends them.
+/// Owns the tasks and polls them. Dropping it drops them.
 pub(crate) struct FairScheduler {
     queue: Arc<Mutex<RunQueue>>,
+    /// Counts tasks that waited longer than [`LONG_WAIT_THRESHOLD`].
     long_waits: Counter,
 }
 
-/// The order among the steps of one client.
+/// Decides the order among the tasks of one client.
 #[derive(Clone, Debug)]
 pub(crate) enum ScheduledTaskKind {
-    /// Each step waits behind all others. So a connection sends the answers of many requests together.
+    /// Always queues behind the client's other tasks. So a connection sends the responses to many
+    /// requests in one batch.
     Connection,
-    /// Each step but the first comes before what is new, because begun work keeps memory until it is done.
+    /// After its first poll, runs before new tasks, because a request that has started holds memory
+    /// until it is done.
     Request,
-    /// Like a request. It also notes how long it has waited for its client.
+    /// Is scheduled like a request. Its timer runs while the task waits for the client.
     Handshake(StallTimer),
+}
+
+/// Which of a client's two queues a task joins.
+#[derive(Clone, Copy)]
+enum TaskPriority {
+    /// Runs first.
+    Resumed,
+    New,
 }
 
 type TaskFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -54,43 +80,52 @@ type TaskFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 struct ScheduledTask {
     client: ClientId,
     kind: ScheduledTaskKind,
-    /// Its place in `RunQueue::tasks`.
+    /// The task's key in `RunQueue::tasks`.
     key: usize,
+    /// Set while the task is queued, and after it has finished, so that a wakeup does nothing.
     is_queued: AtomicBool,
-    /// `None` when it has ended. Only the [`FairScheduler`] takes this lock.
+    /// `None` after the task has finished. Only the [`FairScheduler`] takes this lock.
     future: Mutex<Option<TaskFuture>>,
     queue: Weak<Mutex<RunQueue>>,
 }
 
 #[derive(Default)]
 struct RunQueue {
+    /// All unfinished tasks, whether they are queued or wait for a wakeup.
     tasks: Slab<Arc<ScheduledTask>>,
     accounts: HashMap<ClientId, CpuAccount, foldhash::fast::RandomState>,
-    /// The clients with steps that wait, by what was done for them.
+    /// The clients that have queued tasks, ordered by virtual runtime. The first one runs next.
     runnable_clients: BTreeSet<(Duration, ClientId)>,
-    /// What was done for the client that had the last turn. A client that begins to wait starts there at
-    /// least, so it can't catch up on time that it did not use.
+    /// The virtual runtime that the last client had when it was chosen; never decreases. A client
+    /// that becomes runnable starts at least here, so it can't catch up on time it did not use.
     virtual_time: Duration,
-    /// With so many accounts, those that make no difference are forgotten.
+    /// When there are this many accounts, those that don't affect the order are removed.
     prune_threshold: usize,
     /// Set while the [`FairScheduler`] has nothing to do.
     idle_waker: Option<Waker>,
 }
 
+/// One client's CPU usage and queued tasks.
 #[derive(Default)]
 struct CpuAccount {
     virtual_runtime: Duration,
+    /// Requests and handshakes that were woken after a poll. They run before `new_tasks`.
     resumed_tasks: VecDeque<Arc<ScheduledTask>>,
-    /// Each with what had been done for the client when it began to wait.
+    /// Tasks that were never polled, and connections. Each is stored with the client's virtual
+    /// runtime at the time when it was queued.
     new_tasks: VecDeque<(Duration, Arc<ScheduledTask>)>,
 }
 
-/// After this much work, tokio looks for input. So the thread soon knows that another client waits.
+/// After this much work, the scheduler yields so that tokio can poll for I/O. So it soon learns
+/// that another client is waiting.
 const TIME_SLICE: Duration = Duration::from_micros(100);
-/// A client is at its limit if a step waits for this much of the client's own work.
+/// If a task waits for more than this much of its own client's work, the metrics count that the
+/// client has reached its limit.
 const LONG_WAIT_THRESHOLD: Duration = Duration::from_millis(100);
-/// No step takes longer, unless the machine or the process has paused.
+/// A poll takes longer only if the machine or the process was paused, which is not the client's
+/// fault.
 const MAX_CHARGE_PER_POLL: Duration = Duration::from_millis(100);
+/// The lowest value of `RunQueue::prune_threshold` after a pruning.
 const MIN_PRUNE_THRESHOLD: usize = 1_024;
 
 impl SchedulerHandle {
@@ -103,47 +138,50 @@ impl SchedulerHandle {
     pub(crate) fn spawn(
         &self,
         client: ClientId,
-        urgency: ScheduledTaskKind,
-        work: impl Future<Output = ()> + Send + 'static,
+        kind: ScheduledTaskKind,
+        future: impl Future<Output = ()> + Send + 'static,
     ) {
         let Some(queue) = self.queue.upgrade() else { return };
-        let (work, home) = (Mutex::new(Some(Box::pin(work) as _)), self.queue.clone());
+        let future = Mutex::new(Some(Box::pin(future) as TaskFuture));
+        let weak_queue = self.queue.clone();
         let mut queue = locked(&queue);
         let key = queue.tasks.vacant_key();
         let task = Arc::new(ScheduledTask {
             client,
-            kind: urgency,
+            kind,
             key,
             is_queued: true.into(),
-            future: work,
-            queue: home,
+            future,
+            queue: weak_queue,
         });
         queue.tasks.insert(Arc::clone(&task));
-        enqueue(queue, task, false);
+        enqueue(queue, task, TaskPriority::New);
     }
 
-    /// Starts a task, and returns a future that ends with it. Dropping that future ends the task.
+    /// Starts a task, and returns a future that completes when the task ends. Dropping that future
+    /// aborts the task.
     pub(crate) fn spawn_abort_on_drop<F: Future<Output = ()> + Send + 'static>(
         &self,
         client: ClientId,
-        urgency: ScheduledTaskKind,
-        work: F,
+        kind: ScheduledTaskKind,
+        future: F,
     ) -> impl Future<Output = ()> + use<F> {
-        let (mut watcher, ended) = oneshot::channel::<()>();
-        self.spawn(client, urgency, async move {
+        // Nothing is sent on this channel. Each side only notices when the other is dropped.
+        let (mut sender, receiver) = oneshot::channel::<()>();
+        self.spawn(client, kind, async move {
             tokio::select! {
                 biased;
-                () = watcher.closed() => {}
-                () = work => {}
+                () = sender.closed() => {}
+                () = future => {}
             }
         });
-        async move { drop(ended.await) }
+        async move { drop(receiver.await) }
     }
 }
 
 impl std::fmt::Debug for SchedulerHandle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Turns")
+        f.write_str("SchedulerHandle")
     }
 }
 
@@ -156,11 +194,12 @@ impl FairScheduler {
         SchedulerHandle { queue: Arc::downgrade(&self.queue), handle_count: Arc::default() }
     }
 
-    /// Never returns.
+    /// Runs the tasks. Never returns.
     pub(crate) async fn run(self) {
         loop {
-            let first = poll_fn(|cx| self.poll_next_task(cx)).await;
-            if self.run_time_slice(first) {
+            let first_task = poll_fn(|cx| self.poll_next_task(cx)).await;
+            let has_more_tasks = self.run_time_slice(first_task);
+            if has_more_tasks {
                 yield_now().await;
             }
         }
@@ -173,20 +212,22 @@ impl FairScheduler {
         next.map_or(Poll::Pending, Poll::Ready)
     }
 
-    /// Takes steps for a short time. Returns whether steps are left.
+    /// Polls `task`, then further tasks, for about one [`TIME_SLICE`]. Returns whether tasks are
+    /// still queued.
     fn run_time_slice(&self, mut task: Arc<ScheduledTask>) -> bool {
-        let began = Instant::now();
-        let mut before = began;
+        let slice_start = Instant::now();
+        let mut poll_start = slice_start;
         loop {
-            let has_ended = task.poll_once();
+            let has_finished = task.poll_once();
             let now = Instant::now();
             let mut queue = locked(&self.queue);
-            queue.charge(task.client, now - std::mem::replace(&mut before, now));
-            if has_ended {
+            queue.charge(task.client, now - poll_start);
+            poll_start = now;
+            if has_finished {
                 queue.tasks.remove(task.key);
             }
-            // Without tokio's budget, no task could read or write.
-            if now - began >= TIME_SLICE || !coop::has_budget_remaining() {
+            // Once tokio's cooperative budget is used up, no task can read or write until we yield.
+            if now - slice_start >= TIME_SLICE || !coop::has_budget_remaining() {
                 return !queue.runnable_clients.is_empty();
             }
             let Some(next) = queue.pop(&self.long_waits) else { return false };
@@ -197,37 +238,45 @@ impl FairScheduler {
 
 impl Drop for FairScheduler {
     fn drop(&mut self) {
-        // Sockets and timers have wakers of their tasks, so a task would keep itself.
+        // A task's future owns sockets and timers, whose wakers point back to the task. Dropping
+        // the futures breaks these reference cycles.
         let tasks = std::mem::take(&mut locked(&self.queue).tasks);
-        tasks.into_iter().for_each(|(_, task)| drop_future(&mut locked(&task.future)));
+        for (_, task) in tasks {
+            drop_future(&mut locked(&task.future));
+        }
     }
 }
 
 impl ScheduledTask {
-    /// Polls the work once. Returns whether that has ended it. A panic ends only this task.
+    /// Polls the future once. Returns whether this poll has finished it. A panic ends only this
+    /// task.
     fn poll_once(self: &Arc<Self>) -> bool {
-        let mut work = locked(&self.future);
-        let Some(future) = work.as_mut() else { return false };
+        let mut future_slot = locked(&self.future);
+        let Some(future) = future_slot.as_mut() else { return false };
+        // Clear the flag before the poll, so that a wakeup during the poll queues the task again.
         self.is_queued.swap(false, Ordering::AcqRel);
         let waker = Waker::from(Arc::clone(self));
         let polled = catch_unwind(AssertUnwindSafe(|| {
             future.as_mut().poll(&mut Context::from_waker(&waker))
         }));
         if matches!(polled, Ok(Poll::Pending)) {
-            if let ScheduledTaskKind::Handshake(silence) = &self.kind {
-                silence.start_unless(|| self.is_queued.load(Ordering::Acquire));
+            if let ScheduledTaskKind::Handshake(stall_timer) = &self.kind {
+                // Unless the task was woken during the poll, it now waits for its client.
+                stall_timer.start_unless(|| self.is_queued.load(Ordering::Acquire));
             }
             return false;
         }
+        // The task has completed or panicked. With the flag set, later wakeups are ignored.
         self.is_queued.store(true, Ordering::Release);
-        drop_future(&mut work);
+        drop_future(&mut future_slot);
         true
     }
 }
 
-/// After a panic in a connection, its requests panic when they are dropped.
-fn drop_future(work: &mut Option<TaskFuture>) {
-    let _ = catch_unwind(AssertUnwindSafe(|| drop(work.take())));
+/// Drops a task's future and catches a panic: after a panic in a connection, its requests panic
+/// when they are dropped.
+fn drop_future(future_slot: &mut Option<TaskFuture>) {
+    let _ = catch_unwind(AssertUnwindSafe(|| drop(future_slot.take())));
 }
 
 impl Wake for ScheduledTask {
@@ -235,50 +284,60 @@ impl Wake for ScheduledTask {
         if self.is_queued.swap(true, Ordering::AcqRel) {
             return;
         }
-        if let ScheduledTaskKind::Handshake(silence) = &self.kind {
-            silence.stop();
+        if let ScheduledTaskKind::Handshake(stall_timer) = &self.kind {
+            stall_timer.stop();
         }
         if let Some(queue) = self.queue.upgrade() {
-            let is_begun = !matches!(self.kind, ScheduledTaskKind::Connection);
-            enqueue(locked(&queue), self, is_begun);
+            let priority = match self.kind {
+                ScheduledTaskKind::Connection => TaskPriority::New,
+                ScheduledTaskKind::Request | ScheduledTaskKind::Handshake(_) => {
+                    TaskPriority::Resumed
+                }
+            };
+            enqueue(locked(&queue), self, priority);
         }
     }
 }
 
-fn enqueue(mut queue: MutexGuard<'_, RunQueue>, task: Arc<ScheduledTask>, is_begun: bool) {
-    queue.push(task, is_begun);
-    let idle = queue.idle_waker.take();
+/// Queues a task, and wakes the scheduler if it is idle.
+fn enqueue(mut queue: MutexGuard<'_, RunQueue>, task: Arc<ScheduledTask>, priority: TaskPriority) {
+    queue.push(task, priority);
+    let idle_waker = queue.idle_waker.take();
     drop(queue);
-    idle.into_iter().for_each(Waker::wake);
+    if let Some(waker) = idle_waker {
+        waker.wake();
+    }
 }
 
 impl RunQueue {
-    fn push(&mut self, task: Arc<ScheduledTask>, is_begun: bool) {
-        let (client, last) = (task.client, self.virtual_time);
+    fn push(&mut self, task: Arc<ScheduledTask>, priority: TaskPriority) {
+        let client = task.client;
+        let virtual_time = self.virtual_time;
         let account = self.account(client);
-        let is_first = !account.has_queued_tasks();
-        if is_first {
-            account.virtual_runtime = account.virtual_runtime.max(last);
+        let was_idle = !account.has_queued_tasks();
+        if was_idle {
+            // A client gets no credit for the time in which it was idle.
+            account.virtual_runtime = account.virtual_runtime.max(virtual_time);
         }
-        let done = account.virtual_runtime;
-        if is_begun {
-            account.resumed_tasks.push_back(task)
-        } else {
-            account.new_tasks.push_back((done, task))
+        let runtime = account.virtual_runtime;
+        match priority {
+            TaskPriority::Resumed => account.resumed_tasks.push_back(task),
+            TaskPriority::New => account.new_tasks.push_back((runtime, task)),
         }
-        if is_first {
-            self.runnable_clients.insert((done, client));
+        if was_idle {
+            self.runnable_clients.insert((runtime, client));
         }
     }
 
-    fn pop(&mut self, waits: &Counter) -> Option<Arc<ScheduledTask>> {
-        let &(done, client) = self.runnable_clients.first()?;
-        self.virtual_time = self.virtual_time.max(done);
+    /// Takes the next task of the client with the lowest virtual runtime.
+    fn pop(&mut self, long_waits: &Counter) -> Option<Arc<ScheduledTask>> {
+        let &(runtime, client) = self.runnable_clients.first()?;
+        self.virtual_time = self.virtual_time.max(runtime);
         let account = self.accounts.get_mut(&client)?;
         let task = account.resumed_tasks.pop_front().or_else(|| {
-            let (before, task) = account.new_tasks.pop_front()?;
-            if done - before > LONG_WAIT_THRESHOLD {
-                waits.increment(1);
+            let (runtime_when_queued, task) = account.new_tasks.pop_front()?;
+            if runtime - runtime_when_queued > LONG_WAIT_THRESHOLD {
+                long_waits.increment(1);
             }
             Some(task)
         });
@@ -288,21 +347,28 @@ impl RunQueue {
         task
     }
 
-    fn charge(&mut self, client: ClientId, worked: Duration) {
+    /// Adds the duration of a poll to the client's virtual runtime.
+    fn charge(&mut self, client: ClientId, poll_duration: Duration) {
         let account = self.account(client);
-        let before = account.virtual_runtime;
-        account.virtual_runtime += worked.min(MAX_CHARGE_PER_POLL);
-        let done = account.virtual_runtime;
+        let old_runtime = account.virtual_runtime;
+        account.virtual_runtime += poll_duration.min(MAX_CHARGE_PER_POLL);
+        let new_runtime = account.virtual_runtime;
         if account.has_queued_tasks() {
-            self.runnable_clients.remove(&(before, client));
-            self.runnable_clients.insert((done, client));
+            self.runnable_clients.remove(&(old_runtime, client));
+            self.runnable_clients.insert((new_runtime, client));
         }
     }
 
+    /// Returns the client's account, and creates it if needed.
     fn account(&mut self, client: ClientId) -> &mut CpuAccount {
         if self.accounts.len() >= self.prune_threshold {
-            let last = self.virtual_time;
-            self.accounts.retain(|_, it| it.virtual_runtime > last || it.has_queued_tasks());
+            // An idle client that is not ahead of the virtual time would restart there anyway, so
+            // its account can be removed.
+            let virtual_time = self.virtual_time;
+            self.accounts.retain(|_, account| {
+                account.virtual_runtime > virtual_time || account.has_queued_tasks()
+            });
+            // With a doubled threshold, pruning takes amortized constant time.
             self.prune_threshold = MIN_PRUNE_THRESHOLD.max(2 * self.accounts.len());
         }
         self.accounts.entry(client).or_default()
@@ -330,87 +396,93 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Lets each task that waits work for its client's time. Returns their clients in that order.
-    fn scheduling_order(taker: &FairScheduler, tasks: &[(u64, usize, Duration)]) -> Vec<u64> {
+    /// Each row of `tasks` is a client, its number of tasks, and the duration of each. Queues these
+    /// tasks, pops and charges them without polling, and returns their clients in that order.
+    fn scheduling_order(scheduler: &FairScheduler, tasks: &[(u64, usize, Duration)]) -> Vec<u64> {
         for &(client, count, _) in tasks {
             (0..count).for_each(|_| {
-                taker.handle().spawn(ClientId(client), ScheduledTaskKind::Request, async {})
+                scheduler.handle().spawn(ClientId(client), ScheduledTaskKind::Request, async {})
             });
         }
-        let mut queue = locked(&taker.queue);
+        let mut queue = locked(&scheduler.queue);
         let next = || {
-            let client = queue.pop(&taker.long_waits)?.client;
-            queue.charge(client, tasks.iter().find(|it| it.0 == client.0)?.2);
+            let client = queue.pop(&scheduler.long_waits)?.client;
+            let (_, _, duration) = tasks.iter().find(|(id, ..)| *id == client.0)?;
+            queue.charge(client, *duration);
             Some(client.0)
         };
         std::iter::from_fn(next).collect()
     }
 
     #[test]
-    fn the_client_for_which_least_was_done_is_next_and_idle_time_is_no_credit() {
-        let taker = FairScheduler::new("engines");
+    fn the_client_with_the_lowest_runtime_is_next_and_idle_time_earns_no_credit() {
+        let scheduler = FairScheduler::new("engines");
         assert_eq!(
-            scheduling_order(&taker, &[(1, 3, 9 * MS), (2, 7, 3 * MS)]),
+            scheduling_order(&scheduler, &[(1, 3, 9 * MS), (2, 7, 3 * MS)]),
             [1, 2, 2, 2, 1, 2, 2, 2, 1, 2]
         );
-        assert_eq!(scheduling_order(&taker, &[(2, 2, 3 * MS), (3, 3, 3 * MS)]), [3, 2, 3, 2, 3]);
+        assert_eq!(
+            scheduling_order(&scheduler, &[(2, 2, 3 * MS), (3, 3, 3 * MS)]),
+            [3, 2, 3, 2, 3]
+        );
     }
 
     #[test]
     fn a_client_is_at_its_limit_only_if_it_waits_long_for_its_own_work() {
-        let waits = Arc::new(AtomicU64::new(0));
-        let taker = FairScheduler {
+        let long_waits = Arc::new(AtomicU64::new(0));
+        let scheduler = FairScheduler {
             queue: Arc::default(),
-            long_waits: Counter::from_arc(Arc::clone(&waits)),
+            long_waits: Counter::from_arc(Arc::clone(&long_waits)),
         };
         scheduling_order(
-            &taker,
+            &scheduler,
             &[
                 (1, 1, LONG_WAIT_THRESHOLD),
                 (2, 1, LONG_WAIT_THRESHOLD),
                 (3, 2, LONG_WAIT_THRESHOLD),
             ],
         );
-        assert_eq!(waits.load(Ordering::Relaxed), 0);
-        scheduling_order(&taker, &[(4, 3, LONG_WAIT_THRESHOLD)]);
-        assert_eq!(waits.load(Ordering::Relaxed), 1);
+        assert_eq!(long_waits.load(Ordering::Relaxed), 0);
+        scheduling_order(&scheduler, &[(4, 3, LONG_WAIT_THRESHOLD)]);
+        assert_eq!(long_waits.load(Ordering::Relaxed), 1);
     }
 
     #[tokio::test]
-    async fn begun_requests_come_first_and_a_connection_waits_for_all_of_them() {
-        let taker = FairScheduler::new("engines");
-        let (note, mut noted) = mpsc::unbounded_channel();
-        for (name, urgency) in [
+    async fn resumed_requests_run_first_and_a_connection_waits_for_all_of_them() {
+        let scheduler = FairScheduler::new("engines");
+        let (poll_sender, mut polls) = mpsc::unbounded_channel();
+        for (name, kind) in [
             ("connection", ScheduledTaskKind::Connection),
             ("a", ScheduledTaskKind::Request),
             ("b", ScheduledTaskKind::Request),
         ] {
-            let (note, mut steps) = (note.clone(), 0..2);
-            taker.handle().spawn(
+            let poll_sender = poll_sender.clone();
+            let mut poll_numbers = 0..2;
+            scheduler.handle().spawn(
                 ClientId(1),
-                urgency,
+                kind,
                 poll_fn(move |cx| {
-                    note.send(name).unwrap();
+                    poll_sender.send(name).unwrap();
                     cx.waker().wake_by_ref();
-                    if steps.next() == Some(0) { Poll::Pending } else { Poll::Ready(()) }
+                    if poll_numbers.next() == Some(0) { Poll::Pending } else { Poll::Ready(()) }
                 }),
             );
         }
-        drop(note);
-        tokio::spawn(taker.run());
+        drop(poll_sender);
+        tokio::spawn(scheduler.run());
         for expected in ["connection", "a", "a", "b", "b", "connection"] {
-            assert_eq!(noted.recv().await, Some(expected));
+            assert_eq!(polls.recv().await, Some(expected));
         }
-        assert_eq!(noted.recv().await, None);
+        assert_eq!(polls.recv().await, None);
     }
 
     #[tokio::test]
     async fn tasks_that_never_wait_or_that_panic_leave_the_thread_to_others() {
-        let taker = FairScheduler::new("engines");
-        let turns = taker.handle();
-        tokio::spawn(taker.run());
+        let scheduler = FairScheduler::new("engines");
+        let handle = scheduler.handle();
+        tokio::spawn(scheduler.run());
         for _ in 0..2_000 {
-            turns.spawn(
+            handle.spawn(
                 ClientId(1),
                 ScheduledTaskKind::Request,
                 poll_fn(|cx| {
@@ -419,7 +491,7 @@ mod tests {
                 }),
             );
         }
-        turns
+        handle
             .spawn_abort_on_drop(ClientId(2), ScheduledTaskKind::Request, async { panic!("a bug") })
             .await;
         struct PanicsWhenDropped;
@@ -429,7 +501,7 @@ mod tests {
             }
         }
         let held = PanicsWhenDropped;
-        turns.spawn(
+        handle.spawn(
             ClientId(2),
             ScheduledTaskKind::Request,
             poll_fn(move |_| {
@@ -438,7 +510,7 @@ mod tests {
             }),
         );
         let (done, is_done) = oneshot::channel();
-        turns.spawn(ClientId(2), ScheduledTaskKind::Request, async move {
+        handle.spawn(ClientId(2), ScheduledTaskKind::Request, async move {
             yield_now().await;
             done.send(()).unwrap();
         });
@@ -446,26 +518,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_task_ends_with_its_watcher_and_all_end_with_the_thread() {
-        let taker = FairScheduler::new("engines");
+    async fn a_task_ends_with_its_abort_guard_and_all_end_with_the_scheduler() {
+        let scheduler = FairScheduler::new("engines");
         let [(first, first_ended), (second, second_ended)] =
             [(); 2].map(|()| oneshot::channel::<()>());
         let holding = async |_held| pending().await;
-        let watcher = taker.handle().spawn_abort_on_drop(
+        let abort_guard = scheduler.handle().spawn_abort_on_drop(
             ClientId(1),
             ScheduledTaskKind::Connection,
             holding(first),
         );
-        taker.handle().spawn(ClientId(1), ScheduledTaskKind::Connection, holding(second));
-        let thread = tokio::spawn(taker.run());
-        drop(watcher);
+        scheduler.handle().spawn(ClientId(1), ScheduledTaskKind::Connection, holding(second));
+        let thread = tokio::spawn(scheduler.run());
+        drop(abort_guard);
         assert!(first_ended.await.is_err());
         thread.abort();
         assert!(second_ended.await.is_err());
     }
 
     #[test]
-    fn clients_that_have_gone_are_forgotten() {
+    fn accounts_of_idle_clients_are_pruned() {
         let mut queue = RunQueue::default();
         (0..100 * MIN_PRUNE_THRESHOLD as u64)
             .for_each(|client| queue.charge(ClientId(client), Duration::ZERO));

@@ -1,17 +1,21 @@
-//! Finds where the messages of a gRPC request end. Each one follows a prefix with its length.
+//! An incremental parser for gRPC's length-prefixed framing. Each message of a request follows a
+//! prefix with its length. The parser stores no message. It only tells the memory limits how many
+//! bytes a client has announced and not yet sent.
 
-/// Follows a request's bytes, in whatever parts they arrive.
+/// Tracks the message boundaries of a request body, which may arrive in chunks of any size.
 #[derive(Debug, Default)]
 pub struct GrpcFrameTracker {
+    /// The bytes of the current message that have not arrived yet.
     missing: usize,
     /// How many bytes of the next prefix were read.
     prefix_read: usize,
-    /// The message's length, once its prefix is complete. The flag is shifted out.
+    /// The last four prefix bytes that were read. When the prefix is complete, its flag byte has
+    /// been shifted out, and this is the message's length.
     length: u32,
 }
 
 impl GrpcFrameTracker {
-    /// A prefix has a flag, and the length in four bytes, the highest first.
+    /// A prefix is a flag byte, then the length as a big-endian `u32`.
     pub const PREFIX_BYTES: usize = 5;
 
     /// The bytes of the current message that were announced and have not arrived.
@@ -20,14 +24,15 @@ impl GrpcFrameTracker {
         self.missing
     }
 
-    /// Follows the next part of the request.
-    pub fn advance(&mut self, mut part: &[u8]) {
+    /// Consumes the next chunk of the request body.
+    pub fn advance(&mut self, mut chunk: &[u8]) {
         loop {
-            let of_message = self.missing.min(part.len());
-            self.missing -= of_message;
-            let Some((&of_prefix, rest)) = part[of_message..].split_first() else { return };
-            part = rest;
-            self.length = (self.length << u8::BITS) | u32::from(of_prefix);
+            // Skip what belongs to the current message. A byte after that is part of a prefix.
+            let message_bytes = self.missing.min(chunk.len());
+            self.missing -= message_bytes;
+            let Some((&prefix_byte, rest)) = chunk[message_bytes..].split_first() else { return };
+            chunk = rest;
+            self.length = (self.length << u8::BITS) | u32::from(prefix_byte);
             self.prefix_read = (self.prefix_read + 1) % Self::PREFIX_BYTES;
             if self.prefix_read == 0 {
                 self.missing = self.length as usize;
@@ -41,12 +46,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_missing_bytes_are_the_same_for_parts_of_any_size() {
+    fn the_missing_bytes_are_the_same_for_chunks_of_any_size() {
         let messages: [&[u8]; 3] = [&[0, 0, 0, 0, 2, 9, 9], &[0, 0, 0, 0, 0], &[1, 0, 1, 0, 3, 9]];
         let request = messages.concat();
         for size in 1..=request.len() {
             let mut framing = GrpcFrameTracker::default();
-            request.chunks(size).for_each(|part| framing.advance(part));
+            request.chunks(size).for_each(|chunk| framing.advance(chunk));
             assert_eq!(framing.missing(), 0x1_0002, "parts of {size}");
         }
     }

@@ -1,4 +1,9 @@
-//! The handshakes in progress at a listener, and which of them is dropped for another.
+//! Limits the TLS handshakes in flight at a listener, as a defense against slowloris attacks.
+//!
+//! The accept loop asks the [`HandshakeTable`] for a slot for each new connection. A client, which
+//! is an IP address at this point, gets at most half of the slots that the other clients leave. At
+//! the limit, a new handshake can evict a *stalled* one: a handshake in which the node has waited
+//! too long for the client. So clients that connect and send nothing can't lock others out.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -12,17 +17,17 @@ use tokio::time::Instant;
 
 #[derive(Default)]
 pub(crate) struct HandshakeTable {
-    /// Each task returns its client and the number of its handshake.
+    /// Each task returns its client and the id of its handshake.
     tasks: JoinSet<(ClientId, HandshakeId)>,
     /// By client address. An address without handshakes has no entry.
     in_flight: HashMap<ClientId, BTreeMap<HandshakeId, Handshake>>,
     /// How many handshakes all addresses have together.
     count: usize,
-    /// The number of the newest handshake.
+    /// The id of the newest handshake.
     last_id: HandshakeId,
 }
 
-/// Numbers count up, so the oldest handshake has the lowest.
+/// Ids increase, so the oldest handshake has the lowest.
 type HandshakeId = u64;
 
 struct Handshake {
@@ -40,118 +45,128 @@ pub(crate) struct StallTimer(Arc<Mutex<StallTimerState>>);
 struct StallTimerState {
     /// The sum of all earlier waits.
     accumulated: Duration,
-    /// When the current wait began. `None` while the node has something to do.
+    /// When the current wait began. `None` while the node has work to do for the handshake.
     running_since: Option<Instant>,
 }
 
-/// The result of asking for a place for another handshake.
+/// The result of [`HandshakeTable::acquire_slot`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HandshakeSlot {
     Free,
-    /// There is a place, because the handshake of this address was dropped: its client had stopped
-    /// answering.
+    /// A slot is free, because the stalled handshake from this address was aborted.
     Evicted(SocketAddr),
-    /// There is no place: the client has its full share, and answers in all handshakes that were
-    /// checked.
+    /// The client has its full share, and none of the handshakes that were checked is stalled.
     Unavailable,
 }
 
-/// If the node has waited longer than this for a client, its handshake may be dropped for another.
+/// If the node has waited longer than this for a client, its handshake may be evicted.
 /// A client needs one or two round trips for a handshake, and one around the globe takes 300 ms.
 const STALL_THRESHOLD: Duration = Duration::from_millis(700);
-/// How many of a client's oldest handshakes are checked for a silent one.
+/// How many of a client's oldest handshakes are searched for a stalled one.
 const MAX_EVICTION_CANDIDATES: usize = 16;
 
 impl HandshakeTable {
+    /// Runs `handshake` as a task, which takes a slot until it ends.
     pub(crate) fn spawn(
         &mut self,
         client: ClientId,
         address: SocketAddr,
-        silence: StallTimer,
+        stall_timer: StallTimer,
         handshake: impl Future<Output = ()> + Send + 'static,
     ) {
         self.last_id += 1;
-        let number = self.last_id;
+        let id = self.last_id;
         let task = self.tasks.spawn(async move {
             handshake.await;
-            (client, number)
+            (client, id)
         });
-        let handshake = Handshake { address, task, stall_timer: silence };
-        self.in_flight.entry(client).or_default().insert(number, handshake);
+        let handshake = Handshake { address, task, stall_timer };
+        self.in_flight.entry(client).or_default().insert(id, handshake);
         self.count += 1;
     }
 
     /// Waits until a handshake ends. Returns `None` if there is none.
     pub(crate) async fn join_next(&mut self) -> Option<()> {
-        // An error means that the handshake was dropped for another, and its entry is gone already.
-        if let Ok((client, number)) = self.tasks.join_next().await? {
-            self.remove(client, number);
+        // An error means that the handshake was evicted, and its entry is gone already.
+        if let Ok((client, id)) = self.tasks.join_next().await? {
+            self.remove(client, id);
         }
         Some(())
     }
 
-    /// Finds a place for a handshake of `client`. `most` is the limit for all addresses together. A
-    /// client without any handshake waits until there is a place.
-    pub(crate) async fn acquire_slot(&mut self, client: ClientId, most: usize) -> HandshakeSlot {
+    /// Finds a slot for a handshake of `client`. `capacity` is the limit for all clients together.
+    /// A client without any handshake waits until a slot is free.
+    pub(crate) async fn acquire_slot(
+        &mut self,
+        client: ClientId,
+        capacity: usize,
+    ) -> HandshakeSlot {
         loop {
-            let count = self.in_flight.get(&client).map_or(0, BTreeMap::len);
-            if count < fair_share_limit(most, self.count - count) {
+            let own_count = self.in_flight.get(&client).map_or(0, BTreeMap::len);
+            if own_count < fair_share_limit(capacity, self.count - own_count) {
                 return HandshakeSlot::Free;
             }
-            // A client with handshakes can only replace one of its own. A client without any can
-            // replace one of the client that has the most.
-            let victim = if count > 0 { Some(client) } else { self.busiest_client() };
-            if let Some(address) = victim.and_then(|client| self.evict_stalled(client)) {
+            // A client with handshakes can only evict one of its own. A client without any can
+            // evict one of the busiest client.
+            let victim = if own_count > 0 { Some(client) } else { self.busiest_client() };
+            if let Some(address) = victim.and_then(|victim| self.evict_stalled(victim)) {
                 return HandshakeSlot::Evicted(address);
             }
-            if count > 0 || self.join_next().await.is_none() {
+            // A client with handshakes is rejected. One without any waits for a handshake to end,
+            // and then tries again.
+            if own_count > 0 || self.join_next().await.is_none() {
                 return HandshakeSlot::Unavailable;
             }
         }
     }
 
     fn busiest_client(&self) -> Option<ClientId> {
-        self.in_flight.iter().max_by_key(|(_, own)| own.len()).map(|(client, _)| *client)
+        self.in_flight
+            .iter()
+            .max_by_key(|(_, handshakes)| handshakes.len())
+            .map(|(client, _)| *client)
     }
 
-    /// Drops a silent handshake of this client, and returns its address. Returns `None` if there is
-    /// no silent one.
+    /// Aborts a stalled handshake of this client, and returns its address. Returns `None` if it
+    /// finds no stalled one.
     fn evict_stalled(&mut self, client: ClientId) -> Option<SocketAddr> {
-        let mut first = self.in_flight.get(&client)?.iter().take(MAX_EVICTION_CANDIDATES);
-        let (&number, silent) = first.find(|(_, it)| it.stall_timer.is_stalled())?;
-        let address = silent.address;
-        silent.task.abort();
-        self.remove(client, number);
+        let mut oldest = self.in_flight.get(&client)?.iter().take(MAX_EVICTION_CANDIDATES);
+        let (&id, stalled) = oldest.find(|(_, handshake)| handshake.stall_timer.is_stalled())?;
+        let address = stalled.address;
+        stalled.task.abort();
+        self.remove(client, id);
         Some(address)
     }
 
-    fn remove(&mut self, client: ClientId, number: HandshakeId) {
-        let Some(own) = self.in_flight.get_mut(&client) else { return };
-        self.count -= usize::from(own.remove(&number).is_some());
-        if own.is_empty() {
+    fn remove(&mut self, client: ClientId, id: HandshakeId) {
+        let Some(handshakes) = self.in_flight.get_mut(&client) else { return };
+        self.count -= usize::from(handshakes.remove(&id).is_some());
+        if handshakes.is_empty() {
             self.in_flight.remove(&client);
         }
     }
 }
 
 impl StallTimer {
-    /// `has_answered` is asked under the lock, so it can't miss a call of [`StallTimer::stop`].
-    pub(crate) fn start_unless(&self, has_answered: impl FnOnce() -> bool) {
-        let mut waited = self.lock();
-        waited.running_since = (!has_answered()).then(Instant::now);
+    /// Starts the timer, unless the client has already responded. `has_responded` is called under
+    /// the lock, so it can't miss a concurrent [`StallTimer::stop`].
+    pub(crate) fn start_unless(&self, has_responded: impl FnOnce() -> bool) {
+        let mut timer = self.lock();
+        timer.running_since = (!has_responded()).then(Instant::now);
     }
 
     pub(crate) fn stop(&self) {
-        let mut waited = self.lock();
-        let since = waited.running_since.take();
-        waited.accumulated += since.map_or(Duration::ZERO, |since| since.elapsed());
+        let mut timer = self.lock();
+        let since = timer.running_since.take();
+        timer.accumulated += since.map_or(Duration::ZERO, |since| since.elapsed());
     }
 
+    /// Whether the node is waiting for the client now, and has waited too long in total.
     fn is_stalled(&self) -> bool {
-        let waited = self.lock();
-        waited
+        let timer = self.lock();
+        timer
             .running_since
-            .is_some_and(|since| waited.accumulated + since.elapsed() > STALL_THRESHOLD)
+            .is_some_and(|since| timer.accumulated + since.elapsed() > STALL_THRESHOLD)
     }
 
     fn lock(&self) -> MutexGuard<'_, StallTimerState> {
@@ -164,37 +179,43 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_silent_handshakes_are_dropped_and_no_address_gets_all_places() {
+    async fn only_stalled_handshakes_are_evicted_and_no_address_gets_all_slots() {
         let mut handshakes = HandshakeTable::default();
-        let [crowd, other, third, fourth] = [1, 2, 3, 4].map(ClientId);
-        let (answering, silent) = (StallTimer::default(), StallTimer::default());
-        silent.start_unless(|| false);
-        let mut places = Vec::new();
+        let [greedy, other, third, fourth] = [1, 2, 3, 4].map(ClientId);
+        let responsive = StallTimer::default();
+        let stalled = StallTimer::default();
+        stalled.start_unless(|| false);
+        let mut slots = Vec::new();
         // The port is the number of the handshake.
         let address =
             |port: usize| SocketAddr::from(([192, 0, 2, 1], u16::try_from(port).unwrap()));
-        let mut begin = async |client, silence: &StallTimer| {
-            let place = handshakes.acquire_slot(client, 6).await;
-            if place != HandshakeSlot::Unavailable {
+        let mut begin = async |client, stall_timer: &StallTimer| {
+            let slot = handshakes.acquire_slot(client, 6).await;
+            if slot != HandshakeSlot::Unavailable {
                 let work = tokio::time::sleep(60 * STALL_THRESHOLD);
-                handshakes.spawn(client, address(places.len()), silence.clone(), work);
+                handshakes.spawn(client, address(slots.len()), stall_timer.clone(), work);
             }
-            places.push(place);
+            slots.push(slot);
         };
-        // With 6 places for all, a client gets 3 at most while it is alone.
-        for silence in [&answering, &silent, &answering, &answering] {
-            begin(crowd, silence).await;
+        // A single client gets at most 3 of the 6 slots.
+        for stall_timer in [&responsive, &stalled, &responsive, &responsive] {
+            begin(greedy, stall_timer).await;
         }
         tokio::time::advance(2 * STALL_THRESHOLD).await;
-        for client in [crowd, crowd, other, other, other, third] {
-            begin(client, &answering).await;
+        for client in [greedy, greedy, other, other, other, third] {
+            begin(client, &responsive).await;
         }
-        let began = Instant::now();
-        begin(fourth, &answering).await;
-        assert!(began.elapsed() > 50 * STALL_THRESHOLD, "an answering client lost its handshake");
-        let (free, given_up, none) =
-            (HandshakeSlot::Free, HandshakeSlot::Evicted(address(1)), HandshakeSlot::Unavailable);
-        assert_eq!(places[..4], [free, free, free, none]);
-        assert_eq!(places[4..], [given_up, none, free, free, none, free, free]);
+        // All 6 slots are taken, and no handshake is stalled. So a new client has to wait.
+        let started_at = Instant::now();
+        begin(fourth, &responsive).await;
+        assert!(
+            started_at.elapsed() > 50 * STALL_THRESHOLD,
+            "an answering client lost its handshake"
+        );
+        let free = HandshakeSlot::Free;
+        let evicted = HandshakeSlot::Evicted(address(1));
+        let unavailable = HandshakeSlot::Unavailable;
+        assert_eq!(slots[..4], [free, free, free, unavailable]);
+        assert_eq!(slots[4..], [evicted, unavailable, free, free, unavailable, free, free]);
     }
 }

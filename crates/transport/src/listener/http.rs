@@ -1,7 +1,8 @@
-//! Serves HTTP on a listener: pages, and gRPC.
+//! The HTTP server loop, built on hyper: HTTP/1 for pages, and HTTP/2 for gRPC.
 //!
-//! Each connection has a task, and so has each gRPC request on it. All of these tasks are started
-//! here, so that each uses a processor only when it is its client's turn.
+//! Each connection has a task, and so has each gRPC request on it. All of these tasks are spawned
+//! here through the connection's [`ConnectionState`], so that the fair scheduler can divide CPU
+//! time between clients. This file also answers clients that exceed the connection limit.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -30,23 +31,23 @@ use crate::{Listener, ListenerKind, PeerInfo};
 /// Time to receive the head of a request. It fits in one packet, so a client that needs longer only
 /// holds a connection.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often the server pings an idle connection, so that a client that vanished frees its place. A
+/// How often the server pings an idle connection, so that a client that vanished frees its slot. A
 /// client that answers is alive, even if it has not sent a request yet. So the interval is shorter
-/// than [`ConnectionTimeouts::first_request`](crate::VisitLimits::first_request).
+/// than [`ConnectionTimeouts::first_request`](crate::ConnectionTimeouts::first_request).
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Requests in progress on one connection. An engine host with a thousand phone calls batches its
+/// Requests in flight on one connection. An engine host with a thousand phone calls batches its
 /// requests.
 const STREAMS_PER_CONNECTION_MAX: u32 = 1_024;
-/// Requests that a client may cancel before the node has read them: as many as may be in progress.
+/// Requests that a client may cancel before the node has read them: as many as may be in flight.
 /// hyper's own limit is some twenty. With that, an engine that cancels all its requests at once
 /// would lose its connection, and running phone calls would lose their renewals.
 const MAX_RESET_STREAMS: usize = STREAMS_PER_CONNECTION_MAX as usize;
-/// How long requests in progress may take when a server stops. A client that stalls can't delay the
+/// How long requests in flight may take when a server stops. A client that stalls can't delay the
 /// stop for longer.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Serves pages until `stop`, then lets requests in progress finish. The service finds a
+/// Serves pages until `stop`, then lets requests in flight finish. The service finds a
 /// [`PeerInfo`] in the extensions of each request. If this panics, start it again with a clone of
 /// the listener, whose socket is still bound.
 pub async fn serve_http<S, B>(listener: Listener, service: S, stop: CancellationToken)
@@ -59,17 +60,17 @@ where
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
     let tracked = tower::service_fn(move |request: Request<Incoming>| {
-        // While `call` exists, the connection counts as used. It reserves 0 bytes, because the
+        // While `in_flight` exists, the connection is not idle. It reserves 0 bytes, because the
         // service itself limits what a request may send.
-        let call = request
+        let in_flight = request
             .extensions()
             .get()
             .and_then(|peer: &PeerInfo| peer.connection_state.try_begin_request(0));
-        let answered = service.clone().oneshot(request);
+        let responding = service.clone().oneshot(request);
         async move {
-            let answer = answered.await;
-            drop(call);
-            answer
+            let response = responding.await;
+            drop(in_flight);
+            response
         }
     });
     serve(listener, http1_builder, tracked, stop).await;
@@ -108,9 +109,10 @@ fn http2_builder(executor: ClientExecutor) -> Builder<ClientExecutor> {
     builder
 }
 
+/// Serves each connection of `listener` in a task of its own until `stop`, then shuts down.
 async fn serve<S, B>(
     listener: Listener,
-    protocol: fn(ClientExecutor) -> Builder<ClientExecutor>,
+    make_builder: fn(ClientExecutor) -> Builder<ClientExecutor>,
     service: S,
     stop: CancellationToken,
 ) where
@@ -122,12 +124,13 @@ async fn serve<S, B>(
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
     let mut incoming = listener.incoming();
-    let mut open = JoinSet::new();
+    let mut connection_tasks = JoinSet::new();
     loop {
         let connection = tokio::select! {
             biased;
             () = stop.cancelled() => break,
-            Some(_) = open.join_next() => continue,
+            // Remove the tasks of connections that have closed.
+            Some(_) = connection_tasks.join_next() => continue,
             connection = incoming.next() => match connection {
                 Some(connection) => connection,
                 // The listener has stopped accepting.
@@ -135,38 +138,39 @@ async fn serve<S, B>(
             },
         };
         let peer = connection.peer().clone();
-        let visit = Arc::clone(&peer.connection_state);
-        let builder = protocol(ClientExecutor(Arc::clone(&visit)));
-        let with_peer = service.clone().map_request(move |mut request: Request<Incoming>| {
-            request.extensions_mut().insert(peer.clone());
-            request
-        });
+        let connection_state = Arc::clone(&peer.connection_state);
+        let builder = make_builder(ClientExecutor(Arc::clone(&connection_state)));
+        let service_with_peer =
+            service.clone().map_request(move |mut request: Request<Incoming>| {
+                request.extensions_mut().insert(peer.clone());
+                request
+            });
         let stop = stop.clone();
-        let client = Arc::clone(&visit);
-        client.spawn_connection(&mut open, async move {
-            let service = TowerToHyperService::new(with_peer);
-            let mut served = pin!(builder.serve_connection(TokioIo::new(connection), service));
-            let ended = tokio::select! {
-                ended = &mut served => Some(ended),
+        let spawner = Arc::clone(&connection_state);
+        spawner.spawn_connection(&mut connection_tasks, async move {
+            let service = TowerToHyperService::new(service_with_peer);
+            let mut serving = pin!(builder.serve_connection(TokioIo::new(connection), service));
+            let early_result = tokio::select! {
+                result = &mut serving => Some(result),
                 () = stop.cancelled() => None,
-                () = visit.wait_for_max_age() => None,
+                () = connection_state.wait_for_max_age() => None,
             };
-            let ended = match ended {
-                Some(ended) => ended,
-                // The server stops, or the connection is too old. Requests in progress may finish.
+            let result = match early_result {
+                Some(result) => result,
+                // The server stops, or the connection is too old. Requests in flight may finish.
                 None => {
-                    served.as_mut().graceful_shutdown();
-                    served.await
+                    serving.as_mut().graceful_shutdown();
+                    serving.await
                 }
             };
-            if let Err(error) = ended {
+            if let Err(error) = result {
                 tracing::debug!(%error, "an HTTP connection ended early");
             }
         });
     }
     let workers = incoming.into_workers();
-    let ended = async { while open.join_next().await.is_some() {} };
-    let _ = tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, ended).await;
+    let all_closed = async { while connection_tasks.join_next().await.is_some() {} };
+    let _ = tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, all_closed).await;
     workers.stop().await;
 }
 
@@ -183,29 +187,30 @@ where
     }
 }
 
-/// The message of the gRPC status `UNAVAILABLE`, or the page, that such a client gets.
+/// The message for a client that exceeds the connection limit, as the gRPC status `UNAVAILABLE` or
+/// as an HTTP 503 page.
 pub const NO_FREE_CONNECTIONS: &str = "this node has no free connections: use another node, or \
                                        close connections that are not needed";
 /// How long such a client may take to send its first request, and to read the response. A client
 /// connects because it has a request, so one round trip is enough.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether a node answered a request only to say that it has no free connections. Then it did
-/// nothing else.
+/// Whether a node has rejected a request because it has no free connections. The request was then
+/// not executed.
 #[must_use]
 pub fn is_connection_limit_error(status: &Status) -> bool {
     status.code() == Code::Unavailable && status.message() == NO_FREE_CONNECTIONS
 }
 
 /// Tells a client that the node has no free connections: answers the first request on this
-/// connection, and closes it. With an ordinary response, the client knows the reason, and that the
-/// node did nothing.
+/// connection, and closes it. With an ordinary response, the client knows the reason, and that its
+/// request was not executed.
 pub(crate) async fn reject_over_limit(
     stream: Socket,
     kind: ListenerKind,
-    visit: &Arc<ConnectionState>,
+    connection_state: &Arc<ConnectionState>,
 ) {
-    let (protocol, answer): (fn(_) -> _, fn() -> _) = match kind {
+    let (make_builder, make_response): (fn(_) -> _, fn() -> _) = match kind {
         ListenerKind::Engines | ListenerKind::Admin | ListenerKind::Peers => {
             (http2_builder, connection_limit_status)
         }
@@ -213,26 +218,26 @@ pub(crate) async fn reject_over_limit(
             (http1_builder, connection_limit_page)
         }
     };
-    let answered = Arc::new(Notify::new());
-    let asked = Arc::clone(&answered);
+    let got_request = Arc::new(Notify::new());
+    let notify_request = Arc::clone(&got_request);
     let service = tower::service_fn(move |_: Request<Incoming>| {
-        asked.notify_one();
-        std::future::ready(Ok::<_, Infallible>(answer()))
+        notify_request.notify_one();
+        std::future::ready(Ok::<_, Infallible>(make_response()))
     });
-    let builder = protocol(ClientExecutor(Arc::clone(visit)));
+    let builder = make_builder(ClientExecutor(Arc::clone(connection_state)));
     let service = TowerToHyperService::new(service);
-    let mut served = pin!(builder.serve_connection(TokioIo::new(stream), service));
-    let serve = async {
+    let mut serving = pin!(builder.serve_connection(TokioIo::new(stream), service));
+    let serve_one_request = async {
         tokio::select! {
-            _ = &mut served => return,
-            () = answered.notified() => {}
+            _ = &mut serving => return,
+            () = got_request.notified() => {}
         }
         // The client gets the response, and may not send further requests.
-        served.as_mut().graceful_shutdown();
-        let _ = served.await;
+        serving.as_mut().graceful_shutdown();
+        let _ = serving.await;
     };
     // The result does not matter: the client has read the reason by now, or never will.
-    let _ = tokio::time::timeout(REJECTION_TIMEOUT, serve).await;
+    let _ = tokio::time::timeout(REJECTION_TIMEOUT, serve_one_request).await;
 }
 
 fn connection_limit_status() -> Response<Body> {

@@ -1,5 +1,9 @@
-//! Counts the bytes that a gRPC request has sent or announced against its client's share, and limits
-//! the time to send them.
+//! A tower middleware that limits the memory that each client's gRPC requests may take.
+//!
+//! It wraps the bodies of requests and responses, and charges their bytes to the client's share of
+//! the listener's memory. A message is charged as soon as its length prefix has announced it. A
+//! request that exceeds the share fails with `RESOURCE_EXHAUSTED`, and a request whose body arrives
+//! too slowly fails with `DEADLINE_EXCEEDED`.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -19,36 +23,38 @@ use crate::PeerInfo;
 use crate::listener::connection_state::{InFlightRequest, MIN_BYTES_PER_SECOND};
 use crate::listener::framing::GrpcFrameTracker;
 
-/// To be laid over a server's services.
+/// Wraps the gRPC services of a server in a [`MeteredService`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MeteringLayer;
 
 #[derive(Clone, Debug)]
 pub struct MeteredService<S>(S);
 
-/// A request's body, as it comes.
+/// A request body that charges its bytes as they arrive.
 struct MeteredRequestBody {
     body: Body,
     request: Arc<InFlightRequest>,
     started_at: Instant,
     received_bytes: usize,
     framing: GrpcFrameTracker,
-    /// The bytes that the client's share pays for.
+    /// How many bytes of the body were charged so far.
     charged_bytes: usize,
-    /// Only while more is waited for.
+    /// The timer for [`BODY_TIMEOUT`]. It is created when the body first has to wait for data.
     timeout: Option<Pin<Box<Sleep>>>,
 }
 
-/// An answer's body, of which the first part is there.
+/// A response body that charges its bytes as the service produces them.
 struct MeteredResponseBody {
+    /// A frame that was polled and charged before the headers were sent.
     first_frame: Option<Result<Frame<Bytes>, Status>>,
     body: Body,
     request: Arc<InFlightRequest>,
 }
 
-/// What a call keeps beside its bytes, as was measured.
+/// The measured memory that a request takes in addition to its headers and body.
 const REQUEST_OVERHEAD_BYTES: usize = 6 << 10;
-/// For a request to come whole; and a second more for each so many bytes that have.
+/// The time for a whole request body to arrive. It grows by a second for each
+/// [`MIN_BYTES_PER_SECOND`] bytes received.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl<S> Layer<S> for MeteringLayer {
@@ -74,40 +80,40 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let peer = request.extensions().get::<PeerInfo>();
-        let head = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len());
-        let bytes = REQUEST_OVERHEAD_BYTES + head.sum::<usize>();
-        let Some(call) =
+        let header_bytes: usize =
+            request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+        let bytes = REQUEST_OVERHEAD_BYTES + header_bytes;
+        let Some(in_flight) =
             peer.and_then(|peer| peer.connection_state.try_begin_request(bytes)).map(Arc::new)
         else {
             return Box::pin(std::future::ready(Ok(over_limit_status().into_http())));
         };
-        let incoming = |body| Body::new(MeteredRequestBody::new(body, Arc::clone(&call)));
-        let answered = self.0.call(request.map(incoming));
+        let meter_body = |body| Body::new(MeteredRequestBody::new(body, Arc::clone(&in_flight)));
+        let responding = self.0.call(request.map(meter_body));
         Box::pin(async move {
-            let (head, body) = answered.await?.into_parts();
-            let mut outgoing = MeteredResponseBody { first_frame: None, body, request: call };
-            // What is there already: so it is known how much that is. Of a stream it may be nothing.
-            let first = poll_fn(|cx| Poll::Ready(outgoing.poll_next_frame(cx))).await;
-            if let Poll::Ready(Some(Err(refused))) = first {
-                return Ok(refused.into_http());
+            let (head, body) = responding.await?.into_parts();
+            let mut body = MeteredResponseBody { first_frame: None, body, request: in_flight };
+            // Poll once without waiting, to charge the data that is ready before the headers are
+            // sent. A streaming response may have none yet.
+            let first_poll = poll_fn(|cx| Poll::Ready(body.poll_next_frame(cx))).await;
+            match first_poll {
+                Poll::Ready(Some(Err(status))) => return Ok(status.into_http()),
+                Poll::Ready(frame) => body.first_frame = frame,
+                Poll::Pending => {}
             }
-            if let Poll::Ready(first) = first {
-                outgoing.first_frame = first;
-            }
-            Ok(Response::from_parts(head, Body::new(outgoing)))
+            Ok(Response::from_parts(head, Body::new(body)))
         })
     }
 }
 
 impl MeteredRequestBody {
-    fn new(body: Body, call: Arc<InFlightRequest>) -> Self {
-        let (began, framing) = (Instant::now(), GrpcFrameTracker::default());
+    fn new(body: Body, request: Arc<InFlightRequest>) -> Self {
         Self {
             body,
-            request: call,
-            started_at: began,
+            request,
+            started_at: Instant::now(),
             received_bytes: 0,
-            framing,
+            framing: GrpcFrameTracker::default(),
             charged_bytes: 0,
             timeout: None,
         }
@@ -119,18 +125,20 @@ impl MeteredRequestBody {
         self.received_bytes.saturating_add(self.framing.missing())
     }
 
-    /// Makes the client's share pay for so many bytes in all. Returns false if that is too much.
-    fn try_charge(&mut self, bytes: usize) -> bool {
-        let has_room = bytes <= self.charged_bytes
-            || self.request.try_charge_request(bytes - self.charged_bytes);
-        if has_room {
-            self.charged_bytes = self.charged_bytes.max(bytes);
+    /// Raises the charge for this body to `total_bytes`. Returns `false` if the client would exceed
+    /// its share.
+    fn try_charge(&mut self, total_bytes: usize) -> bool {
+        let is_charged = total_bytes <= self.charged_bytes
+            || self.request.try_charge_request(total_bytes - self.charged_bytes);
+        if is_charged {
+            self.charged_bytes = self.charged_bytes.max(total_bytes);
         }
-        has_room
+        is_charged
     }
 }
 
 impl MeteredResponseBody {
+    /// Polls the inner body, and charges a data frame. Trailers are not charged.
     fn poll_next_frame(
         &mut self,
         cx: &mut Context<'_>,
@@ -158,21 +166,22 @@ impl HttpBody for MeteredRequestBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
-        // A length is charged at the poll after it came, so that a service can first reject a message
-        // that is too large.
+        // A length prefix is charged at the poll after it arrived, so that the service can first
+        // reject a message that is too large.
         if !this.try_charge(this.announced_bytes()) {
             return Poll::Ready(Some(Err(over_limit_status())));
         }
         let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) else {
-            let for_bytes =
+            // No data is ready, so wait for it until the deadline.
+            let transfer_time =
                 Duration::from_secs((this.received_bytes / MIN_BYTES_PER_SECOND) as u64);
-            let until = this.started_at + BODY_TIMEOUT + for_bytes;
-            let sleep = || Box::pin(tokio::time::sleep_until(until));
-            let patience = this.timeout.get_or_insert_with(sleep);
-            if patience.deadline() != until {
-                patience.as_mut().reset(until);
+            let deadline = this.started_at + BODY_TIMEOUT + transfer_time;
+            let new_timer = || Box::pin(tokio::time::sleep_until(deadline));
+            let timer = this.timeout.get_or_insert_with(new_timer);
+            if timer.deadline() != deadline {
+                timer.as_mut().reset(deadline);
             }
-            return patience.as_mut().poll(cx).map(|()| {
+            return timer.as_mut().poll(cx).map(|()| {
                 Some(Err(Status::deadline_exceeded("the request takes too long to come")))
             });
         };
@@ -253,19 +262,21 @@ mod tests {
 
     /// Otherwise five bytes make the node reserve a megabyte that no limit counts.
     #[tokio::test]
-    async fn a_client_pays_for_a_message_from_when_it_announces_it() {
+    async fn a_message_is_charged_as_soon_as_it_is_announced() {
         let listener = "engines";
-        let room = ListenerState { bytes: FairSemaphore::new(10_000, listener, "bytes"), listener };
-        let visit = ConnectionState::new(
+        let listener_state =
+            ListenerState { bytes: FairSemaphore::new(10_000, listener, "bytes"), listener };
+        let connection = ConnectionState::new(
             ClientId::default(),
-            room,
+            listener_state,
             None,
             ConnectionTimeouts::default(),
             None,
         );
         let announce = || {
-            let call = Arc::new(visit.try_begin_request(0).unwrap());
-            let mut request = MeteredRequestBody::new(Body::new(PrefixOnlyBody(Some(1_000))), call);
+            let in_flight = Arc::new(connection.try_begin_request(0).unwrap());
+            let mut request =
+                MeteredRequestBody::new(Body::new(PrefixOnlyBody(Some(1_000))), in_flight);
             assert_eq!(
                 poll_once(&mut request),
                 Poll::Ready(Some(Ok(()))),
@@ -273,6 +284,8 @@ mod tests {
             );
             request
         };
+        // The client's share is 5,000 bytes, and each message costs about 3,000 with the reserve
+        // for its response. So only one message fits at a time.
         let mut first = announce();
         assert_eq!([poll_once(&mut first), poll_once(&mut first)], [Poll::Pending; 2]);
         assert_eq!(poll_once(&mut announce()), Poll::Ready(Some(Err(Code::ResourceExhausted))));

@@ -1,10 +1,15 @@
-//! Accepts connections. There are limits for the number of connections, for the handshakes in
-//! progress, and for the time until a client has finished its handshake and sent a request.
+//! A TCP accept loop with admission control. Each port of a server has one [`Listener`].
 //!
-//! A task accepts connections and passes them on after their handshake. A slow handshake does not
-//! delay the others. If there are too many, the task drops one whose client has stopped answering.
-//! Dropping [`IncomingConnections`] ends the task and the handshakes in progress. The socket closes, too,
-//! unless a clone of the [`Listener`] still exists.
+//! One task accepts sockets. Each new connection then passes these steps. All but the first run on
+//! a worker, so a slow handshake does not delay the others:
+//!
+//! 1. It gets a handshake slot. At the limit, it may evict a handshake whose client has stalled.
+//! 2. It completes the TLS handshake within a timeout. That verifies the client's certificate.
+//! 3. It gets a connection slot. If the client has its full share, it gets an error response.
+//! 4. It is passed to the HTTP server through [`IncomingConnections`].
+//!
+//! Dropping [`IncomingConnections`] ends the task and the handshakes in flight. The socket closes,
+//! too, unless a clone of the [`Listener`] still exists.
 
 pub(crate) mod connection_state;
 pub(crate) mod fair_queue;
@@ -38,7 +43,7 @@ use rejections::{ConnectionRejection, RejectionLog};
 pub use rejections::{RecentRejections, RejectedClient, RejectionCallback};
 use rustls::ServerConfig;
 use rustls::server::Acceptor;
-use server::ROLE_REFUSAL;
+use server::ROLE_REJECTION;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc;
@@ -62,23 +67,23 @@ pub struct Listener {
     socket: Arc<TcpListener>,
     address: SocketAddr,
     admission_control: AdmissionControl,
-    /// Watches the listener's own threads. `None`: it has none.
+    /// Watches the listener's dedicated threads. `None`: the listener has no such threads.
     thread_watchdog: Option<Watchdog>,
 }
 
 /// The limits of a listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ListenerLimits {
-    /// Open connections. Each takes some 50 kB of memory. A client gets at most half of the places
+    /// Open connections. Each takes about 50 kB of memory. A client gets at most half of the slots
     /// that the other clients leave.
     pub connections_max: usize,
-    /// Handshakes in progress. If an address has its full share and begins another handshake, the
-    /// listener drops an older one whose client has stopped answering.
+    /// Handshakes in flight. If an address has its full share and begins another handshake, the
+    /// listener evicts an older one whose client has stopped responding.
     pub handshakes_max: usize,
     /// Time from accepting a connection to the end of its handshake. Three round trips around the
     /// globe take 1 s.
     pub handshake_timeout: Duration,
-    /// Bytes of all requests in progress, and of answers that clients have not read yet.
+    /// Bytes of all requests in flight, and of responses that clients have not read yet.
     pub bytes_max: usize,
     pub timeouts: ConnectionTimeouts,
 }
@@ -106,7 +111,7 @@ pub struct IncomingConnections {
     workers: ListenerWorkers,
 }
 
-/// The place of an open connection. Dropping it frees the place.
+/// Holds the slot of an open connection. Dropping it frees the slot.
 #[derive(Debug)]
 pub(crate) struct ConnectionPermit {
     _slot: FairPermit,
@@ -132,14 +137,14 @@ struct AdmissionControl {
 /// Connections that the kernel may complete before the node accepts them. All engines of a large
 /// site connect at once when a node comes back. The kernel lowers this to its own limit.
 const BACKLOG: u32 = 4_096;
-/// Connections that wait to be served after their handshake. A few places are enough, because the
+/// Connections that wait to be served after their handshake. A short queue is enough, because the
 /// server takes connections at once.
 const ACCEPT_QUEUE_CAPACITY: usize = 64;
 /// How long to accept nothing after an error of the system, such as too many open files.
 const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(100);
 
 impl ListenerLimits {
-    /// Returns the usual limits for a kind of listener: what it needs, and some more.
+    /// Returns the default limits for a kind of listener: what it needs, and a margin.
     #[must_use]
     pub fn for_kind(kind: ListenerKind) -> Self {
         let (connections_max, handshakes_max, bytes_max) = match kind {
@@ -194,27 +199,24 @@ impl Listener {
             }
             BindError::Refused { listener, address, source }
         })?;
-        let open = metrics::gauge!("leasehold_connections_open", "listener" => listener);
-        open.set(0.0);
+        let open_connections =
+            metrics::gauge!("leasehold_connections_open", "listener" => listener);
+        open_connections.set(0.0);
         let bytes = FairSemaphore::new(limits.bytes_max, listener, "bytes");
-        let gate = AdmissionControl {
+        let admission_control = AdmissionControl {
             transport,
             limits,
             connection_slots: FairSemaphore::new(limits.connections_max, listener, "connections"),
             listener_state: ListenerState { bytes, listener },
             rejections: Arc::new(RejectionLog::new(kind)),
-            open_connections: open,
+            open_connections,
             kind,
         };
-        Ok(Self {
-            socket: Arc::new(socket),
-            address,
-            admission_control: gate,
-            thread_watchdog: None,
-        })
+        Ok(Self { socket: Arc::new(socket), address, admission_control, thread_watchdog: None })
     }
 
-    /// Gives the listener a thread for each processor. Otherwise it works on the runtime that serves it.
+    /// Gives the listener a dedicated thread for each processor. Otherwise it works on the runtime
+    /// that serves it.
     #[must_use]
     pub fn with_own_threads(self, watchdog: Watchdog) -> Self {
         Self { thread_watchdog: Some(watchdog), ..self }
@@ -226,7 +228,7 @@ impl Listener {
         self.address
     }
 
-    /// The places for connections, which clients share.
+    /// The semaphore that limits open connections, so that a node can report how many are free.
     #[must_use]
     pub fn connection_slots(&self) -> FairSemaphore {
         self.admission_control.connection_slots.clone()
@@ -262,45 +264,54 @@ impl Listener {
         IncomingConnections { connections, workers }
     }
 
+    /// The accept loop. It runs until the receiver of `sender` is dropped.
     async fn accept_until_dropped(self, sender: mpsc::Sender<Connection>, workers: WorkerBalancer) {
         let mut handshakes = HandshakeTable::default();
         loop {
             tokio::select! {
                 biased;
                 () = sender.closed() => return,
+                // Free the slots of finished handshakes.
                 Some(()) = handshakes.join_next() => {}
                 accepted = self.socket.accept() => match accepted {
                     Ok((stream, address)) => {
                         let client = ClientId::from_address(address.ip());
                         let rejections = &self.admission_control.rejections;
-                        let most = self.admission_control.limits.handshakes_max;
-                        let place = tokio::select! {
+                        let capacity = self.admission_control.limits.handshakes_max;
+                        let slot = tokio::select! {
                             () = sender.closed() => return,
-                            place = handshakes.acquire_slot(client, most) => place,
+                            slot = handshakes.acquire_slot(client, capacity) => slot,
                         };
-                        match place {
+                        match slot {
                             HandshakeSlot::Free => {}
-                            HandshakeSlot::Evicted(silent) => {
-                                rejections.record(silent, &ConnectionRejection::HandshakeTimedOut);
+                            HandshakeSlot::Evicted(evicted) => {
+                                rejections.record(evicted, &ConnectionRejection::HandshakeTimedOut);
                             }
                             HandshakeSlot::Unavailable => {
                                 rejections.record(address, &ConnectionRejection::TooManyConnections);
                                 continue;
                             }
                         }
+                        // Take the socket off this runtime. The worker registers it with its own.
                         let Ok(stream) = stream.into_std() else { continue };
-                        let (gate, sender, turns) = (self.admission_control.clone(), sender.clone(), workers.least_loaded());
-                        let (silence, own) = (StallTimer::default(), turns.clone());
-                        let opening = async move {
-                            if let Some(connection) = gate.establish(stream, address, own).await {
+                        let admission_control = self.admission_control.clone();
+                        let sender = sender.clone();
+                        let worker = workers.least_loaded();
+                        let stall_timer = StallTimer::default();
+                        let scheduler = worker.clone();
+                        let handshake = async move {
+                            let established =
+                                admission_control.establish(stream, address, scheduler).await;
+                            if let Some(connection) = established {
                                 // An error means that the listener is stopping.
                                 let _ = sender.send(connection).await;
                             }
                         };
-                        // The client's name is not known yet, so its address takes the turns.
-                        let urgency = ScheduledTaskKind::Handshake(silence.clone());
-                        let opening = turns.spawn_abort_on_drop(client, urgency, opening);
-                        handshakes.spawn(client, address, silence, opening);
+                        // The client's name is not known yet, so the CPU time of the handshake is
+                        // charged to its address.
+                        let kind = ScheduledTaskKind::Handshake(stall_timer.clone());
+                        let handshake = worker.spawn_abort_on_drop(client, kind, handshake);
+                        handshakes.spawn(client, address, stall_timer, handshake);
                     }
                     Err(error) => back_off_after_accept_error(&error).await,
                 }
@@ -315,40 +326,45 @@ impl IncomingConnections {
         self.connections.recv().await
     }
 
-    /// Stops accepting. The workers go on with the connections that they have.
+    /// Stops accepting. The workers keep serving their open connections.
     pub(crate) fn into_workers(self) -> ListenerWorkers {
         self.workers
     }
 }
 
 impl AdmissionControl {
-    /// Runs on the worker that has `turns`, whose runtime then watches the socket.
+    /// Does the TLS handshake, if any, and acquires a connection slot. Returns `None` if the client
+    /// is rejected. This runs on the worker of `scheduler`, whose runtime then polls the socket.
     async fn establish(
         &self,
         stream: std::net::TcpStream,
         address: SocketAddr,
-        turns: SchedulerHandle,
+        scheduler: SchedulerHandle,
     ) -> Option<Connection> {
         let stream = TcpStream::from_std(stream).ok()?;
-        // Requests are small and wait for their answers, so Nagle's algorithm would only delay
+        // Requests are small and wait for their responses, so Nagle's algorithm would only delay
         // them.
         let _ = stream.set_nodelay(true);
-        let counted = OpenConnectionGuard::new(&self.open_connections);
-        let trust = match &self.transport {
+        let gauge = OpenConnectionGuard::new(&self.open_connections);
+        let verification = match &self.transport {
             Transport::PlainText => None,
             Transport::Tls(tls) => Some(ClientVerification::new(tls)),
         };
-        let (stream, identity, expires) = match &trust {
+        let (stream, identity, expiry) = match &verification {
             None => (Socket::Plain(stream), None, None),
-            Some(trust) => match self.tls_handshake(trust.config(), stream).await {
+            Some(verification) => match self.tls_handshake(verification.config(), stream).await {
                 Ok(stream) => {
-                    let (mut identity, expires) = peer_identity_and_expiry(&stream).unzip();
-                    let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
-                    let admin = identity.as_mut().filter(|it| it.has_any_role(&[Role::Admin]));
-                    if let Some(admin) = admin.filter(|_| !trust.may_be_admin(shown)) {
-                        admin.roles.remove(&Role::Admin);
+                    let (mut identity, expiry) = peer_identity_and_expiry(&stream).unzip();
+                    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+                    // A CA with name constraints may not grant the admin role. The client keeps
+                    // its other roles.
+                    if let Some(identity) = &mut identity
+                        && identity.has_any_role(&[Role::Admin])
+                        && !verification.may_be_admin(chain)
+                    {
+                        identity.roles.remove(&Role::Admin);
                     }
-                    (Socket::Tls(Box::new(stream.into())), identity.map(Arc::new), expires)
+                    (Socket::Tls(Box::new(stream.into())), identity.map(Arc::new), expiry)
                 }
                 Err((rejection, stream)) => {
                     self.rejections.record(address, &rejection);
@@ -359,31 +375,35 @@ impl AdmissionControl {
                 }
             },
         };
+        // From here on, limits apply to the name in the certificate, if there is one.
         let name = identity.as_ref().and_then(|identity| identity.name.as_deref());
         let client = name.map_or_else(|| ClientId::from_address(address.ip()), ClientId::from_name);
-        // Requests of other nodes don't wait for a turn, because a node must follow the Raft log,
-        // whatever else there is to do.
-        let turns = (self.kind != ListenerKind::Peers).then_some(turns);
-        let visit = ConnectionState::new(
+        // Requests of other nodes bypass the fair scheduler, because a node must follow the Raft
+        // log, whatever else there is to do.
+        let scheduler = (self.kind != ListenerKind::Peers).then_some(scheduler);
+        let connection_state = ConnectionState::new(
             client,
             self.listener_state.clone(),
-            turns,
+            scheduler,
             self.limits.timeouts,
-            expires,
+            expiry,
         );
-        let Some(place) = self.connection_slots.try_acquire(client, 1) else {
+        let Some(slot) = self.connection_slots.try_acquire(client, 1) else {
             self.rejections.record(address, &ConnectionRejection::TooManyConnections);
-            // Meanwhile, the connection keeps its place among the handshakes.
-            reject_over_limit(stream, self.kind, &visit).await;
+            // Until the rejection is sent, the connection keeps its handshake slot.
+            reject_over_limit(stream, self.kind, &connection_state).await;
             return None;
         };
-        let admission = ConnectionPermit { _slot: place, _gauge: counted };
+        let permit = ConnectionPermit { _slot: slot, _gauge: gauge };
         let next_check = Box::pin(tokio::time::sleep(Duration::ZERO));
-        let of_operator = trust.as_ref().filter(|_| self.kind == ListenerKind::Admin);
-        let certificate =
-            of_operator.map(|trust| trust.client_certificate(stream.peer_certificates()));
-        let peer = PeerInfo { address, identity, certificate, client, connection_state: visit };
-        Some(Connection { stream, peer, verification: trust, next_check, _admission: admission })
+        let certificate = match &verification {
+            Some(verification) if self.kind == ListenerKind::Admin => {
+                Some(verification.client_certificate(stream.peer_certificates()))
+            }
+            Some(_) | None => None,
+        };
+        let peer = PeerInfo { address, identity, certificate, client, connection_state };
+        Some(Connection { stream, peer, verification, next_check, _permit: permit })
     }
 
     /// Does the TLS handshake. If it fails, returns the reason and the socket, on which the client
@@ -394,23 +414,27 @@ impl AdmissionControl {
         stream: TcpStream,
     ) -> Result<TlsStream<TcpStream>, (ConnectionRejection, Option<TcpStream>)> {
         let handshake = async move {
-            let refusal = || ROLE_REFUSAL.with(RefCell::take);
-            let mut hello = pin!(LazyConfigAcceptor::new(Acceptor::default(), stream));
-            let started = match hello.as_mut().await {
+            // If the verifier rejects the client's role, it leaves the reason in this task-local.
+            let take_role_rejection = || ROLE_REJECTION.with(RefCell::take);
+            let mut acceptor = pin!(LazyConfigAcceptor::new(Acceptor::default(), stream));
+            let started = match acceptor.as_mut().await {
                 Ok(started) => started,
                 Err(error) => {
                     return Err((
-                        ConnectionRejection::from_handshake_error(&error, refusal()),
-                        hello.take_io(),
+                        ConnectionRejection::from_handshake_error(&error, take_role_rejection()),
+                        acceptor.take_io(),
                     ));
                 }
             };
             let accepted = started.into_stream(config).into_fallible().await;
             accepted.map_err(|(error, stream)| {
-                (ConnectionRejection::from_handshake_error(&error, refusal()), Some(stream))
+                (
+                    ConnectionRejection::from_handshake_error(&error, take_role_rejection()),
+                    Some(stream),
+                )
             })
         };
-        let handshake = ROLE_REFUSAL.scope(RefCell::new(None), handshake);
+        let handshake = ROLE_REJECTION.scope(RefCell::new(None), handshake);
         // Boxed, because the state of a handshake takes kilobytes and this future is moved around.
         tokio::time::timeout(self.limits.handshake_timeout, Box::pin(handshake))
             .await
@@ -419,9 +443,9 @@ impl AdmissionControl {
 }
 
 impl OpenConnectionGuard {
-    fn new(open: &Gauge) -> Self {
-        open.increment(1.0);
-        Self(open.clone())
+    fn new(gauge: &Gauge) -> Self {
+        gauge.increment(1.0);
+        Self(gauge.clone())
     }
 }
 
@@ -434,12 +458,12 @@ impl Drop for OpenConnectionGuard {
 /// Reads what a rejected client still sends. Otherwise the kernel would reset the connection, and a
 /// client that can't write gives up before it has read why it was rejected.
 async fn drain_before_close(mut stream: TcpStream) {
-    let read_on = async {
+    let drain = async {
         stream.shutdown().await?;
         tokio::io::copy(&mut stream.take(MAX_DRAIN_BYTES), &mut tokio::io::sink()).await
     };
     // The result does not matter: the client has read the reason by now, or never will.
-    let _ = tokio::time::timeout(DRAIN_TIMEOUT, read_on).await;
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, drain).await;
 }
 
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
@@ -450,8 +474,8 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// Returns who the client is and when its certificate expires, or `None` if the client showed no
-/// certificate. The verifier has read the certificate before, so reading it again can't fail here.
+/// Returns the client's identity and when its certificate expires, or `None` if it presented no
+/// certificate. The verifier has parsed the certificate before, so parsing it can't fail here.
 fn peer_identity_and_expiry(stream: &TlsStream<TcpStream>) -> Option<(Identity, SystemTime)> {
     let certificate = stream.get_ref().1.peer_certificates()?.first()?;
     Some((Identity::from_certificate(certificate).ok()?, certificate_expiry(certificate)?))

@@ -1,11 +1,12 @@
-//! Each connection needs an open file, and the operating system limits the open files of a process.
+//! Fits the connection limits of all listeners into the process's file descriptor limit
+//! (`RLIMIT_NOFILE`), because each connection needs a descriptor. A server does this at its start.
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use super::ListenerLimits;
 
-/// Divides the open files of a process between its listeners, and keeps some for its other work.
-/// So clients of one listener can take neither the files of another one, nor those of a database.
+/// Divides the open files of a process between its listeners, and reserves some for its other work.
+/// So the clients of one listener can't use up the files of another listener, or of a database.
 #[derive(Clone, Copy, Debug)]
 pub struct OpenFileBudget {
     /// Open files that all listeners need to reach their configured limits.
@@ -15,34 +16,36 @@ pub struct OpenFileBudget {
 }
 
 impl OpenFileBudget {
-    /// Raises the process's limit, and logs a warning if it is still too low for these listeners and
-    /// for `reserved` further files.
+    /// Raises the process's limit, and logs a warning if it is still too low for these listeners
+    /// and for `reserved` further files.
     #[must_use]
     pub fn divide(listeners: impl IntoIterator<Item = ListenerLimits>, reserved: usize) -> Self {
-        let wanted = listeners.into_iter().map(|limits| limits.max_open_files()).sum();
-        let most = raise_open_files_limit().and_then(|most| usize::try_from(most).ok());
+        let required = listeners.into_iter().map(|limits| limits.max_open_files()).sum();
+        let process_limit = raise_open_files_limit().and_then(|limit| usize::try_from(limit).ok());
         // If the process may open very few files, the listeners get half of them.
-        let available = most.map_or(wanted, |most| most - reserved.min(most / 2));
-        if available < wanted {
+        let available = process_limit.map_or(required, |limit| limit - reserved.min(limit / 2));
+        if available < required {
             tracing::warn!(
-                most,
-                wanted = wanted + reserved,
+                most = process_limit,
+                wanted = required + reserved,
                 "the limit of open files is too low, so the listeners accept fewer \
                  connections: raise it (LimitNOFILE=, ulimit -n)"
             );
         }
-        Self { required: wanted, available }
+        Self { required, available }
     }
 
     /// Lowers the limits of a listener if there are too few files for all. The limits of all
     /// listeners are lowered in the same proportion.
     #[must_use]
     pub fn scale_limits(&self, limits: ListenerLimits) -> ListenerLimits {
-        // One client gets half of a listener's places, so it needs two.
-        let share = |of: usize| of.min((of * self.available / self.required).max(2));
-        let (connections_max, handshakes_max) =
-            (share(limits.connections_max), share(limits.handshakes_max));
-        ListenerLimits { connections_max, handshakes_max, ..limits }
+        // One client gets half of a listener's slots, so a listener needs at least two.
+        let scale = |limit: usize| limit.min((limit * self.available / self.required).max(2));
+        ListenerLimits {
+            connections_max: scale(limits.connections_max),
+            handshakes_max: scale(limits.handshakes_max),
+            ..limits
+        }
     }
 }
 

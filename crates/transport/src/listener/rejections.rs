@@ -1,4 +1,7 @@
-//! Rejected connections. Each is counted, and each address is logged once a minute at most.
+//! Rate-limited logging of the connections that a listener rejects, and the reasons for rejections.
+//!
+//! Each rejection is counted in the metrics, but each IP address is logged at most once a minute.
+//! The last few addresses are also stored, so that operators can see which clients fail to connect.
 
 use std::collections::HashMap;
 use std::io;
@@ -45,17 +48,19 @@ pub type RejectionCallback = Box<dyn Fn(SocketAddr, &str) + Send + Sync>;
 #[derive(Clone, Debug)]
 pub struct RejectedClient {
     pub address: IpAddr,
-    /// The newest reason, as its label in the metrics and in words.
+    /// The newest reason: its label in the metrics, and a text for people.
     pub reason: &'static str,
     pub description: String,
+    /// How many connections were rejected.
     pub count: u64,
 }
 
-/// Shows whom a listener has rejected.
+/// Read access to the clients that a listener has rejected recently.
 #[derive(Clone, Debug)]
 pub struct RecentRejections(pub(super) Arc<RejectionLog>);
 
-/// A node sends these with each heartbeat, so they are few. The log has all addresses.
+/// A node sends these with each heartbeat to the leader, so the list is short. The log has all
+/// addresses.
 const MAX_RECENT_ADDRESSES: usize = 4;
 
 impl RecentRejections {
@@ -63,11 +68,12 @@ impl RecentRejections {
     #[must_use]
     pub fn list(&self) -> Vec<RejectedClient> {
         let recent = self.0.recent.lock().unwrap_or_else(PoisonError::into_inner);
-        let recent = recent.iter().filter(|(at, _)| at.elapsed() < LOG_WINDOW);
+        let recent = recent.iter().filter(|(rejected_at, _)| rejected_at.elapsed() < LOG_WINDOW);
         recent.map(|(_, rejected)| rejected.clone()).collect()
     }
 }
 
+/// Counts, logs and stores the rejections of one listener.
 pub(crate) struct RejectionLog {
     kind: ListenerKind,
     logged: Mutex<HashMap<IpAddr, LogRateLimitEntry>>,
@@ -78,14 +84,14 @@ pub(crate) struct RejectionLog {
 
 impl std::fmt::Debug for RejectionLog {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Rejections").field("kind", &self.kind).finish_non_exhaustive()
+        f.debug_struct("RejectionLog").field("kind", &self.kind).finish_non_exhaustive()
     }
 }
 
 #[derive(Debug)]
 struct LogRateLimitEntry {
     logged_at: Instant,
-    /// Rejections since `at` that were not logged.
+    /// Rejections since `logged_at` that were not logged.
     suppressed: u32,
 }
 
@@ -100,16 +106,18 @@ impl RejectionLog {
     }
 
     pub(crate) fn record(&self, peer: SocketAddr, rejection: &ConnectionRejection) {
-        let (listener, reason) = (self.kind.as_str(), rejection.label());
+        let listener = self.kind.as_str();
+        let reason = rejection.label();
         let labels = [("listener", listener), ("reason", reason)];
         metrics::counter!("leasehold_tls_rejected_total", &labels).increment(1);
+        // Health checks of load balancers and port scans end this way, so it is no warning.
         if *rejection == ConnectionRejection::Disconnected {
             tracing::debug!(listener, %peer, "{rejection}");
             return;
         }
         self.add_to_recent(peer.ip(), rejection);
-        if let Some(unsaid) = self.check_log_rate_limit(peer.ip()) {
-            tracing::warn!(listener, %peer, reason, unsaid, "connection refused: {rejection}");
+        if let Some(suppressed) = self.check_log_rate_limit(peer.ip()) {
+            tracing::warn!(listener, %peer, reason, unsaid = suppressed, "connection refused: {rejection}");
             if let Some(on_logged) = self.on_logged.get() {
                 on_logged(peer, &rejection.to_string());
             }
@@ -118,17 +126,16 @@ impl RejectionLog {
 
     fn add_to_recent(&self, address: IpAddr, rejection: &ConnectionRejection) {
         let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
-        recent.retain(|(at, _)| at.elapsed() < LOG_WINDOW);
-        let before = recent.extract_if(.., |(_, it)| it.address == address).next();
-        let times = before.map_or(0, |(_, it)| it.count) + 1;
+        recent.retain(|(rejected_at, _)| rejected_at.elapsed() < LOG_WINDOW);
+        // An address that is on the list already moves to the end, and keeps its count.
+        let previous = recent.extract_if(.., |(_, client)| client.address == address).next();
+        let count = previous.map_or(0, |(_, client)| client.count) + 1;
         if recent.len() >= MAX_RECENT_ADDRESSES {
             recent.remove(0);
         }
-        let (reason, why) = (rejection.label(), rejection.to_string());
-        recent.push((
-            Instant::now(),
-            RejectedClient { address, reason, description: why, count: times },
-        ));
+        let reason = rejection.label();
+        let description = rejection.to_string();
+        recent.push((Instant::now(), RejectedClient { address, reason, description, count }));
     }
 
     /// Returns the number of unlogged rejections since the last logged one, or `None` if this one
@@ -136,17 +143,18 @@ impl RejectionLog {
     fn check_log_rate_limit(&self, address: IpAddr) -> Option<u32> {
         let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        if let Some(last) = logged.get_mut(&address) {
-            if now - last.logged_at < LOG_WINDOW {
-                last.suppressed += 1;
+        if let Some(entry) = logged.get_mut(&address) {
+            if now - entry.logged_at < LOG_WINDOW {
+                entry.suppressed += 1;
                 return None;
             }
-            let unsaid = last.suppressed;
-            *last = LogRateLimitEntry { logged_at: now, suppressed: 0 };
-            return Some(unsaid);
+            let suppressed = entry.suppressed;
+            *entry = LogRateLimitEntry { logged_at: now, suppressed: 0 };
+            return Some(suppressed);
         }
+        // This is a new address. If the table is full, remove expired entries to make room.
         if logged.len() >= MAX_TRACKED_ADDRESSES {
-            logged.retain(|_, last| now - last.logged_at < LOG_WINDOW);
+            logged.retain(|_, entry| now - entry.logged_at < LOG_WINDOW);
         }
         if logged.len() >= MAX_TRACKED_ADDRESSES {
             return None;
@@ -157,15 +165,16 @@ impl RejectionLog {
 }
 
 impl ConnectionRejection {
-    /// Classifies a failed handshake. `role_refusal` is the verifier's reason, if it rejected the
+    /// Classifies a failed handshake. `role_rejection` is the verifier's reason, if it rejected the
     /// client's role.
-    pub(crate) fn from_handshake_error(error: &io::Error, role_refusal: Option<String>) -> Self {
-        let source = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
-        let Some(error) = source else {
+    pub(crate) fn from_handshake_error(error: &io::Error, role_rejection: Option<String>) -> Self {
+        let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
+        // An I/O error without a TLS error inside means that the connection broke.
+        let Some(error) = tls_error else {
             return Self::Disconnected;
         };
-        if let Some(refusal) = role_refusal {
-            return Self::WrongRole(refusal);
+        if let Some(reason) = role_rejection {
+            return Self::WrongRole(reason);
         }
         #[allow(clippy::wildcard_enum_match_arm, reason = "the enums are open")]
         match error {
@@ -211,7 +220,7 @@ impl std::fmt::Display for ConnectionRejection {
             Self::NoCertificate => f.write_str("the client showed no certificate"),
             Self::ExpiredCertificate => f.write_str("the client's certificate is not valid now"),
             Self::UnknownCa => f.write_str("the client's certificate is of another authority"),
-            Self::WrongRole(refusal) => write!(f, "the client has the wrong role: {refusal}"),
+            Self::WrongRole(reason) => write!(f, "the client has the wrong role: {reason}"),
             Self::BadCertificate(error) => write!(f, "the client's certificate is bad: {error}"),
             Self::RejectedByClient(error) => {
                 write!(f, "the client does not accept this node's certificate: {error}")

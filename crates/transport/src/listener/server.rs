@@ -1,4 +1,8 @@
-//! The server side of TLS: which client certificates and roles each listener accepts.
+//! The rustls server configuration for mutual TLS: which client certificates each listener accepts.
+//!
+//! A certificate names its holder's roles, such as `engine` (a program that needs licenses),
+//! `admin`, or `peer` (another node of the cluster). [`RoleVerifier`] adds revocation and role
+//! checks to webpki's verification, so a client with the wrong role fails in the handshake.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -19,12 +23,17 @@ use crate::certificates::material::{OwnCertificate, TlsMaterial};
 use crate::certificates::revocation::RevocationSet;
 use crate::{Identity, Role, crypto_provider};
 
-/// The listeners of a node, and the listener of a License Node. Each accepts only its own roles.
+/// The listeners of a node, and the listener of a License Node, which is the vendor's server. Each
+/// accepts only its own roles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListenerKind {
+    /// gRPC for the programs that check licenses out.
     Engines,
+    /// gRPC for operators.
     Admin,
+    /// gRPC for the other nodes of the cluster.
     Peers,
+    /// Metrics and health probes.
     Http,
     /// People sign in with a link, so a certificate gives no rights here.
     Dashboard,
@@ -61,7 +70,7 @@ impl ListenerKind {
         }
     }
 
-    /// If a client shows a certificate, it must have one of these roles.
+    /// If a client presents a certificate, it must have one of these roles.
     fn accepted_roles(self) -> &'static [Role] {
         match self {
             // Admins may check units out by hand.
@@ -72,12 +81,12 @@ impl ListenerKind {
             }
             ListenerKind::Peers => &[Role::Peer],
             ListenerKind::Http => &[Role::Viewer, Role::Operator, Role::Admin, Role::Peer],
-            // Clusters show no certificate.
+            // Clusters present no certificate.
             ListenerKind::Exchange => &[],
         }
     }
 
-    /// Whether clients must show a certificate, whatever the configuration says.
+    /// Whether clients must present a certificate, whatever the configuration says.
     #[must_use]
     pub fn always_requires_certificate(self) -> bool {
         match self {
@@ -102,17 +111,17 @@ impl ListenerKind {
 }
 
 impl ServerTls {
-    /// Reads the files. `wants_certificate` requires client certificates even if the kind of
-    /// listener does not.
+    /// Reads the files. With `require_certificate`, clients must present a certificate even if this
+    /// kind of listener does not always need one.
     ///
     /// # Errors
     /// If the files can't be used now.
     pub fn open(
         kind: ListenerKind,
         files: impl Into<CredentialPaths>,
-        wants_certificate: bool,
+        require_certificate: bool,
     ) -> Result<Arc<Self>, TlsError> {
-        Self::from_credentials(kind, &Credentials::open(files)?, wants_certificate)
+        Self::from_credentials(kind, &Credentials::open(files)?, require_certificate)
     }
 
     /// Like [`ServerTls::open`], with credentials that connectors or other listeners also use.
@@ -122,10 +131,11 @@ impl ServerTls {
     pub fn from_credentials(
         kind: ListenerKind,
         credentials: &Arc<Credentials>,
-        wants_certificate: bool,
+        require_certificate: bool,
     ) -> Result<Arc<Self>, TlsError> {
-        let mandatory = wants_certificate || kind.always_requires_certificate();
-        let build = move |material: &TlsMaterial| server_config(kind, mandatory, material);
+        let is_certificate_required = require_certificate || kind.always_requires_certificate();
+        let build =
+            move |material: &TlsMaterial| server_config(kind, is_certificate_required, material);
         let current = credentials.register_config(kind.as_str(), build)?;
         Ok(Arc::new(Self { kind, current }))
     }
@@ -140,7 +150,7 @@ impl ServerTls {
         self.current.credentials()
     }
 
-    /// The current settings, for a server that does without a [`Listener`](crate::Listener).
+    /// The current settings, for a server that does not use a [`Listener`](crate::Listener).
     #[must_use]
     pub fn config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.current().config)
@@ -152,23 +162,23 @@ impl ServerTls {
 }
 
 impl TlsServerSettings {
-    /// Whether a client with these certificates would be accepted now. A client that showed no
+    /// Whether a client with this chain would be accepted now. A client that presented no
     /// certificate when it connected stays accepted.
-    pub(crate) fn trusts(&self, shown: &[CertificateDer<'_>]) -> bool {
-        let Some((own, intermediates)) = shown.split_first() else { return true };
-        self.verifier.verify_client_cert(own, intermediates, UnixTime::now()).is_ok()
+    pub(crate) fn trusts(&self, chain: &[CertificateDer<'_>]) -> bool {
+        let Some((leaf, intermediates)) = chain.split_first() else { return true };
+        self.verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).is_ok()
     }
 
-    /// Whether a client with these certificates can be an administrator, if its certificate says so.
-    pub(crate) fn may_be_admin(&self, shown: &[CertificateDer<'_>]) -> bool {
-        let Some((own, intermediates)) = shown.split_first() else { return false };
-        self.verifier.may_be_admin(own, intermediates)
+    /// Whether this chain comes from a CA that may grant the admin role.
+    pub(crate) fn may_be_admin(&self, chain: &[CertificateDer<'_>]) -> bool {
+        let Some((leaf, intermediates)) = chain.split_first() else { return false };
+        self.verifier.may_be_admin(leaf, intermediates)
     }
 }
 
 fn server_config(
     kind: ListenerKind,
-    mandatory: bool,
+    is_certificate_required: bool,
     material: &TlsMaterial,
 ) -> Result<TlsServerSettings, TlsError> {
     let Some(own) = &material.own else {
@@ -176,8 +186,9 @@ fn server_config(
         return Err(material.to_tls_error("server", error));
     };
     verify_own_certificate(material, own)?;
-    let verifier = Arc::new(RoleVerifier::new(kind, mandatory, material)?);
-    let (chain, key) = (own.chain.clone(), own.key.clone_key());
+    let verifier = Arc::new(RoleVerifier::new(kind, is_certificate_required, material)?);
+    let chain = own.chain.clone();
+    let key = own.key.clone_key();
     let mut config = ServerConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
         .map_err(|error| material.to_tls_error("server", error))?
@@ -186,18 +197,18 @@ fn server_config(
         .map_err(|error| material.to_tls_error("server", error))?;
     config.alpn_protocols = kind.alpn_protocols();
     // Connections live long, so resumed TLS sessions would save nothing. Without them, each
-    // connection is fully verified, against the current authorities and dates.
+    // connection is fully verified, against the current CAs and dates.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(TlsServerSettings { config: Arc::new(config), verifier })
 }
 
 /// Checks the node's own certificate before it is used. Otherwise only the clients would notice a
-/// wrong authority or purpose.
+/// wrong CA or a wrong key usage.
 fn verify_own_certificate(material: &TlsMaterial, own: &OwnCertificate) -> Result<(), TlsError> {
-    let (own, intermediates) = own.leaf_and_intermediates();
+    let (leaf, intermediates) = own.leaf_and_intermediates();
     let algorithms = crypto_provider().signature_verification_algorithms;
-    ParsedCertificate::try_from(own)
+    ParsedCertificate::try_from(leaf)
         .and_then(|parsed| {
             rustls::client::verify_server_cert_signed_by_trust_anchor(
                 &parsed,
@@ -213,41 +224,46 @@ fn verify_own_certificate(material: &TlsMaterial, own: &OwnCertificate) -> Resul
 tokio::task_local! {
     /// Why the verifier rejected the client's role. The verifier leaves the reason here for the
     /// task that does the handshake, because rustls's error contains only the alert for the client.
-    pub(crate) static ROLE_REFUSAL: RefCell<Option<String>>;
+    pub(crate) static ROLE_REJECTION: RefCell<Option<String>>;
 }
 
-/// Verifies a client's certificate as webpki does, and then its role.
+/// Verifies a client's certificate with webpki, and then checks revocation and its role.
 #[derive(Debug)]
 struct RoleVerifier {
     inner: Arc<dyn ClientCertVerifier>,
-    /// Knows only the authorities that may make administrators. `None` if all may.
+    /// Trusts only the CAs that may grant the admin role. `None` if all may.
     admin_verifier: Option<Arc<dyn ClientCertVerifier>>,
     revoked: Arc<RevocationSet>,
     kind: ListenerKind,
 }
 
 impl RoleVerifier {
-    fn new(kind: ListenerKind, mandatory: bool, material: &TlsMaterial) -> Result<Self, TlsError> {
-        let verifier = |roots: RootCertStore| {
+    fn new(
+        kind: ListenerKind,
+        is_certificate_required: bool,
+        material: &TlsMaterial,
+    ) -> Result<Self, TlsError> {
+        let build_verifier = |roots: RootCertStore| {
             let builder =
                 WebPkiClientVerifier::builder_with_provider(roots.into(), crypto_provider());
-            let builder = if mandatory { builder } else { builder.allow_unauthenticated() };
+            let builder =
+                if is_certificate_required { builder } else { builder.allow_unauthenticated() };
             builder.build().map_err(|error| material.invalid_ca_error(&error))
         };
-        let inner = verifier(material.roots.clone())?;
-        let of_admins = match kind {
+        let inner = build_verifier(material.roots.clone())?;
+        let admin_verifier = match kind {
             ListenerKind::Admin | ListenerKind::Engines => {
-                material.admin_roots().map(verifier).transpose()?
+                material.admin_roots().map(build_verifier).transpose()?
             }
             ListenerKind::Peers
             | ListenerKind::Http
             | ListenerKind::Dashboard
             | ListenerKind::Exchange => None,
         };
-        Ok(Self { inner, admin_verifier: of_admins, revoked: Arc::clone(&material.revoked), kind })
+        Ok(Self { inner, admin_verifier, revoked: Arc::clone(&material.revoked), kind })
     }
 
-    /// Whether a client's certificate comes from an authority that may make administrators.
+    /// Whether a client's certificate comes from a CA that may grant the admin role.
     fn may_be_admin(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -263,20 +279,21 @@ impl RoleVerifier {
         if identity.has_any_role(self.kind.accepted_roles()) {
             return Ok(());
         }
-        let wanted: Vec<&str> =
+        let accepted: Vec<&str> =
             self.kind.accepted_roles().iter().map(|role| role.as_str()).collect();
-        // The names of engines are in no log.
-        let name = identity.name.clone().filter(|_| !identity.has_any_role(&[Role::Engine]));
+        // The reason is logged, and the names of engines must not appear in logs.
+        let is_engine = identity.has_any_role(&[Role::Engine]);
+        let name = if is_engine { None } else { identity.name.clone() };
         let identity = Identity { name, ..identity };
-        Err(reject_role(&format!("{identity} does not have the role {}", wanted.join(" or "))))
+        Err(reject_role(&format!("{identity} does not have the role {}", accepted.join(" or "))))
     }
 }
 
 /// Leaves the reason for the task that does the handshake, and returns the error for the client.
 fn reject_role(reason: &str) -> rustls::Error {
-    // An error means that there is no handshake: `TlsServerSettings::trusts` checks an open connection.
-    // Then nothing needs the reason.
-    let _ = ROLE_REFUSAL.try_with(|cell| cell.replace(Some(reason.to_owned())));
+    // An error means that there is no handshake: `TlsServerSettings::trusts` checks an open
+    // connection. Then nothing needs the reason.
+    let _ = ROLE_REJECTION.try_with(|cell| cell.replace(Some(reason.to_owned())));
     CertificateError::ApplicationVerificationFailure.into()
 }
 
@@ -288,11 +305,13 @@ impl ClientCertVerifier for RoleVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         let verified = self.inner.verify_client_cert(end_entity, intermediates, now)?;
-        let shown: Vec<_> = intermediates.iter().chain([end_entity]).collect();
-        if self.revoked.is_any_revoked(&shown) {
+        let chain: Vec<_> = intermediates.iter().chain([end_entity]).collect();
+        if self.revoked.is_any_revoked(&chain) {
             return Err(CertificateError::Revoked.into());
         }
-        if intermediates.iter().any(|it| has_name_constraints(it)) {
+        // Name constraints limit host names, but not the URIs that grant roles. So a CA that is
+        // meant for a few hosts could otherwise grant any role.
+        if intermediates.iter().any(|intermediate| has_name_constraints(intermediate)) {
             return Err(reject_role(
                 "an authority that may issue certificates only for some names can't grant a role",
             ));

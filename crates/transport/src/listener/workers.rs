@@ -1,5 +1,8 @@
-//! The threads that serve a listener's connections. A connection stays with one of them, with its
-//! handshake and all its requests, so a request is read and answered without a change of thread.
+//! A listener's worker pool. Each worker runs one [`FairScheduler`], either on a dedicated thread
+//! (thread-per-core) or as a task of a shared runtime.
+//!
+//! A new connection goes to the worker with the fewest connections. It stays there with its
+//! handshake and all its requests, so a request is read and answered without a thread switch.
 
 use std::io;
 use std::sync::Arc;
@@ -16,7 +19,7 @@ use crate::listener::fair_scheduler::{FairScheduler, SchedulerHandle};
 pub(crate) struct ListenerWorkers {
     pub(crate) balancer: WorkerBalancer,
     stop: DropGuard,
-    /// Closes when all workers have ended.
+    /// Each worker holds a sender, so this channel closes when all workers have ended.
     ended: mpsc::Receiver<()>,
 }
 
@@ -24,57 +27,61 @@ pub(crate) struct ListenerWorkers {
 #[derive(Clone, Debug)]
 pub(crate) struct WorkerBalancer(Arc<[SchedulerHandle]>);
 
-/// Each runtime has some open files, which the limits of listeners don't count. So many threads answer
-/// far more requests than one grantor can.
+/// The limit for dedicated threads. Each one's runtime has a few open files, which the limits of
+/// listeners don't count. And this many threads serve far more requests than the node's one grantor
+/// (the actor that grants licenses) can handle.
 const THREADS_MAX: usize = 32;
 
 /// A runtime for listeners that have no threads of their own. It has one thread more than there are
 /// processors, so that a listener never takes all of its threads.
 ///
 /// # Errors
-/// If the system gives no threads.
+/// If the OS can't start the threads.
 pub fn build_runtime() -> io::Result<Runtime> {
     runtime_with_reserved_threads(cpu_count() + 1)
 }
 
 impl ListenerWorkers {
-    /// With `own_threads`, each processor gets a thread with a runtime of its own, which that
+    /// With a `thread_watchdog`, each processor gets a thread with a runtime of its own, which that
     /// watchdog watches. Otherwise the workers are tasks of the current runtime.
-    pub(crate) fn start(listener: &'static str, own_threads: Option<&Watchdog>) -> Self {
+    pub(crate) fn start(listener: &'static str, thread_watchdog: Option<&Watchdog>) -> Self {
         // On a shared runtime, a listener leaves a processor and a thread to the other tasks.
-        let shared = Handle::current().metrics().num_workers().saturating_sub(2).max(1);
-        let (stop, (running, ended)) = (CancellationToken::new(), mpsc::channel(1));
-        let worker = || {
-            let (taker, stop, running) =
-                (FairScheduler::new(listener), stop.clone(), running.clone());
-            (taker.handle(), async move {
-                stop.run_until_cancelled(taker.run()).await;
+        let shared_workers = Handle::current().metrics().num_workers().saturating_sub(2).max(1);
+        let stop = CancellationToken::new();
+        let (running, ended) = mpsc::channel(1);
+        // Returns the handle of a new scheduler, and the future that runs it.
+        let new_worker = || {
+            let scheduler = FairScheduler::new(listener);
+            let stop = stop.clone();
+            let running = running.clone();
+            (scheduler.handle(), async move {
+                stop.run_until_cancelled(scheduler.run()).await;
                 drop(running);
             })
         };
-        let on_this_runtime = || {
-            let (turns, work) = worker();
-            tokio::spawn(work);
-            turns
+        let start_on_this_runtime = || {
+            let (handle, worker) = new_worker();
+            tokio::spawn(worker);
+            handle
         };
-        let on_own_thread = |watchdog: &Watchdog| {
-            let (turns, work) = worker();
-            let work = watchdog.clone().watch(listener, work);
-            spawn_thread(listener, work).map(|()| turns).unwrap_or_else(|error| {
+        let start_on_new_thread = |watchdog: &Watchdog| {
+            let (handle, worker) = new_worker();
+            let worker = watchdog.clone().watch(listener, worker);
+            spawn_thread(listener, worker).map(|()| handle).unwrap_or_else(|error| {
                 tracing::error!(%error, listener, "a listener got no thread of its own, so it shares others");
-                on_this_runtime()
+                start_on_this_runtime()
             })
         };
-        let all = match own_threads {
+        let handles = match thread_watchdog {
             Some(watchdog) => {
-                (0..cpu_count().min(THREADS_MAX)).map(|_| on_own_thread(watchdog)).collect()
+                (0..cpu_count().min(THREADS_MAX)).map(|_| start_on_new_thread(watchdog)).collect()
             }
-            None => std::iter::repeat_with(on_this_runtime).take(shared).collect(),
+            None => std::iter::repeat_with(start_on_this_runtime).take(shared_workers).collect(),
         };
-        Self { balancer: WorkerBalancer(all), stop: stop.drop_guard(), ended }
+        Self { balancer: WorkerBalancer(handles), stop: stop.drop_guard(), ended }
     }
 
-    /// Returns when all tasks have been dropped.
+    /// Stops the workers, and returns when all of their tasks have been dropped.
     pub(crate) async fn stop(mut self) {
         drop(self.stop);
         self.ended.recv().await;
@@ -84,22 +91,23 @@ impl ListenerWorkers {
 impl WorkerBalancer {
     /// The worker with the fewest connections.
     pub(crate) fn least_loaded(&self) -> SchedulerHandle {
-        self.0.iter().min_by_key(|turns| turns.load()).unwrap_or(&self.0[0]).clone()
+        self.0.iter().min_by_key(|worker| worker.load()).unwrap_or(&self.0[0]).clone()
     }
 }
 
+/// Runs `work` on a new thread with a runtime of its own. Blocks until that runtime is built.
 fn spawn_thread(name: &str, work: impl Future<Output = ()> + Send + 'static) -> io::Result<()> {
-    let (built, is_built) = std::sync::mpsc::channel();
+    let (result_sender, build_result) = std::sync::mpsc::channel();
     std::thread::Builder::new().name(name.to_owned()).spawn(move || {
         match Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => {
-                let _ = built.send(Ok(()));
+                let _ = result_sender.send(Ok(()));
                 runtime.block_on(work);
             }
-            Err(error) => drop(built.send(Err(error))),
+            Err(error) => drop(result_sender.send(Err(error))),
         }
     })?;
-    is_built.recv().map_err(io::Error::other)?
+    build_result.recv().map_err(io::Error::other)?
 }
 
 fn cpu_count() -> usize {
@@ -111,14 +119,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_that_end_at_once_dont_send_the_lasting_ones_to_one_worker() {
-        let choice =
+    fn long_lived_connections_are_balanced_although_short_ones_come_between() {
+        let balancer =
             WorkerBalancer([(); 2].map(|()| FairScheduler::new("engines").handle()).into());
-        let after_a_probe = |_| {
-            drop(choice.least_loaded());
-            choice.least_loaded()
+        let connect_after_a_probe = |_| {
+            drop(balancer.least_loaded());
+            balancer.least_loaded()
         };
-        let lasting: Vec<SchedulerHandle> = (0..6).map(after_a_probe).collect();
-        assert!(lasting.iter().all(|turns| turns.load() == 1 + 3));
+        let long_lived: Vec<SchedulerHandle> = (0..6).map(connect_after_a_probe).collect();
+        // Each worker has the balancer's own handle, and three connections.
+        assert!(long_lived.iter().all(|worker| worker.load() == 1 + 3));
     }
 }

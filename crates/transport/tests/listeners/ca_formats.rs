@@ -1,5 +1,9 @@
-//! Certificates in the forms that real authorities issue, made with openssl: which of them a node, an
-//! operator and an engine can use, and what the error says about the others.
+//! Compatibility tests with the certificates and file formats that real CAs produce.
+//!
+//! Each row of [`CA_PROFILES`] imitates one CA product by its X.509 extensions and key type.
+//! [`OpensslCa`] runs the `openssl` command to issue certificates and revocation lists with such a
+//! profile. A test then connects to a [`GreetingServer`], which replies with the identity that it
+//! has accepted, or checks the error for a file that can't be used.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -9,14 +13,14 @@ use tempfile::TempDir;
 
 use crate::support::{GreetingServer, fetch_greeting, limits};
 
-/// What an authority writes into its certificates, as openssl's configuration says it.
+/// What a CA product writes into its certificates, in the syntax of openssl's configuration.
 struct CaProfile {
     name: &'static str,
-    /// In the authority's own certificate.
+    /// The extensions of the CA's own certificate.
     ca_extensions: &'static str,
-    /// In each certificate that it issues, besides the names and roles.
+    /// The extensions of each certificate that it issues, besides the SAN.
     leaf_extensions: &'static str,
-    /// Whether another authority stands between the certificates and the trusted one.
+    /// Whether an intermediate CA signs the certificates, and not the root.
     has_intermediate: bool,
     /// Whether certificates have no name besides those in the SAN. The SAN is critical then.
     has_empty_subject: bool,
@@ -102,49 +106,49 @@ const NODE_SAN: &str =
 const ADMIN_SAN: &str = "URI:leasehold://role/admin/alice";
 const ENGINE_SAN: &str = "URI:leasehold://role/engine/ivr";
 
-/// An authority that openssl keeps in a folder.
+/// A CA whose files are in a temporary directory.
 struct OpensslCa<'a> {
     directory: TempDir,
     profile: &'a CaProfile,
-    /// The name of the certificate and key that sign: `ca`, or the authority between.
+    /// The file stem of the certificate and key that sign: `ca`, or `between` for an intermediate.
     signer: &'static str,
 }
 
 impl<'a> OpensslCa<'a> {
-    fn new(form: &'a CaProfile) -> Self {
-        let home = tempfile::tempdir().unwrap();
-        let mut authority = Self { directory: home, profile: form, signer: "ca" };
-        authority.write("authority.ext", &format!("[of_authority]\n{}\n", form.ca_extensions));
-        authority.generate_key("ca");
-        authority.openssl(
+    fn new(profile: &'a CaProfile) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let mut ca = Self { directory, profile, signer: "ca" };
+        ca.write("authority.ext", &format!("[of_authority]\n{}\n", profile.ca_extensions));
+        ca.generate_key("ca");
+        ca.openssl(
             "req -x509 -new -key ca.key -out ca.pem -subj /CN=Example -days 2 -config authority.ext \
              -extensions of_authority",
         );
-        if form.has_intermediate {
-            authority.sign("between", "/CN=between", "authority.ext", "of_authority");
-            authority.signer = "between";
+        if profile.has_intermediate {
+            ca.sign("between", "/CN=between", "authority.ext", "of_authority");
+            ca.signer = "between";
         }
-        authority
+        ca
     }
 
-    /// Issues a certificate and its key to `name`. Returns the files.
-    fn issue(&self, name: &str, names: &str) -> TlsFiles {
+    /// Issues a certificate and its key to `name`, with the subject alternative name `san`.
+    fn issue(&self, name: &str, san: &str) -> TlsFiles {
         let (subject, critical) = match self.profile.has_empty_subject {
             true => ("/".to_owned(), "critical,"),
             false => (format!("/CN={name}"), ""),
         };
-        let issued = self.profile.leaf_extensions;
+        let leaf_extensions = self.profile.leaf_extensions;
         self.write(
             "issued.ext",
-            &format!("[issued]\nsubjectAltName={critical}{names}\n{issued}\n"),
+            &format!("[issued]\nsubjectAltName={critical}{san}\n{leaf_extensions}\n"),
         );
         self.sign(name, &subject, "issued.ext", "issued");
         if self.profile.has_intermediate {
-            let chain = [name, "between"].map(|it| self.read(&format!("{it}.pem"))).concat();
+            let chain = [name, "between"].map(|stem| self.read(&format!("{stem}.pem"))).concat();
             self.write(&format!("{name}.pem"), &chain);
         }
-        let (certificate, key) =
-            (self.path(&format!("{name}.pem")), self.path(&format!("{name}.key")));
+        let certificate = self.path(&format!("{name}.pem"));
+        let key = self.path(&format!("{name}.key"));
         TlsFiles { ca: self.path("ca.pem"), certificate, key, revoked: None }
     }
 
@@ -213,127 +217,142 @@ impl<'a> OpensslCa<'a> {
 }
 
 #[tokio::test]
-async fn nodes_operators_and_engines_can_use_certificates_of_common_authorities() {
-    for form in &CA_PROFILES {
-        let name = form.name;
-        let authority = OpensslCa::new(form);
+async fn nodes_operators_and_engines_can_use_certificates_of_common_cas() {
+    for profile in &CA_PROFILES {
+        let name = profile.name;
+        let issuer = OpensslCa::new(profile);
         let [node, admin, engine] =
             [("east-1", NODE_SAN), ("alice", ADMIN_SAN), ("ivr", ENGINE_SAN)]
-                .map(|(name, names)| authority.issue(name, names));
-        let revoked = Some(authority.revoke("alice"));
-        let operators = GreetingServer::tls(ListenerKind::Admin, node.clone(), limits());
-        let engines = GreetingServer::tls(ListenerKind::Engines, node.clone(), limits());
-        let said = fetch_greeting(operators.address, &admin).await;
-        assert_eq!(said, Ok("`alice` (admin)".to_owned()), "{name}");
-        let said = fetch_greeting(engines.address, &engine).await;
-        assert_eq!(said, Ok("`ivr` (engine)".to_owned()), "{name}");
+                .map(|(name, san)| issuer.issue(name, san));
+        let revoked = Some(issuer.revoke("alice"));
+        let admin_server = GreetingServer::tls(ListenerKind::Admin, node.clone(), limits());
+        let engine_server = GreetingServer::tls(ListenerKind::Engines, node.clone(), limits());
+        let greeting = fetch_greeting(admin_server.address, &admin).await;
+        assert_eq!(greeting, Ok("`alice` (admin)".to_owned()), "{name}");
+        let greeting = fetch_greeting(engine_server.address, &engine).await;
+        assert_eq!(greeting, Ok("`ivr` (engine)".to_owned()), "{name}");
 
-        let operators =
+        let admin_server =
             GreetingServer::tls(ListenerKind::Admin, TlsFiles { revoked, ..node }, limits());
-        let refused = fetch_greeting(operators.address, &admin).await.unwrap_err();
-        assert!(refused.contains("CertificateRevoked"), "{name}: {refused}");
+        let error = fetch_greeting(admin_server.address, &admin).await.unwrap_err();
+        assert!(error.contains("CertificateRevoked"), "{name}: {error}");
     }
 }
 
-/// The steps that docs/security.md names. Both authorities have the same name.
+/// The steps of a CA rotation in docs/security.md. Both CAs have the same name.
 #[tokio::test]
-async fn an_authority_is_replaced_while_nodes_and_operators_keep_their_connections() {
-    for form in &CA_PROFILES {
-        let [old, new] = [OpensslCa::new(form), OpensslCa::new(form)];
-        let (old_ca, new_ca) = (old.read("ca.pem"), new.read("ca.pem"));
+async fn a_ca_is_rotated_while_nodes_and_operators_keep_their_connections() {
+    for profile in &CA_PROFILES {
+        let [old, new] = [OpensslCa::new(profile), OpensslCa::new(profile)];
+        let old_ca = old.read("ca.pem");
+        let new_ca = new.read("ca.pem");
         old.write("trusted.pem", &old_ca);
         let trusted = |files| TlsFiles { ca: old.path("trusted.pem"), ..files };
         let node = trusted(old.issue("east-1", NODE_SAN));
         let admin = trusted(old.issue("alice", ADMIN_SAN));
-        let operators = GreetingServer::tls(ListenerKind::Admin, node.clone(), limits());
-        let credentials = operators.tls.as_ref().unwrap().credentials();
+        let admin_server = GreetingServer::tls(ListenerKind::Admin, node.clone(), limits());
+        let credentials = admin_server.tls.as_ref().unwrap().credentials();
 
+        // Trust both CAs, then renew the node's certificate. Admins of both CAs are accepted.
         old.write("trusted.pem", &(old_ca + &new_ca));
         credentials.refresh().await;
         let renewed = new.issue("east-1", NODE_SAN);
         std::fs::copy(&renewed.certificate, &node.certificate).unwrap();
         std::fs::copy(&renewed.key, &node.key).unwrap();
         credentials.refresh().await;
-        let next = trusted(new.issue("alice", ADMIN_SAN));
-        for admin in [&admin, &next] {
-            let said = fetch_greeting(operators.address, admin).await;
-            assert_eq!(said, Ok("`alice` (admin)".to_owned()), "{}", form.name);
+        let new_admin = trusted(new.issue("alice", ADMIN_SAN));
+        for admin in [&admin, &new_admin] {
+            let greeting = fetch_greeting(admin_server.address, admin).await;
+            assert_eq!(greeting, Ok("`alice` (admin)".to_owned()), "{}", profile.name);
         }
+        // Stop trusting the old CA. Its admin still trusts both, but is rejected.
         old.write("both.pem", &old.read("trusted.pem"));
         old.write("trusted.pem", &new_ca);
         credentials.refresh().await;
-        let late = TlsFiles { ca: old.path("both.pem"), ..admin };
-        assert!(fetch_greeting(operators.address, &late).await.is_err(), "{}", form.name);
+        let old_admin = TlsFiles { ca: old.path("both.pem"), ..admin };
+        assert!(
+            fetch_greeting(admin_server.address, &old_admin).await.is_err(),
+            "{}",
+            profile.name
+        );
     }
 }
 
-/// An authority that may issue certificates only for some hosts could else make administrators.
+/// Otherwise a CA that may issue certificates only for some hosts could create administrators.
 #[tokio::test]
-async fn an_authority_for_some_hosts_makes_no_administrators_besides_others() {
-    let limited = CaProfile {
+async fn a_name_constrained_ca_creates_no_admins_if_other_cas_are_trusted() {
+    let constrained = CaProfile {
         ca_extensions: "basicConstraints=critical,CA:TRUE\nnameConstraints=permitted;DNS:localhost,\
                     permitted;IP:127.0.0.1/255.255.255.255",
         ..CA_PROFILES[4]
     };
-    let (company, branch) = (OpensslCa::new(&CA_PROFILES[4]), OpensslCa::new(&limited));
+    let company = OpensslCa::new(&CA_PROFILES[4]);
+    let branch = OpensslCa::new(&constrained);
     let both = company.path("both.pem");
     std::fs::write(&both, company.read("ca.pem") + &branch.read("ca.pem")).unwrap();
-    let of = |issuer: &OpensslCa<'_>, name: &str, names: &str| TlsFiles {
+    let issue_from = |issuer: &OpensslCa<'_>, name: &str, san: &str| TlsFiles {
         ca: both.clone(),
-        ..issuer.issue(name, names)
+        ..issuer.issue(name, san)
     };
     let [admin, engine] =
-        [("bob", ADMIN_SAN), ("ivr", ENGINE_SAN)].map(|(name, names)| of(&branch, name, names));
-    let node = of(&company, "east-1", NODE_SAN);
-    let operators = GreetingServer::tls(ListenerKind::Admin, node.clone(), limits());
-    let refused = fetch_greeting(operators.address, &admin).await.unwrap_err();
-    assert!(refused.contains("AccessDenied"), "{refused}");
-    let engines = GreetingServer::tls(ListenerKind::Engines, node, limits());
-    assert_eq!(fetch_greeting(engines.address, &engine).await, Ok("`ivr` (engine)".to_owned()));
+        [("bob", ADMIN_SAN), ("ivr", ENGINE_SAN)].map(|(name, san)| issue_from(&branch, name, san));
+    let node = issue_from(&company, "east-1", NODE_SAN);
+    let admin_server = GreetingServer::tls(ListenerKind::Admin, node.clone(), limits());
+    let error = fetch_greeting(admin_server.address, &admin).await.unwrap_err();
+    assert!(error.contains("AccessDenied"), "{error}");
+    let engine_server = GreetingServer::tls(ListenerKind::Engines, node, limits());
+    assert_eq!(
+        fetch_greeting(engine_server.address, &engine).await,
+        Ok("`ivr` (engine)".to_owned())
+    );
     // Engines need no certificate, so the node accepts this one, without an administrator's rights.
-    assert_eq!(fetch_greeting(engines.address, &admin).await, Ok("`alice` (no role)".to_owned()));
+    assert_eq!(
+        fetch_greeting(engine_server.address, &admin).await,
+        Ok("`alice` (no role)".to_owned())
+    );
 
-    // A cluster that has its own certificates from such an authority depends on it.
-    for node in [of(&branch, "west-1", NODE_SAN), branch.issue("west-2", NODE_SAN)] {
-        let operators = GreetingServer::tls(ListenerKind::Admin, node, limits());
-        let said = fetch_greeting(operators.address, &admin).await;
-        assert_eq!(said, Ok("`alice` (admin)".to_owned()));
+    // If the node's own certificate comes from such a CA, the cluster depends on it, so its admins
+    // are accepted.
+    for node in [issue_from(&branch, "west-1", NODE_SAN), branch.issue("west-2", NODE_SAN)] {
+        let admin_server = GreetingServer::tls(ListenerKind::Admin, node, limits());
+        let greeting = fetch_greeting(admin_server.address, &admin).await;
+        assert_eq!(greeting, Ok("`alice` (admin)".to_owned()));
     }
 }
 
 /// Files as Windows, editors and other programs write them.
 #[test]
-fn certificate_files_are_read_in_each_usual_form_or_the_error_names_the_form() {
-    let authority = OpensslCa::new(&CA_PROFILES[2]);
-    let node = authority.issue("east-1", NODE_SAN);
-    let opened = |files: TlsFiles| {
-        let opened = ServerTls::open(ListenerKind::Engines, files, false);
-        opened.map(drop).map_err(|error| error.to_string())
+fn certificate_files_are_read_in_each_common_format_or_the_error_names_the_format() {
+    let issuer = OpensslCa::new(&CA_PROFILES[2]);
+    let node = issuer.issue("east-1", NODE_SAN);
+    let open = |files: TlsFiles| {
+        let result = ServerTls::open(ListenerKind::Engines, files, false);
+        result.map(drop).map_err(|error| error.to_string())
     };
-    authority.openssl("x509 -in ca.pem -outform DER -out ca.cer");
-    authority.openssl("x509 -in east-1.pem -outform DER -out east-1.cer");
-    authority.openssl("pkey -in east-1.key -outform DER -out east-1.der");
-    authority.openssl("x509 -in east-1.pem -text -out text.pem");
+    issuer.openssl("x509 -in ca.pem -outform DER -out ca.cer");
+    issuer.openssl("x509 -in east-1.pem -outform DER -out east-1.cer");
+    issuer.openssl("pkey -in east-1.key -outform DER -out east-1.der");
+    issuer.openssl("x509 -in east-1.pem -text -out text.pem");
     let [ca, certificate, key] =
-        ["ca.cer", "east-1.cer", "east-1.der"].map(|name| authority.path(name));
-    assert_eq!(opened(TlsFiles { ca, certificate, key, revoked: None }), Ok(()));
-    let pem = authority.read("east-1.pem");
-    let forms = [
-        ("text", authority.read("text.pem").into_bytes()),
+        ["ca.cer", "east-1.cer", "east-1.der"].map(|name| issuer.path(name));
+    assert_eq!(open(TlsFiles { ca, certificate, key, revoked: None }), Ok(()));
+    let pem = issuer.read("east-1.pem");
+    let formats = [
+        ("text", issuer.read("text.pem").into_bytes()),
         ("line ends of Windows", pem.replace('\n', "\r\n").into_bytes()),
         ("a byte order mark", [b"\xEF\xBB\xBF", pem.as_bytes()].concat()),
         ("UTF-16", utf_16(&format!("\u{FEFF}{pem}"))),
         ("spaces after and empty lines", pem.replace('\n', "  \n\n").into_bytes()),
     ];
-    for (form, contents) in forms {
-        let certificate = authority.path("other.pem");
+    for (format, contents) in formats {
+        let certificate = issuer.path("other.pem");
         std::fs::write(&certificate, contents).unwrap();
-        assert_eq!(opened(TlsFiles { certificate, ..node.clone() }), Ok(()), "{form}");
+        assert_eq!(open(TlsFiles { certificate, ..node.clone() }), Ok(()), "{format}");
     }
 
-    authority.openssl("crl2pkcs7 -nocrl -certfile east-1.pem -out east-1.p7b");
-    authority.openssl("crl2pkcs7 -nocrl -certfile east-1.pem -outform DER -out der.p7b");
-    authority
+    issuer.openssl("crl2pkcs7 -nocrl -certfile east-1.pem -out east-1.p7b");
+    issuer.openssl("crl2pkcs7 -nocrl -certfile east-1.pem -outform DER -out der.p7b");
+    issuer
         .openssl("pkcs12 -export -in east-1.pem -inkey east-1.key -passout pass:x -out east-1.pfx");
     for (file, expected) in [
         ("east-1.p7b", "`openssl pkcs7 -print_certs"),
@@ -342,75 +361,80 @@ fn certificate_files_are_read_in_each_usual_form_or_the_error_names_the_form() {
         ("east-1.csr", "a request"),
         ("east-1.key", "a private key: were two files mixed up?"),
     ] {
-        let error =
-            opened(TlsFiles { certificate: authority.path(file), ..node.clone() }).unwrap_err();
+        let error = open(TlsFiles { certificate: issuer.path(file), ..node.clone() }).unwrap_err();
         assert!(error.contains(&format!("{file} holds no certificate, but")), "{error}");
         assert!(error.contains(expected), "{error}");
     }
-    let error = opened(TlsFiles { key: node.certificate.clone(), ..node }).unwrap_err();
+    let error = open(TlsFiles { key: node.certificate.clone(), ..node }).unwrap_err();
     assert!(error.contains("holds no private key, but a certificate"), "{error}");
 }
 
 #[tokio::test]
-async fn a_revocation_list_counts_whatever_stands_before_it_in_the_file() {
-    let authority = OpensslCa::new(&CA_PROFILES[2]);
-    let node = authority.issue("east-1", NODE_SAN);
-    let admin = authority.issue("alice", ADMIN_SAN);
-    authority.issue("bob", ADMIN_SAN);
+async fn a_revocation_list_is_in_force_whatever_else_the_file_contains() {
+    let issuer = OpensslCa::new(&CA_PROFILES[2]);
+    let node = issuer.issue("east-1", NODE_SAN);
+    let admin = issuer.issue("alice", ADMIN_SAN);
+    issuer.issue("bob", ADMIN_SAN);
     let [[old_pem, old_der], [pem, der]] = ["bob", "alice"].map(|name| {
-        authority.revoke(name);
-        authority.openssl("crl -in revoked.pem -outform DER -out revoked.crl");
-        ["revoked.pem", "revoked.crl"].map(|file| std::fs::read(authority.path(file)).unwrap())
+        issuer.revoke(name);
+        issuer.openssl("crl -in revoked.pem -outform DER -out revoked.crl");
+        ["revoked.pem", "revoked.crl"].map(|file| std::fs::read(issuer.path(file)).unwrap())
     });
-    let text = authority.openssl("crl -in revoked.pem -text -issuer -lastupdate -crlnumber");
-    let other = authority.openssl("x509 -in bob.pem -noout -fingerprint -sha256");
+    let text = issuer.openssl("crl -in revoked.pem -text -issuer -lastupdate -crlnumber");
+    let bobs_fingerprint = issuer.openssl("x509 -in bob.pem -noout -fingerprint -sha256");
+    // Each row has a description, and two parts that are concatenated into the revocation file. One
+    // of the parts revokes alice.
     let rows: [(&str, &[u8], &[u8]); 8] = [
         ("DER, DER", &old_der, &der),
         ("PEM, DER", &old_pem, &der),
         ("DER, PEM", &old_der, &pem),
-        ("DER, a fingerprint", &der, other.as_bytes()),
-        ("a fingerprint, DER", other.as_bytes(), &der),
+        ("DER, a fingerprint", &der, bobs_fingerprint.as_bytes()),
+        ("a fingerprint, DER", bobs_fingerprint.as_bytes(), &der),
         ("PEM without a line end, PEM", old_pem.trim_ascii_end(), &pem),
         ("PEM, UTF-16", &old_pem, &utf_16(&text)),
         ("UTF-16, DER", &utf_16("\u{FEFF}# Отозванные\r\n"), &der),
     ];
-    for (form, first, second) in rows {
-        let file = authority.path("both");
+    for (format, first, second) in rows {
+        let file = issuer.path("both");
         std::fs::write(&file, [first, second].concat()).unwrap();
         let files = TlsFiles { revoked: Some(file), ..node.clone() };
-        files.validate_revocation_file().expect(form);
-        let operators = GreetingServer::tls(ListenerKind::Admin, files, limits());
-        let refused = fetch_greeting(operators.address, &admin).await.expect_err(form);
-        assert!(refused.contains("CertificateRevoked"), "{form}: {refused}");
+        files.validate_revocation_file().expect(format);
+        let admin_server = GreetingServer::tls(ListenerKind::Admin, files, limits());
+        let error = fetch_greeting(admin_server.address, &admin).await.expect_err(format);
+        assert!(error.contains("CertificateRevoked"), "{format}: {error}");
     }
 }
 
 #[test]
 fn each_certificate_in_a_file_is_found_or_the_error_names_what_is_not_understood() {
-    let authority = OpensslCa::new(&CA_PROFILES[2]);
-    authority.issue("east-1", NODE_SAN);
-    authority.openssl("x509 -in ca.pem -outform DER -out ca.cer");
-    authority.openssl("pkcs12 -export -in east-1.pem -inkey east-1.key -passout pass:x -out a.pfx");
-    let bags = authority.openssl("pkcs12 -in a.pfx -passin pass:x -nodes");
-    let (pem, der) = (authority.read("ca.pem"), std::fs::read(authority.path("ca.cer")).unwrap());
-    let each_line = |before: &str| pem.lines().map(|it| format!("{before}{it}\n")).collect();
-    let parameters = authority.openssl("ecparam -name prime256v1");
+    let issuer = OpensslCa::new(&CA_PROFILES[2]);
+    issuer.issue("east-1", NODE_SAN);
+    issuer.openssl("x509 -in ca.pem -outform DER -out ca.cer");
+    issuer.openssl("pkcs12 -export -in east-1.pem -inkey east-1.key -passout pass:x -out a.pfx");
+    let bags = issuer.openssl("pkcs12 -in a.pfx -passin pass:x -nodes");
+    let pem = issuer.read("ca.pem");
+    let der = std::fs::read(issuer.path("ca.cer")).unwrap();
+    let prefix_each_line =
+        |prefix: &str| pem.lines().map(|line| format!("{prefix}{line}\n")).collect();
+    let parameters = issuer.openssl("ecparam -name prime256v1");
+    // Each row is appended to one certificate in PEM. It expects the number of certificates in the
+    // whole file, or a part of the error.
     let second_parts: [(Vec<u8>, Result<usize, &str>); 15] = [
         ([&der[..], &der, b"\n"].concat(), Ok(3)),
         (bags.into(), Ok(2)),
         (parameters.into(), Ok(1)),
         (utf_16(&pem), Ok(2)),
         (pem.replace('\n', "\r").into(), Ok(2)),
-        (String::into_bytes(each_line("    ")), Ok(2)),
-        (String::into_bytes(each_line("# ")), Ok(1)),
-        (String::into_bytes(each_line("> ")), Err("is not a line of its own")),
+        (String::into_bytes(prefix_each_line("    ")), Ok(2)),
+        (String::into_bytes(prefix_each_line("# ")), Ok(1)),
+        (String::into_bytes(prefix_each_line("> ")), Err("is not a line of its own")),
         (format!("# no line end{pem}").into(), Err("is not a line of its own")),
         ([b"# no line end", &der[..]].concat(), Err("neither text nor DER")),
         (vec![0; 512], Err("neither text nor DER")),
         (der[..100].to_vec(), Err("block 2 of ca is damaged: it is DER, and is cut short")),
         ([&pem[..93], &pem].concat().into(), Err("`-----END …-----` is missing")),
-        (authority.openssl("crl2pkcs7 -nocrl -certfile ca.pem").into(), Err("it has PKCS #7")),
-        (authority.openssl("x509 -in ca.pem -trustout").into(), Err("with trust settings")),
+        (issuer.openssl("crl2pkcs7 -nocrl -certfile ca.pem").into(), Err("it has PKCS #7")),
+        (issuer.openssl("x509 -in ca.pem -trustout").into(), Err("with trust settings")),
     ];
     for (row, (second, expected)) in second_parts.into_iter().enumerate() {
         match (parse_certificates("ca".as_ref(), &[pem.as_bytes(), &second].concat()), expected) {

@@ -1,5 +1,9 @@
-//! Listeners and connectors on real sockets: which clients a listener accepts, which it rejects,
-//! and that rejected clients don't delay others.
+//! Tests listeners and connectors on real loopback sockets: which clients a listener accepts,
+//! certificate reloading and revocation, connection limits, and timeouts.
+//!
+//! A [`CertificateIssuer`] is a throwaway CA that writes certificate files for nodes and clients.
+//! Most tests connect to a [`GreetingServer`], which replies with the identity that it has
+//! accepted. A rejected client gets a TLS alert instead, such as `AccessDenied` for a wrong role.
 
 use std::io;
 use std::net::SocketAddr;
@@ -29,7 +33,7 @@ use crate::support::{
     GreetingServer, LOOPBACK, METRICS, connect, fetch_greeting, limits, read_greeting,
 };
 
-/// An authority that issues certificates, and the directory for the files.
+/// A CA that issues certificates, and the directory for their files.
 struct CertificateIssuer {
     directory: TempDir,
     ca: DevelopmentCa,
@@ -38,9 +42,9 @@ struct CertificateIssuer {
 impl CertificateIssuer {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let authority = DevelopmentCa::create("test authority", ValidityPeriod::days(2)).unwrap();
-        std::fs::write(directory.path().join("ca.pem"), authority.pem()).unwrap();
-        Self { directory, ca: authority }
+        let ca = DevelopmentCa::create("test authority", ValidityPeriod::days(2)).unwrap();
+        std::fs::write(directory.path().join("ca.pem"), ca.pem()).unwrap();
+        Self { directory, ca }
     }
 
     fn issue(&self, role: Role, name: &str, hosts: &[&str], validity: ValidityPeriod) -> TlsFiles {
@@ -74,26 +78,26 @@ impl CertificateIssuer {
 
 /// The validity of a certificate that expired an hour ago.
 fn expired_validity() -> ValidityPeriod {
-    let hours = |count: u64| SystemTime::now() - Duration::from_secs(count * 3_600);
-    ValidityPeriod { from: hours(2), until: hours(1) }
+    let hours_ago = |count: u64| SystemTime::now() - Duration::from_secs(count * 3_600);
+    ValidityPeriod { from: hours_ago(2), until: hours_ago(1) }
 }
 
 /// Connects with plain rustls instead of our connector, and returns the server's greeting. The
-/// client trusts the authority in the file `trusted`, and shows the certificate `shown`, if any.
+/// client trusts the CA in the file `trusted_ca`, and presents `client_files`, if any.
 async fn fetch_greeting_with_rustls(
     address: SocketAddr,
-    trusted: &Path,
-    shown: Option<&TlsFiles>,
+    trusted_ca: &Path,
+    client_files: Option<&TlsFiles>,
 ) -> Result<String, String> {
     use rustls::pki_types::pem::PemObject;
     use rustls::pki_types::{CertificateDer, PrivateKeyDer};
     let provider = rustls::crypto::aws_lc_rs::default_provider();
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(trusted).unwrap()).unwrap();
+    roots.add(CertificateDer::from_pem_file(trusted_ca).unwrap()).unwrap();
     let builder = ClientConfig::builder_with_provider(Arc::new(provider));
     let builder = builder.with_safe_default_protocol_versions().unwrap();
     let builder = builder.with_root_certificates(roots);
-    let config = match shown {
+    let config = match client_files {
         None => builder.with_no_client_auth(),
         Some(files) => {
             let chain = vec![CertificateDer::from_pem_file(&files.certificate).unwrap()];
@@ -108,14 +112,16 @@ async fn fetch_greeting_with_rustls(
     read_greeting(Ok(Socket::Tls(Box::new(tls.into())))).await
 }
 
-/// Waits until `is_so`. After 20 s, the test fails with the message `what`.
-async fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
+/// Waits until `condition` holds. After 20 s, the test fails with `message`.
+async fn wait_until(message: &str, mut condition: impl FnMut() -> bool) {
     let poll = async {
-        while !is_so() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), poll).await.unwrap_or_else(|_| panic!("{what}"));
+    tokio::time::timeout(Duration::from_secs(20), poll)
+        .await
+        .unwrap_or_else(|_| panic!("{message}"));
 }
 
 /// How many connections a listener has rejected for this reason, as the metrics say.
@@ -141,16 +147,18 @@ async fn each_listener_accepts_only_its_own_roles() {
         (Peers, [false, false, true]),
         (Http, [false, true, true]),
     ] {
-        let greeter = GreetingServer::tls(kind, node.clone(), limits());
+        let server = GreetingServer::tls(kind, node.clone(), limits());
         for ((role, files), is_accepted) in clients.iter().zip(accepts) {
             // Our connector uses HTTP/2, which the HTTP listener does not.
-            let said = match matches!(kind, Http) {
-                true => fetch_greeting_with_rustls(greeter.address, &files.ca, Some(files)).await,
-                false => fetch_greeting(greeter.address, files).await,
+            let greeting = match matches!(kind, Http) {
+                true => fetch_greeting_with_rustls(server.address, &files.ca, Some(files)).await,
+                false => fetch_greeting(server.address, files).await,
             };
             let expected = Identity::new(*role, role.as_str()).to_string();
-            match said {
-                Ok(said) => assert!(is_accepted && said == expected, "{kind:?} said {said}"),
+            match greeting {
+                Ok(greeting) => {
+                    assert!(is_accepted && greeting == expected, "{kind:?} sent {greeting}")
+                }
                 Err(error) => {
                     assert!(!is_accepted, "{kind:?} rejected {role:?}: {error}");
                     assert!(error.contains("AccessDenied"), "{error}");
@@ -169,10 +177,10 @@ async fn each_listener_accepts_only_its_own_roles() {
 #[tokio::test]
 async fn a_rejected_client_learns_the_reason_even_if_it_has_sent_data() {
     let issuer = CertificateIssuer::new();
-    let greeter = GreetingServer::tls(ListenerKind::Admin, issuer.issue_node("east-1"), limits());
+    let server = GreetingServer::tls(ListenerKind::Admin, issuer.issue_node("east-1"), limits());
     let engine = issuer.issue_client(Role::Engine);
     let connector = Connector::tls("test", engine).unwrap();
-    let mut socket = connect(greeter.address, connector).await.unwrap();
+    let mut socket = connect(server.address, connector).await.unwrap();
     // The client believes that it is connected until it reads.
     for _ in 0..3 {
         socket.write_all(&[0; 1_000]).await.expect("the node keeps reading");
@@ -187,15 +195,16 @@ async fn a_rejected_client_learns_the_reason_even_if_it_has_sent_data() {
 async fn a_certificate_without_a_role_is_rejected_by_all_listeners() {
     let issuer = CertificateIssuer::new();
     let node = issuer.issue_node("east-1");
-    let nobody = CertificateSubject {
+    let without_role = CertificateSubject {
         identity: Identity { name: Some("nobody".to_owned()), ..Identity::default() },
         hosts: vec![],
         validity: ValidityPeriod::days(1),
     };
-    let nobody = issuer.ca.issue(&nobody).unwrap().write(issuer.path(), "nobody").unwrap();
+    let without_role =
+        issuer.ca.issue(&without_role).unwrap().write(issuer.path(), "nobody").unwrap();
     for kind in [ListenerKind::Engines, ListenerKind::Admin, ListenerKind::Peers] {
-        let greeter = GreetingServer::tls(kind, node.clone(), limits());
-        let error = fetch_greeting(greeter.address, &nobody).await.unwrap_err();
+        let server = GreetingServer::tls(kind, node.clone(), limits());
+        let error = fetch_greeting(server.address, &without_role).await.unwrap_err();
         assert!(error.contains("AccessDenied"), "{kind:?}: {error}");
     }
 }
@@ -204,7 +213,8 @@ async fn a_certificate_without_a_role_is_rejected_by_all_listeners() {
 #[tokio::test]
 async fn a_node_connects_only_to_the_expected_node() {
     let issuer = CertificateIssuer::new();
-    let (ours, other) = (ClusterId([1; 16]), ClusterId([2; 16]));
+    let ours = ClusterId([1; 16]);
+    let other = ClusterId([2; 16]);
     let node = |number, cluster| Identity { cluster, ..Identity::for_node(NodeId(number), "east") };
     let engine = Identity { node: Some(NodeId(2)), ..Identity::new(Role::Engine, "east") };
     // The identity of the node that answers, and a part of the connector's error, if any.
@@ -218,18 +228,21 @@ async fn a_node_connects_only_to_the_expected_node() {
     ];
     let caller = Connector::tls("test", issuer.issue_node("caller")).unwrap();
     let expected = ExpectedPeer { node: Some(NodeId(2)), cluster: Some(ours) };
-    for (number, (identity, refusal)) in rows.into_iter().enumerate() {
-        let (name, hosts) = (format!("callee-{number}"), ["localhost", "127.0.0.1"]);
+    for (number, (identity, expected_error)) in rows.into_iter().enumerate() {
+        let name = format!("callee-{number}");
+        let hosts = ["localhost", "127.0.0.1"];
         let files = issuer.issue_to(identity, &name, &hosts, ValidityPeriod::days(1));
-        let greeter = GreetingServer::tls(ListenerKind::Peers, files, limits());
-        let uri = format!("http://{}", greeter.address).parse().unwrap();
-        let called = PeerConnector::without_logging(caller.clone(), expected).call(uri).await;
-        match (called, refusal) {
+        let server = GreetingServer::tls(ListenerKind::Peers, files, limits());
+        let uri = format!("http://{}", server.address).parse().unwrap();
+        let result = PeerConnector::without_logging(caller.clone(), expected).call(uri).await;
+        match (result, expected_error) {
             (Ok(_), None) => {}
-            (Err(error), Some(refusal)) => {
-                assert!(error.to_string().contains(refusal), "{name}: {error}");
+            (Err(error), Some(expected_error)) => {
+                assert!(error.to_string().contains(expected_error), "{name}: {error}");
             }
-            (called, refusal) => panic!("{name}: {:?}, expected {refusal:?}", called.map(drop)),
+            (result, expected_error) => {
+                panic!("{name}: {:?}, expected {expected_error:?}", result.map(drop))
+            }
         }
     }
 }
@@ -239,18 +252,15 @@ async fn engines_need_a_certificate_only_if_configured_and_admins_always_do() {
     let issuer = CertificateIssuer::new();
     let node = issuer.issue_node("east-1");
     let ca = &node.ca;
-    let greeter = GreetingServer::tls(ListenerKind::Engines, node.clone(), limits());
-    assert_eq!(
-        fetch_greeting_with_rustls(greeter.address, ca, None).await,
-        Ok("nobody".to_owned())
-    );
+    let server = GreetingServer::tls(ListenerKind::Engines, node.clone(), limits());
+    assert_eq!(fetch_greeting_with_rustls(server.address, ca, None).await, Ok("nobody".to_owned()));
 
     let strict = ServerTls::open(ListenerKind::Engines, node.clone(), true).unwrap();
     let strict =
         GreetingServer::start(ListenerKind::Engines, Transport::Tls(strict), None, limits());
     let admin = GreetingServer::tls(ListenerKind::Admin, node.clone(), limits());
-    for greeter in [strict, admin] {
-        let error = fetch_greeting_with_rustls(greeter.address, ca, None).await.unwrap_err();
+    for server in [strict, admin] {
+        let error = fetch_greeting_with_rustls(server.address, ca, None).await.unwrap_err();
         assert!(error.contains("CertificateRequired"), "{error}");
     }
     wait_until("the rejection was not counted", || rejection_count("admin", "no_certificate") >= 1)
@@ -258,21 +268,22 @@ async fn engines_need_a_certificate_only_if_configured_and_admins_always_do() {
 }
 
 #[tokio::test]
-async fn expired_certificates_and_those_of_other_authorities_are_rejected_and_counted() {
-    let (issuer, other) = (CertificateIssuer::new(), CertificateIssuer::new());
+async fn expired_certificates_and_those_of_other_cas_are_rejected_and_counted() {
+    let issuer = CertificateIssuer::new();
+    let other = CertificateIssuer::new();
     let node = issuer.issue_node("east-1");
-    let greeter = GreetingServer::tls(ListenerKind::Peers, node.clone(), limits());
+    let server = GreetingServer::tls(ListenerKind::Peers, node.clone(), limits());
     let foreign = other.issue_client(Role::Peer);
-    // Both authorities have the same name, so only their signatures differ.
+    // Both CAs have the same name, so only their signatures differ.
     let error =
-        fetch_greeting_with_rustls(greeter.address, &node.ca, Some(&foreign)).await.unwrap_err();
+        fetch_greeting_with_rustls(server.address, &node.ca, Some(&foreign)).await.unwrap_err();
     assert!(error.contains("DecryptError"), "{error}");
     let expired = issuer.issue(Role::Peer, "expired", &[], expired_validity());
     let error =
-        fetch_greeting_with_rustls(greeter.address, &node.ca, Some(&expired)).await.unwrap_err();
+        fetch_greeting_with_rustls(server.address, &node.ca, Some(&expired)).await.unwrap_err();
     assert!(error.contains("CertificateExpired"), "{error}");
-    // A client that trusts only another authority rejects this node.
-    let error = fetch_greeting(greeter.address, &foreign).await.unwrap_err();
+    // A client that trusts only another CA rejects this node.
+    let error = fetch_greeting(server.address, &foreign).await.unwrap_err();
     assert!(error.contains("no TLS with") && error.contains("BadSignature"), "{error}");
     wait_until("the rejections were not counted", || {
         ["wrong_authority", "expired_certificate", "refused_by_client"]
@@ -287,34 +298,38 @@ async fn renewed_files_are_used_for_new_connections_and_old_connections_stay_ope
     let issuer = CertificateIssuer::new();
     let node = issuer.issue_node("east-1");
     let admin = issuer.issue_client(Role::Admin);
-    let greeter = GreetingServer::tls(ListenerKind::Admin, node.clone(), limits());
-    let tls = greeter.tls.clone().unwrap();
-    let mut before =
-        connect(greeter.address, Connector::tls("test", admin.clone()).unwrap()).await.unwrap();
-    let old = server_certificate(&before);
+    let server = GreetingServer::tls(ListenerKind::Admin, node.clone(), limits());
+    let tls = server.tls.clone().unwrap();
+    let mut old_connection =
+        connect(server.address, Connector::tls("test", admin.clone()).unwrap()).await.unwrap();
+    let old = server_certificate(&old_connection);
 
     let renewed = issuer.issue_node("renewed");
     std::fs::copy(&renewed.certificate, &node.certificate).unwrap();
     tls.credentials().refresh().await;
     let connector = Connector::tls("test", admin.clone()).unwrap();
-    let half = connect(greeter.address, connector.clone()).await.unwrap();
-    assert_eq!(server_certificate(&half), old, "the node uses a certificate without its key");
+    let after_partial_copy = connect(server.address, connector.clone()).await.unwrap();
+    assert_eq!(
+        server_certificate(&after_partial_copy),
+        old,
+        "the node uses a certificate without its key"
+    );
 
     std::fs::write(&node.certificate, "-----BEGIN GARBAGE-----").unwrap();
     tls.credentials().refresh().await;
-    let garbage = connect(greeter.address, connector.clone()).await.unwrap();
-    assert_eq!(server_certificate(&garbage), old, "the node uses garbage as its certificate");
+    let after_garbage = connect(server.address, connector.clone()).await.unwrap();
+    assert_eq!(server_certificate(&after_garbage), old, "the node uses garbage as its certificate");
 
     std::fs::remove_file(&node.certificate).unwrap();
     tls.credentials().refresh().await;
     std::fs::copy(&renewed.certificate, &node.certificate).unwrap();
     std::fs::copy(&renewed.key, &node.key).unwrap();
     tls.credentials().refresh().await;
-    let after = connect(greeter.address, connector).await.unwrap();
-    assert_ne!(server_certificate(&after), old);
-    assert!(read_greeting(Ok(after)).await.is_ok());
-    let mut first = [0];
-    before.read_exact(&mut first).await.expect("the old connection is still open");
+    let after_renewal = connect(server.address, connector).await.unwrap();
+    assert_ne!(server_certificate(&after_renewal), old);
+    assert!(read_greeting(Ok(after_renewal)).await.is_ok());
+    let mut first_byte = [0];
+    old_connection.read_exact(&mut first_byte).await.expect("the old connection is still open");
 }
 
 fn server_certificate(socket: &Socket) -> Vec<u8> {
@@ -335,25 +350,26 @@ async fn changed_files_are_loaded_and_invalid_ones_are_reported_once() {
     assert!(!credentials.reload().unwrap(), "the same invalid file was reported twice");
 
     let stop = CancellationToken::new();
-    let follower = tokio::spawn({
-        let (credentials, stop) = (Arc::clone(&credentials), stop.clone());
+    let watcher_task = tokio::spawn({
+        let credentials = Arc::clone(&credentials);
+        let stop = stop.clone();
         async move { credentials.watch_files(stop).await }
     });
     let renewed = issuer.issue_node("renewed");
     std::fs::copy(&renewed.certificate, &node.certificate).unwrap();
     std::fs::copy(&renewed.key, &node.key).unwrap();
-    let greeter = GreetingServer::start(ListenerKind::Engines, Transport::Tls(tls), None, limits());
+    let server = GreetingServer::start(ListenerKind::Engines, Transport::Tls(tls), None, limits());
     let expected = read_certificate(&renewed);
     let connector = Connector::tls("test", issuer.issue_client(Role::Engine)).unwrap();
     loop {
-        let socket = connect(greeter.address, connector.clone()).await.unwrap();
+        let socket = connect(server.address, connector.clone()).await.unwrap();
         if server_certificate(&socket) == expected {
             break;
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     stop.cancel();
-    follower.await.unwrap();
+    watcher_task.await.unwrap();
 }
 
 fn read_certificate(files: &TlsFiles) -> Vec<u8> {
@@ -377,25 +393,25 @@ async fn renewed_files_take_effect_everywhere_or_nowhere() {
     let credentials = Credentials::open_for_node(node.clone(), NodeId(1)).unwrap();
     let engines = ServerTls::from_credentials(ListenerKind::Engines, &credentials, false).unwrap();
     let _connector = Connector::from_credentials("test", &credentials).unwrap();
-    let greeter =
+    let server =
         GreetingServer::start(ListenerKind::Engines, Transport::Tls(engines), None, limits());
     let old = read_certificate(&node);
     let client = Connector::tls("test", issuer.issue_client(Role::Engine)).unwrap();
 
     // A listener could use this certificate, but it names another node.
-    let of_another = issuer.issue_to(
+    let other_nodes_files = issuer.issue_to(
         Identity::for_node(NodeId(2), "east-2"),
         "east-2",
         &["localhost", "127.0.0.1"],
         ValidityPeriod::days(1),
     );
-    std::fs::copy(&of_another.certificate, &node.certificate).unwrap();
-    std::fs::copy(&of_another.key, &node.key).unwrap();
+    std::fs::copy(&other_nodes_files.certificate, &node.certificate).unwrap();
+    std::fs::copy(&other_nodes_files.key, &node.key).unwrap();
     let error = credentials.reload().unwrap_err().to_string();
     assert!(error.contains("`east-2` (peer), node 2") && error.contains("node/1"), "{error}");
-    let socket = connect(greeter.address, client).await.unwrap();
+    let socket = connect(server.address, client).await.unwrap();
     assert_eq!(server_certificate(&socket), old);
-    let error = Credentials::open_for_node(of_another, NodeId(1)).unwrap_err().to_string();
+    let error = Credentials::open_for_node(other_nodes_files, NodeId(1)).unwrap_err().to_string();
     assert!(error.contains("other nodes would refuse it"), "{error}");
 }
 
@@ -404,20 +420,20 @@ async fn renewed_files_take_effect_everywhere_or_nowhere() {
 #[tokio::test]
 async fn each_new_connection_uses_the_current_files() {
     let issuer = CertificateIssuer::new();
-    let greeter = GreetingServer::tls(ListenerKind::Engines, issuer.issue_node("east-1"), limits());
+    let server = GreetingServer::tls(ListenerKind::Engines, issuer.issue_node("east-1"), limits());
     let soon = SystemTime::now() + Duration::from_secs(2);
     let short = ValidityPeriod { until: soon, ..ValidityPeriod::days(1) };
     let engine = issuer.issue(Role::Engine, "short", &[], short);
     let connector = Connector::tls("test", engine.clone()).unwrap();
     wait_until("still not expired", || SystemTime::now() > soon + Duration::from_secs(1)).await;
-    let error = connect(greeter.address, connector.clone()).await.unwrap_err();
+    let error = connect(server.address, connector.clone()).await.unwrap_err();
     assert!(error.contains("short.pem expired on"), "{error}");
 
     let renewed = issuer.issue_client(Role::Engine);
     std::fs::copy(&renewed.certificate, &engine.certificate).unwrap();
     std::fs::copy(&renewed.key, &engine.key).unwrap();
-    let said = read_greeting(connect(greeter.address, connector).await).await;
-    assert_eq!(said, Ok("`engine` (engine)".to_owned()));
+    let greeting = read_greeting(connect(server.address, connector).await).await;
+    assert_eq!(greeting, Ok("`engine` (engine)".to_owned()));
 }
 
 #[tokio::test]
@@ -426,25 +442,26 @@ async fn garbage_and_slow_handshakes_are_dropped_and_delay_no_other_client() {
     let node = issuer.issue_node("east-1");
     let deadline = Duration::from_secs(3);
     let limits = ListenerLimits { handshake_timeout: deadline, ..limits() };
-    let greeter = GreetingServer::tls(ListenerKind::Engines, node.clone(), limits);
+    let server = GreetingServer::tls(ListenerKind::Engines, node.clone(), limits);
+    // Open 200 connections that stop after the first bytes of a TLS record, and 200 that send HTTP.
     let mut slow = Vec::new();
     for _ in 0..200 {
-        let mut silent = TcpStream::connect(greeter.address).await.unwrap();
+        let mut silent = TcpStream::connect(server.address).await.unwrap();
         silent.write_all(&[22, 3, 1]).await.unwrap();
         slow.push(silent);
-        let mut garbage = TcpStream::connect(greeter.address).await.unwrap();
+        let mut garbage = TcpStream::connect(server.address).await.unwrap();
         garbage.write_all(b"GET / HTTP/1.1\r\nhost: leasehold\r\n\r\n").await.unwrap();
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         // The node may close the connection after an alert, or reset it.
-        let _ = garbage.read_to_end(&mut answer).await;
+        let _ = garbage.read_to_end(&mut response).await;
     }
     let engine = issuer.issue_client(Role::Engine);
-    let began = std::time::Instant::now();
-    fetch_greeting(greeter.address, &engine).await.unwrap();
-    assert!(began.elapsed() < deadline, "a client waited for slow handshakes of others");
+    let started_at = std::time::Instant::now();
+    fetch_greeting(server.address, &engine).await.unwrap();
+    assert!(started_at.elapsed() < deadline, "a client waited for slow handshakes of others");
     for mut silent in slow {
-        let mut answer = Vec::new();
-        let ended = tokio::time::timeout(deadline * 10, silent.read_to_end(&mut answer)).await;
+        let mut response = Vec::new();
+        let ended = tokio::time::timeout(deadline * 10, silent.read_to_end(&mut response)).await;
         assert!(ended.is_ok(), "a slow handshake was not dropped");
     }
     wait_until("the rejections were not counted", || {
@@ -468,7 +485,7 @@ async fn a_client_with_a_revoked_certificate_is_rejected_and_its_open_connection
     let revoked = issuer.path().join("revoked.pem");
     std::fs::write(&revoked, issuer.ca.revoke(&[]).unwrap()).unwrap();
     let files = TlsFiles { revoked: Some(revoked.clone()), ..issuer.issue_node("east-1") };
-    let own = read_certificate(&files);
+    let node_certificate = read_certificate(&files);
     let tls = ServerTls::open(ListenerKind::Admin, files, false).unwrap();
     let transport = Transport::Tls(Arc::clone(&tls));
     let listener = Listener::bind(ListenerKind::Admin, LOOPBACK, transport, limits()).unwrap();
@@ -489,37 +506,37 @@ async fn a_client_with_a_revoked_certificate_is_rejected_and_its_open_connection
     tls.credentials().refresh().await;
     let error = open[0].1.read_u8().await.unwrap_err();
     assert!(error.to_string().contains("was revoked"), "{error}");
-    let silence = tokio::time::timeout(Duration::from_millis(100), open[1].1.read_u8()).await;
-    assert!(silence.is_err(), "the connection of another client ended: {silence:?}");
+    let other_read = tokio::time::timeout(Duration::from_millis(100), open[1].1.read_u8()).await;
+    assert!(other_read.is_err(), "the connection of another client ended: {other_read:?}");
     // With TLS 1.3, the client learns of its rejection only after its part of the handshake.
     let stolen = thief.clone();
-    let refused =
+    let result =
         read_greeting(connect(address, Connector::tls("test", thief).unwrap()).await).await;
-    assert!(refused.unwrap_err().contains("CertificateRevoked"));
+    assert!(result.unwrap_err().contains("CertificateRevoked"));
 
-    // If the authority has no revocation list, the operator lists the certificate's fingerprint.
+    // If the CA has no revocation list, the operator lists the certificate's fingerprint.
     std::fs::write(&revoked, fingerprint_line(&certificate)).unwrap();
     tls.credentials().reload().unwrap();
-    let refused =
+    let result =
         read_greeting(connect(address, Connector::tls("test", stolen).unwrap()).await).await;
-    assert!(refused.unwrap_err().contains("CertificateRevoked"));
+    assert!(result.unwrap_err().contains("CertificateRevoked"));
     std::fs::write(&revoked, "sha256 Fingerprint=12\n").unwrap();
     let error = tls.credentials().reload().unwrap_err().to_string();
     assert!(error.contains("a line with an invalid fingerprint"), "{error}");
 
     // A connector rejects a node whose certificate is listed.
-    std::fs::write(&revoked, fingerprint_line(&own)).unwrap();
+    std::fs::write(&revoked, fingerprint_line(&node_certificate)).unwrap();
     let caller = TlsFiles { revoked: Some(revoked.clone()), ..other };
-    let refused = connect(address, Connector::tls("test", caller).unwrap()).await;
-    assert!(refused.unwrap_err().contains("Revoked"));
+    let result = connect(address, Connector::tls("test", caller).unwrap()).await;
+    assert!(result.unwrap_err().contains("Revoked"));
 
-    // An unreadable list is refused.
+    // An unreadable list is rejected.
     std::fs::write(&revoked, "garbage").unwrap();
     let error = tls.credentials().reload().unwrap_err().to_string();
     assert!(error.contains("revoked.pem holds no revocation list"), "{error}");
 }
 
-/// A renewed authority often keeps its name and gets a new key. Each key has its lists, and may number
+/// A renewed CA often keeps its name and gets a new key. Each key has its own lists, and may number
 /// its certificates from 1 again.
 #[tokio::test]
 async fn every_list_in_the_file_is_in_force_and_belongs_to_the_key_that_signed_it() {
@@ -528,23 +545,24 @@ async fn every_list_in_the_file_is_in_force_and_belongs_to_the_key_that_signed_i
     let admin = issuer.issue(Role::Admin, "admin", &[], ValidityPeriod::days(1));
     let certificate = read_certificate(&admin);
     let (_, parsed) = x509_parser::parse_x509_certificate(&certificate).unwrap();
-    let own = |serials: &[&[u8]]| issuer.ca.revoke(serials).unwrap();
-    let of_renewed = renewed.revoke(&[parsed.raw_serial()]).unwrap();
-    let (old, new) = (own(&[]), own(&[parsed.raw_serial()]));
+    let issuers_list = |serials: &[&[u8]]| issuer.ca.revoke(serials).unwrap();
+    let list_of_renewed_ca = renewed.revoke(&[parsed.raw_serial()]).unwrap();
+    let old = issuers_list(&[]);
+    let new = issuers_list(&[parsed.raw_serial()]);
     let revoked = issuer.path().join("revoked.pem");
     let node = issuer.issue_node("east-1");
     for (lists, is_revoked) in [
         (format!("{old}{new}"), true),
         (format!("{new}{old}"), true),
-        (format!("{of_renewed}{old}"), false),
-        (format!("{of_renewed}{new}"), true),
+        (format!("{list_of_renewed_ca}{old}"), false),
+        (format!("{list_of_renewed_ca}{new}"), true),
     ] {
         std::fs::write(&revoked, lists).unwrap();
         let files = TlsFiles { revoked: Some(revoked.clone()), ..node.clone() };
-        let greeter = GreetingServer::tls(ListenerKind::Admin, files, limits());
+        let server = GreetingServer::tls(ListenerKind::Admin, files, limits());
         let connector = Connector::tls("test", admin.clone()).unwrap();
-        let answer = read_greeting(connect(greeter.address, connector).await).await;
-        assert_eq!(answer.is_err(), is_revoked, "{answer:?}");
+        let greeting = read_greeting(connect(server.address, connector).await).await;
+        assert_eq!(greeting.is_err(), is_revoked, "{greeting:?}");
     }
 }
 
@@ -569,14 +587,14 @@ fn at_a_restart_with_an_unusable_list_the_last_one_stays_in_use() {
     drop(Credentials::open(files).unwrap());
 }
 
-/// Clients take turns at handshakes. Without turns, an engine waited 4 s behind one address that
-/// began 1,800 handshakes a second and finished none. The node had to make a signature for each.
+/// Handshakes are scheduled fairly. Otherwise an engine waits 4 s behind one address that begins
+/// 1,800 handshakes a second and finishes none, because the node computes a signature for each.
 #[tokio::test(flavor = "multi_thread")]
 async fn unfinished_handshakes_of_one_address_do_not_delay_other_clients() {
     const FLOOD: usize = 4_000;
     let issuer = CertificateIssuer::new();
     let engine = issuer.issue_client(Role::Engine);
-    let greeter = GreetingServer::tls(ListenerKind::Engines, issuer.issue_node("east-1"), limits());
+    let server = GreetingServer::tls(ListenerKind::Engines, issuer.issue_node("east-1"), limits());
     let provider = rustls::crypto::aws_lc_rs::default_provider();
     let config = ClientConfig::builder_with_provider(Arc::new(provider));
     let config = config.with_safe_default_protocol_versions().unwrap();
@@ -587,12 +605,14 @@ async fn unfinished_handshakes_of_one_address_do_not_delay_other_clients() {
     let mut client = rustls::ClientConnection::new(Arc::new(config), name).unwrap();
     client.write_tls(&mut hello).unwrap();
 
+    // Send the same ClientHello on many connections from a second loopback address, and count the
+    // node's responses.
     let answered = Arc::new(std::sync::atomic::AtomicUsize::new(0));
     let mut streams = Vec::new();
     for _ in 0..FLOOD {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, 2], 0).into()).unwrap();
-        streams.push(socket.connect(greeter.address).await.unwrap());
+        streams.push(socket.connect(server.address).await.unwrap());
     }
     let mut flood = tokio::task::JoinSet::new();
     for mut stream in streams {
@@ -606,14 +626,14 @@ async fn unfinished_handshakes_of_one_address_do_not_delay_other_clients() {
         });
     }
     let before = answered.load(std::sync::atomic::Ordering::Relaxed);
-    fetch_greeting(greeter.address, &engine).await.unwrap();
+    fetch_greeting(server.address, &engine).await.unwrap();
     let meanwhile = answered.load(std::sync::atomic::Ordering::Relaxed) - before;
     assert!(before < FLOOD / 2, "{before} of {FLOOD} were answered before the engine connected");
     assert!(meanwhile < FLOOD / 20, "the engine waited for {meanwhile} other handshakes");
 }
 
 #[tokio::test]
-async fn a_stalled_handshake_is_dropped_for_a_new_one() {
+async fn a_stalled_handshake_is_evicted_for_a_new_one() {
     let issuer = CertificateIssuer::new();
     let node = issuer.issue_node("east-1");
     let limits = ListenerLimits {
@@ -621,13 +641,13 @@ async fn a_stalled_handshake_is_dropped_for_a_new_one() {
         handshake_timeout: Duration::from_secs(600),
         ..limits()
     };
-    let greeter = GreetingServer::tls(ListenerKind::Engines, node.clone(), limits);
+    let server = GreetingServer::tls(ListenerKind::Engines, node.clone(), limits);
     let mut slow = Vec::new();
     for _ in 0..6 {
-        slow.push(TcpStream::connect(greeter.address).await.unwrap());
+        slow.push(TcpStream::connect(server.address).await.unwrap());
     }
     let engine = issuer.issue_client(Role::Engine);
-    let greeting = async { while fetch_greeting(greeter.address, &engine).await.is_err() {} };
+    let greeting = async { while fetch_greeting(server.address, &engine).await.is_err() {} };
     tokio::time::timeout(Duration::from_secs(20), greeting).await.unwrap();
 }
 
@@ -640,19 +660,20 @@ async fn one_address_gets_at_most_half_of_the_connections() {
     let mut incoming = listener.incoming();
     let _first = TcpStream::connect(address).await.unwrap();
     let second = TcpStream::connect(address).await.unwrap();
-    let (_a, b) = (incoming.next().await.unwrap(), incoming.next().await.unwrap());
+    let _first_accepted = incoming.next().await.unwrap();
+    let second_accepted = incoming.next().await.unwrap();
     let mut third = TcpStream::connect(address).await.unwrap();
     assert_eq!(third.read(&mut [0]).await.unwrap_or(0), 0, "a third connection was accepted");
-    drop((b, second));
+    drop((second_accepted, second));
     let _fourth = TcpStream::connect(address).await.unwrap();
     assert!(incoming.next().await.is_some());
 }
 
 #[tokio::test]
 async fn a_client_that_completes_no_request_loses_its_connection() {
-    let visit =
+    let timeouts =
         ConnectionTimeouts { first_request: Duration::from_millis(100), ..limits().timeouts };
-    let limits = ListenerLimits { timeouts: visit, ..limits() };
+    let limits = ListenerLimits { timeouts, ..limits() };
     let listener =
         Listener::bind(ListenerKind::Http, LOOPBACK, Transport::PlainText, limits).unwrap();
     let mut incoming = listener.clone().incoming();
@@ -684,7 +705,8 @@ async fn a_connection_closes_when_the_clients_certificate_expires() {
     let listener =
         Listener::bind(ListenerKind::Admin, LOOPBACK, Transport::Tls(tls), limits()).unwrap();
     let connector = Connector::tls("test", client).unwrap();
-    let (address, mut incoming) = (listener.address(), listener.incoming());
+    let address = listener.address();
+    let mut incoming = listener.incoming();
     let _open = connect(address, connector).await;
     let mut connection = incoming.next().await.unwrap();
     let error = connection.read_u8().await.unwrap_err();
@@ -694,20 +716,23 @@ async fn a_connection_closes_when_the_clients_certificate_expires() {
 
 #[tokio::test]
 async fn two_thousand_idle_connections_leave_room_for_one_more() {
-    let room = raise_open_files_limit();
-    assert!(room.is_none_or(|files| files > 5_000), "only {room:?} open files are allowed");
+    let open_files_limit = raise_open_files_limit();
+    assert!(
+        open_files_limit.is_none_or(|files| files > 5_000),
+        "only {open_files_limit:?} open files are allowed"
+    );
     let issuer = CertificateIssuer::new();
     let engine = issuer.issue_client(Role::Engine);
-    let greeter = GreetingServer::tls(ListenerKind::Engines, issuer.issue_node("east-1"), limits());
+    let server = GreetingServer::tls(ListenerKind::Engines, issuer.issue_node("east-1"), limits());
     let connector = Connector::tls("test", engine.clone()).unwrap();
     let mut opening = tokio::task::JoinSet::new();
     for _ in 0..2_000 {
-        opening.spawn(connect(greeter.address, connector.clone()));
+        opening.spawn(connect(server.address, connector.clone()));
     }
     let idle: Vec<Socket> = opening.join_all().await.into_iter().collect::<Result<_, _>>().unwrap();
     assert_eq!(idle.len(), 2_000);
-    let said = fetch_greeting(greeter.address, &engine).await;
-    assert_eq!(said, Ok("`engine` (engine)".to_owned()));
+    let greeting = fetch_greeting(server.address, &engine).await;
+    assert_eq!(greeting, Ok("`engine` (engine)".to_owned()));
 }
 
 #[tokio::test]
@@ -731,17 +756,16 @@ async fn plain_text_needs_a_loopback_address_and_a_port_in_use_is_named() {
     let error = bind(first.address()).unwrap_err().to_string();
     assert!(error.contains(&first.address().to_string()) && error.contains("ss -ltnp"), "{error}");
 
-    let greeter =
-        GreetingServer::start(ListenerKind::Engines, Transport::PlainText, None, limits());
-    let said = read_greeting(connect(greeter.address, Connector::plain_text()).await).await;
-    assert_eq!(said, Ok("nobody".to_owned()));
+    let server = GreetingServer::start(ListenerKind::Engines, Transport::PlainText, None, limits());
+    let greeting = read_greeting(connect(server.address, Connector::plain_text()).await).await;
+    assert_eq!(greeting, Ok("nobody".to_owned()));
 }
 
 #[tokio::test]
 async fn the_error_tells_whether_a_certificate_is_for_another_host() {
     let issuer = CertificateIssuer::new();
-    let greeter = GreetingServer::tls(ListenerKind::Engines, issuer.issue_node("east-1"), limits());
-    let uri: tonic::codegen::http::Uri = format!("http://{}", greeter.address).parse().unwrap();
+    let server = GreetingServer::tls(ListenerKind::Engines, issuer.issue_node("east-1"), limits());
+    let uri: tonic::codegen::http::Uri = format!("http://{}", server.address).parse().unwrap();
     let credentials = Credentials::open(issuer.issue_client(Role::Engine)).unwrap();
     for (host, is_wrong) in [("localhost", false), ("east-1.example", true)] {
         let connector = Connector::without_certificate("test", &credentials).unwrap();
@@ -758,12 +782,12 @@ async fn the_error_of_a_failed_connection_names_the_address() {
     assert!(error.contains(&format!("no connection to {address}")), "{error}");
 }
 
-/// Authorities of companies often mark the certificate policies as critical.
+/// Corporate CAs often mark the certificate policies as critical.
 #[test]
 fn the_error_names_a_critical_extension_that_can_not_be_checked() {
-    let home = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let extensions = "certificatePolicies=critical,1.2.3.4\nsubjectAltName=DNS:localhost\n";
-    std::fs::write(home.path().join("extensions"), extensions).unwrap();
+    std::fs::write(directory.path().join("extensions"), extensions).unwrap();
     for command in [
         "req -x509 -newkey rsa:2048 -nodes -keyout ca-key.pem -out ca.pem -subj /CN=company -days 2",
         "req -newkey rsa:2048 -nodes -keyout key.pem -out request.pem -subj /CN=node",
@@ -771,45 +795,48 @@ fn the_error_names_a_critical_extension_that_can_not_be_checked() {
          -extfile extensions -out node.pem",
     ] {
         let mut openssl = std::process::Command::new("openssl");
-        let output = openssl.args(command.split_whitespace()).current_dir(&home).output().unwrap();
+        let output =
+            openssl.args(command.split_whitespace()).current_dir(&directory).output().unwrap();
         assert!(output.status.success(), "{output:?}");
     }
     let [ca, certificate, key] =
-        ["ca.pem", "node.pem", "key.pem"].map(|name| home.path().join(name));
+        ["ca.pem", "node.pem", "key.pem"].map(|name| directory.path().join(name));
     let files = TlsFiles { ca, certificate, key, revoked: None };
     let error = ServerTls::open(ListenerKind::Engines, files, false).unwrap_err().to_string();
     assert!(error.contains("critical") && error.contains("the certificate policies"), "{error}");
 }
 
 #[test]
-fn unusable_certificate_files_are_refused_at_the_start() {
-    let (issuer, other) = (CertificateIssuer::new(), CertificateIssuer::new());
+fn unusable_certificate_files_are_rejected_at_startup() {
+    let issuer = CertificateIssuer::new();
+    let other = CertificateIssuer::new();
     let good = issuer.issue_node("good");
     let hosts = ["localhost"];
-    let server = |files: TlsFiles| {
+    let open_server = |files: TlsFiles| {
         let opened = ServerTls::open(ListenerKind::Engines, files, false);
         opened.map(drop).map_err(|error| error.to_string())
     };
-    assert_eq!(server(good.clone()), Ok(()));
+    assert_eq!(open_server(good.clone()), Ok(()));
     let missing = issuer.path().join("missing.pem");
     let garbage = issuer.path().join("garbage.pem");
     std::fs::write(&garbage, "garbage").unwrap();
     let later = SystemTime::now() + Duration::from_secs(3_600);
     let future = ValidityPeriod { from: later, until: later + Duration::from_secs(3_600) };
     let other_ca = other.path().join("ca.pem");
-    let written = |name: &str, text: String| {
+    let write_file = |name: &str, text: String| {
         let file = issuer.path().join(name);
         std::fs::write(&file, text).unwrap();
         file
     };
     let ca = std::fs::read_to_string(&good.ca).unwrap();
-    let half = written("half.pem", format!("{ca}{}", ca.replace("END CERT", "EN CERT")));
-    let locked =
+    let damaged_ca = write_file("half.pem", format!("{ca}{}", ca.replace("END CERT", "EN CERT")));
+    let encrypted_key =
         "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
-    let locked = written("locked.pem", locked.to_owned());
+    let encrypted_key = write_file("locked.pem", encrypted_key.to_owned());
+    // Each case has unusable files, and a part of the expected error.
     let cases = [
-        (TlsFiles { ca: half, ..good.clone() }, "block 2 of"),
-        (TlsFiles { key: locked, ..good.clone() }, "openssl pkey -in"),
+        (TlsFiles { ca: damaged_ca, ..good.clone() }, "block 2 of"),
+        (TlsFiles { key: encrypted_key, ..good.clone() }, "openssl pkey -in"),
         (TlsFiles { certificate: good.ca.clone(), ..good.clone() }, "is an authority's"),
         (TlsFiles { ca: missing.clone(), ..good.clone() }, "missing.pem can't be read"),
         (TlsFiles { certificate: missing.clone(), ..good.clone() }, "missing.pem can't be read"),
@@ -827,12 +854,12 @@ fn unusable_certificate_files_are_refused_at_the_start() {
         (issuer.issue_client(Role::Engine), "engine.pem may not be used as a server certificate"),
     ];
     for (files, expected) in cases {
-        let error = server(files).unwrap_err();
+        let error = open_server(files).unwrap_err();
         assert!(error.contains(expected), "expected `{expected}` in: {error}");
     }
     // Some editors write a byte order mark. Two such files were put together here.
-    let marked = written("marked.pem", format!("\u{feff}{ca}\u{feff}{ca}"));
-    assert_eq!(server(TlsFiles { ca: marked, ..good.clone() }), Ok(()));
+    let with_byte_order_marks = write_file("marked.pem", format!("\u{feff}{ca}\u{feff}{ca}"));
+    assert_eq!(open_server(TlsFiles { ca: with_byte_order_marks, ..good.clone() }), Ok(()));
     let error = Connector::tls("test", TlsFiles { ca: other.path().join("ca.pem"), ..good });
     let error = error.unwrap_err().to_string();
     assert!(error.contains("was not issued by an authority in"), "{error}");
@@ -847,17 +874,19 @@ async fn a_grpc_service_knows_the_identity_of_a_client_with_mutual_tls() {
     let transport = Transport::Tls(tls);
     let listener = Listener::bind(ListenerKind::Admin, LOOPBACK, transport, limits()).unwrap();
     let address = listener.address();
-    let (callers, mut called) = tokio::sync::mpsc::channel(8);
+    let (caller_sender, mut callers) = tokio::sync::mpsc::channel(8);
     let (_reporter, health) = tonic_health::server::health_reporter();
-    let note = move |request: tonic::Request<()>| {
+    let record_caller = move |request: tonic::Request<()>| {
         let peer = request.extensions().get::<PeerInfo>().expect("each request has a `PeerInfo`");
-        callers.try_send(peer.identity.as_ref().map(ToString::to_string)).expect("a free place");
+        caller_sender
+            .try_send(peer.identity.as_ref().map(ToString::to_string))
+            .expect("a free place");
         Ok(request)
     };
-    let service = tonic::service::interceptor::InterceptedService::new(health, note);
+    let service = tonic::service::interceptor::InterceptedService::new(health, record_caller);
     let stop = CancellationToken::new();
     let routes = tonic::service::Routes::new(service).prepare();
-    let served = tokio::spawn(serve_grpc(listener, routes, stop.clone()));
+    let server_task = tokio::spawn(serve_grpc(listener, routes, stop.clone()));
 
     let endpoint =
         tonic::transport::Endpoint::from_shared(format!("http://localhost:{}", address.port()));
@@ -866,39 +895,39 @@ async fn a_grpc_service_knows_the_identity_of_a_client_with_mutual_tls() {
     let channel = endpoint.connect_with_connector(connector(Role::Admin)).await.unwrap();
     let mut client = HealthClient::new(channel);
     client.check(HealthCheckRequest::default()).await.unwrap();
-    assert_eq!(called.recv().await, Some(Some("`admin` (admin)".to_owned())));
+    assert_eq!(callers.recv().await, Some(Some("`admin` (admin)".to_owned())));
 
     // With TLS 1.3, the client learns of its rejection only after its part of the handshake: when
     // it connects, or with its first request.
     let engine = connector(Role::Engine);
-    let refused = async {
+    let rejected = async {
         let channel = endpoint.connect_with_connector(engine.clone()).await?;
         let mut client = HealthClient::new(channel);
         client.check(HealthCheckRequest::default()).await?;
         Ok::<_, Box<dyn std::error::Error>>(())
     };
-    let refused = refused.await.expect_err("an engine called the admin service");
+    let rejected = rejected.await.expect_err("an engine called the admin service");
     assert_eq!(
-        CertificateRejection::from_error(&*refused),
+        CertificateRejection::from_error(&*rejected),
         Some(CertificateRejection::WrongRole),
-        "{refused:?}"
+        "{rejected:?}"
     );
 
     // The error of a later request says only that the connection is closed. The watched connection
-    // has kept the reason.
-    let (watched, last) = engine.clone().watched();
+    // has recorded the reason.
+    let (watched, last_rejection) = engine.clone().watched();
     if let Ok(channel) = endpoint.connect_with_connector(watched).await {
-        wait_until("no alert arrived", || last.recorded().is_some()).await;
+        wait_until("no alert arrived", || last_rejection.recorded().is_some()).await;
         let called_late = HealthClient::new(channel).check(HealthCheckRequest::default()).await;
         assert!(called_late.is_err());
     }
     let closed = io::Error::other("connection closed");
-    assert_eq!(last.reason_for(&closed), Some(CertificateRejection::WrongRole));
-    assert!(called.try_recv().is_err(), "the service got a request of the engine");
+    assert_eq!(last_rejection.reason_for(&closed), Some(CertificateRejection::WrongRole));
+    assert!(callers.try_recv().is_err(), "the service got a request of the engine");
 
     stop.cancel();
     drop(client);
-    served.await.unwrap();
+    server_task.await.unwrap();
 }
 
 #[tokio::test]
@@ -918,37 +947,40 @@ async fn a_server_that_failed_starts_again_on_the_same_socket() {
 async fn an_old_connection_is_replaced_while_its_requests_continue() {
     use tonic_health::pb::HealthCheckRequest;
     use tonic_health::pb::health_client::HealthClient;
-    let visit = ConnectionTimeouts { max_age: Duration::from_millis(200), ..limits().timeouts };
-    let (kind, limits) = (ListenerKind::Engines, ListenerLimits { timeouts: visit, ..limits() });
+    let timeouts = ConnectionTimeouts { max_age: Duration::from_millis(200), ..limits().timeouts };
+    let kind = ListenerKind::Engines;
+    let limits = ListenerLimits { timeouts, ..limits() };
     let listener = Listener::bind(kind, LOOPBACK, Transport::PlainText, limits).unwrap();
     let address = listener.address();
     let (reporter, health) = tonic_health::server::health_reporter();
-    let (seen, callers) = std::sync::mpsc::channel();
-    let note = move |request: tonic::Request<()>| {
-        seen.send(request.extensions().get::<PeerInfo>().expect("a `PeerInfo`").address).ok();
+    let (caller_sender, callers) = std::sync::mpsc::channel();
+    let record_caller = move |request: tonic::Request<()>| {
+        caller_sender
+            .send(request.extensions().get::<PeerInfo>().expect("a `PeerInfo`").address)
+            .ok();
         Ok(request)
     };
-    let service = tonic::service::interceptor::InterceptedService::new(health, note);
+    let service = tonic::service::interceptor::InterceptedService::new(health, record_caller);
     let routes = tonic::service::Routes::new(service).prepare();
     let stop = CancellationToken::new();
-    let served = tokio::spawn(serve_grpc(listener, routes, stop.clone()));
+    let server_task = tokio::spawn(serve_grpc(listener, routes, stop.clone()));
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}")).unwrap();
     let mut client = HealthClient::new(endpoint.connect_lazy());
 
-    let mut watched = client.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
-    assert!(watched.message().await.unwrap().is_some());
+    let mut watch_stream = client.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
+    assert!(watch_stream.message().await.unwrap().is_some());
     let first = callers.recv().unwrap();
-    let another = async {
+    let reconnect = async {
         while callers.try_iter().all(|caller| caller == first) {
             // A request fails if the node closes the connection at the same moment.
             let _ = client.check(HealthCheckRequest::default()).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), another).await.expect("a new connection");
+    tokio::time::timeout(Duration::from_secs(20), reconnect).await.expect("a new connection");
     reporter.set_service_status("", tonic_health::ServingStatus::NotServing).await;
-    assert!(watched.message().await.unwrap().is_some(), "the old request has ended");
+    assert!(watch_stream.message().await.unwrap().is_some(), "the old request has ended");
     stop.cancel();
-    served.await.unwrap();
+    server_task.await.unwrap();
 }
 
 /// gRPC clients show the message of the status, and use another node after `UNAVAILABLE`. They
@@ -960,7 +992,7 @@ async fn a_client_without_a_free_connection_gets_the_reason_as_its_response() {
     let issuer = CertificateIssuer::new();
     let kind = ListenerKind::Engines;
     let tls = ServerTls::open(kind, issuer.issue_node("east-1"), false).unwrap();
-    // A client gets half of the places.
+    // A client gets half of the connection slots.
     let limits = ListenerLimits { connections_max: 2, ..limits() };
     let listener = Listener::bind(kind, LOOPBACK, Transport::Tls(tls), limits).unwrap();
     let url = format!("http://localhost:{}", listener.address().port());
@@ -968,34 +1000,37 @@ async fn a_client_without_a_free_connection_gets_the_reason_as_its_response() {
     let (_reporter, health) = tonic_health::server::health_reporter();
     let routes = tonic::service::Routes::new(health).prepare();
     let stop = CancellationToken::new();
-    let served = tokio::spawn(serve_grpc(listener, routes, stop.clone()));
+    let server_task = tokio::spawn(serve_grpc(listener, routes, stop.clone()));
 
     let connector = Connector::tls("test", issuer.issue_client(Role::Engine)).unwrap();
     let client = || HealthClient::new(endpoint.connect_with_connector_lazy(connector.clone()));
-    let (mut first, mut second) = (client(), client());
+    let mut first = client();
+    let mut second = client();
     first.check(HealthCheckRequest::default()).await.unwrap();
     for _ in 0..2 {
-        let refused = second.check(HealthCheckRequest::default()).await.unwrap_err();
-        assert!(is_connection_limit_error(&refused), "{refused:?}");
+        let status = second.check(HealthCheckRequest::default()).await.unwrap_err();
+        assert!(is_connection_limit_error(&status), "{status:?}");
     }
     drop(first);
-    let last = async {
-        while let Err(refused) = second.check(HealthCheckRequest::default()).await {
-            assert!(is_connection_limit_error(&refused), "{refused:?}");
+    let retry_until_accepted = async {
+        while let Err(status) = second.check(HealthCheckRequest::default()).await {
+            assert!(is_connection_limit_error(&status), "{status:?}");
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), last).await.expect("a free connection");
+    tokio::time::timeout(Duration::from_secs(20), retry_until_accepted)
+        .await
+        .expect("a free connection");
     stop.cancel();
-    served.await.unwrap();
+    server_task.await.unwrap();
 }
 
 #[tokio::test]
 async fn a_browser_without_a_free_connection_gets_a_page_with_the_reason() {
     let limits = ListenerLimits { connections_max: 2, ..limits() };
-    let greeter = GreetingServer::start(ListenerKind::Http, Transport::PlainText, None, limits);
-    let mut first = TcpStream::connect(greeter.address).await.unwrap();
+    let server = GreetingServer::start(ListenerKind::Http, Transport::PlainText, None, limits);
+    let mut first = TcpStream::connect(server.address).await.unwrap();
     first.read_u8().await.expect("the greeting");
-    let mut second = TcpStream::connect(greeter.address).await.unwrap();
+    let mut second = TcpStream::connect(server.address).await.unwrap();
     second.write_all(b"GET /readyz HTTP/1.1\r\nHost: node\r\n\r\n").await.unwrap();
     let mut page = String::new();
     second.read_to_string(&mut page).await.unwrap();

@@ -1,4 +1,6 @@
-//! A server that greets its clients, for tests of which clients a listener accepts.
+//! The fixture of the listener tests: a [`GreetingServer`] that replies to each accepted client
+//! with one line, the client's identity. Clients call [`fetch_greeting`], and get either that line
+//! or the TLS error with which they were rejected.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
@@ -78,7 +80,7 @@ pub(crate) async fn connect(
     })
 }
 
-/// What the greeter has sent, or the client's error.
+/// Reads the line that a [`GreetingServer`] has sent, or returns the client's error.
 pub(crate) async fn read_greeting(socket: Result<Socket, String>) -> Result<String, String> {
     let mut line = String::new();
     let read = BufReader::new(socket?).read_line(&mut line).await;
