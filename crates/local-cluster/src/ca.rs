@@ -1,6 +1,8 @@
-//! A development authority that issues certificates for tests and demos.
+//! A small certificate authority (CA) for tests, demos and `leasehold certs dev`. It issues the
+//! mutual TLS certificates of nodes, administrators and engines, and writes them as PEM files. A
+//! *holder* is the owner of one certificate and its key.
 //!
-//! Not for production: the authority's key is stored unencrypted beside the certificates.
+//! Not for production: the CA's key is stored unencrypted beside the certificates.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, OpenOptions};
@@ -82,18 +84,18 @@ pub enum CertificatesError {
     Write { path: PathBuf, source: io::Error },
 }
 
-/// Writes an authority and certificates for nodes, an admin and an engine into `directory`. Creates
+/// Writes a CA and certificates for nodes, an admin and an engine into `directory`. Creates
 /// the directory if it is missing. Only their owner can read the keys.
 ///
-/// Each holder `x` gets `x.pem` and `x-key.pem`. The authority's files are `ca.pem`, `ca-key.pem`.
+/// Each holder `x` gets `x.pem` and `x-key.pem`. The CA's files are `ca.pem`, `ca-key.pem`.
 ///
 /// # Errors
 /// If a file already exists, or if anything can't be made or written.
 pub fn write_development_certificates(
     directory: &Path,
-    what: &DevelopmentCertificates,
+    plan: &DevelopmentCertificates,
 ) -> Result<(), CertificatesError> {
-    write_ca_and_certificates(what, &CertificateFolders { directory, are_separate: false })
+    write_ca_and_certificates(plan, &CertificateFolders { directory, are_separate: false })
 }
 
 /// Like [`write_development_certificates`], with a folder in `directory` for each holder, named
@@ -104,30 +106,32 @@ pub fn write_development_certificates(
 /// Like [`write_development_certificates`].
 pub fn write_separate_certificates(
     directory: &Path,
-    what: &DevelopmentCertificates,
+    plan: &DevelopmentCertificates,
 ) -> Result<(), CertificatesError> {
-    write_ca_and_certificates(what, &CertificateFolders { directory, are_separate: true })
+    write_ca_and_certificates(plan, &CertificateFolders { directory, are_separate: true })
 }
 
-/// Writes certificates for more nodes. They come from the authority that one of the functions above
+/// Writes certificates for more nodes. They come from the CA that one of the functions above
 /// has written into `directory`.
 ///
 /// # Errors
-/// If there is no such authority, if a file already exists, or if anything can't be made or written.
+/// If there is no such CA, if a file already exists, or if anything can't be made or written.
 pub fn add_development_certificates(
     directory: &Path,
-    what: &DevelopmentCertificates,
+    plan: &DevelopmentCertificates,
 ) -> Result<(), CertificatesError> {
-    let places = CertificateFolders { directory, are_separate: !directory.join("ca.pem").exists() };
-    let holders: Vec<&str> = what.names().collect();
-    what.check_conflicts(&holders, &places)?;
-    let authority = DevelopmentCa::open(&places.folder_of("ca"))?;
-    for (name, subject) in what.subjects() {
-        let issued = authority.issue(&subject)?;
-        if places.are_separate {
-            places.create_folder(&authority, name)?;
+    // With a folder for each holder, there is no `ca.pem` at the top level.
+    let folders =
+        CertificateFolders { directory, are_separate: !directory.join("ca.pem").exists() };
+    let holders: Vec<&str> = plan.names().collect();
+    plan.check_conflicts(&holders, &folders)?;
+    let ca = DevelopmentCa::open(&folders.folder_of("ca"))?;
+    for (name, subject) in plan.subjects() {
+        let issued = ca.issue(&subject)?;
+        if folders.are_separate {
+            folders.create_folder(&ca, name)?;
         }
-        issued.write(&places.folder_of(name), name)?;
+        issued.write(&folders.folder_of(name), name)?;
     }
     Ok(())
 }
@@ -143,38 +147,37 @@ impl CertificateFolders<'_> {
         if self.are_separate { self.directory.join(holder) } else { self.directory.to_owned() }
     }
 
-    /// Creates a holder's folder, with the authority's certificate.
-    fn create_folder(
-        &self,
-        authority: &DevelopmentCa,
-        holder: &str,
-    ) -> Result<(), CertificatesError> {
+    /// Creates a holder's folder, with the CA's certificate.
+    fn create_folder(&self, ca: &DevelopmentCa, holder: &str) -> Result<(), CertificatesError> {
         let path = self.folder_of(holder);
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(&path);
-        made.map_err(|source| CertificatesError::Write { path: path.clone(), source })?;
-        write_new_file(&path.join("ca.pem"), &authority.pem(), CERTIFICATE_MODE)
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(&path);
+        created.map_err(|source| CertificatesError::Write { path: path.clone(), source })?;
+        write_new_file(&path.join("ca.pem"), &ca.pem(), CERTIFICATE_MODE)
     }
 }
 
 fn write_ca_and_certificates(
-    what: &DevelopmentCertificates,
-    places: &CertificateFolders<'_>,
+    plan: &DevelopmentCertificates,
+    folders: &CertificateFolders<'_>,
 ) -> Result<(), CertificatesError> {
-    let holders: Vec<&str> = BUILT_IN_HOLDERS.into_iter().chain(what.names()).collect();
-    what.check_conflicts(&holders, places)?;
-    let authority = DevelopmentCa::create("Leasehold development authority", what.validity)?;
-    let usual = [("admin", Role::Admin), ("engine", Role::Engine)];
-    let usual = usual.map(|(name, role)| (name, what.client_subject(role, name)));
+    let holders: Vec<&str> = BUILT_IN_HOLDERS.into_iter().chain(plan.names()).collect();
+    plan.check_conflicts(&holders, folders)?;
+    let ca = DevelopmentCa::create("Leasehold development authority", plan.validity)?;
+    let built_in_clients = [("admin", Role::Admin), ("engine", Role::Engine)];
+    let built_in_clients =
+        built_in_clients.map(|(name, role)| (name, plan.client_subject(role, name)));
+    // Issue everything before the first write, so that an invalid name leaves no files behind.
     let mut issued = Vec::new();
-    for (name, subject) in what.subjects().chain(usual) {
-        issued.push((name, authority.issue(&subject)?));
+    for (name, subject) in plan.subjects().chain(built_in_clients) {
+        issued.push((name, ca.issue(&subject)?));
     }
-    let separate = if places.are_separate { &holders[..] } else { &holders[..1] };
-    separate.iter().try_for_each(|holder| places.create_folder(&authority, holder))?;
-    write_new_file(&places.folder_of("ca").join("ca-key.pem"), &authority.key_pem(), KEY_MODE)?;
+    // Without separate folders, all holders share one, so it is created only once.
+    let folder_owners = if folders.are_separate { &holders[..] } else { &holders[..1] };
+    folder_owners.iter().try_for_each(|holder| folders.create_folder(&ca, holder))?;
+    write_new_file(&folders.folder_of("ca").join("ca-key.pem"), &ca.key_pem(), KEY_MODE)?;
     issued
         .iter()
-        .try_for_each(|(name, issued)| issued.write(&places.folder_of(name), name).map(drop))
+        .try_for_each(|(name, issued)| issued.write(&folders.folder_of(name), name).map(drop))
 }
 
 impl DevelopmentCertificates {
@@ -183,7 +186,7 @@ impl DevelopmentCertificates {
     fn check_conflicts(
         &self,
         holders: &[&str],
-        places: &CertificateFolders<'_>,
+        folders: &CertificateFolders<'_>,
     ) -> Result<(), CertificatesError> {
         let mut names = BTreeSet::new();
         for name in self.names() {
@@ -196,8 +199,8 @@ impl DevelopmentCertificates {
         }
         let files = holders.iter().flat_map(|holder| {
             let own = [format!("{holder}.pem"), format!("{holder}-key.pem")];
-            let shared = places.are_separate.then(|| "ca.pem".to_owned());
-            own.into_iter().chain(shared).map(|file| places.folder_of(holder).join(file))
+            let shared = folders.are_separate.then(|| "ca.pem".to_owned());
+            own.into_iter().chain(shared).map(|file| folders.folder_of(holder).join(file))
         });
         match files.into_iter().find(|path| path.exists()) {
             Some(path) => Err(CertificatesError::Exists { path }),
@@ -211,7 +214,7 @@ impl DevelopmentCertificates {
         self.nodes.iter().map(|(_, name)| name.as_str()).chain(clients)
     }
 
-    /// What their certificates contain.
+    /// Returns the name and the certificate contents of each node and further client.
     fn subjects(&self) -> impl Iterator<Item = (&str, CertificateSubject)> {
         let nodes =
             self.nodes.iter().map(|(node, name)| (name.as_str(), self.node_subject(*node, name)));
@@ -220,8 +223,11 @@ impl DevelopmentCertificates {
     }
 
     fn client_subject(&self, role: Role, name: &str) -> CertificateSubject {
-        let (identity, validity) = (Identity::new(role, name), self.validity);
-        CertificateSubject { identity, hosts: Vec::new(), validity }
+        CertificateSubject {
+            identity: Identity::new(role, name),
+            hosts: Vec::new(),
+            validity: self.validity,
+        }
     }
 
     fn node_subject(&self, node: NodeId, name: &str) -> CertificateSubject {
@@ -246,13 +252,13 @@ impl ValidityPeriod {
 }
 
 impl DevelopmentCa {
-    /// Makes an authority with a new key.
+    /// Creates a CA with a new key.
     ///
     /// # Errors
     /// If the system provides no random numbers.
     pub fn create(name: &str, validity: ValidityPeriod) -> Result<Self, CertificatesError> {
         let mut params = certificate_params(name, validity);
-        // No other authority below this one.
+        // Path length 0: no intermediate CA may exist below this one.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = KeyPair::generate()?;
@@ -260,7 +266,7 @@ impl DevelopmentCa {
         Ok(Self { issuer: Issuer::new(params, key), pem })
     }
 
-    /// Reads an authority that [`write_development_certificates`] has written into `directory`.
+    /// Reads a CA that [`write_development_certificates`] has written into `directory`.
     ///
     /// # Errors
     /// If a file can't be read.
@@ -269,7 +275,8 @@ impl DevelopmentCa {
             let path = directory.join(name);
             fs::read_to_string(&path).map_err(|source| CertificatesError::Read { path, source })
         };
-        let (pem, key) = (read("ca.pem")?, KeyPair::from_pem(&read("ca-key.pem")?)?);
+        let pem = read("ca.pem")?;
+        let key = KeyPair::from_pem(&read("ca-key.pem")?)?;
         Ok(Self { issuer: Issuer::from_ca_cert_pem(&pem, key)?, pem })
     }
 
@@ -292,7 +299,7 @@ impl DevelopmentCa {
         for host in &subject.hosts {
             params.subject_alt_names.push(subject_alt_name(host)?);
         }
-        // Clients with OpenSSL need this to tell an old authority from a new one of the same name.
+        // Clients with OpenSSL need this to tell an old CA from a new one of the same name.
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -340,7 +347,7 @@ impl DevelopmentCa {
 
 impl IssuedCertificate {
     /// Writes `<name>.pem` and `<name>-key.pem`. Returns their paths, together with that of the
-    /// authority's `ca.pem` in the same directory.
+    /// CA's `ca.pem` in the same directory.
     ///
     /// # Errors
     /// If a file already exists or can't be written.
@@ -352,7 +359,7 @@ impl IssuedCertificate {
     }
 }
 
-/// Returns the files of the holder `name` in a directory that this authority wrote.
+/// Returns the files of the holder `name` in a directory that this module wrote.
 #[must_use]
 pub fn tls_files_of(directory: &Path, name: &str) -> TlsFiles {
     TlsFiles {
@@ -371,7 +378,7 @@ pub fn engine_security(directory: &Path) -> Security {
     Security::Tls(leasehold_client::TlsFiles { ca, identity, server_name: None })
 }
 
-/// The holders besides nodes.
+/// The holders that every new CA directory has. Nodes and further clients can't use these names.
 const BUILT_IN_HOLDERS: [&str; 3] = ["ca", "admin", "engine"];
 const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 const KEY_MODE: u32 = 0o600;
@@ -441,31 +448,32 @@ mod tests {
 
         let other = tempfile::tempdir().unwrap();
         fs::write(other.path().join("engine.pem"), "mine").unwrap();
-        let refused = write_development_certificates(other.path(), &sample_certificates());
-        assert!(matches!(refused, Err(CertificatesError::Exists { .. })), "{refused:?}");
-        let refused = write_separate_certificates(other.path(), &sample_certificates());
-        assert!(refused.is_ok(), "each holder has a folder: {refused:?}");
+        let result = write_development_certificates(other.path(), &sample_certificates());
+        assert!(matches!(result, Err(CertificatesError::Exists { .. })), "{result:?}");
+        let result = write_separate_certificates(other.path(), &sample_certificates());
+        assert!(result.is_ok(), "each holder has a folder: {result:?}");
 
         let other = tempfile::tempdir().unwrap();
         fs::create_dir(other.path().join("engine")).unwrap();
         fs::write(other.path().join("engine/ca.pem"), "mine").unwrap();
-        let refused = write_separate_certificates(other.path(), &sample_certificates());
-        assert!(matches!(refused, Err(CertificatesError::Exists { .. })), "{refused:?}");
+        let result = write_separate_certificates(other.path(), &sample_certificates());
+        assert!(matches!(result, Err(CertificatesError::Exists { .. })), "{result:?}");
         assert_eq!(other.path().read_dir().unwrap().count(), 1, "the failure left no files");
     }
 
-    /// While the authority changes, clients trust both. Regression: OpenSSL took the wrong one of the
+    /// During a CA rotation, clients trust both CAs. Regression: OpenSSL took the wrong one of the
     /// two, because both have the same name.
     #[test]
-    fn openssl_finds_the_authority_of_a_certificate_among_two_with_the_same_name() {
+    fn openssl_finds_the_ca_of_a_certificate_among_two_with_the_same_name() {
         let directory = tempfile::tempdir().unwrap();
         let folders = ["old", "new"].map(|name| directory.path().join(name));
         for folder in &folders {
             write_development_certificates(folder, &sample_certificates()).unwrap();
         }
-        let authorities = folders.each_ref().map(|it| fs::read(it.join("ca.pem")).unwrap());
+        let ca_certificates =
+            folders.each_ref().map(|folder| fs::read(folder.join("ca.pem")).unwrap());
         let both = directory.path().join("both.pem");
-        fs::write(&both, authorities.concat()).unwrap();
+        fs::write(&both, ca_certificates.concat()).unwrap();
         for folder in &folders {
             let mut openssl = std::process::Command::new("openssl");
             openssl.args(["verify", "-purpose", "sslserver", "-CAfile"]).arg(&both);
@@ -475,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_node_gets_a_certificate_of_the_same_authority() {
+    fn a_new_node_gets_a_certificate_from_the_same_ca() {
         for write in [write_development_certificates, write_separate_certificates] {
             let directory = tempfile::tempdir().unwrap();
             write(directory.path(), &sample_certificates()).unwrap();
@@ -498,8 +506,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         for nodes in [[(1, "a"), (2, "a")], [(1, "a"), (2, "admin")]] {
             let nodes = nodes.map(|(id, name)| (NodeId(id), name.to_owned())).to_vec();
-            let what = DevelopmentCertificates { nodes, ..sample_certificates() };
-            assert!(write_development_certificates(directory.path(), &what).is_err());
+            let plan = DevelopmentCertificates { nodes, ..sample_certificates() };
+            assert!(write_development_certificates(directory.path(), &plan).is_err());
         }
         assert_eq!(directory.path().read_dir().unwrap().count(), 0, "the failures left no files");
     }
@@ -519,18 +527,18 @@ mod tests {
     }
 
     #[test]
-    fn names_that_can_not_stand_in_a_certificate_are_refused() {
+    fn names_that_are_not_valid_in_a_certificate_are_rejected() {
         let directory = tempfile::tempdir().unwrap();
         for name in ["", "a/b", "a b", "ä"] {
             let nodes = vec![(NodeId(1), name.to_owned())];
-            let what = DevelopmentCertificates { nodes, ..sample_certificates() };
-            let refused = write_development_certificates(directory.path(), &what);
-            assert!(matches!(refused, Err(CertificatesError::InvalidName { .. })), "{name}");
+            let plan = DevelopmentCertificates { nodes, ..sample_certificates() };
+            let result = write_development_certificates(directory.path(), &plan);
+            assert!(matches!(result, Err(CertificatesError::InvalidName { .. })), "{name}");
         }
-        let what =
+        let plan =
             DevelopmentCertificates { hosts: vec!["a host".to_owned()], ..sample_certificates() };
-        let refused = write_development_certificates(directory.path(), &what);
-        assert!(matches!(refused, Err(CertificatesError::InvalidHost { .. })), "{refused:?}");
+        let result = write_development_certificates(directory.path(), &plan);
+        assert!(matches!(result, Err(CertificatesError::InvalidHost { .. })), "{result:?}");
         assert_eq!(directory.path().read_dir().unwrap().count(), 0, "the failures left no files");
     }
 }

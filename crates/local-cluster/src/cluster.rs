@@ -1,8 +1,9 @@
-//! Nodes as child processes of this one. Their certificates, configuration, data and logs are in
-//! one temporary directory.
+//! Supervises the nodes of a local test cluster as child processes: it starts, kills and stops
+//! them. Their certificates, configuration, data and logs are in one temporary directory.
 //!
-//! Invariant: a child process never outlives its [`ClusterProcesses`], and ends before the directory is
-//! deleted. [`ClusterProcesses::stop`] does the same, but stops the nodes cleanly and waits for them.
+//! Invariant: a child process never outlives its [`ClusterProcesses`], and ends before the
+//! directory is deleted. Dropping it kills the nodes, whereas [`ClusterProcesses::stop`] stops them
+//! cleanly and waits for them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,7 @@ use crate::process::{NodeProcess, STOP_TIMEOUT};
 #[derive(Debug)]
 pub struct ClusterProcesses {
     // Declared before `directory`, so that the processes end before their files are deleted.
+    /// By node id.
     running: BTreeMap<u64, NodeProcess>,
     directory: TempDir,
 }
@@ -32,11 +34,11 @@ impl ClusterProcesses {
     ///
     /// # Errors
     /// If the files can't be written.
-    pub fn prepare(prefix: &str, what: &DevelopmentCertificates) -> anyhow::Result<Self> {
+    pub fn prepare(prefix: &str, certificates: &DevelopmentCertificates) -> anyhow::Result<Self> {
         let directory = tempfile::Builder::new().prefix(prefix).tempdir();
         let directory = directory.context("no temporary directory can be made")?;
         let cluster = Self { running: BTreeMap::new(), directory };
-        write_development_certificates(&cluster.certificates_dir(), what)?;
+        write_development_certificates(&cluster.certificates_dir(), certificates)?;
         Ok(cluster)
     }
 
@@ -52,8 +54,8 @@ impl ClusterProcesses {
         self.path().join("certs")
     }
 
-    /// Starts a node's process, for the first time or again. See [`serve`](crate::process::serve)
-    /// for the command.
+    /// Starts a node's process, for the first time or again. See
+    /// [`serve_command`](crate::process::serve_command) for the command.
     ///
     /// # Errors
     /// If the program can't be run.
@@ -108,8 +110,8 @@ impl ClusterProcesses {
         self.discard(layout.id);
         let log = std::fs::read_to_string(layout.log_path()).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
-        let end = lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n");
-        bail!("{name} has ended by itself ({status}); its log ends with:\n{end}")
+        let log_tail = lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n");
+        bail!("{name} has ended by itself ({status}); its log ends with:\n{log_tail}")
     }
 
     /// Stops every node cleanly, and kills those that don't end in time.
@@ -117,6 +119,7 @@ impl ClusterProcesses {
         let mut running = std::mem::take(&mut self.running);
         running.retain(|_, process| process.is_running());
         running.values().for_each(NodeProcess::terminate);
+        // A process that is still running after this is killed when `running` is dropped.
         for process in running.values_mut() {
             process.wait_for_exit(STOP_TIMEOUT).await;
         }

@@ -1,4 +1,5 @@
-//! A node's configuration file and the addresses at which it listens.
+//! Generates the configuration file (`node.toml`) of a node in a local test cluster, and chooses
+//! its file paths and listen addresses.
 
 use std::fmt::Write;
 use std::io;
@@ -9,7 +10,7 @@ use leasehold_proto::v1::Timings;
 
 use crate::ports::free_address;
 
-/// The contents of a node's configuration.
+/// The settings and file locations of one node.
 #[derive(Clone, Debug)]
 pub struct NodeLayout {
     pub id: u64,
@@ -26,8 +27,8 @@ pub struct NodeLayout {
     pub timings: Option<Timings>,
     /// After how many log entries the node makes a snapshot. `None` for the default.
     pub snapshot_every: Option<u64>,
-    /// Whether the node keeps log entries that a snapshot contains, as is the default. Without
-    /// `snapshot_every`, this has no effect.
+    /// Whether the node keeps Raft log entries that a snapshot already contains, as is the default.
+    /// Without `snapshot_every`, this has no effect.
     pub keeps_log: bool,
     /// Lines of the section `[cloud]`.
     pub cloud_section: String,
@@ -45,7 +46,8 @@ pub enum PlainTextListeners {
     All,
 }
 
-/// A node's listeners.
+/// The addresses of a node's listeners: for license clients (engines), operators, other nodes
+/// (peers), and metrics and health (HTTP).
 #[derive(Clone, Copy, Debug)]
 pub struct NodePorts {
     pub engines: SocketAddr,
@@ -86,7 +88,8 @@ impl NodeLayout {
         text.push('\n');
         let NodePorts { engines, admin, peers, http, dashboard } = self.ports;
         let listeners = [("engines", engines), ("admin", admin), ("peers", peers), ("http", http)];
-        for (name, listen) in listeners.into_iter().chain(dashboard.map(|it| ("dashboard", it))) {
+        let dashboard_listener = dashboard.map(|address| ("dashboard", address));
+        for (name, listen) in listeners.into_iter().chain(dashboard_listener) {
             let is_plain = match self.plain_text {
                 _ if name == "dashboard" => true,
                 PlainTextListeners::Http => name == "http",
@@ -123,13 +126,14 @@ impl NodeLayout {
     }
 
     fn tls_section(&self, listener: &str) -> String {
-        let file = |name: &str| self.certificates_dir.join(name).display().to_string();
-        let (certificate, key) = (format!("{}.pem", self.name), format!("{}-key.pem", self.name));
+        let path_of = |name: &str| self.certificates_dir.join(name).display().to_string();
+        let certificate = format!("{}.pem", self.name);
+        let key = format!("{}-key.pem", self.name);
         format!(
             "[{listener}.tls]\nca = \"{}\"\ncertificate = \"{}\"\nkey = \"{}\"\n\n",
-            file("ca.pem"),
-            file(&certificate),
-            file(&key)
+            path_of("ca.pem"),
+            path_of(&certificate),
+            path_of(&key)
         )
     }
 }

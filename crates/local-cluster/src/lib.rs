@@ -1,9 +1,10 @@
-//! Clusters for tests and demos. The demo, the benchmark and tests with real processes share them.
+//! A test harness that runs a Leasehold cluster as processes on one machine. The demo, the
+//! benchmark and the tests with real processes share it.
 //!
 //! ```text
-//!  Processes ── starts, kills ──▶ NodeProcess … (a Layout each: configuration, data, log, ports)
-//!                                    ▲ ▲ gRPC over TLS, perhaps through a Mesh
-//!  Operator: founds, joins … ────────┘ └── engines (SDK) ── Witness ──▶ Record ──▶ judge
+//!  ClusterProcesses ── starts, kills ──▶ NodeProcess … (a NodeLayout each: files and ports)
+//!                                           ▲ ▲ gRPC over TLS, perhaps through a ProxyMesh
+//!  OperatorClient: bootstraps, joins … ─────┘ └── engines (SDK) ──▶ UseLog ──▶ UseSummary
 //! ```
 //!
 //! | module | holds |
@@ -15,7 +16,7 @@
 //! | [`operator`] | an operator's requests to a node, and commands |
 //! | [`use_log`], [`use_summary`] | what engines recorded, and whether too many units were in use |
 //! | [`link`], [`wan`] | a network that can be cut, delayed or slowed |
-//! | [`rng`] | random numbers that a seed repeats |
+//! | [`rng`] | a seeded random number generator |
 //!
 //! This crate needs the programs `leasehold` and `license-node`, and none of the crates that make
 //! up a node.

@@ -1,5 +1,9 @@
-//! A vendor for tests: a License Node as a process of this machine, with one customer who runs one
-//! cluster.
+//! A test fixture that runs the `license-node` program as a child process and drives its command
+//! line.
+//!
+//! The License Node is the vendor's server: clusters send it usage reports, and get their
+//! entitlement (the signed list of licenses) back. The fixture has one customer with one
+//! *installation*, which is the vendor's record of one cluster.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -35,6 +39,7 @@ struct UsageRow {
     recognitions: u64,
 }
 
+/// The contents of the TOML file for `license-node order place --sets`.
 #[derive(Serialize)]
 struct OrderFileSets<'a> {
     sets: &'a [LicenseSet],
@@ -162,7 +167,7 @@ impl LicenseNode {
         Ok(())
     }
 
-    /// Returns an activation code for the customer's cluster.
+    /// Returns a new activation code, with which the customer's cluster can enroll once.
     ///
     /// # Errors
     /// If no code can be made.
@@ -192,10 +197,10 @@ impl LicenseNode {
         command.args(["serve", "--listen", &address.to_string()]).args(arguments);
         command.env("LICENSE_NODE_DIR", &self.directory);
         let mut process = NodeProcess::spawn(&mut command, &self.directory.join("log.txt"))?;
-        let began = Instant::now();
+        let started_at = Instant::now();
         while TcpStream::connect(address).await.is_err() {
             let has_ended = process.exit_status().is_some();
-            if has_ended || began.elapsed() > START_TIMEOUT {
+            if has_ended || started_at.elapsed() > START_TIMEOUT {
                 bail!("the License Node does not answer: see {}", self.log_path().display());
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -1,4 +1,5 @@
-//! An operator's requests to a node, for programs that form a cluster themselves.
+//! Two ways for a test or the demo to act as a cluster's operator: [`OperatorClient`] sends gRPC
+//! requests to a node's admin port, and [`AdminCli`] runs the `leasehold` command line against it.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -18,7 +19,7 @@ use tonic::{Response, Status};
 
 use crate::process::checked_stdout;
 
-/// A node's operator API.
+/// A gRPC client for one node's admin port.
 #[derive(Clone, Debug)]
 pub struct OperatorClient {
     address: SocketAddr,
@@ -27,10 +28,11 @@ pub struct OperatorClient {
     dashboard: DashboardClient<Channel>,
 }
 
-/// Time for a request. A read is answered from memory. A change needs a commit, and at worst an
-/// election.
+/// The timeout of an ordinary request. A read is answered from memory. A change needs a commit, and
+/// at worst an election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time to found a cluster. This waits for an election, for which a node allows up to 15 s.
+/// The timeout for bootstrapping or joining a cluster. A bootstrap waits for an election, for which
+/// a node allows up to 15 s.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl OperatorClient {
@@ -44,26 +46,27 @@ impl OperatorClient {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
         let channel = endpoint.connect_with_connector_lazy(connector);
         let dashboard = DashboardClient::new(channel.clone());
-        let (client, usage) = (AdminClient::new(channel.clone()), UsageClient::new(channel));
-        Ok(Self { address, admin: client, usage, dashboard })
+        let admin = AdminClient::new(channel.clone());
+        let usage = UsageClient::new(channel);
+        Ok(Self { address, admin, usage, dashboard })
     }
 
-    /// Founds a cluster that trusts this key of the vendor. Without `timings`, the node uses those
-    /// of its configuration.
+    /// Bootstraps a cluster that trusts `vendor_key`. Without `timings`, the node uses those of its
+    /// configuration.
     ///
     /// # Errors
     /// If the node rejects the request or does not answer.
     pub async fn bootstrap(
         &self,
         timings: Option<v1::Timings>,
-        trusted: [u8; 32],
+        vendor_key: [u8; 32],
     ) -> anyhow::Result<ClusterId> {
-        let trusted_keys = vec![trusted.to_vec().into()];
+        let trusted_keys = vec![vendor_key.to_vec().into()];
         let request = v1::InitClusterRequest { timings, trusted_keys, ..Default::default() };
-        let founded = self
+        let response = self
             .await_response(BOOTSTRAP_TIMEOUT, self.admin.clone().init_cluster(request))
             .await?;
-        let id = founded.cluster_id[..].try_into().context("the node gave no cluster id")?;
+        let id = response.cluster_id[..].try_into().context("the node gave no cluster id")?;
         Ok(ClusterId(id))
     }
 
@@ -134,20 +137,21 @@ impl OperatorClient {
         Ok(events)
     }
 
+    /// Waits for the response to a request, and adds the node's address to any error.
     async fn await_response<Answer>(
         &self,
-        deadline: Duration,
-        call: impl Future<Output = Result<Response<Answer>, Status>>,
+        timeout: Duration,
+        request: impl Future<Output = Result<Response<Answer>, Status>>,
     ) -> anyhow::Result<Answer> {
-        let answered = tokio::time::timeout(deadline, call).await;
-        let answered = answered.with_context(|| {
-            format!("{} gave no answer in {} s", self.address, deadline.as_secs())
+        let result = tokio::time::timeout(timeout, request).await;
+        let result = result.with_context(|| {
+            format!("{} gave no answer in {} s", self.address, timeout.as_secs())
         })?;
-        Ok(answered.with_context(|| format!("{} refused", self.address))?.into_inner())
+        Ok(result.with_context(|| format!("{} refused", self.address))?.into_inner())
     }
 }
 
-/// A terminal with the `leasehold` program and an administrator's certificate.
+/// Runs the `leasehold` program with an administrator's certificate.
 #[derive(Clone, Debug)]
 pub struct AdminCli {
     program: PathBuf,

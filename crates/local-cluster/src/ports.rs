@@ -1,9 +1,11 @@
-//! Free ports on loopback.
+//! A port allocator for local test clusters. It hands out free loopback ports, and is safe to use
+//! from several test processes at once: each process reserves blocks of 100 ports, and keeps a
+//! listener on the last port of a block as its lock.
 //!
-//! These are not chosen with port 0, because the system would take them from the range that it uses
-//! for outgoing connections. A node's port in that range could be taken before the node listens, or
-//! while the node is down. Even an engine that tries to reach this very port can take it: TCP then
-//! connects the engine to itself.
+//! Binding port 0 would not do, because the system would take the port from the ephemeral range,
+//! which it uses for outgoing connections. A node's port in that range could be taken before the
+//! node listens, or while the node is down. Even an engine that tries to reach this very port can
+//! take it: TCP then connects the engine to itself.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -16,7 +18,8 @@ const MIN_PORT: u16 = 12_000;
 const DEFAULT_EPHEMERAL_START: u16 = 32_768;
 /// A range with fewer ports than this is not used.
 const MIN_RANGE_SIZE: u16 = 1_000;
-/// The number of ports in a block. A process reserves whole blocks, which begin at multiples of this.
+/// The number of ports in a block. A process reserves whole blocks, which begin at multiples of
+/// this.
 const BLOCK_SIZE: u16 = 100;
 
 /// The blocks that this process has reserved.
@@ -49,7 +52,7 @@ pub fn free_address() -> io::Result<SocketAddr> {
     }
 }
 
-/// Reserves 99 ports that follow each other, from a multiple of 100 on. Returns the first one.
+/// Reserves 99 consecutive ports that start at a multiple of 100. Returns the first one.
 ///
 /// # Errors
 /// If no such block is free.
@@ -62,13 +65,15 @@ impl ReservedPorts {
     /// Returns the ports of a block that no process has reserved.
     fn reserve_block(&mut self) -> io::Result<Range<u16>> {
         let ports = usable_ports();
-        let mut firsts = (ports.start..=ports.end - BLOCK_SIZE).step_by(usize::from(BLOCK_SIZE));
-        let locked = |first: u16| {
+        let mut block_starts =
+            (ports.start..=ports.end - BLOCK_SIZE).step_by(usize::from(BLOCK_SIZE));
+        let try_lock_block = |first: u16| {
             let last = first + BLOCK_SIZE - 1;
             Some((first..last, TcpListener::bind(on_loopback(last)).ok()?))
         };
-        let Some((block, lock)) = firsts.find_map(locked) else {
-            let (from, to) = (ports.start, ports.end - 1);
+        let Some((block, lock)) = block_starts.find_map(try_lock_block) else {
+            let from = ports.start;
+            let to = ports.end - 1;
             let message = format!("no block of ports from {from} to {to} of 127.0.0.1 is free");
             return Err(io::Error::new(io::ErrorKind::AddrInUse, message));
         };
@@ -81,13 +86,16 @@ fn on_loopback(port: u16) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, port))
 }
 
+/// Returns the ports from `MIN_PORT` up to the start of the system's ephemeral range.
 fn usable_ports() -> Range<u16> {
     let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range");
-    let from = range.ok().and_then(|range| range.split_whitespace().next()?.parse().ok());
+    let ephemeral_start =
+        range.ok().and_then(|range| range.split_whitespace().next()?.parse().ok());
     // On some systems, nearly all ports are for outgoing connections, and too few are left below
     // them. Then ports for outgoing connections have to be used, too.
-    let end =
-        from.filter(|from| *from >= MIN_PORT + MIN_RANGE_SIZE).unwrap_or(DEFAULT_EPHEMERAL_START);
+    let end = ephemeral_start
+        .filter(|ephemeral_start| *ephemeral_start >= MIN_PORT + MIN_RANGE_SIZE)
+        .unwrap_or(DEFAULT_EPHEMERAL_START);
     MIN_PORT..end
 }
 
@@ -107,8 +115,8 @@ mod tests {
         }
     }
 
-    /// Two test programs run at the same time. Regression: one took the port of a node that the other
-    /// had stopped and was about to start again.
+    /// Two test programs run at the same time. Regression: one took the port of a node that the
+    /// other had stopped and was about to start again.
     #[test]
     fn another_process_can_not_reserve_the_same_ports() {
         let address = free_address().unwrap();
@@ -120,11 +128,11 @@ mod tests {
 
     #[test]
     fn a_port_that_is_in_use_is_not_returned() {
-        let held: Vec<_> =
+        let listeners: Vec<_> =
             (0..10).map(|_| TcpListener::bind(free_address().unwrap()).unwrap()).collect();
         for _ in 0..100 {
             let address = free_address().unwrap();
-            assert!(held.iter().all(|listener| listener.local_addr().unwrap() != address));
+            assert!(listeners.iter().all(|listener| listener.local_addr().unwrap() != address));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! A node or a License Node as a child process, killed when its [`NodeProcess`] is dropped.
+//! A kill-on-drop handle for a child process: a node, or the vendor's License Node. Tests use its
+//! signals to inject faults, such as a crash (SIGKILL) or a pause (SIGSTOP).
 
 use std::ffi::OsString;
 use std::fs::OpenOptions;
@@ -24,9 +25,9 @@ pub struct NodeProcess {
 /// The launcher must replace itself with the program, as `exec` does.
 #[must_use]
 pub fn serve_command(launcher: &[String], program: &Path, config: &Path) -> Command {
-    let mut words = launcher.iter().map(OsString::from).chain([program.into()]);
-    let mut command = Command::new(words.next().unwrap_or_default());
-    command.args(words).args(["serve", "--config"]).arg(config).stdin(Stdio::null());
+    let mut argv = launcher.iter().map(OsString::from).chain([program.into()]);
+    let mut command = Command::new(argv.next().unwrap_or_default());
+    command.args(argv).args(["serve", "--config"]).arg(config).stdin(Stdio::null());
     command
 }
 
@@ -79,18 +80,18 @@ impl NodeProcess {
         self.wait_for_exit(STOP_TIMEOUT).await
     }
 
-    /// Asks the process to stop.
+    /// Sends SIGTERM, which asks the process to stop.
     pub fn terminate(&self) {
         self.signal(Signal::TERM);
     }
 
-    /// Waits until the process has ended. Returns `None` if it still runs after `within`.
-    pub async fn wait_for_exit(&mut self, within: Duration) -> Option<ExitStatus> {
-        let began = Instant::now();
+    /// Waits until the process has ended. Returns `None` if it still runs after `timeout`.
+    pub async fn wait_for_exit(&mut self, timeout: Duration) -> Option<ExitStatus> {
+        let started_at = Instant::now();
         loop {
-            let ended = self.exit_status();
-            if ended.is_some() || began.elapsed() > within {
-                return ended;
+            let status = self.exit_status();
+            if status.is_some() || started_at.elapsed() > timeout {
+                return status;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -111,7 +112,7 @@ impl NodeProcess {
         self.exit_status().is_none()
     }
 
-    /// Freezes the process, as a virtual machine or a swapping host would.
+    /// Suspends the process with SIGSTOP, like a paused virtual machine or a host that is swapping.
     pub fn pause(&self) {
         self.signal(Signal::STOP);
     }

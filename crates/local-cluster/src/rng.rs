@@ -1,4 +1,5 @@
-//! Random numbers for load: arrivals and durations. Not for secrets.
+//! A small seeded random number generator for load generation, with the distributions for arrival
+//! times and call durations. The same seed gives the same numbers. Not for secrets.
 
 use std::time::Duration;
 
@@ -23,10 +24,10 @@ impl SeededRng {
         mean.mul_f64(-(1.0 - self.fraction()).ln())
     }
 
-    /// Returns a random duration from `least` to `most`. For example, 2 to 4 s is as likely as 4 to
+    /// Returns a random duration from `min` to `max`. For example, 2 to 4 s is as likely as 4 to
     /// 8 s. So there are many short phone calls and some long ones.
-    pub fn log_uniform(&mut self, least: Duration, most: Duration) -> Duration {
-        least.mul_f64((most.as_secs_f64() / least.as_secs_f64()).powf(self.fraction()))
+    pub fn log_uniform(&mut self, min: Duration, max: Duration) -> Duration {
+        min.mul_f64((max.as_secs_f64() / min.as_secs_f64()).powf(self.fraction()))
     }
 
     /// Returns a number from 0 to below 1.
@@ -51,11 +52,12 @@ mod tests {
     #[test]
     fn durations_keep_their_bounds_and_arrivals_their_mean() {
         let mut rng = SeededRng::new(9);
-        let (least, most) = (Duration::from_secs(2), Duration::from_secs(60));
+        let min = Duration::from_secs(2);
+        let max = Duration::from_secs(60);
         let mut total = Duration::ZERO;
         for _ in 0..10_000 {
-            let call = rng.log_uniform(least, most);
-            assert!(call >= least && call <= most, "{call:?}");
+            let call = rng.log_uniform(min, max);
+            assert!(call >= min && call <= max, "{call:?}");
             total += rng.exponential(Duration::from_secs(1));
         }
         assert!((9_500..10_500).contains(&total.as_secs()), "{total:?}");

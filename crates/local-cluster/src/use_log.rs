@@ -1,5 +1,8 @@
-//! The engines' own record of when they could use which units. The SDK reports each change to an
-//! observer, which writes it here. A *guard* is the SDK's object for the license of one phone call.
+//! A client-side history of license use: when each engine could use which units. Tests and the demo
+//! check it for over-issue, without relying on the nodes' own counts.
+//!
+//! The SDK reports each change to an observer, which writes it here. A *guard* is the SDK's handle
+//! for the license of one phone call. A license *lapses* if its deadline passes without a renewal.
 //!
 //! A use begins when the grant *arrives* at the engine. While the request waited in the node's
 //! queue, another engine may have used the same unit, which is no error. A use ends with the first
@@ -14,10 +17,10 @@ use leasehold_client::{Observer, Use};
 
 use super::use_summary::{UseInterval, UseSummary};
 
-/// One record for many engines, which all use the same clock.
+/// One log for many engines, which all use the same clock.
 #[derive(Debug, Default)]
 pub struct UseLog {
-    uses: Mutex<UseLogState>,
+    state: Mutex<UseLogState>,
 }
 
 #[derive(Debug, Default)]
@@ -33,7 +36,7 @@ struct UseLogState {
     calls_lost: usize,
 }
 
-/// Writes the uses of one engine to the record.
+/// Writes the uses of one engine to the log.
 #[derive(Debug)]
 pub struct UseObserver {
     log: Arc<UseLog>,
@@ -50,15 +53,18 @@ impl UseLog {
     /// Returns every use. A use that is still running ends at its deadline.
     #[must_use]
     pub fn intervals(&self) -> Vec<UseInterval> {
-        let uses = self.lock();
-        uses.closed.iter().chain(uses.open.values()).cloned().collect()
+        let state = self.lock();
+        state.closed.iter().chain(state.open.values()).cloned().collect()
     }
 
-    /// Returns a verdict on everything recorded so far.
+    /// Returns a snapshot of everything recorded so far.
     #[must_use]
     pub fn summary(&self) -> UseSummary {
-        let (calls, lost) = (self.calls_started(), self.calls_lost());
-        UseSummary { calls_started: calls, calls_lost: lost, intervals: self.intervals() }
+        UseSummary {
+            calls_started: self.calls_started(),
+            calls_lost: self.calls_lost(),
+            intervals: self.intervals(),
+        }
     }
 
     /// Returns how many phone calls were licensed at their start.
@@ -91,52 +97,65 @@ impl UseLog {
         self.calls_running_where(now_ms, |_| true)
     }
 
-    /// Like [`UseLog::calls_running`], only for engines that are `wanted`.
+    /// Like [`UseLog::calls_running`], but only for the engines that `includes_engine` selects.
     #[must_use]
-    pub fn calls_running_where(&self, now_ms: u64, wanted: impl Fn(usize) -> bool) -> usize {
-        let uses = self.lock();
-        let open = uses.open.iter().filter(|(_, open)| open.until_ms > now_ms);
-        open.filter(|((engine, _), _)| wanted(*engine)).count()
+    pub fn calls_running_where(
+        &self,
+        now_ms: u64,
+        includes_engine: impl Fn(usize) -> bool,
+    ) -> usize {
+        let state = self.lock();
+        let open = state.open.iter().filter(|(_, open)| open.until_ms > now_ms);
+        open.filter(|((engine, _), _)| includes_engine(*engine)).count()
     }
 
     fn record(&self, engine: usize, event: &Use) {
-        let uses = &mut *self.lock();
+        let state = &mut *self.lock();
         match event {
             Use::Began { guard, lines, at_ms, valid_until_ms, .. } => {
                 let key = (engine, *guard);
-                uses.close(key, *at_ms);
-                uses.calls_started += usize::from(!uses.lapsed.remove(&key));
-                let (lines, from_ms) = (lines.clone(), *at_ms);
-                let until_ms = *valid_until_ms;
-                uses.open.insert(key, UseInterval { lines, from_ms, until_ms });
+                state.close(key, *at_ms);
+                // A new license after a lapse continues the same phone call.
+                let had_lapsed = state.lapsed.remove(&key);
+                if !had_lapsed {
+                    state.calls_started += 1;
+                }
+                let interval = UseInterval {
+                    lines: lines.clone(),
+                    from_ms: *at_ms,
+                    until_ms: *valid_until_ms,
+                };
+                state.open.insert(key, interval);
             }
             Use::Extended { guard, valid_until_ms, .. } => {
-                if let Some(open) = uses.open.get_mut(&(engine, *guard)) {
+                if let Some(open) = state.open.get_mut(&(engine, *guard)) {
                     open.until_ms = open.until_ms.max(*valid_until_ms);
                 }
             }
             Use::Lapsed { guard, at_ms } => {
-                uses.calls_lost += 1;
-                uses.lapsed.insert((engine, *guard));
-                uses.close((engine, *guard), *at_ms);
+                state.calls_lost += 1;
+                state.lapsed.insert((engine, *guard));
+                state.close((engine, *guard), *at_ms);
             }
             Use::Ended { guard, at_ms } => {
                 let key = (engine, *guard);
-                uses.lapsed.remove(&key);
+                state.lapsed.remove(&key);
                 // The phone call continued after its deadline, so it had lost its license.
-                let is_late = uses.open.get(&key).is_some_and(|open| open.until_ms < *at_ms);
-                uses.calls_lost += usize::from(is_late);
-                uses.close(key, *at_ms);
+                let ended_after_deadline =
+                    state.open.get(&key).is_some_and(|open| open.until_ms < *at_ms);
+                state.calls_lost += usize::from(ended_after_deadline);
+                state.close(key, *at_ms);
             }
         }
     }
 
     fn lock(&self) -> MutexGuard<'_, UseLogState> {
-        self.uses.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl UseLogState {
+    /// Ends an open use at `at_ms`, or at its deadline if that is earlier.
     fn close(&mut self, key: (usize, u64), at_ms: u64) {
         if let Some(mut interval) = self.open.remove(&key) {
             interval.until_ms = interval.until_ms.min(at_ms);
@@ -160,47 +179,47 @@ mod tests {
         Use::Began { guard, lines, sent_ms: at_ms - 1, at_ms, valid_until_ms }
     }
 
-    fn spans(record: &UseLog) -> Vec<(u64, u64)> {
-        record.intervals().iter().map(|interval| (interval.from_ms, interval.until_ms)).collect()
+    fn spans(log: &UseLog) -> Vec<(u64, u64)> {
+        log.intervals().iter().map(|interval| (interval.from_ms, interval.until_ms)).collect()
     }
 
     #[test]
     fn a_use_lasts_from_the_grant_to_the_end_of_the_guard() {
-        let record = Arc::new(UseLog::default());
-        let witness = record.observer(0);
-        witness.on_use(&began_event(1, 100, 400));
-        witness.on_use(&Use::Extended { guard: 1, at_ms: 200, valid_until_ms: 500 });
-        assert_eq!(record.units_in_use(450), BTreeMap::from([("cpa".to_owned(), 2)]));
-        assert_eq!((record.calls_running(450), record.calls_running(500)), (1, 0));
-        assert_eq!(record.calls_running_where(450, |engine| engine == 1), 0);
-        witness.on_use(&Use::Ended { guard: 1, at_ms: 420 });
-        assert_eq!(spans(&record), [(100, 420)]);
-        assert!(record.units_in_use(410).is_empty());
+        let log = Arc::new(UseLog::default());
+        let observer = log.observer(0);
+        observer.on_use(&began_event(1, 100, 400));
+        observer.on_use(&Use::Extended { guard: 1, at_ms: 200, valid_until_ms: 500 });
+        assert_eq!(log.units_in_use(450), BTreeMap::from([("cpa".to_owned(), 2)]));
+        assert_eq!((log.calls_running(450), log.calls_running(500)), (1, 0));
+        assert_eq!(log.calls_running_where(450, |engine| engine == 1), 0);
+        observer.on_use(&Use::Ended { guard: 1, at_ms: 420 });
+        assert_eq!(spans(&log), [(100, 420)]);
+        assert!(log.units_in_use(410).is_empty());
     }
 
     #[test]
     fn a_lapse_ends_a_use_and_a_new_grant_begins_another() {
-        let record = Arc::new(UseLog::default());
-        let witness = record.observer(0);
-        witness.on_use(&began_event(1, 100, 400));
-        witness.on_use(&Use::Lapsed { guard: 1, at_ms: 400 });
-        witness.on_use(&began_event(1, 600, 900));
+        let log = Arc::new(UseLog::default());
+        let observer = log.observer(0);
+        observer.on_use(&began_event(1, 100, 400));
+        observer.on_use(&Use::Lapsed { guard: 1, at_ms: 400 });
+        observer.on_use(&began_event(1, 600, 900));
         assert_eq!(
-            (record.calls_started(), record.calls_lost()),
+            (log.calls_started(), log.calls_lost()),
             (1, 1),
             "one call lost its license once"
         );
-        witness.on_use(&Use::Ended { guard: 1, at_ms: 950 });
-        assert_eq!(spans(&record), [(100, 400), (600, 900)], "no use outlasts its deadline");
-        assert_eq!(record.calls_lost(), 2, "the call continued after its deadline");
+        observer.on_use(&Use::Ended { guard: 1, at_ms: 950 });
+        assert_eq!(spans(&log), [(100, 400), (600, 900)], "no use outlasts its deadline");
+        assert_eq!(log.calls_lost(), 2, "the call continued after its deadline");
     }
 
     #[test]
     fn guards_of_different_engines_may_have_the_same_number() {
-        let record = Arc::new(UseLog::default());
-        record.observer(0).on_use(&began_event(1, 100, 400));
-        record.observer(1).on_use(&began_event(1, 100, 300));
-        record.observer(0).on_use(&Use::Ended { guard: 1, at_ms: 200 });
-        assert_eq!(spans(&record), [(100, 200), (100, 300)]);
+        let log = Arc::new(UseLog::default());
+        log.observer(0).on_use(&began_event(1, 100, 400));
+        log.observer(1).on_use(&began_event(1, 100, 300));
+        log.observer(0).on_use(&Use::Ended { guard: 1, at_ms: 200 });
+        assert_eq!(spans(&log), [(100, 200), (100, 300)]);
     }
 }

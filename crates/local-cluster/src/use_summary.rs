@@ -1,5 +1,9 @@
-//! Computes whether more units were in use at any time than the customer is entitled to. An
-//! interval is the time in which an engine could use some units.
+//! A sweep-line check for over-issue: were more units of a feature ever in use at once than the
+//! customer is entitled to? Its input is the intervals in which engines could use units, as tests
+//! and the demo record them in a [`UseLog`](crate::use_log::UseLog).
+//!
+//! For example, with 2 units entitled and one unit used in each of 0..100, 50..200 and 99..300 ms,
+//! the use peaks at 3, and the feature is over-issued for 1 ms, from 99 to 100.
 //!
 //! All engines use the same clock, so their intervals can be compared. The end of an interval is
 //! not part of it: a unit that one engine gives up in a millisecond may be in use by another engine
@@ -18,7 +22,7 @@ pub struct UseInterval {
     pub until_ms: u64,
 }
 
-/// What a [`Record`](crate::use_log::Record) shows.
+/// A snapshot of a [`UseLog`](crate::use_log::UseLog).
 #[derive(Clone, Debug, Default)]
 pub struct UseSummary {
     /// Phone calls that were licensed at their start.
@@ -33,7 +37,7 @@ pub struct UseSummary {
 pub struct FeatureUse {
     pub feature: String,
     pub entitled: u64,
-    /// The most units that were in use at once.
+    /// The peak number of units in use at once.
     pub most_in_use: u64,
     /// For how long more units were in use than entitled.
     pub over_issued_ms: u64,
@@ -47,14 +51,15 @@ pub fn use_by_feature(
     intervals: &[UseInterval],
     entitled: &BTreeMap<String, u64>,
 ) -> Vec<FeatureUse> {
-    let mut changes = use_deltas(intervals);
+    let mut deltas = use_deltas(intervals);
+    // A feature that no engine used still gets a result.
     for feature in entitled.keys() {
-        changes.entry(feature).or_default();
+        deltas.entry(feature).or_default();
     }
-    let judged = changes.into_iter().map(|(feature, changes)| {
-        sweep(feature, entitled.get(feature).copied().unwrap_or(0), &changes)
+    let feature_uses = deltas.into_iter().map(|(feature, deltas)| {
+        sweep(feature, entitled.get(feature).copied().unwrap_or(0), &deltas)
     });
-    judged.collect()
+    feature_uses.collect()
 }
 
 /// Whether no feature was over-issued.
@@ -64,7 +69,7 @@ pub fn is_within_entitlement(uses: &[FeatureUse]) -> bool {
 }
 
 impl UseSummary {
-    /// Returns the most units of `feature` that were in use at the same time.
+    /// Returns the peak number of units of `feature` that were in use at the same time.
     #[must_use]
     pub fn peak_in_use(&self, feature: &str) -> u64 {
         let uses = use_by_feature(&self.intervals, &BTreeMap::new());
@@ -80,10 +85,13 @@ impl UseSummary {
         from_ms: u64,
         until_ms: u64,
     ) -> u64 {
-        let (mut in_use, mut longest, mut below_since) = (0, 0, Some(from_ms));
-        let changes = use_deltas(&self.intervals);
-        for (at_ms, change) in changes.get(feature).into_iter().flatten() {
-            in_use += change;
+        let mut in_use = 0;
+        let mut longest = 0;
+        // The start of the current stretch below `units`, or `None` while the use is not below.
+        let mut below_since = Some(from_ms);
+        let deltas = use_deltas(&self.intervals);
+        for (at_ms, delta) in deltas.get(feature).into_iter().flatten() {
+            in_use += delta;
             let at_ms = (*at_ms).clamp(from_ms, until_ms);
             if in_use >= i128::from(units) {
                 longest = longest.max(below_since.take().map_or(0, |since| at_ms - since));
@@ -97,30 +105,30 @@ impl UseSummary {
     /// Returns how many uses began in a span of time.
     #[must_use]
     pub fn count_started_between(&self, from_ms: u64, until_ms: u64) -> usize {
-        let is_within = |it: &&UseInterval| (from_ms..until_ms).contains(&it.from_ms);
+        let is_within = |interval: &&UseInterval| (from_ms..until_ms).contains(&interval.from_ms);
         self.intervals.iter().filter(is_within).count()
     }
 }
 
 /// Returns for each feature when its use changes, and by how many units.
 fn use_deltas(intervals: &[UseInterval]) -> BTreeMap<&str, BTreeMap<u64, i128>> {
-    let mut changes: BTreeMap<&str, BTreeMap<u64, i128>> = BTreeMap::new();
+    let mut deltas: BTreeMap<&str, BTreeMap<u64, i128>> = BTreeMap::new();
     for UseInterval { lines, from_ms, until_ms } in intervals {
         if from_ms >= until_ms {
             continue;
         }
         for (feature, units) in lines {
-            let of_feature = changes.entry(feature).or_default();
-            *of_feature.entry(*from_ms).or_default() += i128::from(*units);
-            *of_feature.entry(*until_ms).or_default() -= i128::from(*units);
+            let feature_deltas = deltas.entry(feature).or_default();
+            *feature_deltas.entry(*from_ms).or_default() += i128::from(*units);
+            *feature_deltas.entry(*until_ms).or_default() -= i128::from(*units);
         }
     }
-    changes
+    deltas
 }
 
-/// Computes the use of one feature. `changes` has the sum of all changes at each time.
-fn sweep(feature: &str, entitled: u64, changes: &BTreeMap<u64, i128>) -> FeatureUse {
-    let mut found = FeatureUse {
+/// Computes the use of one feature. `deltas` has the sum of all changes at each time.
+fn sweep(feature: &str, entitled: u64, deltas: &BTreeMap<u64, i128>) -> FeatureUse {
+    let mut feature_use = FeatureUse {
         feature: feature.to_owned(),
         entitled,
         most_in_use: 0,
@@ -129,16 +137,18 @@ fn sweep(feature: &str, entitled: u64, changes: &BTreeMap<u64, i128>) -> Feature
     };
     let mut in_use = 0;
     let mut since_ms = 0;
-    for (at_ms, change) in changes {
+    for (at_ms, delta) in deltas {
+        // `in_use` was constant from `since_ms` until this change.
         if in_use > i128::from(entitled) {
-            found.over_issued_ms += at_ms - since_ms;
-            found.over_issued_from_ms.get_or_insert(since_ms);
+            feature_use.over_issued_ms += at_ms - since_ms;
+            feature_use.over_issued_from_ms.get_or_insert(since_ms);
         }
-        in_use += change;
+        in_use += delta;
         since_ms = *at_ms;
-        found.most_in_use = found.most_in_use.max(u64::try_from(in_use).unwrap_or(u64::MAX));
+        feature_use.most_in_use =
+            feature_use.most_in_use.max(u64::try_from(in_use).unwrap_or(u64::MAX));
     }
-    found
+    feature_use
 }
 
 #[cfg(test)]
@@ -190,10 +200,10 @@ mod tests {
     fn the_longest_time_below_a_level_counts_both_ends() {
         // No unit is in use before 5, from 10 to 17, and from 20 on.
         let intervals = vec![interval("cpa", 1, 5, 10), interval("cpa", 1, 17, 20)];
-        let verdict = UseSummary { calls_started: 2, calls_lost: 0, intervals };
-        assert_eq!(verdict.longest_time_below("cpa", 1, 0, 20), 7);
-        assert_eq!(verdict.longest_time_below("cpa", 1, 0, 40), 20);
-        assert_eq!((verdict.peak_in_use("cpa"), verdict.count_started_between(5, 17)), (1, 1));
+        let summary = UseSummary { calls_started: 2, calls_lost: 0, intervals };
+        assert_eq!(summary.longest_time_below("cpa", 1, 0, 20), 7);
+        assert_eq!(summary.longest_time_below("cpa", 1, 0, 40), 20);
+        assert_eq!((summary.peak_in_use("cpa"), summary.count_started_between(5, 17)), (1, 1));
     }
 
     #[test]

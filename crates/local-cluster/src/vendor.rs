@@ -1,4 +1,6 @@
-//! Entitlements for tests, signed by a vendor's key that only test clusters trust.
+//! Builders for test entitlements. An entitlement is the vendor-signed document that lists a
+//! cluster's license sets: production sets for normal operation, and backup sets for site outages.
+//! Only test clusters trust the keys that sign these.
 
 use std::time::SystemTime;
 
@@ -10,7 +12,7 @@ use leasehold_types::entitlement::{
 use leasehold_types::limits::CONTACT_DAYS_MIN;
 use leasehold_types::names::ClusterId;
 
-/// Makes a vendor's key. Only clusters that are founded with it trust it.
+/// Generates a vendor key. Only clusters that are bootstrapped with it trust it.
 ///
 /// # Errors
 /// If the system provides no random numbers.
@@ -90,6 +92,7 @@ fn license_set<'a>(
     })
 }
 
+/// Returns the date `days` days from today. A negative number gives a date in the past.
 fn date_in_days(days: i64) -> anyhow::Result<Date> {
     let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let now_ms = i64::try_from(since_1970.as_millis()).unwrap_or(i64::MAX);

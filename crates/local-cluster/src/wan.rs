@@ -1,5 +1,5 @@
-//! Simulates data centers that are far from each other on one machine, with delay proxies in front
-//! of the nodes.
+//! Simulates WAN latency between data centers on one machine, with delay proxies in front of the
+//! nodes.
 //!
 //! Traffic from other sites goes through a node's proxy, for peers and engines alike. Traffic from
 //! the node's own site and from operators goes directly to the node.
@@ -39,22 +39,22 @@ impl SimulatedWan {
         Self { mesh: ProxyMesh::new(), round_trip, proxy_addresses: Vec::new() }
     }
 
-    /// Starts proxies at `outside` for the next node, which listens at `here`.
+    /// Starts proxies that listen at the addresses in `proxy` and forward to those in `node`.
     ///
     /// # Errors
     /// If a proxy can't listen there.
     pub async fn add_node(
         &mut self,
-        outside: ReachableAddresses,
-        here: ReachableAddresses,
+        proxy: ReachableAddresses,
+        node: ReachableAddresses,
     ) -> anyhow::Result<()> {
         let id = self.proxy_addresses.len() as u64 + 1;
         self.mesh.set_round_trip(OTHER_SITES, id, self.round_trip);
-        for (listen, target) in [(outside.engines, here.engines), (outside.peers, here.peers)] {
+        for (listen, target) in [(proxy.engines, node.engines), (proxy.peers, node.peers)] {
             let started = self.mesh.start_proxy_between(OTHER_SITES, id, listen, target).await;
             started.with_context(|| format!("no proxy can listen at {listen}"))?;
         }
-        self.proxy_addresses.push(outside);
+        self.proxy_addresses.push(proxy);
         Ok(())
     }
 

@@ -1,5 +1,6 @@
-//! For serde: writes a value as its text, so that people, and programs in every language, can read
-//! the document.
+//! A serde adapter, for `#[serde(with = "crate::as_text")]`, that writes a value with `Display` and
+//! reads it with `FromStr`. Signed JSON documents use it for ids, so that people and programs in
+//! any language can read them.
 
 use std::fmt::Display;
 use std::str::FromStr;

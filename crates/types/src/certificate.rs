@@ -1,8 +1,11 @@
-//! Checks the certificates of nodes that connect to each other. The caller's certificate must name
-//! the node that sends the request. The server's certificate must name the node that the request is
-//! for. If a certificate names a cluster, both nodes must belong to this cluster.
+//! Identity checks for mutual TLS between nodes. They work on the ids that were read from a
+//! certificate, so this module needs no TLS library.
 //!
-//! Also says when operators are warned that a certificate expires.
+//! The caller's certificate must name the node that sends the request. The server's certificate
+//! must name the node that the request is for. If a certificate names a cluster, both nodes must
+//! belong to this cluster.
+//!
+//! [`CertificateExpiry`] decides when operators are warned that a certificate expires.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +16,7 @@ use crate::names::{ClusterId, NodeId};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerCertificate {
     pub node: Option<NodeId>,
-    /// Not every authority puts the cluster into its certificates.
+    /// Not every CA puts the cluster into its certificates.
     pub cluster: Option<ClusterId>,
 }
 
@@ -64,10 +67,11 @@ pub struct CertificateExpiry {
     pub warn_from_s: u64,
 }
 
-/// The longest warning. It leaves people enough time to get a certificate.
+/// The warning begins at most this long before the expiry. That leaves people enough time to get a
+/// new certificate.
 const WARNING_MAX_S: u64 = 14 * 86_400;
-/// The warning lasts for at most this part of a lifetime. step-ca and cert-manager renew a certificate
-/// when a third is left, so they have failed if only a quarter is.
+/// The warning covers at most the last quarter of a certificate's lifetime. step-ca and
+/// cert-manager renew when a third is left, so if only a quarter is left, their renewal has failed.
 const WARNING_LIFETIME_DIVISOR: u64 = 4;
 
 impl CertificateExpiry {
@@ -85,10 +89,11 @@ impl CertificateExpiry {
     }
 
     /// Of the certificates whose warning has begun, returns the one that expires first. If there is
-    /// none, returns the one whose warning begins first. So a certificate for a day, which is renewed in
-    /// time, doesn't hide that its authority expires next week.
-    pub fn most_urgent(all: impl IntoIterator<Item = Self>, now_s: u64) -> Option<Self> {
-        all.into_iter().min_by_key(|it| (it.warn_from_s.max(now_s), it.ends_s))
+    /// none, returns the one whose warning begins first. So a one-day certificate that is renewed
+    /// in time doesn't hide that its CA expires next week.
+    pub fn most_urgent(expiries: impl IntoIterator<Item = Self>, now_s: u64) -> Option<Self> {
+        // All warnings that have begun tie at `now_s`, so the expiry decides among them.
+        expiries.into_iter().min_by_key(|expiry| (expiry.warn_from_s.max(now_s), expiry.ends_s))
     }
 }
 
@@ -117,11 +122,11 @@ mod tests {
     }
 
     #[test]
-    fn a_fresh_certificate_for_a_day_does_not_hide_that_its_authority_expires() {
-        let authority = CertificateExpiry::from_validity(0, 365 * DAY_S);
-        let own = CertificateExpiry::from_validity(360 * DAY_S, 361 * DAY_S);
-        let most_urgent = |now_s| CertificateExpiry::most_urgent([own, authority], now_s);
-        assert_eq!(most_urgent(360 * DAY_S), Some(authority));
-        assert_eq!(most_urgent(361 * DAY_S - HOUR_S), Some(own));
+    fn a_fresh_certificate_for_a_day_does_not_hide_that_its_ca_expires() {
+        let ca = CertificateExpiry::from_validity(0, 365 * DAY_S);
+        let leaf = CertificateExpiry::from_validity(360 * DAY_S, 361 * DAY_S);
+        let most_urgent = |now_s| CertificateExpiry::most_urgent([leaf, ca], now_s);
+        assert_eq!(most_urgent(360 * DAY_S), Some(ca));
+        assert_eq!(most_urgent(361 * DAY_S - HOUR_S), Some(leaf));
     }
 }

@@ -1,4 +1,5 @@
-//! Calendar days such as `2027-12-31`, which contracts are written in; always UTC.
+//! A minimal calendar date type, such as `2027-12-31`, always in UTC. License contracts and usage
+//! reports are written in whole days.
 //!
 //! The calendar is the proleptic Gregorian one of ISO 8601:2004, §3.2.1: a year has 365 days, and
 //! 366 if it is divisible by 4 but not by 100, or by 400.
@@ -33,10 +34,10 @@ impl Date {
     /// The day, if the calendar has it and it is within 1970 to 9999.
     #[must_use]
     pub fn new(year: u16, month: u8, day: u8) -> Option<Self> {
-        let known = (YEAR_MIN..=9999).contains(&year)
+        let is_valid = (YEAR_MIN..=9999).contains(&year)
             && (1..=12).contains(&month)
             && (1..=days_in_month(year, month)).contains(&day);
-        known.then_some(Self { year, month, day })
+        is_valid.then_some(Self { year, month, day })
     }
 
     /// The day that `unix_ms` falls on, if it is within the years 1970 to 9999.
@@ -61,9 +62,12 @@ impl Date {
     /// Days from 1970-01-01 to this day.
     #[must_use]
     pub fn days_since_epoch(self) -> u64 {
-        let months =
+        let days_in_earlier_months =
             (1..self.month).map(|month| u64::from(days_in_month(self.year, month))).sum::<u64>();
-        days_before_year(self.year) - days_before_year(YEAR_MIN) + months + u64::from(self.day) - 1
+        days_before_year(self.year) - days_before_year(YEAR_MIN)
+            + days_in_earlier_months
+            + u64::from(self.day)
+            - 1
     }
 
     /// The day's first millisecond, in Unix milliseconds.
@@ -79,16 +83,17 @@ impl Date {
     }
 }
 
-/// Days from 0001-01-01 to the first day of `year`. Each year before has 365 days. Each fourth year
-/// has a leap day more. Each hundredth year has none, except for each four-hundredth.
+/// Days from 0001-01-01 to the first day of `year`: 365 for each earlier year, plus a leap day for
+/// every fourth year, except for centuries that are not divisible by 400.
 fn days_before_year(year: u16) -> u64 {
     let years = u64::from(year) - 1;
     years * 365 + years / 4 - years / 100 + years / 400
 }
 
 fn days_in_month(year: u16, month: u8) -> u8 {
-    let leap = year.is_multiple_of(4) && !year.is_multiple_of(100) || year.is_multiple_of(400);
-    MONTH_DAYS[usize::from(month) - 1] + u8::from(leap && month == 2)
+    let is_leap_year =
+        year.is_multiple_of(4) && !year.is_multiple_of(100) || year.is_multiple_of(400);
+    MONTH_DAYS[usize::from(month) - 1] + u8::from(is_leap_year && month == 2)
 }
 
 impl FromStr for Date {
@@ -98,14 +103,20 @@ impl FromStr for Date {
         let parse = || {
             let digits = |range: std::ops::Range<usize>| {
                 let part = text.get(range)?;
-                part.bytes().all(|byte| byte.is_ascii_digit()).then(|| part.parse::<u16>().ok())?
+                // `parse` would also accept a leading `+`.
+                if !part.bytes().all(|byte| byte.is_ascii_digit()) {
+                    return None;
+                }
+                part.parse::<u16>().ok()
             };
             let bytes = text.as_bytes();
             if bytes.len() != 10 || bytes[4] != b'-' || bytes[7] != b'-' {
                 return None;
             }
-            let (month, day) = (digits(5..7)?, digits(8..10)?);
-            Date::new(digits(0..4)?, u8::try_from(month).ok()?, u8::try_from(day).ok()?)
+            let year = digits(0..4)?;
+            let month = u8::try_from(digits(5..7)?).ok()?;
+            let day = u8::try_from(digits(8..10)?).ok()?;
+            Date::new(year, month, day)
         };
         parse().ok_or_else(|| InvalidDate {
             text: text.chars().take(40).flat_map(char::escape_debug).collect(),
@@ -172,13 +183,13 @@ mod tests {
     #[test]
     fn each_day_follows_the_one_before() {
         let mut expected = 0;
-        let mut before: Option<Date> = None;
+        let mut previous: Option<Date> = None;
         for year in 1970..=2400 {
             for month in 1..=12 {
                 for date in (1..=31).filter_map(|day| Date::new(year, month, day)) {
                     assert_eq!(date.days_since_epoch(), expected, "{date}");
-                    assert!(before < Some(date), "{date}");
-                    before = Some(date);
+                    assert!(previous < Some(date), "{date}");
+                    previous = Some(date);
                     expected += 1;
                 }
             }
@@ -188,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn text_that_is_no_valid_day_is_refused() {
+    fn text_that_is_not_a_valid_date_is_rejected() {
         let rows = [
             "",
             "2027",

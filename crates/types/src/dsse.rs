@@ -1,10 +1,12 @@
-//! Signed documents: a payload's exact bytes and Ed25519 signatures over them.
+//! DSSE (Dead Simple Signing Envelope) with Ed25519. An envelope is JSON that holds a payload's
+//! exact bytes and signatures over them. All signed documents use it: the vendor's entitlements,
+//! key sets and replies, and a cluster's usage reports.
 //!
-//! The format is DSSE (<https://github.com/secure-systems-lab/dsse>). The signed bytes are
+//! The specification is at <https://github.com/secure-systems-lab/dsse>. The signed bytes are
 //! `PAE("DSSEv1", type, payload)`: the document's type, its payload, and the length of each. So a
 //! signature is never valid for a document of another type. No field names an algorithm, so an
 //! attacker can't choose a weak one. One signature of a trusted key is enough. Signatures of
-//! unknown keys are ignored, so that keys can change.
+//! unknown keys are ignored, so that keys can be rotated.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -14,7 +16,8 @@ use sha2::{Digest, Sha256};
 
 use crate::limits::SIGNATURES_MAX;
 
-/// A kind of document.
+/// A kind of signed document. Each kind defines one constant of this type, and signs and verifies
+/// through it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DocumentType {
     pub payload_type: &'static str,
@@ -102,7 +105,8 @@ impl DocumentType {
         let envelope = self.parse_envelope(envelope)?;
         let payload = envelope.payload()?;
         let signed = self.signed_bytes(&payload);
-        let mut wrong = None;
+        // A trusted key whose signature did not verify. Another signature may still be valid.
+        let mut failed_key_id = None;
         for signature in &envelope.signatures {
             let Some(public) = trusted.iter().find(|public| key_id(public) == signature.keyid)
             else {
@@ -111,9 +115,9 @@ impl DocumentType {
             if is_valid_signature(public, &signed, &decode_base64("sig", &signature.sig)?) {
                 return Ok(payload);
             }
-            wrong = Some(signature.keyid.clone());
+            failed_key_id = Some(signature.keyid.clone());
         }
-        Err(match wrong {
+        Err(match failed_key_id {
             Some(key_id) => DsseError::WrongSignature { key_id },
             None => DsseError::UnknownKey {
                 name: self.name,
@@ -123,8 +127,8 @@ impl DocumentType {
         })
     }
 
-    /// Returns the payload without checking its signatures. Also returns the ids of the keys that
-    /// the signatures claim to be made with.
+    /// Returns the payload without checking its signatures, and the key ids that the signatures
+    /// name.
     ///
     /// # Errors
     /// The envelope can't be read.
@@ -134,9 +138,9 @@ impl DocumentType {
     }
 
     fn parse_envelope(&self, bytes: &[u8]) -> Result<Envelope, DsseError> {
-        let Self { payload_type: expected, name, bytes_max: most } = *self;
-        if bytes.len() > most {
-            return Err(DsseError::TooLarge { name, bytes: bytes.len(), max: most });
+        let Self { payload_type: expected, name, bytes_max } = *self;
+        if bytes.len() > bytes_max {
+            return Err(DsseError::TooLarge { name, bytes: bytes.len(), max: bytes_max });
         }
         let envelope: Envelope = serde_json::from_slice(bytes)
             .map_err(|error| DsseError::NotAnEnvelope { name, reason: error.to_string() })?;
@@ -154,9 +158,10 @@ impl DocumentType {
     /// DSSE's pre-authentication encoding. Type and payload each follow their length, so that the
     /// bytes differ if the type or the payload differs.
     fn signed_bytes(&self, payload: &[u8]) -> Vec<u8> {
-        let (name, length) = (self.payload_type, payload.len());
-        let head = format!("DSSEv1 {} {name} {length} ", name.len());
-        [head.as_bytes(), payload].concat()
+        let payload_type = self.payload_type;
+        let payload_length = payload.len();
+        let header = format!("DSSEv1 {} {payload_type} {payload_length} ", payload_type.len());
+        [header.as_bytes(), payload].concat()
     }
 }
 

@@ -1,5 +1,8 @@
-//! Text files as people save them: with a byte order mark, in UTF-16, or with characters that look
-//! like others. Paths as people type them.
+//! Tolerant reading of files that people edit by hand, such as configurations and PEM files.
+//!
+//! It decodes byte order marks and UTF-16, and adds hints to parse errors, for example about a
+//! typographic quote that looks like a plain one. It also detects a `~` in a path that no shell has
+//! expanded.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -12,19 +15,22 @@ pub struct TextEncodingError {
     pub byte: u8,
 }
 
-/// Decodes a text file with any line ends. A byte order mark is removed. Windows' editors write one,
-/// and its PowerShell writes UTF-16.
+/// Decodes a text file with any line ends, and removes a byte order mark. Editors on Windows write
+/// one, and PowerShell writes UTF-16.
 ///
 /// # Errors
 /// If the file has another encoding. The error names the line.
 pub fn decode(bytes: &[u8]) -> Result<String, TextEncodingError> {
-    let in_pairs = |of: fn([u8; 2]) -> u16| {
-        let units = bytes[2..].chunks_exact(2).map(|pair| of([pair[0], pair[1]]));
-        char::decode_utf16(units).map(|it| it.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
+    let decode_utf16 = |to_unit: fn([u8; 2]) -> u16| {
+        // The first two bytes are the byte order mark.
+        let units = bytes[2..].chunks_exact(2).map(|pair| to_unit([pair[0], pair[1]]));
+        char::decode_utf16(units)
+            .map(|decoded| decoded.unwrap_or(char::REPLACEMENT_CHARACTER))
+            .collect()
     };
     let text: String = match bytes {
-        [0xFF, 0xFE, ..] => in_pairs(u16::from_le_bytes),
-        [0xFE, 0xFF, ..] => in_pairs(u16::from_be_bytes),
+        [0xFF, 0xFE, ..] => decode_utf16(u16::from_le_bytes),
+        [0xFE, 0xFF, ..] => decode_utf16(u16::from_be_bytes),
         _ => decode_utf8(bytes.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(bytes))?.to_owned(),
     };
     // Some old programs end lines with a carriage return alone.
@@ -46,8 +52,9 @@ pub fn normalize_pem(text: &str) -> String {
     lines.map(|line| line.to_owned() + "\n").collect()
 }
 
-/// Whether a path begins with a `~` that only shells replace by the home directory. Otherwise a program
-/// would create a folder named `~`. `directory` is where relative paths start.
+/// Whether a path begins with a `~` that a shell should have expanded to the home directory. A
+/// program that used such a path would create a folder named `~`. `directory` is where relative
+/// paths start. If it has an entry of that name, the `~` is taken literally.
 #[must_use]
 pub fn has_unexpanded_tilde(path: &Path, directory: &Path) -> bool {
     let first = path.iter().next().unwrap_or_default();
@@ -57,7 +64,7 @@ pub fn has_unexpanded_tilde(path: &Path, directory: &Path) -> bool {
 /// Parses the path of a file or folder that a command creates.
 ///
 /// # Errors
-/// If the path is meant for shells.
+/// If the path begins with an unexpanded `~`.
 pub fn parse_output_path(text: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(text);
     if has_unexpanded_tilde(&path, Path::new("")) {
@@ -68,33 +75,36 @@ pub fn parse_output_path(text: &str) -> Result<PathBuf, String> {
     Ok(path)
 }
 
-/// Explains a parser's error in `text`, which it found at the byte `at`. Returns an empty text if
-/// there is nothing to explain.
+/// Returns hints to append to the `error` that a parser found at byte `offset` of `text`. The
+/// result is empty if there is no hint.
 #[must_use]
-pub fn explain_parse_error(text: &str, at: usize, error: &str) -> String {
-    let is_number = error.contains("invalid type: string")
+pub fn explain_parse_error(text: &str, offset: usize, error: &str) -> String {
+    let is_quoted_number = error.contains("invalid type: string")
         && ["usize", "u64", "u32"].iter().any(|kind| error.ends_with(kind));
-    let number = if is_number { "\nwrite a whole number without quotes, such as 5000" } else { "" };
-    explain_lookalikes(text, at) + number
+    let number_hint =
+        if is_quoted_number { "\nwrite a whole number without quotes, such as 5000" } else { "" };
+    explain_lookalikes(text, offset) + number_hint
 }
 
-/// Explains an error in a line with characters that people take for others. A word processor writes
-/// them, and copies from web pages have them.
-fn explain_lookalikes(text: &str, at: usize) -> String {
-    let Some(before) = text.get(..at) else { return String::new() };
-    let begin = before.rfind('\n').map_or(0, |end| end + 1);
-    let line = text[begin..].lines().next().unwrap_or_default();
+/// Returns a hint if the line at `offset` has a character that looks like another one. Word
+/// processors and copies from web pages introduce them.
+fn explain_lookalikes(text: &str, offset: usize) -> String {
+    let Some(before) = text.get(..offset) else { return String::new() };
+    let line_start = before.rfind('\n').map_or(0, |end| end + 1);
+    let line = text[line_start..].lines().next().unwrap_or_default();
     // A comment may have any characters.
     let line = if line.trim_start().starts_with('#') { "" } else { line };
-    let mut explained = String::new();
-    let found =
-        line.chars().zip(1..).find_map(|(it, column)| Some((it, column, intended_character(it)?)));
-    if let Some((character, column, meant)) = found {
+    let mut hint = String::new();
+    let first_lookalike = line
+        .chars()
+        .zip(1..)
+        .find_map(|(character, column)| Some((character, column, intended_character(character)?)));
+    if let Some((character, column, intended)) = first_lookalike {
         let code = u32::from(character);
         // Writing to a string can't fail.
-        let _ = write!(explained, "\ncolumn {column} has the character U+{code:04X}: type {meant}");
+        let _ = write!(hint, "\ncolumn {column} has the character U+{code:04X}: type {intended}");
     }
-    explained
+    hint
 }
 
 /// What a person meant to type in place of a character, if the character is easily mistaken.
@@ -122,12 +132,14 @@ mod tests {
     #[test]
     fn text_is_read_in_each_encoding_that_editors_write() {
         let text = "site = \"east\" # Zürich\r\n";
-        let wide = |of: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(of).collect::<Vec<u8>>();
+        let utf16 = |to_bytes: fn(u16) -> [u8; 2]| {
+            text.encode_utf16().flat_map(to_bytes).collect::<Vec<u8>>()
+        };
         for bytes in [
             text.as_bytes().to_vec(),
             [b"\xEF\xBB\xBF", text.as_bytes()].concat(),
-            [&[0xFF, 0xFE], &wide(u16::to_le_bytes)[..]].concat(),
-            [&[0xFE, 0xFF], &wide(u16::to_be_bytes)[..]].concat(),
+            [&[0xFF, 0xFE], &utf16(u16::to_le_bytes)[..]].concat(),
+            [&[0xFE, 0xFF], &utf16(u16::to_be_bytes)[..]].concat(),
         ] {
             assert_eq!(decode(&bytes).as_deref(), Ok(text));
         }
@@ -138,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn pem_is_tidied_and_a_quoted_number_is_explained() {
+    fn pem_is_normalized_and_a_quoted_number_is_explained() {
         assert_eq!(normalize_pem("\n-----BEGIN X-----  \r\nAA\n\n \n"), "-----BEGIN X-----\nAA\n");
         let error = "invalid type: string \"5\", expected usize";
         assert!(explain_parse_error("n = \"5\"", 4, error).contains("without quotes"));
@@ -147,8 +159,8 @@ mod tests {
     #[test]
     fn the_first_character_that_looks_like_another_is_named() {
         let text = "id = 1\nsite\u{A0}= \u{201C}east\u{201D}\n";
-        let explained = explain_lookalikes(text, 11);
-        assert!(explained.contains("column 5 has the character U+00A0: type a plain space"));
+        let hint = explain_lookalikes(text, 11);
+        assert!(hint.contains("column 5 has the character U+00A0: type a plain space"));
         assert_eq!(explain_lookalikes(text, 2), "");
         assert_eq!(explain_lookalikes("é", 1), "", "not at the start of a character");
     }

@@ -1,5 +1,6 @@
-//! Fuzz tests of every decoder of data from outside, with random bytes and with altered documents.
-//! No decoder may panic or accept other content than what was signed.
+//! Property-based fuzz tests of every decoder of external data. Each decoder gets random bytes, and
+//! valid signed or encrypted documents with one to three random mutations. No decoder may panic, or
+//! accept content other than what was signed.
 //!
 //! `make sim T=fuzz` runs more cases.
 
@@ -42,37 +43,38 @@ enum DocumentMutation {
 
 fn mutation_strategy() -> impl Strategy<Value = Vec<DocumentMutation>> {
     let at = any::<prop::sample::Index>().prop_map(|index| index.index(1 << 14));
-    let change = prop_oneof![
+    let mutation = prop_oneof![
         4 => (at.clone(), 1..=u8::MAX).prop_map(|(at, bits)| DocumentMutation::Flip { at, bits }),
         1 => (at.clone(), prop::collection::vec(any::<u8>(), 1..9))
             .prop_map(|(at, bytes)| DocumentMutation::Insert { at, bytes }),
         1 => (at.clone(), 1..99_usize).prop_map(|(at, count)| DocumentMutation::Remove { at, count }),
         1 => (at, 1..99_usize).prop_map(|(at, count)| DocumentMutation::Repeat { at, count }),
     ];
-    prop::collection::vec(change, 1..4)
+    prop::collection::vec(mutation, 1..4)
 }
 
-fn apply_mutations(document: &[u8], changes: &[DocumentMutation]) -> Vec<u8> {
+/// Returns a mutated copy of `document`. Offsets wrap around at its current length.
+fn apply_mutations(document: &[u8], mutations: &[DocumentMutation]) -> Vec<u8> {
     let mut bytes = document.to_vec();
-    for change in changes {
-        let place = |at: usize| at % bytes.len().max(1);
-        match change {
+    for mutation in mutations {
+        let wrap_offset = |at: usize| at % bytes.len().max(1);
+        match mutation {
             DocumentMutation::Flip { at, bits } => {
-                let at = place(*at);
+                let at = wrap_offset(*at);
                 bytes.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= bits);
             }
-            DocumentMutation::Insert { at, bytes: new } => {
-                let at = place(*at);
-                bytes.splice(at..at, new.iter().copied());
+            DocumentMutation::Insert { at, bytes: inserted } => {
+                let at = wrap_offset(*at);
+                bytes.splice(at..at, inserted.iter().copied());
             }
             DocumentMutation::Remove { at, count } => {
-                let at = place(*at);
+                let at = wrap_offset(*at);
                 bytes.drain(at..(at + count).min(bytes.len()));
             }
             DocumentMutation::Repeat { at, count } => {
-                let at = place(*at);
-                let again = bytes[at..(at + count).min(bytes.len())].to_vec();
-                bytes.splice(at..at, again);
+                let at = wrap_offset(*at);
+                let copy = bytes[at..(at + count).min(bytes.len())].to_vec();
+                bytes.splice(at..at, copy);
             }
         }
     }
@@ -95,9 +97,9 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn random_bytes_are_refused(bytes in prop::collection::vec(any::<u8>(), 0..9_000)) {
-        let opening = DecryptionKey::from_seed(&[1; 32]);
-        prop_assert!(opening.open(SealedMessageKind::Report, &bytes).is_err());
+    fn random_bytes_are_rejected(bytes in prop::collection::vec(any::<u8>(), 0..9_000)) {
+        let decryption_key = DecryptionKey::from_seed(&[1; 32]);
+        prop_assert!(decryption_key.open(SealedMessageKind::Report, &bytes).is_err());
         prop_assert!(recipient_of(&bytes).is_err() || bytes.starts_with(b"LHEX"));
         prop_assert!(Report::decode_unverified(&bytes).is_err() && Report::decode_payload(&bytes).is_err());
         prop_assert!(VendorReply::open(&bytes, &[public(1)], CLUSTER, DIGEST).is_err());
@@ -108,26 +110,26 @@ proptest! {
     }
 
     #[test]
-    fn altered_documents_are_refused_or_read_as_they_were_signed(changes in mutation_strategy()) {
-        let opening = DecryptionKey::from_seed(&[1; 32]);
-        let sealed = seal(SealedMessageKind::Report, b"a report", &opening.public(), [9; 32]).unwrap();
-        let changed = apply_mutations(&sealed, &changes);
-        let opened = opening.open(SealedMessageKind::Report, &changed);
-        prop_assert!(opened.is_err() || changed == sealed);
+    fn altered_documents_are_rejected_or_read_as_they_were_signed(mutations in mutation_strategy()) {
+        let decryption_key = DecryptionKey::from_seed(&[1; 32]);
+        let sealed = seal(SealedMessageKind::Report, b"a report", &decryption_key.public(), [9; 32]).unwrap();
+        let mutated = apply_mutations(&sealed, &mutations);
+        let opened = decryption_key.open(SealedMessageKind::Report, &mutated);
+        prop_assert!(opened.is_err() || mutated == sealed);
 
         let reply = VendorReply::new(CLUSTER, Series(3), 4, DIGEST, ReportVerdict::Accepted);
-        let changed = apply_mutations(&reply.sign(&key(1)), &changes);
-        let opened = VendorReply::open(&changed, &[public(1)], CLUSTER, DIGEST);
+        let mutated = apply_mutations(&reply.sign(&key(1)), &mutations);
+        let opened = VendorReply::open(&mutated, &[public(1)], CLUSTER, DIGEST);
         prop_assert!(opened.is_err() || opened == Ok(reply));
 
         let signing = [KeyUse::Entitlement, KeyUse::Reply]
             .map(|used_for| NamedKey { public: PublicKey(public(2)), used_for });
-        let keys = KeySet::new(5, signing.to_vec(), vec![opening.public()]);
-        let changed = apply_mutations(&keys.sign(&key(1)), &changes);
-        let opened = KeySet::open(&changed, &[public(1)], 4);
+        let keys = KeySet::new(5, signing.to_vec(), vec![decryption_key.public()]);
+        let mutated = apply_mutations(&keys.sign(&key(1)), &mutations);
+        let opened = KeySet::open(&mutated, &[public(1)], 4);
         prop_assert!(opened.is_err() || opened == Ok(keys.clone()));
         // The holder of a root key can sign anything, so these decoders must not panic either.
-        let payload = apply_mutations(&serde_json::to_vec(&keys).unwrap(), &changes);
+        let payload = apply_mutations(&serde_json::to_vec(&keys).unwrap(), &mutations);
         let _ = serde_json::from_slice::<KeySet>(&payload);
         let _ = Report::decode_payload(&payload);
     }

@@ -1,20 +1,22 @@
-//! What the vendor, operators, nodes and engines have agreed on.
+//! The shared vocabulary of Leasehold: validated names and ids, input limits, and the signed
+//! documents that the vendor and a cluster exchange. Nodes, the vendor's server and the SDK for
+//! license clients (*engines*) all depend on this crate.
 //!
 //! | module | holds |
 //! |---|---|
 //! | [`names`] | names of clusters, nodes, sites, license sets and features |
-//! | [`limits`] | limits on what may be asked for |
+//! | [`limits`] | size limits of requests, documents and queues |
 //! | [`sdk_contract`] | what every SDK does, and nodes rely on |
 //! | [`certificate`] | what the certificate of a node must say, and when to warn of its expiry |
 //! | [`file_text`] | text files and paths as people write them |
-//! | [`date`] | the days that contracts are written in |
+//! | [`date`] | calendar dates, as used in contracts |
 //! | [`entitlement`] | the vendor-signed document that says what a cluster may grant |
 //! | [`exchange`] | the messages between a cluster and the vendor's License Nodes |
-//! | [`parsers`] | which rules a document is read by |
+//! | [`parsers`] | versions of the rules for reading a signed document |
 //! | [`dsse`] | how documents are signed |
 //!
-//! Without the feature `documents`, only the modules up to `file_text` exist: the SDK for engines needs no
-//! others.
+//! Without the feature `documents`, only the modules up to `file_text` exist: the SDK for engines
+//! needs no others.
 //!
 //! As in `core`, nothing here reads a clock, makes a random number or waits.
 

@@ -1,4 +1,11 @@
-//! Every limit on requests and documents from outside, in one place, each with its reason.
+//! All size limits on external input and on the state that it can grow, in one place, each with its
+//! reason.
+//!
+//! The comments use these terms. An *engine* is a license client, which checks out *units* of a
+//! feature and gets a *receipt* as proof. The *grantor* is the part of a node that serves engines.
+//! The *ledger* is the state machine that Raft replicates. It counts units by *pool*, which is one
+//! feature of one license set. An *entitlement* is the vendor's signed list of license sets, and
+//! its *envelope* is that document with its signatures.
 
 /// A feature's name. It must fit into the fields that are sent with a receipt, into log lines and
 /// into metric labels.
@@ -11,8 +18,8 @@ pub const NODE_NAME_BYTES_MAX: usize = 63;
 pub const ADDRESS_BYTES_MAX: usize = 261;
 /// An operator's comment on a change: one line in a log.
 pub const SHORT_TEXT_BYTES_MAX: usize = 200;
-/// Features in one all-or-nothing checkout. A call needs ASR, TTS and CPA, and this is twice as
-/// many.
+/// Features in one all-or-nothing checkout. A phone call needs three (speech recognition, speech
+/// synthesis and call progress analysis), and this is twice as many.
 pub const FEATURES_PER_CHECKOUT_MAX: usize = 6;
 /// Lines of one receipt. One feature may be served by several pools.
 pub const LINES_PER_RECEIPT_MAX: usize = 8;
@@ -35,11 +42,12 @@ pub const UNITS_PER_POOL_MAX: u64 = 1_000_000_000_000;
 pub const POOLS_MAX: usize = 2 * SETS_MAX * FEATURES_PER_SET_MAX;
 /// Vendor keys that one cluster trusts: the current and the next ones of some issuers.
 pub const TRUSTED_KEYS_MAX: usize = 16;
-/// The highest version, epoch and the like. These numbers count up from 0. At a million a second,
-/// they reach this limit in 146,000 years. So a higher number can't come from a correct ledger.
+/// The highest value of a counter such as a version or a lease's epoch. These count up from 0. At a
+/// million a second, they reach this limit in 146,000 years. So a higher number can't come from a
+/// correct ledger.
 pub const SEQUENCE_NUMBER_MAX: u64 = 1 << 62;
-/// Receipt keys at one time. At this number, the next one is made only after an old one was
-/// retired.
+/// Keys that authenticate receipts, at one time. At this number, a new key is made only after an
+/// old one was retired.
 pub const RECEIPT_KEYS_MAX: usize = 16;
 /// License sets in an entitlement.
 pub const SETS_MAX: usize = 256;
@@ -58,22 +66,22 @@ pub const KEY_SETS_SKIPPED_MAX: u64 = 1_000;
 /// A reply's envelope. An entitlement of any size and a key set fit, though they are encoded as
 /// base64 twice.
 pub const REPLY_BYTES_MAX: usize = (2 << 20) - (8 << 10);
-/// Sealed messages: reports to the vendor, and the vendor's replies.
+/// Sealed (encrypted) messages: usage reports to the vendor, and the vendor's replies.
 pub const SEALED_REPORT_BYTES_MAX: usize = 1 << 20;
 pub const SEALED_REPLY_BYTES_MAX: usize = 2 << 20;
 /// The signed part of a report. With signatures, as base64, and sealed it fits into
 /// [`SEALED_REPORT_BYTES_MAX`].
 pub const REPORT_BYTES_MAX: usize = 720 << 10;
 pub const REPORT_ENVELOPE_BYTES_MAX: usize = SEALED_REPORT_BYTES_MAX - (8 << 10);
-/// An entitlement that a report shows to the vendor. A longer one is not shown, and the vendor's staff
-/// enters its orders again.
+/// An entitlement that a report sends back to a vendor that has lost data. A larger one is left
+/// out, and the vendor's staff enters its orders again.
 pub const REPORTED_ENTITLEMENT_BYTES_MAX: usize = 64 << 10;
 /// Rows of usage in a report, of 230 bytes at most. Further rows follow with the next report.
 pub const REPORT_ROWS_MAX: usize = 2_500;
-/// Series of totals before the current one that a cluster keeps and reports. Each restored copy
-/// begins another series.
+/// Earlier series of usage totals that a cluster keeps and reports. Each restored copy of a cluster
+/// begins a new series.
 pub const EARLIER_SERIES_MAX: usize = 16;
-/// URLs of License Nodes that a cluster tries in turn.
+/// URLs of License Nodes (the vendor's servers) that a cluster tries one after another.
 pub const CLOUD_URLS_MAX: usize = 8;
 /// The URL of a License Node.
 pub const URL_BYTES_MAX: usize = 200;
@@ -87,63 +95,64 @@ pub const CUSTOMER_CHARACTERS_MAX: usize = 120;
 /// The lowest `contact_days` of an entitlement. The vendor promises its customers that a cluster
 /// may go at least this many days without contact.
 pub const CONTACT_DAYS_MIN: u32 = 60;
-/// The autonomy of a home site that is cut off. It is a day, the longest duration of any timing of
-/// a cluster.
+/// How long a license set's home site may keep granting while it is cut off. It is a day, the
+/// longest duration of any timing of a cluster.
 pub const AUTONOMY_S_MAX: u64 = 86_400;
 /// An SDK's version. It labels no metric, but it must not be free text either.
 pub const SDK_VERSION_BYTES_MAX: usize = 32;
 /// The longest time that an engine may ask to wait in a queue. A caller hangs up long before.
 pub const WAIT_MS_MAX: u64 = 60_000;
-/// Checkouts that may wait at one grantor. Beyond this, the grantor answers at once, without a queue.
-/// [`fair_share_limit`] says how many of these one client may have.
+/// Checkouts that may wait at one grantor. Beyond this, the grantor answers at once, without a
+/// queue. [`fair_share_limit`] says how many of these one client may have.
 pub const WAITERS_MAX: usize = 10_000;
-/// Different needs of the checkouts that wait. The grantor checks each need whenever a unit comes
-/// free. [`fair_share_limit`] says how many of these one client may have.
+/// Distinct queue keys among the waiting checkouts. Checkouts that need the same units share a key,
+/// and the grantor checks each key whenever a unit becomes free. [`fair_share_limit`] says how many
+/// of these one client may have.
 pub const QUEUE_KEYS_MAX: usize = 256;
-/// Repeats of one request that may wait for its answer. An engine repeats a request when it gets no
-/// answer.
+/// Retries of one request that may wait for its answer. An engine retries when it gets no answer.
 pub const WAITING_RETRIES_PER_REQUEST_MAX: usize = 16;
 /// Checkouts that one grantor holds. A million must fit into 200 MB.
 pub const CHECKOUTS_MAX: usize = 4_000_000;
-/// Actions of one operation. This limits a log entry to tens of KiB.
+/// Actions in one operation that a grantor sends to the ledger. This limits a log entry to tens of
+/// KiB.
 pub const ACTIONS_PER_OPERATION_MAX: usize = 512;
 /// Events the ledger keeps for `leasehold events`.
 pub const EVENTS_MAX: usize = 1_000;
-/// How many decisions of operators are safe in the full event log: up to this number, only other
-/// events are deleted to make room. That is enough for years.
+/// Events about operators' decisions that a full event log protects: up to this number, only other
+/// events are evicted. That is enough for years.
 pub const OPERATOR_EVENTS_MAX: usize = EVENTS_MAX / 2;
-/// Episodes of backup sets that the ledger keeps, which are the times in which a backup set was
-/// active: those of some years.
+/// Episodes that the ledger keeps, enough for some years. An episode is a period in which a backup
+/// set was active.
 pub const EPISODES_MAX: usize = 1_000;
 /// How much one entry may add to the ledger's clock. If there was no leader for longer, or all
 /// nodes were off, only this much counts.
 pub const ELAPSED_MS_MAX: u64 = 60_000;
-/// Processes that one `Open` may list as ended. These are the last process of the node that opened
-/// a lease, and those that were started since and opened none. A node with more of them has another
-/// problem, and does not need its units back at once.
+/// Dead processes that a node may list when it opens a lease (the command `Open`). These are the
+/// node's last process that opened a lease, and those that were started since and opened none. A
+/// node with more of them has another problem, and does not need its units back at once.
 pub const PREDECESSORS_MAX: usize = 64;
 /// Features in one segment of counted usage. With some 50 bytes for each, that is a small log
 /// entry.
 pub const FEATURES_PER_SEGMENT_MAX: usize = 1_000;
 /// Features for which one renewal or check-in may report work: those of one checkout.
 pub const WORK_PER_REPORT_MAX: usize = FEATURES_PER_CHECKOUT_MAX;
-/// Recognitions and the like in one report: more than an engine can do in a checkout's lifetime.
+/// Recognitions and the like in one report of an engine: more than it can do in a checkout's
+/// lifetime.
 pub const COUNT_PER_REPORT_MAX: u64 = 1_000_000;
-/// The most overrun that counts in one report. An engine whose clock is wrong could otherwise fill
-/// the total.
+/// The maximum overrun (use after a checkout has expired) that counts in one report. An engine
+/// whose clock is wrong could otherwise fill the total.
 pub const OVERRUN_MS_PER_REPORT_MAX: u64 = 24 * 60 * 60 * 1_000;
-/// Checkouts that were given back lately, and that a node still knows after a restart: 2,000 a second
-/// for half a minute.
+/// Recent check-ins that a node still knows after a restart: 2,000 a second for half a minute.
 pub const CHECKED_IN_MAX: usize = 1 << 16;
 /// Reports of engines that a node keeps for the ledger: those of 50 engines in an hour without a
 /// leader. Above this limit, engines keep their reports.
 pub const REPORTS_WAITING_MAX: usize = 20_000;
 /// Reports of engines in one log entry, which has some 100 bytes for each.
 pub const REPORTS_PER_COMMAND_MAX: usize = 500;
-/// Days whose usage the ledger keeps apart: those of a contract year, and a month to look at them.
+/// Days for which the ledger stores daily usage: a contract year, and a month to review it.
 pub const STORED_DAYS_MAX: usize = 400;
-/// Features in all these days together, with some 50 bytes for each. A cluster with very many features
-/// keeps fewer days.
+/// Features in all these days together, with some 50 bytes for each. A cluster with very many
+/// features keeps fewer days.
 pub const DAY_ROWS_MAX: usize = 20_000;
 /// Engine processes whose report numbers the ledger remembers, with some 50 bytes for each.
 pub const REPORTING_ENGINES_MAX: usize = 50_000;
@@ -156,8 +165,8 @@ pub const REPORT_GAPS_MAX: usize = 64;
 pub const SEGMENTS_SKIPPED_MAX: u64 = 1 << 32;
 
 /// How much one client may have of a limited resource, such as places in a queue: half of what the
-/// other clients leave. `most` is the size of the resource, and `others` is how much of it the
-/// other clients have.
+/// other clients leave of its `capacity`. For example, with a capacity of 90, a single client may
+/// take 45, and two busy clients settle at 30 each.
 ///
 /// A client that had more before others came keeps it until it no longer needs it. After that, all
 /// clients that want as much as possible have equal parts, and a part of the same size is free for
@@ -167,6 +176,6 @@ pub const SEGMENTS_SKIPPED_MAX: u64 = 1 << 32;
 /// Thresholds for Shared-Memory Packet Switches", IEEE/ACM Transactions on Networking 6 (1998),
 /// with α = 1.
 #[must_use]
-pub const fn fair_share_limit(most: usize, others: usize) -> usize {
-    most.saturating_sub(others).div_ceil(2)
+pub const fn fair_share_limit(capacity: usize, used_by_others: usize) -> usize {
+    capacity.saturating_sub(used_by_others).div_ceil(2)
 }

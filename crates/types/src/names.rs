@@ -1,5 +1,6 @@
-//! Names and numbers that all programs use. Input is parsed once, when it arrives, into these
-//! types, which can't hold an invalid value.
+//! Validated newtypes for the ids and names that all Leasehold programs use. Input is parsed once,
+//! when it arrives, into these types, which can't hold an invalid value. The macros `number!`,
+//! `bytes16!` and `name!` define most of them.
 
 use core::net::IpAddr;
 use std::fmt;
@@ -13,7 +14,7 @@ use crate::limits::{
     SHORT_TEXT_BYTES_MAX, URL_BYTES_MAX,
 };
 
-/// Makes types that are numbers with a name.
+/// Defines a newtype around an integer, which is displayed and serialized as that integer.
 #[macro_export]
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
@@ -50,8 +51,8 @@ impl ClientId {
     /// This bit is set in ids made from names, and not in those made from addresses.
     const NAMED_BIT: u64 = 1 << 63;
 
-    /// Stands for other nodes and administrators. They may show the receipts of any client, so
-    /// their names don't matter.
+    /// Stands for other nodes and administrators. They may present the receipt (the proof of a
+    /// checkout) of any client, so their names don't matter.
     pub const ANYONE: Self = Self(0);
 
     /// The client whose certificate has this name.
@@ -65,8 +66,8 @@ impl ClientId {
     #[must_use]
     pub fn from_address(address: IpAddr) -> Self {
         let network = match address.to_canonical() {
-            IpAddr::V4(four) => u64::from(four.to_bits()),
-            IpAddr::V6(six) => (six.to_bits() >> 64) as u64,
+            IpAddr::V4(v4) => u64::from(v4.to_bits()),
+            IpAddr::V6(v6) => (v6.to_bits() >> 64) as u64,
         };
         Self(Self::digest(&network.to_be_bytes()) & !Self::NAMED_BIT)
     }
@@ -84,7 +85,7 @@ impl ClientId {
     }
 }
 
-/// Makes types that are 16 bytes, written as 32 hexadecimal digits.
+/// Defines a 16-byte id, which is displayed and parsed as 32 hexadecimal digits.
 #[macro_export]
 macro_rules! bytes16 {
     ($(#[$doc:meta])* $name:ident) => {
@@ -127,7 +128,7 @@ macro_rules! bytes16 {
 }
 
 bytes16! {
-    /// A cluster's id, made at random when the cluster is founded.
+    /// A cluster's id, made at random when the cluster is bootstrapped.
     ClusterId
 }
 
@@ -137,6 +138,9 @@ bytes16! {
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
+/// The id of an unbroken series of a cluster's usage totals. A cluster that was restored from an
+/// old copy begins a new series, so that new usage is not mistaken for what was counted before.
+/// Written as 16 hexadecimal digits.
 #[serde(transparent)]
 pub struct Series(pub u64);
 
@@ -159,7 +163,7 @@ impl FromStr for Series {
 
     fn from_str(text: &str) -> Result<Self, InvalidId> {
         let is_hex = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let number = is_hex.then(|| u64::from_str_radix(text, 16).ok()).flatten();
+        let number = if is_hex { u64::from_str_radix(text, 16).ok() } else { None };
         number.map(Self).ok_or_else(|| InvalidId::new("series", text, "16 hexadecimal digits"))
     }
 }
@@ -174,7 +178,7 @@ pub struct InvalidId {
 }
 
 impl InvalidId {
-    /// Keeps the beginning of `text`, which may be anything.
+    /// Keeps only the first 80 characters of `text`, because it is unchecked input.
     #[must_use]
     pub fn new(what: &'static str, text: &str, expected: &'static str) -> Self {
         let text: String = text.chars().take(80).collect();
@@ -182,10 +186,10 @@ impl InvalidId {
     }
 }
 
-/// Makes types that are texts of a certain form. `$is_good` checks the form, and `$expected`
-/// describes it in errors.
+/// Defines a validated string type. `$is_valid` checks the text. In errors, `$what` names the type
+/// and `$expected` describes the valid form.
 macro_rules! name {
-    ($(#[$doc:meta])* $name:ident, $what:literal, $is_good:expr, $expected:literal) => {
+    ($(#[$doc:meta])* $name:ident, $what:literal, $is_valid:expr, $expected:literal) => {
         $(#[$doc])*
         #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[serde(try_from = "String", into = "String")]
@@ -202,7 +206,7 @@ macro_rules! name {
             type Err = InvalidId;
 
             fn from_str(text: &str) -> Result<Self, InvalidId> {
-                if !$is_good(text) {
+                if !$is_valid(text) {
                     return Err(InvalidId::new($what, text, $expected));
                 }
                 Ok(Self(text.to_owned()))
@@ -249,7 +253,7 @@ name! {
     "1 to 48 lower-case letters, digits, `-` and `_` in parts joined by dots, such as east"
 }
 name! {
-    /// A license set.
+    /// The name of a license set, which is a bundle of licenses that a customer has bought.
     SetName, "license set", |text| is_dotted_name(text, NAME_BYTES_MAX),
     "1 to 48 lower-case letters, digits, `-` and `_` in parts joined by dots, such as production-east"
 }
@@ -274,16 +278,17 @@ name! {
 
 fn is_address(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._[]:%".contains(&byte);
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._[]:%".contains(&byte);
     text.len() <= ADDRESS_BYTES_MAX
         && !host.is_empty()
-        && host.bytes().all(is_plain)
+        && host.bytes().all(is_allowed)
         && port.bytes().all(|byte| byte.is_ascii_digit())
         && port.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
 name! {
-    /// The URL of a License Node. It has no user and no query, because it is shown to everybody.
+    /// The URL of a License Node, the vendor's server. It has no user and no query, because it is
+    /// shown to everybody.
     Url, "URL", is_url,
     "http:// or https://, a host, perhaps a port and a path, such as https://licenses.example:8443"
 }
@@ -315,15 +320,15 @@ impl ShortText {
     /// As much of `text` as fits, on one line.
     #[must_use]
     pub fn from_text_lossy(text: &str) -> Self {
-        let mut words = String::new();
+        let mut one_line = String::new();
         for character in text.chars() {
             let character = if character.is_control() { ' ' } else { character };
-            if words.len() + character.len_utf8() > SHORT_TEXT_BYTES_MAX {
+            if one_line.len() + character.len_utf8() > SHORT_TEXT_BYTES_MAX {
                 break;
             }
-            words.push(character);
+            one_line.push(character);
         }
-        Self(words)
+        Self(one_line)
     }
 }
 
@@ -332,8 +337,8 @@ fn is_short_text(text: &str) -> bool {
 }
 
 fn is_node_name(text: &str) -> bool {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-    (1..=NODE_NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_plain)
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    (1..=NODE_NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_allowed)
 }
 
 fn is_dotted_name(text: &str, bytes_max: usize) -> bool {
@@ -418,8 +423,8 @@ mod tests {
     #[test]
     fn text_becomes_one_line_that_is_cut_between_characters() {
         let long = "ä".repeat(SHORT_TEXT_BYTES_MAX);
-        for (text, words) in [("", ""), ("why not", "why not"), ("a\nb\u{7f}", "a b ")] {
-            assert_eq!(ShortText::from_text_lossy(text).as_str(), words);
+        for (text, one_line) in [("", ""), ("why not", "why not"), ("a\nb\u{7f}", "a b ")] {
+            assert_eq!(ShortText::from_text_lossy(text).as_str(), one_line);
         }
         assert_eq!(ShortText::from_text_lossy(&long).as_str().len(), SHORT_TEXT_BYTES_MAX);
         for bad in ["a\nb", &long] {

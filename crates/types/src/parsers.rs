@@ -1,9 +1,11 @@
-//! Versions of the rules for checking and interpreting a signed document.
+//! Versioning of the rules for checking and interpreting a signed document, so that replaying the
+//! Raft log gives the same result in every release. One version of the rules is called a *parser*.
 //!
-//! The log names the parser of each document, and a node reads its log from the start. So a released
-//! parser stays for good, and its rules never change. They include the document formats that it
-//! accepts and the texts of its errors, which events contain. Different rules get a new parser,
-//! whose number is the format level that introduces it.
+//! The log names the parser of each document, and a node reads its log from the start. So a
+//! released parser is never removed, and its rules never change. They include the document formats
+//! that it accepts and the texts of its errors, which events contain. Different rules get a new
+//! parser, whose number is the *format level* that introduces it. A cluster's format level says
+//! what all of its nodes can read, even if they run different releases.
 
 /// The numbers of all parsers of one kind of document, in ascending order. The first one is 1.
 #[derive(Clone, Copy, Debug)]
@@ -20,7 +22,8 @@ impl ParserVersions {
         self.0[self.0.len() - 1]
     }
 
-    /// The parser for new documents at a format level: the newest one that all nodes have.
+    /// The parser for new documents at a format level: the newest one that all nodes have. With the
+    /// parsers 1 and 3, for example, level 2 uses parser 1.
     #[must_use]
     pub fn at_level(self, level: u32) -> u32 {
         self.0.iter().copied().rfind(|parser| *parser <= level).unwrap_or(self.0[0])
@@ -35,7 +38,7 @@ mod tests {
     #[test]
     fn a_new_parser_keeps_the_old_one_and_is_used_only_from_its_level_on() {
         let parsers = ParserVersions(&[1, 3]);
-        assert_eq!([1, 2, 3].map(|it| parsers.contains(it)), [true, false, true]);
+        assert_eq!([1, 2, 3].map(|parser| parsers.contains(parser)), [true, false, true]);
         assert_eq!([0, 1, 2, 3, 4].map(|level| parsers.at_level(level)), [1, 1, 1, 3, 3]);
         assert_eq!(parsers.newest(), 3);
     }

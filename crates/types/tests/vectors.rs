@@ -1,6 +1,11 @@
-//! Checks that the format of the exchange never changes. Clusters of one version talk to License
-//! Nodes of another version, and to programs of other authors. `tests/python/exchange.py` reads the
-//! same file, `tests/vectors/exchange.json`, with another implementation of HPKE.
+//! Golden tests for the wire format between a cluster and the vendor's server (the License Node):
+//! signed, HPKE-encrypted usage reports and their replies. The format must never change, because
+//! clusters of one version talk to License Nodes of another version, and to programs of other
+//! authors.
+//!
+//! `vectors` builds the messages from fixed keys and seeds, and the test compares them with
+//! `tests/vectors/exchange.json`. `tests/python/exchange.py` reads the same file with another
+//! implementation of HPKE.
 //!
 //! The first release has written this file with the following command. Don't write it again:
 //!
@@ -29,8 +34,10 @@ use leasehold_types::names::{ClusterId, Series};
 use serde_json::{Value, json};
 
 const CLUSTER: ClusterId = ClusterId([0x11; 16]);
-/// The seed of the vendor's exchange key, and that of the reply key of every report here.
-const SEEDS: [[u8; 32]; 2] = [[4; 32], [5; 32]];
+/// The seed of the vendor's exchange key, to which reports are encrypted.
+const EXCHANGE_KEY_SEED: [u8; 32] = [4; 32];
+/// The seed of the key to which every reply here is encrypted.
+const REPLY_KEY_SEED: [u8; 32] = [5; 32];
 
 #[test]
 fn messages_of_the_first_release_are_opened_and_written_alike() {
@@ -39,19 +46,19 @@ fn messages_of_the_first_release_are_opened_and_written_alike() {
     if std::env::var_os("LEASEHOLD_WRITE_GOLDEN").is_some() {
         std::fs::write(&path, serde_json::to_string_pretty(&written).unwrap() + "\n").unwrap();
     }
-    let frozen: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+    let golden: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
     for (name, value) in written.as_object().unwrap() {
-        assert_eq!(&frozen[name], value, "{name} differs from what the first release wrote");
+        assert_eq!(&golden[name], value, "{name} differs from what the first release wrote");
     }
-    for message in frozen["messages"].as_array().unwrap() {
+    for message in golden["messages"].as_array().unwrap() {
         let text = |field: &str| message[field].as_str().unwrap();
         let sealed = STANDARD.decode(text("sealed")).unwrap();
         let (key, kind) = match message["answers"].as_str() {
             Some(report) => (
-                DecryptionKey::from_seed(&SEEDS[1]),
+                DecryptionKey::from_seed(&REPLY_KEY_SEED),
                 SealedMessageKind::Reply(report.parse().unwrap()),
             ),
-            None => (DecryptionKey::from_seed(&SEEDS[0]), SealedMessageKind::Report),
+            None => (DecryptionKey::from_seed(&EXCHANGE_KEY_SEED), SealedMessageKind::Report),
         };
         let envelope = key.open(kind, &sealed).unwrap();
         assert_eq!(String::from_utf8(envelope).unwrap(), text("envelope"));
@@ -72,8 +79,8 @@ fn hpke_matches_the_test_vector_of_the_rfc() {
         "1c5250d8034ec2b784ba2cfd69dbdb8af406cfe3ff938e131f0def8c8b60b4db21993c62ce81883d2dd1b51a28",
     );
     assert_eq!(DecryptionKey::from_seed(&seed.clone().try_into().unwrap()).public().0[..], public);
-    let (private, own) = X25519HkdfSha256::derive_keypair(&seed);
-    assert_eq!(own.to_bytes()[..], public);
+    let (private, derived_public) = X25519HkdfSha256::derive_keypair(&seed);
+    assert_eq!(derived_public.to_bytes()[..], public);
     let opened = hpke::single_shot_open::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>(
         &OpModeR::Base,
         &private,
@@ -98,7 +105,7 @@ fn public(number: u8) -> PublicKey {
 fn vectors() -> Value {
     let signing = [(2, KeyUse::Entitlement), (3, KeyUse::Reply)]
         .map(|(number, used_for)| NamedKey { public: public(number), used_for });
-    let exchange = DecryptionKey::from_seed(&SEEDS[0]).public();
+    let exchange = DecryptionKey::from_seed(&EXCHANGE_KEY_SEED).public();
     let keys = KeySet::new(3, signing.to_vec(), vec![exchange]).sign(&key(1));
     let keys = String::from_utf8(keys).unwrap();
     let mut messages = Vec::new();
@@ -122,8 +129,8 @@ fn vectors() -> Value {
         ));
     }
     json!({
-        "exchange_seed": hex(&SEEDS[0]),
-        "reply_seed": hex(&SEEDS[1]),
+        "exchange_seed": hex(&EXCHANGE_KEY_SEED),
+        "reply_seed": hex(&REPLY_KEY_SEED),
         "root": public(1).to_string(),
         "keys": keys,
         "reporter": public(6).to_string(),
@@ -134,12 +141,12 @@ fn vectors() -> Value {
 
 fn vector(envelope: &[u8], message: SealedMessageKind, to: &PublicKey, random: [u8; 32]) -> Value {
     let sealed = STANDARD.encode(seal(message, envelope, to, random).unwrap());
-    let answers = match message {
+    let answered_report = match message {
         SealedMessageKind::Report => None,
         SealedMessageKind::Reply(report) => Some(report.to_string()),
     };
     let envelope = std::str::from_utf8(envelope).unwrap();
-    json!({ "answers": answers, "envelope": envelope, "sealed": sealed })
+    json!({ "answers": answered_report, "envelope": envelope, "sealed": sealed })
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -162,7 +169,7 @@ fn reports() -> [Report; 3] {
         series: Series(0xfe),
         seq: 1,
         replaces: 0,
-        reply_key: DecryptionKey::from_seed(&SEEDS[1]).public(),
+        reply_key: DecryptionKey::from_seed(&REPLY_KEY_SEED).public(),
         identity: public(6),
         serial: 0,
         keys: 1,

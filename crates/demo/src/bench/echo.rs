@@ -1,5 +1,8 @@
-//! The limit for any gRPC server on this machine: it answers with prepared messages, on one runtime for
-//! each core, and has none of a node's code for serving, such as limits and turns.
+//! The benchmark's baseline: a bare gRPC server that answers every checkout with a canned grant.
+//!
+//! It shows the best that any gRPC server can do on this machine. It runs one single-threaded
+//! runtime per core, and has none of a node's serving code, such as client limits and fair
+//! scheduling. `leasehold bench` runs the same load against it and against a real node.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,7 +23,8 @@ use tonic::{Request, Response, Status};
 use super::node::EmbeddedNode;
 use super::{FEATURE, core_count, load, open_connections, threads};
 
-/// The server that a node is compared with. It uses the node's certificates, and ends when it is dropped.
+/// The server that a node is compared with. It uses the node's certificates, and stops when it is
+/// dropped.
 pub(super) struct EchoServer {
     address: SocketAddr,
     _stop: DropGuard,
@@ -32,12 +36,13 @@ struct EchoService {
 }
 
 impl EchoServer {
-    /// Starts the echo. Its answer is a copy of a grant that `node` made, so that both servers send
-    /// the same bytes.
+    /// Starts the echo server. Its answer is a copy of a real grant from `node`, so that both
+    /// servers send the same bytes.
     pub(super) async fn start(node: &EmbeddedNode) -> anyhow::Result<Self> {
-        let to_node = open_connections(&node.endpoint(), &node.security(0), 1)?;
-        let service =
-            Arc::new(EchoService { granted: load::check_out_and_in(&to_node[0], FEATURE).await? });
+        let node_connections = open_connections(&node.endpoint(), &node.security(0), 1)?;
+        let service = Arc::new(EchoService {
+            granted: load::check_out_and_in(&node_connections[0], FEATURE).await?,
+        });
         let tls = match node.engines_transport()? {
             Transport::PlainText => None,
             Transport::Tls(tls) => Some(TlsAcceptor::from(tls.config())),
@@ -48,6 +53,8 @@ impl EchoServer {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
         tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
+            // Connections go to the runtimes round-robin. `into_std` detaches a socket from this
+            // runtime, so that `serve` can register it with the other one.
             for runtime in runtimes.iter().cycle() {
                 let stream = listener.accept().await?.0.into_std()?;
                 runtime.spawn(serve(stream, tls.clone(), Arc::clone(&service)));
@@ -62,6 +69,7 @@ impl EchoServer {
     }
 }
 
+/// Starts a single-threaded runtime on a thread of its own. It runs until `stop` is canceled.
 fn start_runtime(stop: CancellationToken) -> std::io::Result<Handle> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let handle = runtime.handle().clone();
@@ -70,6 +78,7 @@ fn start_runtime(stop: CancellationToken) -> std::io::Result<Handle> {
     Ok(handle)
 }
 
+/// Serves one connection until it closes.
 async fn serve(
     stream: std::net::TcpStream,
     tls: Option<TlsAcceptor>,
@@ -80,10 +89,11 @@ async fn serve(
     let service = TowerToHyperService::new(LicensingServer::from_arc(service));
     let mut http = http2::Builder::new(TokioExecutor::new());
     http.max_concurrent_streams(1_024);
-    Ok(match tls {
+    let served = match tls {
         Some(tls) => http.serve_connection(TokioIo::new(tls.accept(stream).await?), service).await,
         None => http.serve_connection(TokioIo::new(stream), service).await,
-    }?)
+    };
+    Ok(served?)
 }
 
 #[tonic::async_trait]

@@ -1,4 +1,6 @@
-//! Engines that check out and check in as fast as they get answers.
+//! The benchmark's closed-loop load generator. Each worker acts as a license client: it checks
+//! units out, checks them in again, and starts the next cycle as soon as it has the answer. A
+//! measurement yields throughput, checkout latency and the server's CPU time.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -35,6 +37,8 @@ pub(super) struct LoadMeasurement {
 const CHECKOUT_WAIT_MS: u64 = 2_000;
 
 impl Load {
+    /// Runs this load for `warm_up`, and then measures it for `run`. The workers are spread evenly
+    /// over `connections`.
     pub(super) async fn measure(
         &self,
         server: MeasuredServer,
@@ -43,22 +47,23 @@ impl Load {
         warm_up: Duration,
         run: Duration,
     ) -> anyhow::Result<LoadMeasurement> {
-        let from = Instant::now() + warm_up;
-        let until = from + run;
+        let measure_from = Instant::now() + warm_up;
+        let measure_until = measure_from + run;
         let mut workers = JoinSet::new();
-        for worker in 0..self.concurrency {
-            let connection = &connections[worker % connections.len()];
+        for index in 0..self.concurrency {
+            let connection = &connections[index % connections.len()];
             let worker = LoadWorker::new(connection, feature, self.items)?;
-            workers.spawn(worker.run(from, until));
+            workers.spawn(worker.run(measure_from, measure_until));
         }
-        tokio::time::sleep_until(from.into()).await;
+        // CPU time that the server uses during the warm-up must not count.
+        tokio::time::sleep_until(measure_from.into()).await;
         let cpu_before = server.cpu_time();
         let mut cycles = 0;
-        let mut calls = LatencySamples::default();
-        while let Some(done) = workers.join_next().await {
-            let (its_cycles, its_calls) = done.context("a worker has panicked")??;
-            cycles += its_cycles;
-            calls.append(its_calls);
+        let mut latencies = LatencySamples::default();
+        while let Some(joined) = workers.join_next().await {
+            let (worker_cycles, worker_latencies) = joined.context("a worker has panicked")??;
+            cycles += worker_cycles;
+            latencies.append(worker_latencies);
         }
         let items = u32::try_from(cycles * self.items).unwrap_or(u32::MAX);
         let cpu =
@@ -67,7 +72,7 @@ impl Load {
         Ok(LoadMeasurement {
             checkouts_per_s: f64::from(items) / run.as_secs_f64(),
             cpu_us,
-            latencies: calls,
+            latencies,
         })
     }
 }
@@ -92,9 +97,11 @@ pub(super) async fn check_out_and_in(
     Ok(granted)
 }
 
+/// One simulated client, with one request in flight at a time.
 pub(super) struct LoadWorker {
     connection: Connection,
     feature: String,
+    /// The number of checkouts in each request.
     pub(super) items: usize,
     /// Random bytes. A request id has their first half, and then the number of the request.
     request_id_prefix: [u8; 16],
@@ -107,38 +114,38 @@ impl LoadWorker {
         feature: &str,
         items: usize,
     ) -> anyhow::Result<Self> {
-        let (connection, feature) = (connection.clone(), feature.to_owned());
         Ok(Self {
-            connection,
-            feature,
+            connection: connection.clone(),
+            feature: feature.to_owned(),
             items,
             request_id_prefix: new_request_id()?,
             request_count: 0,
         })
     }
 
-    /// Checks out and checks in until `until`. Returns how many of these cycles ended between
-    /// `from` and `until`, and the durations of the checkout requests that began after `from`.
+    /// Checks out and checks in until `measure_until`. Returns how many of these cycles ended
+    /// between `measure_from` and `measure_until`, and the durations of the checkout requests that
+    /// began after `measure_from`.
     async fn run(
         mut self,
-        from: Instant,
-        until: Instant,
+        measure_from: Instant,
+        measure_until: Instant,
     ) -> anyhow::Result<(usize, LatencySamples)> {
         let mut cycles = 0;
-        let mut calls = LatencySamples::default();
+        let mut latencies = LatencySamples::default();
         loop {
-            let began = Instant::now();
-            if began >= until {
-                return Ok((cycles, calls));
+            let started_at = Instant::now();
+            if started_at >= measure_until {
+                return Ok((cycles, latencies));
             }
             let answers = self.check_out().await?;
-            let took = began.elapsed();
+            let checkout_latency = started_at.elapsed();
             self.check_in(answers).await?;
-            let ended = Instant::now();
-            if began >= from {
-                calls.add(took);
+            let ended_at = Instant::now();
+            if started_at >= measure_from {
+                latencies.add(checkout_latency);
             }
-            if ended >= from && ended < until {
+            if ended_at >= measure_from && ended_at < measure_until {
                 cycles += 1;
             }
         }

@@ -1,14 +1,15 @@
-//! The benchmark compares a checkout at a node with a bare echo of the same messages.
+//! `leasehold bench`: an A/B benchmark of a node against a bare gRPC echo server that sends the
+//! same messages. The grantor is the part of a node that grants license units from memory.
 //!
 //! ```text
 //!  workers ══ same client code, same TLS ══▶ a node's engines listener ─▶ service ─▶ grantor
 //!        └══ same client code, same TLS ══▶ the echo: a ready-made answer
 //! ```
 //!
-//! Both servers run in this process. Each connection is another client, as in a fleet. The runs alternate, so that a
-//! machine that becomes slower meanwhile slows both. Each round gives the ratio of node to echo,
-//! and the median of these ratios counts. The difference between this median and 1 is the cost of
-//! licensing, and of the node's limits for clients.
+//! Both servers run in this process. Each connection is a different client, as in a fleet. The runs
+//! alternate, so that a machine that becomes slower meanwhile slows both. Each round gives the
+//! ratio of node to echo, and the median of these ratios counts. The difference between this median
+//! and 1 is the cost of licensing, and of the node's limits for clients.
 
 mod echo;
 mod load;
@@ -55,7 +56,7 @@ pub enum BenchTarget {
 /// How long a load runs before it is measured. Opening connections, filling pools and loading code
 /// are not part of a checkout's cost.
 const WARM_UP: Duration = Duration::from_millis(500);
-/// One caller is measured beside this load, to see whether it has to wait behind others.
+/// One caller is measured while this load runs, to see whether it has to wait behind other clients.
 const BACKGROUND_LOAD: Load = Load { concurrency: 256, items: 1 };
 /// The feature that the embedded node grants.
 const FEATURE: &str = "asr.tier1";
@@ -67,32 +68,32 @@ const FEATURE: &str = "asr.tier1";
 pub async fn run(plan: &Plan, mut progress: impl FnMut(&str)) -> anyhow::Result<BenchReport> {
     match &plan.target {
         BenchTarget::Embedded { tls } => {
-            let most = plan
+            let max_units_in_use = plan
                 .loads
                 .iter()
                 .chain([&BACKGROUND_LOAD])
                 .map(|load| load.concurrency * load.items)
                 .max();
             // Ten times the units that are in use at a time, so that the node can always grant.
-            let units = 10 * most.context("there is no load to measure")? as u64;
+            let units = 10 * max_units_in_use.context("there is no load to measure")? as u64;
             let node = EmbeddedNode::start(*tls, plan.connections, units, None).await?;
             let echo = EchoServer::start(&node).await?;
-            let measured = compare_with_echo(plan, &node, &echo, &mut progress).await;
+            let report = compare_with_echo(plan, &node, &echo, &mut progress).await;
             drop(echo);
             node.stop().await;
-            measured
+            report
         }
         BenchTarget::Running { endpoint, security, feature } => {
-            let node = open_connections(endpoint, security, plan.connections)?;
+            let connections = open_connections(endpoint, security, plan.connections)?;
             let mut runs = Vec::new();
             for load in &plan.loads {
                 let mut rounds = Vec::new();
                 for round in 1..=plan.rounds {
                     progress(&format!("{load}, round {round} of {}", plan.rounds));
-                    rounds.push(
-                        load.measure(MeasuredServer::External, &node, feature, WARM_UP, plan.run)
-                            .await?,
-                    );
+                    let server = MeasuredServer::External;
+                    let measurement =
+                        load.measure(server, &connections, feature, WARM_UP, plan.run).await?;
+                    rounds.push(measurement);
                 }
                 runs.push(Run::without_echo(load, &rounds));
             }
@@ -102,6 +103,8 @@ pub async fn run(plan: &Plan, mut progress: impl FnMut(&str)) -> anyhow::Result<
     }
 }
 
+/// Runs each load against the node and the echo. With TLS, it then measures the latency of one
+/// client while other clients keep the node busy.
 async fn compare_with_echo(
     plan: &Plan,
     node: &EmbeddedNode,
@@ -109,7 +112,7 @@ async fn compare_with_echo(
     progress: &mut impl FnMut(&str),
 ) -> anyhow::Result<BenchReport> {
     let fleet: Vec<Security> = (0..plan.connections).map(|engine| node.security(engine)).collect();
-    let on = |server, load| {
+    let run_against = |server, load| {
         let endpoint =
             if matches!(server, MeasuredServer::Echo) { echo.endpoint() } else { node.endpoint() };
         measure(server, endpoint, fleet.clone(), load, plan.run)
@@ -120,37 +123,43 @@ async fn compare_with_echo(
         let mut rounds: Vec<(LoadMeasurement, LoadMeasurement)> = Vec::new();
         for round in 1..=plan.rounds {
             progress(&format!("{load}, round {round} of {}", plan.rounds));
-            let (of_node, of_echo) =
-                (on(MeasuredServer::Node, *load), on(MeasuredServer::Echo, *load));
+            // These futures don't start until they are awaited.
+            let node_run = run_against(MeasuredServer::Node, *load);
+            let echo_run = run_against(MeasuredServer::Echo, *load);
             // The first run may change the speed of the machine for the second run. So node and
             // echo take turns to run first.
             rounds.push(if round % 2 == 1 {
-                let first = of_node.await?;
-                (first, of_echo.await?)
+                let first = node_run.await?;
+                (first, echo_run.await?)
             } else {
-                let first = of_echo.await?;
-                (of_node.await?, first)
+                let first = echo_run.await?;
+                (node_run.await?, first)
             });
         }
         runs.push(Run::with_echo(load, &rounds));
     }
-    // Without certificates, all connections are one client.
+    // Without certificates, the node sees all connections as one client. It could not tell the
+    // single caller from the background load, so that measurement needs TLS.
     let is_encrypted = !matches!(node.security(0), Security::Plain);
-    let mut beside_crowd = LatencySamples::default();
-    for round in (1..=plan.rounds).filter(|_| is_encrypted) {
+    let mut contended_latencies = LatencySamples::default();
+    let contended_rounds = if is_encrypted { plan.rounds } else { 0 };
+    for round in 1..=contended_rounds {
         progress(&format!("one caller beside a crowd, round {round} of {}", plan.rounds));
-        let (own, isolated) =
-            (vec![node.security(plan.connections)], Load { concurrency: 1, items: 1 });
-        let caller = measure(MeasuredServer::Node, node.endpoint(), own, isolated, plan.run);
-        let (of_caller, of_crowd) = tokio::join!(caller, on(MeasuredServer::Node, BACKGROUND_LOAD));
-        beside_crowd.append(of_crowd.and(of_caller)?.latencies);
+        // The caller has a certificate that no engine of `fleet` uses.
+        let caller_security = vec![node.security(plan.connections)];
+        let caller_load = Load { concurrency: 1, items: 1 };
+        let caller =
+            measure(MeasuredServer::Node, node.endpoint(), caller_security, caller_load, plan.run);
+        let (caller_result, background_result) =
+            tokio::join!(caller, run_against(MeasuredServer::Node, BACKGROUND_LOAD));
+        contended_latencies.append(background_result.and(caller_result)?.latencies);
     }
     Ok(BenchReport::new(
         plan,
         None,
         is_encrypted,
         runs,
-        is_encrypted.then(|| beside_crowd.percentiles()),
+        is_encrypted.then(|| contended_latencies.percentiles()),
     ))
 }
 
@@ -163,11 +172,11 @@ async fn measure(
     run: Duration,
 ) -> anyhow::Result<LoadMeasurement> {
     run_on_engine_threads(core_count().min(load.concurrency), async move {
-        let mut all = Vec::new();
+        let mut connections = Vec::new();
         for security in &fleet {
-            all.extend(open_connections(&endpoint, security, 1)?);
+            connections.extend(open_connections(&endpoint, security, 1)?);
         }
-        load.measure(server, &all, FEATURE, WARM_UP, run).await
+        load.measure(server, &connections, FEATURE, WARM_UP, run).await
     })
     .await
 }
@@ -188,11 +197,11 @@ fn open_connections(
         security: security.clone(),
         deadlines: Deadlines::default(),
     };
-    let mut all = Vec::new();
+    let mut connections = Vec::new();
     // `to_all` opens one connection for each endpoint, and rejects a configuration that names an
     // endpoint twice. So each connection needs its own call.
     for _ in 0..count {
-        all.extend(Connection::to_all(&config)?);
+        connections.extend(Connection::to_all(&config)?);
     }
-    Ok(all)
+    Ok(connections)
 }

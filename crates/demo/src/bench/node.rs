@@ -1,4 +1,6 @@
-//! A complete node in this process, with a cluster and an entitlement, in a temporary directory.
+//! The node that `leasehold bench` measures. It is a complete node that runs inside this process,
+//! with its files in a temporary directory. It forms a single-node cluster and installs an
+//! entitlement (the signed list of licenses) from a test vendor.
 
 use std::time::{Duration, Instant};
 
@@ -43,19 +45,21 @@ impl EmbeddedNode {
         units: u64,
         checkout_ttl_ms: Option<u64>,
     ) -> anyhow::Result<Self> {
-        let what = DevelopmentCertificates {
-            clients: (0..=last_engine).map(|it| (Role::Engine, format!("engine-{it}"))).collect(),
+        let certificates = DevelopmentCertificates {
+            clients: (0..=last_engine)
+                .map(|engine| (Role::Engine, format!("engine-{engine}")))
+                .collect(),
             nodes: vec![(NodeId(1), "node".to_owned())],
             hosts: Vec::new(),
             validity: ValidityPeriod::days(CERTIFICATE_DAYS),
         };
-        let home = ClusterProcesses::prepare("leasehold-bench-", &what)?;
+        let temp_dir = ClusterProcesses::prepare("leasehold-bench-", &certificates)?;
         let layout = NodeLayout {
             id: 1,
             name: "node".to_owned(),
             site: "bench".to_owned(),
-            directory: home.path().to_owned(),
-            certificates_dir: home.certificates_dir(),
+            directory: temp_dir.path().to_owned(),
+            certificates_dir: temp_dir.certificates_dir(),
             ports: NodePorts::find_free()?,
             peer_address: None,
             timings: None,
@@ -74,21 +78,21 @@ impl EmbeddedNode {
         let node =
             Box::pin(Node::start(config.clone(), StartOptions::default(), telemetry)).await?;
         let stop = CancellationToken::new();
-        let running = tokio::spawn(node.run(stop.clone().cancelled_owned()));
-        let started = Self { config, layout, _temp_dir: home, stop, task: running };
-        started.bootstrap_with_entitlement(units, checkout_ttl_ms).await?;
-        started.wait_until_it_grants().await?;
-        Ok(started)
+        let task = tokio::spawn(node.run(stop.clone().cancelled_owned()));
+        let embedded = Self { config, layout, _temp_dir: temp_dir, stop, task };
+        embedded.bootstrap_with_entitlement(units, checkout_ttl_ms).await?;
+        embedded.wait_until_it_grants().await?;
+        Ok(embedded)
     }
 
     /// Waits until the node has granted a unit.
     async fn wait_until_it_grants(&self) -> anyhow::Result<()> {
         let connection = open_connections(&self.endpoint(), &self.security(0), 1)?.remove(0);
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
             match load::check_out_and_in(&connection, FEATURE).await {
                 Ok(_) => return Ok(()),
-                Err(error) if began.elapsed() > READY_TIMEOUT => {
+                Err(error) if started_at.elapsed() > READY_TIMEOUT => {
                     return Err(error.context("the node grants nothing"));
                 }
                 Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
@@ -96,6 +100,8 @@ impl EmbeddedNode {
         }
     }
 
+    /// Bootstraps a cluster that trusts a new vendor key, and installs an entitlement for `units`
+    /// that is signed with this key.
     async fn bootstrap_with_entitlement(
         &self,
         units: u64,
@@ -115,8 +121,8 @@ impl EmbeddedNode {
         Endpoint { address: self.config.engines.listen.to_string(), site: "bench".to_owned() }
     }
 
-    /// Returns the security settings for an engine that connects to this node. They also fit a server
-    /// that uses [`EmbeddedNode::engines_transport`], such as the echo.
+    /// Returns the security settings for an engine that connects to this node. They also fit a
+    /// server that uses [`EmbeddedNode::engines_transport`], such as the echo.
     pub(super) fn security(&self, engine: usize) -> Security {
         match self.layout.plain_text {
             PlainTextListeners::Http => {

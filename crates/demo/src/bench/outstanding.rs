@@ -1,5 +1,8 @@
-//! Measures what many outstanding checkouts cost: memory, and time for each further checkout. A
-//! checkout is outstanding from its grant until its check-in.
+//! A scaling benchmark: how a node's memory and checkout latency grow with the number of
+//! outstanding checkouts. A checkout is outstanding from its grant until its check-in.
+//!
+//! One worker fills an embedded node with checkouts and never checks them in. At 100, 1,000, 10,000
+//! and so on, a second worker probes the latency, and the process's resident memory is read.
 
 use std::time::{Duration, Instant};
 
@@ -32,8 +35,7 @@ pub struct Level {
     pub resident_mb: f64,
 }
 
-/// The most memory, in bytes, that an outstanding checkout may add. A million checkouts then take
-/// 200 MB.
+/// The maximum memory that an outstanding checkout may add. A million checkouts then take 200 MB.
 const MAX_BYTES_PER_CHECKOUT: f64 = 200.0;
 /// The items of a request that only adds outstanding checkouts: as many as a request may have.
 const FILL_BATCH_ITEMS: usize = leasehold_types::limits::ITEMS_PER_CALL_MAX;
@@ -45,26 +47,29 @@ const TTL_MS: u64 = 600_000;
 /// The number of outstanding checkouts at the lowest level.
 const FIRST_LEVEL_CHECKOUTS: usize = 100;
 
-/// Checks out `most` units in total, and measures at each power of ten on the way.
+/// Checks out `max_outstanding` units in total, and measures at each power of ten on the way.
 ///
 /// # Errors
 /// If the node can't be started or does not grant the units.
-pub async fn measure_growth(most: usize, mut progress: impl FnMut(&str)) -> anyhow::Result<Growth> {
+pub async fn measure_growth(
+    max_outstanding: usize,
+    mut progress: impl FnMut(&str),
+) -> anyhow::Result<Growth> {
     // Many more units than checkouts, so that the node always has free units.
-    let units = 2 * most as u64 + 100_000;
+    let units = 2 * max_outstanding as u64 + 100_000;
     let node = EmbeddedNode::start(false, 0, units, Some(TTL_MS)).await?;
     let connection = open_connections(&node.endpoint(), &node.security(0), 1)?.remove(0);
-    let measured = measure_levels(most, &connection, &mut progress).await;
+    let growth = measure_levels(max_outstanding, &connection, &mut progress).await;
     node.stop().await;
-    measured
+    growth
 }
 
 async fn measure_levels(
-    most: usize,
+    max_outstanding: usize,
     connection: &Connection,
     progress: &mut impl FnMut(&str),
 ) -> anyhow::Result<Growth> {
-    let mut fill = LoadWorker::new(connection, FEATURE, FILL_BATCH_ITEMS)?;
+    let mut filler = LoadWorker::new(connection, FEATURE, FILL_BATCH_ITEMS)?;
     let mut probe = LoadWorker::new(connection, FEATURE, MEASURED_ITEMS)?;
     // This first measurement only warms up. It allocates buffers, fills pools and loads code, and
     // that memory does not depend on the number of checkouts.
@@ -72,36 +77,39 @@ async fn measure_levels(
     let resident_before = resident_bytes()?;
     let mut outstanding = 0;
     let mut levels = Vec::new();
-    let goals = std::iter::successors(Some(FIRST_LEVEL_CHECKOUTS), |goal| Some(goal * 10));
-    for goal in goals.take_while(|goal| *goal < most).chain([most]) {
-        progress(&format!("{goal} outstanding"));
-        while outstanding < goal {
-            fill.items = FILL_BATCH_ITEMS.min(goal - outstanding);
-            for answer in fill.check_out().await? {
+    let powers_of_ten = std::iter::successors(Some(FIRST_LEVEL_CHECKOUTS), |size| Some(size * 10));
+    let level_sizes =
+        powers_of_ten.take_while(|size| *size < max_outstanding).chain([max_outstanding]);
+    for level_size in level_sizes {
+        progress(&format!("{level_size} outstanding"));
+        while outstanding < level_size {
+            filler.items = FILL_BATCH_ITEMS.min(level_size - outstanding);
+            for answer in filler.check_out().await? {
                 require_grant(answer)?;
             }
-            outstanding += fill.items;
+            outstanding += filler.items;
         }
         let resident_mb = megabytes(resident_bytes()?);
         let us_per_checkout = measure_us_per_checkout(&mut probe).await?;
         levels.push(Level { outstanding, us_per_checkout, resident_mb });
     }
-    let grown = levels.last().map_or(0.0, |level| level.resident_mb) - megabytes(resident_before);
-    let bytes_per_checkout = grown * 1e6 / f64::from(u32::try_from(most)?);
+    let grown_mb =
+        levels.last().map_or(0.0, |level| level.resident_mb) - megabytes(resident_before);
+    let bytes_per_checkout = grown_mb * 1e6 / f64::from(u32::try_from(max_outstanding)?);
     Ok(Growth { build: BUILD_PROFILE, levels, bytes_per_checkout })
 }
 
 /// Returns the median time for each item of a checkout request, in microseconds.
 async fn measure_us_per_checkout(probe: &mut LoadWorker) -> anyhow::Result<f64> {
-    let mut took = Vec::with_capacity(MEASURED_REQUESTS);
+    let mut latencies = Vec::with_capacity(MEASURED_REQUESTS);
     for _ in 0..MEASURED_REQUESTS {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let answers = probe.check_out().await?;
-        took.push(began.elapsed());
+        latencies.push(started_at.elapsed());
         probe.check_in(answers).await?;
     }
     let items = f64::from(u32::try_from(probe.items)?);
-    Ok(median(took.iter().map(Duration::as_secs_f64)) * 1e6 / items)
+    Ok(median(latencies.iter().map(Duration::as_secs_f64)) * 1e6 / items)
 }
 
 fn resident_bytes() -> anyhow::Result<u64> {
@@ -126,8 +134,8 @@ impl Growth {
     /// Returns the result as text for people.
     #[must_use]
     pub fn text(&self) -> String {
-        let head = ["OUTSTANDING", "µs/CHECKOUT", "RESIDENT MB"];
-        let mut table = new_table(&head, &head);
+        let headers = ["OUTSTANDING", "µs/CHECKOUT", "RESIDENT MB"];
+        let mut table = new_table(&headers, &headers);
         for level in &self.levels {
             table.add_row([
                 level.outstanding.to_string(),

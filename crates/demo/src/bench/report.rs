@@ -1,4 +1,9 @@
-//! The measured values and the targets that they must meet.
+//! The report of `leasehold bench`: throughput and latency percentiles for each load, and pass or
+//! fail against fixed targets, as text tables or JSON.
+//!
+//! Most targets are ratios between the node and the echo, a bare gRPC server that answers the same
+//! requests with canned messages. A ratio depends less on the machine's speed than an absolute
+//! figure does.
 
 use std::time::Duration;
 
@@ -23,8 +28,8 @@ pub struct BenchReport {
     pub seconds_per_run: f64,
     pub connections: usize,
     pub runs: Vec<Run>,
-    /// The latency of one caller, while other clients have 256 requests in progress at the node. `null`
-    /// without an echo, and in plain text.
+    /// The latency of one caller, while other clients have 256 requests in flight at the node.
+    /// `null` without an echo, and in plain text.
     pub beside_crowd: Option<Latency>,
     /// Empty if there was no echo to compare with.
     pub targets: Vec<Target>,
@@ -56,7 +61,7 @@ pub struct Side {
     pub latency: Latency,
 }
 
-/// One figure, what it must be, and what it should be.
+/// One measured figure, checked against a hard limit and against a more ambitious goal.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Target {
     pub what: String,
@@ -81,15 +86,15 @@ struct TargetBounds {
 /// The throughput for requests with one item, as a fraction of the echo's throughput.
 const SINGLE_ITEM_THROUGHPUT: TargetBounds =
     TargetBounds { is_lower_bound: true, limit: 0.56, goal: 0.9 };
-/// The throughput for requests with many items, as a fraction of the echo's throughput. It is lower,
-/// because licensing costs time for each item, and transport only for each request.
+/// The throughput for requests with many items, as a fraction of the echo's throughput. It is
+/// lower, because licensing costs time for each item, and transport only for each request.
 const BATCHED_THROUGHPUT: TargetBounds =
     TargetBounds { is_lower_bound: true, limit: 0.32, goal: 0.65 };
 /// The median latency with one request at a time, as a multiple of the echo's latency.
 const UNCONTENDED_P50_RATIO: TargetBounds =
     TargetBounds { is_lower_bound: false, limit: 1.35, goal: 1.15 };
-/// The median latency of one caller beside a crowd. It is no ratio, so its limit leaves room for slow
-/// machines.
+/// The median latency of one caller while other clients keep the node busy. It is an absolute time,
+/// not a ratio, so its limit leaves room for slow machines.
 const CONTENDED_P50_MS: TargetBounds =
     TargetBounds { is_lower_bound: false, limit: 5.0, goal: 0.5 };
 
@@ -114,17 +119,18 @@ impl Run {
         let (node, echo): (Vec<LoadMeasurement>, Vec<LoadMeasurement>) =
             rounds.iter().cloned().unzip();
         let p50 = |side: &LoadMeasurement| side.latencies.clone().percentiles().p50_us;
-        let throughput =
+        let throughput_ratios =
             rounds.iter().map(|(node, echo)| node.checkouts_per_s / echo.checkouts_per_s);
-        let p50s = rounds.iter().map(|(node, echo)| p50(node) / p50(echo));
+        let p50_ratios = rounds.iter().map(|(node, echo)| p50(node) / p50(echo));
         Self {
             echo: Some(Side::from_rounds(&echo)),
-            throughput_ratio: Some(median(throughput)),
-            p50_ratio: Some(median(p50s)),
+            throughput_ratio: Some(median(throughput_ratios)),
+            p50_ratio: Some(median(p50_ratios)),
             ..Self::without_echo(load, &node)
         }
     }
 
+    /// Checks this run against the target for its kind of load. `None` if there was no echo.
     fn target(&self) -> Option<Target> {
         let (name, measured, bounds) = match (self.concurrency, self.items_per_call) {
             (1, 1) => {
@@ -143,22 +149,27 @@ impl Run {
 
 impl TargetBounds {
     fn evaluate(self, what: String, measured: f64) -> Target {
-        let [(expected, met), (goal, goal_met)] =
-            [self.limit, self.goal].map(|bound| match self.is_lower_bound {
-                true => (format!("at least {bound}"), measured >= bound),
-                false => (format!("at most {bound}"), measured <= bound),
-            });
+        // Returns the bound as text, and whether the measured value satisfies it.
+        let check = |bound: f64| {
+            if self.is_lower_bound {
+                (format!("at least {bound}"), measured >= bound)
+            } else {
+                (format!("at most {bound}"), measured <= bound)
+            }
+        };
+        let (expected, met) = check(self.limit);
+        let (goal, goal_met) = check(self.goal);
         Target { what, measured, expected, met, goal, goal_met }
     }
 }
 
 impl Side {
     fn from_rounds(rounds: &[LoadMeasurement]) -> Self {
-        let mut calls = LatencySamples::default();
-        rounds.iter().for_each(|round| calls.append(round.latencies.clone()));
+        let mut latencies = LatencySamples::default();
+        rounds.iter().for_each(|round| latencies.append(round.latencies.clone()));
         let checkouts_per_s = median(rounds.iter().map(|round| round.checkouts_per_s));
         let cpu_us: Option<Vec<f64>> = rounds.iter().map(|round| round.cpu_us).collect();
-        Self { checkouts_per_s, cpu_us: cpu_us.map(median), latency: calls.percentiles() }
+        Self { checkouts_per_s, cpu_us: cpu_us.map(median), latency: latencies.percentiles() }
     }
 }
 
@@ -170,7 +181,7 @@ impl BenchReport {
         runs: Vec<Run>,
         beside_crowd: Option<Latency>,
     ) -> Self {
-        let of_caller = beside_crowd.map(|latency| {
+        let contended_target = beside_crowd.map(|latency| {
             let what = "median latency of one caller beside a crowd of 256, in ms";
             CONTENDED_P50_MS.evaluate(what.to_owned(), latency.p50_us / 1_000.0)
         });
@@ -182,7 +193,7 @@ impl BenchReport {
             rounds: plan.rounds,
             seconds_per_run: plan.run.as_secs_f64(),
             connections: plan.connections,
-            targets: runs.iter().filter_map(Run::target).chain(of_caller).collect(),
+            targets: runs.iter().filter_map(Run::target).chain(contended_target).collect(),
             runs,
             beside_crowd,
         }
@@ -191,13 +202,13 @@ impl BenchReport {
     /// Returns the report as text for people.
     #[must_use]
     pub fn text(&self) -> String {
-        let side = match &self.endpoint {
+        let measured_servers = match &self.endpoint {
             Some(endpoint) => format!("the node at {endpoint}; without an echo beside it"),
             None => "a node and a bare echo of the same messages, both in this process".to_owned(),
         };
         let mut text = format!(
             "build        {}\n\
-             measured     {side}, {}\n\
+             measured     {measured_servers}, {}\n\
              runs         {} rounds of {} s each, {} connections, {} cores; clients run on them too\n\
              checkout     each with its check-in; latency is that of the checkout's call\n\
              CPU µs       of the server, for one item; MAX µs is the longest pause that a call has seen\n\n{}",
@@ -207,7 +218,7 @@ impl BenchReport {
             self.seconds_per_run,
             self.connections,
             self.cores,
-            render_table(&self.runs()),
+            render_table(&self.runs_table()),
         );
         if let Some(Latency { p50_us, p90_us, p99_us, max_us, .. }) = self.beside_crowd {
             text += &format!(
@@ -215,13 +226,13 @@ impl BenchReport {
             );
         }
         if !self.targets.is_empty() {
-            text += &format!("\n{}", render_table(&self.targets()));
+            text += &format!("\n{}", render_table(&self.targets_table()));
         }
         text
     }
 
-    fn runs(&self) -> Table {
-        let numbers = [
+    fn runs_table(&self) -> Table {
+        let numeric_headers = [
             "AT A TIME",
             "ITEMS",
             "CHECKOUTS/S",
@@ -232,28 +243,28 @@ impl BenchReport {
             "P99.9 µs",
             "MAX µs",
         ];
-        let head = [&["SIDE"][..], &numbers].concat();
-        let mut table = new_table(&head, &numbers);
+        let headers = [&["SIDE"][..], &numeric_headers].concat();
+        let mut table = new_table(&headers, &numeric_headers);
         for run in &self.runs {
             for (name, side) in [("node", Some(&run.node)), ("echo", run.echo.as_ref())] {
                 let Some(Side { checkouts_per_s, cpu_us, latency }) = side else { continue };
                 let Latency { p50_us, p90_us, p99_us, p999_us, max_us } = latency;
-                let whole = |value: &f64| format!("{value:.0}");
-                let durations = [p50_us, p90_us, p99_us, p999_us, max_us].map(whole);
-                let about = [
+                let format_rounded = |value: &f64| format!("{value:.0}");
+                let durations = [p50_us, p90_us, p99_us, p999_us, max_us].map(format_rounded);
+                let leading_cells = [
                     name.to_owned(),
                     run.concurrency.to_string(),
                     run.items_per_call.to_string(),
-                    whole(checkouts_per_s),
+                    format_rounded(checkouts_per_s),
                     cpu_us.map_or("-".to_owned(), |us| format!("{us:.1}")),
                 ];
-                table.add_row([&about[..], &durations].concat());
+                table.add_row([&leading_cells[..], &durations].concat());
             }
         }
         table
     }
 
-    fn targets(&self) -> Table {
+    fn targets_table(&self) -> Table {
         let mut table =
             new_table(&["FIGURE", "MEASURED", "EXPECTED", "VERDICT", "GOAL"], &["MEASURED"]);
         for target in &self.targets {
@@ -300,18 +311,18 @@ impl LatencySamples {
     pub(super) fn percentiles(mut self) -> Latency {
         self.nanoseconds.sort_unstable();
         // With 999, for example, this is the duration that 99.9 % of the requests did not exceed.
-        let at = |per_mille: usize| {
+        let percentile_us = |per_mille: usize| {
             let last = self.nanoseconds.len().saturating_sub(1);
             let rank = (self.nanoseconds.len() * per_mille).div_ceil(1_000).saturating_sub(1);
             let value = self.nanoseconds.get(rank.min(last)).copied().unwrap_or(0);
             (Duration::from_nanos(value).as_secs_f64() * 1e9).round() / 1e3
         };
         Latency {
-            p50_us: at(500),
-            p90_us: at(900),
-            p99_us: at(990),
-            p999_us: at(999),
-            max_us: at(1_000),
+            p50_us: percentile_us(500),
+            p90_us: percentile_us(900),
+            p99_us: percentile_us(990),
+            p999_us: percentile_us(999),
+            max_us: percentile_us(1_000),
         }
     }
 }

@@ -1,4 +1,6 @@
-//! Tells the processor time of node, echo and engines apart, although they share a process.
+//! Per-thread CPU accounting for the benchmark. The node, the echo server and the load-generating
+//! engines share one process, so their CPU time is told apart by thread name, from
+//! `/proc/self/task/*/stat`.
 
 use std::fs;
 use std::time::Duration;
@@ -22,9 +24,9 @@ pub(super) enum MeasuredServer {
 }
 
 impl MeasuredServer {
-    /// The processor time that the server's threads have taken so far. `None`: it is not known.
+    /// Returns the CPU time that the server's threads have used so far, or `None` if it is unknown.
     pub(super) fn cpu_time(self) -> Option<Duration> {
-        let is_own = match self {
+        let is_server_thread = match self {
             Self::Node => |name: &str| name != ECHO_THREAD_NAME && name != ENGINE_THREAD_NAME,
             Self::Echo => |name: &str| name == ECHO_THREAD_NAME,
             Self::External => return None,
@@ -32,18 +34,26 @@ impl MeasuredServer {
         let threads = fs::read_dir("/proc/self/task").ok()?.flatten();
         let stats =
             threads.filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok());
-        Some(CLOCK_TICK * stats.filter_map(|stat| thread_cpu_ticks(&stat, is_own)).sum::<u32>())
+        let ticks: u32 = stats.filter_map(|stat| thread_cpu_ticks(&stat, is_server_thread)).sum();
+        Some(CLOCK_TICK * ticks)
     }
 }
 
-/// The time in user mode and in the kernel are the 12th and the 13th field after the name.
-fn thread_cpu_ticks(stat: &str, is_own: fn(&str) -> bool) -> Option<u32> {
+/// Parses a thread's `stat` line and returns its user plus kernel time, which are the 12th and 13th
+/// field after the name. Returns `None` for a thread that is not the server's.
+fn thread_cpu_ticks(stat: &str, is_server_thread: fn(&str) -> bool) -> Option<u32> {
+    // The name is in parentheses, and may itself contain a `)`.
     let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
+    if !is_server_thread(name) {
+        return None;
+    }
     let ticks = fields.split_whitespace().skip(11).take(2).map(|field| field.parse::<u32>().ok());
-    is_own(name).then(|| ticks.sum())?
+    ticks.sum()
 }
 
-/// Runs engines on so many threads of their own. Their connections must be made in `engines`.
+/// Runs `engines` on a separate runtime with `threads` threads, so that their CPU time is not
+/// counted as the server's. The future must open its connections itself, so that these run on the
+/// same threads.
 pub(super) async fn run_on_engine_threads<T: Send + 'static>(
     threads: usize,
     engines: impl Future<Output = anyhow::Result<T>> + Send + 'static,
@@ -53,9 +63,9 @@ pub(super) async fn run_on_engine_threads<T: Send + 'static>(
         .thread_name(ENGINE_THREAD_NAME)
         .enable_all()
         .build()?;
-    let done = runtime.spawn(engines).await;
+    let joined = runtime.spawn(engines).await;
     runtime.shutdown_background();
-    done?
+    joined?
 }
 
 #[cfg(test)]
@@ -63,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_has_its_time_in_user_mode_and_in_the_kernel() {
+    fn a_threads_cpu_time_is_user_time_plus_kernel_time() {
         let stat = "71 (a) b) S 1 71 71 0 -1 4194304 90 0 0 0 300 12 7 7 20 0 1 0";
         assert_eq!(thread_cpu_ticks(stat, |name| name == "a) b"), Some(312));
         assert_eq!(thread_cpu_ticks(stat, |name| name == ECHO_THREAD_NAME), None);

@@ -1,4 +1,8 @@
-//! What the backup set did while a site was down.
+//! Tracks the backup license set during the demo, and checks that it failed over and back.
+//!
+//! A backup set is on standby until a site that it covers is down. Then it is active, and nodes may
+//! grant its units. After the outage it drains, and returns to standby. The timeline passes each
+//! poll of the cluster to [`Relief::record`], and the summary uses the result for its verdict.
 
 use leasehold_proto::v1;
 use serde::Serialize;
@@ -9,14 +13,14 @@ use super::summary::format_seconds;
 use super::timeline::NodeOutage;
 
 /// When the backup set was active. Times are on the engines' clock. Each is the moment at which the
-/// demo observed the change.
+/// demo observed the change. The field names are part of the demo's JSON output.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Relief {
-    /// `null` if the backup set was not active.
+    /// When the set first became active. `null` if it never was.
     pub lends_from_ms: Option<u64>,
-    /// `null` until the backup set is on standby again.
+    /// When the set returned to standby. `null` until then.
     pub stands_by_from_ms: Option<u64>,
-    /// The most units of the set that were allocated to nodes at a time.
+    /// The peak number of the set's units that were allocated to nodes.
     pub most_lent: u64,
 }
 
@@ -25,11 +29,12 @@ pub struct Relief {
 const MAX_ACTIVATION_DELAY_MS: u64 = 17_000;
 
 impl Relief {
-    pub(super) fn record(&mut self, look: &ClusterObservation, now_ms: u64) {
-        let Some(status) = look.newest_status() else { return };
-        let mut lent = 0;
+    /// Updates the times and the peak from one poll of the cluster.
+    pub(super) fn record(&mut self, observation: &ClusterObservation, now_ms: u64) {
+        let Some(status) = observation.newest_status() else { return };
+        let mut allocated = 0;
         for pool in status.pools.iter().filter(|pool| pool.set == BACKUP_SET_NAME) {
-            lent += pool.lent;
+            allocated += pool.lent;
             match pool.state() {
                 v1::SetState::Active => {
                     self.lends_from_ms.get_or_insert(now_ms);
@@ -41,18 +46,18 @@ impl Relief {
                 v1::SetState::Standby | v1::SetState::Draining | v1::SetState::Unspecified => {}
             }
         }
-        self.most_lent = self.most_lent.max(lent);
+        self.most_lent = self.most_lent.max(allocated);
     }
 
     /// Returns the result as text for people. `killed_ms` is when the first node was killed.
     pub(super) fn text(&self, killed_ms: Option<u64>) -> String {
         let Some(from_ms) = self.lends_from_ms else { return "was not needed".to_owned() };
-        let stands_by = self.stands_by_from_ms.map(|at_ms| format_seconds(at_ms - from_ms));
+        let active_duration = self.stands_by_from_ms.map(|at_ms| format_seconds(at_ms - from_ms));
         format!(
             "active {} after the first kill, with up to {} units; on standby again after {}",
             format_seconds(from_ms.saturating_sub(killed_ms.unwrap_or(from_ms))),
             self.most_lent,
-            stands_by.unwrap_or_else(|| "NEVER".to_owned())
+            active_duration.unwrap_or_else(|| "NEVER".to_owned())
         )
     }
 
@@ -73,11 +78,11 @@ impl Relief {
 mod tests {
     use super::*;
 
-    fn observation(state: v1::SetState, lent: u64) -> ClusterObservation {
+    fn observation(state: v1::SetState, allocated: u64) -> ClusterObservation {
         let pool = v1::PoolStatus {
             set: BACKUP_SET_NAME.to_owned(),
             state: state.into(),
-            lent,
+            lent: allocated,
             ..v1::PoolStatus::default()
         };
         let status = v1::StatusResponse { pools: vec![pool], ..v1::StatusResponse::default() };
@@ -101,18 +106,18 @@ mod tests {
 
     #[test]
     fn a_backup_set_must_be_active_in_a_long_outage_and_on_standby_after_it() {
-        let mut relief = Relief::default();
-        relief.record(&observation(v1::SetState::Standby, 0), 1_000);
+        let mut activity = Relief::default();
+        activity.record(&observation(v1::SetState::Standby, 0), 1_000);
         assert!(
-            relief.is_good([outage_lasting(4_000)].iter()),
+            activity.is_good([outage_lasting(4_000)].iter()),
             "a short outage needs no backup set"
         );
-        assert!(!relief.is_good([outage_lasting(4_000), outage_lasting(20_000)].iter()));
-        relief.record(&observation(v1::SetState::Active, 7), 15_000);
-        relief.record(&observation(v1::SetState::Draining, 3), 60_000);
-        assert!(!relief.is_good([outage_lasting(20_000)].iter()), "the set is still draining");
-        relief.record(&observation(v1::SetState::Standby, 0), 70_000);
-        assert!(relief.is_good([outage_lasting(20_000)].iter()));
-        assert_eq!((relief.lends_from_ms, relief.most_lent), (Some(15_000), 7));
+        assert!(!activity.is_good([outage_lasting(4_000), outage_lasting(20_000)].iter()));
+        activity.record(&observation(v1::SetState::Active, 7), 15_000);
+        activity.record(&observation(v1::SetState::Draining, 3), 60_000);
+        assert!(!activity.is_good([outage_lasting(20_000)].iter()), "the set is still draining");
+        activity.record(&observation(v1::SetState::Standby, 0), 70_000);
+        assert!(activity.is_good([outage_lasting(20_000)].iter()));
+        assert_eq!((activity.lends_from_ms, activity.most_lent), (Some(15_000), 7));
     }
 }

@@ -1,5 +1,9 @@
-//! Checks that the cluster has counted what the engines did, and has reported exactly that to the
-//! vendor.
+//! The demo's end-to-end check of usage metering. It compares three counts of the same work: what
+//! the engines did, what the nodes counted, and what the cluster reported to the vendor for
+//! billing.
+//!
+//! A node first counts usage in a local journal, and later aggregates it into the cluster's
+//! replicated totals. A killed node loses its newest counts, so the check allows a small shortfall.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -31,23 +35,25 @@ const USAGE_LOSS_WINDOW_MS: u64 = 400;
 
 impl Metered {
     /// Makes the cluster report everything that it has counted, and reads the vendor's totals.
+    /// `recorded` is the number of recognitions that the engines did.
     pub(super) async fn report_and_collect(
-        noted: u64,
+        recorded: u64,
         cluster: &mut Cluster,
     ) -> anyhow::Result<Self> {
         // The License Node was stopped when the leader was killed.
         cluster.vendor.start(&[]).await?;
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
             let totals = cluster.usage(0).await?;
-            let sum = |of: fn(&v1::UsageRow) -> &HashMap<String, u64>| -> u64 {
-                totals.rows.iter().filter_map(|row| of(row).get("recognitions")).sum()
+            let sum_recognitions = |column: fn(&v1::UsageRow) -> &HashMap<String, u64>| -> u64 {
+                totals.rows.iter().filter_map(|row| column(row).get("recognitions")).sum()
             };
-            let (folded, waiting) = (sum(|row| &row.folded), sum(|row| &row.waiting));
-            if waiting == 0 || began.elapsed() > AGGREGATION_TIMEOUT {
+            let aggregated = sum_recognitions(|row| &row.folded);
+            let in_journals = sum_recognitions(|row| &row.waiting);
+            if in_journals == 0 || started_at.elapsed() > AGGREGATION_TIMEOUT {
                 cluster.command(0, &["cloud", "sync"]).await?;
                 let billed = cluster.vendor.recognitions()?.values().sum();
-                return Ok(Self { noted, counted: folded + waiting, billed });
+                return Ok(Self { noted: recorded, counted: aggregated + in_journals, billed });
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -57,26 +63,27 @@ impl Metered {
     /// engines recorded. They may be lower only by what is lost with killed nodes. `kills` is the
     /// number of killed nodes, and `took_ms` is how long the demo took.
     pub(super) fn discrepancy(self, kills: usize, took_ms: u64) -> Option<String> {
-        let Self { noted, counted, billed } = self;
+        let Self { noted: recorded, counted, billed } = self;
         // On average, the engines did this many recognitions in `USAGE_LOSS_WINDOW_MS`.
-        let lost_by_each = (noted * USAGE_LOSS_WINDOW_MS).div_ceil(took_ms.max(1));
-        let least = noted.saturating_sub(lost_by_each.saturating_mul(kills as u64));
-        let is_good = (least..=noted).contains(&counted);
-        let wrong = || {
-            format!("{counted} recognitions were counted, {billed} billed, and engines did {noted}")
-        };
-        (!is_good || billed != counted).then(wrong)
+        let max_lost_per_kill = (recorded * USAGE_LOSS_WINDOW_MS).div_ceil(took_ms.max(1));
+        let min_counted = recorded.saturating_sub(max_lost_per_kill.saturating_mul(kills as u64));
+        if (min_counted..=recorded).contains(&counted) && billed == counted {
+            return None;
+        }
+        Some(format!(
+            "{counted} recognitions were counted, {billed} billed, and engines did {recorded}"
+        ))
     }
 
     pub(super) fn text(self) -> String {
-        let Self { noted, counted, billed } = self;
-        let missing = noted.saturating_sub(counted);
+        let Self { noted: recorded, counted, billed } = self;
+        let missing = recorded.saturating_sub(counted);
         let lost = match missing {
             0 => String::new(),
             _ => format!("; {missing} were lost with killed nodes"),
         };
         format!(
-            "{billed} recognitions; the nodes counted {counted}, and the engines did {noted}{lost}"
+            "{billed} recognitions; the nodes counted {counted}, and the engines did {recorded}{lost}"
         )
     }
 }

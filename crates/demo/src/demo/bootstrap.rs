@@ -1,5 +1,7 @@
-//! Turns three processes into a cluster that grants licenses, with the steps of an operator:
-//! `cluster init`, `cluster join`, `cloud enroll`.
+//! The first phase of the demo. It turns three processes into a cluster that grants licenses, with
+//! the steps that an operator takes: `cluster init`, `cluster join`, and `cloud enroll`, which
+//! fetches the entitlement (the signed list of licenses) from the vendor's server, the License
+//! Node.
 
 use std::time::{Duration, Instant};
 
@@ -11,11 +13,11 @@ use super::cluster::Cluster;
 use super::screen::Screen;
 use super::{Plan, SITES, licenses};
 
-/// The longest time until all nodes have a vote. A node gets its vote as soon as it has the whole
-/// log, which is almost empty.
+/// The longest time until all nodes are Raft voters. A node becomes a voter as soon as it has the
+/// whole log, which is almost empty.
 const VOTERS_TIMEOUT: Duration = Duration::from_secs(20);
 /// The longest time from the entitlement to a site's first checkout. Before that, the site's node
-/// must open its lease and draw units.
+/// must open its lease and get units from the leader.
 const FIRST_CHECKOUT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -25,36 +27,42 @@ pub(super) async fn bootstrap_cluster(
     cluster: &mut Cluster,
     screen: &mut Screen,
 ) -> anyhow::Result<Vec<ClientConfig>> {
-    let began = Instant::now();
-    let mut say =
-        |text: &str| screen.note(&format!("{:>4.1} s  {text}", began.elapsed().as_secs_f64()));
-    let nodes = cluster.nodes().len();
-    for index in 0..nodes {
+    let started_at = Instant::now();
+    let mut print_step =
+        |text: &str| screen.note(&format!("{:>4.1} s  {text}", started_at.elapsed().as_secs_f64()));
+    let node_count = cluster.nodes().len();
+    for index in 0..node_count {
         cluster.start(index)?;
     }
-    for index in 0..nodes {
+    for index in 0..node_count {
         cluster.answers(index).await?;
     }
     let names: Vec<String> = cluster.nodes().iter().map(|node| node.name.clone()).collect();
-    say(&format!("{} run and answer", names.join(", ")))?;
-    let id = cluster.found().await?;
-    say(&format!("leasehold cluster init         {} has founded cluster {id}", names[0]))?;
+    print_step(&format!("{} run and answer", names.join(", ")))?;
+    let cluster_id = cluster.found().await?;
+    print_step(&format!(
+        "leasehold cluster init         {} has founded cluster {cluster_id}",
+        names[0]
+    ))?;
     for (index, name) in names.iter().enumerate().skip(1) {
         cluster.join(index).await?;
-        say(&format!("leasehold cluster join         {name} has joined it"))?;
+        print_step(&format!("leasehold cluster join         {name} has joined it"))?;
     }
     wait_for_voters(cluster).await?;
     cluster.vendor.order_sets("the first order", &licenses::sets(plan.engines)?)?;
     cluster.vendor.start(&[]).await?;
-    let (url, code) = (cluster.vendor.url(), cluster.vendor.new_activation_code()?);
+    let url = cluster.vendor.url();
+    let code = cluster.vendor.new_activation_code()?;
     cluster.command(0, &["cloud", "enrol", "--url", &url, &code]).await?;
-    say("leasehold cloud enroll         the vendor's License Node has sent the entitlement")?;
+    print_step(
+        "leasehold cloud enroll         the vendor's License Node has sent the entitlement",
+    )?;
     let configs: Vec<ClientConfig> =
         SITES.iter().map(|site| engine_config(cluster, site)).collect();
     for config in &configs {
         wait_for_first_checkout(config).await?;
     }
-    say("every site's first checkout is granted; the engines begin\n")?;
+    print_step("every site's first checkout is granted; the engines begin\n")?;
     Ok(configs)
 }
 
@@ -70,18 +78,18 @@ fn engine_config(cluster: &Cluster, site: &str) -> ClientConfig {
 }
 
 async fn wait_for_voters(cluster: &Cluster) -> anyhow::Result<()> {
-    let votes =
+    let is_voter =
         |node: &&v1::NodeStatus| matches!(node.role(), v1::NodeRole::Leader | v1::NodeRole::Voter);
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         if let Ok(status) = cluster.status(0).await
-            && status.nodes.iter().filter(votes).count() == cluster.nodes().len()
+            && status.nodes.iter().filter(is_voter).count() == cluster.nodes().len()
         {
             return Ok(());
         }
         let seconds = VOTERS_TIMEOUT.as_secs();
         anyhow::ensure!(
-            began.elapsed() < VOTERS_TIMEOUT,
+            started_at.elapsed() < VOTERS_TIMEOUT,
             "not every node has a vote {seconds} s after it joined"
         );
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -90,14 +98,16 @@ async fn wait_for_voters(cluster: &Cluster) -> anyhow::Result<()> {
 
 /// Waits until the site's own node grants a license.
 async fn wait_for_first_checkout(config: &ClientConfig) -> anyhow::Result<()> {
-    let endpoints = config.endpoints.iter().filter(|it| it.site == config.site).cloned().collect();
+    // This client knows only the site's own node, so it can't fail over to another one.
+    let endpoints =
+        config.endpoints.iter().filter(|endpoint| endpoint.site == config.site).cloned().collect();
     let client =
         Client::connect(&ClientConfig { endpoints, learns_nodes: false, ..config.clone() })?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         match client.checkout(&[("cpa", 1)]).await {
             Ok(guard) => return guard.checkin().await.context("the first check-in failed"),
-            Err(error) if began.elapsed() > FIRST_CHECKOUT_TIMEOUT => {
+            Err(error) if started_at.elapsed() > FIRST_CHECKOUT_TIMEOUT => {
                 return Err(error).context(format!("the node of {} grants nothing", config.site));
             }
             Err(_) => tokio::time::sleep(POLL_INTERVAL).await,

@@ -1,5 +1,7 @@
-//! The demo's nodes, one in each site, the distance between the sites, and the vendor's License
-//! Node.
+//! The demo's local cluster: one `leasehold serve` child process per site, optional proxies that
+//! add WAN latency between the sites, and the vendor's License Node, which issues the licenses.
+//!
+//! The rest of the demo uses [`Cluster`] to start and kill nodes, and to send them admin requests.
 
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
@@ -30,7 +32,7 @@ pub struct Cluster {
     processes: ClusterProcesses,
     nodes: Vec<NodeLayout>,
     operators: Vec<OperatorClient>,
-    console: AdminCli,
+    admin_cli: AdminCli,
     pub vendor: LicenseNode,
     /// The proxies that delay messages between sites, if the demo has such a delay.
     latency_proxies: Option<SimulatedWan>,
@@ -55,33 +57,36 @@ impl Cluster {
         round_trip: Option<Duration>,
     ) -> anyhow::Result<Self> {
         let names = sites.iter().map(|site| format!("{site}-1"));
-        let what = DevelopmentCertificates {
+        let certificate_plan = DevelopmentCertificates {
             clients: Vec::new(),
             nodes: (1..).map(NodeId).zip(names).collect(),
             hosts: Vec::new(),
             validity: ValidityPeriod::days(CERTIFICATE_DAYS),
         };
-        let processes = ClusterProcesses::prepare("leasehold-demo-", &what)?;
-        let certificates = processes.certificates_dir();
-        let mut distance = round_trip.map(SimulatedWan::new);
-        let (mut nodes, mut operators) = (Vec::new(), Vec::new());
-        for ((id, name), site) in what.nodes.into_iter().zip(sites) {
+        let processes = ClusterProcesses::prepare("leasehold-demo-", &certificate_plan)?;
+        let certificates_dir = processes.certificates_dir();
+        let mut wan = round_trip.map(SimulatedWan::new);
+        let mut nodes = Vec::new();
+        let mut operators = Vec::new();
+        for ((id, name), site) in certificate_plan.nodes.into_iter().zip(sites) {
             let ports = NodePorts { dashboard: Some(free_address()?), ..NodePorts::find_free()? };
-            // Other sites use the addresses in `outside`. If sites are far from each other, a proxy
-            // there delays the traffic and forwards it to the node's own ports.
-            let outside = ReachableAddresses { engines: free_address()?, peers: free_address()? };
-            if let Some(distance) = &mut distance {
-                let here = ReachableAddresses { engines: ports.engines, peers: ports.peers };
-                distance.add_node(outside, here).await?;
+            // If the demo simulates a WAN, other sites connect to these addresses. A proxy there
+            // delays the traffic and forwards it to the node's own ports.
+            let proxy_addresses =
+                ReachableAddresses { engines: free_address()?, peers: free_address()? };
+            if let Some(wan) = &mut wan {
+                let node_addresses =
+                    ReachableAddresses { engines: ports.engines, peers: ports.peers };
+                wan.add_node(proxy_addresses, node_addresses).await?;
             }
             let layout = NodeLayout {
                 id: id.0,
                 directory: processes.path().join(&name),
                 name,
                 site: (*site).to_owned(),
-                certificates_dir: certificates.clone(),
+                certificates_dir: certificates_dir.clone(),
                 ports,
-                peer_address: distance.is_some().then_some(outside.peers),
+                peer_address: wan.is_some().then_some(proxy_addresses.peers),
                 timings: None,
                 snapshot_every: None,
                 keeps_log: true,
@@ -89,20 +94,13 @@ impl Cluster {
                 plain_text: PlainTextListeners::Http,
             };
             layout.write_config()?;
-            operators.push(OperatorClient::new(ports.admin, tls_files_of(&certificates, "admin"))?);
+            operators
+                .push(OperatorClient::new(ports.admin, tls_files_of(&certificates_dir, "admin"))?);
             nodes.push(layout);
         }
-        let console = AdminCli::new(&program, tls_files_of(&certificates, "admin"));
+        let admin_cli = AdminCli::new(&program, tls_files_of(&certificates_dir, "admin"));
         let vendor = LicenseNode::prepare(&program, processes.path().join("license-node"), None)?;
-        Ok(Self {
-            program,
-            processes,
-            nodes,
-            operators,
-            console,
-            vendor,
-            latency_proxies: distance,
-        })
+        Ok(Self { program, processes, nodes, operators, admin_cli, vendor, latency_proxies: wan })
     }
 
     #[must_use]
@@ -110,7 +108,7 @@ impl Cluster {
         &self.nodes
     }
 
-    /// The operators' API of each node. That of `site` comes first.
+    /// Returns an admin client for each node, with the node of `site` first.
     pub(super) fn operators_preferring(&self, site: &str) -> Vec<OperatorClient> {
         let mut operators: Vec<_> = self.nodes.iter().zip(&self.operators).collect();
         operators.sort_by_key(|(node, _)| node.site != site);
@@ -134,8 +132,11 @@ impl Cluster {
     #[must_use]
     pub fn for_engines(&self, site: &str) -> (Vec<Endpoint>, Security) {
         let endpoint = |(index, node): (usize, &NodeLayout)| {
-            let outside = self.proxy_addresses(index).filter(|_| node.site != site);
-            let address = outside.map_or(node.ports.engines, |outside| outside.engines);
+            // Only traffic from another site goes through the node's latency proxy.
+            let address = match self.proxy_addresses(index) {
+                Some(proxy) if node.site != site => proxy.engines,
+                _ => node.ports.engines,
+            };
             Endpoint { address: address.to_string(), site: node.site.clone() }
         };
         let security = engine_security(&self.processes.certificates_dir());
@@ -162,21 +163,21 @@ impl Cluster {
         self.processes.kill(self.nodes[index].id)
     }
 
-    /// Waits until a node answers its operators.
+    /// Waits until a node answers a status request on its admin port.
     ///
     /// # Errors
     /// If the node ends unexpectedly or does not answer in time. The error then holds the end of
     /// its log.
     pub async fn answers(&mut self, index: usize) -> anyhow::Result<v1::StatusResponse> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
             self.still_runs(index)?;
             match self.status(index).await {
                 Ok(status) => return Ok(status),
-                Err(failure) if began.elapsed() > NODE_START_TIMEOUT => {
+                Err(error) if started_at.elapsed() > NODE_START_TIMEOUT => {
                     let name = &self.nodes[index].name;
                     bail!(
-                        "{name} does not answer {} s after its start: {failure:#}",
+                        "{name} does not answer {} s after its start: {error:#}",
                         NODE_START_TIMEOUT.as_secs()
                     );
                 }
@@ -209,7 +210,7 @@ impl Cluster {
         self.operators[index].usage().await
     }
 
-    /// Founds the cluster with the first node. The cluster trusts this demo's vendor.
+    /// Bootstraps the cluster at the first node. The cluster trusts this demo's vendor.
     ///
     /// # Errors
     /// If the node rejects the request or does not answer.
@@ -230,7 +231,7 @@ impl Cluster {
     /// # Errors
     /// If the command fails. The error holds what it printed.
     pub async fn command(&self, index: usize, arguments: &[&str]) -> anyhow::Result<String> {
-        self.console.run(self.nodes[index].ports.admin, arguments).await
+        self.admin_cli.run(self.nodes[index].ports.admin, arguments).await
     }
 
     /// Checks that a node's process is running.

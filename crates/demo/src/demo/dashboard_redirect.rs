@@ -1,8 +1,8 @@
-//! One address for the dashboard during the whole demo.
+//! An HTTP redirect that gives the dashboard one stable URL for the whole demo.
 //!
-//! A sign-in link works once and for a minute, and the demo kills nodes. So this address sends each
-//! browser on to a new link of a node that runs. Its path is a secret, because other users of this machine
-//! can connect to it.
+//! A dashboard's sign-in link works only once and for a minute, and the demo kills nodes. So this
+//! server redirects each browser to a fresh link of a running node. The URL's path is a random
+//! secret, because other users of this machine can connect to it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,8 @@ use leasehold_local_cluster::operator::OperatorClient;
 use leasehold_transport::{Listener, ListenerKind, ListenerLimits, Transport, serve_http};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// A browser that comes before the nodes have started waits for so many attempts.
+/// How often to try all nodes. A browser that arrives before the nodes have started waits
+/// meanwhile.
 const MAX_ATTEMPTS: usize = 100;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -27,11 +28,13 @@ pub(super) struct DashboardRedirect {
 }
 
 impl DashboardRedirect {
-    /// `nodes` are asked for a link in this order.
+    /// Starts the server on a free loopback port. It asks `nodes` for a link in the given order.
     pub(super) fn start(nodes: Vec<OperatorClient>) -> anyhow::Result<Self> {
         let secret = getrandom::u64().context("the system gives no random numbers")?;
-        let (path, nodes) = (format!("/{secret:016x}"), Arc::new(nodes));
-        let (kind, address) = (ListenerKind::Http, ([127, 0, 0, 1], 0).into());
+        let path = format!("/{secret:016x}");
+        let nodes = Arc::new(nodes);
+        let kind = ListenerKind::Http;
+        let address = ([127, 0, 0, 1], 0).into();
         let listener =
             Listener::bind(kind, address, Transport::PlainText, ListenerLimits::for_kind(kind))?;
         let url = format!("http://{}{path}", listener.address());

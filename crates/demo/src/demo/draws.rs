@@ -1,7 +1,11 @@
-//! Measures how long a checkout takes if the node must first draw units, which means to get them
-//! from the leader. For this, an additional engine at each site asks for more units of a feature
-//! than its node keeps free. At the end, one engine checks out all units at the
-//! same time, to show that each is free.
+//! Latency probes for the slow path of a checkout, and the demo's final check for leaked units.
+//!
+//! A node normally grants from units that it already holds. If it has too few, it must first *draw*
+//! more: it gets them from the leader. To measure that, an extra client at each site asks for more
+//! units of a feature than its node keeps free.
+//!
+//! At the end of the demo, one client checks out all units at the same time, to show that each is
+//! free again.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -44,7 +48,7 @@ const PROBE_UNITS: u64 = 5;
 /// draw. The node keeps as many units as it granted in the last 6 s, and returns the others within
 /// some heartbeats.
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(8);
-/// How long an engine waits after a denial before it asks again.
+/// How long a probe waits after a denial before it retries.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A draw that takes longer has failed.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -52,7 +56,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 impl DrawProbes {
     /// `configs` holds the configuration of an engine at each site.
     pub(super) fn new(engines: &Engines, configs: &[ClientConfig]) -> anyhow::Result<Self> {
-        let clients = configs.iter().enumerate().map(|(site, it)| engines.idle_client(site, it));
+        let clients =
+            configs.iter().enumerate().map(|(site, config)| engines.idle_client(site, config));
         Ok(Self {
             clients: clients.collect::<anyhow::Result<_>>()?,
             engines_clock: engines.clock.clone(),
@@ -63,15 +68,18 @@ impl DrawProbes {
 
     /// Starts a checkout at a site, in the background, for which the node must draw units.
     pub(super) fn start_probe(&mut self, site: usize, at_a_kill: bool) {
-        let (client, noted) = (self.clients[site].clone(), Arc::clone(&self.recorded));
-        let (asked_ms, began) = (self.engines_clock.now(), Instant::now());
+        let client = self.clients[site].clone();
+        let recorded = Arc::clone(&self.recorded);
+        let asked_ms = self.engines_clock.now();
+        let started_at = Instant::now();
         self.in_flight.spawn(async move {
-            let [while_healthy, after_a_kill] = PROBE_FEATURES;
-            let feature = if at_a_kill { after_a_kill } else { while_healthy };
-            while began.elapsed() < PROBE_TIMEOUT {
+            let [feature_while_healthy, feature_after_kill] = PROBE_FEATURES;
+            let feature = if at_a_kill { feature_after_kill } else { feature_while_healthy };
+            while started_at.elapsed() < PROBE_TIMEOUT {
                 if let Ok(guard) = client.checkout(&[(feature, PROBE_UNITS)]).await {
-                    let took_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-                    lock(&noted).push(Draw { site, asked_ms, took_ms, at_a_kill });
+                    let took_ms =
+                        u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+                    lock(&recorded).push(Draw { site, asked_ms, took_ms, at_a_kill });
                     // An error does not matter. The final check shows whether all units are free.
                     let _ = guard.checkin().await;
                     return;
@@ -86,7 +94,7 @@ impl DrawProbes {
         lock(&self.recorded).clone()
     }
 
-    /// Waits until no draw is in progress.
+    /// Waits until no probe is in flight, and flushes the clients.
     pub(super) async fn finish(&mut self) {
         while self.in_flight.join_next().await.is_some() {}
         for client in &self.clients {
@@ -95,12 +103,13 @@ impl DrawProbes {
     }
 }
 
-fn lock(noted: &Mutex<Vec<Draw>>) -> MutexGuard<'_, Vec<Draw>> {
-    noted.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(recorded: &Mutex<Vec<Draw>>) -> MutexGuard<'_, Vec<Draw>> {
+    recorded.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// How long a checkout may wait for units. At the final check, no unit is frozen. Units that other
-/// nodes keep are recalled well within this time.
+/// How long a checkout of the final check may wait for units. By then, no unit is frozen (held back
+/// after a node's lease ended), and the leader recalls idle units from other nodes well within this
+/// time.
 const FINAL_CHECKOUT_WAIT_MS: u64 = 10_000;
 /// Each feature gets a second attempt, in case an answer was lost.
 const FINAL_CHECKOUT_ATTEMPTS: usize = 2;
@@ -112,10 +121,9 @@ pub(super) async fn check_out_all_units(
     configs: &[ClientConfig],
     entitled: &BTreeMap<String, u64>,
 ) -> anyhow::Result<BTreeMap<String, u64>> {
-    let home = SITES.iter().position(|site| *site == HOME_SITE).unwrap_or(0);
-    // This number must differ from those of the other additional clients. `DrawProbes` has one client
-    // for each site, with the numbers from 0.
-    let client = engines.idle_client(configs.len(), &configs[home])?;
+    let home_site_index = SITES.iter().position(|site| *site == HOME_SITE).unwrap_or(0);
+    // Each extra client needs its own number. `DrawProbes` has taken one for each site, from 0.
+    let client = engines.idle_client(configs.len(), &configs[home_site_index])?;
     let mut guards = Vec::new();
     let mut missing = BTreeMap::new();
     for (feature, units) in entitled {

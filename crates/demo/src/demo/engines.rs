@@ -1,7 +1,9 @@
-//! Simulated speech engines. Each has its own SDK client and phone calls that arrive at random.
+//! The demo's load: simulated speech engines. Each has its own SDK client, and its phone calls
+//! arrive as a Poisson process.
 //!
-//! A call checks out a recognizer and a voice together, runs for a while and checks in. It is lost
-//! if its license lapses before it ends.
+//! A call checks out a license for a recognizer and a voice together, holds it for a while and
+//! checks it in. The call is *lost* if its license lapses (expires without a renewal) before it
+//! ends. The engines record every outcome for the demo's summary.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -31,7 +33,9 @@ const FIRST_CALL_WINDOW_MS: u64 = 3_000;
 /// The running engines. They are all in this process and use the same clock.
 #[derive(Debug)]
 pub struct Engines {
+    /// When each engine could use which units.
     pub record: Arc<UseLog>,
+    /// How many calls were requested, granted, denied and lost.
     pub tally: Arc<CallTally>,
     pub clock: Clock,
     count: usize,
@@ -40,14 +44,16 @@ pub struct Engines {
     tasks: JoinSet<()>,
 }
 
-/// The results of the phone calls.
+/// The outcomes of all phone calls, shared by the engines.
 #[derive(Debug, Default)]
 pub struct CallTally {
     counts: Mutex<CallCounts>,
 }
 
+/// A snapshot of the outcomes of all phone calls.
 #[derive(Clone, Debug, Default)]
 pub struct CallCounts {
+    /// How many calls requested a license.
     pub asked: u64,
     /// How many calls were denied, by the reason.
     pub denied: BTreeMap<String, u64>,
@@ -59,6 +65,7 @@ pub struct CallCounts {
     pub lost: u64,
     /// Recognitions that the engines reported to nodes.
     pub recognitions: u64,
+    /// One entry for each call that got its license.
     pub granted: Vec<GrantedCheckout>,
 }
 
@@ -82,25 +89,32 @@ impl Engines {
     /// # Errors
     /// If the SDK rejects a configuration.
     pub fn start(count: usize, configs: &[ClientConfig], seed: u64) -> anyhow::Result<Self> {
-        let (record, usage_counts) = (Arc::new(UseLog::default()), Arc::new(CallTally::default()));
-        let (clock, stop) = (Clock::default(), CancellationToken::new());
-        let mut engines = JoinSet::new();
-        for (number, (site, config)) in configs.iter().enumerate().cycle().take(count).enumerate() {
-            let witness = record.observer(number);
-            let client = Client::connect_with(config, clock.clone(), Some(witness))?;
-            let (usage_counts, clock, stop) =
-                (Arc::clone(&usage_counts), clock.clone(), stop.clone());
-            let engine = DemoEngine { client, site, usage_counts, clock, stop };
-            engines.spawn(engine.run(SeededRng::new(seed.wrapping_add(number as u64))));
+        let use_log = Arc::new(UseLog::default());
+        let outcomes = Arc::new(CallTally::default());
+        let clock = Clock::default();
+        let stop = CancellationToken::new();
+        let mut tasks = JoinSet::new();
+        let sites_round_robin = configs.iter().enumerate().cycle().take(count);
+        for (number, (site, config)) in sites_round_robin.enumerate() {
+            let observer = use_log.observer(number);
+            let client = Client::connect_with(config, clock.clone(), Some(observer))?;
+            let engine = DemoEngine {
+                client,
+                site,
+                outcomes: Arc::clone(&outcomes),
+                clock: clock.clone(),
+                stop: stop.clone(),
+            };
+            tasks.spawn(engine.run(SeededRng::new(seed.wrapping_add(number as u64))));
         }
         Ok(Self {
-            record,
-            tally: usage_counts,
+            record: use_log,
+            tally: outcomes,
             clock,
             count,
             sites: configs.len(),
             stop,
-            tasks: engines,
+            tasks,
         })
     }
 
@@ -115,9 +129,9 @@ impl Engines {
     /// their licenses.
     #[must_use]
     pub fn running_at(&self, site: usize) -> usize {
-        // `start` assigns the engines to the sites in turn.
-        let is_there = |engine: usize| engine < self.count && engine % self.sites == site;
-        self.record.calls_running_where(self.clock.now(), is_there)
+        // `start` assigns the engines to the sites round-robin.
+        let is_at_site = |engine: usize| engine < self.count && engine % self.sites == site;
+        self.record.calls_running_where(self.clock.now(), is_at_site)
     }
 
     /// Returns an additional client, which makes no phone calls. Its use of units goes into the
@@ -126,8 +140,8 @@ impl Engines {
     /// # Errors
     /// If the SDK rejects the configuration.
     pub fn idle_client(&self, number: usize, config: &ClientConfig) -> anyhow::Result<Client> {
-        let witness = self.record.observer(self.count + number);
-        Ok(Client::connect_with(config, self.clock.clone(), Some(witness))?)
+        let observer = self.record.observer(self.count + number);
+        Ok(Client::connect_with(config, self.clock.clone(), Some(observer))?)
     }
 
     /// Ends every phone call. No new one begins.
@@ -152,43 +166,48 @@ impl CallTally {
     }
 }
 
+/// One simulated engine. Each of its calls runs as a task with a clone of this.
 #[derive(Clone, Debug)]
 struct DemoEngine {
     client: Client,
     site: usize,
-    usage_counts: Arc<CallTally>,
+    outcomes: Arc<CallTally>,
     clock: Clock,
     stop: CancellationToken,
 }
 
 impl DemoEngine {
+    /// Starts calls at random times until the demo hangs up, and then waits for them to end.
     async fn run(self, mut rng: SeededRng) {
         let mut calls = JoinSet::new();
-        let first = Duration::from_millis(rng.below(FIRST_CALL_WINDOW_MS));
-        let mut next_at = tokio::time::Instant::now() + first;
+        let first_call_delay = Duration::from_millis(rng.below(FIRST_CALL_WINDOW_MS));
+        let mut next_call_at = tokio::time::Instant::now() + first_call_delay;
         loop {
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => break,
-                () = tokio::time::sleep_until(next_at) => {}
+                () = tokio::time::sleep_until(next_call_at) => {}
                 Some(_) = calls.join_next() => continue,
             }
-            next_at += rng.exponential(MEAN_ARRIVAL_INTERVAL);
+            next_call_at += rng.exponential(MEAN_ARRIVAL_INTERVAL);
             let lines = next_call_features(&mut rng);
-            let lasts = rng.log_uniform(MIN_CALL_DURATION, MAX_CALL_DURATION);
-            calls.spawn(self.clone().run_call(lines, lasts));
+            let call_duration = rng.log_uniform(MIN_CALL_DURATION, MAX_CALL_DURATION);
+            calls.spawn(self.clone().run_call(lines, call_duration));
         }
         while calls.join_next().await.is_some() {}
         self.client.flush().await;
     }
 
-    async fn run_call(self, lines: Vec<(&'static str, u64)>, lasts: Duration) {
-        self.usage_counts.lock().asked += 1;
-        let (asked_ms, began) = (self.clock.now(), Instant::now());
+    /// Runs one phone call. `lines` are the features and units that it needs.
+    async fn run_call(self, lines: Vec<(&'static str, u64)>, call_duration: Duration) {
+        self.outcomes.lock().asked += 1;
+        let asked_ms = self.clock.now();
+        let started_at = Instant::now();
         match self.client.checkout(&lines).await {
             Ok(guard) => {
-                let (took, granted_ms) = (began.elapsed(), self.clock.now());
-                self.usage_counts.lock().granted.push(GrantedCheckout {
+                let took = started_at.elapsed();
+                let granted_ms = self.clock.now();
+                self.outcomes.lock().granted.push(GrantedCheckout {
                     site: self.site,
                     is_scarce: lines.iter().any(|(feature, _)| *feature == SCARCE_FEATURE),
                     asked_ms,
@@ -196,33 +215,35 @@ impl DemoEngine {
                     took,
                 });
                 let recognizer = lines.first().map(|(feature, _)| *feature);
-                self.hold_license(guard, recognizer, granted_ms, lasts).await;
+                self.hold_license(guard, recognizer, granted_ms, call_duration).await;
             }
             Err(error) => self.record_denial(&error),
         }
     }
 
+    /// Holds the license until the call ends, the license lapses or the demo hangs up. Then reports
+    /// one recognition and checks the license in.
     async fn hold_license(
         &self,
         guard: Guard,
         recognizer: Option<&'static str>,
         granted_ms: u64,
-        lasts: Duration,
+        call_duration: Duration,
     ) {
         // `deadline_ms` returns `None` if the license has lapsed.
         let is_lost = tokio::select! {
             biased;
             _ = guard.lapsed() => true,
             () = self.stop.cancelled() => guard.deadline_ms().is_none(),
-            () = tokio::time::sleep(lasts) => guard.deadline_ms().is_none(),
+            () = tokio::time::sleep(call_duration) => guard.deadline_ms().is_none(),
         };
         if let Some(recognizer) = recognizer {
-            self.usage_counts.lock().recognitions += 1;
+            self.outcomes.lock().recognitions += 1;
             guard.usage(recognizer, Usage { recognitions: 1, ..Usage::default() });
         }
         let lasted_ms = self.clock.now() - granted_ms;
         {
-            let mut counts = self.usage_counts.lock();
+            let mut counts = self.outcomes.lock();
             counts.ended += 1;
             counts.lost += u64::from(is_lost);
             counts.outlived_a_lifetime += u64::from(lasted_ms > CHECKOUT_TTL_MS);
@@ -232,7 +253,7 @@ impl DemoEngine {
     }
 
     fn record_denial(&self, error: &CheckoutError) {
-        let mut counts = self.usage_counts.lock();
+        let mut counts = self.outcomes.lock();
         let reason = match error {
             CheckoutError::Denied(denial) => {
                 if let Some(feature) = &denial.feature {

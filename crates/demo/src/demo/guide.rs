@@ -1,4 +1,5 @@
-//! Texts for the user: what will happen, and commands to try while the nodes keep running.
+//! Two texts of `leasehold demo`: the announcement of what will happen, and the commands that the
+//! user can try if the nodes keep running after the summary.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -10,22 +11,23 @@ use super::{Plan, SITES, engines, timeline};
 /// Time that the demo needs before the engines begin, and for the final check.
 const SETUP_OVERHEAD: Duration = Duration::from_secs(6);
 
+/// Returns the text that the demo prints before it starts the nodes.
 pub(super) fn announcement(plan: &Plan) -> String {
-    let seconds = plan.traffic.as_secs();
-    let [follower, leader] = timeline::kill_times(plan.traffic);
-    let about = (timeline::estimated_duration(plan.traffic) + SETUP_OVERHEAD).as_secs();
-    let distance = plan.round_trip.map_or(String::new(), |round_trip| {
+    let traffic_s = plan.traffic.as_secs();
+    let [follower_killed_at, leader_killed_at] = timeline::kill_times(plan.traffic);
+    let estimated_s = (timeline::estimated_duration(plan.traffic) + SETUP_OVERHEAD).as_secs();
+    let latency_line = plan.round_trip.map_or(String::new(), |round_trip| {
         format!(
             "\x20 * proxies delay the traffic between sites: a round trip takes {} ms\n",
             round_trip.as_millis()
         )
     });
     format!(
-        "Leasehold demo: about {about} s, on this machine alone. What will happen:\n\
-         \x20 * three `leasehold serve` processes, for the sites {}, form a cluster\n{distance}\
+        "Leasehold demo: about {estimated_s} s, on this machine alone. What will happen:\n\
+         \x20 * three `leasehold serve` processes, for the sites {}, form a cluster\n{latency_line}\
          \x20 * a License Node sends the entitlement, with {} features: a license set for all \
          sites, one for {HOME_SITE}, and a backup set for outages of the other sites\n\
-         \x20 * {} engines make calls of {} to {} s for {seconds} s; each asks its own site first\n\
+         \x20 * {} engines make calls of {} to {} s for {traffic_s} s; each asks its own site first\n\
          \x20 * after {} s a follower is killed, and after {} s the leader; both are started \
          again; the License Node stops with the leader, because running nodes don't need it\n\
          \x20 * a summary follows, with a verdict from the engines' own records. Ctrl-C ends it.\n",
@@ -34,8 +36,8 @@ pub(super) fn announcement(plan: &Plan) -> String {
         plan.engines,
         engines::MIN_CALL_DURATION.as_secs(),
         engines::MAX_CALL_DURATION.as_secs(),
-        follower.as_secs(),
-        leader.as_secs(),
+        follower_killed_at.as_secs(),
+        leader_killed_at.as_secs(),
     )
 }
 
@@ -45,11 +47,11 @@ pub(super) fn suggested_commands(plan: &Plan, cluster: &Cluster, dashboard: &str
     let admin = cluster.certificates("admin");
     let mut text = "The nodes run on:\n\n".to_owned();
     for (index, node) in cluster.nodes().iter().enumerate() {
-        let process = cluster.process_id(index).map_or("-".to_owned(), |id| id.to_string());
+        let pid = cluster.process_id(index).map_or("-".to_owned(), |id| id.to_string());
         // Writing to a string does not fail.
         let _ = writeln!(
             text,
-            "  {:<10} process {process}, engines {}, operators {}, http://{}",
+            "  {:<10} process {pid}, engines {}, operators {}, http://{}",
             node.name, node.ports.engines, node.ports.admin, node.ports.http
         );
     }

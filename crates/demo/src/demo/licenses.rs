@@ -1,4 +1,10 @@
-//! The license sets that the demo's customer has bought, and the features that phone calls need.
+//! The demo's fixture data: the licenses that its customer has bought, and the mix of features that
+//! phone calls need.
+//!
+//! A *unit* is one concurrent use of a feature. The customer has three license sets: a floating
+//! production set for all sites, a production set for one home site, and a backup set that is
+//! active only while one of the other sites is down. Most numbers of units scale with the number of
+//! engines.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +24,8 @@ struct FeatureProfile {
 
 /// The site that has its own production set, besides the floating set that all sites share.
 pub(super) const HOME_SITE: &str = "west";
-/// The production set of [`HOME_SITE`]: `(feature, units for each 1000 engines)`. If the engines there
-/// need more units, they get them from the floating set.
+/// The production set of [`HOME_SITE`]: `(feature, units for each 1000 engines)`. If the engines
+/// there need more units, they get them from the floating set.
 const HOME_SET_UNITS: (&str, u64) = (SCARCE_FEATURE, 30);
 /// A feature with too few units, so that some checkouts are denied. Its units move between nodes
 /// all the time.
@@ -33,28 +39,25 @@ pub(super) const BACKUP_SET_NAME: &str = "backup";
 const FLOATING_SET_NAME: &str = "production";
 /// The feature and the units that are ordered later, while calls run.
 pub(super) const LATER_ORDER: (&str, u64) = ("cpa", 20);
-/// Features that are used only to measure draws: the first while all nodes are healthy, the second
-/// when a node was killed. There are two features, because a node keeps some units after a draw.
-/// With these units, it might not need to draw again when a node is killed.
+/// Features that are used only to measure how long a node needs to draw units from the leader: the
+/// first while all nodes are healthy, the second right after a kill. There are two, because a node
+/// keeps some units after a draw. With those, it might not need to draw again when a node is
+/// killed.
 pub(super) const PROBE_FEATURES: [&str; 2] = ["asr.batch", "tts.batch"];
 const PROBE_FEATURE_UNITS: u64 = 40;
 
 const fn feature_profile(
     feature: &'static str,
-    units_per_mille: u64,
-    calls_per_cent: u32,
+    units_per_1000_engines: u64,
+    percent_of_calls: u32,
 ) -> FeatureProfile {
-    FeatureProfile {
-        feature,
-        units_per_1000_engines: units_per_mille,
-        percent_of_calls: calls_per_cent,
-    }
+    FeatureProfile { feature, units_per_1000_engines, percent_of_calls }
 }
 
 /// A phone call needs one of these. Except for the scarce feature, each has more than twice the
 /// units that are in use on average. The additional units are needed after a node is killed: if a
-/// call ends before the lease of the node that granted its license, its units stay frozen for up to
-/// 31 s.
+/// call ends before the lease of the node that granted its license, its units stay frozen (no node
+/// may grant them) for up to 31 s.
 const RECOGNIZERS: [FeatureProfile; 4] = [
     feature_profile("asr.tier1", 1_100, 45),
     feature_profile("asr.tier2", 650, 25),
@@ -112,13 +115,18 @@ pub(super) fn entitled_with_backup(engines: usize) -> BTreeMap<String, u64> {
 
 fn floating_set_units(engines: usize) -> BTreeMap<String, u64> {
     let units =
-        |offer: &FeatureProfile| (engines as u64 * offer.units_per_1000_engines / 1_000).max(1);
-    let shared = all_profiles().map(|offer| (offer.feature.to_owned(), units(offer)));
-    shared.chain(PROBE_FEATURES.map(|feature| (feature.to_owned(), PROBE_FEATURE_UNITS))).collect()
+        |profile: &FeatureProfile| (engines as u64 * profile.units_per_1000_engines / 1_000).max(1);
+    let floating_units = all_profiles().map(|profile| (profile.feature.to_owned(), units(profile)));
+    floating_units
+        .chain(PROBE_FEATURES.map(|feature| (feature.to_owned(), PROBE_FEATURE_UNITS)))
+        .collect()
 }
 
-fn scale_to_engines((feature, units_per_mille): (&str, u64), engines: usize) -> (String, u64) {
-    (feature.to_owned(), (engines as u64 * units_per_mille / 1_000).max(1))
+fn scale_to_engines(
+    (feature, units_per_1000_engines): (&str, u64),
+    engines: usize,
+) -> (String, u64) {
+    (feature.to_owned(), (engines as u64 * units_per_1000_engines / 1_000).max(1))
 }
 
 /// Returns the features of the next phone call: a recognizer and a voice, and sometimes call
@@ -131,16 +139,17 @@ pub(super) fn next_call_features(rng: &mut SeededRng) -> Vec<(&'static str, u64)
     lines
 }
 
-fn pick_feature(offers: &'static [FeatureProfile], rng: &mut SeededRng) -> &'static str {
-    let mut left = rng.below(100);
-    for offer in offers {
-        let share = u64::from(offer.percent_of_calls);
-        if left < share {
-            return offer.feature;
+/// Picks a feature at random, weighted by `percent_of_calls`.
+fn pick_feature(profiles: &'static [FeatureProfile], rng: &mut SeededRng) -> &'static str {
+    let mut roll = rng.below(100);
+    for profile in profiles {
+        let share = u64::from(profile.percent_of_calls);
+        if roll < share {
+            return profile.feature;
         }
-        left -= share;
+        roll -= share;
     }
-    offers[0].feature
+    profiles[0].feature
 }
 
 /// Returns the first order: a floating production set, one for `west`, and a backup set for the
@@ -149,17 +158,15 @@ fn pick_feature(offers: &'static [FeatureProfile], rng: &mut SeededRng) -> &'sta
 /// # Errors
 /// If this machine's date is out of range.
 pub fn sets(engines: usize) -> anyhow::Result<Vec<LicenseSet>> {
-    let (floating, homed, spare) = (
-        floating_set_units(engines),
-        scale_to_engines(HOME_SET_UNITS, engines),
-        scale_to_engines(BACKUP_SET_UNITS, engines),
-    );
+    let floating = floating_set_units(engines);
+    let (home_feature, home_units) = scale_to_engines(HOME_SET_UNITS, engines);
+    let (backup_feature, backup_units) = scale_to_engines(BACKUP_SET_UNITS, engines);
     let covers: Vec<&str> = SITES.into_iter().filter(|site| *site != HOME_SITE).collect();
-    let shared = floating.iter().map(|(feature, units)| (feature.as_str(), *units));
+    let floating_units = floating.iter().map(|(feature, units)| (feature.as_str(), *units));
     Ok(vec![
-        production_set(FLOATING_SET_NAME, None, shared)?,
-        production_set(HOME_SITE, Some(HOME_SITE), [(homed.0.as_str(), homed.1)])?,
-        backup_set(BACKUP_SET_NAME, &covers, [(spare.0.as_str(), spare.1)])?,
+        production_set(FLOATING_SET_NAME, None, floating_units)?,
+        production_set(HOME_SITE, Some(HOME_SITE), [(home_feature.as_str(), home_units)])?,
+        backup_set(BACKUP_SET_NAME, &covers, [(backup_feature.as_str(), backup_units)])?,
     ])
 }
 
@@ -189,14 +196,16 @@ mod tests {
     #[test]
     fn each_call_needs_a_recognizer_and_a_voice_in_the_configured_proportions() {
         let mut rng = SeededRng::new(1);
-        let mut asked: BTreeMap<&str, u64> = BTreeMap::new();
+        let mut requested_units: BTreeMap<&str, u64> = BTreeMap::new();
         for _ in 0..10_000 {
             let lines = next_call_features(&mut rng);
             assert!(lines[0].0.starts_with("asr.") && lines[1].0.starts_with("tts."));
-            lines.iter().for_each(|(feature, units)| *asked.entry(feature).or_default() += units);
+            lines
+                .iter()
+                .for_each(|(feature, units)| *requested_units.entry(feature).or_default() += units);
         }
-        assert_eq!(asked.len(), 8);
-        assert!((4_200..4_800).contains(&asked["asr.tier1"]), "{asked:?}");
-        assert!((2_700..3_300).contains(&asked["cpa"]), "{asked:?}");
+        assert_eq!(requested_units.len(), 8);
+        assert!((4_200..4_800).contains(&requested_units["asr.tier1"]), "{requested_units:?}");
+        assert!((2_700..3_300).contains(&requested_units["cpa"]), "{requested_units:?}");
     }
 }

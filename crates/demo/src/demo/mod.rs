@@ -1,12 +1,14 @@
-//! `leasehold demo`: three sites as real processes, with simulated engines. Two nodes are killed,
-//! and the verdict comes from the engines' own records.
+//! `leasehold demo`: a failover test that a user can watch. It starts three sites as real
+//! processes, and simulated speech engines check out licenses for their phone calls. Two nodes are
+//! killed along the way. The verdict comes from the engines' own records: no running call may lose
+//! its license, and no more units may be in use than the customer has bought.
 //!
 //! ```text
-//!  Cluster ── starts, kills ──▶ 3 × `leasehold serve` ◀──SDK, TLS── Engines ──observer──▶ Record
+//!  Cluster ── starts, kills ──▶ 3 × `leasehold serve` ◀──SDK, TLS── Engines ──observer──▶ UseLog
 //!     ▲                               │ status, events, /metrics                            │
-//!     ├── Story: what happens when ◀──┴── Watch                                             │
-//!     └── LicenseNode: orders, reports                                                      │
-//!           └─▶ Screen, twice a second                      Summary ◀── verdict ◀───────────┘
+//!     ├── DemoTimeline ◀── ClusterObserver                                                  │
+//!     │     └─▶ Screen, twice a second                      Summary ◀── verdict ◀───────────┘
+//!     └── LicenseNode (the vendor's server): orders, reports
 //! ```
 
 mod backup_activity;
@@ -77,9 +79,9 @@ pub async fn run(
 ) -> anyhow::Result<Ending> {
     screen.note(&guide::announcement(plan))?;
     let mut cluster = Cluster::prepare(plan.program.clone(), &SITES, plan.round_trip).await?;
-    // The demo spares the node of this site if it can, so a page stays live to the end.
-    let entrance = DashboardRedirect::start(cluster.operators_preferring(licenses::HOME_SITE))?;
-    screen.note(&format!("Watch it in your browser: {}\n", entrance.url))?;
+    // The demo avoids killing the node of this site, so an open page stays live to the end.
+    let dashboard = DashboardRedirect::start(cluster.operators_preferring(licenses::HOME_SITE))?;
+    screen.note(&format!("Watch it in your browser: {}\n", dashboard.url))?;
     let mut interrupt = std::pin::pin!(interrupt);
     let summary = tokio::select! {
         biased;
@@ -94,7 +96,7 @@ pub async fn run(
         Ok(summary) => {
             screen.note(&summary.text())?;
             if plan.keep {
-                screen.note(&guide::suggested_commands(plan, &cluster, &entrance.url))?;
+                screen.note(&guide::suggested_commands(plan, &cluster, &dashboard.url))?;
                 interrupt.await;
                 screen.note("The nodes are stopped, and their files deleted.")?;
             }
@@ -113,46 +115,47 @@ pub async fn run(
     }
 }
 
+/// Forms the cluster, runs the phone calls and the kills, and ends with the final checks.
 async fn run_scenario(
     plan: &Plan,
     cluster: &mut Cluster,
     screen: &mut Screen,
 ) -> anyhow::Result<Summary> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let configs = bootstrap::bootstrap_cluster(plan, cluster, screen).await?;
     let mut seed = [0; 8];
     getrandom::fill(&mut seed).context("the system gives no random numbers")?;
     let mut engines = Engines::start(plan.engines, &configs, u64::from_be_bytes(seed))?;
     let mut draws = DrawProbes::new(&engines, &configs)?;
     let entitled = licenses::entitled_after_all_orders(plan.engines);
-    let mut story = DemoTimeline::new(cluster, &engines, &mut draws, screen, entitled.clone());
-    story.begin().await;
-    story.run_timeline(plan.traffic).await?;
+    let mut timeline = DemoTimeline::new(cluster, &engines, &mut draws, screen, entitled.clone());
+    timeline.begin().await;
+    timeline.run_timeline(plan.traffic).await?;
     engines.hang_up();
-    story.wait_until_settled().await?;
-    let TimelineResults { outages, moved, backup_activity: relief, later_order_at_ms: sold_ms } =
-        story.into_results();
+    timeline.wait_until_settled().await?;
+    let TimelineResults { outages, moved, backup_activity, later_order_at_ms } =
+        timeline.into_results();
     draws.finish().await;
     engines.finish().await;
-    // These are the uses before the final check, which uses all units at the same time.
-    let calls = engines.record.intervals();
-    let noted = engines.tally.counts().recognitions;
+    // This copy is taken before the final check, which uses all units at the same time.
+    let call_intervals = engines.record.intervals();
+    let recorded_recognitions = engines.tally.counts().recognitions;
     let not_free_again = draws::check_out_all_units(&engines, &configs, &entitled).await?;
-    let metered = Metered::report_and_collect(noted, cluster).await?;
+    let billing_check = Metered::report_and_collect(recorded_recognitions, cluster).await?;
     Ok(Summary::from_observations(DemoObservations {
-        took: began.elapsed(),
+        took: started_at.elapsed(),
         engines: plan.engines,
         round_trip: plan.round_trip,
         sites: SITES.len(),
         counts: &engines.tally.counts(),
-        call_intervals: &calls,
+        call_intervals: &call_intervals,
         all_intervals: &engines.record.intervals(),
         entitled: &licenses::entitled_with_backup(plan.engines),
         production_units: [&licenses::entitled(plan.engines), &entitled],
-        later_order_at_ms: sold_ms,
+        later_order_at_ms,
         outages,
-        backup_activity: relief,
-        billing_check: metered,
+        backup_activity,
+        billing_check,
         moved,
         draws: &draws.recorded(),
         not_free_again,

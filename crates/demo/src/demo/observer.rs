@@ -1,5 +1,6 @@
-//! Observes the nodes from outside, as an operator does: status and events from the admin port,
-//! counters from `/metrics`.
+//! Polls the demo's nodes from outside, as a monitoring system would: status and events from the
+//! admin port, counters from `/metrics`. The timeline polls on each tick, to redraw the screen and
+//! to decide whether the cluster is healthy enough for the next kill.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,7 +23,7 @@ pub(super) struct ClusterObservation {
     pub(super) events: Vec<v1::Event>,
 }
 
-/// What is remembered from one observation to the next.
+/// Polls the nodes, and remembers enough to return only new events and to add up counters.
 #[derive(Debug, Default)]
 pub(super) struct ClusterObserver {
     /// The number of the newest event that was fetched.
@@ -32,13 +33,13 @@ pub(super) struct ClusterObserver {
     moved: MovedCalls,
 }
 
-/// Phone calls whose licenses moved to another node, as the nodes count them. What a node counted
-/// in its last moment before it was killed is not known.
+/// Phone calls whose licenses moved to another node, from the nodes' counters. What a node counted
+/// between its last poll and its kill is missing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct MovedCalls {
     /// The dead node's lease had ended. Its units moved with the call.
     pub reclaimed: u64,
-    /// The dead node's lease had not ended yet. Another node used units of its own.
+    /// The dead node's lease had not ended yet. Another node substituted units of its own.
     pub covered: u64,
     /// A live node handed the call over.
     pub handed_over: u64,
@@ -50,40 +51,40 @@ pub struct MovedCalls {
 const POLL_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl ClusterObserver {
-    /// Asks all nodes at the same time.
+    /// Polls all nodes concurrently, and then fetches new events from the most up-to-date one.
     pub(super) async fn poll(&mut self, cluster: &Cluster) -> ClusterObservation {
-        let nodes = cluster.nodes().len();
-        let asked = (0..nodes).map(|index| poll_node(cluster, index));
-        let answered = join_all(asked).await;
-        let mut look = ClusterObservation::default();
-        for (index, (status, page)) in answered.into_iter().enumerate() {
-            if let Some(page) = page {
-                self.record_metrics(index, &page);
+        let node_count = cluster.nodes().len();
+        let polls = (0..node_count).map(|index| poll_node(cluster, index));
+        let responses = join_all(polls).await;
+        let mut observation = ClusterObservation::default();
+        for (index, (status, metrics_text)) in responses.into_iter().enumerate() {
+            if let Some(metrics_text) = metrics_text {
+                self.record_metrics(index, &metrics_text);
             }
-            look.statuses.push(status);
+            observation.statuses.push(status);
         }
-        if let Some(newest) = look.newest_node() {
-            let events = cluster.events(newest, self.newest_event);
+        if let Some(newest_node) = observation.newest_node() {
+            let events = cluster.events(newest_node, self.newest_event);
             if let Ok(Ok(events)) = tokio::time::timeout(POLL_TIMEOUT, events).await {
-                self.newest_event = events.last().map_or(self.newest_event, |it| it.number);
-                look.events = events;
+                self.newest_event = events.last().map_or(self.newest_event, |event| event.number);
+                observation.events = events;
             }
         }
-        look
+        observation
     }
 
     pub(super) fn moved(&self) -> MovedCalls {
         self.moved
     }
 
-    /// Adds what a node has counted since the last observation. `page` is the text of its
+    /// Adds what a node has counted since the last observation. `metrics_text` is the text of its
     /// `/metrics`.
-    fn record_metrics(&mut self, node: usize, page: &str) {
+    fn record_metrics(&mut self, node: usize, metrics_text: &str) {
         let mut increase = |name: &'static str| {
-            let now = parse_counter(page, name);
-            let before = self.last_counter_values.insert((node, name), now).unwrap_or(0);
+            let current = parse_counter(metrics_text, name);
+            let previous = self.last_counter_values.insert((node, name), current).unwrap_or(0);
             // A restarted process counts from zero again.
-            if now >= before { now - before } else { now }
+            if current >= previous { current - previous } else { current }
         };
         let MovedCalls { reclaimed, covered, handed_over } = &mut self.moved;
         *reclaimed += increase("leasehold_checkouts_reclaimed_total");
@@ -99,18 +100,21 @@ impl ClusterObservation {
     }
 
     fn newest_node(&self) -> Option<usize> {
-        let applied = |index: &usize| self.statuses[*index].as_ref().map(|it| it.applied_index);
-        (0..self.statuses.len()).filter(|index| applied(index).is_some()).max_by_key(applied)
+        let applied_index =
+            |index: &usize| self.statuses[*index].as_ref().map(|status| status.applied_index);
+        (0..self.statuses.len())
+            .filter(|index| applied_index(index).is_some())
+            .max_by_key(applied_index)
     }
 
     /// Returns the index of the leader, if the leader itself has answered. An old leader may not
     /// know yet that it was replaced, so the highest term decides.
     pub(super) fn leader(&self) -> Option<usize> {
-        let leads = |status: &v1::StatusResponse| status.leader == Some(status.answering_node);
-        let terms = self.statuses.iter().enumerate().filter_map(|(index, status)| {
-            status.as_ref().filter(|status| leads(status)).map(|status| (status.term, index))
+        let is_leader = |status: &v1::StatusResponse| status.leader == Some(status.answering_node);
+        let leader_terms = self.statuses.iter().enumerate().filter_map(|(index, status)| {
+            status.as_ref().filter(|status| is_leader(status)).map(|status| (status.term, index))
         });
-        terms.max().map(|(_, index)| index)
+        leader_terms.max().map(|(_, index)| index)
     }
 
     /// Whether every node answers, knows the leader and has a lease.
@@ -135,7 +139,8 @@ impl ClusterObservation {
         others.map(|other| self.in_use_at(other)).sum()
     }
 
-    /// Returns how many units are frozen, because the lease of their node has ended.
+    /// Returns how many units are frozen: the lease of their node has ended, and no node may grant
+    /// them while engines might still use them.
     pub(super) fn frozen_units(&self) -> Option<u64> {
         Some(self.newest_status()?.nodes.iter().map(|node| node.units_frozen).sum())
     }
@@ -165,9 +170,9 @@ async fn poll_node(
         return (None, None);
     }
     let http = cluster.nodes()[index].ports.http;
-    let both = async { tokio::join!(cluster.status(index), fetch_metrics(http)) };
-    match tokio::time::timeout(POLL_TIMEOUT, both).await {
-        Ok((status, page)) => (status.ok(), page.ok()),
+    let status_and_metrics = async { tokio::join!(cluster.status(index), fetch_metrics(http)) };
+    match tokio::time::timeout(POLL_TIMEOUT, status_and_metrics).await {
+        Ok((status, metrics_text)) => (status.ok(), metrics_text.ok()),
         Err(_) => (None, None),
     }
 }
@@ -176,15 +181,15 @@ async fn fetch_metrics(address: SocketAddr) -> std::io::Result<String> {
     let mut connection = TcpStream::connect(address).await?;
     let request = "GET /metrics HTTP/1.0\r\nhost: node\r\nconnection: close\r\n\r\n";
     connection.write_all(request.as_bytes()).await?;
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).await?;
-    Ok(answer)
+    let mut response = String::new();
+    connection.read_to_string(&mut response).await?;
+    Ok(response)
 }
 
 /// Returns the value of a counter without labels. It is 0 if the page has no such counter, because
 /// a node creates a counter when it first counts.
-fn parse_counter(page: &str, name: &str) -> u64 {
-    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+fn parse_counter(metrics_text: &str, name: &str) -> u64 {
+    let value = metrics_text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     value.and_then(|value| value.trim().parse().ok()).unwrap_or(0)
 }
 
@@ -194,24 +199,24 @@ mod tests {
 
     #[test]
     fn the_counts_of_a_node_from_before_and_after_a_restart_are_added_up() {
-        let page = |reclaimed: u64| {
+        let metrics_text = |reclaimed: u64| {
             format!(
                 "# HELP leasehold_checkouts_reclaimed_total Checkouts moved here.\n\
                  leasehold_checkouts_reclaimed_total {reclaimed}\n\
                  leasehold_checkouts_covered_total 1\n"
             )
         };
-        let mut watch = ClusterObserver::default();
+        let mut observer = ClusterObserver::default();
         for reclaimed in [4, 7, 2, 2] {
-            watch.record_metrics(0, &page(reclaimed));
+            observer.record_metrics(0, &metrics_text(reclaimed));
         }
-        watch.record_metrics(1, &page(10));
+        observer.record_metrics(1, &metrics_text(10));
         let expected = MovedCalls { reclaimed: 7 + 2 + 10, covered: 2, handed_over: 0 };
-        assert_eq!(watch.moved(), expected);
+        assert_eq!(observer.moved(), expected);
     }
 
     fn status(node: u64, leader: u64, term: u64, applied_index: u64) -> Option<v1::StatusResponse> {
-        let of = |node_id: u64| v1::NodeStatus {
+        let node_status = |node_id: u64| v1::NodeStatus {
             node_id,
             lease: v1::LeaseState::Live.into(),
             units_in_use: (node_id == node).then_some(10 * node_id),
@@ -222,20 +227,20 @@ mod tests {
             leader: Some(leader),
             term,
             applied_index,
-            nodes: vec![of(1), of(2), of(3)],
+            nodes: vec![node_status(1), node_status(2), node_status(3)],
             ..v1::StatusResponse::default()
         })
     }
 
     #[test]
-    fn of_two_nodes_that_claim_to_lead_the_one_with_the_higher_term_is_the_leader() {
-        let answers = vec![status(1, 1, 4, 90), status(2, 2, 5, 95), status(3, 2, 5, 94)];
-        let mut look = ClusterObservation { statuses: answers, events: Vec::new() };
-        assert_eq!(look.leader(), Some(1));
-        assert_eq!(look.newest_status().unwrap().answering_node, 2);
-        assert_eq!((look.in_use_at(1), look.in_use_elsewhere(1)), (20, 10 + 30));
-        assert!(look.is_healthy());
-        look.statuses[2] = None;
-        assert!(!look.is_healthy());
+    fn if_two_nodes_report_themselves_as_leader_the_higher_term_wins() {
+        let statuses = vec![status(1, 1, 4, 90), status(2, 2, 5, 95), status(3, 2, 5, 94)];
+        let mut observation = ClusterObservation { statuses, events: Vec::new() };
+        assert_eq!(observation.leader(), Some(1));
+        assert_eq!(observation.newest_status().unwrap().answering_node, 2);
+        assert_eq!((observation.in_use_at(1), observation.in_use_elsewhere(1)), (20, 10 + 30));
+        assert!(observation.is_healthy());
+        observation.statuses[2] = None;
+        assert!(!observation.is_healthy());
     }
 }

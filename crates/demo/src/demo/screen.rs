@@ -1,5 +1,10 @@
-//! The output while the demo runs: notes that stay, and on a terminal a table that is redrawn in
-//! place. If the output is not a terminal, the demo prints a plain line every few seconds instead.
+//! The demo's live terminal display. Messages (*notes*) scroll, and below them a table of sites and
+//! features is redrawn in place. If the output is not a terminal, a plain line is printed every few
+//! seconds instead of the table.
+//!
+//! The numbers of units come from the ledger, the replicated record of who holds them. A unit is in
+//! the *reserve* (no node has it), *allocated* to a node (the column `LENT`), or *frozen*: its
+//! node's lease has ended, and engines might still use it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -155,25 +160,25 @@ fn headline(frame: &Frame<'_>) -> String {
 /// Names the leader and all nodes with a problem.
 fn sites_in_a_line(frame: &Frame<'_>) -> String {
     let noteworthy = frame.sites.iter().filter(|row| row.role != Role::Follower);
-    let named = noteworthy.map(|row| format!("{} {}", row.node, row.role));
-    named.collect::<Vec<_>>().join(", ")
+    let descriptions = noteworthy.map(|row| format!("{} {}", row.node, row.role));
+    descriptions.collect::<Vec<_>>().join(", ")
 }
 
 fn sites_table(frame: &Frame<'_>) -> String {
-    let numbers = ["CALLS", "CHECKOUTS", "UNITS LENT", "IN USE", "FREE", "FROZEN"];
-    let head = [&["SITE", "NODE", "ROLE"][..], &numbers].concat();
-    let mut table = new_table(&head, &numbers);
-    let shown = |value: Option<u64>| value.map_or("-".to_owned(), |value| value.to_string());
+    let numeric_headers = ["CALLS", "CHECKOUTS", "UNITS LENT", "IN USE", "FREE", "FROZEN"];
+    let headers = [&["SITE", "NODE", "ROLE"][..], &numeric_headers].concat();
+    let mut table = new_table(&headers, &numeric_headers);
+    let or_dash = |value: Option<u64>| value.map_or("-".to_owned(), |value| value.to_string());
     for row in &frame.sites {
         table.add_row([
             row.site.clone(),
             row.node.clone(),
             row.role.to_string(),
             row.calls.to_string(),
-            shown(row.checkouts),
+            or_dash(row.checkouts),
             row.lent.to_string(),
-            shown(row.in_use),
-            shown(row.in_use.map(|in_use| row.lent.saturating_sub(in_use))),
+            or_dash(row.in_use),
+            or_dash(row.in_use.map(|in_use| row.lent.saturating_sub(in_use))),
             row.frozen.to_string(),
         ]);
     }
@@ -200,31 +205,34 @@ struct LedgerFeatureTotals {
     frozen: u64,
 }
 
+/// Returns a table with one row per feature. A feature has one pool in each license set that
+/// contains it, and the row adds these up.
 fn pools_table(frame: &Frame<'_>) -> String {
-    let mut counted: BTreeMap<&str, LedgerFeatureTotals> = BTreeMap::new();
+    let mut totals_by_feature: BTreeMap<&str, LedgerFeatureTotals> = BTreeMap::new();
     for pool in frame.status.iter().flat_map(|status| &status.pools) {
-        let counted = counted.entry(&pool.feature).or_default();
-        counted.allocated += pool.lent;
-        counted.reserve += pool.reserve;
-        counted.frozen += pool.frozen;
+        let totals = totals_by_feature.entry(&pool.feature).or_default();
+        totals.allocated += pool.lent;
+        totals.reserve += pool.reserve;
+        totals.frozen += pool.frozen;
     }
     // The last column shows a bar and has no heading.
-    let numbers = ["ENTITLED", "ENGINES USE", "LENT", "RESERVE", "FROZEN", "DENIED", ""];
-    let head = [&["FEATURE"][..], &numbers].concat();
-    let mut table = new_table(&head, &numbers[..6]);
-    let of = |map: &BTreeMap<String, u64>, feature: &str| map.get(feature).copied().unwrap_or(0);
+    let numeric_headers = ["ENTITLED", "ENGINES USE", "LENT", "RESERVE", "FROZEN", "DENIED", ""];
+    let headers = [&["FEATURE"][..], &numeric_headers].concat();
+    let mut table = new_table(&headers, &numeric_headers[..6]);
+    let count_for =
+        |map: &BTreeMap<String, u64>, feature: &str| map.get(feature).copied().unwrap_or(0);
     for (feature, entitled) in frame.entitled {
-        let in_use = of(frame.in_use, feature);
-        let ledger = counted.get(feature.as_str());
-        let shown = |value: Option<String>| value.unwrap_or_else(|| "?".to_owned());
+        let in_use = count_for(frame.in_use, feature);
+        let ledger = totals_by_feature.get(feature.as_str());
+        let or_unknown = |value: Option<String>| value.unwrap_or_else(|| "?".to_owned());
         table.add_row([
             feature.clone(),
             entitled.to_string(),
             in_use.to_string(),
-            shown(ledger.map(|ledger| ledger.allocated.to_string())),
-            shown(ledger.map(|ledger| ledger.reserve.to_string())),
-            shown(ledger.map(|ledger| ledger.frozen.to_string())),
-            of(frame.denied_by_feature, feature).to_string(),
+            or_unknown(ledger.map(|ledger| ledger.allocated.to_string())),
+            or_unknown(ledger.map(|ledger| ledger.reserve.to_string())),
+            or_unknown(ledger.map(|ledger| ledger.frozen.to_string())),
+            count_for(frame.denied_by_feature, feature).to_string(),
             usage_bar(in_use, *entitled),
         ]);
     }
@@ -233,6 +241,7 @@ fn pools_table(frame: &Frame<'_>) -> String {
 
 const BAR_CELLS: u64 = 20;
 
+/// Returns a bar such as `#####...............`. It rounds up, so any use fills a cell.
 fn usage_bar(used: u64, entitled: u64) -> String {
     let filled = (used * BAR_CELLS).div_ceil(entitled.max(1)).min(BAR_CELLS);
     (0..BAR_CELLS).map(|cell| if cell < filled { '#' } else { '.' }).collect()
@@ -261,8 +270,8 @@ mod tests {
 
     /// Draws a frame at 0 s and another one at 1 s. Returns the output.
     fn draw_twice(is_terminal: bool) -> String {
-        let page = CapturedScreen::default();
-        let mut screen = Screen::new(Box::new(page.clone()), is_terminal);
+        let output = CapturedScreen::default();
+        let mut screen = Screen::new(Box::new(output.clone()), is_terminal);
         let entitled = BTreeMap::from([("cpa".to_owned(), 10)]);
         let in_use = BTreeMap::from([("cpa".to_owned(), 5)]);
         for seconds in [0, 1] {
@@ -289,16 +298,16 @@ mod tests {
             };
             screen.draw(&frame).unwrap();
         }
-        let bytes = page.0.lock().unwrap().clone();
+        let bytes = output.0.lock().unwrap().clone();
         String::from_utf8(bytes).unwrap()
     }
 
     #[test]
     fn on_a_terminal_each_frame_replaces_the_one_before() {
-        let page = draw_twice(true);
-        assert!(page.contains("\x1b[7F\x1b[J"), "{page:?}");
-        assert!(page.contains("##########.........."), "{page}");
-        assert!(page.contains("DOWN"), "{page}");
+        let output = draw_twice(true);
+        assert!(output.contains("\x1b[7F\x1b[J"), "{output:?}");
+        assert!(output.contains("##########.........."), "{output}");
+        assert!(output.contains("DOWN"), "{output}");
     }
 
     #[test]

@@ -1,4 +1,10 @@
-//! The results of the demo, from the engines' own records, and whether they are good.
+//! The demo's final report and its verdict, computed mostly from the engines' own records.
+//!
+//! The verdict is good if calls ran and none lost its license, no feature was *over-issued* (had
+//! more units in use than the customer is entitled to), service continued after each kill, the
+//! backup set failed over and back, billing matches, and all units are free again at the end.
+//!
+//! A *draw* is the slow path of a checkout, in which the node must first get units from the leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +32,9 @@ pub struct Summary {
     pub calls_asked: u64,
     pub calls_granted: usize,
     pub calls_lost: u64,
+    /// Calls that ran longer than a checkout lives without a renewal.
     pub calls_that_outlived_a_lifetime: u64,
+    /// How many calls were denied, by reason.
     pub denied: BTreeMap<String, u64>,
     pub denied_by_feature: BTreeMap<String, u64>,
     /// Times of all checkouts in microseconds, including those during outages.
@@ -44,7 +52,9 @@ pub struct Summary {
     pub draw_p50_ms: u64,
     pub draw_longest_ms: u64,
     pub outages: Vec<OutageSummary>,
+    /// When the backup set was active.
     pub relief: Relief,
+    /// The usage as the engines, the nodes and the vendor counted it.
     pub metered: Metered,
     pub features: Vec<FeatureUse>,
     /// Units that could not be checked out again at the end, by feature.
@@ -106,14 +116,17 @@ const WARM_UP_MS: u64 = 5_000;
 impl Summary {
     pub(super) fn from_observations(observed: DemoObservations<'_>) -> Self {
         let first_kill_ms =
-            observed.outages.iter().map(|it| it.killed_ms).min().unwrap_or(u64::MAX);
+            observed.outages.iter().map(|outage| outage.killed_ms).min().unwrap_or(u64::MAX);
         let features = check_feature_use(&observed, first_kill_ms);
         let DemoObservations { counts, draws, not_free_again, .. } = observed;
         let granted = &counts.granted;
         let took_us = sorted(granted.iter().map(|checkout| micros(checkout.took)));
-        let warm_ms = granted.iter().map(|it| it.asked_ms).min().unwrap_or(0) + WARM_UP_MS;
-        let is_usual = |it: &&GrantedCheckout| {
-            !it.is_scarce && it.asked_ms >= warm_ms && it.granted_ms < first_kill_ms
+        let warm_from_ms =
+            granted.iter().map(|checkout| checkout.asked_ms).min().unwrap_or(0) + WARM_UP_MS;
+        let is_usual = |checkout: &&GrantedCheckout| {
+            !checkout.is_scarce
+                && checkout.asked_ms >= warm_from_ms
+                && checkout.granted_ms < first_kill_ms
         };
         let usual = granted.iter().filter(is_usual);
         let usual_us = sorted(usual.map(|checkout| micros(checkout.took)));
@@ -124,15 +137,16 @@ impl Summary {
             .into_iter()
             .map(|outage| OutageSummary::from_outage(outage, granted, draws))
             .collect();
-        let (relief, metered) = (observed.backup_activity, observed.billing_check);
+        let backup_activity = observed.backup_activity;
+        let billing_check = observed.billing_check;
         let took_ms = micros(observed.took) / 1_000;
         let is_good = counts.lost == 0
             && counts.ended > 0
             && use_summary::is_within_entitlement(&features)
             && not_free_again.is_empty()
-            && metered.discrepancy(outages.len(), took_ms).is_none()
+            && billing_check.discrepancy(outages.len(), took_ms).is_none()
             && outages.iter().all(OutageSummary::is_good)
-            && relief.is_good(outages.iter().map(|it| &it.outage));
+            && backup_activity.is_good(outages.iter().map(|kill| &kill.outage));
         Self {
             took_ms,
             engines: observed.engines,
@@ -154,8 +168,8 @@ impl Summary {
             draw_p50_ms: percentile(&draws_ms, 50),
             draw_longest_ms: percentile(&draws_ms, 100),
             outages,
-            relief,
-            metered,
+            relief: backup_activity,
+            metered: billing_check,
             features,
             not_free_again,
             is_good,
@@ -203,11 +217,11 @@ impl Summary {
             self.in_round_trips(self.draw_longest_ms),
             self.draws,
             reclaimed + covered + handed_over,
-            self.relief.text(self.outages.iter().map(|it| it.outage.killed_ms).min()),
+            self.relief.text(self.outages.iter().map(|kill| kill.outage.killed_ms).min()),
             self.metered.text(),
             free_again_text(&self.not_free_again),
             self.kills_table(),
-            self.features(),
+            self.features_table(),
             self.verdict_text()
         )
     }
@@ -226,93 +240,97 @@ impl Summary {
 
     /// Returns a table with one column for each kill.
     fn kills_table(&self) -> String {
-        let line = |what: &str, value: &dyn Fn(&OutageSummary) -> String| {
+        let row = |label: &str, value: &dyn Fn(&OutageSummary) -> String| {
             let values: String =
                 self.outages.iter().map(|outage| format!("  {:>20}", value(outage))).collect();
-            format!("  {what:<52}{values}\n")
+            format!("  {label:<52}{values}\n")
         };
-        let at = |ms: Option<u64>| ms.map_or("NEVER".to_owned(), format_ms_or_seconds);
+        let time_or_never = |ms: Option<u64>| ms.map_or("NEVER".to_owned(), format_ms_or_seconds);
         [
-            line("KILLED", &|it| format!("{}, {}", it.outage.node, it.role())),
-            line("calls that ran", &|it| it.outage.calls_running.to_string()),
-            line("  of its own site's engines", &|it| it.outage.calls_at_its_site.to_string()),
-            line("started again after", &|it| format_seconds(it.outage.downtime_ms())),
-            line("its engines' first new call, at another site, after", &|it| {
-                at(it.first_checkout_ms)
+            row("KILLED", &|kill| format!("{}, {}", kill.outage.node, kill.role())),
+            row("calls that ran", &|kill| kill.outage.calls_running.to_string()),
+            row("  of its own site's engines", &|kill| kill.outage.calls_at_its_site.to_string()),
+            row("started again after", &|kill| format_seconds(kill.outage.downtime_ms())),
+            row("its engines' first new call, at another site, after", &|kill| {
+                time_or_never(kill.first_checkout_ms)
             }),
-            line("first draw by another node, after", &|it| at(it.first_draw_ms)),
-            line("other sites: longest time without a new call", &|it| {
-                format_ms_or_seconds(it.pause_elsewhere_ms)
+            row("first draw by another node, after", &|kill| time_or_never(kill.first_draw_ms)),
+            row("other sites: longest time without a new call", &|kill| {
+                format_ms_or_seconds(kill.pause_elsewhere_ms)
             }),
-            line("  in as long a time before the kill", &|it| {
-                format_ms_or_seconds(it.pause_before_ms)
+            row("  in as long a time before the kill", &|kill| {
+                format_ms_or_seconds(kill.pause_before_ms)
             }),
-            line("units in use at its node", &|it| it.outage.units_in_use.to_string()),
-            line("units in use at other sites, and the most after that", &|it| {
-                let NodeOutage { units_in_use_elsewhere, most_in_use_elsewhere, .. } = it.outage;
+            row("units in use at its node", &|kill| kill.outage.units_in_use.to_string()),
+            row("units in use at other sites, and the most after that", &|kill| {
+                let NodeOutage { units_in_use_elsewhere, most_in_use_elsewhere, .. } = kill.outage;
                 format!("{units_in_use_elsewhere} -> {most_in_use_elsewhere}")
             }),
-            line("  moved there, about", &|it| it.units_moved.to_string()),
+            row("  moved there, about", &|kill| kill.units_moved.to_string()),
         ]
         .concat()
     }
 
     fn over_issued_text(&self) -> String {
-        let over: Vec<String> = self
+        let over_issued: Vec<String> = self
             .features
             .iter()
-            .filter(|used| used.over_issued_ms > 0)
-            .map(|used| format!("{} for {} ms", used.feature, used.over_issued_ms))
+            .filter(|feature_use| feature_use.over_issued_ms > 0)
+            .map(|feature_use| {
+                format!("{} for {} ms", feature_use.feature, feature_use.over_issued_ms)
+            })
             .collect();
-        if over.is_empty() { "0".to_owned() } else { over.join(", ") }
+        if over_issued.is_empty() { "0".to_owned() } else { over_issued.join(", ") }
     }
 
-    fn features(&self) -> String {
-        let numbers = ["MOST IN USE", "ENTITLED", "OVER-ISSUED"];
-        let head = [&["FEATURE"][..], &numbers].concat();
-        let mut table = new_table(&head, &numbers);
-        for used in &self.features {
+    fn features_table(&self) -> String {
+        let numeric_headers = ["MOST IN USE", "ENTITLED", "OVER-ISSUED"];
+        let headers = [&["FEATURE"][..], &numeric_headers].concat();
+        let mut table = new_table(&headers, &numeric_headers);
+        for feature_use in &self.features {
             table.add_row([
-                used.feature.clone(),
-                used.most_in_use.to_string(),
-                used.entitled.to_string(),
-                format!("{} ms", used.over_issued_ms),
+                feature_use.feature.clone(),
+                feature_use.most_in_use.to_string(),
+                feature_use.entitled.to_string(),
+                format!("{} ms", feature_use.over_issued_ms),
             ]);
         }
-        let indented = render_table(&table);
-        indented.lines().map(|line| format!("  {line}\n")).collect()
+        let rendered = render_table(&table);
+        rendered.lines().map(|line| format!("  {line}\n")).collect()
     }
 
     fn verdict_text(&self) -> String {
         if self.is_good {
             return "Verdict: good. No running call was lost, no unit was over-issued.".to_owned();
         }
-        let over: u64 = self.features.iter().map(|used| used.over_issued_ms).sum();
-        let mut wrong = Vec::new();
+        let over_issued_ms: u64 =
+            self.features.iter().map(|feature_use| feature_use.over_issued_ms).sum();
+        let mut problems = Vec::new();
         if self.calls_granted == 0 {
-            wrong.push("no call was granted".to_owned());
+            problems.push("no call was granted".to_owned());
         }
         if self.calls_lost > 0 {
-            wrong.push(format!("{} running calls lost their license", self.calls_lost));
+            problems.push(format!("{} running calls lost their license", self.calls_lost));
         }
-        if over > 0 {
-            wrong.push(format!("units were over-issued for {over} ms"));
+        if over_issued_ms > 0 {
+            problems.push(format!("units were over-issued for {over_issued_ms} ms"));
         }
         if !self.not_free_again.is_empty() {
-            wrong.push("units did not become free again".to_owned());
+            problems.push("units did not become free again".to_owned());
         }
-        wrong.extend(self.metered.discrepancy(self.outages.len(), self.took_ms));
-        if !self.relief.is_good(self.outages.iter().map(|it| &it.outage)) {
-            wrong.push("the backup set was not active, or is not on standby again".to_owned());
+        problems.extend(self.metered.discrepancy(self.outages.len(), self.took_ms));
+        if !self.relief.is_good(self.outages.iter().map(|kill| &kill.outage)) {
+            problems.push("the backup set was not active, or is not on standby again".to_owned());
         }
         for outage in self.outages.iter().filter(|outage| !outage.is_good()) {
-            wrong.push(format!("service did not come back after {} died", outage.outage.node));
+            problems.push(format!("service did not come back after {} died", outage.outage.node));
         }
-        format!("Verdict: BAD: {}.", wrong.join("; "))
+        format!("Verdict: BAD: {}.", problems.join("; "))
     }
 }
 
 impl OutageSummary {
+    /// Works out from all checkouts and draws how one outage affected the engines.
     fn from_outage(outage: NodeOutage, granted: &[GrantedCheckout], draws: &[Draw]) -> Self {
         let NodeOutage { site, killed_ms, started_ms, .. } = outage;
         let grants_elsewhere = sorted(
@@ -321,10 +339,12 @@ impl OutageSummary {
                 .filter(|checkout| checkout.site != site)
                 .map(|checkout| checkout.granted_ms),
         );
-        let of_its_engines = granted.iter().filter(|it| it.site == site && it.asked_ms > killed_ms);
-        let at_the_kill = draws
+        let grants_to_own_engines = granted
             .iter()
-            .filter(|it| it.at_a_kill && (killed_ms..=started_ms).contains(&it.asked_ms));
+            .filter(|checkout| checkout.site == site && checkout.asked_ms > killed_ms);
+        let draws_during_outage = draws
+            .iter()
+            .filter(|draw| draw.at_a_kill && (killed_ms..=started_ms).contains(&draw.asked_ms));
         Self {
             units_moved: outage.most_in_use_elsewhere.saturating_sub(outage.units_in_use_elsewhere),
             pause_elsewhere_ms: longest_pause(&grants_elsewhere, killed_ms, started_ms),
@@ -333,12 +353,18 @@ impl OutageSummary {
                 killed_ms.saturating_sub(outage.downtime_ms()),
                 killed_ms,
             ),
-            first_checkout_ms: of_its_engines.map(|it| it.granted_ms - killed_ms).min(),
-            first_draw_ms: at_the_kill.map(|it| it.asked_ms - killed_ms + it.took_ms).min(),
+            first_checkout_ms: grants_to_own_engines
+                .map(|checkout| checkout.granted_ms - killed_ms)
+                .min(),
+            first_draw_ms: draws_during_outage
+                .map(|draw| draw.asked_ms - killed_ms + draw.took_ms)
+                .min(),
             outage,
         }
     }
 
+    /// Whether service continued after the kill: the site's own engines got a new checkout, and
+    /// another node could draw units.
     fn is_good(&self) -> bool {
         self.first_checkout_ms.is_some() && self.first_draw_ms.is_some()
     }
@@ -381,8 +407,9 @@ fn denials_text(denied: &BTreeMap<String, u64>, by_feature: &BTreeMap<String, u6
     format!("{} (by feature: {})", list(denied), list(by_feature))
 }
 
-fn percentile(sorted: &[u64], per_cent: usize) -> u64 {
-    let rank = (sorted.len() * per_cent).div_ceil(100);
+/// Returns the nearest-rank percentile of sorted values, or 0 if there are none.
+fn percentile(sorted: &[u64], percent: usize) -> u64 {
+    let rank = (sorted.len() * percent).div_ceil(100);
     sorted.get(rank.saturating_sub(1)).copied().unwrap_or(0)
 }
 
@@ -402,47 +429,51 @@ pub(super) fn format_seconds(ms: u64) -> String {
     format!("{}.{} s", ms / 1_000, ms % 1_000 / 100)
 }
 
-/// Judges the use of each feature. Before the first kill, only units of production sets may be in
-/// use. Before the later order, only units of the first order may be in use.
+/// Checks each feature for over-issue. The limit rises twice during the demo: until the later
+/// order, only units of the first order may be in use, and until the first kill, only units of
+/// production sets.
 fn check_feature_use(observed: &DemoObservations<'_>, first_kill_ms: u64) -> Vec<FeatureUse> {
     let mut features =
         overall_feature_use(observed.call_intervals, observed.all_intervals, observed.entitled);
-    let [first, later] = observed.production_units;
-    // From the start until each `end_ms`, fewer units may be in use than at the end of the demo.
-    for (end_ms, entitled) in
-        [(observed.later_order_at_ms.min(first_kill_ms), first), (first_kill_ms, later)]
-    {
+    let [after_first_order, after_later_order] = observed.production_units;
+    // Check each early phase, from the start until `end_ms`, against its own lower limit.
+    for (end_ms, entitled) in [
+        (observed.later_order_at_ms.min(first_kill_ms), after_first_order),
+        (first_kill_ms, after_later_order),
+    ] {
         let before =
             use_summary::use_by_feature(&clip_intervals(observed.call_intervals, end_ms), entitled);
-        for used in &mut features {
-            let before = before.iter().find(|before| before.feature == used.feature);
+        for feature_use in &mut features {
+            let before = before.iter().find(|before| before.feature == feature_use.feature);
             let before_ms = before.map_or(0, |before| before.over_issued_ms);
-            used.over_issued_ms = used.over_issued_ms.max(before_ms);
+            feature_use.over_issued_ms = feature_use.over_issued_ms.max(before_ms);
         }
     }
     features
 }
 
-/// Judges the use over the whole demo. `most_in_use` leaves out the final check, because that uses
-/// all units at the same time.
+/// Checks the use over the whole demo. The peak, `most_in_use`, leaves out the final check, because
+/// that uses all units at the same time.
 fn overall_feature_use(
-    calls: &[UseInterval],
-    all: &[UseInterval],
+    call_intervals: &[UseInterval],
+    all_intervals: &[UseInterval],
     entitled: &BTreeMap<String, u64>,
 ) -> Vec<FeatureUse> {
-    let mut features = use_summary::use_by_feature(all, entitled);
-    let by_calls = use_summary::use_by_feature(calls, entitled);
-    for used in &mut features {
-        let by_calls = by_calls.iter().find(|by_calls| by_calls.feature == used.feature);
-        used.most_in_use = by_calls.map_or(0, |by_calls| by_calls.most_in_use);
+    let mut features = use_summary::use_by_feature(all_intervals, entitled);
+    let by_calls = use_summary::use_by_feature(call_intervals, entitled);
+    for feature_use in &mut features {
+        let by_calls = by_calls.iter().find(|by_calls| by_calls.feature == feature_use.feature);
+        feature_use.most_in_use = by_calls.map_or(0, |by_calls| by_calls.most_in_use);
     }
     features
 }
 
-/// Returns the intervals as far as they are before `end_ms`.
+/// Returns the parts of the intervals that lie before `end_ms`.
 fn clip_intervals(intervals: &[UseInterval], end_ms: u64) -> Vec<UseInterval> {
-    let before = intervals.iter().filter(|it| it.from_ms < end_ms);
-    before.map(|it| UseInterval { until_ms: it.until_ms.min(end_ms), ..it.clone() }).collect()
+    let before = intervals.iter().filter(|interval| interval.from_ms < end_ms);
+    before
+        .map(|interval| UseInterval { until_ms: interval.until_ms.min(end_ms), ..interval.clone() })
+        .collect()
 }
 
 #[cfg(test)]
@@ -500,10 +531,12 @@ mod tests {
     /// At site 1, engines get a checkout every 100 ms, except from 11.0 to 11.7 s. At site 0, whose
     /// node is killed at 10 s, the next checkout is requested at 10.2 s and granted at 11.4 s.
     fn good_counts() -> CallCounts {
-        let quick = (0..150).map(|n| granted(1, n * 100, n * 100 + 2));
-        let its_own = [granted(0, 9_999, 10_050), granted(0, 10_200, 11_400)];
-        let granted: Vec<GrantedCheckout> =
-            quick.filter(|it| !(11_000..11_700).contains(&it.asked_ms)).chain(its_own).collect();
+        let at_other_site = (0..150).map(|n| granted(1, n * 100, n * 100 + 2));
+        let at_killed_site = [granted(0, 9_999, 10_050), granted(0, 10_200, 11_400)];
+        let granted: Vec<GrantedCheckout> = at_other_site
+            .filter(|checkout| !(11_000..11_700).contains(&checkout.asked_ms))
+            .chain(at_killed_site)
+            .collect();
         CallCounts { asked: 150, ended: 145, granted, ..CallCounts::default() }
     }
 
@@ -530,19 +563,19 @@ mod tests {
         let text = summary(&lost, &[], &[]).text();
         assert!(text.contains("BAD: 1 running calls lost their license"), "{text}");
 
-        let twice = [0, 5].map(|from_ms| UseInterval {
+        let overlapping = [0, 5].map(|from_ms| UseInterval {
             lines: vec![("cpa".to_owned(), 1)],
             from_ms,
             until_ms: 6,
         });
-        let text = summary(&good_counts(), &twice, &[]).text();
+        let text = summary(&good_counts(), &overlapping, &[]).text();
         assert!(text.contains("BAD: units were over-issued for 1 ms"), "{text}");
 
         let text = summary(&good_counts(), &[], &[("cpa", 1)]).text();
         assert!(text.contains("BAD: units did not become free again"), "{text}");
 
-        let nothing = CallCounts { granted: vec![granted(0, 0, 1)], ..good_counts() };
-        let text = summary(&nothing, &[], &[]).text();
+        let no_grant_after_kill = CallCounts { granted: vec![granted(0, 0, 1)], ..good_counts() };
+        let text = summary(&no_grant_after_kill, &[], &[]).text();
         assert!(text.contains("BAD: service did not come back after east-1 died"), "{text}");
     }
 }

@@ -1,5 +1,12 @@
-//! The timeline of the demo: observes the nodes, kills and restarts them, and shows on the screen
-//! what happens.
+//! The demo's fault injection schedule, and the loop that runs it.
+//!
+//! While the engines make phone calls, the timeline orders more licenses, kills and restarts a
+//! follower, and then kills and restarts the leader. Twice a second it polls the nodes and redraws
+//! the screen. It also starts probes that time a *draw*, in which a node gets units from the
+//! leader.
+//!
+//! Afterwards it waits until no unit is *frozen*: when a node's lease ends, its units are held back
+//! until every checkout that might use them has expired.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -62,7 +69,7 @@ pub(super) struct DemoTimeline<'a> {
     started_at: Instant,
     /// The index of the leader that the screen has named last.
     leader: Option<usize>,
-    /// When the next draw is due, counted from `began`.
+    /// When the next draw is due, counted from `started_at`.
     next_draw: Duration,
 }
 
@@ -85,11 +92,11 @@ enum TimelineAction {
     RestartKilledNode,
 }
 
-/// An act and when it is due, counted from the start of the phone calls.
+/// An action and when it is due, counted from the start of the phone calls.
 type ScheduledTimelineAction = (Duration, TimelineAction);
 
-/// The time between two steps of the timeline. Each step redraws the table and performs an act that
-/// is due.
+/// The time between two steps of the timeline. Each step redraws the table and performs an action
+/// that is due.
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the follower stays down. This is longer than its lease of 10 s, so that its units move
 /// to other nodes, and long enough for the backup set to become active.
@@ -103,17 +110,17 @@ pub(super) fn kill_times(traffic: Duration) -> [Duration; 2] {
     [traffic / 4, traffic * 3 / 4]
 }
 
-/// Returns the acts in their order. In a short demo, the killed nodes stay down for a shorter time,
-/// so that each runs again before the next act.
+/// Returns the actions in their order. In a short demo, the killed nodes stay down for a shorter
+/// time, so that each runs again before the next action.
 fn schedule_actions(traffic: Duration) -> Vec<ScheduledTimelineAction> {
-    let [follower, leader] = kill_times(traffic);
-    let follower_away = FOLLOWER_DOWNTIME.min((leader - follower) * 4 / 5);
+    let [follower_kill_at, leader_kill_at] = kill_times(traffic);
+    let follower_downtime = FOLLOWER_DOWNTIME.min((leader_kill_at - follower_kill_at) * 4 / 5);
     vec![
-        (follower / 2, TimelineAction::PlaceLaterOrder),
-        (follower, TimelineAction::KillFollower),
-        (follower + follower_away, TimelineAction::RestartKilledNode),
-        (leader, TimelineAction::KillLeader),
-        (leader + LEADER_DOWNTIME.min(traffic / 8), TimelineAction::RestartKilledNode),
+        (follower_kill_at / 2, TimelineAction::PlaceLaterOrder),
+        (follower_kill_at, TimelineAction::KillFollower),
+        (follower_kill_at + follower_downtime, TimelineAction::RestartKilledNode),
+        (leader_kill_at, TimelineAction::KillLeader),
+        (leader_kill_at + LEADER_DOWNTIME.min(traffic / 8), TimelineAction::RestartKilledNode),
     ]
 }
 
@@ -158,31 +165,31 @@ impl<'a> DemoTimeline<'a> {
     /// Starts the clock of the timeline. Earlier events are skipped, because the screen has shown
     /// how the cluster was formed.
     pub(super) async fn begin(&mut self) {
-        let look = self.observer.poll(self.cluster).await;
-        self.leader = look.leader();
+        let observation = self.observer.poll(self.cluster).await;
+        self.leader = observation.leader();
         self.started_at = Instant::now();
     }
 
     /// Performs the timeline while the engines make their calls.
     pub(super) async fn run_timeline(&mut self, traffic: Duration) -> anyhow::Result<()> {
-        let mut script = schedule_actions(traffic).into_iter().peekable();
+        let mut schedule = schedule_actions(traffic).into_iter().peekable();
         let mut ticks = tokio::time::interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         while self.started_at.elapsed() < traffic {
             ticks.tick().await;
-            let look = self.observe().await?;
+            let observation = self.observe().await?;
             // Only the restart of a killed node may happen while a node is not healthy.
-            let is_due = |(at, act): &ScheduledTimelineAction| {
+            let is_due = |(at, action): &ScheduledTimelineAction| {
                 *at <= self.started_at.elapsed()
-                    && (*act == TimelineAction::RestartKilledNode || look.is_healthy())
+                    && (*action == TimelineAction::RestartKilledNode || observation.is_healthy())
             };
-            if let Some((_, act)) = script.next_if(is_due) {
-                self.perform(act, &look).await?;
+            if let Some((_, action)) = schedule.next_if(is_due) {
+                self.perform(action, &observation).await?;
             }
-            self.measure_draws(&look);
+            self.measure_draws(&observation);
         }
         anyhow::ensure!(
-            script.peek().is_none(),
+            schedule.peek().is_none(),
             "not all nodes were healthy when the next node was due to be killed"
         );
         Ok(())
@@ -208,27 +215,29 @@ impl<'a> DemoTimeline<'a> {
     }
 
     pub(super) fn into_results(self) -> TimelineResults {
-        let (moved, sold_ms) = (self.observer.moved(), self.later_order_at_ms);
+        let moved = self.observer.moved();
         TimelineResults {
             outages: self.outages,
             moved,
             backup_activity: self.backup_activity,
-            later_order_at_ms: sold_ms,
+            later_order_at_ms: self.later_order_at_ms,
         }
     }
 
     async fn perform(
         &mut self,
-        act: TimelineAction,
-        look: &ClusterObservation,
+        action: TimelineAction,
+        observation: &ClusterObservation,
     ) -> anyhow::Result<()> {
-        match act {
+        match action {
             TimelineAction::PlaceLaterOrder => self.place_later_order().await,
-            TimelineAction::KillFollower => self.kill(self.pick_follower(look), look).await,
+            TimelineAction::KillFollower => {
+                self.kill(self.pick_follower(observation), observation).await
+            }
             TimelineAction::KillLeader => {
                 self.cluster.vendor.kill();
                 self.print_message("the License Node is stopped: running nodes don't need it")?;
-                self.kill(look.leader().unwrap_or(0), look).await
+                self.kill(observation.leader().unwrap_or(0), observation).await
             }
             TimelineAction::RestartKilledNode => self.restart_killed_node(),
         }
@@ -246,15 +255,17 @@ impl<'a> DemoTimeline<'a> {
     }
 
     /// Returns a node that is not the leader, if possible at a site without its own set.
-    fn pick_follower(&self, look: &ClusterObservation) -> usize {
+    fn pick_follower(&self, observation: &ClusterObservation) -> usize {
         let nodes = self.cluster.nodes();
-        let is_follower = |index: &usize| look.leader() != Some(*index);
+        let is_follower = |index: &usize| observation.leader() != Some(*index);
         let has_no_set = |index: &usize| nodes[*index].site != HOME_SITE;
         (0..nodes.len()).filter(is_follower).max_by_key(has_no_set).unwrap_or(0)
     }
 
-    async fn kill(&mut self, index: usize, look: &ClusterObservation) -> anyhow::Result<()> {
-        let (running, at_its_site) = (self.engines.running(), self.engines.running_at(index));
+    /// Kills a node, and records the load at that moment for the summary.
+    async fn kill(&mut self, index: usize, observation: &ClusterObservation) -> anyhow::Result<()> {
+        let calls_running = self.engines.running();
+        let calls_at_its_site = self.engines.running_at(index);
         let killed_ms = self.engines.clock.now();
         self.cluster.kill(index)?;
         // Another node must draw units right after the kill, so that the summary can say how long
@@ -262,22 +273,22 @@ impl<'a> DemoTimeline<'a> {
         let survivor = (index + 1) % self.cluster.nodes().len();
         self.draws.start_probe(survivor, true);
         let node = self.cluster.nodes()[index].name.clone();
-        let was_leader = look.leader() == Some(index);
-        let what = if was_leader { "the leader" } else { "a follower" };
+        let was_leader = observation.leader() == Some(index);
+        let role_text = if was_leader { "the leader" } else { "a follower" };
         self.print_message(&format!(
-            "{node}, {what}, is killed (SIGKILL) while {running} calls run, {at_its_site} of them \
-             of its own site's engines"
+            "{node}, {role_text}, is killed (SIGKILL) while {calls_running} calls run, \
+             {calls_at_its_site} of them of its own site's engines"
         ))?;
-        let units_in_use_elsewhere = look.in_use_elsewhere(index);
+        let units_in_use_elsewhere = observation.in_use_elsewhere(index);
         self.outages.push(NodeOutage {
             node,
             site: index,
             was_leader,
             killed_ms,
             started_ms: u64::MAX,
-            calls_running: running,
-            calls_at_its_site: at_its_site,
-            units_in_use: look.in_use_at(index),
+            calls_running,
+            calls_at_its_site,
+            units_in_use: observation.in_use_at(index),
             units_in_use_elsewhere,
             most_in_use_elsewhere: units_in_use_elsewhere,
         });
@@ -305,24 +316,27 @@ impl<'a> DemoTimeline<'a> {
                 self.cluster.still_runs(index)?;
             }
         }
-        let look = self.observer.poll(self.cluster).await;
+        let observation = self.observer.poll(self.cluster).await;
         if let Some(outage) = self.outages.last_mut() {
-            let elsewhere = look.in_use_elsewhere(outage.site);
+            let elsewhere = observation.in_use_elsewhere(outage.site);
             outage.most_in_use_elsewhere = outage.most_in_use_elsewhere.max(elsewhere);
         }
-        self.backup_activity.record(&look, self.engines.clock.now());
-        self.print_events(&look)?;
-        self.draw_frame(&look)?;
-        Ok(look)
+        self.backup_activity.record(&observation, self.engines.clock.now());
+        self.print_events(&observation)?;
+        self.draw_frame(&observation)?;
+        Ok(observation)
     }
 
-    fn print_events(&mut self, look: &ClusterObservation) -> anyhow::Result<()> {
-        for event in &look.events {
+    /// Prints the cluster's new events, and a change of leader.
+    fn print_events(&mut self, observation: &ClusterObservation) -> anyhow::Result<()> {
+        for event in &observation.events {
             self.print_message(&self.with_node_names(&event.text))?;
         }
-        let leader = look.leader();
-        if let Some(index) = leader.filter(|_| leader != self.leader) {
-            let term = look.newest_status().map_or(0, |status| status.term);
+        let leader = observation.leader();
+        if let Some(index) = leader
+            && leader != self.leader
+        {
+            let term = observation.newest_status().map_or(0, |status| status.term);
             self.print_message(&format!(
                 "{} leads now, in term {term}",
                 self.cluster.nodes()[index].name
@@ -347,22 +361,25 @@ impl<'a> DemoTimeline<'a> {
 
     /// Every 8 s, starts a checkout for which the node must fetch units from the leader. All sites
     /// except the leader's take turns.
-    fn measure_draws(&mut self, look: &ClusterObservation) {
-        if self.started_at.elapsed() < self.next_draw || !look.is_healthy() {
+    fn measure_draws(&mut self, observation: &ClusterObservation) {
+        if self.started_at.elapsed() < self.next_draw || !observation.is_healthy() {
             return;
         }
         let sites = self.cluster.nodes().len();
-        let turn = usize::try_from(self.next_draw.as_secs() / draws::PROBE_INTERVAL.as_secs())
-            .unwrap_or(0);
-        let others = (0..sites).filter(|site| look.leader() != Some(*site)).collect::<Vec<_>>();
-        self.draws.start_probe(others[turn % others.len()], false);
+        let probe_number =
+            usize::try_from(self.next_draw.as_secs() / draws::PROBE_INTERVAL.as_secs())
+                .unwrap_or(0);
+        let follower_sites =
+            (0..sites).filter(|site| observation.leader() != Some(*site)).collect::<Vec<_>>();
+        self.draws.start_probe(follower_sites[probe_number % follower_sites.len()], false);
         self.next_draw += draws::PROBE_INTERVAL;
     }
 
-    fn draw_frame(&mut self, look: &ClusterObservation) -> anyhow::Result<()> {
+    fn draw_frame(&mut self, observation: &ClusterObservation) -> anyhow::Result<()> {
         let counts = self.engines.tally.counts();
-        let sites =
-            (0..self.cluster.nodes().len()).map(|index| self.site_row(index, look)).collect();
+        let sites = (0..self.cluster.nodes().len())
+            .map(|index| self.site_row(index, observation))
+            .collect();
         self.screen.draw(&Frame {
             elapsed: self.started_at.elapsed(),
             running: self.engines.running(),
@@ -373,35 +390,35 @@ impl<'a> DemoTimeline<'a> {
             entitled: &self.entitled,
             in_use: &self.engines.record.units_in_use(self.engines.clock.now()),
             denied_by_feature: &counts.denied_by_feature,
-            status: look.newest_status(),
+            status: observation.newest_status(),
         })?;
         Ok(())
     }
 
-    fn site_row(&self, index: usize, look: &ClusterObservation) -> SiteRow {
-        let process = &self.cluster.nodes()[index];
-        let answer = look.statuses[index].as_ref();
-        let itself = answer.and_then(own_node_status);
-        let in_ledger = look
+    fn site_row(&self, index: usize, observation: &ClusterObservation) -> SiteRow {
+        let layout = &self.cluster.nodes()[index];
+        let status_response = observation.statuses[index].as_ref();
+        let own_status = status_response.and_then(own_node_status);
+        let ledger_status = observation
             .newest_status()
             .and_then(|status| status.nodes.iter().find(|node| node.node_id == node_id_at(index)));
-        let lends = itself.is_some_and(|node| node.lease() == v1::LeaseState::Live);
-        let role = match answer {
+        let has_lease = own_status.is_some_and(|node| node.lease() == v1::LeaseState::Live);
+        let role = match status_response {
             _ if self.cluster.process_id(index).is_none() => Role::Down,
             None => Role::Silent,
-            Some(_) if look.leader() == Some(index) => Role::Leader,
-            Some(status) if status.leader.is_some() && lends => Role::Follower,
+            Some(_) if observation.leader() == Some(index) => Role::Leader,
+            Some(status) if status.leader.is_some() && has_lease => Role::Follower,
             Some(_) => Role::NotReady,
         };
         SiteRow {
-            site: process.site.clone(),
-            node: process.name.clone(),
+            site: layout.site.clone(),
+            node: layout.name.clone(),
             role,
             calls: self.engines.running_at(index),
-            checkouts: itself.and_then(|node| node.checkouts),
-            lent: in_ledger.map_or(0, |node| node.units_lent),
-            in_use: itself.and_then(|node| node.units_in_use),
-            frozen: in_ledger.map_or(0, |node| node.units_frozen),
+            checkouts: own_status.and_then(|node| node.checkouts),
+            lent: ledger_status.map_or(0, |node| node.units_lent),
+            in_use: own_status.and_then(|node| node.units_in_use),
+            frozen: ledger_status.map_or(0, |node| node.units_frozen),
         }
     }
 }
@@ -414,9 +431,9 @@ mod tests {
     fn a_killed_node_is_started_again_before_the_next_one_is_killed() {
         for seconds in [30, 50, 75, 600] {
             let traffic = Duration::from_secs(seconds);
-            let script = schedule_actions(traffic);
-            let times: Vec<Duration> = script.iter().map(|(at, _)| *at).collect();
-            // The last act, `StartAgain`, happens while engines still make calls.
+            let schedule = schedule_actions(traffic);
+            let times: Vec<Duration> = schedule.iter().map(|(at, _)| *at).collect();
+            // The last action, the leader's restart, happens while engines still make calls.
             assert!(times.is_sorted() && times[4] < traffic, "{times:?}");
             // From the follower's restart until the leader is killed.
             assert!(times[3] - times[2] >= Duration::from_secs(2), "{times:?}");

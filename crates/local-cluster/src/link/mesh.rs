@@ -1,4 +1,6 @@
-//! The network between the parties of a cluster: nodes, and engines that use a proxy.
+//! A set of fault-injecting TCP proxies that forms the network of a test cluster. A *party* is a
+//! node, or engines that connect through a proxy. Each ordered pair of parties has its own one-way
+//! *route*, so a test can create any partition, including an asymmetric one, or add latency.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,7 +11,7 @@ use std::time::Duration;
 use super::proxy::{DuplexLink, FaultProxy, OneWayRoute};
 use super::socket_owner::find_owner_pid;
 
-/// The ways between all parties, and the proxies. Each party has a number, which the caller
+/// The routes between all parties, and the proxies. Each party has a number, which the caller
 /// chooses, such as a node's id. The proxies end when this is dropped.
 #[derive(Debug, Default)]
 pub struct ProxyMesh {
@@ -19,7 +21,7 @@ pub struct ProxyMesh {
 
 #[derive(Debug, Default)]
 struct MeshState {
-    /// The way from the first party to the second one.
+    /// The route from the first party to the second one.
     routes: BTreeMap<(u64, u64), OneWayRoute>,
     /// The party of each process id.
     party_by_pid: BTreeMap<u32, u64>,
@@ -42,16 +44,16 @@ impl ProxyMesh {
         listen: SocketAddr,
         target: SocketAddr,
     ) -> io::Result<()> {
-        let shared = Arc::clone(&self.state);
-        let link_of = move |caller| {
-            let processes: Vec<u32> = lock(&shared).party_by_pid.keys().copied().collect();
+        let state = Arc::clone(&self.state);
+        let link_for_caller = move |caller| {
+            let pids: Vec<u32> = lock(&state).party_by_pid.keys().copied().collect();
             // An error means that the caller has closed the connection already.
-            let process = find_owner_pid(caller, listen, &processes).ok()??;
-            let mut shared = lock(&shared);
-            let from = *shared.party_by_pid.get(&process)?;
-            Some(shared.link(from, to))
+            let pid = find_owner_pid(caller, listen, &pids).ok()??;
+            let mut state = lock(&state);
+            let from = *state.party_by_pid.get(&pid)?;
+            Some(state.link(from, to))
         };
-        self.proxies.push(FaultProxy::start(listen, target, link_of).await?);
+        self.proxies.push(FaultProxy::start(listen, target, link_for_caller).await?);
         Ok(())
     }
 
@@ -72,40 +74,44 @@ impl ProxyMesh {
     }
 
     /// Records that `party` runs as this process. Call this after each start of a node.
-    pub fn set_process(&self, party: u64, process: u32) {
-        let mut shared = lock(&self.state);
-        shared.party_by_pid.retain(|_, known| *known != party);
-        shared.party_by_pid.insert(process, party);
+    pub fn set_process(&self, party: u64, pid: u32) {
+        let mut state = lock(&self.state);
+        // Forget the party's previous process.
+        state.party_by_pid.retain(|_, mapped_party| *mapped_party != party);
+        state.party_by_pid.insert(pid, party);
     }
 
-    /// Returns the way from `from` to `to`.
+    /// Returns the route from `from` to `to`.
     #[must_use]
     pub fn route(&self, from: u64, to: u64) -> OneWayRoute {
         lock(&self.state).route(from, to)
     }
 
     /// Sets the time that a request and its answer take between two parties.
-    pub fn set_round_trip(&self, one: u64, other: u64, round_trip: Duration) {
-        for way in [self.route(one, other), self.route(other, one)] {
-            way.update(|condition| condition.delay = round_trip / 2);
+    pub fn set_round_trip(&self, first: u64, second: u64, round_trip: Duration) {
+        for route in [self.route(first, second), self.route(second, first)] {
+            route.update(|condition| condition.delay = round_trip / 2);
         }
     }
 
     /// Cuts the network between two parties, in both directions.
-    pub fn cut_both_ways(&self, one: u64, other: u64) {
-        self.cut_one_way(one, other);
-        self.cut_one_way(other, one);
+    pub fn cut_both_ways(&self, first: u64, second: u64) {
+        self.cut_one_way(first, second);
+        self.cut_one_way(second, first);
     }
 
-    /// Cuts the way from `from` to `to`. The other direction still works.
+    /// Cuts the route from `from` to `to`. The other direction still works.
     pub fn cut_one_way(&self, from: u64, to: u64) {
         self.route(from, to).update(|condition| condition.is_cut = true);
     }
 
-    /// Repairs all ways that were cut or slowed. Delays stay.
+    /// Repairs all routes that were cut or slowed. Delays stay.
     pub fn heal(&self) {
-        for way in lock(&self.state).routes.values() {
-            way.update(|condition| (condition.is_cut, condition.byte_interval) = (false, None));
+        for route in lock(&self.state).routes.values() {
+            route.update(|condition| {
+                condition.is_cut = false;
+                condition.byte_interval = None;
+            });
         }
     }
 }
@@ -120,6 +126,6 @@ impl MeshState {
     }
 }
 
-fn lock(shared: &Mutex<MeshState>) -> MutexGuard<'_, MeshState> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(state: &Mutex<MeshState>) -> MutexGuard<'_, MeshState> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,8 @@
-//! A TCP proxy in front of one node.
+//! A fault-injecting TCP proxy in front of one node, for tests and the demo.
+//!
+//! Each direction of a connection follows a *route*, whose condition can be changed at any time: it
+//! can delay bytes, trickle them one by one, hold them back (a network partition), or reset the
+//! connection. [`pump`] reads chunks into a bounded buffer, and writes each one when it is due.
 
 use std::collections::VecDeque;
 use std::io;
@@ -27,27 +31,27 @@ pub struct FaultProxy {
     task: AbortHandle,
 }
 
-/// The most connections at the same time. Further ones wait in the listener's queue.
+/// The maximum number of open connections. Further ones wait in the listener's backlog.
 const MAX_CONNECTIONS: usize = 4_096;
-/// How long the proxy keeps a new connection waiting while its way is cut. None of our clients
+/// How long the proxy keeps a new connection waiting while its route is cut. None of our clients
 /// waits longer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after an accept failed, for example because there are too many open files.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 impl FaultProxy {
-    /// Listens for connections to `target`. `link_of` returns the link for a client's address. If
-    /// it returns none, the connection is closed.
+    /// Listens for connections to `target`. `link_for_caller` returns the link for a client's
+    /// address. If it returns none, the connection is closed.
     ///
     /// # Errors
     /// If the address can't be listened on.
     pub async fn start(
         listen: SocketAddr,
         target: SocketAddr,
-        link_of: impl Fn(SocketAddr) -> Option<DuplexLink> + Send + 'static,
+        link_for_caller: impl Fn(SocketAddr) -> Option<DuplexLink> + Send + 'static,
     ) -> io::Result<Self> {
         let listener = TcpListener::bind(listen).await?;
-        let task = tokio::spawn(serve(listener, target, link_of)).abort_handle();
+        let task = tokio::spawn(serve(listener, target, link_for_caller)).abort_handle();
         Ok(Self { task })
     }
 }
@@ -61,7 +65,7 @@ impl Drop for FaultProxy {
 async fn serve(
     listener: TcpListener,
     target: SocketAddr,
-    link_of: impl Fn(SocketAddr) -> Option<DuplexLink>,
+    link_for_caller: impl Fn(SocketAddr) -> Option<DuplexLink>,
 ) {
     let mut connections = JoinSet::new();
     loop {
@@ -70,7 +74,7 @@ async fn serve(
             accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => {
                 match accepted {
                     Ok((caller, address)) => {
-                        if let Some(link) = link_of(address) {
+                        if let Some(link) = link_for_caller(address) {
                             connections.spawn(forward_connection(caller, target, link));
                         }
                     }
@@ -83,52 +87,54 @@ async fn serve(
 
 /// Passes one connection on. Its errors are not reported, because both ends notice them.
 async fn forward_connection(mut caller: TcpStream, target: SocketAddr, link: DuplexLink) {
-    let (mut forth, back) = (link.to_node.subscribe(), link.to_client.subscribe());
-    let resets = [&forth, &back].map(|way| way.borrow().reset_count);
-    let opened = tokio::time::timeout(CONNECT_TIMEOUT, async {
-        // An error means that nothing can change the way any more. Then there is nothing to wait
+    let mut to_node_route = link.to_node.subscribe();
+    let to_client_route = link.to_client.subscribe();
+    let to_node_resets = to_node_route.borrow().reset_count;
+    let to_client_resets = to_client_route.borrow().reset_count;
+    let connecting = tokio::time::timeout(CONNECT_TIMEOUT, async {
+        // An error means that nothing can change the route any more. Then there is nothing to wait
         // for.
-        let _ = forth.wait_for(|condition| !condition.is_cut).await;
+        let _ = to_node_route.wait_for(|condition| !condition.is_cut).await;
         TcpStream::connect(target).await
     });
-    let Ok(Ok(mut node)) = opened.await else {
+    let Ok(Ok(mut node)) = connecting.await else {
         return reset_on_close(&caller);
     };
-    // Without this, the system would add a delay of its own.
+    // Without this, Nagle's algorithm would add a delay of its own.
     let _ = (caller.set_nodelay(true), node.set_nodelay(true));
     let (from_caller, to_caller) = caller.split();
     let (from_node, to_node) = node.split();
-    let passed = tokio::try_join!(
-        pump(from_caller, to_node, forth.clone(), resets[0]),
-        pump(from_node, to_caller, back, resets[1]),
+    let forwarded = tokio::try_join!(
+        pump(from_caller, to_node, to_node_route.clone(), to_node_resets),
+        pump(from_node, to_caller, to_client_route, to_client_resets),
     );
-    if passed.is_err() {
+    if forwarded.is_err() {
         reset_on_close(&caller);
         reset_on_close(&node);
     }
 }
 
-/// Resets a connection, so that the client does not wait for more.
+/// Makes closing the socket send a TCP reset, so that the other end does not wait for more.
 fn reset_on_close(stream: &TcpStream) {
     // An error means that the other end has closed it already.
     let _ = stream.set_zero_linger();
 }
 
 /// The direction from one party to another. All connections between the two use it, whichever side
-/// opened them. Cheap to clone, and clones are the same way.
+/// opened them. Cheap to clone, and clones are the same route.
 #[derive(Clone, Debug, Default)]
 pub struct OneWayRoute(watch::Sender<RouteCondition>);
 
-/// What happens to bytes on a way. By default nothing, as in a good network.
+/// What happens to bytes on a route. By default nothing, as in a good network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RouteCondition {
     /// How long each byte takes to arrive.
     pub delay: Duration,
     /// While this is true, nothing arrives.
     pub is_cut: bool,
-    /// If the way is slow: the time between two bytes, which are then sent one by one.
+    /// If the route is slow: the time between two bytes, which are then sent one by one.
     pub byte_interval: Option<Duration>,
-    /// How often the connections of this way were reset.
+    /// How often the connections of this route were reset.
     reset_count: u64,
 }
 
@@ -143,7 +149,7 @@ impl OneWayRoute {
         self.0.send_modify(change);
     }
 
-    /// Ends every connection that uses this way, like a firewall that has lost its state.
+    /// Ends every connection that uses this route, like a firewall that has lost its state.
     pub fn reset(&self) {
         self.0.send_modify(|condition| condition.reset_count += 1);
     }
@@ -153,16 +159,15 @@ impl OneWayRoute {
     }
 }
 
-/// The most bytes that one direction of a connection holds: enough for 25 MB/s with a delay of 40
-/// ms.
+/// The buffer limit for one direction of a connection: enough for 25 MB/s with a delay of 40 ms.
 pub const MAX_BUFFERED_BYTES: usize = 1 << 20;
-/// The most pieces that one direction holds. At this number, it stops reading, and the bytes wait
-/// in the socket's buffer.
+/// The maximum number of chunks in one direction's buffer. At this number, the proxy stops reading,
+/// and the bytes wait in the socket's buffer.
 const MAX_BUFFERED_CHUNKS: usize = 4_096;
-/// The most bytes read at a time.
+/// The maximum size of one read.
 const MAX_CHUNK_BYTES: usize = 16 << 10;
 
-/// Bytes that arrived together. An empty piece is the end of the connection.
+/// Bytes that arrived together. An empty chunk is the end of the connection.
 struct DelayedChunk {
     due: Instant,
     bytes: Vec<u8>,
@@ -170,7 +175,7 @@ struct DelayedChunk {
     forwarded_bytes: usize,
 }
 
-/// The pieces that were read and not yet passed on.
+/// The chunks that were read and not yet forwarded, oldest first.
 #[derive(Default)]
 struct DelayBuffer {
     chunks: VecDeque<DelayedChunk>,
@@ -178,43 +183,45 @@ struct DelayBuffer {
     has_read_eof: bool,
 }
 
-/// Passes bytes on until the sender has no more. `resets` is the way's count of resets when the
-/// connection began.
+/// Forwards one direction of a connection until the sender closes it. `initial_reset_count` is the
+/// route's count of resets when the connection began.
 ///
 /// # Errors
-/// If a socket fails, or if the way is reset.
+/// If a socket fails, or if the route is reset.
 async fn pump(
     mut from: ReadHalf<'_>,
     mut to: WriteHalf<'_>,
-    mut way: watch::Receiver<RouteCondition>,
-    resets: u64,
+    mut route: watch::Receiver<RouteCondition>,
+    initial_reset_count: u64,
 ) -> io::Result<()> {
-    let mut line = DelayBuffer::default();
-    let mut buffer = vec![0; MAX_CHUNK_BYTES];
+    let mut pending = DelayBuffer::default();
+    let mut read_buffer = vec![0; MAX_CHUNK_BYTES];
     let mut slow_until = Instant::now();
     loop {
-        let condition = *way.borrow_and_update();
-        if condition.reset_count != resets {
+        let condition = *route.borrow_and_update();
+        if condition.reset_count != initial_reset_count {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
         let now = Instant::now();
-        let next = line.chunks.front().map(|piece| piece.due.max(slow_until));
-        let is_due = next.is_some_and(|due| due <= now);
-        if is_due && !condition.is_cut && line.is_eof_next() {
+        let next_due = pending.chunks.front().map(|chunk| chunk.due.max(slow_until));
+        let is_due = next_due.is_some_and(|due| due <= now);
+        if is_due && !condition.is_cut && pending.is_eof_next() {
             // An error means that the other side has closed first.
             let _ = to.shutdown().await;
             return Ok(());
         }
         tokio::select! {
             biased;
-            Ok(()) = way.changed() => {}
-            written = to.write(line.next_bytes(condition)), if is_due && !condition.is_cut => {
-                line.consume(written?);
+            // The condition has changed: the next iteration reads it again.
+            Ok(()) = route.changed() => {}
+            written = to.write(pending.next_bytes(condition)), if is_due && !condition.is_cut => {
+                pending.consume(written?);
                 slow_until = Instant::now() + condition.byte_interval.unwrap_or_default();
             }
-            () = sleep_until(next.unwrap_or(now)), if next.is_some() && !is_due => {}
-            read = from.read(&mut buffer), if !condition.is_cut && line.has_capacity() => {
-                line.push(&buffer[..read?], Instant::now() + condition.delay);
+            () = sleep_until(next_due.unwrap_or(now)), if next_due.is_some() && !is_due => {}
+            // Not reading from a cut route, or into a full buffer, gives the sender backpressure.
+            read = from.read(&mut read_buffer), if !condition.is_cut && pending.has_capacity() => {
+                pending.push(&read_buffer[..read?], Instant::now() + condition.delay);
             }
         }
     }
@@ -234,22 +241,22 @@ impl DelayBuffer {
     }
 
     fn is_eof_next(&self) -> bool {
-        self.chunks.front().is_some_and(|piece| piece.bytes.is_empty())
+        self.chunks.front().is_some_and(|chunk| chunk.bytes.is_empty())
     }
 
-    /// The bytes to send next: only one if the way is slow.
+    /// The bytes to send next: only one if the route is slow.
     fn next_bytes(&self, condition: RouteCondition) -> &[u8] {
         let bytes =
-            self.chunks.front().map_or(&[][..], |piece| &piece.bytes[piece.forwarded_bytes..]);
-        let most = if condition.byte_interval.is_some() { 1 } else { bytes.len() };
-        &bytes[..most.min(bytes.len())]
+            self.chunks.front().map_or(&[][..], |chunk| &chunk.bytes[chunk.forwarded_bytes..]);
+        let max_bytes = if condition.byte_interval.is_some() { 1 } else { bytes.len() };
+        &bytes[..max_bytes.min(bytes.len())]
     }
 
     fn consume(&mut self, written: usize) {
         self.buffered_bytes -= written;
-        if let Some(piece) = self.chunks.front_mut() {
-            piece.forwarded_bytes += written;
-            if piece.forwarded_bytes == piece.bytes.len() {
+        if let Some(chunk) = self.chunks.front_mut() {
+            chunk.forwarded_bytes += written;
+            if chunk.forwarded_bytes == chunk.bytes.len() {
                 self.chunks.pop_front();
             }
         }

@@ -1,4 +1,5 @@
-//! Finds the process that has opened a TCP connection on this machine.
+//! Finds the process that has opened a TCP connection on this machine, as `ss -p` does. The test
+//! network's proxies use it to apply the faults of the right pair of nodes.
 //!
 //! All other nodes use the same address of a node, so the proxy at this address has to find out
 //! which node opened a connection. The kernel knows the inode of the client's socket, and the
@@ -28,22 +29,23 @@ const TYPE_OFFSET: usize = 4;
 const ERROR_OFFSET: usize = 16;
 const INODE_OFFSET: usize = 16 + 68;
 
-/// Returns the one of `processes` that has the connection from `caller` to `called`.
+/// Returns the one of `pids` that has the connection from `caller` to `target`.
 ///
 /// # Errors
-/// If there is no such connection, or the kernel does not answer such questions.
+/// If there is no such connection, or the kernel does not support `sock_diag`.
 pub(super) fn find_owner_pid(
     caller: SocketAddr,
-    called: SocketAddr,
-    processes: &[u32],
+    target: SocketAddr,
+    pids: &[u32],
 ) -> io::Result<Option<u32>> {
-    let (SocketAddr::V4(caller), SocketAddr::V4(called)) = (caller, called) else {
+    let (SocketAddr::V4(caller), SocketAddr::V4(target)) = (caller, target) else {
         return Ok(None);
     };
-    let socket = format!("socket:[{}]", socket_inode(caller, called)?);
-    Ok(processes.iter().copied().find(|process| has_socket_open(*process, &socket)))
+    let socket = format!("socket:[{}]", socket_inode(caller, target)?);
+    Ok(pids.iter().copied().find(|pid| has_socket_open(*pid, &socket)))
 }
 
+/// Asks the kernel over netlink for the inode of the TCP socket with these two addresses.
 fn socket_inode(local: SocketAddrV4, remote: SocketAddrV4) -> io::Result<u32> {
     let protocol = Some(netlink::SOCK_DIAG);
     let kernel =
@@ -52,11 +54,12 @@ fn socket_inode(local: SocketAddrV4, remote: SocketAddrV4) -> io::Result<u32> {
     send(&kernel, &sock_diag_request(local, remote), SendFlags::empty())?;
     let mut response = [0; 256];
     recv(&kernel, &mut response, RecvFlags::DONTWAIT)?;
-    let word = |at: usize| [0, 1, 2, 3].map(|byte| response[at + byte]);
-    if !word(TYPE_OFFSET).starts_with(&SOCK_DIAG_BY_FAMILY.to_ne_bytes()) {
-        return Err(io::Error::from_raw_os_error(-i32::from_ne_bytes(word(ERROR_OFFSET))));
+    let four_bytes_at = |offset: usize| [0, 1, 2, 3].map(|byte| response[offset + byte]);
+    // A response of any other type is an error message, which holds a negated `errno`.
+    if !four_bytes_at(TYPE_OFFSET).starts_with(&SOCK_DIAG_BY_FAMILY.to_ne_bytes()) {
+        return Err(io::Error::from_raw_os_error(-i32::from_ne_bytes(four_bytes_at(ERROR_OFFSET))));
     }
-    Ok(u32::from_ne_bytes(word(INODE_OFFSET)))
+    Ok(u32::from_ne_bytes(four_bytes_at(INODE_OFFSET)))
 }
 
 fn sock_diag_request(local: SocketAddrV4, remote: SocketAddrV4) -> Vec<u8> {
@@ -81,8 +84,9 @@ fn sock_diag_request(local: SocketAddrV4, remote: SocketAddrV4) -> Vec<u8> {
     bytes
 }
 
-fn has_socket_open(process: u32, socket: &str) -> bool {
-    let files = std::fs::read_dir(format!("/proc/{process}/fd"));
+/// Whether one of the process's file descriptors links to `socket`, such as `socket:[1234]`.
+fn has_socket_open(pid: u32, socket: &str) -> bool {
+    let files = std::fs::read_dir(format!("/proc/{pid}/fd"));
     let links =
         files.into_iter().flatten().filter_map(|file| std::fs::read_link(file.ok()?.path()).ok());
     links.into_iter().any(|link| link.as_os_str() == socket)
@@ -98,15 +102,15 @@ mod tests {
     #[test]
     fn an_inode_is_found_by_the_addresses_of_both_ends() {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
-        let called = listener.local_addr().unwrap();
-        let callers = [(); 2].map(|()| TcpStream::connect(called).unwrap());
+        let target = listener.local_addr().unwrap();
+        let callers = [(); 2].map(|()| TcpStream::connect(target).unwrap());
         let v4 = |address: SocketAddr| address.to_string().parse().unwrap();
         for caller in &callers {
-            let inode = socket_inode(v4(caller.local_addr().unwrap()), v4(called)).unwrap();
+            let inode = socket_inode(v4(caller.local_addr().unwrap()), v4(target)).unwrap();
             let link = std::fs::read_link(format!("/proc/self/fd/{}", caller.as_raw_fd()));
             assert_eq!(link.unwrap().to_str().unwrap(), format!("socket:[{inode}]"));
         }
-        let missing = socket_inode("127.0.0.1:1".parse().unwrap(), v4(called));
+        let missing = socket_inode("127.0.0.1:1".parse().unwrap(), v4(target));
         assert_eq!(missing.unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 
@@ -114,9 +118,10 @@ mod tests {
     fn a_connection_of_this_process_is_found_among_others() {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let caller = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let (address, called) = (caller.local_addr().unwrap(), caller.peer_addr().unwrap());
-        let own = std::process::id();
-        assert_eq!(find_owner_pid(address, called, &[1, own]).unwrap(), Some(own));
-        assert_eq!(find_owner_pid(address, called, &[]).unwrap(), None);
+        let address = caller.local_addr().unwrap();
+        let target = caller.peer_addr().unwrap();
+        let own_pid = std::process::id();
+        assert_eq!(find_owner_pid(address, target, &[1, own_pid]).unwrap(), Some(own_pid));
+        assert_eq!(find_owner_pid(address, target, &[]).unwrap(), None);
     }
 }

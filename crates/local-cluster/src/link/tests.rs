@@ -1,4 +1,8 @@
-//! Tests each fault of the network between two sockets.
+//! Tests each fault that the TCP proxy can inject: delay, cut, reset and slow delivery.
+//!
+//! `connect_pair` opens one real loopback connection through a proxy, and returns both ends as
+//! `caller` and `node`. A test changes the condition of a route (one direction of the link), writes
+//! at one end, and checks what arrives at the other end, and when.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -31,8 +35,9 @@ async fn connect_pair() -> ProxiedPair {
     let address = free_address().unwrap();
     let link = DuplexLink::default();
     let target = listener.local_addr().unwrap();
-    let given = link.clone();
-    let proxy = FaultProxy::start(address, target, move |_| Some(given.clone())).await.unwrap();
+    let proxy_link = link.clone();
+    let proxy =
+        FaultProxy::start(address, target, move |_| Some(proxy_link.clone())).await.unwrap();
     let caller = TcpStream::connect(address).await.unwrap();
     let (node, _) = listener.accept().await.unwrap();
     ProxiedPair { link, caller, node, address, listener, _proxy: proxy }
@@ -52,19 +57,19 @@ async fn is_silent(to: &mut TcpStream) -> bool {
 #[tokio::test]
 async fn a_delay_applies_to_each_direction() {
     let mut pair = connect_pair().await;
-    for way in [&pair.link.to_node, &pair.link.to_client] {
-        way.update(|condition| condition.delay = DELAY);
+    for route in [&pair.link.to_node, &pair.link.to_client] {
+        route.update(|condition| condition.delay = DELAY);
     }
     for _ in 0..3 {
         let sent = Instant::now();
         pair.caller.write_all(b"question").await.unwrap();
         assert_receives(&mut pair.node, b"question").await;
-        let half = sent.elapsed();
+        let one_way = sent.elapsed();
         pair.node.write_all(b"answer").await.unwrap();
         assert_receives(&mut pair.caller, b"answer").await;
-        let whole = sent.elapsed();
-        assert!(half >= DELAY && whole >= 2 * DELAY, "{half:?}, {whole:?}");
-        assert!(whole < 4 * DELAY, "{whole:?}");
+        let round_trip = sent.elapsed();
+        assert!(one_way >= DELAY && round_trip >= 2 * DELAY, "{one_way:?}, {round_trip:?}");
+        assert!(round_trip < 4 * DELAY, "{round_trip:?}");
     }
 }
 
@@ -72,29 +77,29 @@ async fn a_delay_applies_to_each_direction() {
 async fn a_delay_limits_no_throughput_and_changes_no_byte() {
     let ProxiedPair { link, mut caller, mut node, _proxy, .. } = connect_pair().await;
     link.to_node.update(|condition| condition.delay = DELAY);
-    // The pieces are small. If the proxy slept for each of them, the test would take minutes.
+    // The chunks are small. If the proxy slept for each of them, the test would take minutes.
     let bytes: Vec<u8> = (0..250).cycle().take(MAX_BUFFERED_BYTES / 2).collect();
     let sent = bytes.clone();
-    let began = Instant::now();
+    let started_at = Instant::now();
     let sender = tokio::spawn(async move {
-        for piece in sent.chunks(100) {
-            caller.write_all(piece).await.unwrap();
+        for chunk in sent.chunks(100) {
+            caller.write_all(chunk).await.unwrap();
         }
         caller
     });
     assert_receives(&mut node, &bytes).await;
-    assert!(began.elapsed() < 20 * DELAY, "{:?}", began.elapsed());
+    assert!(started_at.elapsed() < 20 * DELAY, "{:?}", started_at.elapsed());
     drop(sender.await.unwrap());
     assert_eq!(timeout(TIMEOUT, node.read(&mut [0])).await.unwrap().unwrap(), 0, "the end");
 }
 
 #[tokio::test]
-async fn a_cut_way_delivers_nothing_until_it_is_repaired() {
+async fn a_cut_route_delivers_nothing_until_it_is_repaired() {
     let mut pair = connect_pair().await;
     pair.link.to_node.update(|condition| condition.is_cut = true);
     pair.caller.write_all(b"late").await.unwrap();
     assert!(is_silent(&mut pair.node).await);
-    // The way back is still open.
+    // The opposite direction is still open.
     pair.node.write_all(b"hello").await.unwrap();
     assert_receives(&mut pair.caller, b"hello").await;
     drop(pair.caller);
@@ -105,7 +110,7 @@ async fn a_cut_way_delivers_nothing_until_it_is_repaired() {
 }
 
 #[tokio::test]
-async fn a_new_connection_on_a_cut_way_hangs() {
+async fn a_new_connection_on_a_cut_route_hangs() {
     let ProxiedPair { link, address, listener, .. } = &connect_pair().await;
     link.to_node.update(|condition| condition.is_cut = true);
     let mut caller = TcpStream::connect(address).await.unwrap();
@@ -129,7 +134,7 @@ async fn a_reset_ends_open_connections_and_lets_new_ones_through() {
 }
 
 #[tokio::test]
-async fn a_slow_way_passes_one_byte_after_another() {
+async fn a_slow_route_passes_one_byte_after_another() {
     let mut pair = connect_pair().await;
     pair.link.to_node.update(|condition| condition.byte_interval = Some(DELAY / 10));
     let sent = Instant::now();
@@ -139,26 +144,30 @@ async fn a_slow_way_passes_one_byte_after_another() {
 }
 
 #[tokio::test]
-async fn a_cut_way_accepts_a_limited_number_of_bytes() {
+async fn a_cut_route_accepts_a_limited_number_of_bytes() {
     let mut pair = connect_pair().await;
     pair.link.to_node.update(|condition| condition.is_cut = true);
-    let some = vec![1; MAX_BUFFERED_BYTES];
-    let mut taken = 0;
-    while let Ok(written) = timeout(SILENCE_PERIOD, pair.caller.write(&some)).await {
-        taken += written.unwrap();
-        // The proxy holds `MAX_BUFFERED_BYTES`, and the sockets have buffers of a few megabytes.
-        assert!(taken < 64 * MAX_BUFFERED_BYTES, "{taken} bytes were accepted");
+    let block = vec![1; MAX_BUFFERED_BYTES];
+    let mut accepted_bytes = 0;
+    while let Ok(written) = timeout(SILENCE_PERIOD, pair.caller.write(&block)).await {
+        accepted_bytes += written.unwrap();
+        // The proxy holds at most `MAX_BUFFERED_BYTES`, and the sockets have buffers of a few
+        // megabytes.
+        assert!(accepted_bytes < 64 * MAX_BUFFERED_BYTES, "{accepted_bytes} bytes were accepted");
     }
 }
 
 #[tokio::test]
 async fn a_mesh_identifies_a_caller_by_its_process_and_closes_unknown_connections() {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
-    let (address, [node_id, caller_id, other_id]) = (free_address().unwrap(), [1, 7, 9]);
+    let address = free_address().unwrap();
+    let node_id = 1;
+    let caller_id = 7;
+    let other_id = 9;
     let mut mesh = ProxyMesh::new();
     mesh.start_proxy_to(node_id, address, listener.local_addr().unwrap()).await.unwrap();
-    let mut stranger = TcpStream::connect(address).await.unwrap();
-    let ended = timeout(TIMEOUT, stranger.read(&mut [0])).await.expect("an end");
+    let mut unknown_caller = TcpStream::connect(address).await.unwrap();
+    let ended = timeout(TIMEOUT, unknown_caller.read(&mut [0])).await.expect("an end");
     assert!(matches!(ended, Ok(0) | Err(_)), "{ended:?}");
 
     // No process has the id `u32::MAX`.

@@ -1,4 +1,6 @@
-//! Checks the rules between an entitlement's fields. Each error has its row in the tests.
+//! Semantic validation of a parsed entitlement, the vendor's signed list of license sets: ranges,
+//! duplicates, and rules between fields. The vendor runs it before signing, and a cluster after it
+//! has verified the signature. Each error has a test case in `tests.rs`.
 
 use std::collections::BTreeSet;
 
@@ -90,6 +92,8 @@ fn check_dates(set: &LicenseSet) -> Result<(), InvalidEntitlement> {
     Ok(())
 }
 
+/// A backup set must list the sites whose outage activates it (`covers`), and a production set must
+/// list none. A set can't cover its own home site, and `any` can't be combined with other sites.
 fn check_sites(set: &LicenseSet) -> Result<(), InvalidEntitlement> {
     match (set.kind, set.covers.first()) {
         (SetKind::Backup, None) => {
@@ -105,20 +109,22 @@ fn check_sites(set: &LicenseSet) -> Result<(), InvalidEntitlement> {
     }
     let mut covered = BTreeSet::new();
     for site in &set.covers {
-        let (set_name, site_name) = (|| set.name.clone(), || site.clone());
+        let set_name = || set.name.clone();
         if !covered.insert(site) {
-            return Err(InvalidEntitlement::DuplicateCover { set: set_name(), site: site_name() });
+            return Err(InvalidEntitlement::DuplicateCover { set: set_name(), site: site.clone() });
         }
         if site.as_str() == ANY_SITE && set.covers.len() > 1 {
             return Err(InvalidEntitlement::AnyWithOtherSites { set: set_name() });
         }
         if set.home.as_ref() == Some(site) {
-            return Err(InvalidEntitlement::HomeIsCovered { set: set_name(), site: site_name() });
+            return Err(InvalidEntitlement::HomeIsCovered { set: set_name(), site: site.clone() });
         }
     }
     Ok(())
 }
 
+/// Autonomy is how long a set's home site may keep granting while it is cut off. So only a
+/// production set with a home can have it.
 fn check_autonomy(set: &LicenseSet) -> Result<(), InvalidEntitlement> {
     let Some(autonomy_s) = set.autonomy_s else { return Ok(()) };
     let set_name = || set.name.clone();
@@ -126,8 +132,11 @@ fn check_autonomy(set: &LicenseSet) -> Result<(), InvalidEntitlement> {
         return Err(InvalidEntitlement::AutonomyWithoutHome { set: set_name(), autonomy_s });
     }
     if !(1..=AUTONOMY_S_MAX).contains(&autonomy_s) {
-        let most = AUTONOMY_S_MAX;
-        return Err(InvalidEntitlement::Autonomy { set: set_name(), autonomy_s, max: most });
+        return Err(InvalidEntitlement::Autonomy {
+            set: set_name(),
+            autonomy_s,
+            max: AUTONOMY_S_MAX,
+        });
     }
     Ok(())
 }
@@ -138,8 +147,11 @@ fn check_features(set: &LicenseSet) -> Result<(), InvalidEntitlement> {
         0 => return Err(InvalidEntitlement::NoFeatures { set: set_name() }),
         1..=FEATURES_PER_SET_MAX => {}
         count => {
-            let most = FEATURES_PER_SET_MAX;
-            return Err(InvalidEntitlement::TooManyFeatures { set: set_name(), count, max: most });
+            return Err(InvalidEntitlement::TooManyFeatures {
+                set: set_name(),
+                count,
+                max: FEATURES_PER_SET_MAX,
+            });
         }
     }
     let mut seen = BTreeSet::new();

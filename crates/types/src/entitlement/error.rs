@@ -1,10 +1,14 @@
-//! Why an entitlement is rejected. A rejected entitlement changes nothing.
+//! The errors for rejecting an entitlement, the vendor's signed list of a cluster's license sets. A
+//! rejected entitlement changes nothing.
+//!
+//! The texts appear in the cluster's replicated events, so those of a released parser must never
+//! change (see [`crate::parsers`]).
 
 use super::{Date, FORMAT, PARSER};
 use crate::dsse::DsseError;
 use crate::names::{ClusterId, FeatureId, SetName, SiteName};
 
-/// Why an envelope was not opened.
+/// Why [`Entitlement::open`](super::Entitlement::open) rejected a signed entitlement.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EntitlementError {
     #[error(transparent)]

@@ -1,4 +1,5 @@
-//! Reads single fields, so that an error names the field and what it should be.
+//! Custom serde deserializers for single fields of an entitlement (the vendor's signed list of
+//! licenses), so that an error names the field and what it should be.
 
 use std::fmt;
 
@@ -6,8 +7,8 @@ use serde::{Deserializer, de};
 
 use crate::limits::UNITS_PER_POOL_MAX;
 
-/// A number of units. Its range is checked with the other rules. A value that is not a `u64` is
-/// rejected here.
+/// Reads a number of units, and rejects a value that is not a `u64`. `Entitlement::validate` checks
+/// the range later.
 pub(super) fn units<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     struct UnitsVisitor;
 

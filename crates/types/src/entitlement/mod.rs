@@ -1,4 +1,6 @@
-//! The document, signed by the vendor, that says what a cluster may grant.
+//! The entitlement: a license file, signed by the vendor, that says what one cluster may grant. It
+//! lists *license sets*, each with contract dates and a number of *units* (concurrent uses) per
+//! feature.
 //!
 //! The document comes in a [signed envelope](crate::dsse): JSON text that holds the payload's exact
 //! bytes and signatures over them, so no canonical form is needed. Only an entitlement from
@@ -34,12 +36,13 @@ use crate::parsers::ParserVersions;
 /// keep rejecting later formats.
 pub const FORMAT: u32 = 1;
 
-/// The versions of the rules for checking and interpreting entitlements: signatures, limits, relations
-/// between fields. The rules of a version never change. Different rules get a new version, and the
-/// old one stays. The reason is that nodes with different software read the same log, and their
-/// ledgers must be equal.
+/// The versions of the rules for checking and interpreting entitlements: signatures, limits,
+/// relations between fields. The rules of a version never change. Different rules get a new
+/// version, and the old one stays, because nodes with different software apply the same Raft log
+/// and must reach the same state.
 pub const PARSERS: ParserVersions = ParserVersions(&[1]);
-/// The newest of [`PARSERS`]. A ledger uses the one of its format level instead.
+/// The newest of [`PARSERS`]. The replicated state machine uses the one that all nodes have
+/// instead: see [`ParserVersions::at_level`].
 pub const PARSER: u32 = PARSERS.newest();
 
 const DOCUMENT: DocumentType = DocumentType {
@@ -87,15 +90,17 @@ pub struct LicenseSet {
     pub contract_end: Date,
     /// The set may be granted only to software that was built on this day or earlier.
     pub maintenance_until: Date,
-    /// For how many seconds a home site that is cut off may keep granting a production set. If this
-    /// is shorter than a node lease, the duration of the lease counts. If this is missing, the set
-    /// has no autonomy. The exception is a set that operators keep for its home alone, which then
-    /// has 15 minutes.
+    /// The set's *autonomy*: for how many seconds a home site that is cut off may keep granting a
+    /// production set. If this is shorter than a node lease, the duration of the lease counts. If
+    /// this is missing, the set has no autonomy. The exception is a set that operators restrict to
+    /// its home site, which then has 15 minutes.
     #[serde(default)]
     pub autonomy_s: Option<u64>,
     pub features: Vec<FeatureLine>,
 }
 
+/// A production set is for normal operation. A backup set grants nothing until it is activated,
+/// usually because a site that it covers is down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SetKind {
@@ -103,7 +108,7 @@ pub enum SetKind {
     Backup,
 }
 
-/// Units of one feature. With its set this becomes a pool.
+/// The units of one feature in one set. The cluster counts them as one *pool*.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FeatureLine {
@@ -117,7 +122,7 @@ pub struct FeatureLine {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnverifiedEntitlement {
     pub entitlement: Entitlement,
-    /// The ids of the keys that the signatures claim to be made with.
+    /// The key ids that the signatures name.
     pub key_ids: Vec<String>,
 }
 
@@ -191,7 +196,7 @@ pub const ANY_SITE: &str = "any";
 /// Whether `site` is among those that a backup set covers.
 #[must_use]
 pub fn covers(covered: &[SiteName], site: &SiteName) -> bool {
-    covered.iter().any(|it| it == site || it.as_str() == ANY_SITE)
+    covered.iter().any(|name| name == site || name.as_str() == ANY_SITE)
 }
 
 impl fmt::Display for SetKind {

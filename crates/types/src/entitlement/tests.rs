@@ -1,4 +1,9 @@
-//! Tests each refusal of an entitlement, and the bytes of an envelope, which must never change.
+//! Tests each reason for rejecting an entitlement (the vendor's signed list of license sets), and
+//! the bytes of its signed envelope, which must never change.
+//!
+//! `example()` is a valid entitlement with the production set `main` and the backup set `spare`.
+//! Each row of a table breaks it in one way, and gives a part of the expected error text. `open`
+//! trusts `key()`, but not `other_key()`.
 
 use ed25519_dalek::{Signature, Verifier, VerifyingKey};
 
@@ -29,7 +34,7 @@ fn the_bytes_of_an_envelope_never_change() {
 }
 
 #[test]
-fn a_sealed_entitlement_can_be_opened() {
+fn a_signed_entitlement_can_be_opened() {
     assert_eq!(open(&example().sign(&key())), Ok(example()));
     let unverified = Entitlement::decode_unverified(&example().sign(&other_key())).unwrap();
     assert_eq!(unverified.entitlement, example());
@@ -52,33 +57,37 @@ fn fields_left_out_have_defaults() {
 
 #[test]
 fn one_signature_of_a_trusted_key_is_enough() {
-    let ours = text(&example().sign(&key()));
-    let theirs = text(&example().sign(&other_key()));
-    let foreign = signature_of(&theirs);
-    let both = ours.replace(r#""signatures":["#, &format!(r#""signatures":[{foreign},"#));
+    let by_trusted_key = text(&example().sign(&key()));
+    let by_other_key = text(&example().sign(&other_key()));
+    let other_signature = signature_of(&by_other_key);
+    let both = by_trusted_key
+        .replace(r#""signatures":["#, &format!(r#""signatures":[{other_signature},"#));
     assert_eq!(open(both.as_bytes()), Ok(example()));
 
-    // The new key is trusted beside the old one while keys change.
+    // The new key and the old one are both trusted during a key rotation.
     let trusted = [public(&other_key()), public(&key())];
-    assert_eq!(Entitlement::open(ours.as_bytes(), &trusted, CLUSTER_ID, None), Ok(example()));
+    assert_eq!(
+        Entitlement::open(by_trusted_key.as_bytes(), &trusted, CLUSTER_ID, None),
+        Ok(example())
+    );
 }
 
 /// Logs name parser 1, and events contain its errors. So this test must never change.
 #[test]
 fn parser_1_accepts_format_1_and_rejects_format_2() {
     let open = |format| {
-        let sealed = Entitlement { format, ..example() }.sign(&key());
-        Entitlement::open_with_parser(1, &sealed, &[public(&key())], CLUSTER_ID, None)
+        let envelope = Entitlement { format, ..example() }.sign(&key());
+        Entitlement::open_with_parser(1, &envelope, &[public(&key())], CLUSTER_ID, None)
     };
-    assert_eq!(open(1).map(|it| it.serial), Ok(7));
+    assert_eq!(open(1).map(|entitlement| entitlement.serial), Ok(7));
     let expected = "format 2 is newer than this software, which reads 1: upgrade first";
     assert_eq!(open(2).unwrap_err().to_string(), expected);
 }
 
 #[test]
-fn a_serial_must_rise() {
-    let sealed = example().sign(&key());
-    let open = |newer_than| Entitlement::open(&sealed, &[public(&key())], CLUSTER_ID, newer_than);
+fn a_serial_must_increase() {
+    let envelope = example().sign(&key());
+    let open = |newer_than| Entitlement::open(&envelope, &[public(&key())], CLUSTER_ID, newer_than);
     assert_eq!(open(Some(6)), Ok(example()));
     for current in [7, 8, u64::MAX] {
         assert_eq!(open(Some(current)), Err(EntitlementError::OldSerial { serial: 7, current }));
@@ -86,11 +95,12 @@ fn a_serial_must_rise() {
 }
 
 #[test]
-fn each_wrong_envelope_is_refused() {
+fn each_wrong_envelope_is_rejected() {
     let good = text(&example().sign(&key()));
     let signature = signature_of(&good);
     let many = [signature.as_str(); SIGNATURES_MAX + 1].join(",");
     let forged = signature_of(&text(&Entitlement { serial: 8, ..example() }.sign(&key())));
+    // The name of the case, the envelope, and a part of the expected error.
     let rows: Vec<(&str, Vec<u8>, &str)> = vec![
         ("empty", vec![], "not an entitlement, or cut off: EOF while parsing"),
         ("no JSON", b"-----BEGIN".to_vec(), "not an entitlement, or cut off: "),
@@ -123,16 +133,18 @@ fn each_wrong_envelope_is_refused() {
         ("unknown key", example().sign(&other_key()), "signed with unknown key"),
         ("wrong signature", good.replace(&signature, &forged).into_bytes(), "wrong signature"),
     ];
-    for (what, envelope, expected) in rows {
+    for (case, envelope, expected) in rows {
         let error = open(&envelope).unwrap_err().to_string();
-        assert!(error.contains(expected), "{what}: {error}");
+        assert!(error.contains(expected), "{case}: {error}");
     }
 }
 
 #[test]
-fn each_wrong_payload_is_refused() {
+fn each_wrong_payload_is_rejected() {
     let good = String::from_utf8(serde_json::to_vec(&example()).unwrap()).unwrap();
     let other_cluster = "2".repeat(32);
+    // The name of the case, a text in the valid payload, its replacement, and a part of the
+    // expected error.
     let rows: Vec<(&str, &str, &str, &str)> = vec![
         ("newer format", r#""format":1"#, r#""format":2,"new":0"#, "format 2 is newer than"),
         ("older format", r#""format":1"#, r#""format":0"#, "format = 0 is not known: expected 1"),
@@ -156,15 +168,15 @@ fn each_wrong_payload_is_refused() {
         ("half a unit", ":200}", ":0.5}", "`0.5`, expected units as a whole number"),
         ("beyond u64", ":200}", ":18446744073709551616}", "expected units as a whole number"),
     ];
-    for (what, from, to, expected) in rows {
+    for (case, from, to, expected) in rows {
         let payload = good.replacen(from, to, 1);
-        assert_ne!(payload, good, "{what}: nothing was changed");
+        assert_ne!(payload, good, "{case}: nothing was changed");
         let error = open(&DOCUMENT.sign(payload.as_bytes(), [&key()])).unwrap_err().to_string();
-        assert!(error.contains(expected), "{what}: {error}");
+        assert!(error.contains(expected), "{case}: {error}");
     }
-    for (what, payload) in [("empty", ""), ("no JSON", "payload"), ("cut off", &good[..100])] {
+    for (case, payload) in [("empty", ""), ("no JSON", "payload"), ("cut off", &good[..100])] {
         let error = open(&DOCUMENT.sign(payload.as_bytes(), [&key()])).unwrap_err().to_string();
-        assert!(error.starts_with("payload refused: "), "{what}: {error}");
+        assert!(error.starts_with("payload refused: "), "{case}: {error}");
     }
 }
 
@@ -179,74 +191,115 @@ fn a_backup_set_that_covers_any_site_names_no_other_site() {
     assert!(error.contains("set `spare`: covers names other sites beside `any`"), "{error}");
 }
 
-#[test]
-fn each_contradiction_is_refused() {
-    type Change = fn(&mut Entitlement);
-    let rows: &[(Change, &str)] = &[
-        (|all| all.format = 9, "format 9 is newer than this software, which reads 1"),
-        (|all| all.serial = 0, "serial = 0 is out of range: expected 1 or more"),
-        (|all| all.customer.clear(), "customer has 0 characters: expected 1 to 120"),
-        (|all| all.customer = "ü".repeat(121), "customer has 121 characters: expected 1 to 120"),
-        (|all| all.customer = "a\nb".into(), "customer contains \\u{a}: expected printable"),
-        (|all| all.customer = "a\u{202e}b".into(), "customer contains \\u{202e}"),
-        (|all| all.contact_days = 59, "contact_days = 59 is too short: expected 60 or more"),
-        (|all| all.sets = sets(SETS_MAX + 1), "sets has 257 entries: expected at most 256"),
-        (|all| all.sets[1].name = all.sets[0].name.clone(), "set `main` is listed twice"),
-        (
-            |all| all.sets[0].contract_end = date("2025-12-31"),
-            "set `main`: contract_end = 2025-12-31 is before starts = 2026-01-01",
-        ),
-        (|all| all.sets[1].covers.clear(), "set `spare`: covers is empty: a backup set needs"),
-        (
-            |all| all.sets[0].covers = vec![site("west")],
-            "set `main`: covers names `west`, but the set is of kind production",
-        ),
-        (
-            |all| all.sets[1].covers.push(site("east")),
-            "set `spare`: covers names `east` twice: expected each site once",
-        ),
-        (|all| all.sets[1].home = Some(site("east")), "set `spare`: home `east` is also in covers"),
-        (
-            |all| all.sets[0].home = None,
-            "set `main`: autonomy_s = 900, but only a production set with a home has autonomy",
-        ),
-        (
-            |all| all.sets[1].autonomy_s = Some(1),
-            "set `spare`: autonomy_s = 1, but only a production set with a home has autonomy",
-        ),
-        (
-            |all| all.sets[0].autonomy_s = Some(0),
-            "set `main`: autonomy_s = 0 is out of range: expected 1 to 86400",
-        ),
-        (|all| all.sets[0].autonomy_s = Some(u64::MAX), "is out of range: expected 1 to 86400"),
-        (|all| all.sets[0].features.clear(), "set `main`: features is empty"),
-        (
-            |all| all.sets[0].features = features(FEATURES_PER_SET_MAX + 1),
-            "set `main`: features has 257 entries: expected at most 256",
-        ),
-        (
-            |all| all.sets[0].features[1] = line("asr.tier1", 1),
-            "set `main`: feature `asr.tier1` is listed twice: add its units up in one line",
-        ),
-        (
-            |all| all.sets[0].features[0].units = 0,
-            "set `main`: feature `asr.tier1`: units = 0 is out of range: expected 1 to 10000",
-        ),
-        (
-            |all| all.sets[1].features[0].units = UNITS_PER_POOL_MAX + 1,
-            "feature `asr.tier1`: units = 1000000000001 is out of range: expected 1 to 1000000000000",
-        ),
-        (
-            |all| all.sets[0].features[0].units = u64::MAX,
-            "units = 18446744073709551615 is out of range: expected 1 to 1000000000000",
-        ),
-    ];
+type Change = fn(&mut Entitlement);
+
+/// Applies each row's change to a fresh `example()`, and expects an error with the row's text.
+fn assert_each_is_rejected(rows: &[(Change, &str)]) {
     for (change, expected) in rows {
         let mut entitlement = example();
         change(&mut entitlement);
         let error = open(&entitlement.sign(&key())).unwrap_err().to_string();
         assert!(error.contains(expected), "expected {expected}: {error}");
     }
+}
+
+#[test]
+fn each_invalid_top_level_field_is_rejected() {
+    assert_each_is_rejected(&[
+        (
+            |entitlement| entitlement.format = 9,
+            "format 9 is newer than this software, which reads 1",
+        ),
+        (|entitlement| entitlement.serial = 0, "serial = 0 is out of range: expected 1 or more"),
+        (
+            |entitlement| entitlement.customer.clear(),
+            "customer has 0 characters: expected 1 to 120",
+        ),
+        (
+            |entitlement| entitlement.customer = "ü".repeat(121),
+            "customer has 121 characters: expected 1 to 120",
+        ),
+        (
+            |entitlement| entitlement.customer = "a\nb".into(),
+            "customer contains \\u{a}: expected printable",
+        ),
+        (|entitlement| entitlement.customer = "a\u{202e}b".into(), "customer contains \\u{202e}"),
+        (
+            |entitlement| entitlement.contact_days = 59,
+            "contact_days = 59 is too short: expected 60 or more",
+        ),
+        (
+            |entitlement| entitlement.sets = sets(SETS_MAX + 1),
+            "sets has 257 entries: expected at most 256",
+        ),
+        (
+            |entitlement| entitlement.sets[1].name = entitlement.sets[0].name.clone(),
+            "set `main` is listed twice",
+        ),
+    ]);
+}
+
+#[test]
+fn each_invalid_license_set_is_rejected() {
+    assert_each_is_rejected(&[
+        (
+            |entitlement| entitlement.sets[0].contract_end = date("2025-12-31"),
+            "set `main`: contract_end = 2025-12-31 is before starts = 2026-01-01",
+        ),
+        (
+            |entitlement| entitlement.sets[1].covers.clear(),
+            "set `spare`: covers is empty: a backup set needs",
+        ),
+        (
+            |entitlement| entitlement.sets[0].covers = vec![site("west")],
+            "set `main`: covers names `west`, but the set is of kind production",
+        ),
+        (
+            |entitlement| entitlement.sets[1].covers.push(site("east")),
+            "set `spare`: covers names `east` twice: expected each site once",
+        ),
+        (
+            |entitlement| entitlement.sets[1].home = Some(site("east")),
+            "set `spare`: home `east` is also in covers",
+        ),
+        (
+            |entitlement| entitlement.sets[0].home = None,
+            "set `main`: autonomy_s = 900, but only a production set with a home has autonomy",
+        ),
+        (
+            |entitlement| entitlement.sets[1].autonomy_s = Some(1),
+            "set `spare`: autonomy_s = 1, but only a production set with a home has autonomy",
+        ),
+        (
+            |entitlement| entitlement.sets[0].autonomy_s = Some(0),
+            "set `main`: autonomy_s = 0 is out of range: expected 1 to 86400",
+        ),
+        (
+            |entitlement| entitlement.sets[0].autonomy_s = Some(u64::MAX),
+            "is out of range: expected 1 to 86400",
+        ),
+        (|entitlement| entitlement.sets[0].features.clear(), "set `main`: features is empty"),
+        (
+            |entitlement| entitlement.sets[0].features = features(FEATURES_PER_SET_MAX + 1),
+            "set `main`: features has 257 entries: expected at most 256",
+        ),
+        (
+            |entitlement| entitlement.sets[0].features[1] = line("asr.tier1", 1),
+            "set `main`: feature `asr.tier1` is listed twice: add its units up in one line",
+        ),
+        (
+            |entitlement| entitlement.sets[0].features[0].units = 0,
+            "set `main`: feature `asr.tier1`: units = 0 is out of range: expected 1 to 10000",
+        ),
+        (
+            |entitlement| entitlement.sets[1].features[0].units = UNITS_PER_POOL_MAX + 1,
+            "feature `asr.tier1`: units = 1000000000001 is out of range: expected 1 to 1000000000000",
+        ),
+        (
+            |entitlement| entitlement.sets[0].features[0].units = u64::MAX,
+            "units = 18446744073709551615 is out of range: expected 1 to 1000000000000",
+        ),
+    ]);
 }
 
 #[test]
@@ -284,8 +337,8 @@ fn a_key_of_small_order_signs_nothing() {
         base64::engine::general_purpose::STANDARD.encode(signature)
     };
     let forged = replace_sig(&good, &encoded).replace(&id_of(&key()), &key_id(&neutral));
-    let refusal = Entitlement::open(forged.as_bytes(), &[neutral], CLUSTER_ID, None);
-    assert_eq!(refusal, Err(DsseError::WrongSignature { key_id: key_id(&neutral) }.into()));
+    let result = Entitlement::open(forged.as_bytes(), &[neutral], CLUSTER_ID, None);
+    assert_eq!(result, Err(DsseError::WrongSignature { key_id: key_id(&neutral) }.into()));
 }
 
 const CLUSTER: &str = "11111111111111111111111111111111";

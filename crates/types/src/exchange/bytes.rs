@@ -1,4 +1,5 @@
-//! Keys and digests: 32 bytes, written as 64 hexadecimal digits.
+//! 32-byte newtypes for the public keys and digests in the messages between a cluster and the
+//! vendor. They are displayed and serialized as 64 hexadecimal digits.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::names::InvalidId;
 
+/// Defines such a type. `$what` names it in parse errors.
 macro_rules! bytes32 {
     ($(#[$doc:meta])* $name:ident, $what:literal) => {
         $(#[$doc])*
@@ -30,7 +32,7 @@ macro_rules! bytes32 {
             type Err = InvalidId;
 
             fn from_str(text: &str) -> Result<Self, InvalidId> {
-                parse(text).map(Self).ok_or_else(|| {
+                parse_hex(text).map(Self).ok_or_else(|| {
                     InvalidId::new($what, text, "64 hexadecimal digits")
                 })
             }
@@ -61,14 +63,14 @@ bytes32! {
     ReportDigest, "digest"
 }
 
-fn parse(text: &str) -> Option<[u8; 32]> {
+fn parse_hex(text: &str) -> Option<[u8; 32]> {
     let digits = text.as_bytes();
     if digits.len() != 64 || !digits.iter().all(u8::is_ascii_hexdigit) {
         return None;
     }
     let mut bytes = [0; 32];
-    for (byte, at) in bytes.iter_mut().zip((0..64).step_by(2)) {
-        *byte = u8::from_str_radix(text.get(at..at + 2)?, 16).ok()?;
+    for (byte, offset) in bytes.iter_mut().zip((0..64).step_by(2)) {
+        *byte = u8::from_str_radix(text.get(offset..offset + 2)?, 16).ok()?;
     }
     Some(bytes)
 }

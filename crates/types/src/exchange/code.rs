@@ -1,8 +1,9 @@
-//! Activation codes: a vendor reads one to a customer, and an operator types it.
+//! Activation codes: one-time secrets with which a cluster enrolls at the vendor. The vendor reads
+//! a code to a customer and an operator types it, so the format tolerates and detects human errors.
 //!
 //! A code has 120 random bits in Crockford's base 32 (<https://www.crockford.com/base32.html>),
-//! which has no letters that look like digits. Two more symbols reveal typing errors. They hold the
-//! code, read as one number, modulo the prime 1021.
+//! which has no letters that look like digits. Two more symbols are a checksum against typing
+//! errors. They hold the code, read as one number, modulo the prime 1021.
 
 use std::fmt;
 use std::str::FromStr;
@@ -59,14 +60,16 @@ impl ActivationCode {
 
 impl fmt::Display for ActivationCode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (number, check) = (self.number(), self.number() % CHECK_MODULUS);
-        let values = (0..RANDOM_SYMBOLS).rev().map(|at| number >> (5 * at));
-        for (at, value) in values.chain([check >> 5, check]).enumerate() {
-            if at > 0 && at % SYMBOLS_PER_GROUP == 0 {
+        let number = self.number();
+        let checksum = number % CHECK_MODULUS;
+        // Each symbol holds 5 bits, the most significant ones first. The checksum takes two.
+        let values = (0..RANDOM_SYMBOLS).rev().map(|position| number >> (5 * position));
+        for (index, value) in values.chain([checksum >> 5, checksum]).enumerate() {
+            if index > 0 && index % SYMBOLS_PER_GROUP == 0 {
                 f.write_str("-")?;
             }
             // `value & 31` is below 32, so there always is a symbol.
-            let symbol = usize::try_from(value & 31).ok().and_then(|it| ALPHABET.get(it));
+            let symbol = usize::try_from(value & 31).ok().and_then(|digit| ALPHABET.get(digit));
             write!(f, "{}", char::from(*symbol.unwrap_or(&b'0')))?;
         }
         Ok(())
@@ -84,15 +87,16 @@ impl FromStr for ActivationCode {
     type Err = InvalidCode;
 
     fn from_str(text: &str) -> Result<Self, InvalidCode> {
-        let symbols = text.chars().filter(|it| *it != '-' && !it.is_whitespace());
+        let symbols = text.chars().filter(|symbol| *symbol != '-' && !symbol.is_whitespace());
         let values = symbols.map(symbol_value).collect::<Result<Vec<u128>, _>>()?;
         if values.len() != SYMBOLS {
             return Err(InvalidCode::Length { symbols: values.len() });
         }
-        let number_of = |values: &[u128]| values.iter().fold(0, |all, value| all << 5 | value);
-        let (number, check) = values.split_at(RANDOM_SYMBOLS);
-        let (number, check) = (number_of(number), number_of(check));
-        if number % CHECK_MODULUS != check {
+        let number_of =
+            |values: &[u128]| values.iter().fold(0, |number, value| number << 5 | value);
+        let (random_values, checksum_values) = values.split_at(RANDOM_SYMBOLS);
+        let number = number_of(random_values);
+        if number % CHECK_MODULUS != number_of(checksum_values) {
             return Err(InvalidCode::WrongCheckSymbols);
         }
         let mut random = [0; RANDOM_BYTES];
@@ -108,8 +112,10 @@ fn symbol_value(symbol: char) -> Result<u128, InvalidCode> {
         'I' | 'L' => '1',
         other => other,
     };
-    let place = ALPHABET.iter().position(|it| char::from(*it) == upper);
-    place.and_then(|place| u128::try_from(place).ok()).ok_or(InvalidCode::Symbol { symbol })
+    let position = ALPHABET.iter().position(|byte| char::from(*byte) == upper);
+    position
+        .and_then(|position| u128::try_from(position).ok())
+        .ok_or(InvalidCode::Symbol { symbol })
 }
 
 impl TryFrom<String> for ActivationCode {
@@ -153,10 +159,14 @@ mod tests {
         assert_eq!(read(&text[1..]), Err(InvalidCode::Length { symbols: SYMBOLS - 1 }));
         assert_eq!(read(&text.replace('-', "?")), Err(InvalidCode::Symbol { symbol: '?' }));
         let symbols: Vec<char> = text.chars().collect();
-        for at in (0..symbols.len()).filter(|at| symbols[*at] != '-') {
-            for other in ALPHABET.iter().map(|it| char::from(*it)).filter(|it| *it != symbols[at]) {
+        for index in (0..symbols.len()).filter(|index| symbols[*index] != '-') {
+            for other in ALPHABET
+                .iter()
+                .map(|byte| char::from(*byte))
+                .filter(|other| *other != symbols[index])
+            {
                 let mut wrong = symbols.clone();
-                wrong[at] = other;
+                wrong[index] = other;
                 let wrong: String = wrong.into_iter().collect();
                 assert_eq!(read(&wrong), Err(InvalidCode::WrongCheckSymbols), "{wrong}");
             }

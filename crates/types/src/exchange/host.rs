@@ -1,7 +1,8 @@
-//! What the vendor learns of a machine and its software. A customer's name must not be in it.
+//! Anonymized machine telemetry: what a cluster's usage report tells the vendor about each node's
+//! machine and software. It must never contain a customer's name.
 //!
 //! `/etc/os-release` and kernel versions are free text, and some companies write their own names
-//! there. So each part is reduced to a number, or to a word from a list.
+//! there. So each part is reduced to a number, or to a value from an allowlist.
 
 use std::fmt;
 
@@ -29,8 +30,8 @@ pub struct BuildVersion(Option<[u16; 3]>);
 #[serde(from = "String", into = "String")]
 struct MajorMinorVersion([Option<u16>; 2]);
 
-/// Makes an enum of known texts. Every other text becomes the variant after `else`.
-macro_rules! listed {
+/// Defines an enum for an allowlist of texts. Every other text becomes the variant after `else`.
+macro_rules! allowlist_enum {
     ($(#[$doc:meta])* $name:ident { $($variant:ident = $text:literal),* $(,)? } else $other:ident = $else:literal) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +52,7 @@ macro_rules! listed {
     };
 }
 
-listed! {
+allowlist_enum! {
     /// The `ID` of `/etc/os-release`, if it is one of these.
     OsName {
         Debian = "debian", Ubuntu = "ubuntu", Rhel = "rhel", CentOs = "centos", Rocky = "rocky",
@@ -59,7 +60,7 @@ listed! {
         Fedora = "fedora", Alpine = "alpine",
     } else Linux = "linux"
 }
-listed! {
+allowlist_enum! {
     Arch { X86 = "x86_64", Arm = "aarch64" } else Other = "other"
 }
 
@@ -90,14 +91,17 @@ impl ReportedHost {
 impl From<String> for MajorMinorVersion {
     /// The first two numbers at the beginning of a text, such as `6.1` of `6.1.0-31-acme`.
     fn from(text: String) -> Self {
-        // Each part is the number at its beginning, and whether nothing follows that number.
-        let mut parts = text.split('.').map(|part| {
-            let digits = part.bytes().take_while(u8::is_ascii_digit).count();
-            (part.get(..digits).and_then(|it| it.parse().ok()), digits == part.len())
-        });
-        let Some((Some(first), is_whole)) = parts.next() else { return Self([None; 2]) };
-        let second = parts.next().filter(|_| is_whole).and_then(|(number, _)| number);
-        Self([Some(first), second])
+        let leading_number = |part: &str| -> Option<u16> {
+            let digit_count = part.bytes().take_while(u8::is_ascii_digit).count();
+            part.get(..digit_count)?.parse().ok()
+        };
+        let mut parts = text.split('.');
+        let major_part = parts.next().unwrap_or_default();
+        let Some(major) = leading_number(major_part) else { return Self([None; 2]) };
+        // In a text such as `12-acme.5`, the `5` is not a minor version.
+        let is_only_digits = major_part.bytes().all(|byte| byte.is_ascii_digit());
+        let minor = if is_only_digits { parts.next().and_then(leading_number) } else { None };
+        Self([Some(major), minor])
     }
 }
 

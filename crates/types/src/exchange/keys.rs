@@ -1,7 +1,10 @@
-//! The vendor's key set: which keys sign what, and which key reports are sealed to.
+//! The vendor's key set, a signed document for key rotation in the manner of TUF. It lists the keys
+//! that may sign entitlements and replies, and the *exchange* keys to which a cluster seals
+//! (encrypts) its usage reports.
 //!
 //! A root key that the cluster trusts signs the key set. The root can stay offline, and the other
-//! keys can change without any work at the clusters. The version of a key set only rises.
+//! keys can change without any work at the clusters. The version of a key set only increases, which
+//! prevents a rollback.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +21,7 @@ const FORMAT: u32 = 1;
 /// The algorithms that [`sealed`](super::sealed) calls suite 1, with X25519 for the key.
 const SUITE: u8 = 1;
 
+/// One version of the vendor's public keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeySet {
     format: u32,
@@ -30,6 +34,7 @@ pub struct KeySet {
     pub roots: Vec<PublicKey>,
 }
 
+/// An Ed25519 key, and the kind of document that it may sign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamedKey {
     pub public: PublicKey,
@@ -48,6 +53,7 @@ pub enum KeyUse {
     Other,
 }
 
+/// A key to which reports are sealed. `suite` is the number of its set of algorithms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExchangeKey {
     pub suite: u8,
@@ -92,14 +98,15 @@ impl KeySet {
     pub fn open(envelope: &[u8], roots: &[[u8; 32]], current: u64) -> Result<Self, KeySetError> {
         let keys = Self::decode_payload(&DOCUMENT.verify(envelope, roots)?)?;
         keys.validate()?;
-        let (version, most) = (keys.version, current.saturating_add(KEY_SETS_SKIPPED_MAX));
+        let version = keys.version;
+        let max_version = current.saturating_add(KEY_SETS_SKIPPED_MAX);
         if version <= current {
             return Err(KeySetError::OldVersion { version, current });
         }
         // Without this limit, a thief of a root key could issue the highest version possible, and
         // no key set could follow. The first key set may have any version.
-        if current > 0 && version > most {
-            return Err(KeySetError::VersionTooFarAhead { version, current, max: most });
+        if current > 0 && version > max_version {
+            return Err(KeySetError::VersionTooFarAhead { version, current, max: max_version });
         }
         Ok(keys)
     }
@@ -121,8 +128,8 @@ impl KeySet {
 
     /// The keys that may sign documents of this kind.
     #[must_use]
-    pub fn signers(&self, of: KeyUse) -> Vec<[u8; 32]> {
-        self.signing.iter().filter(|key| key.used_for == of).map(|key| key.public.0).collect()
+    pub fn signers(&self, key_use: KeyUse) -> Vec<[u8; 32]> {
+        self.signing.iter().filter(|key| key.used_for == key_use).map(|key| key.public.0).collect()
     }
 
     /// The key that reports are sealed to.
@@ -131,6 +138,7 @@ impl KeySet {
         self.exchange.iter().find(|key| key.suite == SUITE).map(|key| key.public)
     }
 
+    /// Reads the format first, so that the error for a newer format says so.
     fn decode_payload(payload: &[u8]) -> Result<Self, KeySetError> {
         #[derive(Deserialize)]
         struct Probe {
@@ -145,12 +153,13 @@ impl KeySet {
         serde_json::from_slice(payload).map_err(malformed)
     }
 
+    /// Checks that there is a key for each purpose, and not too many of a kind.
     fn validate(&self) -> Result<(), KeySetError> {
-        let most = TRUSTED_KEYS_MAX;
-        if [self.signing.len(), self.exchange.len(), self.roots.len()].iter().any(|it| *it > most) {
-            return Err(KeySetError::TooManyKeys { max: most });
+        let key_counts = [self.signing.len(), self.exchange.len(), self.roots.len()];
+        if key_counts.iter().any(|count| *count > TRUSTED_KEYS_MAX) {
+            return Err(KeySetError::TooManyKeys { max: TRUSTED_KEYS_MAX });
         }
-        let lacking = if self.signers(KeyUse::Reply).is_empty() {
+        let missing = if self.signers(KeyUse::Reply).is_empty() {
             "signs replies"
         } else if self.signers(KeyUse::Entitlement).is_empty() {
             "signs entitlements"
@@ -159,6 +168,6 @@ impl KeySet {
         } else {
             return Ok(());
         };
-        Err(KeySetError::Incomplete { missing: lacking })
+        Err(KeySetError::Incomplete { missing })
     }
 }

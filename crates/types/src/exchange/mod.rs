@@ -1,4 +1,6 @@
-//! The messages between a cluster and the vendor's License Nodes, whatever carries them.
+//! The protocol between a cluster and the vendor's servers (License Nodes), independent of its
+//! transport. The cluster sends a usage report, and the reply may bring a new entitlement (its list
+//! of licenses) or new vendor keys. Both are signed and then *sealed*, which means encrypted.
 //!
 //! ```text
 //!  cluster: Report ─ signed by the cluster ─ sealed to the vendor's exchange key ───▶ License Node
@@ -46,7 +48,7 @@ pub enum ExchangeStep {
     Proxy,
     /// The TLS handshake failed.
     Tls,
-    /// The server that answered is no License Node, or it rejected the request.
+    /// The server that answered is not a License Node, or it rejected the request.
     Answer,
     /// The answer is not signed by the vendor, or does not belong to this report.
     Reply,
@@ -68,12 +70,13 @@ impl ExchangeStep {
 /// The versions of the rules for checking and interpreting replies and key sets. As with
 /// [entitlements](crate::entitlement::PARSERS), the rules of a version never change.
 pub const PARSERS: ParserVersions = ParserVersions(&[1]);
-/// The newest of [`PARSERS`]. A ledger uses the one of its format level instead.
+/// The newest of [`PARSERS`]. The replicated state machine uses the one that all nodes have
+/// instead: see [`ParserVersions::at_level`].
 pub const PARSER: u32 = PARSERS.newest();
 
 /// The content type of sealed messages.
 pub const CONTENT_TYPE: &str = "application/vnd.leasehold.exchange";
 /// The path, below its URL, where a License Node accepts reports.
 pub const EXCHANGE_PATH: &str = "/v1/exchange";
-/// The path, below its URL, where a License Node shows its key set.
+/// The path, below its URL, where a License Node serves its key set.
 pub const KEYS_PATH: &str = "/v1/keys";

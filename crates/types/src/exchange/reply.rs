@@ -1,4 +1,7 @@
-//! The vendor's reply to a report.
+//! The signed reply that the vendor's server (a License Node) returns for a cluster's usage report.
+//! It accepts or rejects the report, and may carry a newer entitlement (the cluster's list of
+//! licenses) or a newer set of vendor keys. It names the report's digest, so it can't be replayed
+//! for another report.
 
 use ed25519_dalek::SigningKey;
 use serde::{Deserialize, Serialize};
@@ -15,23 +18,27 @@ const DOCUMENT: DocumentType = DocumentType {
 };
 const FORMAT: u32 = 1;
 
+/// The payload of a reply. An *envelope* is a payload with its signatures.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VendorReply {
     format: u32,
     #[serde(with = "crate::as_text")]
     pub cluster: ClusterId,
+    /// The report's series of usage totals.
     #[serde(with = "crate::as_text")]
     pub series: Series,
+    /// The report's sequence number.
     pub seq: u64,
     /// The report that this is the reply to.
     pub report: ReportDigest,
     pub verdict: ReportVerdict,
-    /// The vendor has lost earlier reports. The next report must contain all that was ever counted,
-    /// not only what has risen.
+    /// The vendor has lost earlier reports. The next report must contain all totals, not only those
+    /// that have increased.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_forgotten: bool,
-    /// `has_forgotten` allows for [`Report::replaces`](super::Report::replaces). License Nodes of version 0.1
-    /// take replaced reports for lost ones.
+    /// The License Node took [`Report::replaces`](super::Report::replaces) into account when it set
+    /// `has_forgotten`. License Nodes of version 0.1 don't, and mistake replaced reports for lost
+    /// ones.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub knows_replaced: bool,
     /// The envelope of an entitlement that is newer than the cluster's.
@@ -42,6 +49,7 @@ pub struct VendorReply {
     pub keys: Option<String>,
 }
 
+/// What the vendor decided about a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ReportVerdict {
@@ -130,7 +138,7 @@ impl VendorReply {
     fn decode_payload(payload: &[u8]) -> Result<Self, ReplyError> {
         let reply: Self = serde_json::from_slice(payload)
             .map_err(|error| ReplyError::Payload { reason: error.to_string() })?;
-        // Logs contain replies of every released format.
+        // Raft logs contain replies of every released format.
         if (1..=FORMAT).contains(&reply.format) {
             return Ok(reply);
         }

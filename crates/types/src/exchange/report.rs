@@ -1,4 +1,10 @@
-//! The report of a cluster to the vendor. The cluster sends the vendor nothing else.
+//! The signed usage report that a cluster sends to the vendor, usually once a day. The cluster
+//! sends the vendor nothing else.
+//!
+//! Usage is reported as cumulative totals, like a monotonic counter. A *series* is an unbroken run
+//! of such totals, and a cluster that is restored from an old copy begins a new one. The report
+//! also tells the vendor which entitlement (signed list of licenses) and which vendor keys the
+//! cluster has, so that the reply can carry newer ones.
 //!
 //! Every text in a report was chosen by the vendor (features, license sets), or has a form that no
 //! name fits into ([`host`](super::host)). So a report can't name anybody at a site, whatever the
@@ -22,6 +28,7 @@ const DOCUMENT: DocumentType = DocumentType {
 };
 const FORMAT: u32 = 1;
 
+/// The payload of a report. An *envelope* is a payload with its signatures.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     pub format: u32,
@@ -30,13 +37,13 @@ pub struct Report {
     /// The series of totals that `usage` belongs to. No number in a series ever falls.
     #[serde(with = "crate::as_text")]
     pub series: Series,
-    /// Rises from report to report.
+    /// The sequence number, which increases with each report.
     pub seq: u64,
-    /// How many reports before this one were replaced by it, because a proxy refused them as too long.
-    /// Their numbers are not missing.
+    /// How many earlier reports this one replaces, because a proxy rejected them as too long. The
+    /// vendor must not count their sequence numbers as missing.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub replaces: u64,
-    /// The key that the reply is sealed to. It is made for this report only.
+    /// The key that the reply is sealed (encrypted) to. It is made for this report only.
     pub reply_key: PublicKey,
     /// The key that the next reports are signed with.
     pub identity: PublicKey,
@@ -58,22 +65,22 @@ pub struct Report {
     pub retired: bool,
     /// The order of the nodes has no meaning.
     pub nodes: Vec<ReportedNode>,
-    /// The counts that have risen since the last accepted report, each with its present total.
+    /// The counts that have increased since the last accepted report, each with its present total.
     pub usage: Vec<ReportedUse>,
     pub backup: Vec<BackupUse>,
     /// The series before the current one, the oldest first, with the counts that are not yet
     /// reported.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier: Vec<EarlierSeries>,
-    /// The days of the current series whose usage has risen since the last accepted report, each with
-    /// all that was counted on it.
+    /// The days of the current series whose usage has increased since the last accepted report,
+    /// each with all that was counted on it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub days: Vec<ReportedDay>,
-    /// The envelope of the entitlement in force. Only after a reply which says that the vendor has lost
-    /// earlier reports. The order behind the entitlement may be lost, too.
+    /// The envelope of the entitlement in force. It is sent only after a reply has said that the
+    /// vendor has lost earlier reports, because the order behind the entitlement may be lost, too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub entitlement: Option<String>,
-    /// Only in the first report.
+    /// The one-time code that enrolls the cluster. Only in the first report.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<ActivationCode>,
 }
@@ -85,6 +92,7 @@ pub struct SupportedFormats {
     pub keys: u32,
 }
 
+/// The software version and the machine of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportedNode {
     pub version: BuildVersion,
@@ -120,6 +128,7 @@ pub struct BackupUse {
     pub active_seconds: u64,
 }
 
+/// The totals of a series that has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EarlierSeries {
     #[serde(with = "crate::as_text")]
@@ -152,13 +161,15 @@ impl Report {
         serde_json::to_vec(self).expect("plain data without maps is always JSON")
     }
 
+    /// Parses a payload, and checks its format and its number of rows.
+    ///
     /// # Errors
     /// The payload is not a report that this version reads.
     pub fn decode_payload(payload: &[u8]) -> Result<Self, ReportError> {
         let malformed =
             |error: serde_json::Error| ReportError::Payload { reason: error.to_string() };
         let report: Self = serde_json::from_slice(payload).map_err(malformed)?;
-        // Logs contain reports of every released format, and older clusters send them.
+        // Raft logs contain reports of every released format, and older clusters send them.
         if !(1..=FORMAT).contains(&report.format) {
             let reason = format!("format {}, expected {FORMAT}", report.format);
             return Err(ReportError::Payload { reason });
@@ -174,14 +185,15 @@ impl Report {
 
     /// Usage, with the series of totals that it belongs to.
     pub fn usage_by_series(&self) -> impl Iterator<Item = (Series, &[ReportedUse])> {
-        let earlier = self.earlier.iter().map(|it| (it.series, &it.usage[..]));
+        let earlier = self.earlier.iter().map(|earlier| (earlier.series, &earlier.usage[..]));
         std::iter::once((self.series, &self.usage[..])).chain(earlier)
     }
 
+    /// The number of usage rows in all series and days.
     #[must_use]
     pub fn row_count(&self) -> usize {
-        let days = self.days.iter().map(|day| day.usage.len()).sum::<usize>();
-        self.usage_by_series().map(|(_, rows)| rows.len()).sum::<usize>() + days
+        let day_rows = self.days.iter().map(|day| day.usage.len()).sum::<usize>();
+        self.usage_by_series().map(|(_, rows)| rows.len()).sum::<usize>() + day_rows
     }
 
     #[must_use]

@@ -1,4 +1,6 @@
-//! Sealed messages: HPKE (RFC 9180), base mode, one message to one key.
+//! Public-key encryption (*sealing*) of the usage reports that a cluster sends to the vendor, and
+//! of the vendor's replies. It is HPKE (RFC 9180) in base mode, one message to one key, in this
+//! format:
 //!
 //! | bytes | field |
 //! |---|---|
@@ -76,6 +78,8 @@ const MAGIC: &[u8; 4] = b"LHEX";
 const VERSION: u8 = 1;
 const SUITE: u8 = 1;
 const HEADER_BYTES: usize = 16;
+/// Where the header has the message's kind.
+const KIND_OFFSET: usize = 5;
 const ENCAPSULATED_KEY_BYTES: usize = 32;
 /// The size of the sealed part is a multiple of this, because the exact length of a report shows
 /// how much a customer does.
@@ -98,25 +102,25 @@ impl DecryptionKey {
     ///
     /// # Errors
     /// The message was not sealed to this key, or is not of this kind.
-    pub fn open(&self, message: SealedMessageKind, sealed: &[u8]) -> Result<Vec<u8>, UnsealError> {
+    pub fn open(&self, kind: SealedMessageKind, sealed: &[u8]) -> Result<Vec<u8>, UnsealError> {
         let recipient = recipient_of(sealed)?;
-        let (head, rest) = sealed.split_at(HEADER_BYTES);
-        if head.get(5) != Some(&message.kind_byte()) {
+        let (header, rest) = sealed.split_at(HEADER_BYTES);
+        if header.get(KIND_OFFSET) != Some(&kind.kind_byte()) {
             return Err(UnsealError::Altered);
         }
         if recipient != RecipientKeyId::from_public_key(&self.public) {
             return Err(UnsealError::OtherKey);
         }
-        let (encapsulated, text) = rest.split_at(ENCAPSULATED_KEY_BYTES);
+        let (encapsulated, ciphertext) = rest.split_at(ENCAPSULATED_KEY_BYTES);
         let encapsulated =
             Deserializable::from_bytes(encapsulated).map_err(|_| UnsealError::Altered)?;
         let opened = hpke::single_shot_open::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>(
             &OpModeR::Base,
             &self.private,
             &encapsulated,
-            message.hpke_info(),
-            text,
-            &message.associated_data(head),
+            kind.hpke_info(),
+            ciphertext,
+            &kind.associated_data(header),
         );
         unpad(opened.map_err(|_| UnsealError::Altered)?).ok_or(UnsealError::Altered)
     }
@@ -128,35 +132,35 @@ impl fmt::Debug for DecryptionKey {
     }
 }
 
-/// Seals `text`, so that only the holder of the key `to` can read it. `random` must be new for each
-/// message.
+/// Seals `plaintext`, so that only the holder of the key `recipient_key` can read it. `random` must
+/// be new for each message.
 ///
 /// # Errors
-/// The key is not valid, or the text is too long.
+/// The key is not valid, or the plaintext is too long.
 pub fn seal(
-    message: SealedMessageKind,
-    text: &[u8],
-    to: &PublicKey,
+    kind: SealedMessageKind,
+    plaintext: &[u8],
+    recipient_key: &PublicKey,
     random: [u8; 32],
 ) -> Result<Vec<u8>, SealError> {
-    let public = Deserializable::from_bytes(&to.0).map_err(|_| SealError::BadKey)?;
-    let head = [
+    let public = Deserializable::from_bytes(&recipient_key.0).map_err(|_| SealError::BadKey)?;
+    let header = [
         &MAGIC[..],
-        &[VERSION, message.kind_byte(), SUITE, 0],
-        &RecipientKeyId::from_public_key(to).0,
+        &[VERSION, kind.kind_byte(), SUITE, 0],
+        &RecipientKeyId::from_public_key(recipient_key).0,
     ]
     .concat();
-    let (encapsulated, sealed) =
+    let (encapsulated, ciphertext) =
         hpke::single_shot_seal_with_rng::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>(
             &OpModeS::Base,
             &public,
-            message.hpke_info(),
-            &pad(text)?,
-            &message.associated_data(&head),
+            kind.hpke_info(),
+            &pad(plaintext)?,
+            &kind.associated_data(&header),
             &mut CallerSuppliedRng(random),
         )
         .map_err(|_| SealError::BadKey)?;
-    Ok([head.as_slice(), &encapsulated.to_bytes(), &sealed].concat())
+    Ok([header.as_slice(), &encapsulated.to_bytes(), &ciphertext].concat())
 }
 
 /// The recipient of a message, so that an owner of several keys can find the right one.
@@ -168,10 +172,11 @@ pub fn recipient_of(sealed: &[u8]) -> Result<RecipientKeyId, UnsealError> {
     if sealed.len() < HEADER_BYTES + ENCAPSULATED_KEY_BYTES || !sealed.starts_with(MAGIC) {
         return Err(not_sealed);
     }
-    let Some([version, _, suite, zero, recipient @ ..]) = sealed.get(4..HEADER_BYTES) else {
+    let Some([version, _kind, suite, reserved, recipient @ ..]) = sealed.get(4..HEADER_BYTES)
+    else {
         return Err(not_sealed);
     };
-    if (*version, *suite, *zero) != (VERSION, SUITE, 0) {
+    if (*version, *suite, *reserved) != (VERSION, SUITE, 0) {
         return Err(UnsealError::OtherSuite { version: *version, suite: *suite });
     }
     recipient.try_into().map(RecipientKeyId).map_err(|_| not_sealed)
@@ -181,9 +186,9 @@ impl RecipientKeyId {
     #[must_use]
     pub fn from_public_key(public: &PublicKey) -> Self {
         let digest = Sha256::new().chain_update([SUITE]).chain_update(public.0).finalize();
-        let mut first = [0; 8];
-        first.iter_mut().zip(digest).for_each(|(to, from)| *to = from);
-        Self(first)
+        let mut prefix = [0; 8];
+        prefix.copy_from_slice(&digest[..8]);
+        Self(prefix)
     }
 }
 
@@ -202,21 +207,23 @@ impl SealedMessageKind {
         }
     }
 
-    fn associated_data(self, head: &[u8]) -> Vec<u8> {
+    fn associated_data(self, header: &[u8]) -> Vec<u8> {
         match self {
-            Self::Report => head.to_vec(),
-            Self::Reply(ReportDigest(report)) => [head, &report].concat(),
+            Self::Report => header.to_vec(),
+            Self::Reply(ReportDigest(report)) => [header, &report].concat(),
         }
     }
 }
 
-fn pad(text: &[u8]) -> Result<Vec<u8>, SealError> {
-    let length = u32::try_from(text.len()).map_err(|_| SealError::TooLong)?;
-    let mut padded = [&length.to_be_bytes(), text].concat();
+/// Puts the length in front, and appends zeros up to a multiple of the block size.
+fn pad(plaintext: &[u8]) -> Result<Vec<u8>, SealError> {
+    let length = u32::try_from(plaintext.len()).map_err(|_| SealError::TooLong)?;
+    let mut padded = [&length.to_be_bytes(), plaintext].concat();
     padded.resize(padded.len().next_multiple_of(PADDING_BLOCK_BYTES), 0);
     Ok(padded)
 }
 
+/// Reverses [`pad`]. Returns `None` if the length does not fit.
 fn unpad(mut padded: Vec<u8>) -> Option<Vec<u8>> {
     let (length, rest) = padded.split_first_chunk::<4>()?;
     let length = usize::try_from(u32::from_be_bytes(*length)).ok()?;
@@ -247,8 +254,8 @@ impl TryRng for CallerSuppliedRng {
         Ok(u64::from_be_bytes(bytes))
     }
 
-    fn try_fill_bytes(&mut self, to: &mut [u8]) -> Result<(), Infallible> {
-        for part in to.chunks_mut(self.0.len()) {
+    fn try_fill_bytes(&mut self, destination: &mut [u8]) -> Result<(), Infallible> {
+        for part in destination.chunks_mut(self.0.len()) {
             part.copy_from_slice(&self.0[..part.len()]);
             // If HPKE asked for more bytes, it would get different ones that can't be predicted.
             self.0 = Sha256::digest(self.0).into();

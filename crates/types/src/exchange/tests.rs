@@ -1,4 +1,8 @@
-//! Tests the messages of the exchange: sealing, key sets, replies, and the fields of a report.
+//! Tests the messages between a cluster and the vendor: sealing (HPKE encryption), the vendor's key
+//! sets, its replies, and the fields of a usage report.
+//!
+//! All keys come from fixed seeds. `key(1)` is the vendor's root key, `key(2)` signs entitlements,
+//! and `key(3)` signs replies. `report()` is a sample report that the tests modify.
 
 use ed25519_dalek::SigningKey;
 use serde_json::Value;
@@ -11,22 +15,23 @@ use crate::names::{ClusterId, Series};
 
 #[test]
 fn a_message_opens_only_with_its_key_and_as_its_kind() {
-    let (key, other) = (DecryptionKey::from_seed(&[1; 32]), DecryptionKey::from_seed(&[2; 32]));
+    let key = DecryptionKey::from_seed(&[1; 32]);
+    let other_key = DecryptionKey::from_seed(&[2; 32]);
     let reply = SealedMessageKind::Reply(ReportDigest([3; 32]));
-    for message in [SealedMessageKind::Report, reply] {
-        // With its length, a text of 4,092 bytes fills one step of 4,096 bytes.
+    for kind in [SealedMessageKind::Report, reply] {
+        // With its length, a text of 4,092 bytes fills one block of 4,096 bytes.
         for length in [0, 1, 4_091, 4_092, 4_093, 100_000] {
             let text = vec![7; length];
-            let sealed = seal(message, &text, &key.public(), [9; 32]).unwrap();
+            let sealed = seal(kind, &text, &key.public(), [9; 32]).unwrap();
             // 48 bytes come before the sealed part, which ends with an authentication tag of 16.
             assert_eq!((sealed.len() - 64) % 4_096, 0, "the size must not show the exact length");
-            assert_eq!(key.open(message, &sealed), Ok(text));
-            assert_eq!(other.open(message, &sealed), Err(UnsealError::OtherKey));
+            assert_eq!(key.open(kind, &sealed), Ok(text));
+            assert_eq!(other_key.open(kind, &sealed), Err(UnsealError::OtherKey));
         }
     }
     let sealed = seal(reply, b"yes", &key.public(), [9; 32]).unwrap();
-    let to_another = SealedMessageKind::Reply(ReportDigest([4; 32]));
-    for wrong in [SealedMessageKind::Report, to_another] {
+    let reply_to_other_report = SealedMessageKind::Reply(ReportDigest([4; 32]));
+    for wrong in [SealedMessageKind::Report, reply_to_other_report] {
         assert_eq!(key.open(wrong, &sealed), Err(UnsealError::Altered));
     }
     let again = seal(reply, b"yes", &key.public(), [8; 32]).unwrap();
@@ -38,11 +43,11 @@ fn a_message_opens_only_with_its_key_and_as_its_kind() {
 fn each_altered_byte_is_noticed() {
     let key = DecryptionKey::from_seed(&[1; 32]);
     let sealed = seal(SealedMessageKind::Report, b"a report", &key.public(), [9; 32]).unwrap();
-    for at in (0..64).chain([100, sealed.len() - 1]) {
+    for offset in (0..64).chain([100, sealed.len() - 1]) {
         let mut altered = sealed.clone();
-        altered[at] ^= 1;
+        altered[offset] ^= 1;
         // The table in `sealed.rs` says which field is at which byte.
-        let expected = match at {
+        let expected = match offset {
             0..4 => UnsealError::NotSealed { bytes: sealed.len() },
             4 => UnsealError::OtherSuite { version: 0, suite: 1 },
             6 => UnsealError::OtherSuite { version: 1, suite: 0 },
@@ -50,7 +55,7 @@ fn each_altered_byte_is_noticed() {
             8..16 => UnsealError::OtherKey,
             _ => UnsealError::Altered,
         };
-        assert_eq!(key.open(SealedMessageKind::Report, &altered), Err(expected), "byte {at}");
+        assert_eq!(key.open(SealedMessageKind::Report, &altered), Err(expected), "byte {offset}");
     }
     for length in [0, 3, 47, 48, 64, sealed.len() - 1] {
         assert!(key.open(SealedMessageKind::Report, &sealed[..length]).is_err(), "{length} bytes");
@@ -59,7 +64,7 @@ fn each_altered_byte_is_noticed() {
 }
 
 #[test]
-fn each_wrong_key_set_is_refused() {
+fn each_wrong_key_set_is_rejected() {
     let root = key(1);
     let trusted = [public(&root)];
     let good = key_set(5);
@@ -86,7 +91,8 @@ fn each_wrong_key_set_is_refused() {
 
 #[test]
 fn a_reply_needs_the_right_report_and_a_key_for_replies() {
-    let (cluster, digest) = (ClusterId([1; 16]), ReportDigest([2; 32]));
+    let cluster = ClusterId([1; 16]);
+    let digest = ReportDigest([2; 32]);
     let reply = VendorReply::new(cluster, Series(7), 3, digest, ReportVerdict::Accepted);
     let envelope = reply.sign(&key(3));
     let signers = key_set(1).signers(KeyUse::Reply);
@@ -106,8 +112,8 @@ fn a_report_may_have_unknown_fields_but_not_another_format() {
     let payload = report.payload();
     assert_eq!(Report::decode_payload(&payload), Ok(report.clone()));
     let text = String::from_utf8(payload).unwrap();
-    let more = text.replacen('{', r#"{"new":[1],"#, 1);
-    assert_eq!(Report::decode_payload(more.as_bytes()), Ok(report.clone()));
+    let with_unknown_field = text.replacen('{', r#"{"new":[1],"#, 1);
+    assert_eq!(Report::decode_payload(with_unknown_field.as_bytes()), Ok(report.clone()));
     let newer = text.replacen(r#""format":1"#, r#""format":2"#, 1);
     assert!(Report::decode_payload(newer.as_bytes()).is_err());
     let usage = vec![report.usage[0].clone(); REPORT_ROWS_MAX + 1];
@@ -115,8 +121,8 @@ fn a_report_may_have_unknown_fields_but_not_another_format() {
     assert_eq!(Report::decode_payload(&long.payload()), Err(ReportError::TooManyRows));
 }
 
-/// These are all fields that leave a site. Before a new one is sent, docs/vendor-reporting.md must describe
-/// it, and the vendor's customers must know of it.
+/// Pins the fields of the sample report, because they leave the customer's site. Before a new one
+/// is sent, docs/vendor-reporting.md must describe it, and the vendor's customers must know of it.
 #[test]
 fn a_report_has_these_fields_and_no_other() {
     let report = report();
@@ -150,7 +156,8 @@ fn the_largest_report_fits() {
     };
     let usage = vec![row; REPORT_ROWS_MAX];
     let nodes = vec![report().nodes[0].clone(); 200];
-    let (earlier, backup) = (Vec::new(), vec![backup; 256]);
+    let earlier = Vec::new();
+    let backup = vec![backup; 256];
     let payload = Report { usage, nodes, backup, earlier, ..report() }.payload();
     assert!(payload.len() <= crate::limits::REPORT_BYTES_MAX, "{} bytes", payload.len());
     let envelope = Report::sign(&payload, [&key(1), &key(2)]);
@@ -164,6 +171,7 @@ fn the_largest_report_fits() {
     assert!(sealed.unwrap().len() <= crate::limits::SEALED_REPORT_BYTES_MAX);
 }
 
+/// Collects the sorted paths of all leaf values, such as `usage[].feature`.
 fn collect_field_paths(path: &str, value: &Value, paths: &mut Vec<String>) {
     match value {
         Value::Object(fields) => {
@@ -198,7 +206,8 @@ fn key_set(version: u64) -> KeySet {
     KeySet::new(version, signing.to_vec(), vec![DecryptionKey::from_seed(&[4; 32]).public()])
 }
 
-/// A report with every field.
+/// A sample report. It leaves out `replaces`, `retired`, `days` and `entitlement`, which are not
+/// serialized at their defaults.
 fn report() -> Report {
     let row = ReportedUse {
         feature: "asr.tier1".parse().unwrap(),
