@@ -1,4 +1,6 @@
-//! Reads the TOML file that describes an entitlement.
+//! Parses the TOML file in which the vendor describes an entitlement for `license-node sign`. An
+//! entitlement is the signed document that lists the licenses of one cluster. This module fills in
+//! the defaults and validates the result; `sign.rs` signs it.
 
 use std::path::Path;
 
@@ -10,7 +12,8 @@ use serde::Deserialize;
 
 use crate::file;
 
-/// Like an [`Entitlement`], except that fields with a default may be left out.
+/// Like an [`Entitlement`], except that some fields are optional: `cluster` defaults to
+/// `--cluster`, `issued` to today, and `contact_days` to the minimum.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct EntitlementDraft {
@@ -26,12 +29,12 @@ struct EntitlementDraft {
 /// entitlement is for `cluster`.
 pub(crate) fn read(path: &Path, cluster: Option<ClusterId>) -> anyhow::Result<Entitlement> {
     let draft: EntitlementDraft = file::read_toml(path)?;
-    let in_file = |name: &str| format!("{}: {name}", path.display());
-    let named = draft.cluster.as_deref().map(str::parse).transpose();
-    let named = named.with_context(|| in_file("cluster"))?;
+    let field_context = |name: &str| format!("{}: {name}", path.display());
+    let file_cluster = draft.cluster.as_deref().map(str::parse).transpose();
+    let file_cluster = file_cluster.with_context(|| field_context("cluster"))?;
     let entitlement = Entitlement {
         format: FORMAT,
-        cluster: choose_cluster(named, cluster).with_context(|| in_file("cluster"))?,
+        cluster: choose_cluster(file_cluster, cluster).with_context(|| field_context("cluster"))?,
         serial: draft.serial,
         issued: draft.issued.map_or_else(today, Ok)?,
         customer: draft.customer,
@@ -42,6 +45,7 @@ pub(crate) fn read(path: &Path, cluster: Option<ClusterId>) -> anyhow::Result<En
     Ok(entitlement)
 }
 
+/// Picks the cluster id from the file or from `--cluster`. If both name one, they must agree.
 fn choose_cluster(
     file: Option<ClusterId>,
     argument: Option<ClusterId>,
@@ -58,6 +62,7 @@ fn choose_cluster(
     }
 }
 
+/// Returns today's date in UTC.
 pub(crate) fn today() -> anyhow::Result<Date> {
     let today =
         jiff::Timestamp::now().to_zoned_datetime(jiff::tz::TimeZone::UTC).date().to_string();
@@ -69,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_files_of_every_release_are_read() {
+    fn the_entitlement_file_of_every_release_can_be_read() {
         let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/releases");
         for release in std::fs::read_dir(releases).unwrap() {
             let entitlement = read(&release.unwrap().path().join("entitlement.toml"), None);

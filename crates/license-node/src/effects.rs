@@ -1,5 +1,9 @@
-//! Tells in the customer's terms what an order changes: which units are gained or lost, and from when
-//! to when. This module reads and writes no files and no database.
+//! Diffs the license sets of a customer before and after an order. A license set is a named bundle
+//! of features, each with a number of units (concurrent uses), that is valid between two dates.
+//!
+//! `license-node order place` shows the diff before it stores the order: which units are gained or
+//! lost on which days, which other terms change, and which feature names look like typos.
+//! [`crate::issuer`] computes the new sets. This module does no I/O.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,7 +11,7 @@ use std::fmt;
 use leasehold_types::entitlement::{Date, LicenseSet, SetKind};
 use leasehold_types::names::FeatureId;
 
-/// How the units of a feature change for some time.
+/// A gain or loss of units of one feature, on the days `from` to `to` (both inclusive).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct UnitChange {
     kind: SetKind,
@@ -27,64 +31,76 @@ impl fmt::Display for UnitChange {
     }
 }
 
-/// Returns what changes from `today` on, sorted by kind, feature and time.
+/// Returns the gains and losses from `today` on, sorted by kind of set, feature and date.
+///
+/// The calendar is cut into periods in which no set starts or ends, and the units before and after
+/// the order are compared once for each period. Adjacent periods with the same change are merged.
+///
+/// For example, on 2026-06-30 an order replaces 200 units that end on 2026-12-31 by 500 units that
+/// end on 2027-12-31:
+///
+/// | period | before | after | result |
+/// |---|--:|--:|---|
+/// | 2026-06-30 to 2026-12-31 | 200 | 500 | gains 200 → 500 |
+/// | 2027-01-01 to 2027-12-31 | 0 | 500 | gains 0 → 500 |
+/// | from 2028-01-01 | 0 | 0 | not listed |
 pub(crate) fn unit_changes(
-    before: &[LicenseSet],
-    after: &[LicenseSet],
+    sets_before: &[LicenseSet],
+    sets_after: &[LicenseSet],
     today: Date,
 ) -> Vec<UnitChange> {
-    let sets = || before.iter().chain(after);
-    let features: BTreeSet<(SetKind, &FeatureId)> =
-        sets().flat_map(|set| set.features.iter().map(|line| (set.kind, &line.feature))).collect();
-    // Units only change on a day on which a set starts, or after its last day.
-    let changes = sets().flat_map(|set| [Some(set.starts), add_days(set.contract_end, 1)]);
-    let days: BTreeSet<Date> = changes.flatten().filter(|day| *day > today).collect();
-    let days: Vec<Date> = std::iter::once(today).chain(days).collect();
-    let mut effects: Vec<UnitChange> = Vec::new();
+    let all_sets = || sets_before.iter().chain(sets_after);
+    let features: BTreeSet<(SetKind, &FeatureId)> = all_sets()
+        .flat_map(|set| set.features.iter().map(|line| (set.kind, &line.feature)))
+        .collect();
+    // Units only change on the first day of a set, or on the day after its last day.
+    let boundaries = all_sets().flat_map(|set| [Some(set.starts), add_days(set.contract_end, 1)]);
+    let future_boundaries: BTreeSet<Date> =
+        boundaries.flatten().filter(|day| *day > today).collect();
+    let period_starts: Vec<Date> = std::iter::once(today).chain(future_boundaries).collect();
+
+    let mut changes: Vec<UnitChange> = Vec::new();
     for (kind, feature) in features {
-        for (index, from) in days.iter().copied().enumerate() {
-            let [before, after] =
-                [before, after].map(|sets| units_on_day(sets, kind, feature, from));
+        for (index, from) in period_starts.iter().copied().enumerate() {
+            let before = units_on_day(sets_before, kind, feature, from);
+            let after = units_on_day(sets_after, kind, feature, from);
             if before == after {
                 continue;
             }
-            let to = days.get(index + 1).and_then(|next| add_days(*next, -1)).unwrap_or(from);
-            let is_continued = |last: &&mut UnitChange| {
-                (last.kind, &last.feature, last.before, last.after)
-                    == (kind, feature, before, after)
-                    && add_days(last.to, 1) == Some(from)
-            };
-            match effects.last_mut().filter(is_continued) {
-                Some(last) => last.to = to,
-                None => {
-                    effects.push(UnitChange {
-                        kind,
-                        feature: feature.clone(),
-                        before,
-                        after,
-                        from,
-                        to,
-                    });
-                }
+            let next_start = period_starts.get(index + 1);
+            let to = next_start.and_then(|next| add_days(*next, -1)).unwrap_or(from);
+            if let Some(previous) = changes.last_mut()
+                && (previous.kind, &previous.feature) == (kind, feature)
+                && (previous.before, previous.after) == (before, after)
+                && add_days(previous.to, 1) == Some(from)
+            {
+                // The previous period has the same change, so one line describes both.
+                previous.to = to;
+            } else {
+                let feature = feature.clone();
+                changes.push(UnitChange { kind, feature, before, after, from, to });
             }
         }
     }
-    effects
+    changes
 }
 
-fn units_on_day(sets: &[LicenseSet], kind: SetKind, feature: &FeatureId, at: Date) -> u64 {
-    let in_force =
-        |set: &&LicenseSet| set.kind == kind && set.starts <= at && at <= set.contract_end;
-    let lines = sets.iter().filter(in_force).flat_map(|set| &set.features);
+/// Sums the units of a feature over all sets of this kind that are in force on `day`.
+fn units_on_day(sets: &[LicenseSet], kind: SetKind, feature: &FeatureId, day: Date) -> u64 {
+    let is_in_force =
+        |set: &&LicenseSet| set.kind == kind && set.starts <= day && day <= set.contract_end;
+    let lines = sets.iter().filter(is_in_force).flat_map(|set| &set.features);
     lines.filter(|line| line.feature == *feature).map(|line| line.units).sum()
 }
 
-/// Returns the sets whose other terms change, each with what changes.
+/// Returns one line for each change, other than units, of a set that exists before and after the
+/// order: its home site, the sites that it covers as a backup set, its autonomy (how long an
+/// isolated site may keep granting its units), and its maintenance date.
 pub(crate) fn describe_other_changes(before: &[LicenseSet], after: &[LicenseSet]) -> Vec<String> {
     let mut changes = Vec::new();
     for new in after {
         let Some(old) = before.iter().find(|old| old.name == new.name) else { continue };
-        let place = |set: &LicenseSet| match &set.home {
+        let placement = |set: &LicenseSet| match &set.home {
             Some(home) => format!("at home in {home}"),
             None => "floating".to_owned(),
         };
@@ -93,7 +109,7 @@ pub(crate) fn describe_other_changes(before: &[LicenseSet], after: &[LicenseSet]
         };
         let autonomy = |set: &LicenseSet| set.autonomy_s.unwrap_or(0).to_string();
         let terms = [
-            ("", place(old), place(new)),
+            ("", placement(old), placement(new)),
             ("covers ", covers(old), covers(new)),
             ("autonomy in seconds ", autonomy(old), autonomy(new)),
             (
@@ -102,38 +118,52 @@ pub(crate) fn describe_other_changes(before: &[LicenseSet], after: &[LicenseSet]
                 new.maintenance_until.to_string(),
             ),
         ];
-        for (what, old, now) in terms.into_iter().filter(|(_, old, now)| old != now) {
-            changes.push(format!("{}: {what}{old} → {now}", new.name));
+        for (label, old_value, new_value) in terms {
+            if old_value != new_value {
+                changes.push(format!("{}: {label}{old_value} → {new_value}", new.name));
+            }
         }
     }
     changes
 }
 
-/// Returns the features that no customer has yet, each with the most similar ones that some have. A misspelt
-/// feature is found this way.
+/// Returns the ordered features that no customer has yet, each with the closest names among
+/// `existing_features`. If a name is close, the new feature is probably a typo.
 pub(crate) fn new_features(
-    known: &BTreeSet<FeatureId>,
-    ordered: &[LicenseSet],
+    existing_features: &BTreeSet<FeatureId>,
+    ordered_sets: &[LicenseSet],
 ) -> Vec<(FeatureId, Vec<FeatureId>)> {
-    let ordered = ordered.iter().flat_map(|set| set.features.iter().map(|line| &line.feature));
-    let new: BTreeSet<&FeatureId> = ordered.filter(|feature| !known.contains(*feature)).collect();
-    let similar = |new: &FeatureId| {
-        let edits = |known: &&FeatureId| strsim::damerau_levenshtein(known.as_str(), new.as_str());
-        let least = known.iter().map(|known| edits(&known)).min().unwrap_or(usize::MAX);
-        let is_similar = |known: &&FeatureId| least <= MAX_EDIT_DISTANCE && edits(known) == least;
-        known.iter().filter(is_similar).cloned().collect()
-    };
-    new.into_iter().map(|feature| (feature.clone(), similar(feature))).collect()
+    let ordered_features =
+        ordered_sets.iter().flat_map(|set| set.features.iter().map(|line| &line.feature));
+    let new_features: BTreeSet<&FeatureId> =
+        ordered_features.filter(|feature| !existing_features.contains(*feature)).collect();
+    new_features
+        .into_iter()
+        .map(|feature| (feature.clone(), closest_features(existing_features, feature)))
+        .collect()
 }
 
-/// How many typing errors two similar names differ by at most: a letter that is wrong, missing or too
-/// much, or two that are swapped.
+/// Returns the candidates with the smallest edit distance to `feature`, or none if that distance
+/// exceeds [`MAX_EDIT_DISTANCE`].
+fn closest_features(candidates: &BTreeSet<FeatureId>, feature: &FeatureId) -> Vec<FeatureId> {
+    let distance =
+        |candidate: &FeatureId| strsim::damerau_levenshtein(candidate.as_str(), feature.as_str());
+    let min_distance = candidates.iter().map(distance).min().unwrap_or(usize::MAX);
+    if min_distance > MAX_EDIT_DISTANCE {
+        return Vec::new();
+    }
+    candidates.iter().filter(|candidate| distance(candidate) == min_distance).cloned().collect()
+}
+
+/// The maximum number of typos between two similar names. A typo is a wrong, missing or extra
+/// letter, or two swapped letters.
 const MAX_EDIT_DISTANCE: usize = 2;
 
-/// Returns the day that is so many days later.
-fn add_days(day: Date, later: i64) -> Option<Date> {
-    let days = i64::try_from(day.days_since_epoch()).ok()? + later;
-    Date::from_unix_ms(days.checked_mul(86_400_000)?)
+/// Returns the date `offset` days after `day`, or `None` if that date is out of range.
+fn add_days(day: Date, offset: i64) -> Option<Date> {
+    const DAY_MS: i64 = 86_400_000;
+    let days_since_epoch = i64::try_from(day.days_since_epoch()).ok()? + offset;
+    Date::from_unix_ms(days_since_epoch.checked_mul(DAY_MS)?)
 }
 
 #[cfg(test)]
@@ -144,7 +174,7 @@ pub(crate) mod tests {
 
     pub(crate) fn license_set(
         name: &str,
-        dates: (&str, &str),
+        (first_day, last_day): (&str, &str),
         features: &[(&str, u64)],
     ) -> LicenseSet {
         let line = |(feature, units): &(&str, u64)| FeatureLine {
@@ -156,9 +186,9 @@ pub(crate) mod tests {
             kind: SetKind::Production,
             home: None,
             covers: Vec::new(),
-            starts: dates.0.parse().unwrap(),
-            contract_end: dates.1.parse().unwrap(),
-            maintenance_until: dates.1.parse().unwrap(),
+            starts: first_day.parse().unwrap(),
+            contract_end: last_day.parse().unwrap(),
+            maintenance_until: last_day.parse().unwrap(),
             autonomy_s: None,
             features: features.iter().map(line).collect(),
         }
@@ -166,19 +196,21 @@ pub(crate) mod tests {
 
     #[test]
     fn gains_and_losses_have_their_first_and_last_day() {
-        let now = license_set("all", ("2026-01-01", "2026-12-31"), &[("cpa", 20), ("asr", 200)]);
+        let current =
+            license_set("all", ("2026-01-01", "2026-12-31"), &[("cpa", 20), ("asr", 200)]);
         let next = license_set("next", ("2027-02-01", "2027-12-31"), &[("asr", 250)]);
         let renewed =
             license_set("all", ("2026-01-01", "2027-12-31"), &[("cpa", 20), ("asr", 500)]);
+        // The sets before the order, the sets after it, and the expected lines.
         let rows: [(Vec<LicenseSet>, Vec<LicenseSet>, &[&str]); 4] = [
-            (vec![now.clone()], vec![now.clone()], &[]),
+            (vec![current.clone()], vec![current.clone()], &[]),
             (
-                vec![now.clone()],
-                vec![now.clone(), next.clone()],
+                vec![current.clone()],
+                vec![current.clone(), next.clone()],
                 &["gains  asr: 0 → 250 units, 2027-02-01 to 2027-12-31"],
             ),
             (
-                vec![now.clone()],
+                vec![current.clone()],
                 vec![renewed],
                 &[
                     "gains  asr: 200 → 500 units, 2026-06-30 to 2026-12-31",
@@ -187,7 +219,7 @@ pub(crate) mod tests {
                 ],
             ),
             (
-                vec![now, next],
+                vec![current, next],
                 Vec::new(),
                 &[
                     "loses  asr: 200 → 0 units, 2026-06-30 to 2026-12-31",
@@ -197,18 +229,20 @@ pub(crate) mod tests {
             ),
         ];
         for (before, after, expected) in rows {
-            let found = unit_changes(&before, &after, "2026-06-30".parse().unwrap());
-            let found: Vec<String> = found.iter().map(ToString::to_string).collect();
-            assert_eq!(found, expected);
+            let actual = unit_changes(&before, &after, "2026-06-30".parse().unwrap());
+            let actual: Vec<String> = actual.iter().map(ToString::to_string).collect();
+            assert_eq!(actual, expected);
         }
     }
 
     #[test]
-    fn a_misspelt_feature_is_new_and_similar_to_the_right_one() {
-        let known = ["asr.tier1", "asr.tier2", "cpa"].map(|name| name.parse().unwrap());
+    fn a_misspelled_feature_is_reported_with_the_closest_existing_name() {
+        let existing = ["asr.tier1", "asr.tier2", "cpa"].map(|name| name.parse().unwrap());
         let ordered =
             license_set("all", ("2026-01-01", "2026-12-31"), &[("asr.teir1", 1), ("cpa", 1)]);
-        let [(feature, similar)] = &new_features(&known.into(), &[ordered])[..] else { panic!() };
+        let [(feature, similar)] = &new_features(&existing.into(), &[ordered])[..] else {
+            panic!()
+        };
         assert_eq!(feature.as_str(), "asr.teir1");
         assert!(similar.iter().map(FeatureId::as_str).eq(["asr.tier1"]), "{similar:?}");
     }

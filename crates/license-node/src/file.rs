@@ -1,4 +1,7 @@
-//! Reads files, and writes them completely or not at all.
+//! File helpers for the `license-node` commands: reads with a size limit, atomic replacement (write
+//! a temporary file, fsync, rename), and owner-only permissions for keys and the database.
+//!
+//! A write that fails removes its partial file. Every error names the path.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Read as _, Write};
@@ -11,26 +14,27 @@ use leasehold_types::file_text;
 use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
 use serde::de::DeserializeOwned;
 
-/// Reads a file that a person has written.
+/// Reads a hand-written TOML file. A parse error comes with a hint, if there is one for it.
 pub(crate) fn read_toml<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
     let text = file_text::decode(&read(path, ENTITLEMENT_BYTES_MAX)?)
         .with_context(|| format!("{} can't be read", path.display()))?;
     toml::from_str(&text).map_err(|error| {
-        let at = error.span().map_or(0, |span| span.start);
+        let error_offset = error.span().map_or(0, |span| span.start);
         let error = error.to_string().trim_end().to_owned();
-        let hint = file_text::explain_parse_error(&text, at, &error);
+        let hint = file_text::explain_parse_error(&text, error_offset, &error);
         anyhow::anyhow!("{} is not understood: {error}{hint}", path.display())
     })
 }
 
-/// Reads a file of at most `most` bytes.
-pub(crate) fn read(path: &Path, most: usize) -> anyhow::Result<Vec<u8>> {
+/// Reads a file of at most `max_bytes` bytes.
+pub(crate) fn read(path: &Path, max_bytes: usize) -> anyhow::Result<Vec<u8>> {
     let mut bytes = Vec::new();
+    // One byte beyond the limit is enough to detect a file that is too large.
     File::open(path)
-        .and_then(|file| file.take(most as u64 + 1).read_to_end(&mut bytes))
+        .and_then(|file| file.take(max_bytes as u64 + 1).read_to_end(&mut bytes))
         .with_context(|| format!("cannot read {}", path.display()))?;
-    if bytes.len() > most {
-        bail!("{} is too large: expected at most {most} bytes", path.display());
+    if bytes.len() > max_bytes {
+        bail!("{} is too large: expected at most {max_bytes} bytes", path.display());
     }
     Ok(bytes)
 }
@@ -48,16 +52,16 @@ pub(crate) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> anyhow::Result<
             return Err(error).with_context(|| format!("cannot create {}", path.display()));
         }
     };
-    let written = file.write_all(bytes).and_then(|()| file.sync_all());
-    written.with_context(|| {
+    let write_result = file.write_all(bytes).and_then(|()| file.sync_all());
+    write_result.with_context(|| {
         remove_best_effort(path);
         format!("cannot write {}", path.display())
     })
 }
 
-/// Writes an envelope, which is a signed entitlement. An older envelope is replaced in one step, so
-/// that no program reads half of one. Any other kind of file is left alone, because a mistyped path
-/// must not destroy a key.
+/// Writes an envelope, which is a signed entitlement. An older envelope is replaced atomically, so
+/// that no program reads half of one. Any other kind of file is not overwritten, because a mistyped
+/// path must not destroy a key.
 pub(crate) fn replace_envelope(path: &Path, envelope: &[u8]) -> anyhow::Result<()> {
     if path.exists() && !is_envelope(path)? {
         bail!("{} exists and is no entitlement: choose another --out", path.display());
@@ -65,7 +69,7 @@ pub(crate) fn replace_envelope(path: &Path, envelope: &[u8]) -> anyhow::Result<(
     replace(path, envelope)
 }
 
-/// Replaces or creates a file in one step. The umask decides who may read it.
+/// Replaces or creates a file atomically. The umask decides who may read it.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     replace_with_mode(path, bytes, 0o666)
 }
@@ -76,7 +80,7 @@ pub(crate) fn replace_with_mode(path: &Path, bytes: &[u8], mode: u32) -> anyhow:
     let mut temporary_name = name.to_owned();
     temporary_name.push(format!(".{}.tmp", std::process::id()));
     let temporary = path.with_file_name(temporary_name);
-    let written = OpenOptions::new()
+    let write_result = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
@@ -84,25 +88,28 @@ pub(crate) fn replace_with_mode(path: &Path, bytes: &[u8], mode: u32) -> anyhow:
         .open(&temporary)
         .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))
         .and_then(|()| fs::rename(&temporary, path));
-    written.with_context(|| {
+    write_result.with_context(|| {
         remove_best_effort(&temporary);
         format!("cannot write {}", path.display())
     })
 }
 
-/// Makes a folder if it is missing. Only this user may enter it.
+/// Creates a folder if it is missing. Only this user may enter it.
 pub(crate) fn make_private_folder(path: &Path) -> anyhow::Result<()> {
-    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
-    made.with_context(|| format!("cannot make the folder {}", path.display()))
+    let create_result = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
+    create_result.with_context(|| format!("cannot make the folder {}", path.display()))
 }
 
-/// Takes other users' access away from a file or folder, if it exists. Only its owner can do that, so a
-/// failure only causes a warning. This doesn't open the file, so it drops no lock of SQLite.
+/// Removes the permissions of group and others from a file or folder, if it exists. Only the owner
+/// can do that, so a failure only logs a warning.
+///
+/// This doesn't open the file, because closing it would drop SQLite's POSIX locks on it.
 pub(crate) fn restrict_to_owner(path: &Path) {
-    const OTHERS: u32 = 0o077;
-    let mode = fs::metadata(path).map_or(0, |about| about.permissions().mode());
-    if mode & OTHERS != 0
-        && let Err(error) = fs::set_permissions(path, Permissions::from_mode(mode & !OTHERS))
+    const GROUP_AND_OTHER_BITS: u32 = 0o077;
+    let mode = fs::metadata(path).map_or(0, |metadata| metadata.permissions().mode());
+    if mode & GROUP_AND_OTHER_BITS != 0
+        && let Err(error) =
+            fs::set_permissions(path, Permissions::from_mode(mode & !GROUP_AND_OTHER_BITS))
     {
         tracing::warn!(
             path = %path.display(), %error,
@@ -112,14 +119,15 @@ pub(crate) fn restrict_to_owner(path: &Path) {
     }
 }
 
-/// Makes sure that the name of a new or renamed file outlasts a power failure.
+/// Fsyncs the parent folder, so that the name of a new or renamed file survives a power failure.
 pub(crate) fn sync_parent_folder(path: &Path) -> anyhow::Result<()> {
-    let synced = open_parent_folder(path)?.sync_all();
-    synced.with_context(|| format!("the folder of {} can't be written", path.display()))
+    let sync_result = open_parent_folder(path)?.sync_all();
+    sync_result.with_context(|| format!("the folder of {} can't be written", path.display()))
 }
 
 /// Opens the folder that a file is in.
 pub(crate) fn open_parent_folder(path: &Path) -> anyhow::Result<File> {
+    // The parent of a bare file name is the empty path, which can't be opened.
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     let folder = folder.unwrap_or_else(|| Path::new("."));
     File::open(folder).with_context(|| format!("cannot open the folder {}", folder.display()))

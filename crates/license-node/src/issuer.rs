@@ -1,4 +1,30 @@
-//! Computes how orders change license sets. This module reads and writes no files and no database.
+//! Applies an order to a customer's license sets. A license set is a named bundle of features, each
+//! with a number of units (concurrent uses), that is valid from `starts` to `contract_end`.
+//! `license-node order place` calls [`apply_order`] and stores the result. This module does no I/O.
+//!
+//! An order may replace a set from a future day on. The current set must stay in force until then,
+//! so the customer has both. The later one, the *successor*, gets its start date appended to its
+//! name. Orders keep using the plain name, which refers to the set and all its successors.
+//!
+//! # Example
+//!
+//! The set `main` has 10 units from 2026-01-01 to 2027-06-30. On 2026-12-10, the vendor places
+//! three orders for `main`:
+//!
+//! ```text
+//! order                          resulting sets    units  starts      contract_end
+//! 1. Put: 30 units from          main                 10  2026-01-01  2027-01-31 (cut short)
+//!    2027-02-01 to 2027-12-31    main-2027-02-01      30  2027-02-01  2027-12-31
+//!
+//! 2. Units: +5                   main                 15  2026-01-01  2027-01-31
+//!    (changes both sets)         main-2027-02-01      35  2027-02-01  2027-12-31
+//!
+//! 3. Renew: until 2028-12-31     main                 15  2026-01-01  2027-01-31
+//!    (extends the last set)      main-2027-02-01      35  2027-02-01  2028-12-31
+//! ```
+//!
+//! Any order from 2027-03-03 on also drops the old set `main`, which by then has been expired for
+//! more than [`REPLACED_SET_RETENTION_DAYS`] (30).
 
 use anyhow::{Context, bail};
 use leasehold_types::entitlement::{Date, LicenseSet};
@@ -6,36 +32,31 @@ use leasehold_types::limits::NAME_BYTES_MAX;
 use leasehold_types::names::{FeatureId, SetName};
 use serde::{Deserialize, Serialize};
 
-/// One of the changes that an order makes.
+/// One of the changes that an order makes. The database stores them as JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum OrderChange {
     /// Adds a set, or replaces the one with the same name.
     Put(LicenseSet),
+    /// Removes a set and its successors.
     Remove(SetName),
-    /// Adds units of a feature, or removes some if `more` is negative.
+    /// Adds units of a feature, or removes some if `delta` is negative.
     Units {
         set: SetName,
         feature: FeatureId,
-        more: i64,
+        #[serde(rename = "more")]
+        delta: i64,
     },
     /// Changes when the contract and the maintenance of a set end. A date that is `None` stays as
     /// it is.
-    Renew {
-        set: SetName,
-        contract_end: Option<Date>,
-        maintenance_until: Option<Date>,
-    },
+    Renew { set: SetName, contract_end: Option<Date>, maintenance_until: Option<Date> },
 }
 
-/// For how many days a set stays after its successor has replaced it, because calls that began under
-/// it may still run.
+/// How many days an expired set is retained after a successor has replaced it, because phone calls
+/// that began under it may still be running.
 const REPLACED_SET_RETENTION_DAYS: u64 = 30;
 
-/// Returns the license sets after an order with these changes.
-///
-/// An order may replace a set from a later day on. Until then, the current set stays. So both are in
-/// the entitlement, and the later one has the date in its name: `production-2027-02-01`. A change of
-/// `production` then applies to both.
+/// Returns the license sets after an order. The changes are applied in sequence. Afterwards,
+/// replaced sets whose retention period is over are dropped.
 pub(crate) fn apply_order(
     before: &[LicenseSet],
     changes: &[OrderChange],
@@ -45,14 +66,15 @@ pub(crate) fn apply_order(
     for change in changes {
         apply_change(&mut sets, change, today)?;
     }
-    let is_replaced = |old: &LicenseSet| {
-        let ended_days =
-            today.days_since_epoch().saturating_sub(old.contract_end.days_since_epoch());
-        ended_days > REPLACED_SET_RETENTION_DAYS
-            && sets.iter().any(|set| set.starts > old.starts && matches_order_name(set, &old.name))
+    let has_successor = |old: &LicenseSet| {
+        sets.iter().any(|set| set.starts > old.starts && matches_order_name(set, &old.name))
     };
-    let kept = sets.iter().filter(|set| !is_replaced(set)).cloned();
-    Ok(kept.collect())
+    let is_obsolete = |old: &LicenseSet| {
+        let days_since_end =
+            today.days_since_epoch().saturating_sub(old.contract_end.days_since_epoch());
+        days_since_end > REPLACED_SET_RETENTION_DAYS && has_successor(old)
+    };
+    Ok(sets.iter().filter(|set| !is_obsolete(set)).cloned().collect())
 }
 
 fn apply_change(
@@ -63,81 +85,98 @@ fn apply_change(
     match change {
         OrderChange::Put(set) => upsert_set(sets, set, today),
         OrderChange::Remove(name) => {
+            // Fails if there is no such set.
             find_sets(sets, name)?;
             sets.retain(|set| !matches_order_name(set, name));
         }
-        OrderChange::Units { set: name, feature, more } => {
-            let mut found = find_sets(sets, name)?;
-            if found.iter().any(|set| set.contract_end >= today) {
-                found.retain(|set| set.contract_end >= today);
+        OrderChange::Units { set: name, feature, delta } => {
+            let mut matching_sets = find_sets(sets, name)?;
+            // Expired sets stay as they are, unless all sets with this name have expired.
+            if matching_sets.iter().any(|set| set.contract_end >= today) {
+                matching_sets.retain(|set| set.contract_end >= today);
             }
-            let lines = found.into_iter().flat_map(|set| &mut set.features);
+            let lines = matching_sets.into_iter().flat_map(|set| &mut set.features);
             let lines: Vec<_> = lines.filter(|line| line.feature == *feature).collect();
             if lines.is_empty() {
                 bail!("set {name} has no {feature}: order the whole set with --sets");
             }
             for line in lines {
-                line.units = line.units.checked_add_signed(*more).with_context(|| {
-                    format!("{feature} has {} units, so {more:+} is impossible", line.units)
+                line.units = line.units.checked_add_signed(*delta).with_context(|| {
+                    format!("{feature} has {} units, so {delta:+} is impossible", line.units)
                 })?;
             }
         }
-        OrderChange::Renew { set, contract_end, maintenance_until } => {
-            let mut found = find_sets(sets, set)?;
-            for set in &mut found {
+        OrderChange::Renew { set: name, contract_end, maintenance_until } => {
+            let mut matching_sets = find_sets(sets, name)?;
+            for set in &mut matching_sets {
                 set.maintenance_until = maintenance_until.unwrap_or(set.maintenance_until);
             }
-            if let Some(last) = found.into_iter().max_by_key(|set| set.starts) {
-                last.contract_end = contract_end.unwrap_or(last.contract_end);
+            // Only the last set gets the new end. An earlier one would overlap its successor.
+            if let Some(last_set) = matching_sets.into_iter().max_by_key(|set| set.starts) {
+                last_set.contract_end = contract_end.unwrap_or(last_set.contract_end);
             }
         }
     }
     Ok(())
 }
 
-/// Adds a set. It replaces the sets with its name for the time from its first to its last day.
-fn upsert_set(sets: &mut Vec<LicenseSet>, set: &LicenseSet, today: Date) {
-    let mut new = set.clone();
-    let is_same = |known: &LicenseSet| matches_order_name(known, &set.name);
-    let current = sets
+/// Adds the `ordered` set, and shortens or removes the existing sets that its name refers to.
+///
+/// * If one of them is in force today and `ordered` starts in the future, `ordered` becomes a
+///   successor. See order 1 in the module's example.
+/// * Otherwise `ordered` replaces them at once, except for those that start after it ends. To
+///   continue the example: on 2027-03-10, `main` is ordered with 50 units from 2027-03-01. The only
+///   set left is `main-2027-02-01`, which has 50 units and still starts on 2027-02-01.
+fn upsert_set(sets: &mut Vec<LicenseSet>, ordered: &LicenseSet, today: Date) {
+    let has_ordered_name = |set: &LicenseSet| matches_order_name(set, &ordered.name);
+    let set_in_force = sets
         .iter()
-        .find(|known| is_same(known) && known.starts <= today && today <= known.contract_end);
-    let day_before = Date::from_unix_ms(i64::try_from(set.starts.start_ms()).unwrap_or(0) - 1);
-    match (current, day_before) {
-        (Some(_), Some(day_before)) if set.starts > today => {
-            new.name = successor_name(&set.name, set.starts);
-            sets.retain(|known| !is_same(known) || known.starts < set.starts);
-            for earlier in sets.iter_mut().filter(|known| is_same(known)) {
-                earlier.contract_end = earlier.contract_end.min(day_before);
-            }
+        .find(|set| has_ordered_name(set) && set.starts <= today && today <= set.contract_end);
+    let start_ms = i64::try_from(ordered.starts.start_ms()).unwrap_or(0);
+    let day_before_start = Date::from_unix_ms(start_ms - 1);
+
+    let mut new_set = ordered.clone();
+    if set_in_force.is_some()
+        && ordered.starts > today
+        && let Some(day_before_start) = day_before_start
+    {
+        new_set.name = successor_name(&ordered.name, ordered.starts);
+        // Successors that start on the same day or later are superseded. The earlier sets end on
+        // the day before at the latest.
+        sets.retain(|set| !has_ordered_name(set) || set.starts < ordered.starts);
+        for earlier_set in sets.iter_mut().filter(|set| has_ordered_name(set)) {
+            earlier_set.contract_end = earlier_set.contract_end.min(day_before_start);
         }
-        (current, _) => {
-            // The set in force keeps its name, so that clusters see a change and no other set.
-            if let Some(current) = current.filter(|current| current.name != set.name) {
-                (new.name, new.starts) = (current.name.clone(), current.starts);
-            }
-            let is_later = |known: &LicenseSet| known.starts > set.contract_end.max(today);
-            sets.retain(|known| !is_same(known) || is_later(known));
+    } else {
+        // If the set in force is a successor, the new set takes over its name, so that clusters
+        // see a changed set and not a different one. The start date must match that name.
+        if let Some(set_in_force) = set_in_force
+            && set_in_force.name != ordered.name
+        {
+            new_set.name = set_in_force.name.clone();
+            new_set.starts = set_in_force.starts;
         }
+        let starts_afterwards = |set: &LicenseSet| set.starts > ordered.contract_end.max(today);
+        sets.retain(|set| !has_ordered_name(set) || starts_afterwards(set));
     }
-    sets.push(new);
+    sets.push(new_set);
 }
 
-/// Whether orders mean this set when they say `name`.
+/// Whether `name` in an order refers to this set: the set has that name, or is a successor of it.
 fn matches_order_name(set: &LicenseSet, name: &SetName) -> bool {
     set.name == *name || set.name == successor_name(name, set.starts)
 }
 
-/// Returns the name of a set that replaces the set `name` from this day on. A very long name is cut,
-/// so that there is room for the date.
+/// Returns the name of the successor that replaces the set `name` from the day `starts` on, such as
+/// `main-2027-02-01`. A very long name is truncated to make room for the date.
 fn successor_name(name: &SetName, starts: Date) -> SetName {
-    let ending = format!("-{starts}");
-    let room = name.as_str().len().min(NAME_BYTES_MAX - ending.len());
-    let head = name.as_str()[..room].trim_end_matches('.');
-    format!("{head}{ending}").parse().unwrap_or_else(|_| name.clone())
+    let suffix = format!("-{starts}");
+    let prefix_len = name.as_str().len().min(NAME_BYTES_MAX - suffix.len());
+    let prefix = name.as_str()[..prefix_len].trim_end_matches('.');
+    format!("{prefix}{suffix}").parse().unwrap_or_else(|_| name.clone())
 }
 
-/// Returns the sets that orders mean when they say `name`. There is at least one.
+/// Returns the sets that `name` refers to in an order. Fails if there is none.
 fn find_sets<'a>(
     sets: &'a mut [LicenseSet],
     name: &SetName,
@@ -166,8 +205,9 @@ mod tests {
     fn an_order_changes_only_the_sets_that_it_names() {
         let name = |name: &str| name.parse().unwrap();
         let units =
-            |more| OrderChange::Units { set: name("all"), feature: "cpa".parse().unwrap(), more };
-        let (today, later) = (day("2026-06-30"), day("2027-12-31"));
+            |delta| OrderChange::Units { set: name("all"), feature: "cpa".parse().unwrap(), delta };
+        let today = day("2026-06-30");
+        let later = day("2027-12-31");
         let contract_end = Some(later);
         let renew = OrderChange::Renew { set: name("all"), contract_end, maintenance_until: None };
         let rows: Vec<(Vec<OrderChange>, Vec<LicenseSet>)> = vec![
@@ -188,14 +228,14 @@ mod tests {
         for (changes, after) in rows {
             assert_eq!(apply_order(&before, &changes, today).unwrap(), after, "{changes:?}");
         }
-        let wrong = [
+        let invalid_orders = [
             (
                 vec![OrderChange::Remove(name("other"))],
                 "there is no set other: there are [all, spare]",
             ),
             (vec![units(-11)], "cpa has 10 units, so -11 is impossible"),
         ];
-        for (changes, expected) in wrong {
+        for (changes, expected) in invalid_orders {
             let error = apply_order(&before, &changes, today).unwrap_err().to_string();
             assert!(error.contains(expected), "{expected}: {error}");
         }
@@ -205,7 +245,7 @@ mod tests {
     #[test]
     fn a_set_stays_in_force_until_its_successor_starts() {
         let today = day("2026-12-10");
-        let from = |starts: &str, units| LicenseSet {
+        let set_starting = |starts: &str, units| LicenseSet {
             starts: day(starts),
             contract_end: day("2027-12-31"),
             ..set("all", units)
@@ -218,35 +258,40 @@ mod tests {
         let named = |name: &str, units| vec![(name.to_owned(), units)];
         let current = LicenseSet { contract_end: day("2027-06-30"), ..set("all", 10) };
         let renewed =
-            apply_order(&[current], &[OrderChange::Put(from("2027-02-01", 30))], today).unwrap();
+            apply_order(&[current], &[OrderChange::Put(set_starting("2027-02-01", 30))], today)
+                .unwrap();
         assert_eq!(units(&renewed, "2027-01-31"), named("all", 10));
         assert_eq!(units(&renewed, "2027-02-01"), named("all-2027-02-01", 30));
 
-        // More units count before and after the renewal.
-        let more = OrderChange::Units {
+        // Additional units apply both before and after the renewal.
+        let add_five = OrderChange::Units {
             set: "all".parse().unwrap(),
             feature: "cpa".parse().unwrap(),
-            more: 5,
+            delta: 5,
         };
-        let more = apply_order(&renewed, &[more], today).unwrap();
-        assert_eq!(units(&more, "2027-01-31"), named("all", 15));
-        assert_eq!(units(&more, "2027-02-01"), named("all-2027-02-01", 35));
+        let increased = apply_order(&renewed, &[add_five], today).unwrap();
+        assert_eq!(units(&increased, "2027-01-31"), named("all", 15));
+        assert_eq!(units(&increased, "2027-02-01"), named("all-2027-02-01", 35));
 
         // A corrected renewal replaces the first one, and today's set stays.
         let corrected =
-            apply_order(&more, &[OrderChange::Put(from("2027-01-15", 40))], today).unwrap();
+            apply_order(&increased, &[OrderChange::Put(set_starting("2027-01-15", 40))], today)
+                .unwrap();
         assert_eq!(units(&corrected, "2027-01-14"), named("all", 15));
         assert_eq!(units(&corrected, "2027-02-01"), named("all-2027-01-15", 40));
 
-        // In March, the set in force changes, and the one that ended long ago goes.
-        let march =
-            apply_order(&more, &[OrderChange::Put(from("2027-02-01", 50))], day("2027-03-10"));
+        // In March, the set in force changes, and the one that ended long ago is dropped.
+        let march = apply_order(
+            &increased,
+            &[OrderChange::Put(set_starting("2027-02-01", 50))],
+            day("2027-03-10"),
+        );
         let march = march.unwrap();
         assert_eq!(units(&march, "2027-03-10"), named("all-2027-02-01", 50));
         assert_eq!(march.len(), 1);
 
         let removed =
-            apply_order(&more, &[OrderChange::Remove("all".parse().unwrap())], today).unwrap();
+            apply_order(&increased, &[OrderChange::Remove("all".parse().unwrap())], today).unwrap();
         assert_eq!(removed, []);
     }
 }

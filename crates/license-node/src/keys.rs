@@ -1,5 +1,7 @@
-//! Key files, and `license-node keygen`, which makes them. They are PKCS#8 and SPKI in PEM (RFC
-//! 8410), which openssl can read and write, too.
+//! Reads and generates the vendor's Ed25519 key files, and implements `license-node keygen`.
+//!
+//! A key pair is two PEM files: `NAME.private.pem` (PKCS#8) and `NAME.public.pem` (SPKI), as in
+//! RFC 8410. openssl can read and write them, too.
 
 use std::fs;
 use std::io::Write;
@@ -50,11 +52,12 @@ pub(crate) fn read_public(path: &Path) -> anyhow::Result<VerifyingKey> {
 }
 
 fn read_pem(path: &Path) -> anyhow::Result<String> {
-    let unreadable = || format!("cannot read key file {}", path.display());
-    let text = file_text::decode(&fs::read(path).with_context(unreadable)?);
-    text.map(|text| file_text::normalize_pem(&text)).with_context(unreadable)
+    let error_context = || format!("cannot read key file {}", path.display());
+    let text = file_text::decode(&fs::read(path).with_context(error_context)?);
+    text.map(|text| file_text::normalize_pem(&text)).with_context(error_context)
 }
 
+/// `license-node keygen`: generates a key pair, and prints its id and the paths of its files.
 pub(crate) fn keygen(folder: &Path, name: &str, out: &mut impl Write) -> anyhow::Result<()> {
     fs::create_dir_all(folder)
         .with_context(|| format!("cannot make the folder {}", folder.display()))?;
@@ -66,7 +69,7 @@ pub(crate) fn keygen(folder: &Path, name: &str, out: &mut impl Write) -> anyhow:
     Ok(())
 }
 
-/// Makes a new key pair, in two files of `folder`.
+/// Generates a key pair and writes its two files to `folder`. Fails if one of them exists.
 pub(crate) fn generate_pair(folder: &Path, name: &str) -> anyhow::Result<SigningKey> {
     let key = SigningKey::from_bytes(&random_bytes()?);
     let (private, public) = encode_pem_pair(&key)?;
@@ -79,11 +82,12 @@ pub(crate) fn generate_pair(folder: &Path, name: &str) -> anyhow::Result<Signing
     Ok(key)
 }
 
-/// Returns the files of the private and the public key.
+/// Returns the paths of a key pair: `[private, public]`.
 pub(crate) fn pair_paths(folder: &Path, name: &str) -> [PathBuf; 2] {
-    ["private", "public"].map(|half| folder.join(format!("{name}.{half}.pem")))
+    ["private", "public"].map(|visibility| folder.join(format!("{name}.{visibility}.pem")))
 }
 
+/// Returns bytes from the operating system's secure random number generator.
 pub(crate) fn random_bytes() -> anyhow::Result<[u8; 32]> {
     let mut random = [0; 32];
     getrandom::fill(&mut random).context("the system gives no random numbers")?;
@@ -93,8 +97,8 @@ pub(crate) fn random_bytes() -> anyhow::Result<[u8; 32]> {
 /// Checks a key's name. The name becomes part of two file names, so it may hold only harmless
 /// characters.
 pub(crate) fn parse_name(text: &str) -> Result<String, String> {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-    if (1..=64).contains(&text.len()) && text.bytes().all(is_plain) {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    if (1..=64).contains(&text.len()) && text.bytes().all(is_allowed) {
         return Ok(text.to_owned());
     }
     Err("expected 1 to 64 letters, digits, `-` and `_`".to_owned())

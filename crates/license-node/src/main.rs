@@ -1,16 +1,19 @@
-//! The program `license-node`, with which the vendor sells licenses to clusters.
+//! The program `license-node`: the vendor's license server and its admin CLI.
 //!
-//! | module | does |
+//! The vendor enters customers' orders here. Each customer's Leasehold cluster sends usage reports
+//! to the server, and gets its entitlement in reply: the signed list of its licenses.
+//!
+//! | module | purpose |
 //! |---|---|
-//! | [`serve`], [`service`] | answers the reports of clusters |
+//! | [`serve`], [`service`] | the server, which answers the reports of clusters |
 //! | [`office`] | the commands of the vendor's staff: customers, orders, codes, usage |
-//! | [`store`] | the vendor's database, which the server and the staff's commands use |
-//! | [`issuer`], [`effects`] | compute how orders change license sets, and what customers gain and lose |
-//! | [`keys`], [`sign`] | keys and entitlements by hand, on an offline machine |
+//! | [`store`] | the SQLite database that the server and the staff's commands share |
+//! | [`issuer`], [`effects`] | how an order changes licenses, and what is gained or lost |
+//! | [`keys`], [`sign`] | generating keys and signing entitlements by hand, on an offline machine |
 //!
 //! Exit codes: 0 done; 1 rejected, with the file, field, value and fix on standard error; 2 wrong
-//! usage; 3 for the command `silent`: there are silent clusters. A command that ends with 1 leaves
-//! no new file behind.
+//! usage; 3 for the command `silent`: some clusters have stopped reporting. A command that exits
+//! with 1 leaves no new file behind.
 
 mod draft;
 mod effects;
@@ -34,8 +37,10 @@ use leasehold_types::names::ClusterId;
 use tokio::runtime::Runtime;
 
 use crate::office::setup::{self, SetupCommand};
-use crate::office::{LicenseNodeDir, OfficeCommand};
+use crate::office::{LicenseNodeDir, OfficeCommand, OfficeOutcome};
 use crate::serve::ServeOptions;
+
+const EXIT_CODE_SILENT_CLUSTERS: u8 = 3;
 
 /// Sells licenses to Leasehold clusters: orders, activation codes, reports, entitlements.
 #[derive(Parser)]
@@ -105,9 +110,9 @@ fn main() -> ExitCode {
 }
 
 /// Prints an error, and returns its exit code.
-fn report_error(error: &anyhow::Error, to: &mut impl Write) -> ExitCode {
+fn report_error(error: &anyhow::Error, stderr: &mut impl Write) -> ExitCode {
     // If standard error is closed too, the error can't be reported.
-    let _ = to.write_all(format!("license-node: {error:#}\n").as_bytes());
+    let _ = stderr.write_all(format!("license-node: {error:#}\n").as_bytes());
     ExitCode::FAILURE
 }
 
@@ -116,19 +121,22 @@ fn run(arguments: &Arguments, out: &mut impl Write) -> anyhow::Result<ExitCode> 
     let Arguments { folder, command } = arguments;
     match command {
         Command::Serve(options) => {
-            let (runtime, mut log) = (build_runtime()?, serve::start_log()?);
+            let runtime = build_runtime()?;
+            let mut log = serve::start_log()?;
             let _drain = log.drain_on_drop();
-            let served = runtime.block_on(serve::serve(folder, options, &log));
-            // The last line takes the log's way, too. Otherwise a stalled reader would keep a
-            // failed server from ending.
-            let code =
-                served.map_or_else(|error| report_error(&error, &mut log), |()| ExitCode::SUCCESS);
-            return Ok(code);
+            let result = runtime.block_on(serve::serve(folder, options, &log));
+            return Ok(match result {
+                Ok(()) => ExitCode::SUCCESS,
+                // The final error also goes through the log queue. A direct write could block on a
+                // stalled reader, and keep a failed server from exiting.
+                Err(error) => report_error(&error, &mut log),
+            });
         }
         Command::Setup(command) => build_runtime()?.block_on(setup::run(folder, command, out))?,
         Command::Office(command) => {
-            if build_runtime()?.block_on(office::run(folder, command, out))? {
-                return Ok(ExitCode::from(3));
+            let outcome = build_runtime()?.block_on(office::run(folder, command, out))?;
+            if outcome == OfficeOutcome::SilentClustersFound {
+                return Ok(ExitCode::from(EXIT_CODE_SILENT_CLUSTERS));
             }
         }
         Command::Completions { shell } => {

@@ -1,5 +1,8 @@
-//! `license-node serve`: the vendor's server, which takes reports of clusters and returns
-//! entitlements.
+//! `license-node serve`: starts the vendor's server, and shuts it down gracefully on a signal.
+//!
+//! Customers' clusters send usage reports to this server, and get their entitlements (signed lists
+//! of licenses) in reply. This file wires up the parts in [`crate::service`]: the HTTP listener for
+//! clusters and the monitor for clusters that stop reporting. It also sets up metrics and logging.
 
 use std::io::IsTerminal;
 use std::net::{IpAddr, SocketAddr};
@@ -62,6 +65,7 @@ pub(crate) struct ServeOptions {
     behind_proxy: Vec<IpAddr>,
 }
 
+/// Runs the server until it receives SIGTERM or SIGINT.
 pub(crate) async fn serve(
     folder: &LicenseNodeDir,
     options: &ServeOptions,
@@ -69,34 +73,36 @@ pub(crate) async fn serve(
 ) -> anyhow::Result<()> {
     let stop = CancellationToken::new();
     let store = folder.open_store().await?;
-    let exchange = ReportHandler {
+    let report_handler = ReportHandler {
         store: store.clone(),
         vault: Vault::load(&folder.keys_path())?,
         accepts_test_clusters: options.accept_test_clusters,
     };
-    let watch = SilenceMonitor {
+    let silence_monitor = SilenceMonitor {
         store: store.clone(),
         silent_after_s: i64::from(options.silent_after) * 3_600,
         notice_command: options.notice_command.clone(),
     };
-    let usual = [ListenerKind::Exchange, ListenerKind::Http].map(ListenerLimits::for_kind);
-    let open_files = OpenFileBudget::divide(usual, RESERVED_OPEN_FILES);
-    let [limits, metrics_limits] = usual.map(|limits| open_files.scale_limits(limits));
-    let metrics = options
+    // The two listeners share the process's limit on open files, so that connections to the metrics
+    // port can't starve clusters.
+    let default_limits = [ListenerKind::Exchange, ListenerKind::Http].map(ListenerLimits::for_kind);
+    let open_files = OpenFileBudget::divide(default_limits, RESERVED_OPEN_FILES);
+    let [limits, metrics_limits] = default_limits.map(|limits| open_files.scale_limits(limits));
+    let metrics_server = options
         .metrics
         .map(|address| bind_metrics_server(address, metrics_limits, log.clone()))
         .transpose()?;
     let (transport, via) = options.transport()?;
     let listener = Listener::bind(ListenerKind::Exchange, options.listen, transport, limits)?;
     tracing::info!(address = %listener.address(), via, "the License Node is listening for clusters");
-    let watch = tokio::spawn(watch.run(stop.clone()));
-    if let Some((listener, pages)) = metrics {
-        tokio::spawn(serve_http(listener, pages, stop.clone()));
+    let monitor_task = tokio::spawn(silence_monitor.run(stop.clone()));
+    if let Some((listener, metrics_router)) = metrics_server {
+        tokio::spawn(serve_http(listener, metrics_router, stop.clone()));
     }
     tokio::spawn(stop_on_signal(stop.clone())?);
-    let clients = ClientRateLimiter::with_trusted_proxies(&options.behind_proxy);
-    serve_http(listener, http::router(exchange, via, clients), stop).await;
-    watch.await.context("the search for silent clusters has failed")?;
+    let rate_limiter = ClientRateLimiter::with_trusted_proxies(&options.behind_proxy);
+    serve_http(listener, http::router(report_handler, via, rate_limiter), stop).await;
+    monitor_task.await.context("the search for silent clusters has failed")?;
     store.close().await;
     tracing::info!("the License Node has stopped in order");
     Ok(())
@@ -108,9 +114,14 @@ impl ServeOptions {
         let (Some(certificate), Some(key)) = (&self.tls_certificate, &self.tls_key) else {
             return Ok((Transport::PlainText, "http"));
         };
-        let (ca, certificate, key) = (self.tls_ca.clone(), certificate.clone(), key.clone());
-        let files = TlsFiles { ca, certificate, key, revoked: None };
-        let tls = ServerTls::open(ListenerKind::Exchange, files, false)?;
+        let files = TlsFiles {
+            ca: self.tls_ca.clone(),
+            certificate: certificate.clone(),
+            key: key.clone(),
+            revoked: None,
+        };
+        let requires_client_certificate = false;
+        let tls = ServerTls::open(ListenerKind::Exchange, files, requires_client_certificate)?;
         tokio::spawn(watch_certificate_files(tls.clone()));
         Ok((Transport::Tls(tls), "https"))
     }
@@ -122,9 +133,11 @@ async fn watch_certificate_files(tls: std::sync::Arc<ServerTls>) {
     tls.credentials().watch_files(CancellationToken::new()).await;
 }
 
-/// Open files that connections can't take: for the database, certificates and the notice command.
+/// File descriptors that connections may not use. They are reserved for the database, certificates
+/// and the notice command.
 const RESERVED_OPEN_FILES: usize = 64;
 
+/// Installs the Prometheus recorder. Returns the listener and the router that serve `/metrics`.
 fn bind_metrics_server(
     address: SocketAddr,
     limits: ListenerLimits,
@@ -141,17 +154,17 @@ fn bind_metrics_server(
     );
     metrics::describe_gauge!("leasehold_dependency_failing", "1 while the log can't be written.");
     leasehold_transport::describe_metrics();
-    let (kind, transport) = (ListenerKind::Http, Transport::PlainText);
-    let listener = Listener::bind(kind, address, transport, limits)?;
-    let page = get(move || {
+    let listener = Listener::bind(ListenerKind::Http, address, Transport::PlainText, limits)?;
+    let render_metrics = get(move || {
         log.publish_metrics();
         metrics::gauge!("leasehold_dependency_failing", "dependency" => "log")
             .set(f64::from(u8::from(log.health().failure().is_some())));
         std::future::ready(handle.render())
     });
-    Ok((listener, Router::new().route("/metrics", page)))
+    Ok((listener, Router::new().route("/metrics", render_metrics)))
 }
 
+/// Installs the signal handlers. Returns a future that cancels `stop` on SIGTERM or SIGINT.
 fn stop_on_signal(stop: CancellationToken) -> anyhow::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate()).context("signals can't be listened for")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("signals can't be listened for")?;
@@ -164,16 +177,18 @@ fn stop_on_signal(stop: CancellationToken) -> anyhow::Result<impl Future<Output 
     })
 }
 
+/// Sends log lines to standard error through a queue, so that a stalled reader can't block the
+/// server.
 pub(crate) fn start_log() -> anyhow::Result<LogQueue> {
     let queue = LogQueue::start().context("the log can't be started")?;
     let writer = queue.clone();
     let filter = EnvFilter::new(
         "warn,rustls=error,license_node=info,leasehold_tls=info,leasehold_transport=info",
     );
-    let log = tracing_subscriber::fmt()
+    let subscriber = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(move || writer.clone())
         .with_ansi(std::io::stderr().is_terminal());
-    log.with_target(false).init();
+    subscriber.with_target(false).init();
     Ok(queue)
 }

@@ -1,4 +1,8 @@
-//! `license-node sign | show`: signs an entitlement, or prints it and checks its signature.
+//! The offline commands `license-node sign` and `license-node show`, which need no database.
+//!
+//! An entitlement lists the licenses of one cluster, and its signed form is called an envelope.
+//! `sign` turns a TOML description into an envelope. `show` prints an envelope and verifies its
+//! signature.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -11,44 +15,52 @@ use leasehold_types::names::{ClusterId, SiteName};
 
 use crate::{draft, file, keys};
 
+/// Signs the entitlement that the TOML file `input` describes, and prints a summary of it.
 pub(crate) fn sign(
-    key: &Path,
+    key_path: &Path,
     input: &Path,
     envelope_path: &Path,
     cluster: Option<ClusterId>,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
-    let key = keys::read_private(key)?;
+    let key = keys::read_private(key_path)?;
     let entitlement = draft::read(input, cluster)?;
     let envelope = entitlement.sign(&key);
     // Checks the signed entitlement as a cluster will check it, before it leaves this machine.
-    let public = key.verifying_key().to_bytes();
-    Entitlement::open(&envelope, &[public], entitlement.cluster, None)
+    let public_key = key.verifying_key().to_bytes();
+    Entitlement::open(&envelope, &[public_key], entitlement.cluster, None)
         .with_context(|| format!("{} makes no good entitlement", input.display()))?;
     file::replace_envelope(envelope_path, &envelope)?;
 
-    writeln!(out, "signed {} with key {}", envelope_path.display(), key_id(&public))?;
+    writeln!(out, "signed {} with key {}", envelope_path.display(), key_id(&public_key))?;
     write_summary(&entitlement, out)
 }
 
-pub(crate) fn show(path: &Path, trust: &[PathBuf], out: &mut impl Write) -> anyhow::Result<()> {
-    let trusted = trust
+/// Prints an entitlement, even if its signature is wrong. Then verifies the signature, if there is
+/// at least one trusted key.
+pub(crate) fn show(
+    path: &Path,
+    trusted_key_paths: &[PathBuf],
+    out: &mut impl Write,
+) -> anyhow::Result<()> {
+    let trusted_keys = trusted_key_paths
         .iter()
         .map(|path| keys::read_public(path).map(|key| key.to_bytes()))
         .collect::<anyhow::Result<Vec<_>>>()?;
     let envelope = read_envelope(path)?;
-    let in_file = || path.display().to_string();
+    let file_context = || path.display().to_string();
     let UnverifiedEntitlement { entitlement, key_ids } =
-        Entitlement::decode_unverified(&envelope).with_context(in_file)?;
+        Entitlement::decode_unverified(&envelope).with_context(file_context)?;
 
     writeln!(out, "{} names key {}", path.display(), key_ids.join(", "))?;
     write_summary(&entitlement, out)?;
-    if trusted.is_empty() {
-        entitlement.validate().with_context(in_file)?;
+    if trusted_keys.is_empty() {
+        entitlement.validate().with_context(file_context)?;
         writeln!(out, "\nsignature not checked: give --trust PUBKEY")?;
         return Ok(());
     }
-    Entitlement::open(&envelope, &trusted, entitlement.cluster, None).with_context(in_file)?;
+    Entitlement::open(&envelope, &trusted_keys, entitlement.cluster, None)
+        .with_context(file_context)?;
     writeln!(out, "\nverified: signed by a trusted key")?;
     Ok(())
 }
@@ -66,8 +78,8 @@ fn read_envelope(path: &Path) -> anyhow::Result<Vec<u8>> {
 fn write_summary(entitlement: &Entitlement, out: &mut impl Write) -> anyhow::Result<()> {
     writeln!(out, "  cluster   {}", entitlement.cluster)?;
     writeln!(out, "  serial    {}, issued {}", entitlement.serial, entitlement.issued)?;
-    // The name is printed in quotes, with control characters escaped, because it may come from a
-    // stranger's file.
+    // The name is printed in quotes, with control characters escaped, because it may come from an
+    // untrusted file.
     writeln!(out, "  customer  {:?}", entitlement.customer)?;
     writeln!(out, "  contact   at least every {} days", entitlement.contact_days)?;
     for set in &entitlement.sets {
@@ -93,6 +105,8 @@ fn write_set(set: &LicenseSet, out: &mut impl Write) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Describes which site a set belongs to ("floating" if none), and which sites it covers as a
+/// backup set.
 fn describe_placement(set: &LicenseSet) -> String {
     let home = match &set.home {
         Some(site) => format!("at home in {site}"),

@@ -1,4 +1,10 @@
-//! The two requests to a License Node, and what each answer means.
+//! A `reqwest` client for the vendor's server, the License Node. A cluster uses it for two
+//! requests: to fetch the vendor's key set (its signed public keys), and to exchange a sealed
+//! (encrypted) usage report for a sealed reply.
+//!
+//! Customers' networks often have proxies, filters and captive portals that respond in the server's
+//! place. The second half of this file recognizes such responses, and turns each into an error that
+//! tells the operator what to fix.
 
 use std::fs;
 use std::time::Duration;
@@ -20,25 +26,25 @@ use super::{
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest time for a request and its answer. It is enough for a megabyte each way over a slow
-/// line. It also ends a request whose answer comes at a byte a second.
+/// The timeout for a request and its whole response. It is enough for a megabyte each way over a
+/// slow link. It also ends a request whose response trickles in at a byte a second.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How much to read of a web page that came in place of an answer, for example from a captive
 /// portal. The page's title is put into the error, because it shows which server sent the page.
-const PAGE_BYTES_MAX: usize = 16 << 10;
+const MAX_PAGE_BYTES: usize = 16 << 10;
 
 /// A client for one attempt to reach the vendor. Each attempt needs a new client, which reads the
 /// certificate and password files again, because they may have been renewed.
 pub struct CloudClient {
     pub(crate) http: reqwest::Client,
-    /// The user and password for the proxy, if it needs some.
+    /// The `Proxy-Authorization` header, if a proxy user is configured.
     pub(crate) proxy_credentials: Option<HeaderValue>,
     rejected_credentials: RejectedProxyCredentials,
-    /// Whether the client trusts the authorities of this machine. If there are none, it can't.
+    /// False if the client had to be built without the system's CAs, because there are none.
     trusts_system_cas: bool,
 }
 
-/// What a License Node has answered.
+/// A valid response of a License Node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VendorAnswer {
     /// The signed key set, or the sealed reply.
@@ -49,51 +55,55 @@ pub enum VendorAnswer {
 }
 
 impl CloudClient {
-    /// `refused` is shared by all clients of a node.
+    /// Builds a client. All clients of a node share `rejected_credentials`, so that none of them
+    /// retries a password that the proxy has rejected.
     ///
     /// # Errors
-    /// A file or an address of the settings can't be used, or the proxy has refused the password.
+    /// If a file or an address in the settings can't be used, or if the proxy has already rejected
+    /// the password.
     pub fn new(
         settings: &CloudSettings,
-        refused: &RejectedProxyCredentials,
+        rejected_credentials: &RejectedProxyCredentials,
     ) -> Result<Self, CloudSettingsError> {
-        Self::with_timeout(settings, refused, REQUEST_TIMEOUT)
+        Self::with_timeout(settings, rejected_credentials, REQUEST_TIMEOUT)
     }
 
     pub(crate) fn with_timeout(
         settings: &CloudSettings,
-        refused: &RejectedProxyCredentials,
-        deadline: Duration,
+        rejected_credentials: &RejectedProxyCredentials,
+        timeout: Duration,
     ) -> Result<Self, CloudSettingsError> {
-        Self::from_builder(settings, refused, || reqwest::Client::builder().timeout(deadline))
+        Self::from_builder(settings, rejected_credentials, || {
+            reqwest::Client::builder().timeout(timeout)
+        })
     }
 
-    /// Adds the settings to what `builder` returns.
+    /// Applies the settings to a builder from `builder`, which may be called twice.
     pub(crate) fn from_builder(
         settings: &CloudSettings,
-        refused: &RejectedProxyCredentials,
+        rejected_credentials: &RejectedProxyCredentials,
         builder: impl Fn() -> ClientBuilder,
     ) -> Result<Self, CloudSettingsError> {
-        match Self::build(settings, refused, builder(), true) {
-            // A container image may have no authorities. HTTP needs none.
+        match Self::build(settings, rejected_credentials, builder(), true) {
+            // A container image may have no system CAs. Retry without them, because plain HTTP
+            // needs none.
             Err(CloudSettingsError::HttpClient(_)) if settings.ca_file.is_none() => {
-                Self::build(settings, refused, builder(), false)
+                Self::build(settings, rejected_credentials, builder(), false)
             }
-            made => made,
+            result => result,
         }
     }
 
-    /// `trusts_system_cas`: whether to trust the authorities of this machine.
     fn build(
         settings: &CloudSettings,
-        refused: &RejectedProxyCredentials,
+        rejected_credentials: &RejectedProxyCredentials,
         builder: ClientBuilder,
-        trusts_machine: bool,
+        trusts_system_cas: bool,
     ) -> Result<Self, CloudSettingsError> {
         settings.validate()?;
         let mut headers = HeaderMap::new();
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
-        // A stored answer to an earlier report is useless, and so is an altered one.
+        // A cached reply to an earlier report is useless, and so is a transformed one.
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, no-store, no-transform"));
         let mut builder = builder
             // Without `no_proxy`, the client would use the proxy in `HTTP_PROXY`. `no_proxy`
@@ -106,23 +116,24 @@ impl CloudClient {
             .user_agent("leasehold")
             .default_headers(headers)
             .connect_timeout(CONNECT_TIMEOUT);
-        if !trusts_machine {
+        if !trusts_system_cas {
             builder = builder.tls_certs_only([]);
         }
         if let Some(path) = &settings.ca_file {
             let unreadable = |source| CloudSettingsError::Unreadable { path: path.clone(), source };
-            let found = leasehold_transport::parse_certificates(
+            let certificates = leasehold_transport::parse_certificates(
                 path,
                 &fs::read(path).map_err(unreadable)?,
             )?;
-            let authorities = found.iter().map(|der| Certificate::from_der(der));
-            let authorities = authorities.collect::<Result<Vec<_>, _>>()?;
-            builder = match settings.ca_only {
-                true => builder.tls_certs_only(authorities),
-                false => builder.tls_certs_merge(authorities),
+            let ca_certificates = certificates.iter().map(|der| Certificate::from_der(der));
+            let ca_certificates = ca_certificates.collect::<Result<Vec<_>, _>>()?;
+            builder = if settings.ca_only {
+                builder.tls_certs_only(ca_certificates)
+            } else {
+                builder.tls_certs_merge(ca_certificates)
             };
         }
-        let mut sent = None;
+        let mut proxy_credentials = None;
         if let Some(address) = &settings.proxy {
             let mut proxy = Proxy::all(address)?;
             if let (Some(user), Some(path)) = (&settings.proxy_user, &settings.proxy_password_file)
@@ -132,59 +143,62 @@ impl CloudClient {
                 let password = fs::read_to_string(path).map_err(unreadable)?;
                 let header = basic_auth_header(user, password.trim_end_matches(['\r', '\n']))
                     .map_err(|_| CloudSettingsError::InvalidPassword { path: path.clone() })?;
-                if refused.contains(&header) {
+                // Sending a wrong password again could lock the account.
+                if rejected_credentials.contains(&header) {
                     return Err(CloudSettingsError::RejectedPassword { path: path.clone() });
                 }
                 proxy = proxy.custom_http_auth(header.clone());
-                sent = Some(header);
+                proxy_credentials = Some(header);
             }
             builder = builder.proxy(proxy);
         }
         Ok(Self {
             http: builder.build()?,
-            proxy_credentials: sent,
-            rejected_credentials: refused.clone(),
-            trusts_system_cas: trusts_machine,
+            proxy_credentials,
+            rejected_credentials: rejected_credentials.clone(),
+            trusts_system_cas,
         })
     }
 
-    /// The vendor's key set, as the vendor signed it.
+    /// Fetches the vendor's signed key set. The caller verifies the signature.
     ///
     /// # Errors
-    /// No License Node gave it.
+    /// If the request fails, or if the response is not a valid one of a License Node.
     pub async fn fetch_keys(&self, url: &Url) -> Result<VendorAnswer, VendorRequestError> {
         let request = self.http.get(endpoint_url(url, KEYS_PATH));
         self.send_and_read(request, "application/json", KEY_SET_BYTES_MAX).await
     }
 
-    /// The sealed reply to a sealed report.
+    /// Posts a sealed report, and returns the sealed reply.
     ///
     /// # Errors
-    /// No License Node gave one.
+    /// If the request fails, or if the response is not a valid one of a License Node.
     pub async fn exchange(
         &self,
         url: &Url,
-        sealed: Vec<u8>,
+        sealed_report: Vec<u8>,
     ) -> Result<VendorAnswer, VendorRequestError> {
         let request = self
             .http
             .post(endpoint_url(url, EXCHANGE_PATH))
             .header(TYPE, CONTENT_TYPE)
-            .body(sealed);
+            .body(sealed_report);
         self.send_and_read(request, CONTENT_TYPE, SEALED_REPLY_BYTES_MAX).await
     }
 
     async fn send_and_read(
         &self,
         request: RequestBuilder,
-        expected: &str,
-        most: usize,
+        expected_type: &str,
+        max_bytes: usize,
     ) -> Result<VendorAnswer, VendorRequestError> {
-        let answer = async { parse_response(send_request(request).await?, expected, most).await };
+        let answer =
+            async { parse_response(send_request(request).await?, expected_type, max_bytes).await };
         answer.await.map_err(|failure| self.record_failure(failure))
     }
 
-    /// Remembers a refused password, and adds what only this client knows about a failure.
+    /// Remembers the proxy credentials if the proxy has rejected them. Also corrects the diagnosis
+    /// of a TLS failure if this machine has no system CAs.
     pub(crate) fn record_failure(&self, mut failure: VendorRequestError) -> VendorRequestError {
         if failure.step == ExchangeStep::Tls && !self.trusts_system_cas {
             failure.cause = FailureCause::NoSystemCas;
@@ -193,8 +207,10 @@ impl CloudClient {
                  file with them as [cloud] ca_file",
             );
         }
-        if let (FailureCause::ProxyAuth, Some(sent)) = (&failure.cause, &self.proxy_credentials) {
-            self.rejected_credentials.record(sent.clone());
+        if let (FailureCause::ProxyAuth, Some(credentials)) =
+            (&failure.cause, &self.proxy_credentials)
+        {
+            self.rejected_credentials.record(credentials.clone());
         }
         failure
     }
@@ -208,108 +224,124 @@ pub(crate) async fn send_request(request: RequestBuilder) -> Result<Response, Ve
     request.send().await.map_err(|error| VendorRequestError::from_http_error(&error))
 }
 
-/// Reads the answer of a License Node, or explains what came in its place.
+/// Reads the response of a License Node, or diagnoses what came in its place. `expected_type` is
+/// the content type of a valid response.
 pub(crate) async fn parse_response(
     response: Response,
-    expected: &str,
-    most: usize,
+    expected_type: &str,
+    max_bytes: usize,
 ) -> Result<VendorAnswer, VendorRequestError> {
-    // A stored key set is as good as a new one, but a stored reply is to another report. Only a cache
-    // that answers by itself gives an age above 0.
+    // A cached key set is as good as a fresh one, but a cached reply belongs to another report.
+    // `Age` is above 0 only if a cache has responded without asking the server.
     let age = response.headers().get(AGE).and_then(|age| age.to_str().ok()?.parse::<u64>().ok());
-    if expected == CONTENT_TYPE && age.is_some_and(|age| age > 0) {
-        let from = server_name_suffix(response.headers());
-        let words =
-            format!("a proxy on the way repeats an old answer{from}: exempt this URL there");
-        return Err(VendorRequestError::new(ExchangeStep::Proxy, &words));
+    let expects_reply = expected_type == CONTENT_TYPE;
+    if expects_reply && age.is_some_and(|age| age > 0) {
+        let server_suffix = server_name_suffix(response.headers());
+        let message = format!(
+            "a proxy on the way repeats an old answer{server_suffix}: exempt this URL there"
+        );
+        return Err(VendorRequestError::new(ExchangeStep::Proxy, &message));
     }
-    let has_expected_type =
-        response.headers().get(TYPE).is_some_and(|it| it.as_bytes() == expected.as_bytes());
+    let has_expected_type = response
+        .headers()
+        .get(TYPE)
+        .is_some_and(|actual_type| actual_type.as_bytes() == expected_type.as_bytes());
     let encoding = response.headers().get(CONTENT_ENCODING);
     if encoding.is_some_and(|encoding| encoding != "identity") {
-        let words = "a proxy on the way compresses the answer: exempt this URL there";
-        let seen = "a proxy on the way compresses the answer";
-        return Err(VendorRequestError::new(ExchangeStep::Proxy, words)
-            .with_cause(FailureCause::ResponseAltered, seen));
+        let message = "a proxy on the way compresses the answer: exempt this URL there";
+        let observation = "a proxy on the way compresses the answer";
+        return Err(VendorRequestError::new(ExchangeStep::Proxy, message)
+            .with_cause(FailureCause::ResponseAltered, observation));
     }
     match response.status() {
         StatusCode::OK if has_expected_type => {
-            read_body(response, most).await.map(VendorAnswer::Bytes)
+            read_body(response, max_bytes).await.map(VendorAnswer::Bytes)
         }
         StatusCode::CONFLICT => Ok(VendorAnswer::UnknownKey),
         _ => Err(diagnose_response(response).await),
     }
 }
 
-/// Reads an answer, and stops as soon as it is longer than `most`.
-async fn read_body(mut response: Response, most: usize) -> Result<Vec<u8>, VendorRequestError> {
+/// Reads the body, and fails as soon as it is longer than `max_bytes`.
+async fn read_body(
+    mut response: Response,
+    max_bytes: usize,
+) -> Result<Vec<u8>, VendorRequestError> {
     let mut bytes = Vec::new();
     while let Some(chunk) =
         response.chunk().await.map_err(|error| VendorRequestError::from_http_error(&error))?
     {
-        if bytes.len() + chunk.len() > most {
-            let words = format!("more than {most} bytes: this is not the answer of a License Node");
-            return Err(VendorRequestError::new(ExchangeStep::Answer, &words));
+        if bytes.len() + chunk.len() > max_bytes {
+            let message =
+                format!("more than {max_bytes} bytes: this is not the answer of a License Node");
+            return Err(VendorRequestError::new(ExchangeStep::Answer, &message));
         }
         bytes.extend_from_slice(&chunk);
     }
     Ok(bytes)
 }
 
-/// Explains an answer that a License Node does not give to a valid request.
+/// Turns an unsuccessful response into an error that names the likely cause and the fix.
 pub(crate) async fn diagnose_response(response: Response) -> VendorRequestError {
-    let (status, headers) = (response.status(), response.headers().clone());
-    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    let status = response.status();
+    let headers = response.headers().clone();
+    let header_text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     if status == StatusCode::PROXY_AUTHENTICATION_REQUIRED {
         return VendorRequestError::proxy_auth_required();
     }
-    // A proxy names itself in its own answers. A License Node has no name, and a server in front of
-    // it passes on when to try again.
-    let from = server_name_suffix(&headers);
-    let is_gateway = matches!(status, StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT);
-    let is_unavailable = status == StatusCode::SERVICE_UNAVAILABLE
-        && !from.is_empty()
+    // A 503 may come from a proxy or from a busy License Node. A proxy names itself in `Server` or
+    // `Via`. A License Node doesn't, and a reverse proxy in front of it forwards its `Retry-After`.
+    let server_suffix = server_name_suffix(&headers);
+    let is_gateway_error = matches!(status, StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT);
+    let is_unavailable_from_proxy = status == StatusCode::SERVICE_UNAVAILABLE
+        && !server_suffix.is_empty()
         && !headers.contains_key(RETRY_AFTER);
-    let seen = format!("{status}{from}");
-    let of_proxy = match status {
-        _ if is_unavailable || (is_gateway && headers.contains_key(VIA)) => Some((
-            FailureCause::UpstreamUnreachable,
-            format!("the proxy can't reach the License Node: {seen}"),
-        )),
+    let observation = format!("{status}{server_suffix}");
+    let proxy_failure = match status {
+        _ if is_unavailable_from_proxy || (is_gateway_error && headers.contains_key(VIA)) => {
+            Some((
+                FailureCause::UpstreamUnreachable,
+                format!("the proxy can't reach the License Node: {observation}"),
+            ))
+        }
         StatusCode::FORBIDDEN => Some((
             FailureCause::Forbidden,
-            format!("{seen}: allow this URL in the proxy or filter on the way"),
+            format!("{observation}: allow this URL in the proxy or filter on the way"),
         )),
         StatusCode::PAYLOAD_TOO_LARGE => Some((
             FailureCause::Other,
-            format!("{seen}: allow requests of 1 MiB in the proxy on the way"),
+            format!("{observation}: allow requests of 1 MiB in the proxy on the way"),
         )),
         _ => None,
     };
-    if let Some((hindrance, words)) = of_proxy {
-        let is_too_long = status == StatusCode::PAYLOAD_TOO_LARGE;
+    if let Some((cause, message)) = proxy_failure {
+        let is_request_too_large = status == StatusCode::PAYLOAD_TOO_LARGE;
         return VendorRequestError {
-            is_request_too_large: is_too_long,
-            ..VendorRequestError::new(ExchangeStep::Proxy, &words).with_cause(hindrance, &seen)
+            is_request_too_large,
+            ..VendorRequestError::new(ExchangeStep::Proxy, &message).with_cause(cause, &observation)
         };
     }
     if status.is_redirection() {
-        let place = text(LOCATION).unwrap_or("nowhere");
-        let words =
-            format!("{status}: a redirect to {place} is not followed; captive portal, or old URL?");
-        let seen = format!("a redirect to {place}");
-        return VendorRequestError::new(ExchangeStep::Answer, &words)
-            .with_cause(FailureCause::CaptivePortal, &seen);
+        let location = header_text(LOCATION).unwrap_or("nowhere");
+        let message = format!(
+            "{status}: a redirect to {location} is not followed; captive portal, or old URL?"
+        );
+        let observation = format!("a redirect to {location}");
+        return VendorRequestError::new(ExchangeStep::Answer, &message)
+            .with_cause(FailureCause::CaptivePortal, &observation);
     }
-    let seconds = text(RETRY_AFTER).and_then(|value| value.parse::<u64>().ok()).unwrap_or(0);
-    let failure = diagnose_status(response, &seen).await;
-    VendorRequestError { retry_after_ms: seconds.saturating_mul(1_000), ..failure }
+    let retry_after_s =
+        header_text(RETRY_AFTER).and_then(|value| value.parse::<u64>().ok()).unwrap_or(0);
+    let failure = diagnose_status(response, &observation).await;
+    VendorRequestError { retry_after_ms: retry_after_s.saturating_mul(1_000), ..failure }
 }
 
-/// Explains an answer that is neither a redirect nor a proxy's. `seen` names its status and its sender.
-async fn diagnose_status(response: Response, seen: &str) -> VendorRequestError {
-    let failure = |words: &str| VendorRequestError::new(ExchangeStep::Answer, words);
+/// Diagnoses a response that is neither a redirect nor an error of a proxy. `observation` names its
+/// status and its sender.
+async fn diagnose_status(response: Response, observation: &str) -> VendorRequestError {
+    let failure = |message: &str| VendorRequestError::new(ExchangeStep::Answer, message);
     match response.status() {
+        // A 200 that gets here is not the expected content, so it is probably a web page.
         StatusCode::OK | StatusCode::NETWORK_AUTHENTICATION_REQUIRED => {
             let title = page_title_suffix(response).await;
             failure(&format!("a captive portal, a filter or another service answered{title}"))
@@ -317,19 +349,20 @@ async fn diagnose_status(response: Response, seen: &str) -> VendorRequestError {
         }
         status @ (StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) => {
             failure(&format!("{status}: the License Node is busy"))
-                .with_cause(FailureCause::Busy, seen)
+                .with_cause(FailureCause::Busy, observation)
         }
         StatusCode::BAD_REQUEST => {
-            let words =
+            let message =
                 "400 Bad Request: the vendor does not know this cluster, or the report was altered";
-            failure(words).with_cause(FailureCause::Other, seen)
+            failure(message).with_cause(FailureCause::Other, observation)
         }
-        _ => failure(&format!("{seen}: is this the URL of a License Node?"))
-            .with_cause(FailureCause::Other, seen),
+        _ => failure(&format!("{observation}: is this the URL of a License Node?"))
+            .with_cause(FailureCause::Other, observation),
     }
 }
 
-/// The name of the device that has answered, as a part of an error text. Empty if it gives none.
+/// The name of the server that has responded, as the end of an error text: `, says “squid/5.7”`.
+/// Empty if the response has neither `Server` nor `Via`.
 fn server_name_suffix(headers: &HeaderMap) -> String {
     let name = headers.get(SERVER).or_else(|| headers.get(VIA)).and_then(|name| name.to_str().ok());
     name.map(|name| format!(", says “{name}”")).unwrap_or_default()
@@ -338,7 +371,7 @@ fn server_name_suffix(headers: &HeaderMap) -> String {
 /// The title of a web page, as the end of an error text: `: “Please sign in”`. Empty if the page
 /// has no title.
 async fn page_title_suffix(response: Response) -> String {
-    let page = read_body(response, PAGE_BYTES_MAX).await.unwrap_or_default();
+    let page = read_body(response, MAX_PAGE_BYTES).await.unwrap_or_default();
     let page = String::from_utf8_lossy(&page);
     let title = page.split_once("<title>").and_then(|(_, rest)| rest.split_once("</title>"));
     title.map(|(title, _)| format!(": “{}”", title.trim())).unwrap_or_default()

@@ -1,4 +1,6 @@
-//! Why the vendor could not be reached, in words for the person who has to fix it.
+//! The error type for requests to the vendor's server (the License Node), and the classification of
+//! transport errors: proxy tunnel, TLS, connection and timeout. Each error has a cause for code to
+//! match on, and a message that tells the operator what to fix. `client.rs` classifies responses.
 
 use std::error::Error;
 use std::io;
@@ -7,24 +9,26 @@ use leasehold_types::exchange::ExchangeStep;
 use leasehold_types::names::ShortText;
 use rustls::CertificateError;
 
-/// An attempt without a usable answer.
+/// Why a request got no usable response.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VendorRequestError {
+    /// The stage at which the request failed, such as connecting or the TLS handshake.
     pub step: ExchangeStep,
+    /// The problem and the advice, for the operator.
     pub message: ShortText,
     /// How long the server has asked to wait before the next attempt. 0 if it has not asked.
     pub retry_after_ms: u64,
-    /// Whether a proxy has refused the request as too long.
+    /// Whether a proxy has rejected the request as too large (413).
     pub is_request_too_large: bool,
     pub cause: FailureCause,
-    /// What the node has seen, without the advice in `words`.
+    /// What the client has observed, without the advice in `message`.
     pub observation: ShortText,
 }
 
-/// What has kept an attempt from its answer.
+/// The likely cause of a failed request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum FailureCause {
-    /// A proxy has refused the user and password, or wants some.
+    /// A proxy requires credentials, or has rejected those that were sent.
     ProxyAuth,
     /// A proxy or a filter does not allow the host.
     Forbidden,
@@ -33,10 +37,11 @@ pub enum FailureCause {
     /// A proxy has changed the answer, or repeats an old one.
     ResponseAltered,
     Tls(Box<rustls::Error>),
-    /// TLS has failed on a machine that trusts no authority.
+    /// TLS has failed on a machine that has no system CAs.
     NoSystemCas,
     /// A web page or a redirect came in place of the answer.
     CaptivePortal,
+    /// The License Node is overloaded, or limits the rate of requests.
     Busy,
     /// The connection broke, or there was no answer in time.
     ConnectionFailed,
@@ -44,60 +49,66 @@ pub enum FailureCause {
 }
 
 impl VendorRequestError {
-    pub(crate) fn new(step: ExchangeStep, words: &str) -> Self {
-        let words = ShortText::from_text_lossy(words);
-        let (hindrance, seen) = (FailureCause::Other, words.clone());
+    pub(crate) fn new(step: ExchangeStep, message: &str) -> Self {
+        let message = ShortText::from_text_lossy(message);
+        let observation = message.clone();
         Self {
             step,
-            message: words,
+            message,
             retry_after_ms: 0,
             is_request_too_large: false,
-            cause: hindrance,
-            observation: seen,
+            cause: FailureCause::Other,
+            observation,
         }
     }
 
-    pub(crate) fn with_cause(self, hindrance: FailureCause, seen: &str) -> Self {
-        Self { cause: hindrance, observation: ShortText::from_text_lossy(seen), ..self }
+    pub(crate) fn with_cause(self, cause: FailureCause, observation: &str) -> Self {
+        Self { cause, observation: ShortText::from_text_lossy(observation), ..self }
     }
 
-    /// A proxy has refused the user and password, or wants some.
+    /// The error for a proxy that requires credentials, or has rejected those that were sent.
     pub(crate) fn proxy_auth_required() -> Self {
-        let words = "the proxy wants a user and a password, or other ones: see [cloud] proxy_user";
-        Self { cause: FailureCause::ProxyAuth, ..Self::new(ExchangeStep::Proxy, words) }
+        let message =
+            "the proxy wants a user and a password, or other ones: see [cloud] proxy_user";
+        Self { cause: FailureCause::ProxyAuth, ..Self::new(ExchangeStep::Proxy, message) }
     }
 
-    /// Explains why a request got no answer.
+    /// Classifies an error of `reqwest`, which means that no complete response has arrived.
     pub(crate) fn from_http_error(error: &reqwest::Error) -> Self {
         let causes: Vec<String> = error_chain(error).skip(1).map(ToString::to_string).collect();
-        let cause = causes.last().cloned().unwrap_or_else(|| "no answer".to_owned());
-        // The errors of a proxy's tunnel are recognized by their text.
-        let tunnel = causes.iter().find(|cause| cause.starts_with("tunnel error"));
-        if let Some(tunnel) = tunnel {
-            if tunnel.contains("authorization") {
+        let root_cause = causes.last().cloned().unwrap_or_else(|| "no answer".to_owned());
+        // The errors of a proxy's `CONNECT` tunnel are recognized by their text.
+        let tunnel_error = causes.iter().find(|cause| cause.starts_with("tunnel error"));
+        if let Some(tunnel_error) = tunnel_error {
+            if tunnel_error.contains("authorization") {
                 return Self::proxy_auth_required();
             }
-            let words = "the proxy blocks this host and port: allow them in the proxy";
-            return Self::new(ExchangeStep::Proxy, words)
-                .with_cause(FailureCause::Forbidden, tunnel);
+            let message = "the proxy blocks this host and port: allow them in the proxy";
+            return Self::new(ExchangeStep::Proxy, message)
+                .with_cause(FailureCause::Forbidden, tunnel_error);
         }
-        if let Some(refusal) = error_chain(error).find_map(find_tls_error) {
+        if let Some(tls_error) = error_chain(error).find_map(find_tls_error) {
             let failure =
-                Self::new(ExchangeStep::Tls, &format!("{refusal}: {}", tls_advice(refusal)));
-            return failure
-                .with_cause(FailureCause::Tls(Box::new(refusal.clone())), &refusal.to_string());
+                Self::new(ExchangeStep::Tls, &format!("{tls_error}: {}", tls_advice(tls_error)));
+            return failure.with_cause(
+                FailureCause::Tls(Box::new(tls_error.clone())),
+                &tls_error.to_string(),
+            );
         }
-        let cause = if error.is_timeout() { "no complete answer in time" } else { &cause };
+        let observation =
+            if error.is_timeout() { "no complete answer in time" } else { &root_cause };
         if error.is_connect() {
-            let words = format!("{cause}: does a firewall block this node?");
-            return Self::new(ExchangeStep::Connect, &words)
-                .with_cause(FailureCause::ConnectionFailed, cause);
+            let message = format!("{observation}: does a firewall block this node?");
+            return Self::new(ExchangeStep::Connect, &message)
+                .with_cause(FailureCause::ConnectionFailed, observation);
         }
-        let words = format!("{cause}: is this the URL of a License Node?");
-        Self::new(ExchangeStep::Answer, &words).with_cause(FailureCause::ConnectionFailed, cause)
+        let message = format!("{observation}: is this the URL of a License Node?");
+        Self::new(ExchangeStep::Answer, &message)
+            .with_cause(FailureCause::ConnectionFailed, observation)
     }
 }
 
+/// Iterates over an error and its sources, the outermost first.
 fn error_chain<'a>(
     error: &'a (dyn Error + 'static),
 ) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
@@ -107,24 +118,25 @@ fn error_chain<'a>(
 /// Finds the TLS error in an error, if there is one. The TLS error is inside an I/O error, which
 /// may be inside another I/O error.
 fn find_tls_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
-    if let Some(refusal) = error.downcast_ref::<rustls::Error>() {
-        return Some(refusal);
+    if let Some(tls_error) = error.downcast_ref::<rustls::Error>() {
+        return Some(tls_error);
     }
-    error.downcast_ref::<io::Error>()?.get_ref().and_then(|packed| find_tls_error(packed))
+    error.downcast_ref::<io::Error>()?.get_ref().and_then(|inner| find_tls_error(inner))
 }
 
 /// What to do about a TLS error.
-fn tls_advice(refusal: &rustls::Error) -> &'static str {
-    match is_validity_period_error(refusal) {
-        true => "is this machine's date right?",
-        false => "if your site inspects TLS, name its authority as [cloud] ca_file",
+fn tls_advice(tls_error: &rustls::Error) -> &'static str {
+    if is_validity_period_error(tls_error) {
+        "is this machine's date right?"
+    } else {
+        "if your site inspects TLS, name its authority as [cloud] ca_file"
     }
 }
 
-/// Whether the certificate is not valid yet or no longer. If it is the vendor's, this machine's date
-/// is usually wrong.
-fn is_validity_period_error(refusal: &rustls::Error) -> bool {
-    let rustls::Error::InvalidCertificate(reason) = refusal else { return false };
+/// Whether the certificate has expired or is not valid yet. For the vendor's certificate, that
+/// usually means that this machine's date is wrong.
+fn is_validity_period_error(tls_error: &rustls::Error) -> bool {
+    let rustls::Error::InvalidCertificate(reason) = tls_error else { return false };
     matches!(
         reason,
         CertificateError::Expired
@@ -139,15 +151,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_out_of_its_time_suggests_a_wrong_date_and_no_other_one_does() {
+    fn only_an_expired_or_not_yet_valid_certificate_suggests_a_wrong_date() {
         let rows = [
             (CertificateError::Expired, true),
             (CertificateError::NotValidYet, true),
             (CertificateError::UnknownIssuer, false),
         ];
-        for (reason, is_about_time) in rows {
-            let refusal = rustls::Error::InvalidCertificate(reason);
-            assert_eq!(tls_advice(&refusal).contains("date"), is_about_time, "{refusal}");
+        for (reason, suggests_wrong_date) in rows {
+            let tls_error = rustls::Error::InvalidCertificate(reason);
+            assert_eq!(tls_advice(&tls_error).contains("date"), suggests_wrong_date, "{tls_error}");
         }
     }
 }

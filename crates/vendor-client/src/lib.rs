@@ -1,10 +1,12 @@
-//! How a cluster reaches the vendor's License Nodes: by HTTP or HTTPS, through a site's proxy, with
-//! the site's certificate authorities.
+//! The HTTP client with which a cluster reaches the vendor's servers (License Nodes), to send usage
+//! reports and to receive licenses. It supports HTTP and HTTPS, a site's proxy, and the site's CAs.
 //!
-//! Messages are sealed before they reach this crate. So neither this crate nor a proxy can read or
-//! change them. The most that a proxy can do is to keep a message from arriving. The client follows
-//! no redirect, uses no environment variable and decompresses nothing. It limits the size and the
-//! time of every answer.
+//! [`CloudClient`] sends the requests, and [`CloudProbe`] tests the connection for diagnostics.
+//!
+//! Messages are signed and encrypted ("sealed") before they reach this crate. So neither this crate
+//! nor a proxy can read or change them. At worst, a proxy can keep a message from arriving. The
+//! client follows no redirect, uses no environment variable and decompresses nothing. It limits the
+//! size and the duration of every response.
 
 mod client;
 mod failure;

@@ -1,12 +1,14 @@
-//! The user and password for a site's proxy.
+//! HTTP Basic authentication for the proxy through which a node reaches the vendor, and protection
+//! against an account lockout: credentials that the proxy has rejected are not retried.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use reqwest::header::{HeaderValue, InvalidHeaderValue};
 
-/// The user and password that the proxy has refused. They are not sent again until one of them
-/// changes, because many sites lock an account after some wrong attempts.
+/// The credentials that the proxy has rejected last. They are not sent again until the user or the
+/// password changes, because many sites lock an account after a few failed logins. Clones share the
+/// same state.
 #[derive(Clone, Debug, Default)]
 pub struct RejectedProxyCredentials(Arc<Mutex<Option<HeaderValue>>>);
 
@@ -20,8 +22,8 @@ impl RejectedProxyCredentials {
     }
 }
 
-/// Returns the header with which a proxy gets a user and password (RFC 7617). The password is sent
-/// as it is.
+/// Returns the value of the `Proxy-Authorization` header (RFC 7617). The password is used verbatim,
+/// without percent-decoding.
 pub(crate) fn basic_auth_header(
     user: &str,
     password: &str,

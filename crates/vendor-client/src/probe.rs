@@ -1,8 +1,9 @@
-//! Tries the way to a License Node for diagnostics, with the client that sends reports. A probe sends
-//! no report, and the License Node stores nothing of it.
+//! A connectivity probe for the vendor's server (the License Node), used by `leasehold doctor`. It
+//! tests the proxy's tunnel, a small download and a large upload, with the same client that sends
+//! usage reports. A probe sends no report, and the License Node stores nothing of it.
 //!
-//! A probe has only two requests, because a License Node answers 60 requests a minute that are not
-//! reports, from each address. The caller limits the time of each step.
+//! A probe makes only two requests to the License Node, because that limits each address to 60
+//! requests a minute that are not reports. The caller sets a timeout for each step.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -25,33 +26,36 @@ use super::{
 /// One probe of one URL.
 pub struct CloudProbe {
     client: CloudClient,
+    /// Set by the client's connector when the first connection is established.
     connected: Arc<OnceLock<Instant>>,
 }
 
-/// A License Node's answer to a small request.
+/// What the probe has measured while it fetched the key set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeySetProbeResult {
-    /// From the open connection to the head of the answer.
+    /// The time from the established connection until the response headers arrived.
     pub round_trip: Duration,
-    /// The server's time of day, as the header `Date` has it.
+    /// The server's clock, from the `Date` header. `None` if the response came from a cache, or
+    /// has no such header.
     pub date: Option<String>,
 }
 
-/// The longest head of a proxy's answer. The client that sends reports reads no more either.
-const HEAD_BYTES_MAX: usize = 8 << 10;
+/// How much to read of a proxy's status line and headers. The client that sends reports has the
+/// same limit.
+const MAX_RESPONSE_HEAD_BYTES: usize = 8 << 10;
 
 impl CloudProbe {
     /// # Errors
     /// Like [`CloudClient::new`].
     pub fn new(
         settings: &CloudSettings,
-        refused: &RejectedProxyCredentials,
+        rejected_credentials: &RejectedProxyCredentials,
     ) -> Result<Self, CloudSettingsError> {
         let connected = Arc::new(OnceLock::new());
-        let client = CloudClient::from_builder(settings, refused, || {
+        let client = CloudClient::from_builder(settings, rejected_credentials, || {
             let connected = Arc::clone(&connected);
             // Each request gets a new connection, as each report does. Some proxies close a
-            // connection after an answer without saying so, which would look like a cut body.
+            // connection after an answer without saying so, which would look like a truncated body.
             let builder = reqwest::Client::builder().pool_max_idle_per_host(0);
             builder.connector_layer(MapResponseLayer::new(move |connection| {
                 connected.get_or_init(Instant::now);
@@ -61,17 +65,17 @@ impl CloudProbe {
         Ok(Self { client, connected })
     }
 
-    /// When the connection of the first request was open, with its TLS handshake. `None`: not yet.
+    /// When the first connection was established, including its TLS handshake. `None` until then.
     #[must_use]
     pub fn connected_at(&self) -> Option<Instant> {
         self.connected.get().copied()
     }
 
-    /// Asks the proxy at the other end of `proxy` for a tunnel to `target`, which is `HOST:PORT`. The
-    /// client does the same for HTTPS, but does not reveal what the proxy has answered.
+    /// Sends `CONNECT` for `target`, which is `HOST:PORT`, over an open connection to the proxy.
+    /// `reqwest` does the same for HTTPS, but does not reveal the proxy's response.
     ///
     /// # Errors
-    /// The proxy has opened no tunnel.
+    /// If the proxy doesn't open the tunnel.
     pub async fn open_tunnel(
         &self,
         proxy: &mut TcpStream,
@@ -83,34 +87,39 @@ impl CloudProbe {
         }
         request.extend(b"User-Agent: leasehold\r\n\r\n");
         let head = fetch_response_head(proxy, &request).await.map_err(|error| {
-            let seen = error.to_string();
-            VendorRequestError::new(ExchangeStep::Proxy, &seen)
-                .with_cause(FailureCause::ConnectionFailed, &seen)
+            let observation = error.to_string();
+            VendorRequestError::new(ExchangeStep::Proxy, &observation)
+                .with_cause(FailureCause::ConnectionFailed, &observation)
         })?;
         parse_connect_response(&String::from_utf8_lossy(&head))
             .map_err(|failure| self.client.record_failure(failure))
     }
 
-    /// Fetches the vendor's key set, which is public.
+    /// Fetches the vendor's key set, the signed list of its public keys.
     ///
     /// # Errors
-    /// No License Node gave it.
+    /// If the request fails, or if the response is not a key set.
     pub async fn fetch_key_set(&self, url: &Url) -> Result<KeySetProbeResult, VendorRequestError> {
-        let note = |failure| self.client.record_failure(failure);
-        let response =
-            send_request(self.client.http.get(endpoint_url(url, KEYS_PATH))).await.map_err(note)?;
+        let record_failure = |failure| self.client.record_failure(failure);
+        let response = send_request(self.client.http.get(endpoint_url(url, KEYS_PATH)))
+            .await
+            .map_err(record_failure)?;
         let round_trip = self.connected_at().map(|at| at.elapsed()).unwrap_or_default();
-        // Some proxies answer a wrong password with 401. The server may have sent it, too, so it
-        // does not keep reports from using the password.
-        let is_forwarded =
+        // Some proxies answer a wrong password with 401. But the 401 may also be the server's, so
+        // the password is not recorded as rejected, and reports keep using it.
+        let is_forwarded_with_credentials =
             self.client.proxy_credentials.is_some() && url.as_str().starts_with("http:");
-        if is_forwarded && response.status() == StatusCode::UNAUTHORIZED {
+        if is_forwarded_with_credentials && response.status() == StatusCode::UNAUTHORIZED {
             return Err(VendorRequestError::proxy_auth_required());
         }
-        let date = response.headers().get(DATE).and_then(|date| date.to_str().ok());
-        // An answer from a cache has the date at which it was stored.
-        let date = date.filter(|_| !response.headers().contains_key(AGE)).map(str::to_owned);
-        match parse_response(response, "application/json", KEY_SET_BYTES_MAX).await.map_err(note)? {
+        // A cached response has the date at which it was stored, not the server's current time.
+        let is_cached = response.headers().contains_key(AGE);
+        let date_header = if is_cached { None } else { response.headers().get(DATE) };
+        let date = date_header.and_then(|date| date.to_str().ok()).map(str::to_owned);
+        match parse_response(response, "application/json", KEY_SET_BYTES_MAX)
+            .await
+            .map_err(record_failure)?
+        {
             VendorAnswer::Bytes(bytes) if is_key_set(&bytes) => {
                 Ok(KeySetProbeResult { round_trip, date })
             }
@@ -121,29 +130,34 @@ impl CloudProbe {
         }
     }
 
-    /// Sends as many zeros as the longest report has bytes. Because of their content type, a License
-    /// Node reads all of them, and then rejects the request without a look at them.
+    /// Tests whether the largest possible report would get through, by posting that many zeros. A
+    /// License Node reads the whole body, and then rejects it unparsed because of its content type.
+    /// So its `400 Bad Request` means success.
     ///
     /// # Errors
-    /// The rejection of a License Node did not come.
+    /// If any other response arrives, or none.
     pub async fn send_large_body(&self, url: &Url) -> Result<(), VendorRequestError> {
         let request = self.client.http.post(endpoint_url(url, EXCHANGE_PATH));
         let request = request.header(CONTENT_TYPE, "application/octet-stream");
         let response = send_request(request.body(vec![0; SEALED_REPORT_BYTES_MAX])).await?;
-        // A proxy's own 400 is a web page.
-        let format = response.headers().get(CONTENT_TYPE);
-        let is_plain = format.is_some_and(|format| format.as_bytes().starts_with(b"text/plain"));
-        if response.status() == StatusCode::BAD_REQUEST && is_plain {
+        // The 400 of a License Node is plain text, whereas a proxy's own 400 is a web page.
+        let content_type = response.headers().get(CONTENT_TYPE);
+        let is_plain_text = content_type
+            .is_some_and(|content_type| content_type.as_bytes().starts_with(b"text/plain"));
+        if response.status() == StatusCode::BAD_REQUEST && is_plain_text {
             return Ok(());
         }
         Err(diagnose_response(response).await)
     }
 }
 
+/// Sends a request, and reads until the end of the response headers, EOF or the size limit.
 async fn fetch_response_head(proxy: &mut TcpStream, request: &[u8]) -> std::io::Result<Vec<u8>> {
     proxy.write_all(request).await?;
     let mut head = Vec::new();
-    while !head.windows(4).any(|four| four == b"\r\n\r\n") && head.len() < HEAD_BYTES_MAX {
+    while !head.windows(4).any(|window| window == b"\r\n\r\n")
+        && head.len() < MAX_RESPONSE_HEAD_BYTES
+    {
         if proxy.read_buf(&mut head).await? == 0 {
             break;
         }
@@ -151,14 +165,14 @@ async fn fetch_response_head(proxy: &mut TcpStream, request: &[u8]) -> std::io::
     Ok(head)
 }
 
-/// Explains the head of a proxy's answer to `CONNECT`.
+/// Classifies a proxy's response to `CONNECT` by its status line. `Ok` means an open tunnel.
 fn parse_connect_response(head: &str) -> Result<(), VendorRequestError> {
-    let first = head.lines().next().unwrap_or_default();
-    let status = first.strip_prefix("HTTP/").and_then(|rest| rest.split_once(' '));
+    let status_line = head.lines().next().unwrap_or_default();
+    let status = status_line.strip_prefix("HTTP/").and_then(|rest| rest.split_once(' '));
     let Some((_, status)) = status else {
         return Err(VendorRequestError::new(ExchangeStep::Proxy, "no answer in HTTP"));
     };
-    let hindrance = match status.split(' ').next().and_then(|code| code.parse::<u16>().ok()) {
+    let cause = match status.split(' ').next().and_then(|code| code.parse::<u16>().ok()) {
         Some(200) => return Ok(()),
         // Some proxies answer a wrong password with 401.
         Some(401 | 407) => FailureCause::ProxyAuth,
@@ -166,9 +180,10 @@ fn parse_connect_response(head: &str) -> Result<(), VendorRequestError> {
         Some(500..) => FailureCause::UpstreamUnreachable,
         Some(_) | None => FailureCause::Forbidden,
     };
-    Err(VendorRequestError::new(ExchangeStep::Proxy, status).with_cause(hindrance, status))
+    Err(VendorRequestError::new(ExchangeStep::Proxy, status).with_cause(cause, status))
 }
 
+/// Whether the bytes are a key set, even in a newer format. The signature is not verified.
 fn is_key_set(bytes: &[u8]) -> bool {
     matches!(KeySet::decode_unverified(bytes), Ok(_) | Err(KeySetError::NewerFormat { .. }))
 }
@@ -178,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_answer_of_a_proxy_to_connect_has_its_hindrance() {
+    fn each_connect_response_maps_to_its_failure_cause() {
         let rows = [
             ("HTTP/1.0 200 Connection established\r\n\r\n", None),
             ("HTTP/1.1 407 Proxy Authentication Required\r\n\r\n", Some(FailureCause::ProxyAuth)),
@@ -190,7 +205,11 @@ mod tests {
             ("", Some(FailureCause::Other)),
         ];
         for (head, expected) in rows {
-            assert_eq!(parse_connect_response(head).err().map(|it| it.cause), expected, "{head}");
+            assert_eq!(
+                parse_connect_response(head).err().map(|failure| failure.cause),
+                expected,
+                "{head}"
+            );
         }
     }
 }

@@ -1,11 +1,12 @@
-//! A node's settings for the connection to the vendor.
+//! The section `[cloud]` of a node's configuration file, and its validation. It names the proxy and
+//! the CAs with which this node connects to the vendor's servers (License Nodes).
 
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
 /// The section `[cloud]` of a node's configuration. The URLs of the License Nodes are not in it,
-/// because they are the same for the whole cluster and are kept in the ledger.
+/// because they are the same for the whole cluster and are stored in its replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct CloudSettings {
@@ -14,10 +15,10 @@ pub struct CloudSettings {
     pub(crate) proxy_user: Option<String>,
     /// The file with the password of `proxy_user`.
     pub(crate) proxy_password_file: Option<PathBuf>,
-    /// A file of certificate authorities to trust in addition to those of the machine. An
-    /// example is the authority of a site that inspects TLS, or the vendor's authority.
+    /// A PEM file of CAs to trust in addition to the system's, such as the CA of a site that
+    /// inspects TLS, or the vendor's CA.
     pub(crate) ca_file: Option<PathBuf>,
-    /// Trust only the authorities in `ca_file`.
+    /// Trust only the CAs in `ca_file`.
     pub(crate) ca_only: bool,
 }
 
@@ -49,20 +50,16 @@ impl CloudSettings {
     /// created or renewed later.
     ///
     /// # Errors
-    /// The first key that can't be used.
+    /// For the first setting that is invalid.
     pub fn validate(&self) -> Result<(), CloudSettingsError> {
-        let is_proxy = |proxy: &str| {
-            let host = proxy.strip_prefix("http://").map(|rest| rest.trim_end_matches('/'));
-            host.is_some_and(|host| {
-                let port = host.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
-                port.is_some_and(|port| port > 0) && !host.contains(['@', '/', ' '])
-            })
-        };
-        if let Some(proxy) = self.proxy.as_ref().filter(|proxy| !is_proxy(proxy)) {
+        if let Some(proxy) = &self.proxy
+            && !is_valid_proxy_url(proxy)
+        {
             return Err(CloudSettingsError::InvalidProxy { proxy: proxy.clone() });
         }
         let has_user = self.proxy_user.is_some();
-        if has_user != self.proxy_password_file.is_some() || (has_user && self.proxy.is_none()) {
+        let has_password = self.proxy_password_file.is_some();
+        if has_user != has_password || (has_user && self.proxy.is_none()) {
             return Err(CloudSettingsError::IncompleteProxyUser);
         }
         if self.ca_only && self.ca_file.is_none() {
@@ -71,10 +68,11 @@ impl CloudSettings {
         Ok(())
     }
 
-    /// The settings that are text or paths, by their keys. `None`: not set.
+    /// Returns the key and the value of each setting that is a text or a path. The value is `None`
+    /// if it is not set.
     #[must_use]
     pub fn values(&self) -> [(&'static str, Option<String>); 4] {
-        let path = |path: &Option<PathBuf>| path.as_ref().map(|it| it.display().to_string());
+        let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
         [
             ("proxy", self.proxy.clone()),
             ("proxy_user", self.proxy_user.clone()),
@@ -89,7 +87,7 @@ impl CloudSettings {
         Some(self.proxy.as_ref()?.trim_start_matches("http://").trim_end_matches('/'))
     }
 
-    /// The user that this node names to the proxy, if there is one.
+    /// The user name for proxy authentication, if there is one.
     #[must_use]
     pub fn proxy_user(&self) -> Option<&str> {
         self.proxy_user.as_deref()
@@ -100,10 +98,18 @@ impl CloudSettings {
         self.ca_only
     }
 
-    /// Makes relative paths start at `directory`.
+    /// Resolves relative paths against `directory`.
     pub fn resolve_paths(&mut self, directory: &Path) {
         for file in [&mut self.proxy_password_file, &mut self.ca_file].into_iter().flatten() {
             *file = directory.join(&file);
         }
     }
+}
+
+/// Whether `url` has the form `http://HOST:PORT`, without credentials or a path.
+fn is_valid_proxy_url(url: &str) -> bool {
+    let Some(address) = url.strip_prefix("http://") else { return false };
+    let address = address.trim_end_matches('/');
+    let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
+    port.is_some_and(|port| port > 0) && !address.contains(['@', '/', ' '])
 }

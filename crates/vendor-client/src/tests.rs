@@ -1,5 +1,8 @@
-//! Tests the answers of servers that are not a License Node. Each answer is explained, and no
-//! server keeps a node waiting.
+//! Tests how the client for the vendor's server (the License Node) handles proxies, captive portals
+//! and misbehaving servers. Each such response must yield an error that names the cause, and no
+//! server may make the client hang.
+//!
+//! [`start_server`] plays the other side: a TCP server on loopback that writes canned bytes.
 
 use std::time::Duration;
 
@@ -11,12 +14,12 @@ use tokio::net::TcpListener;
 use super::*;
 
 const REPORT: &[u8] = b"a sealed report";
-/// The client's deadline for a whole answer.
+/// The client's timeout for a whole response.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// Starts a server that answers a report with `first`. Then it sends `more` again and again, and
-/// pauses in between.
-async fn start_server(first: String, more: Vec<u8>, pause: Duration) -> Url {
+/// Starts a server that answers one report with `response`. If `repeated_chunk` is not empty, the
+/// server then sends it endlessly, with a `pause` after each.
+async fn start_server(response: String, repeated_chunk: Vec<u8>, pause: Duration) -> Url {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     tokio::spawn(async move {
@@ -25,8 +28,8 @@ async fn start_server(first: String, more: Vec<u8>, pause: Duration) -> Url {
         while !request.ends_with(REPORT) {
             assert!(stream.read_buf(&mut request).await.unwrap() > 0, "the report is cut short");
         }
-        stream.write_all(first.as_bytes()).await.unwrap();
-        while !more.is_empty() && stream.write_all(&more).await.is_ok() {
+        stream.write_all(response.as_bytes()).await.unwrap();
+        while !repeated_chunk.is_empty() && stream.write_all(&repeated_chunk).await.is_ok() {
             tokio::time::sleep(pause).await;
         }
     });
@@ -34,14 +37,16 @@ async fn start_server(first: String, more: Vec<u8>, pause: Duration) -> Url {
 }
 
 async fn exchange(url: &Url) -> Result<VendorAnswer, VendorRequestError> {
-    let (settings, refused) = (CloudSettings::default(), RejectedProxyCredentials::default());
-    let client = CloudClient::with_timeout(&settings, &refused, REQUEST_TIMEOUT).unwrap();
+    let settings = CloudSettings::default();
+    let rejected_credentials = RejectedProxyCredentials::default();
+    let client =
+        CloudClient::with_timeout(&settings, &rejected_credentials, REQUEST_TIMEOUT).unwrap();
     client.exchange(url, REPORT.to_vec()).await
 }
 
 /// Many sites lock an account after some wrong passwords.
 #[tokio::test]
-async fn a_refused_proxy_password_is_sent_once_as_it_is_and_not_again_until_it_changes() {
+async fn a_proxy_password_is_sent_verbatim_and_not_retried_after_a_rejection() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let proxy = format!("http://{}", listener.local_addr().unwrap());
     let requests = tokio::spawn(async move {
@@ -58,118 +63,100 @@ async fn a_refused_proxy_password_is_sent_once_as_it_is_and_not_again_until_it_c
         }
         requests
     });
-    let password = std::env::temp_dir().join(format!("leasehold-proxy-{}", std::process::id()));
+    let password_file =
+        std::env::temp_dir().join(format!("leasehold-proxy-{}", std::process::id()));
     let settings = CloudSettings {
         proxy: Some(proxy),
         proxy_user: Some("leasehold".to_owned()),
-        proxy_password_file: Some(password.clone()),
+        proxy_password_file: Some(password_file.clone()),
         ..CloudSettings::default()
     };
-    let refused = RejectedProxyCredentials::default();
+    let rejected_credentials = RejectedProxyCredentials::default();
     let url: Url = "http://licenses.example".parse().unwrap();
     for text in ["blue%20sky\n", "green"] {
-        std::fs::write(&password, text).unwrap();
-        let client = CloudClient::new(&settings, &refused).unwrap();
+        std::fs::write(&password_file, text).unwrap();
+        let client = CloudClient::new(&settings, &rejected_credentials).unwrap();
         let failure = client.exchange(&url, REPORT.to_vec()).await.unwrap_err();
         assert_eq!(failure.step, ExchangeStep::Proxy, "{failure:?}");
-        let again = CloudClient::new(&settings, &refused);
-        assert!(matches!(again, Err(CloudSettingsError::RejectedPassword { .. })));
+        let second_client = CloudClient::new(&settings, &rejected_credentials);
+        assert!(matches!(second_client, Err(CloudSettingsError::RejectedPassword { .. })));
     }
-    std::fs::remove_file(&password).unwrap();
-    // `leasehold:blue%20sky`
-    let sent = "proxy-authorization: basic bGVhc2Vob2xkOmJsdWUlMjBza3k=".to_lowercase();
-    assert!(requests.await.unwrap()[0].contains(&sent));
+    std::fs::remove_file(&password_file).unwrap();
+    // The Base64 of `leasehold:blue%20sky`: the password was not percent-decoded.
+    let expected_header = "proxy-authorization: basic bGVhc2Vob2xkOmJsdWUlMjBza3k=".to_lowercase();
+    assert!(requests.await.unwrap()[0].contains(&expected_header));
+}
+
+/// The end of a response without a body.
+const EMPTY_BODY: &str = "Content-Length: 0\r\n\r\n";
+
+/// Returns the end of a response whose body is a login page.
+fn html_body() -> String {
+    let page = "<html><head><title> Please sign in </title></head></html>";
+    format!("Content-Type: text/html\r\nContent-Length: {}\r\n\r\n{page}", page.len())
+}
+
+/// Checks that `response`, which starts at the status code, makes an exchange fail at `step`, with
+/// `expected` in the message.
+async fn assert_diagnosis(response: &str, step: ExchangeStep, expected: &str) {
+    let url = start_server(format!("HTTP/1.1 {response}"), Vec::new(), REQUEST_TIMEOUT).await;
+    let failure = exchange(&url).await.unwrap_err();
+    assert_eq!(failure.step, step, "{response}: {failure:?}");
+    assert!(failure.message.as_str().contains(expected), "{response}: {failure:?}");
 }
 
 #[tokio::test]
-async fn each_answer_that_is_not_from_a_license_node_is_explained() {
-    let page = "<html><head><title> Please sign in </title></head></html>";
-    let html = format!("Content-Type: text/html\r\nContent-Length: {}\r\n\r\n{page}", page.len());
-    let empty = "Content-Length: 0\r\n\r\n";
+async fn each_unexpected_response_of_a_server_is_diagnosed() {
+    let html = html_body();
     let rows = [
+        (format!("200 OK\r\n{html}"), "another service answered: “Please sign in”"),
         (
-            format!("200 OK\r\n{html}"),
-            ExchangeStep::Answer,
-            "another service answered: “Please sign in”",
-        ),
-        (
-            format!("302 Found\r\nLocation: http://portal.example/\r\n{empty}"),
-            ExchangeStep::Answer,
+            format!("302 Found\r\nLocation: http://portal.example/\r\n{EMPTY_BODY}"),
             "to http://portal.example/ is not followed",
         ),
+        (format!("307 Temporary Redirect\r\n{EMPTY_BODY}"), "to nowhere is not followed"),
+        (format!("502 Bad Gateway\r\n{EMPTY_BODY}"), "is this the URL of a License Node?"),
+        (format!("400 Bad Request\r\n{EMPTY_BODY}"), "the vendor does not know this cluster"),
+        (format!("404 Not Found\r\n{html}"), "404 Not Found: is this the URL"),
+        (format!("503 Service Unavailable\r\n{EMPTY_BODY}"), "the License Node is busy"),
         (
-            format!("307 Temporary Redirect\r\n{empty}"),
-            ExchangeStep::Answer,
-            "to nowhere is not followed",
+            format!("503 Service Unavailable\r\nServer: nginx\r\nRetry-After: 60\r\n{EMPTY_BODY}"),
+            "the License Node is busy",
         ),
+    ];
+    for (response, expected) in rows {
+        assert_diagnosis(&response, ExchangeStep::Answer, expected).await;
+    }
+}
+
+#[tokio::test]
+async fn each_response_that_a_proxy_sends_or_alters_is_blamed_on_the_proxy() {
+    let html = html_body();
+    let rows = [
+        (format!("407 Proxy Authentication Required\r\n{EMPTY_BODY}"), "see [cloud] proxy_user"),
         (
-            format!("407 Proxy Authentication Required\r\n{empty}"),
-            ExchangeStep::Proxy,
-            "see [cloud] proxy_user",
-        ),
-        (
-            format!("502 Bad Gateway\r\nVia: 1.1 proxy\r\n{empty}"),
-            ExchangeStep::Proxy,
+            format!("502 Bad Gateway\r\nVia: 1.1 proxy\r\n{EMPTY_BODY}"),
             "the proxy can't reach the License Node",
         ),
         (
-            format!("502 Bad Gateway\r\n{empty}"),
-            ExchangeStep::Answer,
-            "is this the URL of a License Node?",
-        ),
-        (
-            format!("400 Bad Request\r\n{empty}"),
-            ExchangeStep::Answer,
-            "the vendor does not know this cluster",
-        ),
-        (
-            format!("404 Not Found\r\n{html}"),
-            ExchangeStep::Answer,
-            "404 Not Found: is this the URL",
-        ),
-        (
-            format!("503 Service Unavailable\r\n{empty}"),
-            ExchangeStep::Answer,
-            "the License Node is busy",
-        ),
-        (
-            format!("503 Service Unavailable\r\nServer: nginx\r\nRetry-After: 60\r\n{empty}"),
-            ExchangeStep::Answer,
-            "the License Node is busy",
-        ),
-        (
-            format!("503 Service Unavailable\r\nServer: squid/5.7\r\n{empty}"),
-            ExchangeStep::Proxy,
+            format!("503 Service Unavailable\r\nServer: squid/5.7\r\n{EMPTY_BODY}"),
             "can't reach the License Node: 503 Service Unavailable, says “squid/5.7”",
         ),
         (
             format!("403 Forbidden\r\nServer: squid/5.7\r\n{html}"),
-            ExchangeStep::Proxy,
             "says “squid/5.7”: allow this URL",
         ),
-        (
-            format!("413 Payload Too Large\r\n{html}"),
-            ExchangeStep::Proxy,
-            "allow requests of 1 MiB",
-        ),
-        (
-            format!("200 OK\r\nContent-Encoding: gzip\r\n{html}"),
-            ExchangeStep::Proxy,
-            "compresses the answer",
-        ),
+        (format!("413 Payload Too Large\r\n{html}"), "allow requests of 1 MiB"),
+        (format!("200 OK\r\nContent-Encoding: gzip\r\n{html}"), "compresses the answer"),
         (
             format!(
-                "200 OK\r\nVia: 1.1 squid\r\nAge: 90\r\nContent-Type: {CONTENT_TYPE}\r\n{empty}"
+                "200 OK\r\nVia: 1.1 squid\r\nAge: 90\r\nContent-Type: {CONTENT_TYPE}\r\n{EMPTY_BODY}"
             ),
-            ExchangeStep::Proxy,
             "repeats an old answer, says “1.1 squid”: exempt this URL",
         ),
     ];
-    for (answer, step, expected) in rows {
-        let url = start_server(format!("HTTP/1.1 {answer}"), Vec::new(), REQUEST_TIMEOUT).await;
-        let failure = exchange(&url).await.unwrap_err();
-        assert_eq!(failure.step, step, "{answer}: {failure:?}");
-        assert!(failure.message.as_str().contains(expected), "{answer}: {failure:?}");
+    for (response, expected) in rows {
+        assert_diagnosis(&response, ExchangeStep::Proxy, expected).await;
     }
 }
 
@@ -185,9 +172,9 @@ async fn a_license_node_can_ask_for_a_later_retry_or_report_an_unknown_key() {
 
 #[tokio::test]
 async fn too_long_too_slow_and_garbled_answers_end_in_an_error() {
-    let ours = "HTTP/1.1 200 OK\r\nContent-Type: application/vnd.leasehold.exchange\r\n\r\n";
-    let flood = start_server(ours.to_owned(), vec![7; 64 << 10], Duration::ZERO).await;
-    let drip = start_server(ours.to_owned(), vec![7], REQUEST_TIMEOUT / 10).await;
+    let valid_head = "HTTP/1.1 200 OK\r\nContent-Type: application/vnd.leasehold.exchange\r\n\r\n";
+    let flood = start_server(valid_head.to_owned(), vec![7; 64 << 10], Duration::ZERO).await;
+    let drip = start_server(valid_head.to_owned(), vec![7], REQUEST_TIMEOUT / 10).await;
     let silence = start_server("HTTP/1.1".to_owned(), vec![b' '], REQUEST_TIMEOUT * 10).await;
     let garbage =
         start_server("SSH-2.0-OpenSSH_9.2\r\n".to_owned(), Vec::new(), REQUEST_TIMEOUT).await;
@@ -198,8 +185,8 @@ async fn too_long_too_slow_and_garbled_answers_end_in_an_error() {
         (garbage, "is this the URL of a License Node?"),
     ];
     for (url, expected) in rows {
-        let asked = tokio::time::timeout(REQUEST_TIMEOUT * 5, exchange(&url)).await;
-        let failure = asked.expect("the client gives up in time").unwrap_err();
+        let result = tokio::time::timeout(REQUEST_TIMEOUT * 5, exchange(&url)).await;
+        let failure = result.expect("the client gives up in time").unwrap_err();
         assert_eq!(failure.step, ExchangeStep::Answer, "{failure:?}");
         assert!(failure.message.as_str().contains(expected), "{expected}: {failure:?}");
     }
@@ -216,7 +203,7 @@ async fn a_refused_connection_suggests_a_firewall() {
 }
 
 #[test]
-fn each_wrong_setting_is_refused() {
+fn each_invalid_setting_is_rejected() {
     let proxy = |address: &str| CloudSettings {
         proxy: Some(address.to_owned()),
         ..CloudSettings::default()
@@ -232,18 +219,22 @@ fn each_wrong_setting_is_refused() {
         );
     }
     let user = Some("leasehold".to_owned());
-    let half = CloudSettings { proxy_user: user, ..proxy("http://proxy:1") };
-    assert!(matches!(half.validate(), Err(CloudSettingsError::IncompleteProxyUser)));
-    let no_authority = CloudSettings { ca_only: true, ..CloudSettings::default() };
-    assert!(matches!(no_authority.validate(), Err(CloudSettingsError::MissingCaFile)));
-    let no_file = CloudSettings { ca_file: Some("/nowhere".into()), ..CloudSettings::default() };
+    let user_without_password = CloudSettings { proxy_user: user, ..proxy("http://proxy:1") };
     assert!(matches!(
-        CloudClient::new(&no_file, &RejectedProxyCredentials::default()),
+        user_without_password.validate(),
+        Err(CloudSettingsError::IncompleteProxyUser)
+    ));
+    let ca_only_without_file = CloudSettings { ca_only: true, ..CloudSettings::default() };
+    assert!(matches!(ca_only_without_file.validate(), Err(CloudSettingsError::MissingCaFile)));
+    let missing_file =
+        CloudSettings { ca_file: Some("/nowhere".into()), ..CloudSettings::default() };
+    assert!(matches!(
+        CloudClient::new(&missing_file, &RejectedProxyCredentials::default()),
         Err(CloudSettingsError::Unreadable { .. })
     ));
-    let no_pem = CloudSettings { ca_file: Some("Cargo.toml".into()), ..CloudSettings::default() };
+    let not_pem = CloudSettings { ca_file: Some("Cargo.toml".into()), ..CloudSettings::default() };
     assert!(matches!(
-        CloudClient::new(&no_pem, &RejectedProxyCredentials::default()),
+        CloudClient::new(&not_pem, &RejectedProxyCredentials::default()),
         Err(CloudSettingsError::InvalidCaFile(leasehold_transport::TlsError::NotPem { .. }))
     ));
 }

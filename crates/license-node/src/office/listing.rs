@@ -1,19 +1,20 @@
-//! Prints lists for people and for scripts.
+//! The output of the `list` commands of `license-node`: an aligned text table for people, or a JSON
+//! array for scripts (`--json`).
 
 use std::io::Write;
 
 use comfy_table::{CellAlignment, Table, presets};
 use serde_json::{Map, Value};
 
-/// Rows under headings. As JSON, each row is an object whose field names are the headings.
+/// A table with column headers. As JSON, each row is an object whose keys are the headers.
 pub(crate) struct Listing {
     headers: &'static [&'static str],
     rows: Vec<Vec<Value>>,
 }
 
 impl Listing {
-    pub(crate) fn new(heads: &'static [&'static str]) -> Self {
-        Self { headers: heads, rows: Vec::new() }
+    pub(crate) fn new(headers: &'static [&'static str]) -> Self {
+        Self { headers, rows: Vec::new() }
     }
 
     pub(crate) fn add_row<const COUNT: usize>(&mut self, row: [Value; COUNT]) {
@@ -23,8 +24,8 @@ impl Listing {
 
     pub(crate) fn write(self, as_json: bool, out: &mut impl Write) -> anyhow::Result<()> {
         if as_json {
-            let heads = || self.headers.iter().map(ToString::to_string);
-            let rows = self.rows.into_iter().map(|row| heads().zip(row).collect::<Map<_, _>>());
+            let keys = || self.headers.iter().map(ToString::to_string);
+            let rows = self.rows.into_iter().map(|row| keys().zip(row).collect::<Map<_, _>>());
             let rows: Vec<Value> = rows.map(Value::Object).collect();
             writeln!(out, "{}", serde_json::to_string_pretty(&rows)?)?;
             return Ok(());
@@ -35,9 +36,10 @@ impl Listing {
         }
         let mut table = Table::new();
         table.load_style(presets::NOTHING);
-        table.set_header(self.headers.iter().map(|head| head.to_uppercase().replace('_', " ")));
+        table.set_header(self.headers.iter().map(|header| header.to_uppercase().replace('_', " ")));
         for (index, column) in table.column_iter_mut().enumerate() {
             column.set_padding((0, 2));
+            // Numeric columns are right-aligned.
             if self.rows.iter().all(|row| row.get(index).is_some_and(Value::is_number)) {
                 column.set_cell_alignment(CellAlignment::Right);
             }
@@ -61,9 +63,13 @@ fn format_cell(cell: &Value) -> String {
 /// Escapes control characters. The text may come from a cluster or a file, and must not control the
 /// terminal.
 pub(crate) fn escape_control_chars(text: &str) -> String {
-    let shown = |character: char| match character.is_control() {
-        true => character.escape_default().collect(),
-        false => vec![character],
-    };
-    text.chars().flat_map(shown).collect()
+    let mut escaped = String::new();
+    for character in text.chars() {
+        if character.is_control() {
+            escaped.extend(character.escape_default());
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
 }

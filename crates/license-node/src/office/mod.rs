@@ -1,5 +1,11 @@
-//! The commands of the vendor's staff: customers, their installations, orders, activation codes,
-//! and what clusters have reported.
+//! The back-office CLI of `license-node`, for the vendor's staff. This file defines the subcommands
+//! and dispatches them. They work directly on the SQLite database, even while the server runs.
+//!
+//! | module | commands |
+//! |---|---|
+//! | [`orders`], [`place_order`] | customers, their installations, orders, activation codes |
+//! | [`reports`] | clusters, the usage that they report, and the exchange of files with them |
+//! | [`setup`] | creating the database and the keys, key rotation, restoring a backup |
 
 mod listing;
 mod orders;
@@ -39,8 +45,8 @@ impl LicenseNodeDir {
         self.dir.join("license-node.db")
     }
 
-    /// Makes the folder if it is missing. Only the system account that runs this program may enter
-    /// it, because it holds customers' data and keys.
+    /// Creates the folder if it is missing. Only the system account that runs this program may
+    /// enter it, because it holds customers' data and keys.
     fn create(&self) -> anyhow::Result<()> {
         file::make_private_folder(&self.dir)
     }
@@ -81,16 +87,24 @@ pub(crate) enum OfficeCommand {
     },
 }
 
-/// Runs a command. Returns true if the program must end with exit code 3.
+/// The result of a command that has not failed. It decides the exit code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OfficeOutcome {
+    Done,
+    /// The command `silent` has listed at least one cluster that has stopped reporting.
+    SilentClustersFound,
+}
+
+/// Opens the database, runs a command, and closes the database even if the command fails.
 pub(crate) async fn run(
     folder: &LicenseNodeDir,
     command: &OfficeCommand,
     out: &mut impl Write,
-) -> anyhow::Result<bool> {
+) -> anyhow::Result<OfficeOutcome> {
     let store = folder.open_store().await?;
-    let done = dispatch(folder, &store, command, out).await;
+    let result = dispatch(folder, &store, command, out).await;
     store.close().await;
-    done
+    result
 }
 
 async fn dispatch(
@@ -98,7 +112,7 @@ async fn dispatch(
     store: &VendorDatabase,
     command: &OfficeCommand,
     out: &mut impl Write,
-) -> anyhow::Result<bool> {
+) -> anyhow::Result<OfficeOutcome> {
     match command {
         OfficeCommand::Customer(command) => {
             orders::run_customer_command(store, command, out).await?
@@ -112,10 +126,10 @@ async fn dispatch(
             reports::run_cluster_command(store, command, out).await?
         }
         OfficeCommand::Export(options) => {
-            reports::export_entitlement((folder, store), options, out).await?
+            reports::export_entitlement(folder, store, options, out).await?
         }
         OfficeCommand::Exchange(options) => {
-            reports::answer_report_file((folder, store), options, out).await?;
+            reports::answer_report_file(folder, store, options, out).await?;
         }
         OfficeCommand::Usage(options) => reports::list_usage(store, options, out).await?,
         OfficeCommand::Silent(options) => return reports::list_silent(store, options, out).await,
@@ -124,5 +138,5 @@ async fn dispatch(
             writeln!(out, "copied to {}", to.display())?;
         }
     }
-    Ok(false)
+    Ok(OfficeOutcome::Done)
 }

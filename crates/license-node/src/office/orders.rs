@@ -1,4 +1,8 @@
-//! `license-node customer | installation | order | code`.
+//! The sales commands of the vendor's CLI: `license-node customer | installation | order | code`.
+//!
+//! A customer has installations, each of which runs as one cluster. Orders change the licenses of
+//! an installation. An activation code is a one-time secret with which a cluster enrolls for an
+//! installation. The SQL is in [`crate::store::sales`].
 
 use std::io::Write;
 
@@ -9,7 +13,7 @@ use leasehold_types::exchange::ActivationCode;
 use super::Listing;
 use super::place_order::{self, OrderOptions};
 use crate::issuer::OrderChange;
-use crate::store::{VendorDatabase, now_s, sales};
+use crate::store::{DAY_S, VendorDatabase, now_s, sales};
 use crate::{draft, keys};
 
 #[derive(Subcommand)]
@@ -112,16 +116,16 @@ pub(super) async fn run_installation_command(
             writeln!(out, "installation {id}")?;
         }
         InstallationCommand::List { json } => {
-            let heads = &["installation", "customer", "name", "contact", "serial", "cluster"];
-            let mut listing = Listing::new(heads);
-            for it in sales::installations(&mut transaction).await? {
-                let cluster = it.cluster.map(|cluster| cluster.to_string());
+            let headers = &["installation", "customer", "name", "contact", "serial", "cluster"];
+            let mut listing = Listing::new(headers);
+            for installation in sales::installations(&mut transaction).await? {
+                let cluster = installation.cluster.map(|cluster| cluster.to_string());
                 listing.add_row([
-                    it.id.into(),
-                    it.customer.into(),
-                    it.name.into(),
-                    it.contact.into(),
-                    it.serial.into(),
+                    installation.id.into(),
+                    installation.customer.into(),
+                    installation.name.into(),
+                    installation.contact.into(),
+                    installation.serial.into(),
                     cluster.into(),
                 ]);
             }
@@ -140,18 +144,19 @@ pub(super) async fn run_order_command(
     let mut transaction = store.begin().await?;
     match command {
         OrderCommand::Place(options) => {
+            // `place` uses its own transactions, because it may wait for a confirmation.
             drop(transaction);
             place_order::place(store, options, out).await?;
         }
         OrderCommand::List { installation, json } => {
             let mut listing = Listing::new(&["serial", "placed_at", "reference", "changes"]);
             for order in sales::orders(&mut transaction, *installation).await? {
-                let at = jiff::Timestamp::from_second(order.placed_at)?.to_string();
+                let placed_at = jiff::Timestamp::from_second(order.placed_at)?.to_string();
                 let changes: Vec<String> = order.changes.iter().map(describe_change).collect();
                 let changes = changes.join(", ");
                 listing.add_row([
                     order.serial.into(),
-                    at.into(),
+                    placed_at.into(),
                     order.reference.into(),
                     changes.into(),
                 ]);
@@ -163,30 +168,35 @@ pub(super) async fn run_order_command(
     Ok(())
 }
 
+/// Describes a change in a few words, for `order list`.
 fn describe_change(change: &OrderChange) -> String {
     match change {
         OrderChange::Put(set) => format!("set {} as given", set.name),
         OrderChange::Remove(set) => format!("without set {set}"),
-        OrderChange::Units { set, feature, more } => format!("{more:+} {feature} in {set}"),
+        OrderChange::Units { set, feature, delta } => format!("{delta:+} {feature} in {set}"),
         OrderChange::Renew { set, contract_end, maintenance_until } => {
-            let date = |what, date: &Option<Date>| date.map(|it| format!(" {what} {it}"));
-            let dates = [date("until", contract_end), date("maintained until", maintenance_until)];
+            let labeled = |label, date: &Option<Date>| date.map(|date| format!(" {label} {date}"));
+            let dates =
+                [labeled("until", contract_end), labeled("maintained until", maintenance_until)];
             format!("{set}{}", dates.into_iter().flatten().collect::<String>())
         }
     }
 }
 
+/// Generates an activation code and prints it. The database stores only its digest, so the code
+/// can't be shown again.
 pub(super) async fn create_activation_code(
     store: &VendorDatabase,
     options: &CodeOptions,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
-    let mut random = [0; 15];
-    random.copy_from_slice(&keys::random_bytes()?[..15]);
+    const CODE_RANDOM_BYTES: usize = 15;
+    let mut random = [0; CODE_RANDOM_BYTES];
+    random.copy_from_slice(&keys::random_bytes()?[..CODE_RANDOM_BYTES]);
     let code = ActivationCode::from_random_bytes(random);
     let mut transaction = store.begin().await?;
     let installation = sales::installation(&mut transaction, options.installation).await?;
-    let expires_at = now_s() + i64::from(options.days) * 86_400;
+    let expires_at = now_s() + i64::from(options.days) * DAY_S;
     sales::add_code(&mut transaction, &code, installation.id, expires_at).await?;
     transaction.commit().await?;
     writeln!(out, "{code}")?;

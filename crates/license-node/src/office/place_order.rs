@@ -1,4 +1,10 @@
-//! `license-node order place`: says what the customer gains and loses, and places the order.
+//! `license-node order place`: changes the license sets (named bundles of licenses) of a customer's
+//! installation, in three steps: plan, confirm, apply.
+//!
+//! 1. Compute the new sets with [`crate::issuer`], and print what the customer gains and loses.
+//! 2. On a terminal, ask for confirmation. No transaction is open during this step.
+//! 3. Compute the sets again in a new transaction, and store the order. The cluster gets its new
+//!    entitlement, the signed list of its sets, in the reply to its next report.
 
 use std::collections::BTreeSet;
 use std::io::{IsTerminal as _, Write};
@@ -55,17 +61,18 @@ pub(crate) struct OrderOptions {
     yes: bool,
 }
 
-/// The part of an order's file that is read: its license sets. The file may describe a whole
-/// entitlement, whose other keys an order does not use.
+/// The content of the `--sets` file. The file may describe a whole entitlement, but an order uses
+/// only its license sets.
 #[derive(Deserialize)]
 struct SetsFile {
     sets: Vec<LicenseSet>,
 }
 
-/// The keys of an entitlement that the License Node fills in itself.
+/// The TOML keys of an entitlement that this program fills in itself. They are ignored in a
+/// `--sets` file without a warning.
 const GENERATED_KEYS: [&str; 4] = ["cluster", "serial", "issued", "customer"];
 
-/// What an order does to an installation.
+/// The license sets of an installation before and after an order that is not stored yet.
 struct OrderPlan {
     installation: sales::Installation,
     changes: Vec<OrderChange>,
@@ -79,54 +86,61 @@ pub(super) async fn place(
     options: &OrderOptions,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
-    let mut notes = std::io::stderr();
-    let changes = options.collect_changes(&mut notes)?;
+    let mut stderr = std::io::stderr();
+    let changes = options.collect_changes(&mut stderr)?;
     let mut transaction = store.begin().await?;
     let plan = options.plan(&mut transaction, &changes).await?;
-    let known = sales::features(&mut transaction).await?;
-    // No transaction stays open while a person reads and thinks, because clusters report meanwhile.
+    let existing_features = sales::features(&mut transaction).await?;
+    // An open transaction would block the reports of clusters while the user reads the plan.
     drop(transaction);
-    for line in plan.describe(options.contact_days, &known) {
-        writeln!(notes, "{}", escape_control_chars(&line))?;
+    for line in plan.describe(options.contact_days, &existing_features) {
+        writeln!(stderr, "{}", escape_control_chars(&line))?;
     }
-    let has_terminal = std::io::stdin().is_terminal() && notes.is_terminal();
-    let is_asked = has_terminal && !options.yes && !options.dry_run;
-    if is_asked {
-        write!(notes, "Place this order? [y/N] ")?;
+    let has_terminal = std::io::stdin().is_terminal() && stderr.is_terminal();
+    let needs_confirmation = has_terminal && !options.yes && !options.dry_run;
+    if needs_confirmation {
+        write!(stderr, "Place this order? [y/N] ")?;
         let mut answer = String::new();
         std::io::stdin().read_line(&mut answer)?;
-        let is_agreed = ["y", "yes"].contains(&answer.trim().to_lowercase().as_str());
-        ensure!(is_agreed, "the order was not placed");
+        let is_confirmed = ["y", "yes"].contains(&answer.trim().to_lowercase().as_str());
+        ensure!(is_confirmed, "the order was not placed");
     }
     let mut transaction = store.begin().await?;
-    let current = options.plan(&mut transaction, &changes).await?;
-    // Scripts may place several orders at the same time. But a person has agreed to what was shown.
+    let current_plan = options.plan(&mut transaction, &changes).await?;
+    // Another order may have been placed in the meantime. That is fine for scripts, which may place
+    // orders concurrently. But a user has confirmed exactly the plan that was shown.
+    let is_plan_unchanged = current_plan.before == plan.before && current_plan.after == plan.after;
     ensure!(
-        !is_asked || (&current.before, &current.after) == (&plan.before, &plan.after),
+        !needs_confirmation || is_plan_unchanged,
         "installation {} has changed meanwhile: place the order again",
         options.installation
     );
-    let serial = options.store_order(&mut transaction, &current).await?;
+    let serial = options.store_order(&mut transaction, &current_plan).await?;
     if options.dry_run {
+        // The order has passed all checks. Returning without a commit rolls it back.
         writeln!(out, "nothing was changed, because of --dry-run")?;
         return Ok(());
     }
     transaction.commit().await?;
-    let when = match plan.installation.cluster {
+    let delivery = match plan.installation.cluster {
         Some(cluster) => format!("cluster {cluster} gets it with its next exchange"),
         None => "the cluster that enrolls gets it".to_owned(),
     };
-    writeln!(out, "entitlement {serial}: {when}")?;
+    writeln!(out, "entitlement {serial}: {delivery}")?;
     Ok(())
 }
 
 impl OrderPlan {
-    /// Returns lines for the person who places the order.
-    fn describe(&self, contact_days: Option<u32>, known: &BTreeSet<FeatureId>) -> Vec<String> {
+    /// Returns the lines of the preview: what changes, and which features no customer has yet.
+    fn describe(
+        &self,
+        contact_days: Option<u32>,
+        existing_features: &BTreeSet<FeatureId>,
+    ) -> Vec<String> {
         let Self { installation, before, after, today, .. } = self;
         let mut lines = vec![format!("{}, {}:", installation.customer, installation.name)];
-        let effects = unit_changes(before, after, *today);
-        lines.extend(effects.iter().map(|effect| format!("  {effect}")));
+        let gains_and_losses = unit_changes(before, after, *today);
+        lines.extend(gains_and_losses.iter().map(|change| format!("  {change}")));
         lines.extend(
             describe_other_changes(before, after).iter().map(|change| format!("  {change}")),
         );
@@ -134,12 +148,14 @@ impl OrderPlan {
             let before = installation.contact_days;
             lines.push(format!("  days without contact to the vendor: {before} → {days}"));
         }
-        if lines.len() == 1 {
+        let has_only_heading = lines.len() == 1;
+        if has_only_heading {
             lines.push("  nothing changes".to_owned());
         }
-        let (misspelt, new): (Vec<_>, Vec<_>) =
-            new_features(known, after).into_iter().partition(|(_, similar)| !similar.is_empty());
-        for (feature, similar) in misspelt {
+        let (likely_typos, new): (Vec<_>, Vec<_>) = new_features(existing_features, after)
+            .into_iter()
+            .partition(|(_, similar)| !similar.is_empty());
+        for (feature, similar) in likely_typos {
             let similar = join_features(&similar);
             lines.push(format!("no customer has the feature {feature} yet. Similar: {similar}"));
         }
@@ -156,18 +172,22 @@ fn join_features(features: &[FeatureId]) -> String {
 }
 
 impl OrderOptions {
-    fn collect_changes(&self, notes: &mut impl Write) -> anyhow::Result<Vec<OrderChange>> {
+    /// Turns the options into changes. They apply in this order: `--sets`, `--units`, `--renew`,
+    /// `--remove`.
+    fn collect_changes(&self, stderr: &mut impl Write) -> anyhow::Result<Vec<OrderChange>> {
         let mut changes = Vec::new();
         if let Some(path) = &self.sets {
-            let sets = read_sets(path, self.contact_days.is_some(), notes)?;
+            let sets = read_sets(path, self.contact_days.is_some(), stderr)?;
             changes.extend(sets.into_iter().map(OrderChange::Put));
         }
         if !self.renew.is_empty() && self.contract_end.or(self.maintenance_until).is_none() {
             bail!("--renew moves dates: add --contract-end, --maintenance-until or both");
         }
-        let (contract_end, maintenance_until) = (self.contract_end, self.maintenance_until);
-        let is_empty = changes.is_empty() && self.units.is_empty() && self.renew.is_empty();
-        if is_empty && self.remove.is_empty() && self.contact_days.is_none() {
+        let changes_no_set = changes.is_empty()
+            && self.units.is_empty()
+            && self.renew.is_empty()
+            && self.remove.is_empty();
+        if changes_no_set && self.contact_days.is_none() {
             bail!(
                 "the order changes nothing: give --sets, --units, --renew, --remove or --contact-days"
             );
@@ -175,8 +195,8 @@ impl OrderOptions {
         changes.extend(self.units.iter().cloned());
         changes.extend(self.renew.iter().cloned().map(|set| OrderChange::Renew {
             set,
-            contract_end,
-            maintenance_until,
+            contract_end: self.contract_end,
+            maintenance_until: self.maintenance_until,
         }));
         changes.extend(self.remove.iter().cloned().map(OrderChange::Remove));
         Ok(changes)
@@ -188,51 +208,56 @@ impl OrderOptions {
         changes: &[OrderChange],
     ) -> anyhow::Result<OrderPlan> {
         let installation = sales::installation(transaction, self.installation).await?;
-        let (before, today) = (sales::sets(transaction, installation.id).await?, draft::today()?);
+        let before = sales::sets(transaction, installation.id).await?;
+        let today = draft::today()?;
         let after = issuer::apply_order(&before, changes, today)?;
         Ok(OrderPlan { installation, changes: changes.to_vec(), before, after, today })
     }
 
-    /// Enters the order, and returns the serial of the new entitlement.
+    /// Stores the order without committing, and returns the serial of the new entitlement.
     async fn store_order(
         &self,
         transaction: &mut WriteTransaction,
         plan: &OrderPlan,
     ) -> anyhow::Result<u64> {
-        let order = (self.reference.as_str(), plan.changes.as_slice());
-        let terms = (plan.today, self.contact_days);
+        let order = sales::NewOrder {
+            reference: &self.reference,
+            changes: &plan.changes,
+            resulting_sets: &plan.after,
+            issued: plan.today,
+            contact_days: self.contact_days,
+        };
         let installation = &plan.installation;
-        let serial =
-            sales::place_order(transaction, installation, order, &plan.after, terms).await?;
+        let serial = sales::place_order(transaction, installation, order).await?;
         // Rejects an order whose entitlement no cluster would accept. If no cluster has enrolled
         // yet, the check uses an id of zeros.
-        let after = sales::installation(transaction, self.installation).await?;
+        let updated = sales::installation(transaction, self.installation).await?;
         let cluster = installation.cluster.unwrap_or_default();
-        sales::entitlement(transaction, &after, cluster).await?.validate()?;
+        sales::entitlement(transaction, &updated, cluster).await?.validate()?;
         Ok(serial)
     }
 }
 
-/// Reads the license sets in an order's file. Names the keys that have no effect.
+/// Reads the license sets in a `--sets` file, and warns about top-level keys that have no effect.
 fn read_sets(
     path: &Path,
-    has_contact_days: bool,
-    notes: &mut impl Write,
+    has_contact_days_option: bool,
+    stderr: &mut impl Write,
 ) -> anyhow::Result<Vec<LicenseSet>> {
     let SetsFile { sets } = file::read_toml(path)?;
-    let keys: toml::Table = file::read_toml(path)?;
-    let usual_days = toml::Value::from(i64::from(CONTACT_DAYS_MIN));
-    for (key, value) in &keys {
+    let table: toml::Table = file::read_toml(path)?;
+    let default_days = toml::Value::from(i64::from(CONTACT_DAYS_MIN));
+    for (key, value) in &table {
         let advice = match key.as_str() {
             "sets" => continue,
-            known if GENERATED_KEYS.contains(&known) => continue,
-            "contact_days" if has_contact_days || *value == usual_days => continue,
+            name if GENERATED_KEYS.contains(&name) => continue,
+            "contact_days" if has_contact_days_option || *value == default_days => continue,
             "contact_days" => "give --contact-days",
             "set" => "license sets begin with [[sets]]",
             _ => "it is unknown",
         };
         let key = escape_control_chars(key);
-        writeln!(notes, "{}: {key} has no effect: {advice}", path.display())?;
+        writeln!(stderr, "{}: {key} has no effect: {advice}", path.display())?;
     }
     Ok(sets)
 }
@@ -240,11 +265,11 @@ fn read_sets(
 /// Parses a value of `--units`, such as `production:asr.tier1=+20`.
 fn parse_units_change(text: &str) -> Result<OrderChange, String> {
     let expected = "expected SET:FEATURE=±UNITS, such as production:asr.tier1=+20";
-    let (pool, more) = text.split_once('=').ok_or(expected)?;
-    let (set, feature) = pool.split_once(':').ok_or(expected)?;
+    let (set_and_feature, delta) = text.split_once('=').ok_or(expected)?;
+    let (set, feature) = set_and_feature.split_once(':').ok_or(expected)?;
     let feature: FeatureId = feature.parse().map_err(|error| format!("{error}"))?;
     let set = set.parse().map_err(|error| format!("{error}"))?;
-    Ok(OrderChange::Units { set, feature, more: more.parse().map_err(|_| expected)? })
+    Ok(OrderChange::Units { set, feature, delta: delta.parse().map_err(|_| expected)? })
 }
 
 #[cfg(test)]

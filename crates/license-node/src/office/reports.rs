@@ -1,4 +1,10 @@
+//! The commands of the vendor's CLI that deal with customers' clusters and their usage reports:
 //! `license-node cluster | export | exchange | usage | silent`.
+//!
+//! They list what clusters have reported, carry entitlements (signed lists of licenses) and replies
+//! as files to air-gapped clusters, and repair the records after a restore of the database. A
+//! *series* is an unbroken sequence of reports from one cluster. A *flag* marks a problem that the
+//! staff must resolve, such as two clusters with the same id.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -10,16 +16,16 @@ use leasehold_types::limits::SEALED_REPORT_BYTES_MAX;
 use leasehold_types::names::{ClusterId, Series};
 use serde_json::Value;
 
-use super::{LicenseNodeDir, Listing};
+use super::{LicenseNodeDir, Listing, OfficeOutcome};
 use crate::service::exchange::ReportHandler;
 use crate::service::silence;
 use crate::service::vault::Vault;
 use crate::store::clusters::{self, ClusterFlag, ClusterUsageRow};
-use crate::store::{VendorDatabase, WriteTransaction, sales, series, unknown_clusters};
+use crate::store::{DAY_S, VendorDatabase, WriteTransaction, sales, series, unknown_clusters};
 use crate::{file, keys};
 
 /// A cluster is silent if it has not reported for seven days, as promised to customers.
-pub(crate) const SILENT_AFTER_S: i64 = 7 * 86_400;
+pub(crate) const SILENT_AFTER_S: i64 = 7 * DAY_S;
 
 #[derive(Subcommand)]
 pub(crate) enum ClusterCommand {
@@ -153,12 +159,13 @@ pub(super) async fn run_cluster_command(
             list_series(transaction, *cluster, options, out).await?;
         }
         ClusterCommand::Rehearsal { cluster, series, undo } => {
+            let is_billed = *undo;
             anyhow::ensure!(
-                series::set_billed(&mut transaction, *cluster, *series, *undo).await?,
+                series::set_billed(&mut transaction, *cluster, *series, is_billed).await?,
                 "cluster {cluster} has no series {series}: see `license-node cluster series {cluster}`"
             );
             transaction.commit().await?;
-            writeln!(out, "series {series} is {}billed", if *undo { "" } else { "not " })?;
+            writeln!(out, "series {series} is {}billed", if is_billed { "" } else { "not " })?;
         }
         ClusterCommand::Reconcile { cluster } => {
             reconcile(&mut transaction, *cluster, out).await?;
@@ -174,7 +181,7 @@ async fn list_clusters(
     options: &ListOptions,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
-    let heads = &[
+    let headers = &[
         "cluster",
         "installation",
         "customer",
@@ -185,16 +192,16 @@ async fn list_clusters(
         "state",
         "flags",
     ];
-    let mut listing = Listing::new(heads);
+    let mut listing = Listing::new(headers);
     for cluster in clusters::list(&mut transaction).await? {
         let installation = sales::installation(&mut transaction, cluster.installation).await?;
         let flags = clusters::flags(&mut transaction, cluster.id).await?;
-        let at = Timestamp::from_second(cluster.last_contact_at)?.to_string();
+        let last_contact = Timestamp::from_second(cluster.last_contact_at)?.to_string();
         listing.add_row([
             cluster.id.to_string().into(),
             installation.id.into(),
             installation.customer.into(),
-            at.into(),
+            last_contact.into(),
             cluster.last_via.into(),
             cluster.reported_serial.into(),
             cluster.versions.into(),
@@ -214,17 +221,17 @@ async fn list_series(
     options: &ListOptions,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
-    let heads = &["series", "last_report", "billed", "recognitions", "syntheses", "cpa_results"];
-    let mut listing = Listing::new(heads);
-    for it in series::list_totals(&mut transaction, cluster).await? {
-        let last = Timestamp::from_second(it.last_at)?.to_string();
+    let headers = &["series", "last_report", "billed", "recognitions", "syntheses", "cpa_results"];
+    let mut listing = Listing::new(headers);
+    for totals in series::list_totals(&mut transaction, cluster).await? {
+        let last_report = Timestamp::from_second(totals.last_at)?.to_string();
         listing.add_row([
-            it.id.into(),
-            if it.last_at == 0 { "" } else { last.as_str() }.into(),
-            if it.is_billed { "yes" } else { "no" }.into(),
-            it.recognitions.into(),
-            it.syntheses.into(),
-            it.cpa_results.into(),
+            totals.id.into(),
+            if totals.last_at == 0 { "" } else { last_report.as_str() }.into(),
+            if totals.is_billed { "yes" } else { "no" }.into(),
+            totals.recognitions.into(),
+            totals.syntheses.into(),
+            totals.cpa_results.into(),
         ]);
     }
     drop(transaction);
@@ -237,20 +244,22 @@ async fn list_unknown(
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
     let mut listing = Listing::new(&["cluster", "serial", "first_report", "last_report"]);
-    for stranger in unknown_clusters::list(&mut transaction).await? {
-        let [first, last] = [stranger.first_at, stranger.last_at].map(Timestamp::from_second);
+    for unknown in unknown_clusters::list(&mut transaction).await? {
+        let first_report = Timestamp::from_second(unknown.first_at)?;
+        let last_report = Timestamp::from_second(unknown.last_at)?;
         listing.add_row([
-            stranger.id.to_string().into(),
-            stranger.serial.into(),
-            first?.to_string().into(),
-            last?.to_string().into(),
+            unknown.id.to_string().into(),
+            unknown.serial.into(),
+            first_report.to_string().into(),
+            last_report.to_string().into(),
         ]);
     }
     drop(transaction);
     listing.write(options.json, out)
 }
 
-/// Enrolls an unknown cluster, which replaces the installation's former one.
+/// Enrolls an unknown cluster without an activation code, and retires the cluster that the
+/// installation had before.
 async fn adopt(
     transaction: &mut WriteTransaction,
     cluster: ClusterId,
@@ -262,30 +271,30 @@ async fn adopt(
         unknown_clusters::adopt(transaction, cluster, installation.id).await?,
         "no unknown cluster {cluster} has reported: see `license-node cluster unknown`"
     );
-    if let Some(before) = sales::assign_cluster(transaction, &installation, cluster).await? {
-        clusters::retire(transaction, before).await?;
-        writeln!(out, "cluster {before} is retired")?;
+    if let Some(replaced) = sales::assign_cluster(transaction, &installation, cluster).await? {
+        clusters::retire(transaction, replaced).await?;
+        writeln!(out, "cluster {replaced} is retired")?;
     }
     Ok(())
 }
 
-/// Clears a cluster's flags, after a person has made sure that the database has all orders.
+/// Clears a cluster's flags, after the staff has made sure that the database has all orders.
 async fn reconcile(
     transaction: &mut WriteTransaction,
     cluster: ClusterId,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
-    let known = clusters::find(transaction, cluster).await?;
-    let known = known.with_context(|| format!("cluster {cluster} is not known"))?;
-    let installation = sales::installation(transaction, known.installation).await?;
-    let flags = clusters::flags(transaction, known.id).await?;
+    let record = clusters::find(transaction, cluster).await?;
+    let record = record.with_context(|| format!("cluster {cluster} is not known"))?;
+    let installation = sales::installation(transaction, record.installation).await?;
+    let flags = clusters::flags(transaction, record.id).await?;
     if flags.iter().any(|flag| flag == ClusterFlag::DatabaseRolledBack.as_str()) {
         // The database was restored to an earlier state, so two different entitlements may have the
         // same serial. The next serial must be higher than any that was used.
-        let serial = known.reported_serial.max(installation.serial) + 1;
-        let issued = sales::entitlement(transaction, &installation, known.id).await?;
+        let serial = record.reported_serial.max(installation.serial) + 1;
+        let entitlement = sales::entitlement(transaction, &installation, record.id).await?;
         anyhow::ensure!(
-            !issued.sets.is_empty(),
+            !entitlement.sets.is_empty(),
             "installation {} has no sets, and the cluster would lose its own: enter the orders",
             installation.id
         );
@@ -293,12 +302,14 @@ async fn reconcile(
         sales::clear_lost_serials(transaction, installation.id).await?;
         writeln!(out, "the cluster's next reply has entitlement {serial}, with the orders here")?;
     }
-    clusters::clear_flags(transaction, known.id).await?;
+    clusters::clear_flags(transaction, record.id).await?;
     Ok(())
 }
 
+/// `license-node export`: signs the newest entitlement of an installation and writes it to a file.
 pub(super) async fn export_entitlement(
-    (folder, store): (&LicenseNodeDir, &VendorDatabase),
+    folder: &LicenseNodeDir,
+    store: &VendorDatabase,
     options: &ExportOptions,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
@@ -316,20 +327,25 @@ pub(super) async fn export_entitlement(
     Ok(())
 }
 
+/// `license-node exchange`: handles a report from a file as the server would, and writes the
+/// encrypted reply to a file.
 pub(super) async fn answer_report_file(
-    (folder, store): (&LicenseNodeDir, &VendorDatabase),
+    folder: &LicenseNodeDir,
+    store: &VendorDatabase,
     options: &ExchangeOptions,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
-    let (store, vault) = (store.clone(), Vault::load(&folder.keys_path())?);
-    let exchange =
-        ReportHandler { store, vault, accepts_test_clusters: options.accept_test_clusters };
+    let report_handler = ReportHandler {
+        store: store.clone(),
+        vault: Vault::load(&folder.keys_path())?,
+        accepts_test_clusters: options.accept_test_clusters,
+    };
     let input = options.input.display();
-    let sealed = file::read(&options.input, SEALED_REPORT_BYTES_MAX)?;
-    let answered = exchange.handle_report(&sealed, "file", keys::random_bytes()?).await;
-    let answered = answered.with_context(|| input.to_string())?;
-    file::replace(&options.out, &answered.sealed)?;
-    writeln!(out, "{}: bring {} to the cluster", answered.outcome, options.out.display())?;
+    let sealed_report = file::read(&options.input, SEALED_REPORT_BYTES_MAX)?;
+    let reply = report_handler.handle_report(&sealed_report, "file", keys::random_bytes()?).await;
+    let reply = reply.with_context(|| input.to_string())?;
+    file::replace(&options.out, &reply.sealed_reply)?;
+    writeln!(out, "{}: bring {} to the cluster", reply.outcome, options.out.display())?;
     Ok(())
 }
 
@@ -342,46 +358,37 @@ pub(super) async fn list_usage(
     if options.backup_sets {
         let mut listing =
             Listing::new(&["cluster", "set", "activations", "drills", "active_seconds"]);
-        for (cluster, used) in clusters::backup_use(&mut transaction).await? {
+        for (cluster, backup_use) in clusters::backup_use(&mut transaction).await? {
             listing.add_row([
                 cluster.to_string().into(),
-                used.set.to_string().into(),
-                used.activations.into(),
-                used.drills.into(),
-                used.active_seconds.into(),
+                backup_use.set.to_string().into(),
+                backup_use.activations.into(),
+                backup_use.drills.into(),
+                backup_use.active_seconds.into(),
             ]);
         }
         drop(transaction);
         return listing.write(options.json, out);
     }
-    let heads: &[_] = match options.by_day {
-        true => &["cluster", "day", "feature", "kind", "recognitions", "syntheses", "cpa_results"],
-        false => &["cluster", "feature", "kind", "recognitions", "syntheses", "cpa_results"],
+    let headers: &[_] = if options.by_day {
+        &["cluster", "day", "feature", "kind", "recognitions", "syntheses", "cpa_results"]
+    } else {
+        &["cluster", "feature", "kind", "recognitions", "syntheses", "cpa_results"]
     };
-    let mut listing = Listing::new(heads);
-    for ClusterUsageRow { cluster, day, row } in
-        clusters::usage(&mut transaction, options.by_day).await?
-    {
-        let cluster: Value = cluster.to_string().into();
-        let (feature, kind) = (row.feature.to_string().into(), row.kind.to_string().into());
-        let [recognitions, syntheses, cpa_results] =
-            [row.recognitions, row.syntheses, row.cpa_results].map(Value::from);
-        match options.by_day {
-            true => {
-                let day = day.into();
-                listing.add_row([
-                    cluster,
-                    day,
-                    feature,
-                    kind,
-                    recognitions,
-                    syntheses,
-                    cpa_results,
-                ]);
-            }
-            false => {
-                listing.add_row([cluster, feature, kind, recognitions, syntheses, cpa_results]);
-            }
+    let mut listing = Listing::new(headers);
+    let rows = clusters::usage(&mut transaction, options.by_day).await?;
+    for ClusterUsageRow { cluster, day, usage } in rows {
+        let cluster = Value::from(cluster.to_string());
+        let feature = Value::from(usage.feature.to_string());
+        let kind = Value::from(usage.kind.to_string());
+        let recognitions = Value::from(usage.recognitions);
+        let syntheses = Value::from(usage.syntheses);
+        let cpa_results = Value::from(usage.cpa_results);
+        if options.by_day {
+            let day = Value::from(day);
+            listing.add_row([cluster, day, feature, kind, recognitions, syntheses, cpa_results]);
+        } else {
+            listing.add_row([cluster, feature, kind, recognitions, syntheses, cpa_results]);
         }
     }
     drop(transaction);
@@ -392,21 +399,27 @@ pub(super) async fn list_silent(
     store: &VendorDatabase,
     options: &ListOptions,
     out: &mut impl Write,
-) -> anyhow::Result<bool> {
-    let silent = silence::find_silent_clusters(store, SILENT_AFTER_S).await?;
-    let heads = &["cluster", "customer", "contact", "silent_days", "left_days", "versions", "via"];
-    let (mut listing, has_some) = (Listing::new(heads), !silent.is_empty());
-    for it in silent {
+) -> anyhow::Result<OfficeOutcome> {
+    let silent_clusters = silence::find_silent_clusters(store, SILENT_AFTER_S).await?;
+    let headers =
+        &["cluster", "customer", "contact", "silent_days", "left_days", "versions", "via"];
+    let mut listing = Listing::new(headers);
+    let outcome = if silent_clusters.is_empty() {
+        OfficeOutcome::Done
+    } else {
+        OfficeOutcome::SilentClustersFound
+    };
+    for silent_cluster in silent_clusters {
         listing.add_row([
-            it.cluster.id.to_string().into(),
-            it.installation.customer.into(),
-            it.installation.contact.into(),
-            it.silent_days.into(),
-            it.remaining_days.into(),
-            it.cluster.versions.into(),
-            it.cluster.last_via.into(),
+            silent_cluster.cluster.id.to_string().into(),
+            silent_cluster.installation.customer.into(),
+            silent_cluster.installation.contact.into(),
+            silent_cluster.silent_days.into(),
+            silent_cluster.remaining_days.into(),
+            silent_cluster.cluster.versions.into(),
+            silent_cluster.cluster.last_via.into(),
         ]);
     }
     listing.write(options.json, out)?;
-    Ok(has_some)
+    Ok(outcome)
 }

@@ -1,4 +1,8 @@
-//! `license-node init | rotate-keys | restore`: the folder with the database and the keys.
+//! `license-node init | rotate-keys | restore`: the commands that create or replace files in the
+//! data folder of the vendor's server, which holds the SQLite database and the keys.
+//!
+//! This file defines the options and prints the next steps for the operator. The work is done in
+//! [`crate::service::vault`] (keys) and [`crate::store::backup`] (database).
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -56,24 +60,22 @@ pub(crate) async fn run(
     }
 }
 
+/// Restores the database from the backup `from`, and tells the operator what is left to do.
 async fn restore(folder: &LicenseNodeDir, from: &Path, out: &mut impl Write) -> anyhow::Result<()> {
     folder.create()?;
-    let DatabaseRestoreSummary {
-        previous_database: former,
-        newest_order,
-        installations_with_voided_code: without_code,
-    } = backup::restore(&folder.database_path(), from).await?;
+    let DatabaseRestoreSummary { previous_database, newest_order, installations_with_voided_code } =
+        backup::restore(&folder.database_path(), from).await?;
     writeln!(out, "restored {} from {}", folder.database_path().display(), from.display())?;
-    if let Some(former) = former {
-        writeln!(out, "the database of before is now {}", former.display())?;
+    if let Some(previous_database) = previous_database {
+        writeln!(out, "the database of before is now {}", previous_database.display())?;
     }
     match newest_order {
-        Some((reference, at)) => {
-            writeln!(out, "its newest order is {reference}, of {at}")?;
+        Some((reference, placed_at)) => {
+            writeln!(out, "its newest order is {reference}, of {placed_at}")?;
         }
         None => writeln!(out, "it has no orders")?,
     }
-    for installation in without_code {
+    for installation in installations_with_voided_code {
         writeln!(
             out,
             "the activation code of installation {installation} is void, because it may have been \
@@ -96,20 +98,27 @@ async fn restore(folder: &LicenseNodeDir, from: &Path, out: &mut impl Write) -> 
     Ok(())
 }
 
+/// Creates the keys and an empty database. Without `root`, it also generates the root key, which
+/// clusters trust and which signs the list of the other keys (the key set).
 async fn init(
     folder: &LicenseNodeDir,
     root: Option<&Path>,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
-    let store = folder.database_path();
-    anyhow::ensure!(!store.exists(), "{} exists already: choose another --dir", store.display());
+    let database_path = folder.database_path();
+    anyhow::ensure!(
+        !database_path.exists(),
+        "{} exists already: choose another --dir",
+        database_path.display()
+    );
     folder.create()?;
     Vault::create(&folder.keys_path(), root)?;
-    VendorDatabase::create(&store).await?.close().await;
-    let keys = folder.keys_path();
+    VendorDatabase::create(&database_path).await?.close().await;
+    let keys_folder = folder.keys_path();
     writeln!(out, "made {}", folder.dir.display())?;
     if root.is_none() {
-        let (public, private) = (keys.join("root.public.pem"), keys.join("root.private.pem"));
+        let public = keys_folder.join("root.public.pem");
+        let private = keys_folder.join("root.private.pem");
         writeln!(out, "clusters trust {}: `leasehold cluster init --trust`", public.display())?;
         writeln!(
             out,

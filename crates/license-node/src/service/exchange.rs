@@ -1,8 +1,15 @@
-//! Answers one report, from its encrypted bytes to the encrypted reply, in one transaction.
+//! The idempotent request handler of the vendor's server. It decrypts and verifies one usage report
+//! of a customer's cluster, stores it, and returns an encrypted reply, all in one transaction. The
+//! reply carries the cluster's entitlement (the signed list of its licenses) if there is a newer
+//! one. The callers are `http.rs`, and `license-node exchange` for reports that arrive as files.
 //!
 //! A report is stored once, and a repeated report gets the stored reply. So it does not matter who
-//! sends a report, how often, or which of several instances receives it. Counts are cumulative, and
-//! the higher of two counts is the valid one.
+//! sends a report, how often, or which of several instances receives it. Usage counts are
+//! cumulative, and the higher of two counts wins.
+//!
+//! A cluster numbers its reports (`seq`) within a *series*. These numbers reveal a cluster that was
+//! copied or rolled back, and reports that this database has lost. Likewise, the *serial* of an
+//! entitlement rises with each order, and reveals orders that this database has lost.
 
 use anyhow::{Context, anyhow};
 use leasehold_types::exchange::sealed::{SealedMessageKind, seal};
@@ -15,8 +22,8 @@ use crate::store::clusters::{self, ClusterFlag, ClusterRecord};
 use crate::store::sales::{self, Installation};
 use crate::store::{VendorDatabase, WriteTransaction, now_s, series, unknown_clusters};
 
-/// A cluster may start another series of reports. If it does so within this time after the last
-/// report of the old series, two running clusters share one id.
+/// If a report doesn't mention the cluster's previous series, and that series has reported within
+/// this time, two running clusters are assumed to share one id.
 const CLONE_DETECTION_WINDOW_S: i64 = 48 * 3_600;
 
 pub(crate) struct ReportHandler {
@@ -39,7 +46,7 @@ pub(crate) struct ReportRejected;
 
 /// An encrypted reply, and the result for metrics and logs.
 pub(crate) struct ExchangeResult {
-    pub(crate) sealed: Vec<u8>,
+    pub(crate) sealed_reply: Vec<u8>,
     pub(crate) outcome: &'static str,
 }
 
@@ -51,100 +58,113 @@ struct VerifiedReport {
 }
 
 impl ReportHandler {
-    /// Answers an encrypted report. `via` says how the report arrived. `random` is for the
-    /// encryption of the reply.
+    /// Answers an encrypted report. `via` says how the report arrived: `http`, `https` or `file`.
+    /// `random` is for the encryption of the reply.
     ///
     /// # Errors
-    /// [`UnknownKey`] and [`ReportRejected`] are the sender's errors. Any other error is the License
-    /// Node's own.
+    /// [`UnknownKey`] and [`ReportRejected`] are the sender's fault. Any other error is an internal
+    /// one.
     pub(crate) async fn handle_report(
         &self,
-        sealed: &[u8],
+        sealed_report: &[u8],
         via: &str,
         random: [u8; 32],
     ) -> anyhow::Result<ExchangeResult> {
-        let envelope = self.vault.decrypt_report(sealed).context(ReportRejected)?;
-        let claimed = Report::decode_unverified(&envelope).context(ReportRejected)?;
+        let envelope = self.vault.decrypt_report(sealed_report).context(ReportRejected)?;
+        // The report is decoded before it is verified, because its cluster id selects the key.
+        let unverified = Report::decode_unverified(&envelope).context(ReportRejected)?;
         let mut transaction = self.store.begin().await?;
-        let known = clusters::find(&mut transaction, claimed.cluster).await?;
-        if known.is_none() && claimed.code.is_none() {
-            return Err(self.reject_unknown_cluster(transaction, &envelope, &claimed).await?);
+        let stored_cluster = clusters::find(&mut transaction, unverified.cluster).await?;
+        if stored_cluster.is_none() && unverified.code.is_none() {
+            return Err(self.reject_unknown_cluster(transaction, &envelope, &unverified).await?);
         }
-        let signed = verify_report(&envelope, &claimed, known.as_ref()).context(ReportRejected)?;
-        let (report, digest) = (&signed.report, signed.digest);
+        let verified = verify_report(&envelope, &unverified, stored_cluster.as_ref())
+            .context(ReportRejected)?;
+        let report = &verified.report;
+        let digest = verified.digest;
         if report.test && !self.accepts_test_clusters {
             return Err(
                 anyhow!("a test cluster: see --accept-test-clusters").context(ReportRejected)
             );
         }
-        let stored = clusters::stored_reply(&mut transaction, report, digest).await?;
-        let (outcome, envelope) = match stored {
-            // The stored reply is signed again, because the vendor may have changed the signing key
+        let stored_reply = clusters::stored_reply(&mut transaction, report, digest).await?;
+        let (outcome, signed_reply) = match stored_reply {
+            // The stored reply is signed again, because the vendor may have rotated the signing key
             // since then.
-            Some(stored) => {
-                ("repeated", self.vault.sign_reply(&VendorReply::decode_unverified(&stored)?))
+            Some(reply) => {
+                ("repeated", self.vault.sign_reply(&VendorReply::decode_unverified(&reply)?))
             }
-            None => self.process_new_report(&mut transaction, &signed, known, via).await?,
+            None => {
+                self.process_new_report(&mut transaction, &verified, stored_cluster, via).await?
+            }
         };
         transaction.commit().await?;
-        let sealed = seal(SealedMessageKind::Reply(digest), &envelope, &report.reply_key, random)?;
-        Ok(ExchangeResult { sealed, outcome })
+        let sealed_reply =
+            seal(SealedMessageKind::Reply(digest), &signed_reply, &report.reply_key, random)?;
+        Ok(ExchangeResult { sealed_reply, outcome })
     }
 
-    /// Returns the error for a cluster that is not enrolled. Such a cluster gets no reply, but the
-    /// vendor's staff can see it. After a restore, it may be a customer's.
+    /// Returns the rejection for a cluster that is not enrolled. Such a cluster gets no reply, but
+    /// is recorded for the vendor's staff, because it may have enrolled after the backup from which
+    /// this database was restored. `Err` means that the database has failed.
     async fn reject_unknown_cluster(
         &self,
         mut transaction: WriteTransaction,
         envelope: &[u8],
-        claimed: &Report,
+        unverified: &Report,
     ) -> anyhow::Result<anyhow::Error> {
-        let is_signed = Report::verify(envelope, &[claimed.identity.0]).is_ok();
-        if is_signed && (!claimed.test || self.accepts_test_clusters) {
-            unknown_clusters::record(&mut transaction, claimed).await?;
+        let is_self_signed = Report::verify(envelope, &[unverified.identity.0]).is_ok();
+        if is_self_signed && (!unverified.test || self.accepts_test_clusters) {
+            unknown_clusters::record(&mut transaction, unverified).await?;
             transaction.commit().await?;
         }
-        let cluster = claimed.cluster;
+        let cluster = unverified.cluster;
         Ok(anyhow!("cluster {cluster} is not known, and sent no code").context(ReportRejected))
     }
 
-    /// Makes the first reply to a report. Returns the result for metrics and logs, and the signed
-    /// reply.
+    /// Processes a report that arrives for the first time, and stores it with its reply. Returns
+    /// the outcome for metrics and logs, and the signed reply.
     async fn process_new_report(
         &self,
         transaction: &mut WriteTransaction,
-        signed: &VerifiedReport,
-        known: Option<ClusterRecord>,
+        verified: &VerifiedReport,
+        stored_cluster: Option<ClusterRecord>,
         via: &str,
     ) -> anyhow::Result<(&'static str, Vec<u8>)> {
-        let report = &signed.report;
+        let report = &verified.report;
         if let Some(code) = &report.code
-            && !try_enroll(transaction, report, code, known.as_ref()).await?
+            && !try_enroll(transaction, report, code, stored_cluster.as_ref()).await?
         {
             // The report is not stored, because its sender has no valid code.
-            let reply = self.new_reply(signed, ReportVerdict::ActivationRefused);
+            let reply = self.new_reply(verified, ReportVerdict::ActivationRefused);
             return Ok(("activation_refused", self.vault.sign_reply(&reply)));
         }
         let cluster = clusters::find(transaction, report.cluster).await?;
         let cluster = cluster.context("the cluster is missing in the database")?;
-        let (verdict, has_gap) =
-            self.check_and_extend_series(transaction, report, &cluster, known.is_some()).await?;
+        let (verdict, has_gap) = self
+            .check_and_extend_series(transaction, report, &cluster, stored_cluster.is_some())
+            .await?;
         clusters::merge_usage(transaction, report).await?;
-        let mut reply = self.new_reply(signed, verdict);
-        (reply.has_forgotten, reply.knows_replaced) = (has_gap, report.replaces > 0);
+        let mut reply = self.new_reply(verified, verdict);
+        // `has_forgotten` asks the cluster to send all its counts again. `knows_replaced` tells it
+        // that this server has not mistaken replaced reports for lost ones.
+        reply.has_forgotten = has_gap;
+        reply.knows_replaced = report.replaces > 0;
+        // The usage of a retired cluster is recorded, but the cluster gets no updates.
         if verdict != ReportVerdict::Retired {
-            clusters::update_from_report(transaction, report, signed.signer, via).await?;
+            clusters::update_from_report(transaction, report, verified.signer, via).await?;
             reply.entitlement = self.newer_entitlement(transaction, report, &cluster).await?;
             reply.keys = self.vault.key_set_newer_than(report.keys);
         }
-        let envelope = self.vault.sign_reply(&reply);
-        clusters::store_report(transaction, report, signed.digest, &envelope).await?;
-        Ok((verdict.as_str(), envelope))
+        let signed_reply = self.vault.sign_reply(&reply);
+        clusters::store_report(transaction, report, verified.digest, &signed_reply).await?;
+        Ok((verdict.as_str(), signed_reply))
     }
 
-    /// Returns an entitlement that is newer than the cluster's, if there is one. While
-    /// [`ClusterFlag::DatabaseRolledBack`] is raised, the cluster gets none: the database may lack orders, and the
-    /// cluster would lose their units.
+    /// Returns a signed entitlement that is newer than the cluster's, if there is one.
+    ///
+    /// While [`ClusterFlag::DatabaseRolledBack`] is raised, the cluster gets none: the database may
+    /// be missing orders, and the cluster would lose their units.
     async fn newer_entitlement(
         &self,
         transaction: &mut WriteTransaction,
@@ -152,26 +172,30 @@ impl ReportHandler {
         cluster: &ClusterRecord,
     ) -> anyhow::Result<Option<String>> {
         let mut installation = sales::installation(transaction, cluster.installation).await?;
-        let mut is_forgotten =
+        let mut is_serial_lost =
             sales::is_serial_lost(transaction, installation.id, report.serial).await?;
-        let is_behind = is_forgotten || installation.serial < report.serial;
-        if is_behind && self.recover_orders(transaction, report, &installation).await? {
+        // If the cluster has a serial that this database doesn't know, the database was restored
+        // from a backup. Recover the orders from the report, or else flag the cluster.
+        let are_orders_missing = is_serial_lost || installation.serial < report.serial;
+        if are_orders_missing && self.recover_orders(transaction, report, &installation).await? {
             installation = sales::installation(transaction, installation.id).await?;
-            is_forgotten = false;
+            is_serial_lost = false;
         }
-        if installation.serial < report.serial || is_forgotten {
+        if installation.serial < report.serial || is_serial_lost {
             clusters::raise_flag(transaction, cluster.id, ClusterFlag::DatabaseRolledBack).await?;
         }
         let flags = clusters::flags(transaction, cluster.id).await?;
-        let is_set_back = flags.iter().any(|flag| flag == ClusterFlag::DatabaseRolledBack.as_str());
-        if is_set_back || installation.serial <= report.serial {
+        let is_rolled_back =
+            flags.iter().any(|flag| flag == ClusterFlag::DatabaseRolledBack.as_str());
+        if is_rolled_back || installation.serial <= report.serial {
             return Ok(None);
         }
         let entitlement = sales::entitlement(transaction, &installation, cluster.id).await?;
         Ok(Some(self.vault.sign_entitlement(&entitlement)?))
     }
 
-    /// Enters forgotten orders from the entitlement that a report shows. Returns whether the database
+    /// Recovers the orders that were lost in a restore from the entitlement in a report. A cluster
+    /// attaches its entitlement after a reply with `has_forgotten`. Returns whether the database
     /// has all orders of the installation again.
     async fn recover_orders(
         &self,
@@ -180,11 +204,13 @@ impl ReportHandler {
         installation: &Installation,
     ) -> anyhow::Result<bool> {
         let Some(envelope) = &report.entitlement else { return Ok(false) };
-        let issued = self.vault.verify_own_entitlement(envelope, report.cluster);
-        let Some(issued) = issued.ok().filter(|it| it.serial == report.serial) else {
+        let Ok(entitlement) = self.vault.verify_own_entitlement(envelope, report.cluster) else {
             return Ok(false);
         };
-        if !sales::recover_orders(transaction, installation, &issued).await? {
+        if entitlement.serial != report.serial {
+            return Ok(false);
+        }
+        if !sales::recover_orders(transaction, installation, &entitlement).await? {
             return Ok(false);
         }
         clusters::clear_flag(transaction, report.cluster, ClusterFlag::DatabaseRolledBack).await?;
@@ -192,27 +218,38 @@ impl ReportHandler {
         Ok(true)
     }
 
-    fn new_reply(&self, signed: &VerifiedReport, verdict: ReportVerdict) -> VendorReply {
-        let Report { cluster, series, seq, .. } = signed.report;
-        VendorReply::new(cluster, series, seq, signed.digest, verdict)
+    fn new_reply(&self, verified: &VerifiedReport, verdict: ReportVerdict) -> VendorReply {
+        let Report { cluster, series, seq, .. } = verified.report;
+        VendorReply::new(cluster, series, seq, verified.digest, verdict)
     }
 
     /// Adds a report to its series. Returns the verdict on the report, and whether earlier reports
-    /// are missing here.
+    /// are missing from this database.
+    ///
+    /// For example, if the last stored `seq` of the series is 7:
+    ///
+    /// | new report | result |
+    /// |---|---|
+    /// | `seq` 8 | accepted |
+    /// | `seq` 10 | accepted with a gap: 8 and 9 are missing |
+    /// | `seq` 10, `replaces` 2 | accepted without a gap: it stands for 8 and 9 |
+    /// | `seq` 7, with other content than the stored report | a fork: the series is closed |
     async fn check_and_extend_series(
         &self,
         transaction: &mut WriteTransaction,
         report: &Report,
         cluster: &ClusterRecord,
-        was_known: bool,
+        was_enrolled: bool,
     ) -> anyhow::Result<(ReportVerdict, bool)> {
-        let known = clusters::find_series(transaction, cluster.id, report.series).await?;
+        let stored_series = clusters::find_series(transaction, cluster.id, report.series).await?;
         // A cluster never repeats a number and never returns to a closed series. If this one does,
         // it was copied, or restored to an earlier state.
-        let last_seq = known.as_ref().map_or(0, |it| it.last_seq);
+        let last_seq = stored_series.as_ref().map_or(0, |stored| stored.last_seq);
         // A report that was replaced by a shorter one may arrive late, for example as a file.
-        let is_late = report.seq <= last_seq && clusters::was_replaced(transaction, report).await?;
-        let is_fork = known.is_some_and(|it| it.is_closed || (report.seq <= last_seq && !is_late));
+        let is_late_arrival =
+            report.seq <= last_seq && clusters::was_replaced(transaction, report).await?;
+        let is_fork = stored_series
+            .is_some_and(|stored| stored.is_closed || (report.seq <= last_seq && !is_late_arrival));
         let has_gap = report.seq.saturating_sub(report.replaces) > last_seq.saturating_add(1);
         clusters::continue_series(transaction, report).await?;
         for earlier in &report.earlier {
@@ -223,15 +260,18 @@ impl ReportHandler {
         }
         // A report names its series and the earlier ones. If the series of the last report is not
         // among them, the report may come from another cluster with the same id.
-        let is_continued = report.usage_by_series().any(|(series, _)| series == cluster.series);
-        if was_known && !is_continued {
-            let other = clusters::find_series(transaction, cluster.id, cluster.series).await?;
-            if other.is_some_and(|other| now_s() - other.last_at < CLONE_DETECTION_WINDOW_S) {
+        let mentions_previous_series =
+            report.usage_by_series().any(|(series, _)| series == cluster.series);
+        if was_enrolled && !mentions_previous_series {
+            let previous = clusters::find_series(transaction, cluster.id, cluster.series).await?;
+            if previous
+                .is_some_and(|previous| now_s() - previous.last_at < CLONE_DETECTION_WINDOW_S)
+            {
                 clusters::raise_flag(transaction, cluster.id, ClusterFlag::Clone).await?;
             }
         }
-        // After a restore, this database may have forgotten that the cluster was replaced. The cluster
-        // still knows, until it enrolls again with a new code.
+        // A restore may have lost the record that this cluster was replaced. The cluster remembers
+        // it until it enrolls again with a new code.
         if report.retired && !cluster.is_retired {
             clusters::retire(transaction, cluster.id).await?;
             tracing::warn!(cluster = %cluster.id, "another cluster had replaced this one before this database was restored: it is retired again");
@@ -252,50 +292,54 @@ impl ReportHandler {
 /// accepted. Without one, the report must be signed by a key of a known cluster.
 fn verify_report(
     envelope: &[u8],
-    claimed: &Report,
-    known: Option<&ClusterRecord>,
+    unverified: &Report,
+    stored_cluster: Option<&ClusterRecord>,
 ) -> anyhow::Result<VerifiedReport> {
-    let keys = match (claimed.code, known) {
-        (Some(_), _) => vec![claimed.identity],
-        // The newer key comes first. After it has signed a report, `clusters::update_from_report` drops
-        // the older key.
-        (None, Some(known)) => vec![known.keys[1], known.keys[0]],
+    let candidate_keys = match (unverified.code, stored_cluster) {
+        (Some(_), _) => vec![unverified.identity],
+        // The newer key comes first. Once it has signed a report, `clusters::update_from_report`
+        // drops the older key.
+        (None, Some(cluster)) => vec![cluster.next_key, cluster.current_key],
         (None, None) => Vec::new(),
     };
-    let mut refusal = None;
-    for signer in keys {
+    let mut last_error = None;
+    for signer in candidate_keys {
         match Report::verify(envelope, &[signer.0]) {
             Ok(payload) => {
                 let report = Report::decode_payload(&payload)?;
                 let digest = Report::digest(&payload);
                 return Ok(VerifiedReport { report, digest, signer });
             }
-            Err(error) => refusal = Some(error),
+            Err(error) => last_error = Some(error),
         }
     }
-    Err(refusal.map_or_else(|| anyhow::anyhow!("it has no signature"), Into::into))
+    Err(last_error.map_or_else(|| anyhow::anyhow!("it has no signature"), Into::into))
 }
 
-/// Enrolls a cluster if its code is valid, and returns whether it is. A used code is always
-/// rejected. Someone may have found the code together with the cluster's key of that time, and
-/// could otherwise take the cluster's place.
+/// Enrolls a cluster if its activation code is valid, and returns whether it did.
+///
+/// A used code is always rejected, even for the same cluster. Otherwise an attacker who finds the
+/// code together with the cluster's key of that time could take the cluster's place.
 async fn try_enroll(
     transaction: &mut WriteTransaction,
     report: &Report,
     code: &ActivationCode,
-    known: Option<&ClusterRecord>,
+    stored_cluster: Option<&ClusterRecord>,
 ) -> anyhow::Result<bool> {
-    let Some(known_code) = sales::find_code(transaction, code).await? else { return Ok(false) };
-    let is_of_another = known.is_some_and(|it| it.installation != known_code.installation);
-    if known_code.is_used || known_code.is_expired || is_of_another {
+    let Some(stored_code) = sales::find_code(transaction, code).await? else { return Ok(false) };
+    let is_for_other_installation =
+        stored_cluster.is_some_and(|cluster| cluster.installation != stored_code.installation);
+    if stored_code.is_used || stored_code.is_expired || is_for_other_installation {
         return Ok(false);
     }
     sales::use_code(transaction, code, report.cluster).await?;
-    clusters::enroll(transaction, report, known_code.installation).await?;
-    let installation = sales::installation(transaction, known_code.installation).await?;
-    if let Some(before) = sales::assign_cluster(transaction, &installation, report.cluster).await? {
-        clusters::retire(transaction, before).await?;
-        tracing::info!(cluster = %before, by = %report.cluster, "another cluster has replaced this one, which is retired");
+    clusters::enroll(transaction, report, stored_code.installation).await?;
+    let installation = sales::installation(transaction, stored_code.installation).await?;
+    if let Some(replaced) =
+        sales::assign_cluster(transaction, &installation, report.cluster).await?
+    {
+        clusters::retire(transaction, replaced).await?;
+        tracing::info!(cluster = %replaced, by = %report.cluster, "another cluster has replaced this one, which is retired");
     }
     tracing::info!(cluster = %report.cluster, installation = installation.id, "a cluster has enrolled");
     Ok(true)

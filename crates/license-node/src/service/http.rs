@@ -1,5 +1,11 @@
-//! The two HTTP routes for clusters. All other clients get the same error, whatever they send, and
-//! each address may only send some of such requests.
+//! The axum router of the vendor's server. Customers' clusters use its two routes to post an
+//! encrypted usage report, and to download the vendor's public keys.
+//!
+//! The server faces the internet, so a middleware guards every request with a size limit, a
+//! per-client rate limiter, a semaphore for the requests in flight, and a timeout. New reports of
+//! enrolled clusters don't count against the rate limit. Invalid requests all get the same
+//! `400 Bad Request`, so that a scanner learns nothing. The exception is a report that is encrypted
+//! to an unknown key.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,57 +21,55 @@ use leasehold_transport::{FairSemaphore, PeerInfo};
 use leasehold_types::exchange::{CONTENT_TYPE, EXCHANGE_PATH, KEYS_PATH};
 use leasehold_types::limits::SEALED_REPORT_BYTES_MAX;
 
-use super::exchange::{ReportHandler, ReportRejected, UnknownKey};
+use super::exchange::{ExchangeResult, ReportHandler, ReportRejected, UnknownKey};
 use super::rate_limiter::ClientRateLimiter;
 use crate::keys;
 
-/// The longest time for a request. It is enough for a report of a megabyte over a slow line. A
-/// client that needs longer only holds a connection.
+/// Long enough to upload a report of a megabyte over a slow link. A client that needs longer only
+/// ties up a connection.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// The most reports that are processed at a time. Each takes some milliseconds.
+/// The number of permits of the semaphore. A report takes a few milliseconds to process.
 const MAX_IN_FLIGHT_REQUESTS: usize = 64;
 
 /// What all requests share.
 struct ExchangeServerState {
     report_handler: ReportHandler,
     rate_limiter: ClientRateLimiter,
-    /// One place for each request in progress. The clients share [`MAX_IN_FLIGHT_REQUESTS`] places.
+    /// Each request in flight holds one of [`MAX_IN_FLIGHT_REQUESTS`] permits. The semaphore is
+    /// fair: no client gets more than half of the permits that the other clients leave.
     semaphore: FairSemaphore,
-    /// How reports arrive, for the log and the database.
+    /// How reports arrive (`http` or `https`), for the log and the database.
     via: &'static str,
 }
 
-/// Marks an answer to a new report of an enrolled cluster. Repeated reports don't get this mark,
-/// because an attacker could record a report and send it again.
+/// A response extension that tells the middleware not to count the request against the rate limit.
+/// Only a new report of an enrolled cluster is exempt. A repeated report is not, because an
+/// attacker could capture a report and replay it.
 #[derive(Clone, Copy, Debug)]
 struct RateLimitExemption;
 
 pub(crate) fn router(
-    exchange: ReportHandler,
+    report_handler: ReportHandler,
     via: &'static str,
-    clients: ClientRateLimiter,
+    rate_limiter: ClientRateLimiter,
 ) -> Router {
-    let places = FairSemaphore::new(MAX_IN_FLIGHT_REQUESTS, "exchange", "items");
-    let service = Arc::new(ExchangeServerState {
-        report_handler: exchange,
-        rate_limiter: clients,
-        semaphore: places,
-        via,
-    });
+    let semaphore = FairSemaphore::new(MAX_IN_FLIGHT_REQUESTS, "exchange", "items");
+    let state = Arc::new(ExchangeServerState { report_handler, rate_limiter, semaphore, via });
     Router::new()
         // These routes accept any HTTP method, and their handlers reject the wrong ones with the
-        // usual error. With the router's own error, strangers could find out which paths exist.
+        // usual error. The router's own 405 would reveal which paths exist.
         .route(EXCHANGE_PATH, any(handle_exchange))
         .route(KEYS_PATH, any(handle_keys))
         .fallback(bad_request_response)
         .layer(DefaultBodyLimit::max(SEALED_REPORT_BYTES_MAX))
-        .layer(middleware::from_fn_with_state(service.clone(), enforce_limits))
-        .with_state(service)
+        .layer(middleware::from_fn_with_state(state.clone(), enforce_limits))
+        .with_state(state)
 }
 
-/// Checks the limits before any of the body is read.
+/// The middleware. It checks the declared size, the rate limiter and the semaphore before any of
+/// the body is read, and then runs the handler with a timeout.
 async fn enforce_limits(
-    State(service): State<Arc<ExchangeServerState>>,
+    State(state): State<Arc<ExchangeServerState>>,
     Extension(peer): Extension<PeerInfo>,
     request: axum::extract::Request,
     next: middleware::Next,
@@ -73,46 +77,51 @@ async fn enforce_limits(
     if request.body().size_hint().lower() > SEALED_REPORT_BYTES_MAX as u64 {
         return record_outcome("refused", bad_request_response().await);
     }
-    let client = service.rate_limiter.identify_client(&peer, request.headers());
-    if !service.rate_limiter.is_allowed(client, Instant::now()) {
+    let client = state.rate_limiter.identify_client(&peer, request.headers());
+    if !state.rate_limiter.is_allowed(client, Instant::now()) {
         return record_outcome("limited", busy_response());
     }
-    let Some(_place) = service.semaphore.try_acquire(client, 1) else {
+    let Some(_permit) = state.semaphore.try_acquire(client, 1) else {
         return record_outcome("overloaded", busy_response());
     };
-    let answered = tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await;
-    let answer = match answered {
-        Ok(answer) => answer,
-        Err(_) => record_outcome("refused", bad_request_response().await),
+    let response = match tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await {
+        Ok(response) => response,
+        Err(_elapsed) => record_outcome("refused", bad_request_response().await),
     };
-    if answer.extensions().get::<RateLimitExemption>().is_none() {
-        service.rate_limiter.record_request(client, Instant::now());
+    // The request is counted afterwards, because only the handler knows whether it is exempt.
+    if response.extensions().get::<RateLimitExemption>().is_none() {
+        state.rate_limiter.record_request(client, Instant::now());
     }
-    answer
+    response
 }
 
+/// Answers an encrypted report with an encrypted reply.
 async fn handle_exchange(
-    State(service): State<Arc<ExchangeServerState>>,
+    State(state): State<Arc<ExchangeServerState>>,
     method: Method,
     headers: HeaderMap,
     body: Result<Bytes, BytesRejection>,
 ) -> Response {
-    let format = headers.get(header::CONTENT_TYPE);
-    let is_ours =
-        method == Method::POST && format.is_some_and(|it| it.as_bytes() == CONTENT_TYPE.as_bytes());
-    let Some(body) = body.ok().filter(|_| is_ours) else {
+    let has_report_type = headers
+        .get(header::CONTENT_TYPE)
+        .is_some_and(|content_type| content_type.as_bytes() == CONTENT_TYPE.as_bytes());
+    if method != Method::POST || !has_report_type {
+        return record_outcome("refused", bad_request_response().await);
+    }
+    let Ok(body) = body else {
         return record_outcome("refused", bad_request_response().await);
     };
     let Ok(random) = keys::random_bytes() else { return record_outcome("failed", busy_response()) };
-    match service.report_handler.handle_report(&body, service.via, random).await {
-        Ok(answered) => {
-            let format = [(header::CONTENT_TYPE, CONTENT_TYPE)];
-            let mut response = (format, answered.sealed).into_response();
-            if !["activation_refused", "repeated"].contains(&answered.outcome) {
+    match state.report_handler.handle_report(&body, state.via, random).await {
+        Ok(ExchangeResult { sealed_reply, outcome }) => {
+            let content_type = [(header::CONTENT_TYPE, CONTENT_TYPE)];
+            let mut response = (content_type, sealed_reply).into_response();
+            if !["activation_refused", "repeated"].contains(&outcome) {
                 response.extensions_mut().insert(RateLimitExemption);
             }
-            record_outcome(answered.outcome, response)
+            record_outcome(outcome, response)
         }
+        // 409 tells the cluster to download the current keys.
         Err(error) if error.is::<UnknownKey>() => {
             record_outcome("unknown_key", StatusCode::CONFLICT.into_response())
         }
@@ -130,12 +139,13 @@ async fn handle_exchange(
     }
 }
 
-async fn handle_keys(State(service): State<Arc<ExchangeServerState>>, method: Method) -> Response {
+/// Returns the key set: the signed list of the vendor's public keys.
+async fn handle_keys(State(state): State<Arc<ExchangeServerState>>, method: Method) -> Response {
     if method != Method::GET {
         return bad_request_response().await;
     }
-    let format = [(header::CONTENT_TYPE, "application/json")];
-    (format, service.report_handler.vault.key_set().to_owned()).into_response()
+    let content_type = [(header::CONTENT_TYPE, "application/json")];
+    (content_type, state.report_handler.vault.key_set().to_owned()).into_response()
 }
 
 /// Returns the error for all clients that are not a customer's cluster. It reveals nothing else.
@@ -143,10 +153,12 @@ async fn bad_request_response() -> Response {
     (StatusCode::BAD_REQUEST, "bad request\n").into_response()
 }
 
+/// Asks the client to retry in a minute.
 fn busy_response() -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "60")]).into_response()
 }
 
+/// Counts the outcome in the metrics, and passes the response through.
 fn record_outcome(outcome: &'static str, response: Response) -> Response {
     metrics::counter!("license_node_exchanges_total", "outcome" => outcome).increment(1);
     response

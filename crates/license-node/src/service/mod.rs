@@ -1,9 +1,14 @@
-//! The License Node itself: it receives clusters' reports and answers them.
+//! The vendor's server (the License Node): it receives the usage reports of customers' clusters,
+//! and replies with their entitlements, which are signed lists of licenses. Reports and replies are
+//! sealed, which means encrypted to the recipient's key.
 //!
 //! ```text
 //!  cluster ── sealed report ─▶ http: limits ─▶ exchange: one transaction ─▶ store
 //!          ◀── sealed reply ──────────────────┘ └─ vault: the vendor's keys, in files
 //! ```
+//!
+//! [`rate_limiter`] throttles other clients. [`silence`] is a background task that alerts the
+//! vendor when a cluster stops reporting.
 //!
 //! The License Node only answers requests. It never opens a connection, and this program contains
 //! no HTTP client.

@@ -1,5 +1,9 @@
-//! Tells who sends a request, and limits how many requests an address may send that no cluster would
-//! send.
+//! A fixed-window rate limiter for the vendor's server, keyed by the client's IP address (for IPv6,
+//! its /64 network). Behind a trusted reverse proxy, the address comes from `X-Forwarded-For`.
+//!
+//! The middleware in `http.rs` calls `is_allowed` before each request, and `record_request` after
+//! each one that was not a new report of a customer's cluster. So regular reports use up none of
+//! the limit.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,23 +14,24 @@ use axum::http::HeaderMap;
 use leasehold_transport::PeerInfo;
 use leasehold_types::names::ClientId;
 
-/// The most such requests of one address. The number is high, because many clusters may use one
-/// address, and each may try several URLs.
+/// The limit for each address. It is high because many clusters may share one address, and each
+/// may try several URLs.
 const MAX_REQUESTS_PER_MINUTE: u32 = 60;
-/// The most addresses that are counted within a minute. Requests from further addresses are
-/// accepted without a count. `IN_WORK_MAX` in `http.rs` still limits them.
+/// Bounds the memory of a window. Requests from further addresses are allowed without being
+/// counted. The semaphore in `http.rs` still limits them.
 const MAX_TRACKED_ADDRESSES: usize = 100_000;
-const MINUTE: Duration = Duration::from_secs(60);
+const WINDOW_LENGTH: Duration = Duration::from_secs(60);
 const FORWARDED_FOR: &str = "x-forwarded-for";
 
 #[derive(Debug, Default)]
 pub(crate) struct ClientRateLimiter {
-    /// The reverse proxies whose header with the sender's address is believed.
+    /// The reverse proxies whose `X-Forwarded-For` header is trusted.
     trusted_proxies: Vec<IpAddr>,
     window: Mutex<RateLimitWindow>,
 }
 
-/// The useless requests of each client since `began`. After a minute, the count starts again.
+/// The number of counted requests of each client since `started_at`. All clients share one window,
+/// and all counts are reset when it expires.
 #[derive(Debug, Default)]
 struct RateLimitWindow {
     started_at: Option<Instant>,
@@ -35,12 +40,12 @@ struct RateLimitWindow {
 
 impl ClientRateLimiter {
     pub(crate) fn with_trusted_proxies(proxies: &[IpAddr]) -> Self {
-        let proxies = proxies.iter().map(IpAddr::to_canonical).collect();
-        Self { trusted_proxies: proxies, window: Mutex::default() }
+        let trusted_proxies = proxies.iter().map(IpAddr::to_canonical).collect();
+        Self { trusted_proxies, window: Mutex::default() }
     }
 
-    /// Returns the client that has sent a request. Behind a trusted proxy, this is the address in the
-    /// proxy's header, and otherwise the peer.
+    /// Returns the client that has sent a request. Behind a trusted proxy, this is the address in
+    /// the proxy's header, and otherwise the peer.
     pub(crate) fn identify_client(&self, peer: &PeerInfo, headers: &HeaderMap) -> ClientId {
         let address = peer.address.ip();
         match self.forwarded_address(address, headers) {
@@ -49,8 +54,10 @@ impl ClientRateLimiter {
         }
     }
 
-    /// Each proxy adds the address from which it got the request to the end of the list. So the
-    /// last address that is no trusted proxy's is the true one. Anybody may have written the others.
+    /// Returns the client's address from `X-Forwarded-For`, if `peer` is a trusted proxy.
+    ///
+    /// Each proxy appends the address from which it got the request. So the client is the last
+    /// address that is not a trusted proxy. The entries before it may be forged.
     fn forwarded_address(&self, peer: IpAddr, headers: &HeaderMap) -> Option<IpAddr> {
         let is_proxy = |address: &IpAddr| self.trusted_proxies.contains(&address.to_canonical());
         if !is_proxy(&peer) {
@@ -58,39 +65,40 @@ impl ClientRateLimiter {
         }
         let lines = headers.get_all(FORWARDED_FOR).iter().filter_map(|line| line.to_str().ok());
         let addresses: Vec<&str> = lines.flat_map(|line| line.split(',')).collect();
-        addresses.iter().rev().map_while(|text| parse_address(text.trim())).find(|it| !is_proxy(it))
+        // An entry that is not an address ends the search, because those before it are untrusted.
+        let mut last_to_first = addresses.iter().rev().map_while(|text| parse_address(text.trim()));
+        last_to_first.find(|address| !is_proxy(address))
     }
 
     /// Whether this client may send another request.
     pub(crate) fn is_allowed(&self, client: ClientId, now: Instant) -> bool {
-        let minute = self.window.lock().unwrap_or_else(PoisonError::into_inner);
-        minute.is_expired(now)
-            || minute
-                .requests
-                .get(&client)
-                .is_none_or(|requests| *requests < MAX_REQUESTS_PER_MINUTE)
+        let window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
+        if window.is_expired(now) {
+            return true;
+        }
+        window.requests.get(&client).is_none_or(|count| *count < MAX_REQUESTS_PER_MINUTE)
     }
 
-    /// Counts a request that was not a cluster's report.
+    /// Counts a request against the client's limit. Starts a new window if the last one expired.
     pub(crate) fn record_request(&self, client: ClientId, now: Instant) {
-        let mut minute = self.window.lock().unwrap_or_else(PoisonError::into_inner);
-        if minute.is_expired(now) {
-            (minute.started_at, minute.requests) = (Some(now), HashMap::new());
+        let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
+        if window.is_expired(now) {
+            *window = RateLimitWindow { started_at: Some(now), requests: HashMap::new() };
         }
-        if minute.requests.len() < MAX_TRACKED_ADDRESSES || minute.requests.contains_key(&client) {
-            let requests = minute.requests.entry(client).or_default();
-            *requests = requests.saturating_add(1);
+        if window.requests.len() < MAX_TRACKED_ADDRESSES || window.requests.contains_key(&client) {
+            let count = window.requests.entry(client).or_default();
+            *count = count.saturating_add(1);
         }
     }
 }
 
 impl RateLimitWindow {
     fn is_expired(&self, now: Instant) -> bool {
-        self.started_at.is_none_or(|began| now.duration_since(began) >= MINUTE)
+        self.started_at.is_none_or(|started_at| now.duration_since(started_at) >= WINDOW_LENGTH)
     }
 }
 
-/// Reads an address, to which some proxies add the port.
+/// Parses an IP address, with or without the port that some proxies append.
 fn parse_address(text: &str) -> Option<IpAddr> {
     let with_port = || text.parse::<SocketAddr>().ok().map(|address| address.ip());
     text.parse().ok().or_else(with_port)
@@ -101,26 +109,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_addresses_of_one_ipv6_network_share_sixty_useless_requests_a_minute() {
-        let (clients, began) = (ClientRateLimiter::default(), Instant::now());
+    fn the_addresses_of_one_ipv6_network_share_one_rate_limit() {
+        let limiter = ClientRateLimiter::default();
+        let start = Instant::now();
         let address = |text: &str| ClientId::from_address(text.parse().unwrap());
-        for at in 0..MAX_REQUESTS_PER_MINUTE {
-            let client = address(&format!("2001:db8::{at:x}"));
-            assert!(clients.is_allowed(client, began));
-            clients.record_request(client, began);
+        for host in 0..MAX_REQUESTS_PER_MINUTE {
+            let client = address(&format!("2001:db8::{host:x}"));
+            assert!(limiter.is_allowed(client, start));
+            limiter.record_request(client, start);
         }
-        assert!(!clients.is_allowed(address("2001:db8::ffff"), began));
-        assert!(clients.is_allowed(address("2001:db8:1::1"), began));
-        assert!(clients.is_allowed(address("192.0.2.1"), began));
-        assert!(clients.is_allowed(address("2001:db8::ffff"), began + MINUTE));
+        assert!(!limiter.is_allowed(address("2001:db8::ffff"), start));
+        assert!(limiter.is_allowed(address("2001:db8:1::1"), start));
+        assert!(limiter.is_allowed(address("192.0.2.1"), start));
+        assert!(limiter.is_allowed(address("2001:db8::ffff"), start + WINDOW_LENGTH));
     }
 
     #[test]
-    fn only_a_trusted_proxy_says_who_has_sent_a_request() {
-        let clients = ClientRateLimiter::with_trusted_proxies(&[
+    fn only_a_trusted_proxy_can_set_the_client_address() {
+        let limiter = ClientRateLimiter::with_trusted_proxies(&[
             "10.0.0.1".parse().unwrap(),
             "10.0.0.2".parse().unwrap(),
         ]);
+        // The peer's address, its `X-Forwarded-For` header, and the expected client.
         let rows = [
             ("10.0.0.1", "192.0.2.7", Some("192.0.2.7")),
             ("::ffff:10.0.0.1", "192.0.2.7:4711", Some("192.0.2.7")),
@@ -134,8 +144,12 @@ mod tests {
                 axum::http::HeaderName::from_static(FORWARDED_FOR),
                 header.parse().unwrap(),
             )]);
-            let found = clients.forwarded_address(peer.parse().unwrap(), &headers);
-            assert_eq!(found, expected.map(|it| it.parse().unwrap()), "{peer}: {header}");
+            let actual = limiter.forwarded_address(peer.parse().unwrap(), &headers);
+            assert_eq!(
+                actual,
+                expected.map(|address| address.parse().unwrap()),
+                "{peer}: {header}"
+            );
         }
     }
 }

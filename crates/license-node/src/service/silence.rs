@@ -1,8 +1,12 @@
-//! Finds clusters that have not reported for some time, by default a week. The vendor can then call
-//! the customer before the licenses become unavailable.
+//! A watchdog in the vendor's server (the License Node) for *silent* clusters: those that have sent
+//! no usage report for some time, by default a week. A cluster without contact to the vendor
+//! eventually stops granting licenses, so the vendor wants to call the customer before that.
 //!
-//! Only time in which a License Node ran counts, because no cluster could report in the rest. A
-//! notice is repeated until its command has succeeded.
+//! The monitor polls the database once a minute. For each cluster that has become silent, it sends
+//! a *notice*: it runs a shell command of the operator, and retries until the command succeeds.
+//! Several servers may share the database, so they coordinate through [`crate::store::jobs`].
+//!
+//! Time in which no server was running doesn't count as silence, because no cluster could report.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -14,16 +18,16 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use crate::store::clusters::{self, ClusterRecord};
+use crate::store::jobs::{self, Downtime};
 use crate::store::sales::{self, Installation};
-use crate::store::{VendorDatabase, jobs, now_s};
+use crate::store::{DAY_S, VendorDatabase, now_s};
 
 /// How often to look for clusters that have become silent.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-const DAY_S: i64 = 86_400;
 /// How long the notice command may take. It may be slow, but must not hang.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(60);
-/// After this time, a notice whose command has failed, or has ended with its License Node, is
-/// repeated. It is longer than `NOTICE_TIMEOUT`, so that no two commands run for one notice.
+/// A notice is retried after this time if its command failed, or if the server that ran it died.
+/// It is longer than `NOTICE_TIMEOUT`, so that two commands never run at once for one notice.
 const NOTICE_RETRY_INTERVAL_S: i64 = 90;
 
 #[derive(Clone, Debug)]
@@ -45,7 +49,7 @@ pub(crate) struct SilentCluster {
 }
 
 impl SilenceMonitor {
-    /// Looks for silent clusters until `stop`. A notice command that runs then may finish.
+    /// Polls for silent clusters until `stop` is canceled. A running notice command may finish.
     pub(crate) async fn run(self, stop: CancellationToken) {
         let mut interval = tokio::time::interval(CHECK_INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -69,35 +73,41 @@ impl SilenceMonitor {
     async fn check_clusters(&self, stop: &CancellationToken) -> anyhow::Result<()> {
         let mut transaction = self.store.begin().await?;
         jobs::record_heartbeat(&mut transaction).await?;
-        let is_log_due = jobs::try_claim(&mut transaction, "silent", DAY_S).await?;
+        let is_daily_log_due = jobs::try_lock(&mut transaction, "silent", DAY_S).await?;
         transaction.commit().await?;
-        let silent = find_silent_clusters(&self.store, self.silent_after_s).await?;
-        metrics::gauge!("license_node_clusters_silent").set(silent.len() as f64);
-        for it in silent.iter().filter(|_| is_log_due) {
-            it.log();
+        let silent_clusters = find_silent_clusters(&self.store, self.silent_after_s).await?;
+        metrics::gauge!("license_node_clusters_silent").set(silent_clusters.len() as f64);
+        if is_daily_log_due {
+            for silent in &silent_clusters {
+                silent.log();
+            }
         }
-        for it in silent.iter().filter(|it| !it.cluster.is_notice_sent) {
+        for silent in silent_clusters.iter().filter(|silent| !silent.cluster.is_notice_sent) {
             if stop.is_cancelled() {
                 return Ok(());
             }
-            self.send_notice(it, is_log_due).await?;
+            self.send_notice(silent, is_daily_log_due).await?;
         }
         Ok(())
     }
 
-    /// Runs the notice command for a cluster, unless another License Node does. The notice is done
-    /// when the command has succeeded.
-    async fn send_notice(&self, silent: &SilentCluster, is_logged: bool) -> anyhow::Result<()> {
+    /// Runs the notice command for a cluster, unless this or another server has started it within
+    /// the retry interval. The notice is marked as sent only if the command succeeds.
+    async fn send_notice(
+        &self,
+        silent: &SilentCluster,
+        is_already_logged: bool,
+    ) -> anyhow::Result<()> {
         let job = format!("notice {}", silent.cluster.id);
         let mut transaction = self.store.begin().await?;
-        // Commands that hang can make one look last for longer than an absence.
+        // Commands that hang can make one poll last so long that it would count as downtime.
         jobs::record_heartbeat(&mut transaction).await?;
-        let is_ours = jobs::try_claim(&mut transaction, &job, NOTICE_RETRY_INTERVAL_S).await?;
+        let has_job_lock = jobs::try_lock(&mut transaction, &job, NOTICE_RETRY_INTERVAL_S).await?;
         transaction.commit().await?;
-        if is_ours && !is_logged {
+        if has_job_lock && !is_already_logged {
             silent.log();
         }
-        if !is_ours || !self.run_notice_command(silent).await {
+        if !has_job_lock || !self.run_notice_command(silent).await {
             return Ok(());
         }
         let mut transaction = self.store.begin().await?;
@@ -106,7 +116,7 @@ impl SilenceMonitor {
         Ok(transaction.commit().await?)
     }
 
-    /// Returns whether the notice command has succeeded. Without a command, there is nothing to do.
+    /// Returns whether the notice command has succeeded. No command counts as a success.
     async fn run_notice_command(&self, silent: &SilentCluster) -> bool {
         let Some(notice) = &self.notice_command else { return true };
         let SilentCluster { cluster, installation, silent_days, .. } = silent;
@@ -116,26 +126,27 @@ impl SilenceMonitor {
         command.env("CUSTOMER", &installation.customer);
         command.env("CONTACT", &installation.contact);
         command.env("SILENT_DAYS", silent_days.to_string());
+        // This value is the same for each retry, so the command can use it to drop duplicates.
         command.env("NOTICE", format!("{}-{}", cluster.id, cluster.last_contact_at));
-        let ended = run_with_timeout(NOTICE_TIMEOUT, command).await;
-        if let Err(error) = &ended {
+        let result = run_with_timeout(NOTICE_TIMEOUT, command).await;
+        if let Err(error) = &result {
             tracing::error!(notice, cluster = %cluster.id, error = format!("{error:#}"), "the notice command failed, and will run again: check the command");
         }
-        ended.is_ok()
+        result.is_ok()
     }
 }
 
-/// Runs a command. At the deadline, it is killed with all processes that it has started. Otherwise each
-/// attempt would leave some behind, until the system runs out.
-async fn run_with_timeout(deadline: Duration, mut command: Command) -> anyhow::Result<()> {
+/// Runs a command. On timeout, its whole process group is killed. Otherwise each attempt would leak
+/// the command's child processes, until the system runs out.
+async fn run_with_timeout(timeout: Duration, mut command: Command) -> anyhow::Result<()> {
     let child = command.process_group(0).kill_on_drop(true).spawn();
     let mut child = child.context("it can't be started")?;
-    let Ok(status) = tokio::time::timeout(deadline, child.wait()).await else {
+    let Ok(status) = tokio::time::timeout(timeout, child.wait()).await else {
         if let Some(group) = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
             // An error means that the processes have ended meanwhile.
             let _ = kill_process_group(group, Signal::KILL);
         }
-        bail!("it has not ended within {deadline:?}, and was killed");
+        bail!("it has not ended within {timeout:?}, and was killed");
     };
     let status = status?;
     ensure!(status.success(), "it has ended with {status}");
@@ -144,51 +155,55 @@ async fn run_with_timeout(deadline: Duration, mut command: Command) -> anyhow::R
 
 impl SilentCluster {
     fn log(&self) {
-        let Self { cluster, installation, silent_days, remaining_days: left_days } = self;
+        let Self { cluster, installation, silent_days, remaining_days } = self;
         tracing::warn!(
             cluster = %cluster.id,
             customer = installation.customer,
             contact = installation.contact,
             silent_days,
-            left_days,
+            left_days = remaining_days,
             "the cluster sends no reports: call the customer"
         );
     }
 }
 
-/// Returns the clusters that are silent, the longest first.
+/// Returns the silent clusters, the oldest contact first.
+///
+/// For example, with a threshold of 7 days, a cluster that last reported 8 days ago is not silent
+/// if the server was down for 2 of these days.
 pub(crate) async fn find_silent_clusters(
     store: &VendorDatabase,
-    after_s: i64,
+    silent_after_s: i64,
 ) -> anyhow::Result<Vec<SilentCluster>> {
     let mut transaction = store.begin().await?;
-    let (now, absences) = (now_s(), jobs::downtimes(&mut transaction).await?);
-    let mut silent = Vec::new();
-    for cluster in clusters::silent_since(&mut transaction, now - after_s).await? {
-        if now - cluster.last_contact_at - server_downtime_s(&cluster, &absences) < after_s {
+    let now = now_s();
+    let downtimes = jobs::downtimes(&mut transaction).await?;
+    let mut silent_clusters = Vec::new();
+    for cluster in clusters::silent_since(&mut transaction, now - silent_after_s).await? {
+        let since_contact_s = now - cluster.last_contact_at;
+        if since_contact_s - server_downtime_s(&cluster, &downtimes) < silent_after_s {
             continue;
         }
         let installation = sales::installation(&mut transaction, cluster.installation).await?;
-        let silent_days = (now - cluster.last_contact_at) / DAY_S;
-        let left_days = i64::from(installation.contact_days) - silent_days;
-        silent.push(SilentCluster {
-            cluster,
-            installation,
-            silent_days,
-            remaining_days: left_days,
-        });
+        let silent_days = since_contact_s / DAY_S;
+        let remaining_days = i64::from(installation.contact_days) - silent_days;
+        silent_clusters.push(SilentCluster { cluster, installation, silent_days, remaining_days });
     }
-    Ok(silent)
+    Ok(silent_clusters)
 }
 
-/// Returns for how long the cluster could not report, because no License Node ran. People who bring
-/// reports as files need none.
-fn server_downtime_s(cluster: &ClusterRecord, absences: &[(i64, i64)]) -> i64 {
+/// Returns for how many seconds since its last contact the cluster could not report, because no
+/// server was running.
+fn server_downtime_s(cluster: &ClusterRecord, downtimes: &[Downtime]) -> i64 {
+    // Reports that are delivered as files need no running server.
     if cluster.last_via == "file" {
         return 0;
     }
-    let since = cluster.last_contact_at;
-    absences.iter().map(|(began, ended)| (ended - since.max(*began)).max(0)).sum()
+    let seconds_after_contact = |downtime: &Downtime| {
+        let start = downtime.began_at.max(cluster.last_contact_at);
+        (downtime.ended_at - start).max(0)
+    };
+    downtimes.iter().map(seconds_after_contact).sum()
 }
 
 #[cfg(test)]
@@ -198,7 +213,7 @@ mod tests {
 
     use super::*;
 
-    const DAYS_8: i64 = 8 * DAY_S;
+    const EIGHT_DAYS_S: i64 = 8 * DAY_S;
 
     /// Makes a database with one cluster, which has not reported for eight days.
     async fn database_with_silent_cluster(path: &std::path::Path) -> VendorDatabase {
@@ -209,12 +224,12 @@ mod tests {
         sales::add_installation(&mut transaction, "Bank", "main", today)
             .await
             .expect("an installation");
-        let added = sqlx::query(
+        let insert = sqlx::query(
             "INSERT INTO clusters VALUES ($1, 1, 0, $2, $2, $3, $4, 'http', 1, '0.1.0', 0)",
         );
-        let added = added.bind("11".repeat(16)).bind(PublicKey([1; 32]).to_string());
-        let added = added.bind(Series(1).to_string()).bind(now_s() - DAYS_8);
-        added.execute(&mut *transaction).await.expect("a cluster");
+        let insert = insert.bind("11".repeat(16)).bind(PublicKey([1; 32]).to_string());
+        let insert = insert.bind(Series(1).to_string()).bind(now_s() - EIGHT_DAYS_S);
+        insert.execute(&mut *transaction).await.expect("a cluster");
         transaction.commit().await.expect("the rows are stored");
         store
     }
@@ -226,26 +241,31 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_notice_is_repeated_until_its_command_succeeds_and_then_never() {
-        let home = tempfile::tempdir().unwrap();
-        let store = database_with_silent_cluster(&home.path().join("test.db")).await;
-        let folder = home.path().display();
+    async fn a_notice_is_retried_until_its_command_succeeds_and_is_not_sent_again() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let store = database_with_silent_cluster(&temp_dir.path().join("test.db")).await;
+        let folder = temp_dir.path().display();
         let notice = format!("cd {folder} && test -e ready && echo \"$CUSTOMER $NOTICE\" >>told");
-        let watch = SilenceMonitor {
+        let monitor = SilenceMonitor {
             store: store.clone(),
             silent_after_s: 7 * DAY_S,
             notice_command: Some(notice),
         };
-        let told = || std::fs::read_to_string(home.path().join("told")).unwrap_or_default();
+        let notices = || std::fs::read_to_string(temp_dir.path().join("told")).unwrap_or_default();
         let stop = CancellationToken::new();
-        watch.check_clusters(&stop).await.unwrap();
-        std::fs::write(home.path().join("ready"), "").unwrap();
-        watch.check_clusters(&stop).await.unwrap();
-        assert_eq!(told(), "", "another License Node may still run the command");
+        monitor.check_clusters(&stop).await.unwrap();
+        std::fs::write(temp_dir.path().join("ready"), "").unwrap();
+        monitor.check_clusters(&stop).await.unwrap();
+        assert_eq!(notices(), "", "another License Node may still run the command");
+        // Simulates that the retry interval has passed.
         execute_sql(&store, "UPDATE jobs SET last_run = $1 WHERE name LIKE 'notice%'", 0).await;
         for _ in 0..2 {
-            watch.check_clusters(&stop).await.unwrap();
-            assert!(told().starts_with("Bank 1111") && told().lines().count() == 1, "{}", told());
+            monitor.check_clusters(&stop).await.unwrap();
+            assert!(
+                notices().starts_with("Bank 1111") && notices().lines().count() == 1,
+                "{}",
+                notices()
+            );
         }
     }
 
@@ -256,32 +276,32 @@ mod tests {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", "(echo a; sleep 30; echo survived) & wait"]).stdout(writer);
         let running = tokio::spawn(run_with_timeout(NOTICE_TIMEOUT, command));
-        let started = move || output.read_exact(&mut [0; 2]).map(|()| output);
-        let output = tokio::task::spawn_blocking(started).await.unwrap().unwrap();
+        let wait_for_start = move || output.read_exact(&mut [0; 2]).map(|()| output);
+        let output = tokio::task::spawn_blocking(wait_for_start).await.unwrap().unwrap();
         tokio::time::pause();
         assert!(running.await.unwrap().unwrap_err().to_string().contains("was killed"));
-        // The pipe ends with the last process that has it.
+        // The pipe reaches EOF only when the last process that holds it has exited.
         assert_eq!(std::io::read_to_string(output).unwrap(), "");
     }
 
     #[tokio::test]
-    async fn time_in_which_no_license_node_ran_makes_no_cluster_silent() {
-        let home = tempfile::tempdir().unwrap();
-        let store = database_with_silent_cluster(&home.path().join("test.db")).await;
-        let watch = SilenceMonitor {
+    async fn server_downtime_does_not_count_as_silence() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let store = database_with_silent_cluster(&temp_dir.path().join("test.db")).await;
+        let monitor = SilenceMonitor {
             store: store.clone(),
             silent_after_s: 7 * DAY_S,
             notice_command: None,
         };
-        let silent =
-            async || find_silent_clusters(&store, watch.silent_after_s).await.unwrap().len();
-        assert_eq!(silent().await, 1);
-        // The last License Node ended a day after the cluster's last report.
+        let silent_count =
+            async || find_silent_clusters(&store, monitor.silent_after_s).await.unwrap().len();
+        assert_eq!(silent_count().await, 1);
+        // The last server stopped a day after the cluster's last report.
         execute_sql(&store, "INSERT INTO jobs VALUES ('present', $1)", now_s() - 7 * DAY_S).await;
-        assert_eq!(silent().await, 0);
-        watch.check_clusters(&CancellationToken::new()).await.unwrap();
-        assert_eq!(silent().await, 0, "the absence is forgotten");
+        assert_eq!(silent_count().await, 0);
+        monitor.check_clusters(&CancellationToken::new()).await.unwrap();
+        assert_eq!(silent_count().await, 0, "the absence is forgotten");
         execute_sql(&store, "UPDATE clusters SET last_via = 'file', is_retired = $1", 0).await;
-        assert_eq!(silent().await, 1, "a report in a file needs no server");
+        assert_eq!(silent_count().await, 1, "a report in a file needs no server");
     }
 }

@@ -1,5 +1,11 @@
-//! The vendor's keys. Each key has its own file. Only the system account that runs this program can
-//! read the private keys.
+//! The file-based key store of the vendor's server, with crash-safe key rotation.
+//!
+//! Customers' clusters trust only the root key. It signs the *key set*, a versioned list of the
+//! other public keys, so these can be rotated without configuring any cluster again. The server
+//! uses them to decrypt usage reports, and to sign replies and entitlements (lists of licenses).
+//!
+//! Each key has its own file. Only the system account that runs this program can read the private
+//! keys.
 //!
 //! | file | key |
 //! |---|---|
@@ -45,7 +51,7 @@ const SIGNING_KEYS: [(&str, KeyUse); 2] =
     [(ISSUER_KEY_NAME, KeyUse::Entitlement), (REPLY_KEY_NAME, KeyUse::Reply)];
 
 impl Vault {
-    /// Makes all keys, and the first key set.
+    /// Generates all keys and the first key set. If `root` is given, it is used as the root key.
     pub(crate) fn create(folder: &Path, root: Option<&Path>) -> anyhow::Result<()> {
         file::make_private_folder(folder)?;
         let root = match root {
@@ -54,63 +60,80 @@ impl Vault {
         };
         keys::generate_pair(folder, ISSUER_KEY_NAME)?;
         keys::generate_pair(folder, REPLY_KEY_NAME)?;
-        Self::write_key_set(folder, &root, 1, false)
+        let version = 1;
+        let use_staged_keys = false;
+        Self::write_key_set(folder, &root, version, use_staged_keys)
     }
 
-    /// Makes a new key for reports, and a key set that tells clusters to encrypt to it. `signing`
-    /// also replaces the keys that sign entitlements and replies. Returns the version of the key
-    /// set. Reports that were encrypted to older keys can still be read. Delete the file of an
-    /// older key once no cluster can still deliver a report that was encrypted to that key.
+    /// Generates a new decryption key, and a key set that tells clusters to encrypt to it. With
+    /// `rotate_signing_keys`, it also replaces the keys that sign entitlements and replies. Returns
+    /// the version of the new key set.
     ///
-    /// The new keys are in force when the key set names them. If the program ends before that, they
-    /// are made again. If it ends later, the next call completes the change.
-    pub(crate) fn rotate(folder: &Path, root: Option<&Path>, signing: bool) -> anyhow::Result<u64> {
-        let own = private_path(folder, ROOT_KEY_NAME);
-        let root = keys::read_private(root.unwrap_or(&own))?;
-        let key_set = read_key_set(folder)?.0;
-        promote_staged_keys(folder, &key_set)?;
-        let version = key_set.version + 1;
-        for name in [ISSUER_KEY_NAME, REPLY_KEY_NAME].into_iter().filter(|_| signing) {
-            let new = staged_key_name(name);
-            keys::pair_paths(folder, &new).iter().for_each(|path| file::remove_best_effort(path));
-            keys::generate_pair(folder, &new)?;
+    /// Reports that were encrypted to older keys can still be read. Delete the file of an older key
+    /// once no cluster can still deliver a report that was encrypted to that key.
+    ///
+    /// New signing keys are first staged as `NAME-new`. Writing the key set is the commit point. If
+    /// the program dies before that, the next call generates the keys again. If it dies later, the
+    /// next call of `rotate` or `load` gives the staged keys their final names.
+    pub(crate) fn rotate(
+        folder: &Path,
+        root: Option<&Path>,
+        rotate_signing_keys: bool,
+    ) -> anyhow::Result<u64> {
+        let default_root = private_path(folder, ROOT_KEY_NAME);
+        let root = keys::read_private(root.unwrap_or(&default_root))?;
+        let (old_key_set, _) = read_key_set(folder)?;
+        // Completes a rotation that was interrupted after its commit point.
+        promote_staged_keys(folder, &old_key_set)?;
+        let version = old_key_set.version + 1;
+        // The files that are removed below are leftovers of a rotation that was never committed.
+        if rotate_signing_keys {
+            for name in [ISSUER_KEY_NAME, REPLY_KEY_NAME] {
+                let staged_name = staged_key_name(name);
+                for path in keys::pair_paths(folder, &staged_name) {
+                    file::remove_best_effort(&path);
+                }
+                keys::generate_pair(folder, &staged_name)?;
+            }
         }
         file::remove_best_effort(&seed_path(folder, version));
-        Self::write_key_set(folder, &root, version, signing)?;
-        promote_staged_keys(folder, &read_key_set(folder)?.0)?;
+        Self::write_key_set(folder, &root, version, rotate_signing_keys)?;
+        let (new_key_set, _) = read_key_set(folder)?;
+        promote_staged_keys(folder, &new_key_set)?;
         // An administrator may run this, and the server may run as another user.
         chown_to_folder_owner(folder)?;
         Ok(version)
     }
 
-    /// Makes a new key for reports, and a key set with it and the keys that sign. With `new_signers`
-    /// these are the new ones.
+    /// Generates a decryption key, and writes a key set with it and the signing keys. With
+    /// `use_staged_keys`, the key set lists the staged signing keys instead of the current ones.
     fn write_key_set(
         folder: &Path,
         root: &SigningKey,
         version: u64,
-        new_signers: bool,
+        use_staged_keys: bool,
     ) -> anyhow::Result<()> {
         let seed = keys::random_bytes()?;
         // The seed is a secret. `PublicKey` is only used here for its text format.
         let text = PublicKey(seed).to_string();
         file::write_new(&seed_path(folder, version), text.as_bytes(), 0o600)?;
-        let signing = SIGNING_KEYS.map(|(name, used_for)| {
-            let name = if new_signers { staged_key_name(name) } else { name.to_owned() };
+        let signing_keys = SIGNING_KEYS.map(|(name, used_for)| {
+            let name = if use_staged_keys { staged_key_name(name) } else { name.to_owned() };
             let key = keys::read_private(&private_path(folder, &name))?;
             Ok(NamedKey { public: PublicKey(key.verifying_key().to_bytes()), used_for })
         });
-        let signing = signing.into_iter().collect::<anyhow::Result<_>>()?;
-        let keys = KeySet::new(version, signing, vec![DecryptionKey::from_seed(&seed).public()]);
-        file::replace(&folder.join(KEY_SET_FILE), &keys.sign(root))
+        let signing_keys = signing_keys.into_iter().collect::<anyhow::Result<_>>()?;
+        let encryption_keys = vec![DecryptionKey::from_seed(&seed).public()];
+        let key_set = KeySet::new(version, signing_keys, encryption_keys);
+        file::replace(&folder.join(KEY_SET_FILE), &key_set.sign(root))
     }
 
     /// Reads all keys except the root key.
     pub(crate) fn load(folder: &Path) -> anyhow::Result<Self> {
-        let (key_set, envelope) = read_key_set(folder)?;
+        let (key_set, key_set_envelope) = read_key_set(folder)?;
         file::restrict_to_owner(folder);
         promote_staged_keys(folder, &key_set)?;
-        let signer = |name: &str, used_for| {
+        let load_signing_key = |name: &str, used_for| {
             let path = private_path(folder, name);
             let key = keys::read_private(&path)?;
             if !key_set.signers(used_for).contains(&key.verifying_key().to_bytes()) {
@@ -122,11 +145,11 @@ impl Vault {
             Ok(key)
         };
         Ok(Self {
-            entitlement_key: signer(ISSUER_KEY_NAME, KeyUse::Entitlement)?,
-            reply_key: signer(REPLY_KEY_NAME, KeyUse::Reply)?,
+            entitlement_key: load_signing_key(ISSUER_KEY_NAME, KeyUse::Entitlement)?,
+            reply_key: load_signing_key(REPLY_KEY_NAME, KeyUse::Reply)?,
             decryption_keys: read_decryption_keys(folder)?,
             key_set,
-            key_set_envelope: envelope,
+            key_set_envelope,
         })
     }
 
@@ -135,9 +158,9 @@ impl Vault {
         &self.key_set_envelope
     }
 
-    /// Returns the key set if its version is above `than`.
-    pub(crate) fn key_set_newer_than(&self, than: u64) -> Option<String> {
-        (self.key_set.version > than).then(|| self.key_set_envelope.clone())
+    /// Returns the key set if its version is above `version`.
+    pub(crate) fn key_set_newer_than(&self, version: u64) -> Option<String> {
+        (self.key_set.version > version).then(|| self.key_set_envelope.clone())
     }
 
     /// Decrypts a report.
@@ -158,7 +181,7 @@ impl Vault {
         reply.sign(&self.reply_key)
     }
 
-    /// Reads an entitlement that this License Node has issued to a cluster, with the present key.
+    /// Verifies and decodes an entitlement that this server has signed with its current key.
     ///
     /// # Errors
     /// If this key has not signed it, or it is for another cluster.
@@ -187,31 +210,39 @@ fn read_key_set(folder: &Path) -> anyhow::Result<(KeySet, String)> {
     Ok((key_set, envelope))
 }
 
-/// Gives new signing keys their final names, if the key set names them. The former keys are kept.
+/// Gives staged signing keys their final names, if the key set lists them. The keys that they
+/// replace are archived as `NAME-before-VERSION`. This is idempotent, so it can resume after a
+/// crash.
 fn promote_staged_keys(folder: &Path, key_set: &KeySet) -> anyhow::Result<()> {
     for (name, used_for) in SIGNING_KEYS {
-        let new = staged_key_name(name);
-        let Ok(key) = keys::read_private(&private_path(folder, &new)) else { continue };
+        let staged_name = staged_key_name(name);
+        let Ok(key) = keys::read_private(&private_path(folder, &staged_name)) else { continue };
         if !key_set.signers(used_for).contains(&key.verifying_key().to_bytes()) {
+            // The rotation that staged this key was never committed.
             continue;
         }
-        let former = format!("{name}-before-{}", key_set.version);
-        let [new, current, former] =
-            [&new, name, &former].map(|name| keys::pair_paths(folder, name));
-        // The private key comes last, because it shows that there is something left to do.
-        for half in [1, 0] {
-            for (from, to) in [(&current[half], &former[half]), (&new[half], &current[half])] {
-                if new[half].exists() && from.exists() {
-                    fs::rename(from, to)
-                        .with_context(|| format!("{} can't be renamed", from.display()))?;
-                }
-            }
+        let archived_name = format!("{name}-before-{}", key_set.version);
+        let [staged_private, staged_public] = keys::pair_paths(folder, &staged_name);
+        let [current_private, current_public] = keys::pair_paths(folder, name);
+        let [archived_private, archived_public] = keys::pair_paths(folder, &archived_name);
+        // The private key comes last, because its staged file shows that there is work left to do.
+        promote_file(&staged_public, &current_public, &archived_public)?;
+        promote_file(&staged_private, &current_private, &archived_private)?;
+    }
+    Ok(())
+}
+
+/// Renames `current` to `archived`, and then `staged` to `current`. Skips what is already done.
+fn promote_file(staged: &Path, current: &Path, archived: &Path) -> anyhow::Result<()> {
+    for (from, to) in [(current, archived), (staged, current)] {
+        if staged.exists() && from.exists() {
+            fs::rename(from, to).with_context(|| format!("{} can't be renamed", from.display()))?;
         }
     }
     Ok(())
 }
 
-/// Returns the name of a signing key that no key set names yet.
+/// Returns the name that a new signing key has until it is promoted.
 fn staged_key_name(name: &str) -> String {
     format!("{name}-new")
 }
@@ -220,19 +251,19 @@ fn seed_path(folder: &Path, version: u64) -> PathBuf {
     folder.join(format!("exchange-{version}.seed"))
 }
 
-/// Gives the keys in `folder` to its owner, if this is root. The root key stays with the user who made
-/// it, because the server doesn't use it.
+/// Transfers the key files to the owner of `folder`. Only the superuser may do that, so "permission
+/// denied" is ignored. The root key stays with its creator, because the server doesn't use it.
 fn chown_to_folder_owner(folder: &Path) -> anyhow::Result<()> {
-    let cannot = || format!("the keys in {} can't be given to their user", folder.display());
-    let owner = fs::metadata(folder).with_context(cannot)?;
-    for file in fs::read_dir(folder).with_context(cannot)? {
-        let path = file.with_context(cannot)?.path();
+    let error_context = || format!("the keys in {} can't be given to their user", folder.display());
+    let owner = fs::metadata(folder).with_context(error_context)?;
+    for entry in fs::read_dir(folder).with_context(error_context)? {
+        let path = entry.with_context(error_context)?.path();
         if path == private_path(folder, ROOT_KEY_NAME) {
             continue;
         }
         match chown(path, Some(owner.uid()), Some(owner.gid())) {
             Err(error) if error.kind() != io::ErrorKind::PermissionDenied => {
-                return Err(error).with_context(cannot);
+                return Err(error).with_context(error_context);
             }
             Ok(()) | Err(_) => {}
         }
@@ -250,6 +281,7 @@ fn read_decryption_keys(folder: &Path) -> anyhow::Result<Vec<DecryptionKey>> {
         let path = entry?.path();
         if path.extension().is_some_and(|extension| extension == "seed") {
             let text = fs::read_to_string(&path)?;
+            // The seed is a secret. `PublicKey` is only used here for its text format.
             let seed: PublicKey =
                 text.trim().parse().with_context(|| path.display().to_string())?;
             keys.push(DecryptionKey::from_seed(&seed.0));

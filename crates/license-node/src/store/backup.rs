@@ -1,8 +1,12 @@
-//! Copies the database to a file, and replaces it by such a copy.
+//! Backup and restore of the vendor's SQLite database, for `license-node backup | restore`.
 //!
-//! Wherever the program is killed, the copy or the replacement is complete, or there is none. A restored
-//! database lacks everything after the backup. So activation codes from before the restore stop
-//! working, and new entitlements get serials that no forgotten one has.
+//! Both prepare a temporary file and then rename it. So wherever the program is killed, the backup
+//! or the restored database is either complete or absent.
+//!
+//! A restored database is missing everything that happened after the backup. So a restore voids the
+//! unused activation codes (one-time secrets with which clusters enroll). It also skips ahead in
+//! the serial numbers of entitlements (signed lists of licenses), so that a new entitlement doesn't
+//! reuse the serial of a lost one.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, chown};
@@ -20,144 +24,160 @@ use crate::file;
 /// The files that SQLite keeps next to a database.
 const SIDE_FILES: [&str; 3] = ["-wal", "-shm", "-journal"];
 
-/// What the person who restores a database must know.
+/// What the operator must know after a restore.
 pub(crate) struct DatabaseRestoreSummary {
-    /// Where the database of before is kept, if there was one.
+    /// Where the replaced database is preserved, if there was one.
     pub(crate) previous_database: Option<PathBuf>,
-    /// The newest order in the backup, and when it was placed. Later ones are missing.
+    /// The reference of the newest order in the backup, and when it was placed. Later ones are
+    /// missing.
     pub(crate) newest_order: Option<(String, Timestamp)>,
     /// The installations whose unused activation code is void.
     pub(crate) installations_with_voided_code: Vec<i64>,
 }
 
 impl VendorDatabase {
-    /// Copies the database as it is now to a file that must not exist. The file has its name only
-    /// when it is complete.
+    /// Writes a consistent snapshot of the database to `to`, which must not exist. The file gets
+    /// that name only when it is complete.
     pub(crate) async fn back_up(&self, to: &Path) -> anyhow::Result<()> {
         ensure!(!to.exists(), "{} exists already: choose another file", to.display());
-        let part = path_with_suffix(to, ".part");
-        file::remove_best_effort(&part);
-        let copied = self.copy_to(&part).await.and_then(|()| Ok(fs::rename(&part, to)?));
-        copied.with_context(|| {
-            file::remove_best_effort(&part);
+        let partial_path = path_with_suffix(to, ".part");
+        file::remove_best_effort(&partial_path);
+        let copy_result =
+            self.copy_to(&partial_path).await.and_then(|()| Ok(fs::rename(&partial_path, to)?));
+        copy_result.with_context(|| {
+            file::remove_best_effort(&partial_path);
             format!("{} can't be written", to.display())
         })?;
         file::sync_parent_folder(to)
     }
 
-    async fn copy_to(&self, part: &Path) -> anyhow::Result<()> {
+    async fn copy_to(&self, partial_path: &Path) -> anyhow::Result<()> {
         // The file is created here, so that no other user of this machine can read it. SQLite
         // accepts a file that exists if it is empty.
-        file::write_new(part, b"", 0o600)?;
-        let name = part.to_str().context("the name of the file must be UTF-8")?;
+        file::write_new(partial_path, b"", 0o600)?;
+        let name = partial_path.to_str().context("the name of the file must be UTF-8")?;
         sqlx::query("VACUUM INTO $1").bind(name).execute(&self.pool).await?;
-        let mut copy = open_without_wal(part).await?;
+        let mut copy = open_without_wal(partial_path).await?;
         identity::assign_new_id(&mut copy).await?;
         copy.close().await?;
-        Ok(File::open(part)?.sync_all()?)
+        Ok(File::open(partial_path)?.sync_all()?)
     }
 }
 
-/// Replaces the database at `path` by the backup `from`. The database of before is kept.
+/// Replaces the database at `path` by the backup `from`. The replaced database is preserved under
+/// another name.
 pub(crate) async fn restore(path: &Path, from: &Path) -> anyhow::Result<DatabaseRestoreSummary> {
-    let is_same = fs::canonicalize(path).is_ok_and(|it| fs::canonicalize(from).ok() == Some(it));
-    ensure!(!is_same, "{} is the database itself: name a backup", from.display());
+    let is_same_file = fs::canonicalize(path)
+        .is_ok_and(|canonical| fs::canonicalize(from).ok() == Some(canonical));
+    ensure!(!is_same_file, "{} is the database itself: name a backup", from.display());
+    // Each `license-node` process that uses the database holds a shared lock on its folder.
     let folder = file::open_parent_folder(path)?;
     if let Err(TryLockError::WouldBlock) = folder.try_lock() {
         bail!("{} is in use: stop `license-node serve`, then try again", path.display());
     }
-    let fresh = path_with_suffix(path, ".restoring");
-    let prepared = stage_backup(&fresh, from).await;
-    let (newest_order, without_code) = prepared.inspect_err(|_| remove_with_side_files(&fresh))?;
+    let staged_path = path_with_suffix(path, ".restoring");
+    let staging_result = stage_backup(&staged_path, from).await;
+    let (newest_order, installations_with_voided_code) =
+        staging_result.inspect_err(|_| remove_with_side_files(&staged_path))?;
     // An administrator may run this, and the server may run as another user.
     let owner = folder.metadata()?;
-    chown(&fresh, Some(owner.uid()), Some(owner.gid()))
-        .with_context(|| format!("{} can't be given to its user", fresh.display()))?;
-    let former =
-        preserve_previous_database(path).await.inspect_err(|_| remove_with_side_files(&fresh))?;
-    fs::rename(&fresh, path).with_context(|| format!("{} can't be replaced", path.display()))?;
+    chown(&staged_path, Some(owner.uid()), Some(owner.gid()))
+        .with_context(|| format!("{} can't be given to its user", staged_path.display()))?;
+    let previous_database = preserve_previous_database(path)
+        .await
+        .inspect_err(|_| remove_with_side_files(&staged_path))?;
+    fs::rename(&staged_path, path)
+        .with_context(|| format!("{} can't be replaced", path.display()))?;
     file::sync_parent_folder(path)?;
-    Ok(DatabaseRestoreSummary {
-        previous_database: former,
-        newest_order,
-        installations_with_voided_code: without_code,
-    })
+    Ok(DatabaseRestoreSummary { previous_database, newest_order, installations_with_voided_code })
 }
 
-/// Copies the backup `from` to `fresh`, checks it, and prepares it for use. Returns the newest order
-/// in it, and the installations that need a new activation code.
+/// Copies the backup `from` to `staged_path`, checks it, and prepares it for use. Returns the
+/// newest order in it, and the installations that need a new activation code.
 async fn stage_backup(
-    fresh: &Path,
+    staged_path: &Path,
     from: &Path,
 ) -> anyhow::Result<(Option<(String, Timestamp)>, Vec<i64>)> {
-    remove_with_side_files(fresh);
-    copy_private(from, fresh)?;
+    remove_with_side_files(staged_path);
+    copy_private(from, staged_path)?;
     // A copy that was made without `license-node backup` may need its write-ahead log.
-    let log = path_with_suffix(from, "-wal");
-    if log.exists() {
-        copy_private(&log, &path_with_suffix(fresh, "-wal"))?;
+    let wal_path = path_with_suffix(from, "-wal");
+    if wal_path.exists() {
+        copy_private(&wal_path, &path_with_suffix(staged_path, "-wal"))?;
     }
-    let no_backup = || format!("{} is no backup of this program, or is damaged", from.display());
-    let mut copy = open_without_wal(fresh).await.with_context(no_backup)?;
-    let checked: String = sqlx::query_scalar("PRAGMA integrity_check")
+    let invalid_backup =
+        || format!("{} is no backup of this program, or is damaged", from.display());
+    let mut copy = open_without_wal(staged_path).await.with_context(invalid_backup)?;
+    let integrity: String = sqlx::query_scalar("PRAGMA integrity_check")
         .fetch_one(&mut copy)
         .await
-        .with_context(no_backup)?;
-    ensure!(checked == "ok", "{}: {checked}", no_backup());
-    let tables = "SELECT count(*) FROM sqlite_master WHERE name IN ('installations', 'orders')";
-    let tables: i64 =
-        sqlx::query_scalar(tables).fetch_one(&mut copy).await.with_context(no_backup)?;
-    ensure!(tables == 2, no_backup());
-    migrations().run(&mut copy).await.with_context(no_backup)?;
-    let newest = "SELECT reference, placed_at FROM orders ORDER BY id DESC LIMIT 1";
-    let newest = sqlx::query(newest).fetch_optional(&mut copy).await?;
-    let newest = newest.map(|row| {
+        .with_context(invalid_backup)?;
+    ensure!(integrity == "ok", "{}: {integrity}", invalid_backup());
+    // An intact SQLite file may still be the database of another program.
+    let count_tables =
+        "SELECT count(*) FROM sqlite_master WHERE name IN ('installations', 'orders')";
+    let table_count: i64 =
+        sqlx::query_scalar(count_tables).fetch_one(&mut copy).await.with_context(invalid_backup)?;
+    ensure!(table_count == 2, invalid_backup());
+    migrations().run(&mut copy).await.with_context(invalid_backup)?;
+    let select_newest = "SELECT reference, placed_at FROM orders ORDER BY id DESC LIMIT 1";
+    let newest_row = sqlx::query(select_newest).fetch_optional(&mut copy).await?;
+    let newest_order = newest_row.map(|row| {
         let placed_at = Timestamp::from_second(row.try_get("placed_at")?)?;
         anyhow::Ok((row.try_get("reference")?, placed_at))
     });
-    let without_code = void_codes_and_skip_serials(&mut copy).await?;
+    let installations_with_voided_code = void_codes_and_skip_serials(&mut copy).await?;
     identity::assign_new_id(&mut copy).await?;
     copy.close().await?;
-    File::open(fresh)?.sync_all()?;
-    Ok((newest.transpose()?, without_code))
+    File::open(staged_path)?.sync_all()?;
+    Ok((newest_order.transpose()?, installations_with_voided_code))
 }
 
-/// Prepares a restored database for what it has forgotten. Returns the installations that had an
-/// unused activation code.
+/// Protects a restored database against what may have happened after the backup. Returns the
+/// installations that had a valid, unused activation code.
+///
+/// For example, an installation has serial 7 in the backup, and is advanced to 350. The serials 8
+/// to 349 are recorded as lost. If its cluster then reports serial 9, the server knows that orders
+/// are missing.
 async fn void_codes_and_skip_serials(copy: &mut SqliteConnection) -> anyhow::Result<Vec<i64>> {
     let mut transaction = copy.begin().await?;
     // After the backup, a cluster may have used its code. A thief of that code could use it again.
-    let unused =
+    let select_unused =
         "SELECT DISTINCT installation FROM codes WHERE used_by IS NULL AND expires_at > $1";
-    let without_code =
-        sqlx::query_scalar(unused).bind(now_s()).fetch_all(&mut *transaction).await?;
+    let installations_with_voided_code =
+        sqlx::query_scalar(select_unused).bind(now_s()).fetch_all(&mut *transaction).await?;
     sqlx::query("DELETE FROM codes WHERE used_by IS NULL").execute(&mut *transaction).await?;
-    // The next serials are above those of forgotten orders. How far is random, because the same
+    // The next serials must be above those of lost orders. The jump is random, because the same
     // backup may be restored again.
-    let skipped = "UPDATE installations SET serial = serial + 100 + abs(random() % 1000) \
+    let skip_serials = "UPDATE installations SET serial = serial + 100 + abs(random() % 1000) \
                    WHERE serial > 0 RETURNING id, serial";
-    let before = "SELECT id, serial FROM installations WHERE serial > 0 ORDER BY id";
-    let before = sqlx::query(before).fetch_all(&mut *transaction).await?;
-    sqlx::query(skipped).fetch_all(&mut *transaction).await?;
-    for row in before {
-        let (installation, above): (i64, i64) = (row.try_get("id")?, row.try_get("serial")?);
-        let noted = "INSERT INTO forgotten_serials (installation, above, below) \
+    let select_serials = "SELECT id, serial FROM installations WHERE serial > 0 ORDER BY id";
+    let old_serials = sqlx::query(select_serials).fetch_all(&mut *transaction).await?;
+    sqlx::query(skip_serials).fetch_all(&mut *transaction).await?;
+    for row in old_serials {
+        let installation: i64 = row.try_get("id")?;
+        let old_serial: i64 = row.try_get("serial")?;
+        let record_lost_range = "INSERT INTO forgotten_serials (installation, above, below) \
                      SELECT id, $2, serial FROM installations WHERE id = $1";
-        sqlx::query(noted).bind(installation).bind(above).execute(&mut *transaction).await?;
+        sqlx::query(record_lost_range)
+            .bind(installation)
+            .bind(old_serial)
+            .execute(&mut *transaction)
+            .await?;
     }
     transaction.commit().await?;
-    Ok(without_code)
+    Ok(installations_with_voided_code)
 }
 
-/// Keeps the database of before under another name. It also stays in its place until it is
-/// replaced.
+/// Preserves the database at `path` as `PATH.before-TIME-N`, and returns that name. It uses a hard
+/// link if possible, so that the database also stays at `path` until it is replaced.
 async fn preserve_previous_database(path: &Path) -> anyhow::Result<Option<PathBuf>> {
     if !path.exists() {
         return Ok(None);
     }
     if identity::check_wal_matches(path).is_ok() {
-        // This writes the write-ahead log back. If the database is damaged, the log is kept beside
-        // it.
+        // Leaving WAL mode checkpoints the write-ahead log into the database file. If the database
+        // is damaged, the log is preserved next to it instead.
         match open_without_wal(path).await {
             Ok(database) => drop(database.close().await),
             // Programs other than this one don't lock the folder.
@@ -168,20 +188,23 @@ async fn preserve_previous_database(path: &Path) -> anyhow::Result<Option<PathBu
             Err(_) => {}
         }
     }
-    let at = Timestamp::now().strftime("%Y-%m-%dT%H-%M-%S");
-    let names = (1..).map(|number| path_with_suffix(path, &format!(".before-{at}-{number}")));
-    let former = names.into_iter().find(|name| !name.exists()).context("no name is free")?;
-    for ending in SIDE_FILES {
-        let (from, to) = (path_with_suffix(path, ending), path_with_suffix(&former, ending));
+    let timestamp = Timestamp::now().strftime("%Y-%m-%dT%H-%M-%S");
+    let candidates =
+        (1..).map(|number| path_with_suffix(path, &format!(".before-{timestamp}-{number}")));
+    let preserved_path =
+        candidates.into_iter().find(|name| !name.exists()).context("no name is free")?;
+    for suffix in SIDE_FILES {
+        let from = path_with_suffix(path, suffix);
+        let to = path_with_suffix(&preserved_path, suffix);
         if from.exists() {
             fs::rename(&from, &to).with_context(|| format!("{} can't be moved", from.display()))?;
         }
     }
     // Not every file system has hard links.
-    fs::hard_link(path, &former)
-        .or_else(|_| fs::rename(path, &former))
+    fs::hard_link(path, &preserved_path)
+        .or_else(|_| fs::rename(path, &preserved_path))
         .with_context(|| format!("{} can't be kept", path.display()))?;
-    Ok(Some(former))
+    Ok(Some(preserved_path))
 }
 
 /// Whether SQLite has failed because another program has locked the database.
@@ -205,14 +228,14 @@ fn copy_private(from: &Path, to: &Path) -> anyhow::Result<()> {
     let mut source =
         File::open(from).with_context(|| format!("{} can't be read", from.display()))?;
     let copy = OpenOptions::new().write(true).create_new(true).mode(0o600).open(to);
-    let copied = copy.and_then(|mut copy| std::io::copy(&mut source, &mut copy));
-    copied.with_context(|| format!("{} can't be written", to.display()))?;
+    let copy_result = copy.and_then(|mut copy| std::io::copy(&mut source, &mut copy));
+    copy_result.with_context(|| format!("{} can't be written", to.display()))?;
     Ok(())
 }
 
 fn remove_with_side_files(path: &Path) {
     file::remove_best_effort(path);
-    for ending in SIDE_FILES {
-        file::remove_best_effort(&path_with_suffix(path, ending));
+    for suffix in SIDE_FILES {
+        file::remove_best_effort(&path_with_suffix(path, suffix));
     }
 }

@@ -1,4 +1,9 @@
-//! Clusters, their reports, and the totals of these reports.
+//! SQL queries on the vendor's database for customers' clusters: their keys and last contact, the
+//! usage reports that they send, the usage totals for billing, and flags for problems.
+//!
+//! A cluster numbers its reports (`seq`) within a *series*, and its usage counts are cumulative
+//! within that series. `service/exchange.rs` writes these tables when a report arrives, and the
+//! commands in `office/reports.rs` list them. Times (`*_at`) are Unix seconds.
 
 use leasehold_types::entitlement::SetKind;
 use leasehold_types::exchange::{
@@ -10,14 +15,18 @@ use sqlx::sqlite::SqliteRow;
 
 use super::{WriteTransaction, from_sql_integer, now_s, to_sql_integer};
 
+/// An enrolled cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct ClusterRecord {
     pub(crate) id: ClusterId,
+    /// The id of the customer's installation, to which the orders belong.
     pub(crate) installation: i64,
     /// Whether another cluster has replaced this one.
     pub(crate) is_retired: bool,
-    /// The keys that may sign this cluster's reports. The second one is the newer.
-    pub(crate) keys: [PublicKey; 2],
+    /// The key that signed the last report. Either this key or `next_key` may sign the next one.
+    pub(crate) current_key: PublicKey,
+    /// The key that the last report announced for later reports.
+    pub(crate) next_key: PublicKey,
     /// The series of the newest report.
     pub(crate) series: Series,
     pub(crate) last_contact_at: i64,
@@ -27,11 +36,11 @@ pub(crate) struct ClusterRecord {
     pub(crate) reported_serial: u64,
     /// The software versions of the cluster's nodes.
     pub(crate) versions: String,
-    /// Whether the notice command has succeeded for the present silence of the cluster.
+    /// Whether the vendor has been notified that this cluster has stopped reporting.
     pub(crate) is_notice_sent: bool,
 }
 
-/// What is known of a series. A series is an unbroken sequence of reports.
+/// The stored state of a series, which is an unbroken sequence of reports.
 pub(crate) struct SeriesRecord {
     pub(crate) last_seq: u64,
     pub(crate) last_at: i64,
@@ -39,7 +48,7 @@ pub(crate) struct SeriesRecord {
     pub(crate) is_closed: bool,
 }
 
-/// A problem that a person must look at.
+/// A problem that the vendor's staff must resolve. `license-node cluster list` shows the flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClusterFlag {
     /// Two reports of a series had the same number. The cluster was copied, or restored to an
@@ -47,7 +56,7 @@ pub(crate) enum ClusterFlag {
     Fork,
     /// Two clusters report under one id.
     Clone,
-    /// A series that is not billed, because it was a rehearsal's, still reports.
+    /// A series still reports although it was excluded from billing as a rehearsal of a restore.
     Unbilled,
     /// A cluster has a newer entitlement than this database knows. The database was restored to an
     /// earlier state.
@@ -60,20 +69,22 @@ pub(crate) struct ClusterUsageRow {
     pub(crate) cluster: ClusterId,
     /// Empty if this is the usage of all days, or if the day is not known.
     pub(crate) day: String,
-    pub(crate) row: ReportedUse,
+    pub(crate) usage: ReportedUse,
 }
 
 impl ClusterUsageRow {
     fn has_same_key(&self, other: &Self) -> bool {
-        let place = |it: &Self| (it.cluster, it.day.clone(), it.row.feature.clone(), it.row.kind);
-        place(self) == place(other)
+        self.cluster == other.cluster
+            && self.day == other.day
+            && self.usage.feature == other.usage.feature
+            && self.usage.kind == other.usage.kind
     }
 
-    fn add(&mut self, more: &ReportedUse) {
-        let row = &mut self.row;
-        row.recognitions = row.recognitions.saturating_add(more.recognitions);
-        row.syntheses = row.syntheses.saturating_add(more.syntheses);
-        row.cpa_results = row.cpa_results.saturating_add(more.cpa_results);
+    fn add(&mut self, other: &ReportedUse) {
+        let total = &mut self.usage;
+        total.recognitions = total.recognitions.saturating_add(other.recognitions);
+        total.syntheses = total.syntheses.saturating_add(other.syntheses);
+        total.cpa_results = total.cpa_results.saturating_add(other.cpa_results);
     }
 }
 
@@ -92,24 +103,25 @@ pub(crate) async fn find(
     transaction: &mut WriteTransaction,
     id: ClusterId,
 ) -> anyhow::Result<Option<ClusterRecord>> {
-    let row = sqlx::query("SELECT * FROM clusters WHERE id = $1").bind(id.to_string());
-    row.fetch_optional(&mut **transaction).await?.as_ref().map(cluster_from_row).transpose()
+    let query = sqlx::query("SELECT * FROM clusters WHERE id = $1").bind(id.to_string());
+    query.fetch_optional(&mut **transaction).await?.as_ref().map(cluster_from_row).transpose()
 }
 
 pub(crate) async fn list(transaction: &mut WriteTransaction) -> anyhow::Result<Vec<ClusterRecord>> {
-    let rows = sqlx::query("SELECT * FROM clusters ORDER BY installation, is_retired, id");
-    rows.fetch_all(&mut **transaction).await?.iter().map(cluster_from_row).collect()
+    let query = sqlx::query("SELECT * FROM clusters ORDER BY installation, is_retired, id");
+    query.fetch_all(&mut **transaction).await?.iter().map(cluster_from_row).collect()
 }
 
-/// Returns the clusters that are in use and have not reported since `at`.
+/// Returns the clusters that are not retired and have not reported since `cutoff`, the oldest
+/// contact first.
 pub(crate) async fn silent_since(
     transaction: &mut WriteTransaction,
-    at: i64,
+    cutoff: i64,
 ) -> anyhow::Result<Vec<ClusterRecord>> {
-    let rows = sqlx::query(
+    let query = sqlx::query(
         "SELECT * FROM clusters WHERE is_retired = 0 AND last_contact_at < $1 ORDER BY last_contact_at",
     );
-    rows.bind(at).fetch_all(&mut **transaction).await?.iter().map(cluster_from_row).collect()
+    query.bind(cutoff).fetch_all(&mut **transaction).await?.iter().map(cluster_from_row).collect()
 }
 
 fn cluster_from_row(row: &SqliteRow) -> anyhow::Result<ClusterRecord> {
@@ -118,7 +130,8 @@ fn cluster_from_row(row: &SqliteRow) -> anyhow::Result<ClusterRecord> {
         id: text("id")?.parse()?,
         installation: row.try_get("installation")?,
         is_retired: row.try_get::<i64, _>("is_retired")? != 0,
-        keys: [text("public_key")?.parse()?, text("next_key")?.parse()?],
+        current_key: text("public_key")?.parse()?,
+        next_key: text("next_key")?.parse()?,
         series: text("series")?.parse()?,
         last_contact_at: row.try_get("last_contact_at")?,
         last_via: row.try_get("last_via")?,
@@ -135,7 +148,7 @@ pub(crate) async fn enroll(
     report: &Report,
     installation: i64,
 ) -> anyhow::Result<()> {
-    let enrolled = sqlx::query(
+    let upsert = sqlx::query(
         "INSERT INTO clusters (id, installation, is_retired, public_key, next_key, series, last_contact_at, \
          last_via, reported_serial, versions, is_silent) \
          VALUES ($1, $2, 0, $3, $3, $4, $5, '', 0, '', 0) \
@@ -146,7 +159,7 @@ pub(crate) async fn enroll(
     .bind(report.identity.to_string())
     .bind(report.series.to_string())
     .bind(now_s());
-    enrolled.execute(&mut **transaction).await?;
+    upsert.execute(&mut **transaction).await?;
     Ok(())
 }
 
@@ -155,9 +168,9 @@ pub(crate) async fn retire(
     transaction: &mut WriteTransaction,
     id: ClusterId,
 ) -> anyhow::Result<bool> {
-    let retired = sqlx::query("UPDATE clusters SET is_retired = 1 WHERE id = $1");
-    let retired = retired.bind(id.to_string()).execute(&mut **transaction).await?;
-    Ok(retired.rows_affected() > 0)
+    let update = sqlx::query("UPDATE clusters SET is_retired = 1 WHERE id = $1");
+    let result = update.bind(id.to_string()).execute(&mut **transaction).await?;
+    Ok(result.rows_affected() > 0)
 }
 
 /// Stores what the newest report says about its cluster. `signer` is the key that signed the
@@ -172,7 +185,7 @@ pub(crate) async fn update_from_report(
         report.nodes.iter().map(|node| node.version.to_string()).collect();
     versions.sort();
     versions.dedup();
-    let noted = sqlx::query(
+    let update = sqlx::query(
         "UPDATE clusters SET public_key = $2, next_key = $3, series = $4, last_contact_at = $5, \
          last_via = $6, reported_serial = $7, versions = $8, is_silent = 0 WHERE id = $1",
     )
@@ -184,7 +197,7 @@ pub(crate) async fn update_from_report(
     .bind(via)
     .bind(to_sql_integer(report.serial))
     .bind(versions.join(", "));
-    noted.execute(&mut **transaction).await?;
+    update.execute(&mut **transaction).await?;
     Ok(())
 }
 
@@ -203,12 +216,12 @@ pub(crate) async fn find_series(
     }))
 }
 
-/// Stores the number and the time of a report in its series.
+/// Records the number and the time of a report in its series. `last_seq` never decreases.
 pub(crate) async fn continue_series(
     transaction: &mut WriteTransaction,
     report: &Report,
 ) -> anyhow::Result<()> {
-    let continued = sqlx::query(
+    let upsert = sqlx::query(
         "INSERT INTO series (cluster, id, last_seq, last_at, is_closed) VALUES ($1, $2, $3, $4, 0) \
          ON CONFLICT (cluster, id) DO UPDATE SET last_at = $4, \
          last_seq = CASE WHEN last_seq > $3 THEN last_seq ELSE $3 END",
@@ -217,7 +230,7 @@ pub(crate) async fn continue_series(
     .bind(report.series.to_string())
     .bind(to_sql_integer(report.seq))
     .bind(now_s());
-    continued.execute(&mut **transaction).await?;
+    upsert.execute(&mut **transaction).await?;
     Ok(())
 }
 
@@ -228,11 +241,11 @@ pub(crate) async fn close_series(
     cluster: ClusterId,
     series: Series,
 ) -> anyhow::Result<()> {
-    let closed = sqlx::query(
+    let upsert = sqlx::query(
         "INSERT INTO series (cluster, id, last_seq, last_at, is_closed) VALUES ($1, $2, 0, 0, 1) \
          ON CONFLICT (cluster, id) DO UPDATE SET is_closed = 1",
     );
-    closed.bind(cluster.to_string()).bind(series.to_string()).execute(&mut **transaction).await?;
+    upsert.bind(cluster.to_string()).bind(series.to_string()).execute(&mut **transaction).await?;
     Ok(())
 }
 
@@ -252,23 +265,25 @@ pub(crate) async fn stored_reply(
     Ok(row.fetch_optional(&mut **transaction).await?.map(|row| row.try_get("reply")).transpose()?)
 }
 
-/// Whether a later report says that it has replaced this one.
+/// Whether the next stored report has replaced this one. A cluster replaces a report by a shorter
+/// one if a proxy rejects it as too large. For example, `seq` 10 with `replaces` 2 stands for the
+/// reports 8 and 9.
 pub(crate) async fn was_replaced(
     transaction: &mut WriteTransaction,
     report: &Report,
 ) -> anyhow::Result<bool> {
-    let next = sqlx::query(
+    let query = sqlx::query(
         "SELECT body FROM reports WHERE cluster = $1 AND series = $2 AND seq > $3 ORDER BY seq LIMIT 1",
     )
     .bind(report.cluster.to_string())
     .bind(report.series.to_string())
     .bind(to_sql_integer(report.seq));
-    let Some(next) = next.fetch_optional(&mut **transaction).await? else { return Ok(false) };
-    let next = Report::decode_payload(next.try_get("body")?)?;
+    let Some(row) = query.fetch_optional(&mut **transaction).await? else { return Ok(false) };
+    let next = Report::decode_payload(row.try_get("body")?)?;
     Ok(next.seq.saturating_sub(next.replaces) <= report.seq)
 }
 
-/// Stores a report and its reply, without the activation code, which must not be kept.
+/// Stores a report and its reply, without the activation code, which is a secret.
 pub(crate) async fn store_report(
     transaction: &mut WriteTransaction,
     report: &Report,
@@ -276,7 +291,7 @@ pub(crate) async fn store_report(
     reply: &[u8],
 ) -> anyhow::Result<()> {
     let body = Report { code: None, ..report.clone() }.payload();
-    let stored = sqlx::query(
+    let insert = sqlx::query(
         "INSERT INTO reports (cluster, series, seq, digest, body, reply, received_at) \
          VALUES ($1, $2, $3, $4, $5, $6, $7)",
     )
@@ -287,7 +302,7 @@ pub(crate) async fn store_report(
     .bind(body)
     .bind(reply)
     .bind(now_s());
-    stored.execute(&mut **transaction).await?;
+    insert.execute(&mut **transaction).await?;
     Ok(())
 }
 
@@ -301,15 +316,17 @@ pub(crate) async fn report_bodies(
     rows.iter().map(|row| Ok(row.try_get("body")?)).collect()
 }
 
-/// Raises the stored counts to those of a report. The counts of a series are cumulative, so the
-/// higher of two counts is valid. They are never added up.
+/// Merges the counts of a report into the stored totals: by feature, by day, and by backup set.
+///
+/// The counts of a series are cumulative, so the merge takes the maximum and never the sum. That
+/// makes it idempotent, and independent of the order in which reports arrive.
 pub(crate) async fn merge_usage(
     transaction: &mut WriteTransaction,
     report: &Report,
 ) -> anyhow::Result<()> {
     for (series, rows) in report.usage_by_series() {
         for row in rows {
-            let raised = sqlx::query(
+            let upsert = sqlx::query(
                 "INSERT INTO usage VALUES ($1, $2, $3, $4, $5, $6, $7) \
                  ON CONFLICT (cluster, series, feature, kind) DO UPDATE SET \
                  recognitions = CASE WHEN recognitions > $5 THEN recognitions ELSE $5 END, \
@@ -323,12 +340,12 @@ pub(crate) async fn merge_usage(
             .bind(to_sql_integer(row.recognitions))
             .bind(to_sql_integer(row.syntheses))
             .bind(to_sql_integer(row.cpa_results));
-            raised.execute(&mut **transaction).await?;
+            upsert.execute(&mut **transaction).await?;
         }
     }
     for ReportedDay { day, usage } in &report.days {
         for row in usage {
-            let raised = sqlx::query(
+            let upsert = sqlx::query(
                 "INSERT INTO days VALUES ($1, $2, $3, $4, $5, $6, $7, $8) \
                  ON CONFLICT (cluster, series, day, feature, kind) DO UPDATE SET \
                  recognitions = CASE WHEN recognitions > $6 THEN recognitions ELSE $6 END, \
@@ -343,11 +360,11 @@ pub(crate) async fn merge_usage(
             .bind(to_sql_integer(row.recognitions))
             .bind(to_sql_integer(row.syntheses))
             .bind(to_sql_integer(row.cpa_results));
-            raised.execute(&mut **transaction).await?;
+            upsert.execute(&mut **transaction).await?;
         }
     }
     for backup in &report.backup {
-        let raised = sqlx::query(
+        let upsert = sqlx::query(
             "INSERT INTO backup_use VALUES ($1, $2, $3, $4, $5) \
              ON CONFLICT (cluster, name) DO UPDATE SET \
              activations = CASE WHEN activations > $3 THEN activations ELSE $3 END, \
@@ -359,74 +376,73 @@ pub(crate) async fn merge_usage(
         .bind(to_sql_integer(backup.activations))
         .bind(to_sql_integer(backup.drills))
         .bind(to_sql_integer(backup.active_seconds));
-        raised.execute(&mut **transaction).await?;
+        upsert.execute(&mut **transaction).await?;
     }
     Ok(())
 }
 
-/// Returns the billed usage that clusters have reported, by feature and, if asked for, `by_day`.
+/// Returns the billed usage of each cluster by feature, summed over its series. With `by_day`, each
+/// day has its own rows.
 pub(crate) async fn usage(
     transaction: &mut WriteTransaction,
     by_day: bool,
 ) -> anyhow::Result<Vec<ClusterUsageRow>> {
-    let rows = sqlx::query(match by_day {
-        true => {
-            "SELECT * FROM days WHERE (cluster, series) NOT IN (SELECT cluster, series FROM rehearsals) \
-             ORDER BY cluster, day, feature, kind"
-        }
-        false => {
-            "SELECT *, '' AS day FROM usage \
-             WHERE (cluster, series) NOT IN (SELECT cluster, series FROM rehearsals) \
-             ORDER BY cluster, feature, kind"
-        }
+    let query = sqlx::query(if by_day {
+        "SELECT * FROM days WHERE (cluster, series) NOT IN (SELECT cluster, series FROM rehearsals) \
+         ORDER BY cluster, day, feature, kind"
+    } else {
+        "SELECT *, '' AS day FROM usage \
+         WHERE (cluster, series) NOT IN (SELECT cluster, series FROM rehearsals) \
+         ORDER BY cluster, feature, kind"
     });
-    let rows = rows.fetch_all(&mut **transaction).await?;
-    let mut all: Vec<ClusterUsageRow> = Vec::new();
+    let rows = query.fetch_all(&mut **transaction).await?;
+    // The series of a cluster are added up here and not in SQL. If a cluster reports absurd
+    // numbers, an overflow in the query would hide the usage of all clusters.
+    let mut totals: Vec<ClusterUsageRow> = Vec::new();
     for row in &rows {
-        let used = usage_from_row(row)?;
-        // The series of a cluster are added up here and not in SQL. If a cluster reports absurd
-        // numbers, an overflow in the query would hide the usage of all clusters.
-        let before = all.last_mut().filter(|before| before.has_same_key(&used));
-        match before {
-            Some(before) => before.add(&used.row),
-            None => all.push(used),
+        let series_usage = usage_from_row(row)?;
+        // The rows are sorted, so those with the same key are adjacent.
+        match totals.last_mut() {
+            Some(total) if total.has_same_key(&series_usage) => total.add(&series_usage.usage),
+            _ => totals.push(series_usage),
         }
     }
-    Ok(all)
+    Ok(totals)
 }
 
 fn usage_from_row(row: &SqliteRow) -> anyhow::Result<ClusterUsageRow> {
     let text = |column: &str| row.try_get::<String, _>(column);
     let number = |column: &str| row.try_get::<i64, _>(column).map(from_sql_integer);
     let is_backup = text("kind")? == SetKind::Backup.to_string();
-    let row = ReportedUse {
+    let usage = ReportedUse {
         feature: text("feature")?.parse()?,
         kind: if is_backup { SetKind::Backup } else { SetKind::Production },
         recognitions: number("recognitions")?,
         syntheses: number("syntheses")?,
         cpa_results: number("cpa_results")?,
     };
-    Ok(ClusterUsageRow { cluster: text("cluster")?.parse()?, day: text("day")?, row })
+    Ok(ClusterUsageRow { cluster: text("cluster")?.parse()?, day: text("day")?, usage })
 }
 
-/// Returns how often and for how long backup sets were active, by cluster.
+/// Returns how often and for how long each cluster's backup sets were active. A backup set holds
+/// licenses that are only granted while a site is down.
 pub(crate) async fn backup_use(
     transaction: &mut WriteTransaction,
 ) -> anyhow::Result<Vec<(ClusterId, BackupUse)>> {
     let rows = sqlx::query("SELECT * FROM backup_use ORDER BY cluster, name");
     let rows = rows.fetch_all(&mut **transaction).await?;
-    let used = rows.iter().map(|row| {
+    let by_cluster = rows.iter().map(|row| {
         let number = |column: &str| row.try_get::<i64, _>(column).map(from_sql_integer);
         let text = |column: &str| row.try_get::<String, _>(column);
-        let used = BackupUse {
+        let usage = BackupUse {
             set: text("name")?.parse()?,
             activations: number("activations")?,
             drills: number("drills")?,
             active_seconds: number("active_seconds")?,
         };
-        Ok((text("cluster")?.parse()?, used))
+        Ok((text("cluster")?.parse()?, usage))
     });
-    used.collect()
+    by_cluster.collect()
 }
 
 pub(crate) async fn raise_flag(
@@ -434,12 +450,12 @@ pub(crate) async fn raise_flag(
     cluster: ClusterId,
     flag: ClusterFlag,
 ) -> anyhow::Result<()> {
-    let raised = sqlx::query(
+    let upsert = sqlx::query(
         "INSERT INTO flags (cluster, kind, first_at, last_at) VALUES ($1, $2, $3, $3) \
          ON CONFLICT (cluster, kind) DO UPDATE SET last_at = $3",
     );
-    let raised = raised.bind(cluster.to_string()).bind(flag.as_str()).bind(now_s());
-    raised.execute(&mut **transaction).await?;
+    let upsert = upsert.bind(cluster.to_string()).bind(flag.as_str()).bind(now_s());
+    upsert.execute(&mut **transaction).await?;
     tracing::warn!(%cluster, flag = flag.as_str(), "this cluster has a problem that you must solve: see `license-node cluster list`");
     Ok(())
 }
@@ -459,28 +475,28 @@ pub(crate) async fn clear_flag(
     cluster: ClusterId,
     flag: ClusterFlag,
 ) -> anyhow::Result<()> {
-    let cleared = sqlx::query("DELETE FROM flags WHERE cluster = $1 AND kind = $2");
-    cleared.bind(cluster.to_string()).bind(flag.as_str()).execute(&mut **transaction).await?;
+    let delete = sqlx::query("DELETE FROM flags WHERE cluster = $1 AND kind = $2");
+    delete.bind(cluster.to_string()).bind(flag.as_str()).execute(&mut **transaction).await?;
     Ok(())
 }
 
-/// Clears a cluster's flags, after a person has looked at them.
+/// Clears a cluster's flags, after the staff has resolved them.
 pub(crate) async fn clear_flags(
     transaction: &mut WriteTransaction,
     cluster: ClusterId,
 ) -> anyhow::Result<()> {
-    let cleared = sqlx::query("DELETE FROM flags WHERE cluster = $1").bind(cluster.to_string());
-    cleared.execute(&mut **transaction).await?;
+    let delete = sqlx::query("DELETE FROM flags WHERE cluster = $1").bind(cluster.to_string());
+    delete.execute(&mut **transaction).await?;
     Ok(())
 }
 
-/// Notes that the notice command has succeeded for a silent cluster. The cluster's next report clears
-/// this note.
+/// Records that the vendor has been notified of a cluster that stopped reporting. The cluster's
+/// next report resets this.
 pub(crate) async fn mark_notice_sent(
     transaction: &mut WriteTransaction,
     cluster: ClusterId,
 ) -> anyhow::Result<()> {
-    let noted = sqlx::query("UPDATE clusters SET is_silent = 1 WHERE id = $1");
-    noted.bind(cluster.to_string()).execute(&mut **transaction).await?;
+    let update = sqlx::query("UPDATE clusters SET is_silent = 1 WHERE id = $1");
+    update.bind(cluster.to_string()).execute(&mut **transaction).await?;
     Ok(())
 }

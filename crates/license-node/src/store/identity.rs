@@ -1,12 +1,14 @@
-//! Notices a database that was copied over another one whose write-ahead log is still there. SQLite
-//! would apply that log to the copy, and damage it.
+//! Detects a SQLite database that was copied over another one whose write-ahead log (WAL) is still
+//! there, as in a manual restore after a crash. SQLite would apply the stale WAL to the copy, and
+//! corrupt it. `VendorDatabase` runs this check each time before it opens the database.
 //!
-//! Each database has a number in its first page, and each backup gets another one. A file beside the
-//! database holds the number of the database that was last in use.
+//! Each database has a random id in its first page (`PRAGMA user_version`), and each backup gets a
+//! new one. The `.identity` file next to the database records the id of the database that was last
+//! in use. If the two ids differ and a WAL exists, the WAL belongs to another database.
 //!
-//! While this process has a database open, only SQLite may open its file. Closing any descriptor of a
-//! file drops all POSIX locks that the process has on it. Other programs would then take the database
-//! for unused, and delete its write-ahead log.
+//! While this process has a database open, only SQLite may open its file. Closing any descriptor of
+//! a file drops all POSIX locks that the process has on it. Other programs would then consider the
+//! database unused, and delete its WAL.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -18,75 +20,79 @@ use sqlx::{AssertSqlSafe, SqliteConnection};
 
 use crate::{file, keys};
 
-/// Where SQLite keeps the number that `PRAGMA user_version` sets: bytes 60 to 63 of the file.
+/// Where SQLite stores the value that `PRAGMA user_version` sets: bytes 60 to 63 of the file.
 const USER_VERSION_OFFSET: usize = 60;
 
-/// Refuses a database with the write-ahead log of another one. Returns the number in the database's
+/// Fails if the WAL next to the database belongs to another one. Returns the id in the database
 /// file, if it has one. Call this only before SQLite opens the database.
 pub(super) fn check_wal_matches(path: &Path) -> anyhow::Result<Option<u32>> {
-    let log = path_with_suffix(path, "-wal");
-    let has_log = log.metadata().is_ok_and(|log| log.len() > 0);
-    let number = read_database_id(path);
-    let is_same = read_recorded_id(path).zip(number).is_none_or(|(noted, number)| number == noted);
-    if !has_log || is_same {
-        return Ok(number.filter(|number| *number != 0));
+    let wal = path_with_suffix(path, "-wal");
+    let has_wal = wal.metadata().is_ok_and(|wal| wal.len() > 0);
+    let id = read_database_id(path);
+    // If one of the ids can't be read, there is no evidence of a mismatch.
+    let ids_match =
+        read_recorded_id(path).zip(id).is_none_or(|(recorded_id, id)| id == recorded_id);
+    if !has_wal || ids_match {
+        return Ok(id.filter(|id| *id != 0));
     }
     bail!(
         "{} was replaced by a copy, and {} belongs to the database before: copy with `license-node \
          restore FILE`, or delete {} if you don't need what was stored since the copy was made",
         path.display(),
-        log.display(),
-        log.display()
+        wal.display(),
+        wal.display()
     );
 }
 
-/// Notes the number of the database in use, which [`check_wal_matches`] has `found`. A database without a number
-/// gets one first.
+/// Writes the id of the database in use to the `.identity` file. `existing_id` is the result of
+/// [`check_wal_matches`]. A database without an id gets one first.
 pub(super) async fn record_id(
     path: &Path,
-    found: Option<u32>,
+    existing_id: Option<u32>,
     pool: &SqlitePool,
 ) -> anyhow::Result<()> {
-    let number = match found {
-        Some(number) => Some(number),
+    let id = match existing_id {
+        Some(id) => Some(id),
         None => assign_id(pool).await?,
     };
-    match number.filter(|number| read_recorded_id(path) != Some(*number)) {
-        Some(number) => {
-            file::replace_with_mode(&id_file_path(path), format!("{number}\n").as_bytes(), 0o600)
-        }
-        None => Ok(()),
+    if let Some(id) = id
+        && read_recorded_id(path) != Some(id)
+    {
+        file::replace_with_mode(&id_file_path(path), format!("{id}\n").as_bytes(), 0o600)?;
     }
+    Ok(())
 }
 
-/// Returns the new number, or `None` if another program keeps it from reaching the database's file.
+/// Gives the database an id, and returns it. Returns `None` if another program blocks the
+/// checkpoint, so that the id may not be in the database file yet.
 async fn assign_id(pool: &SqlitePool) -> anyhow::Result<Option<u32>> {
     sqlx::query(AssertSqlSafe(new_id_statement()?)).execute(pool).await?;
-    // Until the write-ahead log is written back, the file has no number.
+    // The id is only in the WAL until a checkpoint writes it to the database file.
     let is_busy: bool =
         sqlx::query_scalar("PRAGMA wal_checkpoint(TRUNCATE)").fetch_one(pool).await?;
-    let number = sqlx::query_scalar("PRAGMA user_version").fetch_one(pool).await?;
-    Ok((!is_busy).then_some(number))
+    let id = sqlx::query_scalar("PRAGMA user_version").fetch_one(pool).await?;
+    Ok((!is_busy).then_some(id))
 }
 
-/// Gives a copy a number of its own.
+/// Gives a copy of a database its own id.
 pub(super) async fn assign_new_id(copy: &mut SqliteConnection) -> anyhow::Result<()> {
     sqlx::query(AssertSqlSafe(new_id_statement()?)).execute(copy).await?;
     Ok(())
 }
 
+/// Returns the SQL statement that sets a new random id.
 fn new_id_statement() -> anyhow::Result<String> {
     let [first, second, third, fourth, ..] = keys::random_bytes()?;
-    // SQLite takes a signed number. Zero means that there is none.
-    let number = i32::from_be_bytes([first & 0x7f, second, third, fourth]).max(1);
-    Ok(format!("PRAGMA user_version = {number}"))
+    // The id must be positive: SQLite takes a signed number, and zero means that there is no id.
+    let id = i32::from_be_bytes([first & 0x7f, second, third, fourth]).max(1);
+    Ok(format!("PRAGMA user_version = {id}"))
 }
 
-/// Returns the number in the database's file, without SQLite, which would read the write-ahead log.
+/// Reads the id directly from the database file, because SQLite would also read the WAL.
 fn read_database_id(path: &Path) -> Option<u32> {
-    let mut head = [0; USER_VERSION_OFFSET + 4];
-    File::open(path).and_then(|mut file| file.read_exact(&mut head)).ok()?;
-    head[USER_VERSION_OFFSET..].try_into().ok().map(u32::from_be_bytes)
+    let mut header = [0; USER_VERSION_OFFSET + 4];
+    File::open(path).and_then(|mut file| file.read_exact(&mut header)).ok()?;
+    header[USER_VERSION_OFFSET..].try_into().ok().map(u32::from_be_bytes)
 }
 
 fn read_recorded_id(path: &Path) -> Option<u32> {
@@ -98,9 +104,9 @@ pub(super) fn id_file_path(path: &Path) -> PathBuf {
 }
 
 /// Returns the path of a file next to a database, such as `license-node.db-wal`.
-pub(super) fn path_with_suffix(path: &Path, ending: &str) -> PathBuf {
+pub(super) fn path_with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
-    name.push(ending);
+    name.push(suffix);
     name.into()
 }
 
@@ -114,24 +120,25 @@ mod tests {
     /// Without the lock, a query with `sqlite3` deletes the write-ahead log of a running server.
     #[tokio::test]
     async fn a_new_or_existing_database_stays_locked_while_it_is_open_and_backed_up() {
-        let home = tempfile::tempdir().unwrap();
-        let path = home.path().canonicalize().unwrap().join("test.db");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().canonicalize().unwrap().join("test.db");
         let store = VendorDatabase::create(&path).await.unwrap();
         assert!(is_locked(&path));
         store.close().await;
         assert_eq!(read_recorded_id(&path), Some(read_database_id(&path).unwrap()));
         let store = VendorDatabase::open(&path).await.unwrap();
-        store.back_up(&home.path().join("backup.db")).await.unwrap();
+        store.back_up(&temp_dir.path().join("backup.db")).await.unwrap();
         assert!(is_locked(&path));
     }
 
     /// Whether this process has a POSIX lock on the file.
     fn is_locked(path: &Path) -> bool {
-        let open = fs::read_dir("/proc/self/fd").unwrap().flatten();
-        let mut of_file = open.filter(|it| fs::read_link(it.path()).is_ok_and(|to| to == path));
-        of_file.any(|it| {
-            let about = Path::new("/proc/self/fdinfo").join(it.file_name());
-            fs::read_to_string(about).unwrap().contains("POSIX")
+        let descriptors = fs::read_dir("/proc/self/fd").unwrap().flatten();
+        let mut descriptors_of_file =
+            descriptors.filter(|fd| fs::read_link(fd.path()).is_ok_and(|target| target == path));
+        descriptors_of_file.any(|fd| {
+            let info_path = Path::new("/proc/self/fdinfo").join(fd.file_name());
+            fs::read_to_string(info_path).unwrap().contains("POSIX")
         })
     }
 }

@@ -1,57 +1,76 @@
-//! Jobs that only one of several License Nodes runs, and the times in which none of them ran.
+//! Coordinates several instances of the vendor's server that share one database. The caller is
+//! `service/silence.rs`, which watches for clusters that have stopped reporting.
+//!
+//! * A named job is a lock with an expiry, so only one instance runs the job in each interval.
+//! * Each instance records a heartbeat. A long gap between heartbeats is stored as downtime, in
+//!   which no cluster could report.
 
 use super::{WriteTransaction, now_s};
 
-/// A License Node that runs says so every minute. After a longer gap than this, it was absent.
+/// A running server records a heartbeat every minute. A longer gap than this counts as downtime.
 const DOWNTIME_THRESHOLD_S: i64 = 600;
+/// The row of the table `jobs` whose `last_run` is the time of the last heartbeat.
+const HEARTBEAT_JOB: &str = "present";
 
-/// Claims a job, which only one of all License Nodes with this database must run. Returns false if
-/// one of them has claimed the job within `every_s`.
-pub(crate) async fn try_claim(
+/// A period in which no server was running, in Unix seconds.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Downtime {
+    pub(crate) began_at: i64,
+    pub(crate) ended_at: i64,
+}
+
+/// Tries to lock a job for this instance. Returns false if any instance has locked it within the
+/// last `interval_s` seconds.
+pub(crate) async fn try_lock(
     transaction: &mut WriteTransaction,
     name: &str,
-    every_s: i64,
+    interval_s: i64,
 ) -> anyhow::Result<bool> {
-    let taken = sqlx::query(
+    let upsert = sqlx::query(
         "INSERT INTO jobs (name, last_run) VALUES ($1, $2) \
          ON CONFLICT (name) DO UPDATE SET last_run = $2 WHERE last_run <= $2 - $3",
     );
-    let taken = taken.bind(name).bind(now_s()).bind(every_s).execute(&mut **transaction).await?;
-    Ok(taken.rows_affected() > 0)
+    let upsert = upsert.bind(name).bind(now_s()).bind(interval_s);
+    let result = upsert.execute(&mut **transaction).await?;
+    Ok(result.rows_affected() > 0)
 }
 
-/// Forgets a job that is done for good.
+/// Deletes a job that has completed and needs no retry.
 pub(crate) async fn finish(transaction: &mut WriteTransaction, name: &str) -> anyhow::Result<()> {
     sqlx::query("DELETE FROM jobs WHERE name = $1").bind(name).execute(&mut **transaction).await?;
     Ok(())
 }
 
-/// Notes that a License Node runs. If none has run for some time, that time becomes an absence.
+/// Records that a server is running. If that ends a downtime, the downtime is stored.
 pub(crate) async fn record_heartbeat(transaction: &mut WriteTransaction) -> anyhow::Result<()> {
-    if let Some((began_at, ended_at)) = current_downtime(transaction).await? {
-        let noted = sqlx::query("INSERT INTO absences VALUES ($1, $2) ON CONFLICT DO NOTHING");
-        noted.bind(began_at).bind(ended_at).execute(&mut **transaction).await?;
+    if let Some(Downtime { began_at, ended_at }) = current_downtime(transaction).await? {
+        let insert = sqlx::query("INSERT INTO absences VALUES ($1, $2) ON CONFLICT DO NOTHING");
+        insert.bind(began_at).bind(ended_at).execute(&mut **transaction).await?;
     }
-    try_claim(transaction, "present", 0).await?;
+    try_lock(transaction, HEARTBEAT_JOB, 0).await?;
     Ok(())
 }
 
-/// Returns when no License Node ran, so that no cluster could report: from when to when.
-pub(crate) async fn downtimes(
-    transaction: &mut WriteTransaction,
-) -> anyhow::Result<Vec<(i64, i64)>> {
-    let known = sqlx::query_as("SELECT began_at, ended_at FROM absences");
-    let mut absences: Vec<(i64, i64)> = known.fetch_all(&mut **transaction).await?;
-    absences.extend(current_downtime(transaction).await?);
-    Ok(absences)
+/// Returns all downtimes, including one that is still going on.
+pub(crate) async fn downtimes(transaction: &mut WriteTransaction) -> anyhow::Result<Vec<Downtime>> {
+    let query = sqlx::query_as("SELECT began_at, ended_at FROM absences");
+    let rows: Vec<(i64, i64)> = query.fetch_all(&mut **transaction).await?;
+    let mut downtimes: Vec<Downtime> =
+        rows.into_iter().map(|(began_at, ended_at)| Downtime { began_at, ended_at }).collect();
+    downtimes.extend(current_downtime(transaction).await?);
+    Ok(downtimes)
 }
 
-async fn current_downtime(
-    transaction: &mut WriteTransaction,
-) -> anyhow::Result<Option<(i64, i64)>> {
-    // Version 0.1 only noted when it listed the silent clusters, once a day.
-    let last = "SELECT max(last_run) FROM jobs WHERE name IN ('present', 'silent')";
-    let last: Option<i64> = sqlx::query_scalar(last).fetch_one(&mut **transaction).await?;
+/// Returns the time from the last heartbeat until now, if it is long enough to count as downtime.
+async fn current_downtime(transaction: &mut WriteTransaction) -> anyhow::Result<Option<Downtime>> {
+    // Version 0.1 records no heartbeats, only its daily job `silent`. So that job counts as well.
+    let sql = "SELECT max(last_run) FROM jobs WHERE name IN ('present', 'silent')";
+    let last_heartbeat: Option<i64> = sqlx::query_scalar(sql).fetch_one(&mut **transaction).await?;
     let now = now_s();
-    Ok(last.filter(|last| now - last > DOWNTIME_THRESHOLD_S).map(|last| (last, now)))
+    match last_heartbeat {
+        Some(began_at) if now - began_at > DOWNTIME_THRESHOLD_S => {
+            Ok(Some(Downtime { began_at, ended_at: now }))
+        }
+        _ => Ok(None),
+    }
 }

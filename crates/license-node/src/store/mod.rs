@@ -1,21 +1,23 @@
-//! All access to the vendor's database.
+//! The data access layer of `license-node`: one SQLite database in WAL mode, shared by the vendor's
+//! server and the staff's commands. This file opens it, runs the migrations, and begins
+//! transactions. The submodules hold the queries.
 //!
-//! | file | holds |
+//! | file | content |
 //! |---|---|
-//! | `schema.sql`, `days.sql`, `restores.sql` | the tables |
+//! | `schema.sql`, `days.sql`, `restores.sql` | the migrations that create the tables |
 //! | [`backup`] | backups and restores |
-//! | [`identity`] | notices a database that was copied over another one |
-//! | [`sales`] | customers, what they run, orders and activation codes |
-//! | [`clusters`] | clusters, their reports, and the totals of these reports |
-//! | [`series`] | the series of one cluster, and which of them are billed |
+//! | [`identity`] | detects a database that was copied over another one |
+//! | [`sales`] | customers, their installations, orders and activation codes |
+//! | [`clusters`] | customers' clusters, their usage reports, and the usage totals |
+//! | [`series`] | the sequences of reports of one cluster, and which of them are billed |
 //! | [`unknown_clusters`] | clusters that report without being enrolled |
-//! | [`jobs`] | jobs that only one of several License Nodes runs |
+//! | [`jobs`] | jobs that only one of several server instances runs |
 //!
-//! Changes that belong together are one transaction, and nothing is kept in memory between two
-//! transactions. So several programs may use one database. No table holds private keys or
+//! Changes that belong together are one transaction, and nothing is cached in memory between two
+//! transactions. So several processes may use one database. No table holds private keys or
 //! activation codes.
 //!
-//! While no program uses the database, it is one file. After a program was killed, SQLite's
+//! While no process uses the database, it is one file. After a process was killed, SQLite's
 //! write-ahead log remains next to it. This log belongs to that file only: see [`identity`].
 
 pub(crate) mod backup;
@@ -57,9 +59,13 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// SQLite allows one writer at a time. Waiting in this pool's queue is better than SQLite's
 /// retries.
 const POOL_SIZE: u32 = 1;
-/// How long to wait in that queue. With `BUSY_TIMEOUT`, it is well below the deadline of a request. So
-/// while another program blocks the database, the server asks clusters to retry.
+/// How long to wait in that queue. Even with `BUSY_TIMEOUT` added, it is well below the timeout of
+/// an HTTP request. So while another program blocks the database, the server asks clusters to
+/// retry.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Times in the database are Unix seconds. This is a day in that unit.
+pub(crate) const DAY_S: i64 = 86_400;
 
 impl VendorDatabase {
     /// Creates the database, which must not exist yet.
@@ -67,10 +73,10 @@ impl VendorDatabase {
         if path.exists() {
             bail!("{} exists already: choose another --dir", path.display());
         }
-        let in_use = lock_folder_shared(path)?;
+        let folder_lock = lock_folder_shared(path)?;
         // SQLite accepts an empty file, and gives its own files the permissions of the database.
         file::write_new(path, b"", 0o600)?;
-        Self::connect(path, in_use).await
+        Self::connect(path, folder_lock).await
     }
 
     /// Opens the database and brings its tables up to date.
@@ -82,16 +88,17 @@ impl VendorDatabase {
         Self::connect(path, lock_folder_shared(path)?).await
     }
 
-    async fn connect(path: &Path, in_use: File) -> anyhow::Result<Self> {
-        let number = identity::check_wal_matches(path)?;
+    async fn connect(path: &Path, folder_lock: File) -> anyhow::Result<Self> {
+        let database_id = identity::check_wal_matches(path)?;
         let options = SqliteConnectOptions::new()
             .filename(path)
             .journal_mode(SqliteJournalMode::Wal)
             .synchronous(SqliteSynchronous::Full)
             .foreign_keys(true)
             .busy_timeout(BUSY_TIMEOUT);
-        // The connection is never replaced. A new one needs a thread and three files, which the system
-        // may not have then. A request that is canceled during the pool's test would close it, too.
+        // The connection is never replaced, because a new one needs a thread and three file
+        // descriptors, which may not be available then. The pool's health check is off because a
+        // request that is canceled during the check would close the connection.
         let pool = SqlitePoolOptions::new()
             .max_connections(POOL_SIZE)
             .acquire_timeout(QUEUE_TIMEOUT)
@@ -100,10 +107,11 @@ impl VendorDatabase {
             .test_before_acquire(false)
             .connect_with(options);
         let pool = pool.await.with_context(|| format!("{} can't be opened", path.display()))?;
-        let migrated = migrations().run(&pool).await;
-        migrated.with_context(|| format!("{} is no database of this program", path.display()))?;
-        identity::record_id(path, number, &pool).await?;
-        Ok(Self { pool, path: path.to_owned(), _folder_lock: Arc::new(in_use) })
+        let migration_result = migrations().run(&pool).await;
+        migration_result
+            .with_context(|| format!("{} is no database of this program", path.display()))?;
+        identity::record_id(path, database_id, &pool).await?;
+        Ok(Self { pool, path: path.to_owned(), _folder_lock: Arc::new(folder_lock) })
     }
 
     /// Closes the database. If no other program has it open, only the database file remains.
@@ -113,24 +121,27 @@ impl VendorDatabase {
 
     /// Begins a transaction. Nothing else can write until it is committed or dropped.
     pub(crate) async fn begin(&self) -> anyhow::Result<WriteTransaction> {
-        let begun = self.pool.begin_with("BEGIN IMMEDIATE").await;
-        begun.with_context(|| format!("{} can't be written", self.path.display()))
+        let result = self.pool.begin_with("BEGIN IMMEDIATE").await;
+        result.with_context(|| format!("{} can't be written", self.path.display()))
     }
 }
 
-/// Takes other users' access away from the database, from the files next to it, and from the databases
-/// that restores have kept. An earlier release may have left them open.
+/// Restricts the permissions of the database, its side files, and the databases that restores have
+/// preserved to their owner. An earlier release may have left them readable by other users.
 fn restrict_database_files(path: &Path) {
-    let name = path.file_name().unwrap_or_default().as_encoded_bytes();
+    let database_name = path.file_name().unwrap_or_default().as_encoded_bytes();
+    // This is best effort: a folder or an entry that can't be read is skipped.
     let entries = std::fs::read_dir(path.with_file_name(".")).into_iter().flatten().flatten();
-    for entry in entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(name)) {
+    for entry in
+        entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(database_name))
+    {
         file::restrict_to_owner(&entry.path());
     }
     file::restrict_to_owner(&identity::id_file_path(path));
 }
 
-/// Announces that the database at `path` is in use, with a lock on its folder that lasts until the
-/// returned file is closed.
+/// Takes a shared lock on the folder of the database, until the returned file is closed. A restore
+/// needs the exclusive lock, so it can't replace a database that is in use.
 fn lock_folder_shared(path: &Path) -> anyhow::Result<File> {
     let folder = file::open_parent_folder(path)?;
     match folder.try_lock_shared() {
@@ -169,6 +180,7 @@ pub(crate) fn to_sql_integer(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
+/// The inverse of [`to_sql_integer`]. A negative number becomes 0.
 pub(crate) fn from_sql_integer(number: i64) -> u64 {
     u64::try_from(number).unwrap_or(0)
 }
@@ -181,16 +193,17 @@ mod tests {
 
     #[tokio::test]
     async fn the_connection_outlasts_idle_times_and_canceled_requests() {
-        let home = tempfile::tempdir().unwrap();
-        let store = VendorDatabase::create(&home.path().join("test.db")).await.unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
+        let store = VendorDatabase::create(&temp_dir.path().join("test.db")).await.unwrap();
         let options = store.pool.options();
         assert_eq!((options.get_idle_timeout(), options.get_max_lifetime()), (None, None));
-        // Only this connection has the table.
+        // A temporary table exists only in this connection, so it is gone if that is replaced.
         sqlx::query("CREATE TEMP TABLE mark (it)").execute(&store.pool).await.unwrap();
         for _ in 0..20 {
             while store.pool.num_idle() == 0 {
                 tokio::task::yield_now().await;
             }
+            // Cancels a request: polls `begin` once, and drops it.
             drop(Box::pin(store.begin()).as_mut().poll(&mut Context::from_waker(Waker::noop())));
             sqlx::query("SELECT * FROM mark").execute(&store.pool).await.unwrap();
         }

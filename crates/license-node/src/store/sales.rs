@@ -1,4 +1,11 @@
-//! Customers, their installations and their orders.
+//! SQL queries on the vendor's database for customers, installations, orders and activation codes.
+//!
+//! A customer has installations, each of which runs as one cluster. An installation has license
+//! sets (named bundles of licenses), which orders change. The signed list of these sets is the
+//! *entitlement*, and its *serial* rises with each order. An activation code is a one-time secret
+//! with which a cluster enrolls for an installation.
+//!
+//! The callers are the staff's commands in `office/`, and the report handler in `service/`.
 
 use std::collections::BTreeSet;
 
@@ -25,17 +32,34 @@ pub(crate) struct Installation {
     pub(crate) cluster: Option<ClusterId>,
     /// The serial of the newest entitlement, which rises with each order.
     pub(crate) serial: u64,
+    /// The issue date of the newest entitlement.
     issued: Date,
     /// For how many days the cluster may go without contact to the vendor.
     pub(crate) contact_days: u32,
 }
 
+/// An order as it is stored.
 #[derive(Clone, Debug)]
 pub(crate) struct Order {
+    /// The vendor's own order number, which is unique.
     pub(crate) reference: String,
     pub(crate) changes: Vec<OrderChange>,
     pub(crate) placed_at: i64,
+    /// The serial of the entitlement that resulted from the order.
     pub(crate) serial: u64,
+}
+
+/// The input of [`place_order`].
+pub(crate) struct NewOrder<'a> {
+    /// The vendor's own order number, which must be unique.
+    pub(crate) reference: &'a str,
+    pub(crate) changes: &'a [OrderChange],
+    /// All license sets of the installation after the changes.
+    pub(crate) resulting_sets: &'a [LicenseSet],
+    /// The issue date of the new entitlement.
+    pub(crate) issued: Date,
+    /// `None` if the order does not change [`Installation::contact_days`].
+    pub(crate) contact_days: Option<u32>,
 }
 
 /// An activation code that a cluster has sent and that this database knows.
@@ -54,11 +78,11 @@ pub(crate) async fn upsert_customer(
     name: &str,
     contact: &str,
 ) -> anyhow::Result<i64> {
-    let kept = sqlx::query(
+    let upsert = sqlx::query(
         "INSERT INTO customers (name, contact) VALUES ($1, $2) \
          ON CONFLICT (name) DO UPDATE SET contact = excluded.contact RETURNING id",
     );
-    Ok(kept.bind(name).bind(contact).fetch_one(&mut **transaction).await?.try_get("id")?)
+    Ok(upsert.bind(name).bind(contact).fetch_one(&mut **transaction).await?.try_get("id")?)
 }
 
 /// Returns the name of each customer, and whom to call there.
@@ -76,12 +100,12 @@ pub(crate) async fn add_installation(
     name: &str,
     today: Date,
 ) -> anyhow::Result<i64> {
-    let found = sqlx::query("SELECT id FROM customers WHERE name = $1").bind(customer);
-    let Some(customer_row) = found.fetch_optional(&mut **transaction).await? else {
+    let query = sqlx::query("SELECT id FROM customers WHERE name = $1").bind(customer);
+    let Some(customer_row) = query.fetch_optional(&mut **transaction).await? else {
         bail!("no customer is called {customer:?}: see `license-node customer list`");
     };
     let customer_id: i64 = customer_row.try_get("id")?;
-    let added = sqlx::query(
+    let insert = sqlx::query(
         "INSERT INTO installations (customer, name, serial, issued, contact_days) \
          VALUES ($1, $2, 0, $3, $4) ON CONFLICT DO NOTHING RETURNING id",
     )
@@ -89,10 +113,10 @@ pub(crate) async fn add_installation(
     .bind(name)
     .bind(today.to_string())
     .bind(i64::from(CONTACT_DAYS_MIN));
-    let Some(added) = added.fetch_optional(&mut **transaction).await? else {
+    let Some(row) = insert.fetch_optional(&mut **transaction).await? else {
         bail!("{customer} has an installation called {name:?} already");
     };
-    Ok(added.try_get("id")?)
+    Ok(row.try_get("id")?)
 }
 
 pub(crate) async fn installations(
@@ -131,6 +155,7 @@ fn installation_from_row(row: &SqliteRow) -> anyhow::Result<Installation> {
     })
 }
 
+/// Returns the license sets of an installation. Each is stored as JSON in the column `terms`.
 pub(crate) async fn sets(
     transaction: &mut WriteTransaction,
     installation: i64,
@@ -158,19 +183,16 @@ pub(crate) async fn entitlement(
     })
 }
 
-/// Places an order: the installation gets `sets` and the next serial, which is returned. `order`
-/// has the order's reference and its changes. `contact_days` is `None` if the order does not change
-/// them.
+/// Stores an order, replaces the license sets of the installation, and increments its serial.
+/// Returns the new serial. Fails if an order with the same reference exists.
 pub(crate) async fn place_order(
     transaction: &mut WriteTransaction,
     installation: &Installation,
-    order: (&str, &[OrderChange]),
-    sets: &[LicenseSet],
-    (today, contact_days): (Date, Option<u32>),
+    order: NewOrder<'_>,
 ) -> anyhow::Result<u64> {
-    let (reference, changes) = order;
+    let NewOrder { reference, changes, resulting_sets, issued, contact_days } = order;
     let serial = installation.serial + 1;
-    let added = sqlx::query(
+    let insert = sqlx::query(
         "INSERT INTO orders (installation, reference, changes, placed_at, serial) \
          VALUES ($1, $2, $3, $4, $5) ON CONFLICT DO NOTHING",
     )
@@ -179,22 +201,24 @@ pub(crate) async fn place_order(
     .bind(serde_json::to_string(changes)?)
     .bind(now_s())
     .bind(to_sql_integer(serial));
-    if added.execute(&mut **transaction).await?.rows_affected() == 0 {
+    if insert.execute(&mut **transaction).await?.rows_affected() == 0 {
         bail!("there is an order {reference:?} already: an order is placed once");
     }
-    let cleared = sqlx::query("DELETE FROM sets WHERE installation = $1").bind(installation.id);
-    cleared.execute(&mut **transaction).await?;
-    for set in sets {
-        let added = sqlx::query("INSERT INTO sets (installation, name, terms) VALUES ($1, $2, $3)");
-        let added = added.bind(installation.id).bind(set.name.as_str());
-        added.bind(serde_json::to_string(set)?).execute(&mut **transaction).await?;
+    let delete = sqlx::query("DELETE FROM sets WHERE installation = $1").bind(installation.id);
+    delete.execute(&mut **transaction).await?;
+    for set in resulting_sets {
+        let insert =
+            sqlx::query("INSERT INTO sets (installation, name, terms) VALUES ($1, $2, $3)");
+        let insert = insert.bind(installation.id).bind(set.name.as_str());
+        insert.bind(serde_json::to_string(set)?).execute(&mut **transaction).await?;
     }
     let contact_days = contact_days.unwrap_or(installation.contact_days);
     set_serial(transaction, installation.id, serial).await?;
-    let issued =
+    let update =
         sqlx::query("UPDATE installations SET issued = $2, contact_days = $3 WHERE id = $1");
-    let issued = issued.bind(installation.id).bind(today.to_string()).bind(i64::from(contact_days));
-    issued.execute(&mut **transaction).await?;
+    let update =
+        update.bind(installation.id).bind(issued.to_string()).bind(i64::from(contact_days));
+    update.execute(&mut **transaction).await?;
     Ok(serial)
 }
 
@@ -203,66 +227,77 @@ pub(crate) async fn set_serial(
     installation: i64,
     serial: u64,
 ) -> anyhow::Result<()> {
-    let set = sqlx::query("UPDATE installations SET serial = $2 WHERE id = $1");
-    set.bind(installation).bind(to_sql_integer(serial)).execute(&mut **transaction).await?;
+    let update = sqlx::query("UPDATE installations SET serial = $2 WHERE id = $1");
+    update.bind(installation).bind(to_sql_integer(serial)).execute(&mut **transaction).await?;
     Ok(())
 }
 
-/// Whether an entitlement with this serial was issued after the backup from which this database was
-/// restored. Its order is missing here.
+/// Whether this serial is in a range that a restore has skipped (see `backup.rs`). If a cluster has
+/// such an entitlement, it was issued after the backup, and its order is missing here.
 pub(crate) async fn is_serial_lost(
     transaction: &mut WriteTransaction,
     installation: i64,
     serial: u64,
 ) -> anyhow::Result<bool> {
-    let found = sqlx::query(
+    let query = sqlx::query(
         "SELECT 1 FROM forgotten_serials WHERE installation = $1 AND above < $2 AND $2 < below",
     );
-    let found = found
+    let row = query
         .bind(installation)
         .bind(to_sql_integer(serial))
         .fetch_optional(&mut **transaction)
         .await?;
-    Ok(found.is_some())
+    Ok(row.is_some())
 }
 
-/// Notes that this database has all orders of the installation again.
+/// Records that this database has all orders of the installation again.
 pub(crate) async fn clear_lost_serials(
     transaction: &mut WriteTransaction,
     installation: i64,
 ) -> anyhow::Result<()> {
-    let gone = sqlx::query("DELETE FROM forgotten_serials WHERE installation = $1");
-    gone.bind(installation).execute(&mut **transaction).await?;
+    let delete = sqlx::query("DELETE FROM forgotten_serials WHERE installation = $1");
+    delete.bind(installation).execute(&mut **transaction).await?;
     Ok(())
 }
 
-/// Enters the orders that a restored database has forgotten, from the newest entitlement that `cluster`
-/// got before the restore. Returns false if the installation has newer orders: then a person must decide
-/// what was meant.
+/// Recovers the orders that were lost in a restore, from an entitlement that a cluster got before
+/// the restore. They are stored as one order that contains all sets of that entitlement.
+///
+/// Returns false, and changes nothing, if the installation has newer orders. The staff must then
+/// resolve the conflict.
 pub(crate) async fn recover_orders(
     transaction: &mut WriteTransaction,
     installation: &Installation,
-    issued: &Entitlement,
+    entitlement: &Entitlement,
 ) -> anyhow::Result<bool> {
-    let newer = sqlx::query("SELECT 1 FROM orders WHERE installation = $1 AND serial > $2");
-    let newer = newer.bind(installation.id).bind(to_sql_integer(issued.serial));
-    if newer.fetch_optional(&mut **transaction).await?.is_some() {
+    let newer_orders = sqlx::query("SELECT 1 FROM orders WHERE installation = $1 AND serial > $2");
+    let newer_orders = newer_orders.bind(installation.id).bind(to_sql_integer(entitlement.serial));
+    if newer_orders.fetch_optional(&mut **transaction).await?.is_some() {
         return Ok(false);
     }
-    let changes: Vec<OrderChange> = issued.sets.iter().cloned().map(OrderChange::Put).collect();
+    let changes: Vec<OrderChange> =
+        entitlement.sets.iter().cloned().map(OrderChange::Put).collect();
     let reference =
-        format!("all until entitlement {} of cluster {}", issued.serial, issued.cluster);
-    let terms = (issued.issued, Some(issued.contact_days));
-    let serial = installation.serial.max(issued.serial);
+        format!("all until entitlement {} of cluster {}", entitlement.serial, entitlement.cluster);
+    let order = NewOrder {
+        reference: &reference,
+        changes: &changes,
+        resulting_sets: &entitlement.sets,
+        issued: entitlement.issued,
+        contact_days: Some(entitlement.contact_days),
+    };
+    // The new serial must be above the cluster's, as well as above the stored one.
+    let serial = installation.serial.max(entitlement.serial);
     let installation = Installation { serial, ..installation.clone() };
-    place_order(transaction, &installation, (&reference, &changes), &issued.sets, terms).await?;
-    // Another cluster of this installation may have got a later entitlement.
-    let known = sqlx::query(
+    place_order(transaction, &installation, order).await?;
+    // The serials above this one still count as lost, because another cluster of this installation
+    // may have received a later entitlement.
+    let shrink_lost_range = sqlx::query(
         "UPDATE OR REPLACE forgotten_serials SET above = $2 WHERE installation = $1 AND above < $2 AND $2 < below",
     );
-    known
+    shrink_lost_range
         .bind(installation.id)
-        .bind(to_sql_integer(issued.serial))
+        .bind(to_sql_integer(entitlement.serial))
         .execute(&mut **transaction)
         .await?;
     Ok(true)
@@ -305,12 +340,13 @@ pub(crate) async fn add_code(
     installation: i64,
     expires_at: i64,
 ) -> anyhow::Result<()> {
-    let unused = sqlx::query("DELETE FROM codes WHERE installation = $1 AND used_by IS NULL");
-    unused.bind(installation).execute(&mut **transaction).await?;
-    let added =
+    let delete_unused =
+        sqlx::query("DELETE FROM codes WHERE installation = $1 AND used_by IS NULL");
+    delete_unused.bind(installation).execute(&mut **transaction).await?;
+    let insert =
         sqlx::query("INSERT INTO codes (digest, installation, expires_at) VALUES ($1, $2, $3)");
-    let added = added.bind(code_digest(code)).bind(installation).bind(expires_at);
-    added.execute(&mut **transaction).await?;
+    let insert = insert.bind(code_digest(code)).bind(installation).bind(expires_at);
+    insert.execute(&mut **transaction).await?;
     Ok(())
 }
 
@@ -331,10 +367,10 @@ pub(crate) async fn find_code(
 pub(crate) async fn use_code(
     transaction: &mut WriteTransaction,
     code: &ActivationCode,
-    user: ClusterId,
+    cluster: ClusterId,
 ) -> anyhow::Result<()> {
-    let used = sqlx::query("UPDATE codes SET used_by = $2 WHERE digest = $1");
-    used.bind(code_digest(code)).bind(user.to_string()).execute(&mut **transaction).await?;
+    let update = sqlx::query("UPDATE codes SET used_by = $2 WHERE digest = $1");
+    update.bind(code_digest(code)).bind(cluster.to_string()).execute(&mut **transaction).await?;
     Ok(())
 }
 
@@ -344,11 +380,12 @@ pub(crate) async fn assign_cluster(
     installation: &Installation,
     cluster: ClusterId,
 ) -> anyhow::Result<Option<ClusterId>> {
-    let taken = sqlx::query("UPDATE installations SET cluster = $2 WHERE id = $1");
-    taken.bind(installation.id).bind(cluster.to_string()).execute(&mut **transaction).await?;
-    Ok(installation.cluster.filter(|before| *before != cluster))
+    let update = sqlx::query("UPDATE installations SET cluster = $2 WHERE id = $1");
+    update.bind(installation.id).bind(cluster.to_string()).execute(&mut **transaction).await?;
+    Ok(installation.cluster.filter(|previous| *previous != cluster))
 }
 
+/// Returns the digest of a code in hexadecimal. The database stores only this, never the code.
 fn code_digest(code: &ActivationCode) -> String {
     code.digest().iter().map(|byte| format!("{byte:02x}")).collect()
 }

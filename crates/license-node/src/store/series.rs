@@ -1,5 +1,10 @@
-//! The series of a cluster, for a person who has to tell two clusters with one id apart. A rehearsal of a
-//! restore may have reported by mistake, and its series must not be billed.
+//! SQL queries on the vendor's database for the series of a cluster. A series is an unbroken
+//! sequence of usage reports with cumulative counts.
+//!
+//! A customer who rehearses a restore runs a copy of the cluster, which may report by mistake,
+//! under the same cluster id but in its own series. The vendor's staff finds that series with
+//! `license-node cluster series`, and excludes it from billing with `cluster rehearsal`. The table
+//! `rehearsals` lists the excluded series.
 
 use leasehold_types::exchange::Report;
 use leasehold_types::names::{ClusterId, Series};
@@ -7,10 +12,11 @@ use sqlx::Row;
 
 use super::{WriteTransaction, from_sql_integer};
 
-/// A series with all that was counted in it.
+/// A series with its usage counts, summed over all features.
 pub(crate) struct SeriesTotals {
     pub(crate) id: String,
-    /// The time of the last report. 0: the cluster has only named the series as an earlier one.
+    /// The Unix time of the last report. It is 0 if no report of this series has arrived, and the
+    /// cluster has only mentioned it as an earlier series.
     pub(crate) last_at: i64,
     pub(crate) is_billed: bool,
     pub(crate) recognitions: u64,
@@ -29,18 +35,19 @@ pub(crate) async fn list_totals(
          FROM series WHERE cluster = $1 ORDER BY last_at, id",
     );
     let rows = rows.bind(cluster.to_string()).fetch_all(&mut **transaction).await?;
-    let mut all = Vec::new();
+    let mut totals = Vec::new();
     for row in &rows {
         let id: String = row.try_get("id")?;
-        // The counts are added up here and not in SQL, where absurd ones would cause an error.
-        let used = sqlx::query("SELECT * FROM usage WHERE cluster = $1 AND series = $2");
-        let used = used.bind(cluster.to_string()).bind(&id).fetch_all(&mut **transaction).await?;
+        // The counts are added up here and not in SQL, where an overflow would fail the query.
+        let query = sqlx::query("SELECT * FROM usage WHERE cluster = $1 AND series = $2");
+        let usage_rows =
+            query.bind(cluster.to_string()).bind(&id).fetch_all(&mut **transaction).await?;
         let sum = |column: &str| -> anyhow::Result<u64> {
-            used.iter().try_fold(0_u64, |sum, row| {
+            usage_rows.iter().try_fold(0_u64, |sum, row| {
                 Ok(sum.saturating_add(from_sql_integer(row.try_get(column)?)))
             })
         };
-        all.push(SeriesTotals {
+        totals.push(SeriesTotals {
             last_at: row.try_get("last_at")?,
             is_billed: row.try_get::<i64, _>("is_rehearsal")? == 0,
             recognitions: sum("recognitions")?,
@@ -49,7 +56,7 @@ pub(crate) async fn list_totals(
             id,
         });
     }
-    Ok(all)
+    Ok(totals)
 }
 
 /// Sets whether a series is billed. Returns whether the cluster has that series.
@@ -59,25 +66,30 @@ pub(crate) async fn set_billed(
     series: Series,
     is_billed: bool,
 ) -> anyhow::Result<bool> {
-    let known = sqlx::query("SELECT 1 FROM series WHERE cluster = $1 AND id = $2");
-    let known = known.bind(cluster.to_string()).bind(series.to_string());
-    let is_known = known.fetch_optional(&mut **transaction).await?.is_some();
-    let set = sqlx::query(match is_billed {
-        true => "DELETE FROM rehearsals WHERE cluster = $1 AND series = $2",
-        false => "INSERT OR IGNORE INTO rehearsals VALUES ($1, $2)",
+    let query = sqlx::query("SELECT 1 FROM series WHERE cluster = $1 AND id = $2");
+    let query = query.bind(cluster.to_string()).bind(series.to_string());
+    let series_exists = query.fetch_optional(&mut **transaction).await?.is_some();
+    let statement = sqlx::query(if is_billed {
+        "DELETE FROM rehearsals WHERE cluster = $1 AND series = $2"
+    } else {
+        "INSERT OR IGNORE INTO rehearsals VALUES ($1, $2)"
     });
-    if is_known {
-        set.bind(cluster.to_string()).bind(series.to_string()).execute(&mut **transaction).await?;
+    if series_exists {
+        statement
+            .bind(cluster.to_string())
+            .bind(series.to_string())
+            .execute(&mut **transaction)
+            .await?;
     }
-    Ok(is_known)
+    Ok(series_exists)
 }
 
-/// Whether a report is of a series that is not billed.
+/// Whether a report belongs to a series that is excluded from billing.
 pub(crate) async fn is_unbilled(
     transaction: &mut WriteTransaction,
     report: &Report,
 ) -> anyhow::Result<bool> {
-    let found = sqlx::query("SELECT 1 FROM rehearsals WHERE cluster = $1 AND series = $2");
-    let found = found.bind(report.cluster.to_string()).bind(report.series.to_string());
-    Ok(found.fetch_optional(&mut **transaction).await?.is_some())
+    let query = sqlx::query("SELECT 1 FROM rehearsals WHERE cluster = $1 AND series = $2");
+    let query = query.bind(report.cluster.to_string()).bind(report.series.to_string());
+    Ok(query.fetch_optional(&mut **transaction).await?.is_some())
 }

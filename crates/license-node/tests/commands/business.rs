@@ -1,4 +1,8 @@
-//! Tests of the vendor's office: orders, backups, restores and key rotations, also after a kill.
+//! End-to-end tests of the vendor's back-office commands: orders, backups, restores and key
+//! rotation, also after a crash.
+//!
+//! Each test runs the real `license-node` binary in a temporary folder, through
+//! [`TestLicenseNode`]. The database and the keys are in its subfolder `node`.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -12,17 +16,18 @@ use rustix::fs::{CWD, Mode, mkfifoat};
 use sqlx::{Connection as _, SqliteConnection};
 use tempfile::TempDir;
 
-/// A License Node with installation 1, which has 200 units of `asr.tier1` from 2026 to 2030.
+/// A data folder of `license-node`. After `open`, it has one customer with installation 1, which is
+/// licensed for 200 units of the feature `asr.tier1` from 2026 to 2030.
 struct TestLicenseNode(TempDir);
 
 impl TestLicenseNode {
     fn open() -> Self {
-        let office = Self(tempfile::tempdir().expect("a temporary folder"));
-        office.run(&["init"]);
-        office.run(&["customer", "keep", "Bank", "--contact", "Ada"]);
-        office.run(&["installation", "add", "--customer", "Bank"]);
-        office.place_order("first", "2026-01-01", "asr.tier1", "");
-        office
+        let node = Self(tempfile::tempdir().expect("a temporary folder"));
+        node.run(&["init"]);
+        node.run(&["customer", "keep", "Bank", "--contact", "Ada"]);
+        node.run(&["installation", "add", "--customer", "Bank"]);
+        node.place_order("first", "2026-01-01", "asr.tier1", "");
+        node
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -40,15 +45,16 @@ impl TestLicenseNode {
         self.command(arguments).output().expect("the program starts")
     }
 
-    /// Runs a command that must succeed. Returns what it printed, first to standard output.
+    /// Runs a command that must succeed. Returns its standard output, then its standard error.
     fn run(&self, arguments: &[&str]) -> String {
         let output = self.output(arguments);
-        let said = [output.stdout, output.stderr].concat();
-        let said = String::from_utf8(said).expect("text");
-        assert!(output.status.success(), "{arguments:?}: {said}");
-        said
+        let printed = [output.stdout, output.stderr].concat();
+        let printed = String::from_utf8(printed).expect("text");
+        assert!(output.status.success(), "{arguments:?}: {printed}");
+        printed
     }
 
+    /// Runs a command that must exit with code 1. Returns its standard error.
     fn run_failing(&self, arguments: &[&str]) -> String {
         let output = self.output(arguments);
         assert_eq!(output.status.code(), Some(1), "{arguments:?}");
@@ -57,10 +63,10 @@ impl TestLicenseNode {
 
     /// Runs a command on a terminal, where a person types `answer`. Returns what is on the screen.
     fn run_on_terminal(&self, arguments: &[&str], answer: &str) -> String {
-        let line = format!("{} {}", env!("CARGO_BIN_EXE_license-node"), arguments.join(" "));
+        let shell_line = format!("{} {}", env!("CARGO_BIN_EXE_license-node"), arguments.join(" "));
         // `script` runs a command on a pseudo-terminal.
         let mut script = Command::new("script");
-        script.args(["--quiet", "--command", &line, "/dev/null"]).current_dir(self.0.path());
+        script.args(["--quiet", "--command", &shell_line, "/dev/null"]).current_dir(self.0.path());
         script.env("LICENSE_NODE_DIR", "office").stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut terminal = script.spawn().expect("util-linux has `script`");
         let mut keyboard = terminal.stdin.take().expect("it is piped");
@@ -70,14 +76,21 @@ impl TestLicenseNode {
         String::from_utf8(screen).expect("text")
     }
 
-    /// Orders the set `production` with 200 units of a feature. `more` is added to the file.
-    fn place_order(&self, reference: &str, starts: &str, feature: &str, more: &str) -> String {
+    /// Orders the set `production` with 200 units of a feature. `file_prefix` is written at the top
+    /// of the order's TOML file.
+    fn place_order(
+        &self,
+        reference: &str,
+        starts: &str,
+        feature: &str,
+        file_prefix: &str,
+    ) -> String {
         let dates = "contract_end = \"2030-12-31\"\nmaintenance_until = \"2030-12-31\"";
         let set = format!(
             "[[sets]]\nname = \"production\"\nkind = \"production\"\nstarts = \"{starts}\"\n{dates}\n\
              features = [{{ feature = \"{feature}\", units = 200 }}]\n"
         );
-        fs::write(self.path("order.toml"), format!("{more}{set}")).expect("a file");
+        fs::write(self.path("order.toml"), format!("{file_prefix}{set}")).expect("a file");
         self.run(&["order", "place", "1", "--reference", reference, "--sets", "order.toml"])
     }
 
@@ -89,6 +102,7 @@ impl TestLicenseNode {
         self.start(self.command(&["serve", "--listen", "127.0.0.1:0"]))
     }
 
+    /// Starts a server, and waits until its log says that it is listening.
     fn start(&self, mut command: Command) -> ServerGuard {
         let log = fs::File::create(self.path("log")).expect("a file");
         let server = ServerGuard(command.stderr(log).spawn().expect("the program starts"));
@@ -111,52 +125,57 @@ impl Drop for ServerGuard {
 }
 
 #[test]
-fn an_order_says_what_the_customer_gains_and_loses_and_what_has_no_effect() {
-    let office = TestLicenseNode::open();
+fn an_order_prints_gains_losses_and_ignored_keys() {
+    let node = TestLicenseNode::open();
+    // The orders build on each other. Each row has the output of one, and a text expected in it.
     let rows = [
-        (office.run(&units_order_arguments("more", "300")), "gains  asr.tier1: 200 → 500 units"),
-        (office.place_order("typo", "2026-01-01", "asr.teir1", ""), "yet. Similar: asr.tier1"),
-        (office.place_order("lost", "2026-01-01", "cpa", ""), "loses  asr.teir1: 200 → 0 units"),
+        (node.run(&units_order_arguments("more", "300")), "gains  asr.tier1: 200 → 500 units"),
+        (node.place_order("typo", "2026-01-01", "asr.teir1", ""), "yet. Similar: asr.tier1"),
+        (node.place_order("lost", "2026-01-01", "cpa", ""), "loses  asr.teir1: 200 → 0 units"),
         (
-            office.place_order("days", "2026-01-01", "cpa", "contact_days = 180\n"),
+            node.place_order("days", "2026-01-01", "cpa", "contact_days = 180\n"),
             "give --contact-days",
         ),
         (
-            office.place_order("key", "2026-01-01", "cpa", "remove = [\"x\"]\n"),
+            node.place_order("key", "2026-01-01", "cpa", "remove = [\"x\"]\n"),
             "remove has no effect",
         ),
         (
-            office.place_order("later", "2030-02-01", "asr.tier1", ""),
+            node.place_order("later", "2030-02-01", "asr.tier1", ""),
             "0 → 200 units, 2030-02-01 to 2030",
         ),
     ];
-    for (said, expected) in rows {
-        assert!(said.starts_with("entitlement ") && said.contains(expected), "{expected}: {said}");
+    for (printed, expected) in rows {
+        assert!(
+            printed.starts_with("entitlement ") && printed.contains(expected),
+            "{expected}: {printed}"
+        );
     }
-    let before = office.list_orders();
-    let rehearsal = [&units_order_arguments("none", "+1")[..], &["--dry-run"]].concat();
-    assert!(office.run(&rehearsal).contains("nothing was changed"));
-    assert_eq!(office.list_orders(), before);
+    let before = node.list_orders();
+    let dry_run = [&units_order_arguments("none", "+1")[..], &["--dry-run"]].concat();
+    assert!(node.run(&dry_run).contains("nothing was changed"));
+    assert_eq!(node.list_orders(), before);
 }
 
 #[test]
-fn on_a_terminal_nothing_is_taken_away_before_a_person_agrees() {
-    let office = TestLicenseNode::open();
-    let before = office.list_orders();
+fn on_a_terminal_an_order_is_placed_only_after_confirmation() {
+    let node = TestLicenseNode::open();
+    let before = node.list_orders();
     let order =
         ["order", "place", "1", "--reference", "less", "--units", "production:asr.tier1=-50"];
     for answer in ["n", ""] {
-        let screen = office.run_on_terminal(&order, answer);
-        let shown = screen.split_once("Place this order? [y/N]").map(|(shown, _)| shown);
-        assert!(shown.is_some_and(|it| it.contains("200 → 150 units")), "{screen}");
+        let screen = node.run_on_terminal(&order, answer);
+        let preview = screen.split_once("Place this order? [y/N]").map(|(preview, _)| preview);
+        assert!(preview.is_some_and(|preview| preview.contains("200 → 150 units")), "{screen}");
         assert!(screen.contains("the order was not placed"), "{screen}");
-        assert_eq!(office.list_orders(), before);
+        assert_eq!(node.list_orders(), before);
     }
-    let screen = office.run_on_terminal(&order, "y");
+    let screen = node.run_on_terminal(&order, "y");
     assert!(screen.contains("entitlement 2"), "{screen}");
-    assert!(office.list_orders().contains("less"));
+    assert!(node.list_orders().contains("less"));
 }
 
+/// Returns the arguments of an order that adds 300 units if `units` is "300", and otherwise 1.
 fn units_order_arguments<'a>(reference: &'a str, units: &str) -> [&'a str; 7] {
     let units = match units {
         "300" => "production:asr.tier1=300",
@@ -166,91 +185,93 @@ fn units_order_arguments<'a>(reference: &'a str, units: &str) -> [&'a str; 7] {
 }
 
 #[test]
-fn a_backup_is_restored_whole_also_after_a_kill_and_never_under_a_running_server() {
-    let office = TestLicenseNode::open();
-    let expected = office.list_orders();
-    office.run(&["backup", "backup.db"]);
-    assert!(office.run_failing(&["backup", "backup.db"]).contains("exists already"));
-    let server = office.serve();
-    office.run(&units_order_arguments("lost", "+1"));
-    assert!(office.run_failing(&["restore", "backup.db"]).contains("stop `license-node serve`"));
+fn a_backup_can_be_restored_after_a_kill_but_not_while_the_server_runs() {
+    let node = TestLicenseNode::open();
+    let expected = node.list_orders();
+    node.run(&["backup", "backup.db"]);
+    assert!(node.run_failing(&["backup", "backup.db"]).contains("exists already"));
+    let server = node.serve();
+    node.run(&units_order_arguments("lost", "+1"));
+    assert!(node.run_failing(&["restore", "backup.db"]).contains("stop `license-node serve`"));
     drop(server);
 
-    // A person copies the backup by hand, though the killed server's log is still there.
-    let database = office.path("office/license-node.db");
-    let killed = fs::read(&database).unwrap();
-    assert!(office.path("office/license-node.db-wal").exists());
-    fs::copy(office.path("backup.db"), &database).unwrap();
-    assert!(office.run_failing(&["order", "list", "1"]).contains("license-node.db-wal belongs to"));
-    fs::write(&database, killed).unwrap();
+    // An operator copies the backup by hand, although the killed server's write-ahead log is still
+    // there. The program must refuse to open that combination.
+    let database = node.path("office/license-node.db");
+    let database_after_kill = fs::read(&database).unwrap();
+    assert!(node.path("office/license-node.db-wal").exists());
+    fs::copy(node.path("backup.db"), &database).unwrap();
+    assert!(node.run_failing(&["order", "list", "1"]).contains("license-node.db-wal belongs to"));
+    fs::write(&database, database_after_kill).unwrap();
 
-    office.run(&["restore", "backup.db"]);
-    assert_eq!(office.list_orders(), expected);
-    let kept = previous_database(&office.path("office"));
-    fs::copy(kept, office.path("before.db")).unwrap();
-    office.run(&["restore", "before.db"]);
-    assert!(office.list_orders().contains("lost"), "the database of before has the last order");
+    node.run(&["restore", "backup.db"]);
+    assert_eq!(node.list_orders(), expected);
+    // The restore has preserved the replaced database, which can be restored in turn.
+    let preserved = previous_database(&node.path("office"));
+    fs::copy(preserved, node.path("before.db")).unwrap();
+    node.run(&["restore", "before.db"]);
+    assert!(node.list_orders().contains("lost"), "the database of before has the last order");
 
-    fs::write(office.path("garbage"), "garbage").unwrap();
-    assert!(office.run_failing(&["restore", "garbage"]).contains("garbage is no backup"));
-    assert!(office.list_orders().contains("lost"));
+    fs::write(node.path("garbage"), "garbage").unwrap();
+    assert!(node.run_failing(&["restore", "garbage"]).contains("garbage is no backup"));
+    assert!(node.list_orders().contains("lost"));
 }
 
 #[tokio::test]
 async fn a_database_that_another_program_has_open_is_not_replaced() {
-    let office = TestLicenseNode::open();
-    office.run(&["backup", "backup.db"]);
-    let database = office.path("office/license-node.db");
+    let node = TestLicenseNode::open();
+    node.run(&["backup", "backup.db"]);
+    let database = node.path("office/license-node.db");
     let mut other = SqliteConnection::connect(database.to_str().unwrap()).await.unwrap();
     sqlx::query("SELECT * FROM orders").fetch_all(&mut other).await.unwrap();
-    assert!(office.run_failing(&["restore", "backup.db"]).contains("open in another program"));
-    assert!(!office.path("office/license-node.db.restoring").exists());
+    assert!(node.run_failing(&["restore", "backup.db"]).contains("open in another program"));
+    assert!(!node.path("office/license-node.db.restoring").exists());
     other.close().await.unwrap();
-    office.run(&["restore", "backup.db"]);
+    node.run(&["restore", "backup.db"]);
 }
 
-/// Returns the database that a restore has kept.
+/// Returns the database that a restore has replaced and preserved.
 fn previous_database(folder: &Path) -> PathBuf {
     let files = fs::read_dir(folder).expect("a folder").flatten().map(|entry| entry.path());
-    let mut kept = files.filter(|path| path.display().to_string().contains(".before-"));
-    kept.next().expect("the database of before")
+    let mut preserved = files.filter(|path| path.display().to_string().contains(".before-"));
+    preserved.next().expect("the database of before")
 }
 
-/// A rotation may end after any of its steps, for example because the disk is full.
+/// A rotation may be interrupted after any of its steps, for example because the disk is full.
 #[test]
 fn an_interrupted_rotation_of_keys_can_be_repeated_and_loses_no_key() {
-    let office = TestLicenseNode::open();
-    let keys = office.path("office/keys");
-    let first = fs::read(keys.join("issuer.private.pem")).unwrap();
-    // As after a failure before the key set was written.
+    let node = TestLicenseNode::open();
+    let keys = node.path("office/keys");
+    let original_key = fs::read(keys.join("issuer.private.pem")).unwrap();
+    // Simulates a crash before the new `key-set.json` was written.
     fs::write(keys.join("exchange-2.seed"), "").unwrap();
     fs::write(keys.join("issuer-new.private.pem"), "").unwrap();
-    office.run(&["rotate-keys", "--signing"]);
-    assert_eq!(fs::read(keys.join("issuer-before-2.private.pem")).unwrap(), first);
+    node.run(&["rotate-keys", "--signing"]);
+    assert_eq!(fs::read(keys.join("issuer-before-2.private.pem")).unwrap(), original_key);
 
-    // As after a failure before the new keys had their final names.
+    // Simulates a crash before the new keys got their final names. The server's start repairs it.
     for half in ["private", "public"] {
-        let [new, current, former] =
-            ["-new", "", "-before-2"].map(|it| keys.join(format!("issuer{it}.{half}.pem")));
-        fs::rename(&current, new).unwrap();
-        fs::rename(former, current).unwrap();
+        let [staged, current, archived] =
+            ["-new", "", "-before-2"].map(|suffix| keys.join(format!("issuer{suffix}.{half}.pem")));
+        fs::rename(&current, staged).unwrap();
+        fs::rename(archived, current).unwrap();
     }
-    drop(office.serve());
-    assert_eq!(fs::read(keys.join("issuer-before-2.private.pem")).unwrap(), first);
-    office.run(&["rotate-keys", "--signing"]);
+    drop(node.serve());
+    assert_eq!(fs::read(keys.join("issuer-before-2.private.pem")).unwrap(), original_key);
+    node.run(&["rotate-keys", "--signing"]);
     assert!(keys.join("issuer-before-3.private.pem").exists());
 }
 
 /// `license-node rotate-keys` may run as root, while the server runs as another user.
 #[test]
 fn new_keys_belong_to_the_owner_of_their_folder() {
-    let office = TestLicenseNode::open();
-    let keys = office.path("office/keys");
-    let own = fs::metadata(&keys).unwrap().uid();
-    // Only root can give files away.
-    let owner = if own == 0 { 65_534 } else { own };
+    let node = TestLicenseNode::open();
+    let keys = node.path("office/keys");
+    let current_uid = fs::metadata(&keys).unwrap().uid();
+    // Only root can transfer files to another user. 65534 is the usual unprivileged user id.
+    let owner = if current_uid == 0 { 65_534 } else { current_uid };
     chown(&keys, Some(owner), None).unwrap();
-    office.run(&["rotate-keys", "--signing"]);
+    node.run(&["rotate-keys", "--signing"]);
     for name in ["exchange-2.seed", "issuer.private.pem", "key-set.json"] {
         assert_eq!(fs::metadata(keys.join(name)).unwrap().uid(), owner, "{name}");
     }
@@ -259,68 +280,72 @@ fn new_keys_belong_to_the_owner_of_their_folder() {
 /// The folder itself may be open to all, for example if it is a volume.
 #[test]
 fn other_users_can_read_neither_new_files_nor_those_of_an_earlier_release() {
-    let office = TestLicenseNode(tempfile::tempdir().unwrap());
-    let at = |name: &str| office.path("office").join(name);
+    let node = TestLicenseNode(tempfile::tempdir().unwrap());
+    let data_path = |name: &str| node.path("office").join(name);
     let assert_private = |names: &[&str]| {
         for name in names {
-            assert_eq!(fs::metadata(at(name)).unwrap().mode() & 0o077, 0, "{name}");
+            assert_eq!(fs::metadata(data_path(name)).unwrap().mode() & 0o077, 0, "{name}");
         }
     };
-    fs::create_dir(at("")).unwrap();
-    office.run(&["init"]);
+    fs::create_dir(data_path("")).unwrap();
+    node.run(&["init"]);
     assert_private(&["keys", "license-node.db", "license-node.identity"]);
-    drop(office.serve());
+    drop(node.serve());
     let names = ["keys", "license-node.db", "license-node.db-wal", "license-node.identity"];
     assert_private(&names);
+    // Simulates the permissions that an earlier release may have left.
     for name in names {
-        fs::set_permissions(at(name), fs::Permissions::from_mode(0o755)).unwrap();
+        fs::set_permissions(data_path(name), fs::Permissions::from_mode(0o755)).unwrap();
     }
-    let _server = office.serve();
+    let _server = node.serve();
     assert_private(&names);
 }
 
 #[test]
 fn an_export_that_waits_for_its_keys_does_not_block_the_database() {
-    let office = TestLicenseNode::open();
+    let node = TestLicenseNode::open();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let path = office.path("office/license-node.db");
+        let path = node.path("office/license-node.db");
         let mut database = SqliteConnection::connect(path.to_str().unwrap()).await.unwrap();
-        let enrolled = sqlx::query("UPDATE installations SET cluster = $1").bind("11".repeat(16));
-        enrolled.execute(&mut database).await.unwrap();
+        let enroll = sqlx::query("UPDATE installations SET cluster = $1").bind("11".repeat(16));
+        enroll.execute(&mut database).await.unwrap();
         database.close().await.unwrap();
     });
-    // Reading a pipe waits, like reading from a mount that hangs.
-    let keys = office.path("office/keys/key-set.json");
+    // Reading a named pipe blocks, like reading from a mount that hangs.
+    let keys = node.path("office/keys/key-set.json");
     let key_set = fs::read(&keys).unwrap();
     fs::remove_file(&keys).unwrap();
     mkfifoat(CWD, &keys, Mode::RWXU).unwrap();
-    let mut export = office.command(&["export", "1", "--out", "entitlement"]).spawn().unwrap();
+    let mut export = node.command(&["export", "1", "--out", "entitlement"]).spawn().unwrap();
     // This returns when the export has opened the pipe.
     let mut pipe = fs::File::create(&keys).unwrap();
-    office.run(&units_order_arguments("meanwhile", "+1"));
+    node.run(&units_order_arguments("meanwhile", "+1"));
     pipe.write_all(&key_set).unwrap();
     drop(pipe);
     assert!(export.wait().unwrap().success());
 }
 
 #[test]
-fn scrapers_that_stall_leave_open_files_for_clusters() {
-    let office = TestLicenseNode::open();
-    let free = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let [listen, metrics] = [free(), free()].map(|it| it.local_addr().unwrap());
+fn stalled_metrics_scrapers_leave_file_descriptors_for_clusters() {
+    let node = TestLicenseNode::open();
+    let bind_free_port = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let [listen, metrics] =
+        [bind_free_port(), bind_free_port()].map(|listener| listener.local_addr().unwrap());
     let program = env!("CARGO_BIN_EXE_license-node");
-    let line = format!("ulimit -n 128; exec {program} serve --listen {listen} --metrics {metrics}");
+    let shell_line =
+        format!("ulimit -n 128; exec {program} serve --listen {listen} --metrics {metrics}");
     let mut command = Command::new("/bin/sh");
-    command.args(["-c", &line]).env("LICENSE_NODE_DIR", office.path("office"));
-    let _server = office.start(command);
+    command.args(["-c", &shell_line]).env("LICENSE_NODE_DIR", node.path("office"));
+    let _server = node.start(command);
+    // Opens more idle connections to the metrics port than the server may have open files.
     let _stalled: Vec<_> = (0..140).map(|_| TcpStream::connect(metrics).unwrap()).collect();
     let mut cluster = TcpStream::connect(listen).unwrap();
     // The server closes a stalled connection only after 10 s.
     cluster.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     cluster.write_all(b"GET /v1/keys HTTP/1.0\r\n\r\n").unwrap();
-    let mut answer = String::new();
-    cluster.read_to_string(&mut answer).unwrap();
-    assert!(answer.contains(" 200 OK"), "{answer}");
-    let log = fs::read_to_string(office.path("log")).unwrap();
+    let mut response = String::new();
+    cluster.read_to_string(&mut response).unwrap();
+    assert!(response.contains(" 200 OK"), "{response}");
+    let log = fs::read_to_string(node.path("log")).unwrap();
     assert!(log.contains("accept fewer connections") && !log.contains("can't accept"), "{log}");
 }

@@ -1,4 +1,5 @@
-//! Compares the calendar of `leasehold_types`, which uses no date library, with that of `jiff`.
+//! A differential test of `leasehold_types::entitlement::Date`, which uses no date library. Every
+//! day from 1970 to 2200 must have the same day number as in `jiff`.
 
 use jiff::civil;
 use leasehold_types::entitlement::Date;

@@ -1,4 +1,9 @@
-//! Tests of the commands `keygen`, `sign` and `show`: their files, output and exit codes.
+//! End-to-end tests of the offline commands `license-node keygen | sign | show`: their files,
+//! output and exit codes. `sign` turns a TOML draft into an entitlement, which is the signed list
+//! of a cluster's licenses.
+//!
+//! Each test runs the real binary in a temporary folder ([`SigningWorkDir`]). The tests of errors
+//! start from the valid [`draft`], and break one thing in each row of a table.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -11,16 +16,16 @@ const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
 const EXAMPLE: &str = include_str!("../../../../deploy/entitlement.example.toml");
 
 #[test]
-fn a_key_is_made_an_entitlement_signed_and_shown() {
-    let home = SigningWorkDir::new();
-    let made = home.run(&["keygen", "--out", "keys"]);
-    let key_id = text(&made.stdout).strip_prefix("key      ").unwrap()[..16].to_owned();
+fn keygen_sign_and_show_work_together() {
+    let work_dir = SigningWorkDir::new();
+    let generated = work_dir.run(&["keygen", "--out", "keys"]);
+    let key_id = text(&generated.stdout).strip_prefix("key      ").unwrap()[..16].to_owned();
     assert!(key_id.bytes().all(|byte| byte.is_ascii_hexdigit()), "{key_id}");
-    let mode = fs::metadata(home.path("keys/vendor.private.pem")).unwrap().permissions().mode();
+    let mode = fs::metadata(work_dir.path("keys/vendor.private.pem")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 
-    home.write("example.toml", EXAMPLE);
-    let signed = home.run(&sign_arguments("example.toml", &["--cluster", CLUSTER]));
+    work_dir.write("example.toml", EXAMPLE);
+    let signed = work_dir.run(&sign_arguments("example.toml", &["--cluster", CLUSTER]));
     let summary = "  cluster   0123456789abcdef0123456789abcdef
   serial    1, issued 2026-11-25
   customer  \"Example Bank\"
@@ -50,50 +55,57 @@ fn a_key_is_made_an_entitlement_signed_and_shown() {
 ";
     assert_eq!(text(&signed.stdout), format!("signed out.json with key {key_id}\n{summary}"));
 
-    let shown = home.run(&["show", "out.json", "--trust", "keys/vendor.public.pem"]);
-    let head = format!("out.json names key {key_id}\n");
+    let shown = work_dir.run(&["show", "out.json", "--trust", "keys/vendor.public.pem"]);
+    let first_line = format!("out.json names key {key_id}\n");
     assert_eq!(
         text(&shown.stdout),
-        format!("{head}{summary}\nverified: signed by a trusted key\n")
+        format!("{first_line}{summary}\nverified: signed by a trusted key\n")
     );
-    let unchecked = home.run(&["show", "out.json"]);
+    let unchecked = work_dir.run(&["show", "out.json"]);
     assert!(text(&unchecked.stdout).ends_with("signature not checked: give --trust PUBKEY\n"));
 }
 
 #[test]
 fn sign_replaces_an_older_entitlement_and_no_other_file() {
-    let home = SigningWorkDir::with_key();
-    home.write("first.toml", &draft());
-    home.write("second.toml", &draft().replace("serial = 1", "serial = 2"));
-    home.run(&sign_arguments("first.toml", &[]));
-    home.run(&sign_arguments("second.toml", &[]));
-    let shown = home.run(&["show", "out.json"]);
+    let work_dir = SigningWorkDir::with_key();
+    work_dir.write("first.toml", &draft());
+    work_dir.write("second.toml", &draft().replace("serial = 1", "serial = 2"));
+    work_dir.run(&sign_arguments("first.toml", &[]));
+    work_dir.run(&sign_arguments("second.toml", &[]));
+    let shown = work_dir.run(&["show", "out.json"]);
     assert!(text(&shown.stdout).contains("serial    2"), "{}", text(&shown.stdout));
 
     let key = "keys/vendor.private.pem";
-    let before = fs::read(home.path(key)).unwrap();
-    let refused = ["sign", "--key", key, "--in", "first.toml", "--out", key];
-    home.run_failing(1, &refused, "exists and is no entitlement: choose another --out");
-    assert_eq!(fs::read(home.path(key)).unwrap(), before);
+    let before = fs::read(work_dir.path(key)).unwrap();
+    let overwrite_key = ["sign", "--key", key, "--in", "first.toml", "--out", key];
+    work_dir.run_failing(1, &overwrite_key, "exists and is no entitlement: choose another --out");
+    assert_eq!(fs::read(work_dir.path(key)).unwrap(), before);
 }
 
 #[test]
 fn keys_are_never_overwritten() {
-    let home = SigningWorkDir::with_key();
-    let before = fs::read(home.path("keys/vendor.private.pem")).unwrap();
-    home.run_failing(1, &["keygen", "--out", "keys"], "vendor.private.pem exists already");
-    assert_eq!(fs::read(home.path("keys/vendor.private.pem")).unwrap(), before);
+    let work_dir = SigningWorkDir::with_key();
+    let before = fs::read(work_dir.path("keys/vendor.private.pem")).unwrap();
+    work_dir.run_failing(1, &["keygen", "--out", "keys"], "vendor.private.pem exists already");
+    assert_eq!(fs::read(work_dir.path("keys/vendor.private.pem")).unwrap(), before);
 
-    home.write("keys/half.public.pem", "");
-    home.run_failing(1, &["keygen", "--out", "keys", "--name", "half"], "half.public.pem exists");
-    assert!(!home.path("keys/half.private.pem").exists(), "a private key without its public key");
+    work_dir.write("keys/half.public.pem", "");
+    work_dir.run_failing(
+        1,
+        &["keygen", "--out", "keys", "--name", "half"],
+        "half.public.pem exists",
+    );
+    assert!(
+        !work_dir.path("keys/half.private.pem").exists(),
+        "a private key without its public key"
+    );
 }
 
 #[test]
 fn sign_fills_in_a_missing_issue_date_and_missing_contact_days() {
-    let home = SigningWorkDir::with_key();
-    home.write("in.toml", &draft().replace("issued = \"2026-11-25\"\n", ""));
-    let signed = text(&home.run(&sign_arguments("in.toml", &[])).stdout);
+    let work_dir = SigningWorkDir::with_key();
+    work_dir.write("in.toml", &draft().replace("issued = \"2026-11-25\"\n", ""));
+    let signed = text(&work_dir.run(&sign_arguments("in.toml", &[])).stdout);
     assert!(signed.contains("serial    1, issued 2"), "{signed}");
     assert!(signed.contains("at least every 60 days"), "{signed}");
 }
@@ -101,6 +113,7 @@ fn sign_fills_in_a_missing_issue_date_and_missing_contact_days() {
 #[test]
 fn an_error_names_the_file_the_wrong_field_and_its_value() {
     let units = "units = 5";
+    // A text in the draft, its replacement, and the expected error.
     let rows = [
         ("serial = 1", "serial = 0", "in.toml: serial = 0 is out of range: expected 1 or more"),
         ("serial = 1", "serial = -1", "serial = -1"),
@@ -124,30 +137,31 @@ fn an_error_names_the_file_the_wrong_field_and_its_value() {
         ("{ feature", "{ feature = \"cpa\", units = 1 }, { feature", "`cpa` is listed twice"),
         ("[[sets]]", "[[sets", "in.toml is not understood: TOML parse error at line 5"),
     ];
-    let home = SigningWorkDir::with_key();
+    let work_dir = SigningWorkDir::with_key();
     for (from, to, expected) in rows {
         let changed = draft().replace(from, to);
         assert_ne!(changed, draft(), "`{from}` is not in the draft");
-        home.write("in.toml", &changed);
-        home.run_failing(1, &sign_arguments("in.toml", &[]), expected);
-        assert!(!home.path("out.json").exists(), "{expected}: something was signed");
+        work_dir.write("in.toml", &changed);
+        work_dir.run_failing(1, &sign_arguments("in.toml", &[]), expected);
+        assert!(!work_dir.path("out.json").exists(), "{expected}: something was signed");
     }
 }
 
 #[test]
 fn wrong_arguments_end_with_an_exit_code_and_the_cause() {
-    let home = SigningWorkDir::with_key();
-    home.run(&["keygen", "--out", "keys", "--name", "other"]);
-    home.write("in.toml", &draft());
-    home.write("no-cluster.toml", &draft().replace(&format!("cluster = \"{CLUSTER}\"\n"), ""));
-    home.write("garbage", "garbage");
-    home.run(&sign_arguments("in.toml", &[]));
-    let sealed = fs::read_to_string(home.path("out.json")).unwrap();
-    home.write("cut.json", &sealed[..sealed.len() / 2]);
+    let work_dir = SigningWorkDir::with_key();
+    work_dir.run(&["keygen", "--out", "keys", "--name", "other"]);
+    work_dir.write("in.toml", &draft());
+    work_dir.write("no-cluster.toml", &draft().replace(&format!("cluster = \"{CLUSTER}\"\n"), ""));
+    work_dir.write("garbage", "garbage");
+    work_dir.run(&sign_arguments("in.toml", &[]));
+    let envelope = fs::read_to_string(work_dir.path("out.json")).unwrap();
+    work_dir.write("cut.json", &envelope[..envelope.len() / 2]);
     // The program stops reading one byte after the limit of 1 MiB.
-    home.write("large.json", &" ".repeat(2 << 20));
-    let other = "f".repeat(32);
+    work_dir.write("large.json", &" ".repeat(2 << 20));
+    let other_cluster = "f".repeat(32);
     let with_key = |key| ["sign", "--key", key, "--in", "in.toml", "--out", "new.json"];
+    // The exit code, the arguments, and the expected error.
     let rows: Vec<(i32, Vec<&str>, &str)> = vec![
         (2, vec![], "Usage"),
         (2, vec!["sing"], "unrecognized subcommand"),
@@ -166,7 +180,7 @@ fn wrong_arguments_end_with_an_exit_code_and_the_cause() {
         ),
         (
             1,
-            sign_arguments("in.toml", &["--cluster", &other]),
+            sign_arguments("in.toml", &["--cluster", &other_cluster]),
             "in.toml: cluster: the file says 0123",
         ),
         (1, with_key("no.pem").to_vec(), "cannot read key file no.pem: No such file"),
@@ -193,27 +207,28 @@ fn wrong_arguments_end_with_an_exit_code_and_the_cause() {
         ),
     ];
     for (code, arguments, expected) in rows {
-        home.run_failing(code, &arguments, expected);
-        assert!(!home.path("new.json").exists(), "{expected}: something was signed");
+        work_dir.run_failing(code, &arguments, expected);
+        assert!(!work_dir.path("new.json").exists(), "{expected}: something was signed");
     }
 }
 
 #[test]
 fn show_prints_an_entitlement_with_a_wrong_signature_and_fails() {
-    let home = SigningWorkDir::with_key();
-    home.write("one.toml", &draft());
-    home.write("two.toml", &draft().replace("units = 5", "units = 500"));
-    let signature_at = "\"signatures\"";
-    home.run(&sign_arguments("one.toml", &[]));
-    let one = fs::read_to_string(home.path("out.json")).unwrap();
-    home.run(&sign_arguments("two.toml", &[]));
-    let two = fs::read_to_string(home.path("out.json")).unwrap();
-    let (content, _) = two.split_once(signature_at).unwrap();
-    let (_, signature) = one.split_once(signature_at).unwrap();
-    home.write("forged.json", &format!("{content}{signature_at}{signature}"));
+    let work_dir = SigningWorkDir::with_key();
+    work_dir.write("one.toml", &draft());
+    work_dir.write("two.toml", &draft().replace("units = 5", "units = 500"));
+    let signatures_key = "\"signatures\"";
+    work_dir.run(&sign_arguments("one.toml", &[]));
+    let original = fs::read_to_string(work_dir.path("out.json")).unwrap();
+    work_dir.run(&sign_arguments("two.toml", &[]));
+    let inflated = fs::read_to_string(work_dir.path("out.json")).unwrap();
+    // The forgery has the content with 500 units, and the signature of the one with 5 units.
+    let (content, _) = inflated.split_once(signatures_key).unwrap();
+    let (_, signature) = original.split_once(signatures_key).unwrap();
+    work_dir.write("forged.json", &format!("{content}{signatures_key}{signature}"));
 
     let show = ["show", "forged.json", "--trust", "keys/vendor.public.pem"];
-    let output = home.run_failing(1, &show, "forged.json: wrong signature of key");
+    let output = work_dir.run_failing(1, &show, "forged.json: wrong signature of key");
     let shown = text(&output.stdout);
     assert!(shown.contains("500") && !shown.contains("verified"), "{shown}");
 }
@@ -229,9 +244,9 @@ impl SigningWorkDir {
     }
 
     fn with_key() -> Self {
-        let home = Self::new();
-        home.run(&["keygen", "--out", "keys"]);
-        home
+        let work_dir = Self::new();
+        work_dir.run(&["keygen", "--out", "keys"]);
+        work_dir
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -269,9 +284,10 @@ fn run_program(folder: &Path, arguments: &[&str]) -> Output {
 }
 
 /// Returns the arguments that sign the file `input`.
-fn sign_arguments<'a>(input: &'a str, more: &[&'a str]) -> Vec<&'a str> {
-    let all = ["sign", "--key", "keys/vendor.private.pem", "--in", input, "--out", "out.json"];
-    [&all[..], more].concat()
+fn sign_arguments<'a>(input: &'a str, extra_arguments: &[&'a str]) -> Vec<&'a str> {
+    let base_arguments =
+        ["sign", "--key", "keys/vendor.private.pem", "--in", input, "--out", "out.json"];
+    [&base_arguments[..], extra_arguments].concat()
 }
 
 /// Returns the TOML of a small entitlement, which is not signed yet.

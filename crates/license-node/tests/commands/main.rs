@@ -1,4 +1,8 @@
-//! Tests of the program `license-node`.
+//! End-to-end tests of the program `license-node`, the vendor's server and CLI.
+//!
+//! * `business`: orders, backups, restores, key rotation and the server.
+//! * `calendar`: the date arithmetic that license terms rely on.
+//! * `flow`: the offline commands `keygen`, `sign` and `show`.
 
 mod business;
 mod calendar;
